@@ -170,6 +170,21 @@ class Configurations:
         """The memberships in force at ``index`` or later."""
         return [membership for _, membership in self._known[self._position(index) :]]
 
+    def added_at(self, node: NodeId, directory: str) -> Index | None:
+        """The index at which ``node`` last became a member, even if it was removed since; at least ``first``.
+        None: it never was one, or that was an earlier node with the same id and another data directory.
+        """
+        index = None
+        for since, membership in reversed(self._known):
+            if node in membership.members:
+                run = membership.run(node)
+                if run is not None and run.directory != directory:
+                    return None
+                index = since
+            elif index is not None:
+                break
+        return index
+
     def _position(self, index: Index) -> int:
         position = len(self._known) - 1
         while self._known[position][0] > index:

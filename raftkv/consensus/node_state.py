@@ -49,6 +49,11 @@ class NodeState:
         """The index from which the membership is in force: that of its entry, or the log's beginning."""
         return self._core.configurations.since
 
+    @property
+    def added_at(self) -> Index | None:
+        """The index at which this node last became a member; see ``Configurations.added_at``."""
+        return self._core.configurations.added_at(self._core.node_id, self._core.directory)
+
     def membership_at(self, index: Index) -> Membership:
         """The membership in force at ``index``, for a snapshot that ends there. The entry must be applied,
         and not before the beginning of the log or what was applied when the node started.

@@ -204,9 +204,9 @@ class Members:
 
 
 def _ever_member(node: Node) -> bool:
-    """Whether this node was a member in any membership of its log."""
+    """Whether this node was a member in any membership of its log or snapshot."""
     me = node.node_id
-    if me in node.membership.members:
+    if any(me in membership.members for membership in node.possible_memberships):
         return True
     log = node.log
     entries = log.slice(Index(log.boundary.index + 1), 1 << 62)

@@ -2,8 +2,8 @@
 
 - If one peer rejects this node, the node continues and reports it: the peer may be wrong. Only if a majority
   of the members rejects its data directory, the node stops (65).
-- A member that was down while it was removed learns it from a peer's later committed membership, and stops
-  like any removed node.
+- A member that was down or cut off while it was removed learns it from a peer's later committed membership,
+  and stops like any removed node.
 """
 
 from __future__ import annotations
@@ -130,7 +130,7 @@ class RejectionMonitor:
             self._omitted_since_s = now_s
         if now_s - self._omitted_since_s < _OMITTED_S:
             return False
-        logger.warning("This node was removed from the cluster while it was down, stopping")
+        logger.warning("This node was removed from the cluster earlier, stopping")
         self._on_removed()
         return True
 
@@ -147,11 +147,15 @@ def _members_index(status: Mapping[str, Any]) -> int:
 
 
 def _omits(status: Mapping[str, Any], node: Node) -> bool:
-    """Whether a peer's report has a later committed membership, without this node."""
-    members = status.get("members")
+    """Whether a peer's report has a committed membership without this node, from after its addition.
+
+    NB: the end of this node's log doesn't matter. It may have the removal without knowing that it is
+    committed, or changes that never will be.
+    """
+    members, added_at = status.get("members"), node.added_at
     return (
-        _members_index(status) > node.membership_since
+        added_at is not None
+        and _members_index(status) > added_at
         and isinstance(members, list)
         and node.node_id not in members
-        and node.node_id in node.membership.members
     )

@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from raftkv.testing.launcher import free_ports
-from tests.cluster.harness import Cluster, Node, running
+from tests.cluster.harness import LONG_ELECTION_TIMEOUT, Cluster, Node, running
 
 pytestmark = pytest.mark.cluster
 
@@ -168,3 +168,15 @@ async def test_a_node_that_was_removed_while_it_was_down_exits(tmp_path: Path) -
         n3.start()
         assert await n3.exit_code() == 0
         assert any("removed from the cluster" in event["event"] for event in n3.events())
+
+
+async def test_a_node_that_has_its_removal_in_its_log_exits(tmp_path: Path) -> None:
+    """After a start, it doesn't know that the entry is committed, and the leader no longer tells it."""
+    async with running(tmp_path, options=LONG_ELECTION_TIMEOUT) as cluster:
+        leader = await cluster.leader()
+        removed = cluster.others(leader)[0]
+        reply = await cluster.request("DELETE", leader, f"/v1/cluster/members/{removed.name}?timeout=20s")
+        assert reply.status == 200
+        assert await removed.exit_code() == 0
+        removed.start()
+        assert await removed.exit_code() == 0

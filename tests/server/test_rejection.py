@@ -5,9 +5,14 @@ from __future__ import annotations
 from types import SimpleNamespace
 from typing import Any
 
+import pytest
+
+from raftkv.consensus.log import Log
+from raftkv.consensus.membership import encode_membership
+from raftkv.consensus.node import Node
 from raftkv.consensus.replication import Progress
 from raftkv.consensus.roles import Follower, Leader
-from raftkv.consensus.types import Index, Membership, NodeId, Run
+from raftkv.consensus.types import Entry, EntryKind, HardState, Index, Membership, NodeId, Run, Term
 from raftkv.errors import StartError
 from raftkv.ports import PeerView
 from raftkv.server.rejection import RejectionMonitor
@@ -19,11 +24,11 @@ WRONG_DATA = (CloseCode.WRONG_DATA, "older copy")
 
 
 class Process:
-    def __init__(self, *voters: str) -> None:
+    def __init__(self, *voters: str, node: Node | None = None) -> None:
         runs = tuple((NodeId(voter), Run(f"disk of {voter}", 1, "x")) for voter in sorted(voters))
         membership = Membership(Membership.of(*voters).voters, runs=runs)
-        self.node: Any = SimpleNamespace(
-            node_id=N1, membership=membership, membership_since=5, leader=None, role=Follower(None, 0.0)
+        self.node: Any = node or SimpleNamespace(
+            node_id=N1, membership=membership, added_at=5, leader=None, role=Follower(None, 0.0)
         )
         self.rejecting: dict[NodeId, tuple[CloseCode, str]] = {}
         self.statuses: dict[NodeId, dict[str, Any]] = {}
@@ -90,6 +95,36 @@ async def test_a_later_committed_list_without_it_is_evidence() -> None:
     process.node.leader = None
     await process.look_for(10)
     assert (process.removed, process.failures) == (1, [])
+
+
+WITH, WITHOUT = Membership.of("n1", "n2", "n3"), Membership.of("n2", "n3")
+NAMESAKE = Membership(WITH.voters, runs=((N1, Run("lost", 1, "x")),))
+
+
+@pytest.mark.parametrize(
+    ("memberships", "removed"),
+    [
+        pytest.param([WITH, WITHOUT], 1, id="its removal, not known to be committed"),
+        pytest.param([WITH, WITH, WITH], 1, id="its own changes as a leader that was cut off"),
+        pytest.param([WITH, WITHOUT, WITH], 0, id="its return, which the peer doesn't know yet"),
+        pytest.param([NAMESAKE], 0, id="an earlier node with its id"),
+        pytest.param([WITHOUT], 0, id="nothing about it"),
+    ],
+)
+@in_virtual_time
+async def test_a_removal_is_noticed_whatever_the_log_ends_with(
+    memberships: list[Membership], removed: int
+) -> None:
+    entries = [
+        Entry(Index(index), Term(1), EntryKind.CONFIG, 0, encode_membership(membership))
+        for index, membership in enumerate(memberships, start=1)
+    ]
+    state = HardState(Term(1), None)
+    node = Node(N1, WITHOUT, uniform=min, now_ms=0, hard_state=state, log=Log(entries), directory="own")
+    process = Process("n1", node=node)
+    process.statuses[N2] = {"members_index": 2, "members": ["n2", "n3"]}
+    await process.look_for(10)
+    assert process.removed == removed
 
 
 @in_virtual_time
