@@ -36,7 +36,7 @@ class Form:
 
 
 def _dump_json(document: Any) -> bytes:
-    return orjson.dumps(document) + b"\n"
+    return orjson.dumps(document, option=orjson.OPT_APPEND_NEWLINE)
 
 
 def _dump_msgpack(document: Any) -> bytes:

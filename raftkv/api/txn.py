@@ -14,6 +14,7 @@ from raftkv.api.response import Response
 from raftkv.api.routes import Routes, fields, structured
 from raftkv.api.schema import FLAG, Schema, array, component, number, or_null, record, text
 from raftkv.database.batches import BatchPart, apply_batch
+from raftkv.database.large_requests import let_others_pass, read_bytes, within_read_limit
 from raftkv.errors import (
     BadRequest,
     DiskFull,
@@ -31,8 +32,8 @@ routes = Routes("transactions", are_large=True)
 _RESULTS: Schema = {"results": or_null(array(RESULT))}  # null: see ``_NOT_KEPT``
 _OUTCOMES_AT_ONCE = 1_000
 _NOT_KEPT = (
-    "this request was applied at revision {}, when it first arrived with this idempotency key. Its results "
-    "were too large to be stored: read what you need again"
+    "this request was applied at revision {}, but its results were too large to be returned, or stored "
+    "for a retry: read what you need again"
 )
 
 
@@ -55,15 +56,20 @@ async def transact(request: Request) -> Response:
     document = await request.document(limits.max_request_bytes)
     encoder = Encoder(limits, limits.max_txn_operations)
     command = encoder.txn(document)
+    deletes = certain_deletions(document)
     request.note(command)
+    await let_others_pass(len(command))
     result = await request.database.transact(
         command,
         deadline=request.deadline,
         adds_bytes=encoder.adds_bytes,
-        deletes=certain_deletions(document),
+        deletes=deletes,
         idempotency_key=request[IDEMPOTENCY_KEY],
     )
+    size_bytes = read_bytes(result)
+    await let_others_pass(size_bytes)
     outcome = txn_outcome(document, result, request.form.fields)
+    await let_others_pass(size_bytes)
     return _respond(request, {"revision": result.revision, **outcome})
 
 
@@ -97,13 +103,15 @@ async def batch(request: Request) -> Response:
         adds_bytes=encoder.adds_bytes,
         idempotency_key=request[IDEMPOTENCY_KEY],
     )
-    if result.results is None:
+    kept, size_bytes = (None, 0) if result.results is None else within_read_limit(result.results)
+    if kept is None:
         return _respond(request, {"revision": result.revision, "results": None})
     results: list[Any] = []
     for start in range(0, len(operations), _OUTCOMES_AT_ONCE):
         some = slice(start, start + _OUTCOMES_AT_ONCE)
-        results += outcomes(operations[some], result.results[some], request.form.fields)
+        results += outcomes(operations[some], kept[some], request.form.fields)
         await asyncio.sleep(0)
+    await let_others_pass(size_bytes)
     return _respond(request, {"revision": result.revision, "results": results})
 
 

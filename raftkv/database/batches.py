@@ -10,11 +10,13 @@ from typing import Any, NamedTuple
 import msgpack
 
 from raftkv.database.database import Database
+from raftkv.database.large_requests import let_others_pass, read_bytes, within_read_limit
 from raftkv.errors import Outcome, RaftkvError, ShardMoved
 from raftkv.kv.client_tokens import client_token, parse_token
 from raftkv.kv.results import BatchResult, Reason, Rejected, unpack_result
 from raftkv.kv.ring import SHARDS
 from raftkv.kv.shards import CrossShard
+from raftkv.kv.work import MAX_READ_BYTES
 
 _MAX_PARTS = 10_000
 _PAUSE_S = 0.005  # while a shard is served by no group
@@ -45,7 +47,7 @@ async def apply_batch(
         for part in parts:
             database.authorize(part.command)  # all of them before the first is applied
     results: list[Any] | None = []
-    applied, revision = 0, 0
+    applied = revision = total_bytes = 0
     for number, part in enumerate(parts):
         if number:
             await asyncio.sleep(0)  # others are served, even if the result was there at once
@@ -64,6 +66,10 @@ async def apply_batch(
         applied += part.operations
         revision = result.revision
         results = None if results is None or result.results is None else [*results, *result.results]
+        total_bytes += (size_bytes := read_bytes(result))
+        if results is not None and total_bytes > MAX_READ_BYTES:  # don't keep what can't be returned
+            results, total_bytes = within_read_limit(results)
+        await let_others_pass(size_bytes)
     return BatchResult(None if results is None else tuple(results), revision)
 
 

@@ -82,7 +82,7 @@ class Reads:
         """
         if self._machine.shards is not None:
             self.sharding.take(key)
-            revision = self.sharding.revision(key, key + b"\0", revision)
+            revision = revision and self.sharding.revision(key, key + b"\0", revision)
         if not revision:
             return self._store.get(key)
         check_reached(self._store, revision)

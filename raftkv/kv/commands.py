@@ -171,11 +171,11 @@ def encode_increment(key: bytes, by: int) -> bytes:
 def encode_txn(compares: Sequence[Compare], then: Sequence[bytes], otherwise: Sequence[bytes]) -> bytes:
     """``then``, ``otherwise``: encoded PUT, DELETE, GET, RANGE, DELETE_RANGE, INCREMENT and TXN."""
     packed = [(each.key, each.end, int(each.target), int(each.relation), each.operand) for each in compares]
-    return b"\x94\x09" + _pack(*packed) + _spliced(then) + _spliced(otherwise)
+    return b"".join([b"\x94\x09", _pack(*packed), *_array(then), *_array(otherwise)])
 
 
 def encode_batch_of(commands: Sequence[bytes]) -> bytes:
-    return b"\x92\x0a" + _spliced(commands)
+    return b"".join([b"\x92\x0a", *_array(commands)])
 
 
 def encode_puts(puts: Iterable[tuple[bytes, bytes]]) -> bytes:
@@ -214,11 +214,11 @@ def encode_step(step: int, *arguments: Any) -> bytes:
     return _pack(17, step, *arguments)
 
 
-def _spliced(commands: Sequence[bytes]) -> bytes:
-    """A msgpack array of commands that are already encoded."""
-    packer = msgpack.Packer(autoreset=False)
-    packer.pack_array_header(len(commands))
-    return bytes(packer.bytes()) + b"".join(commands)
+def _array(commands: Sequence[bytes]) -> list[bytes]:
+    """The pieces of a msgpack array of encoded commands. Join them only once: each copy of a megabyte needs
+    new memory, which takes a millisecond or more.
+    """
+    return [_packer.pack_array_header(len(commands)), *commands]
 
 
 def _encode_condition(condition: Condition | None) -> tuple[int, tuple[int, ...]] | None:
@@ -244,7 +244,7 @@ def encode_batch(batch: BatchId, commands: Sequence[bytes], work_limit: int = MA
     for part in (BATCH_VERSION, batch.node, batch.incarnation, batch.seq, batch.low, work_limit):
         packer.pack(part)
     packer.pack_array_header(len(commands))
-    return bytes(packer.bytes()) + b"".join(commands)
+    return b"".join([packer.bytes(), *commands])
 
 
 def decode_batch(data: bytes) -> tuple[BatchId, int, list[Any]]:

@@ -97,12 +97,12 @@ class History:
     def extend_puts(self, changes: Sequence[Change]) -> None:
         """``extend`` for changes that delete no key, which are nearly all changes on a busy node."""
         if len(changes) >= _MANY:
-            # NB: the CRC of joined parts equals that of the parts one after the other.
-            data = b"".join([part for _, key, _, new in changes for part in (key, new) if part is not None])
-            room = self._room - len(data) - len(changes) * _TUPLE_BYTES
+            parts = [part for _, key, _, new in changes for part in (key, new) if part is not None]
+            room = self._room - sum(map(len, parts)) - len(changes) * _TUPLE_BYTES
             if room > 0:  # else one of the changes begins a new block
                 self._last += changes
-                self._room, self.checksum = room, crc32(data, self.checksum)
+                # NB: the CRC of joined parts equals that of the parts one after the other.
+                self._room, self.checksum = room, crc32(b"".join(parts), self.checksum)
                 return
         self.extend(changes)
 

@@ -114,6 +114,9 @@ class Txn:
             raise malformed("unknown command")
         self._work.spend(OPERATION)
         match command:
+            # NB: the most frequent one. Patterns with classes take as long as the put itself.
+            case [Opcode.PUT, key, value, None, None] if type(key) is type(value) is bytes:
+                return self._put(key, value, None, None)
             case [Opcode.PUT, bytes(key), bytes(value), None | str() as content_type, condition]:
                 return self._put(key, value, content_type, condition)
             case [

@@ -114,18 +114,19 @@ def encode(salt: int, record_type: RecordType, group: int, fixed: bytes, data: b
     length = len(fixed) + len(data)
     if not 0 < length <= MAX_PAYLOAD_BYTES:
         raise ValueError(f"a record's payload must be 1-{MAX_PAYLOAD_BYTES} bytes, got {length}")
-    payload = fixed + data
     padding = _PADDING[-(HEADER_BYTES + length) % ALIGNMENT_BYTES]
     mask = 0
-    if length >= _LONG_RUN_BYTES and bytes(_LONG_RUN_BYTES) in payload:
-        mask = _mask_for(payload)
-        payload = payload.translate(_mask_table(mask))
-    header = _HEADER.pack(length, _extend(_crc(payload), padding), group, record_type, mask)
-    return b"".join((header, _U32.pack(_extend(salt, header)), payload, padding))
+    # NB: ``data`` may have megabytes, so it is copied only once.
+    if length >= _LONG_RUN_BYTES and (_LONG_ZEROS in data or _LONG_ZEROS in fixed + data[:_LONG_RUN_BYTES]):
+        mask = _mask_for(fixed + data)
+        fixed, data = fixed.translate(_mask_table(mask)), data.translate(_mask_table(mask))
+    header = _HEADER.pack(length, _extend(_extend(_crc(fixed), data), padding), group, record_type, mask)
+    return b"".join((header, _U32.pack(_extend(salt, header)), fixed, data, padding))
 
 
 # A quarter of a sector. A sector without such a run has at least three nonzero bytes, even before padding.
 _LONG_RUN_BYTES = SECTOR_BYTES // 4
+_LONG_ZEROS = bytes(_LONG_RUN_BYTES)
 
 
 def _mask_for(payload: bytes) -> int:

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import argparse
 import asyncio
+import gc
 import os
 import time
 from collections.abc import Sequence
@@ -55,21 +56,27 @@ async def probe(cluster: Cluster, node: Node, latencies: Latencies) -> None:
             await asyncio.sleep(PROBE_PAUSE_S)
 
 
-async def send(node: Node, method: str, path: str, document: object) -> str:
+async def send(node: Node, method: str, path: str, body: bytes | None) -> str:
     """Send a request, and return the status. Uses curl, so that a large response doesn't delay the probes."""
     command = ["curl", "--silent", "--output", os.devnull, "--write-out", "%{http_code}", "--globoff"]
     command += ["--max-time", str(REQUEST_TIMEOUT_S), "--request", method, f"{node.url}{path}"]
-    if document is not None:
+    if body is not None:
         command += ["--header", "Content-Type: application/json", "--data-binary", "@-"]
     process = await asyncio.create_subprocess_exec(
         *command, stdin=asyncio.subprocess.PIPE, stdout=asyncio.subprocess.PIPE
     )
-    output, _ = await process.communicate(None if document is None else orjson.dumps(document))
+    output, _ = await process.communicate(body)
     return output.decode()
 
 
 async def measure(cluster: Cluster, oldest: int, delays_ms: dict[str, list[float]]) -> list[str]:
     """Send every kind of request, and add how long others were delayed. Return what else went wrong."""
+    # NB: pauses of this process would count as delays. Collecting its garbage takes 50 ms.
+    requests = [
+        (name, method, path, None if document is None else orjson.dumps(document))
+        for name, method, path, document in each(oldest)
+    ]
+    gc.disable()
     latencies = Latencies()
     leader, before = await cluster.leader(), await terms(cluster)
     probes = [asyncio.create_task(probe(cluster, node, latencies)) for node in cluster.nodes]
@@ -78,9 +85,9 @@ async def measure(cluster: Cluster, oldest: int, delays_ms: dict[str, list[float
         started_s = time.perf_counter()
         await asyncio.sleep(IDLE_S)
         say(f"{max(latencies.between(started_s, time.perf_counter())):7.1f} ms  without other requests")
-        for name, method, path, document in each(oldest):
+        for name, method, path, body in requests:
             started_s = time.perf_counter()
-            status = await send(leader, method, path, document)
+            status = await send(leader, method, path, body)
             took_ms = (time.perf_counter() - started_s) * 1000
             await asyncio.sleep(SETTLE_S)  # followers apply it after the response
             longest_ms = max(latencies.between(started_s, time.perf_counter()))
@@ -88,6 +95,7 @@ async def measure(cluster: Cluster, oldest: int, delays_ms: dict[str, list[float
             delays_ms.setdefault(name, []).append(longest_ms)
         after = await terms(cluster)
     finally:
+        gc.enable()
         errors = await cancel_all(probes)
     if before != after or len(before) != 1:
         missed.append(f"there were elections: terms {sorted(before)} before, {sorted(after)} after")

@@ -143,3 +143,17 @@ def test_all_items_that_may_be_asked_for_can_be_had(full: RestNode, client: Conn
     for path, document in (("/v1/txn", {"then": ranges}), ("/v1/batch", {"ops": ranges})):
         reply = post(client, path, document)
         assert [len(each["get"]["items"]) for each in reply.json["results"]] == [1_000] * 3
+
+
+def test_all_parts_of_a_batch_together_return_no_more_than_one_request(
+    client: Connection, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("raftkv.database.large_requests.MAX_READ_BYTES", 6_000)
+    put, get = {"put": {"key": "k", "value": "0123456789"}}, {"get": {"key": "k"}}
+    results = post(client, "/v1/batch", {"ops": [put, *[get] * 900, put]}).json["results"]
+    assert [next(iter(each)) for each in results] == ["put", *["get"] * 600, *["error"] * 300, "put"]
+    assert results[-2]["error"]["code"] == "too_large"
+    # A transaction that was applied must not look as if it had failed.
+    outcome = post(client, "/v1/batch", {"ops": [*[get] * 600, {"txn": {"then": [put, get]}}]}).json
+    assert outcome["results"] is None
+    assert "was applied" in outcome["detail"]

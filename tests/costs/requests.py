@@ -116,6 +116,8 @@ def batches() -> Iterator[tuple[str, list[Any]]]:
     yield "deletes", [{"delete": {"key": f"p/{number}"}} for number in range(BATCH)]
     yield "increments", [{"increment": {"key": f"n/{number}"}} for number in range(BATCH)]
     yield "ttls", [{"put": {"key": f"m/{number}", "value": "", "ttl": "9m"}} for number in range(BATCH)]
+    small = [{"get": {"key": "none"}}] * 493
+    yield "large reads", [*({"get": {"key": f"big/{number}"}} for number in range(7)), *small] * 20
     yield "ranges", [{"get": {"prefix": "k/", "limit": 4}}] * 70
 
 

@@ -1,0 +1,46 @@
+"""Keeps requests that read or write megabytes from delaying others."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Sequence
+from typing import Any
+
+from raftkv.kv.results import BatchResult, GetResult, RangeResult, Reason, Rejected, TxnResult
+from raftkv.kv.work import MAX_READ_BYTES
+
+_LARGE_BYTES = 256 << 10
+_S_PER_BYTE = 0.004 / (1 << 20)  # about as long as a step takes, on the leader and then on the followers
+
+
+async def let_others_pass(size_bytes: int) -> None:
+    """Pause between two steps of a large request. Other requests need several passes of the event loop, so
+    they would wait for all steps otherwise: parsing, writing, applying and responding.
+    """
+    if size_bytes > _LARGE_BYTES:
+        await asyncio.sleep(size_bytes * _S_PER_BYTE)
+
+
+def read_bytes(result: object) -> int:
+    """The size of the keys and values that an operation has read."""
+    if type(result) is GetResult:
+        return 0 if result.item is None else len(result.item.value)
+    if type(result) is RangeResult:
+        return sum(len(key) + len(item.value) for key, item in result.items)
+    return sum(map(read_bytes, result.results or ())) if isinstance(result, (TxnResult, BatchResult)) else 0
+
+
+def within_read_limit(results: Sequence[Any]) -> tuple[list[Any] | None, int]:
+    """The results of all parts of a batch, with errors for reads beyond the limit of one request; and the
+    bytes that the others have read. None: a transaction is beyond it, and an error would deny its writes.
+    """
+    kept, total_bytes = list(results), 0
+    detail = f"more than {MAX_READ_BYTES} bytes would be read at once"
+    for index, size_bytes in enumerate(map(read_bytes, results)):
+        if total_bytes + size_bytes <= MAX_READ_BYTES:
+            total_bytes += size_bytes
+        elif type(results[index]) is TxnResult:
+            return None, 0
+        else:
+            kept[index] = Rejected(Reason.ANSWER_TOO_LARGE, detail, results[index].revision)
+    return kept, total_bytes
