@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import signal
 
 import pytest
@@ -19,6 +20,12 @@ def pytest_addoption(parser: pytest.Parser) -> None:
         action="store_true",
         help="renew the expected output in tests/scripts; read the diff before you commit it",
     )
+
+
+def pytest_collection_finish() -> None:
+    """Thousands of tests and their modules stay until the end: don't search them for garbage each time."""
+    gc.freeze()
+    gc.set_threshold(10_000)
 
 
 @pytest.fixture

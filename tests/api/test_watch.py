@@ -297,6 +297,7 @@ def test_only_so_many(loop_thread: LoopThread) -> None:
     node.close()
 
 
+@pytest.mark.slow
 def test_who_takes_nothing_is_cut_off(loop_thread: LoopThread) -> None:
     """And all that waits for it meanwhile is one piece."""
     node = RestNode(loop_thread, replace(LIMITS, max_watch_stall_ms=200.0))

@@ -47,6 +47,7 @@ def restore(node: RestNode, *, bump: int) -> None:
     node.restart(FakeService(restored, cluster_id="new", previous_cluster_ids=("old",)))
 
 
+@pytest.mark.slow
 def test_a_node_of_another_cluster_is_not_used(nodes: tuple[RestNode, RestNode]) -> None:
     one, two = nodes
     cluster = of(one, two)

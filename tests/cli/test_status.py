@@ -31,6 +31,7 @@ def follower(**more: Any) -> Stub:
     return Stub("n2", status=report("n2", "follower", 3, "n1"), **more)
 
 
+@pytest.mark.slow
 def test_a_line_a_node_dead_ones_too() -> None:
     with running(follower(), leader(), Stub(fail=CUT), Stub(fail=HANG)) as (two, one, cut, mute):
         endpoints = f"{two.url},{one.url},{cut.url},{mute.url},{dead_url()}"

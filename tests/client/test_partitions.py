@@ -238,6 +238,7 @@ async def test_a_worker_whose_registration_is_deleted_joins_again() -> None:
         await crew.until(lambda: gained(crew) > COUNT and crew.is_even())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(scaled(3)))
 def test_no_partition_has_two_owners_whatever_happens(seed: int) -> None:
     @in_quick_time

@@ -76,6 +76,7 @@ def test_a_client_with_a_certificate(node: RestNode, monkeypatch: pytest.MonkeyP
         assert users_of(node) == ["alice"]
 
 
+@pytest.mark.slow
 def test_what_does_not_fit_is_said(node: RestNode, plain: RestNode, tmp_path: Path) -> None:
     other, alice = ca("another").issue_user("mallory"), user_files()
     cases = [

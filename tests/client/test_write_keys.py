@@ -66,6 +66,7 @@ async def test_what_was_given_up_is_settled_too() -> None:
         assert (last.seq, last.low) == (2, 2)
 
 
+@pytest.mark.slow
 @in_connected_time
 async def test_a_write_is_not_sent_again_when_its_key_may_be_forgotten(
     monkeypatch: pytest.MonkeyPatch,

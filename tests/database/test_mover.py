@@ -92,6 +92,7 @@ async def test_what_belongs_to_a_shard_moves_along() -> None:
     assert target.database.item(b"job") is None
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(scaled(20)))
 @in_virtual_time
 async def test_moves_under_load_with_lost_connections(seed: int) -> None:

@@ -196,6 +196,7 @@ def test_three_groups_and_three_moves() -> None:
     assert found[1:] == (None, 0)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("group", ["a", "b"])
 def test_a_group_that_is_restored_from_a_backup(group: str) -> None:
     found = search(2, 2, restored=group)

@@ -61,6 +61,7 @@ class Process:
             node_id=N1,
             membership=membership,
             membership_since=Index(0),
+            possible_memberships=[membership],
             leader=N2,
             commit_index=Index(0),
             role=None,

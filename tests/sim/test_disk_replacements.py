@@ -5,6 +5,8 @@ from __future__ import annotations
 from pathlib import Path
 from random import Random
 
+import pytest
+
 from raftkv.consensus.types import Entry, EntryKind, Index, Term
 from raftkv.sim.durable import DurableState
 from raftkv.sim.files import SimFiles, Tear
@@ -27,6 +29,7 @@ def test_the_others_are_as_they_were_drawn() -> None:
     assert sum(with_founding(plan, Random(seed)) is plan for seed, plan in enumerate(plans)) > 25
 
 
+@pytest.mark.slow
 def test_founders_create_their_cluster_under_faults() -> None:
     """... and it serves them: each run ends with that."""
     seeds = [seed for seed in range(200) if FOUNDER_FAULT in dict(Simulation(seed).plan.faults)][:6]

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 
+import pytest
 from click.testing import CliRunner
 
 from raftkv.cli import main
@@ -25,6 +26,7 @@ def test_no_seed_fails() -> None:
     assert played < 99, f"a store whose shards stay is safe, too: {probes}"
 
 
+@pytest.mark.slow
 def test_a_seed_gives_the_same_trace() -> None:
     assert play_groups(5, groups=2).digest == play_groups(5, groups=2).digest
 

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from random import Random
 
+import pytest
+
 from raftkv.consensus.membership import encode_membership
 from raftkv.consensus.types import Entry, EntryKind, Index, Membership, NodeId, Term
 from raftkv.sim.checks import Checks
@@ -48,6 +50,7 @@ def test_every_change_is_drawn() -> None:
     assert drawn == {"AddLearner", "Promote", "Remove", "Move"}
 
 
+@pytest.mark.slow
 def test_members_change_in_some_runs() -> None:
     """... and clients are served by those who are members then: each run ends with that."""
     seeds = [seed for seed in range(60) if Simulation(seed).plan.spares][:6]
