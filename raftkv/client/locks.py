@@ -133,7 +133,7 @@ class Held:
         losing = asyncio.create_task(kept.wait_lost())
         try:
             await asyncio.wait({waiting, losing}, return_when=asyncio.FIRST_COMPLETED)
-            if not waiting.done():
+            if not waiting.done() or (kept.lost and not waiting.exception()):  # the response may be old
                 raise LockLost(f"the place in the queue for {self} was lost: {kept.why_lost}")
             return waiting.result()
         finally:
