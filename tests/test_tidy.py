@@ -245,6 +245,8 @@ def dead_links(source: Source) -> Iterator[str]:
 
 def sleeps(source: Source) -> Iterator[str]:
     """Calls of anything named sleep, but ``sleep(0)``, which only lets others run."""
+    if source.path.startswith("tests/programs/"):  # simulated programs, in virtual time
+        return
     within: dict[int, str] = {}
     for node in source.nodes:  # outer functions come first: the innermost name stays
         if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef):

@@ -282,8 +282,10 @@ def _has_arrived(transport: Any) -> bool:
     """Whether there is data that the connection hasn't received yet: in the kernel, or in its TLS layer."""
     if transport.get_extra_info("has_arrived"):
         return True
+    if (socket := transport.get_extra_info("socket")) is None:  # a simulated connection
+        return False
     poll = select.poll()
-    poll.register(transport.get_extra_info("socket").fileno(), select.POLLIN)
+    poll.register(socket.fileno(), select.POLLIN)
     return bool(poll.poll(0))
 
 

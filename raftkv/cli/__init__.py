@@ -45,6 +45,7 @@ COMMANDS = {
     "verify": "raftkv.cli.verify:verify",
     "simulate": "raftkv.cli.simulate:simulate",
     "compare": "raftkv.cli.compare:compare",
+    "trace": "raftkv.cli.trace:trace",
     "bench": "raftkv.cli.bench:bench",
     "completion": "raftkv.cli.completion:completion",
 }

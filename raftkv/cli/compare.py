@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 from dataclasses import asdict
+from pathlib import Path
 
 import click
 
 from raftkv.cli.options import output_option
 from raftkv.cli.output import print_json, print_rows
+from raftkv.cli.trace import record_option, write_trace
 
 
 def _names(ctx: click.Context, parameter: click.Parameter, incomplete: str) -> list[str]:
@@ -19,13 +21,16 @@ def _names(ctx: click.Context, parameter: click.Parameter, incomplete: str) -> l
 @click.command()
 @click.argument("name", metavar="[SCENARIO]", required=False, shell_complete=_names)
 @output_option
-def compare(name: str | None, output: str) -> None:
+@record_option
+def compare(name: str | None, output: str, record: Path | None) -> None:
     """Compare Raft and Paxos in a short SCENARIO, message by message.
 
     Without SCENARIO, list the scenarios. No cluster is needed.
     """
     from raftkv.sim.compare import ALGORITHMS, SCENARIOS, play  # noqa: PLC0415 - not for other commands
 
+    if name is None and record is not None:
+        raise click.UsageError(f"--record needs a scenario: choose one of {', '.join(SCENARIOS)}")
     if name is None:
         rows = [(scenario.name, scenario.summary) for scenario in SCENARIOS.values()]
         if output == "json":
@@ -36,6 +41,8 @@ def compare(name: str | None, output: str) -> None:
     if name not in SCENARIOS:
         raise click.BadParameter(f"there is no scenario {name!r}: choose one of {', '.join(SCENARIOS)}")
     recordings = {algorithm: play(SCENARIOS[name], algorithm) for algorithm in ALGORITHMS}
+    if record is not None:
+        write_trace(record, recordings.values())
     if output == "json":
         print_json({algorithm: asdict(each) for algorithm, each in recordings.items()})
         return

@@ -10,8 +10,8 @@ from rich.constrain import Constrain
 from rich.table import Table
 from rich.text import Text
 
-from raftkv.cli.ladder import Ladder
 from raftkv.sim.compare import Scenario
+from raftkv.sim.ladder import Ladder
 from raftkv.sim.recording import Recording
 
 MAX_LINE = 100  # characters of prose

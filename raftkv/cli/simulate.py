@@ -8,15 +8,18 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from functools import partial
 from hashlib import blake2b
+from pathlib import Path
 from typing import TYPE_CHECKING
 
 import click
 
 from raftkv.cli.output import Failure, on_terminal
+from raftkv.cli.trace import record_option, write_trace
 
 if TYPE_CHECKING:
     from raftkv.sim.report import Report
     from raftkv.sim.shrink import Shrunk
+    from raftkv.sim.story import Story
 
 SHOWN_FAILURES = 5
 
@@ -41,6 +44,7 @@ SHOWN_FAILURES = 5
 @click.option("--only", metavar="N,N...", help="Inject only these failures of a single seed, by number.")
 @click.option("--trace", is_flag=True, help="Show the end of each trace, not only of failed runs.")
 @click.option("--probes", is_flag=True, help="Show how often each rare case occurred. Fail if one never did.")
+@record_option
 def simulate(
     *,
     seeds: int,
@@ -51,6 +55,7 @@ def simulate(
     only: str | None,
     trace: bool,
     probes: bool,
+    record: Path | None,
 ) -> None:
     """Test simulated clusters under failures.
 
@@ -63,8 +68,12 @@ def simulate(
     chosen = _numbers(only)
     if chosen is not None and seeds != 1:
         raise click.UsageError("--only needs a single seed: add --seeds 1 --from SEED.")
+    if record is not None and seeds != 1:
+        raise click.UsageError("--record needs a single seed: add --seeds 1 --from SEED.")
     if probes and groups > 1:
         raise click.UsageError("--probes is for clusters without --groups.")
+    if record is not None:
+        write_trace(record, [_story(first, chosen, consensus, groups)])
     started = time.perf_counter()
     total = _play(first, seeds, jobs=jobs, only=chosen, consensus=consensus, groups=groups, trace=trace)
     seconds = time.perf_counter() - started
@@ -81,6 +90,14 @@ def simulate(
     if total.failures:
         shown = ", ".join(map(str, total.failures[:20])) + (", ..." if len(total.failures) > 20 else "")
         raise Failure(f"failing seeds: {shown}")
+
+
+def _story(seed: int, only: frozenset[int] | None, consensus: str, groups: int) -> Story:
+    from raftkv.sim.groups import Store  # noqa: PLC0415
+    from raftkv.sim.report import record  # noqa: PLC0415
+    from raftkv.sim.run import Simulation  # noqa: PLC0415
+
+    return record(Simulation(seed, only, consensus) if groups == 1 else Store(seed, groups, only, consensus))
 
 
 def _numbers(only: str | None) -> frozenset[int] | None:

@@ -153,7 +153,7 @@ class KeptLease(Background):
                 await self._calls.revoke(self._lease, timeout=timeout)
 
     def _lose(self, reason: str) -> None:
-        self._why_lost = f"{reason}, {datetime.now(UTC):%Y-%m-%d %H:%M:%S} UTC"
+        self._why_lost = f"{reason}, {datetime.fromtimestamp(time.time(), UTC):%Y-%m-%d %H:%M:%S} UTC"
         self._lost.set()
 
     async def _keep(self, lease: int) -> None:

@@ -137,6 +137,15 @@ class Environment(Protocol):
 
 
 @dataclass(frozen=True, slots=True)
+class Intervals:
+    """How often a node does its periodic work. Only simulations change them."""
+
+    status_s: float = 0.25  # reports to the other nodes
+    housekeeping_s: float = 0.1  # the maximum delay after which an expired lease is noticed
+    disk_space_s: float = 0.25
+
+
+@dataclass(frozen=True, slots=True)
 class NodeCore:
     """What the parts of a node share."""
 

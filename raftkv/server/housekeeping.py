@@ -21,7 +21,6 @@ from raftkv.transport.wire.frames import PROTOCOL_VERSION
 
 logger = get_logger(__name__)
 
-LOOK_S = 0.1  # the maximum delay after which an expired lease is noticed
 _TIMEOUT_S = 5.0
 _MAX_TIME_LOST_MS = 10_000
 _RESTART_S = 30.0  # members that are down for less count as restarting
@@ -74,11 +73,11 @@ class Housekeeping:
                 retry_after_ms=1000,
             ) from None
 
-    async def run(self) -> None:
+    async def run(self, interval_s: float) -> None:
         """Run until cancelled."""
         machine, loop = self._machine, asyncio.get_running_loop()
         while True:
-            await asyncio.sleep(LOOK_S)
+            await asyncio.sleep(interval_s)
             try:
                 while (command := self._next_command()) is not None:
                     await self._core.driver.propose(command, loop.time() + _TIMEOUT_S)

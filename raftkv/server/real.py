@@ -115,7 +115,7 @@ class RestFrontEnd:
     def __init__(self, config: Config, database: Database, certificates: Certificates | None) -> None:
         self._listen = config.listen
         self._audit = None if config.audit_log is None else AuditLog(config.audit_log, config.node_id)
-        self._api = RestServer(database, _limits(config), self._audit)
+        self._api = RestServer(database, limits_of(config), self._audit)
         self._acceptor = client_acceptor(self._api, certificates, self._api.clients.make_room)
 
     async def open(self) -> None:
@@ -138,7 +138,7 @@ class RestFrontEnd:
             await self._audit.close()
 
 
-def _limits(config: Config) -> Limits:
+def limits_of(config: Config) -> Limits:
     return Limits(
         max_key_bytes=config.max_key_bytes,
         max_value_bytes=config.max_value_bytes,

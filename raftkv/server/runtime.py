@@ -23,7 +23,7 @@ from raftkv.replica.waiting import ReplicaLimits
 from raftkv.server import start
 from raftkv.server.creation import Founder, admission, decode_answer, encode_answer
 from raftkv.server.driver import Driver
-from raftkv.server.environment import Environment, FrontEnd, NodeCore, Peers
+from raftkv.server.environment import Environment, FrontEnd, Intervals, NodeCore, Peers
 from raftkv.server.exposure import warn_if_exposed
 from raftkv.server.housekeeping import Housekeeping
 from raftkv.server.members import Members
@@ -43,7 +43,6 @@ logger = get_logger(__name__)
 EXIT_BROKEN = 70  # sysexits EX_SOFTWARE: a broken invariant
 
 _PROGRESS_EVENT_S = 15.0  # interval of the progress events of watches
-_STATUS_S = 0.25  # interval of the status reports to the other nodes
 
 
 class NodeRuntime:
@@ -57,8 +56,9 @@ class NodeRuntime:
         *,
         limits: Limits = Limits(),
         replica_limits: ReplicaLimits = ReplicaLimits(),
+        intervals: Intervals = Intervals(),
     ) -> None:
-        self._config, self._environment = config, environment
+        self._config, self._environment, self._intervals = config, environment, intervals
         self._is_first_start = len(begin.identity.runs) == 1  # in its cluster
         self._failure: StartError | None = None
         self._stopping = asyncio.Event()
@@ -162,8 +162,10 @@ class NodeRuntime:
         """Run until the node is stopped or fails (``StartError``). ``on_open``: when it accepts requests."""
         front_end = self._environment.front_end(self.database)
         jobs = [
-            *(self._report_status(), self._housekeeping.run(), self._space.run(), self._send_progress()),
-            *(self._warn_if_exposed(), self._move_shards()),
+            self._report_status(),
+            self._housekeeping.run(self._intervals.housekeeping_s),
+            self._space.run(self._intervals.disk_space_s),
+            *(self._send_progress(), self._warn_if_exposed(), self._move_shards()),
         ]
         if self._environment.certificates is not None:
             jobs.append(self._environment.certificates.follow())
@@ -213,7 +215,7 @@ class NodeRuntime:
                 self._comparison.compare(self._network.views())
             except Exception:  # later reports may succeed
                 logger.exception("Status report failed")
-            await asyncio.sleep(_STATUS_S)
+            await asyncio.sleep(self._intervals.status_s)
 
     async def _send_progress(self) -> None:
         while True:
@@ -227,7 +229,7 @@ class NodeRuntime:
             try:
                 return await self.database.accounts.require_everywhere(loop.time() + timeout_s)
             except RaftkvError:  # there is no quorum yet
-                await asyncio.sleep(_STATUS_S)
+                await asyncio.sleep(self._intervals.status_s)
 
     async def _move_shards(self) -> None:
         """While this node leads the home cluster of a sharded store."""
@@ -241,7 +243,7 @@ class NodeRuntime:
         """NB: without a token of its own, only a node that is up to date knows whether one is required."""
         accounts = self.database.accounts
         while not (accounts.required or accounts.settles()):  # noqa: ASYNC110 - nothing tells it
-            await asyncio.sleep(_STATUS_S)
+            await asyncio.sleep(self._intervals.status_s)
         warn_if_exposed(self._config, requires_credentials=accounts.required)
 
     # -- the end -------------------------------------------------------------------------------------------

@@ -26,7 +26,6 @@ logger = get_logger(__name__)
 
 _FULL, _FREE = "disk_full", "disk_free_bytes"  # in a node's status report
 
-_LOOK_S = 0.25
 _SMALL_BYTES = 1 << 20  # the reserve is large enough for a snapshot of this size
 _FREEING_S = 5.0  # for this long after a node could free space, others may still be freeing theirs
 _RETRY_S = 5.0  # after a snapshot that didn't fit, if nothing was deleted since
@@ -92,17 +91,17 @@ class DiskSpace:
         self._freeing_until_s = 0.0
         self._reserved_bytes = self._min_free_bytes
 
-    async def run(self) -> None:
+    async def run(self, interval_s: float) -> None:
         """Run until cancelled."""
-        await asyncio.gather(self._repeat(self.measure), self._repeat(self.make_room))
+        await asyncio.gather(self._repeat(self.measure, interval_s), self._repeat(self.make_room, interval_s))
 
-    async def _repeat(self, work: Callable[[], Awaitable[None]]) -> None:
+    async def _repeat(self, work: Callable[[], Awaitable[None]], interval_s: float) -> None:
         while True:
             try:
                 await work()
             except (StartError, SnapshotFailed) as error:
                 logger.warning("Can't free disk space, retrying", reason=str(error))
-            await asyncio.sleep(_LOOK_S)
+            await asyncio.sleep(interval_s)
 
     async def measure(self) -> None:
         """Measure the free space. Raises ``StartError``."""

@@ -170,7 +170,7 @@ class Checks:
         name, term = node.node_id, node.current_term
         self._world.probes["leader replaced"] += bool(self._leaders)
         self._leaders[term] = name
-        self._world.note(f"{name}@{term} leads")
+        self._world.tell(name, f"is elected leader of term {term}")
         votes = {voter: self._votes.get((term, voter)) for voter in self._disks}
         votes[name] = self._disks[name].hard_state.voted_for  # a single node sends no messages
         # NB: a Paxos candidate may have learned of these voters in this very turn.
@@ -242,6 +242,8 @@ class Checks:
             raise InvariantBroken(f"commit: {name} commits {after}, but its log ends before")
         if len(self.committed) > known:
             self._world.note(f"{name}@{node.current_term} commits {after}")
+            if self._world.has_details:
+                self._world.tell(name, f"commits entry {after}")
             # NB: a committed entry may change the membership in this same turn.
             self._halves = self._memberships.get(name, node.membership).halves
             if isinstance(node.role, Leader):

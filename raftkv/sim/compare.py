@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from raftkv.consensus.election import RaftElection
 from raftkv.consensus.paxos import PaxosElection
@@ -29,7 +29,7 @@ def play(scenario: Scenario, algorithm: str) -> Recording:
     """``algorithm``: one of ``ALGORITHMS``."""
     cluster = LockstepCluster(scenario.size, ALGORITHMS[algorithm])
     scenario.play(cluster)
-    return cluster.recording()
+    return replace(cluster.recording(), title=f"{scenario.name} with {algorithm.title()}")
 
 
 def _stale_hub(cluster: LockstepCluster) -> None:

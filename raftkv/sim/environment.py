@@ -12,8 +12,10 @@ from collections.abc import Callable
 from functools import partial
 from typing import TYPE_CHECKING, Any, TypeVar
 
+from raftkv.config import Config
 from raftkv.database import Database
 from raftkv.database.sharding import OtherGroups
+from raftkv.server.environment import FrontEnd
 from raftkv.sim.disk import THREAD_MS, SimDisk
 from raftkv.sim.loop import settle
 from raftkv.sim.peers import SimPeers
@@ -110,8 +112,9 @@ class SimEnvironment:
 
     certificates = None
 
-    def __init__(self, server: SimServer) -> None:
+    def __init__(self, server: SimServer, config: Config) -> None:
         self._server = server
+        self._config = config
         self.random = server.sim.world.random
         self.clock = server.loop.time
 
@@ -131,5 +134,5 @@ class SimEnvironment:
     def other_groups(self) -> OtherGroups | None:
         return self._server.sim.other_groups(self._server)
 
-    def front_end(self, database: Database) -> SimFrontEnd:
-        return SimFrontEnd(self._server)
+    def front_end(self, database: Database) -> FrontEnd:
+        return self._server.sim.front_end(self._server, self._config, database)

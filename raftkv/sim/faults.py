@@ -36,7 +36,7 @@ class Faults(ProcessFaults, NetworkFaults, DiskFaults, LeaderFaults, DiskReplace
         if self._stopped:
             return
         self.injected += (fault,)
-        self._world.note(f"fault {fault.number} {fault.kind}")
+        self._world.tell("", f"fault {fault.number} {fault.kind}")
         self._random = Random(fault.seed)
         try:
             getattr(self, f"_{fault.kind}")()

@@ -100,7 +100,7 @@ class Injector:
     def _cut(self, links: Iterable[Link]) -> bool:
         """Cut ``links`` for an outage. Some peers notice it. Returns whether there were any."""
         cut = self._network.cut(links)
-        self._world.note("cut " + " ".join(f"{a}→{b}" for a, b in cut))
+        self._world.tell("", "cut " + " ".join(f"{a}→{b}" for a, b in cut))
         notice = self._random.choice((0.0, 0.5, 1.0))
         for one, other in cut:
             if self._random.random() < notice:
@@ -109,5 +109,5 @@ class Injector:
         return bool(cut)
 
     def _mend(self, cut: list[Link]) -> None:
-        self._world.note("mend " + " ".join(f"{a}→{b}" for a, b in cut))
+        self._world.tell("", "mend " + " ".join(f"{a}→{b}" for a, b in cut))
         self._network.mend(cut)

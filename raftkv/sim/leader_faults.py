@@ -173,7 +173,7 @@ class LeaderFaults(Injector):
             for_ms = timing.lease_ms + self._random.uniform(0.5, 1.5) * timing.election_timeout_max_ms
 
         def cut() -> None:
-            self._world.note("cut " + " ".join(f"{a}→{b}" for a, b in links))
+            self._world.tell("", "cut " + " ".join(f"{a}→{b}" for a, b in links))
             self._after(for_ms, partial(self._mend, self._network.cut(links)))
 
         self._after(delay_ms, cut)

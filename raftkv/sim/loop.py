@@ -74,8 +74,11 @@ def new_loop(
 class VirtualLoop(asyncio.AbstractEventLoop):
     """See ``new_loop``."""
 
+    task_class: type[asyncio.Task[Any]] = asyncio.Task
+
     def __init__(self, timeline: Timeline, rate: float, name: str, waited_s: Callable[[], float]) -> None:
         self.name = name
+        self.after_callback: Callable[[], None] | None = None
         self._waited_s = waited_s
         self._timeline = timeline
         self._rate = rate
@@ -192,6 +195,8 @@ class VirtualLoop(asyncio.AbstractEventLoop):
                 except Exception as error:
                     message = f"exception in callback {handle!r}"
                     self.call_exception_handler({"message": message, "exception": error, "handle": handle})
+                if self.after_callback is not None:
+                    self.after_callback()
         finally:
             events._set_running_loop(before)
         if ready:
@@ -252,7 +257,7 @@ class VirtualLoop(asyncio.AbstractEventLoop):
         if self._closed:
             coro.close()
             raise RuntimeError("the event loop is closed")
-        task = asyncio.Task(coro, loop=self, name=name, context=context)
+        task = self.task_class(coro, loop=self, name=name, context=context)
         if len(self._tasks) >= self._max_tasks:
             self._tasks = [each for each in self._tasks if not each.done()]
             self._max_tasks = 64 + 2 * len(self._tasks)

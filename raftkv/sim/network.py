@@ -19,6 +19,9 @@ from raftkv.consensus.messages import (
     AppendEntries,
     AppendEntriesRefusal,
     Envelope,
+    Heartbeat,
+    HeartbeatReply,
+    LeaseGrant,
     PreVoteReply,
     Promise,
     Propose,
@@ -27,13 +30,14 @@ from raftkv.consensus.messages import (
 )
 from raftkv.consensus.types import NodeId
 from raftkv.sim.plan import NetworkPlan
-from raftkv.sim.trace import describe
+from raftkv.sim.trace import describe, step_of
 from raftkv.sim.world import World
 from raftkv.transport.wire.codec import decode_envelopes, encode_envelopes
 
 STREAM_LOSS = 10  # streams break so much less often than frames are lost
 CODED = 0.02  # share of frames that are encoded and decoded
 MESSAGE_BYTES = 5  # of a message without data. NB: less than in reality, as the links are narrower, too
+_PERIODIC = (Heartbeat, HeartbeatReply, LeaseGrant)
 
 Link = tuple[NodeId, NodeId]
 """(sender, receiver)"""
@@ -69,6 +73,7 @@ class Network:
     deliver: Callable[[NodeId, Sequence[Envelope]], None]
     on_peer_lost: Callable[[NodeId, NodeId], None]
     """(the node that notices it, the lost peer)"""
+    is_traced: bool = True
     is_reliable: bool = False  # no loss and duplication
     refusals: Counter[NodeId] = field(default_factory=Counter)  # of entries, by follower
     _is_narrow: bool = False  # any link
@@ -80,8 +85,8 @@ class Network:
     def send(self, envelopes: Sequence[Envelope]) -> None:
         frames: dict[tuple[NodeId, bool], list[Envelope]] = {}
         for envelope in envelopes:
-            self.world.note(describe(envelope))
-            self._probe(envelope)
+            if self.is_traced:
+                self._trace(envelope)
             is_apart = self._is_narrow and envelope.bulk
             frames.setdefault((envelope.receiver, is_apart), []).append(envelope)
         for (receiver, is_apart), frame in frames.items():
@@ -159,7 +164,10 @@ class Network:
 
         world.at(max(world.now_ms + delay_ms, state.clogged_until_ms), arrive)
 
-    def _probe(self, envelope: Envelope) -> None:
+    def _trace(self, envelope: Envelope) -> None:
+        self.world.note(describe(envelope))
+        if self.world.has_details and not isinstance(envelope.message, _PERIODIC):
+            self.world.steps.append(step_of(envelope, self.world.now_ms))
         match envelope.message:
             case PreVoteReply(granted=False):
                 self.world.probes["PreVote refused"] += 1

@@ -11,6 +11,7 @@ from random import Random
 from raftkv.consensus.types import Limits, Membership, NodeId, Timing
 from raftkv.kv.work import MAX_WORK
 from raftkv.replica.waiting import ReplicaLimits
+from raftkv.server.environment import Intervals
 
 FAULTS = (
     "power_cut",  # a node loses power, and any part of what wasn't synced
@@ -88,23 +89,24 @@ class Plan:
     snapshots: SnapshotPlan
     fsync_ms: float  # mean
     segment_bytes: int
-    clock_drift: float  # clocks run at rates from 1 - this to 1 + this
-    faults: tuple[tuple[str, float], ...]  # (kind, mean number per virtual second)
-    outage_ms: float  # mean length of an outage, partition or pause
-    duration_ms: float  # of the phase with faults
-    clients: int
-    keys: int
-    think_ms: float  # mean pause of a client between requests
-    timeout_ms: float  # of requests
-    reads: float  # share of requests
-    lease_reads: float  # share of reads that accept the leader's lease
-    conditions: float  # share of writes
-    value_bytes: int  # maximum
+    clock_drift: float = 0.0  # clocks run at rates from 1 - this to 1 + this
+    faults: tuple[tuple[str, float], ...] = ()  # (kind, mean number per virtual second)
+    outage_ms: float = 1000.0  # mean length of an outage, partition or pause
+    duration_ms: float = 0.0  # of the phase with faults
+    clients: int = 0
+    keys: int = 0
+    think_ms: float = 0.0  # mean pause of a client between requests
+    timeout_ms: float = 0.0  # of requests
+    reads: float = 0.0  # share of requests
+    lease_reads: float = 0.0  # share of reads that accept the leader's lease
+    conditions: float = 0.0  # share of writes
+    value_bytes: int = 0  # maximum
     spares: int = 0  # servers that can be added; members only change if there are any
     features: FeaturesPlan = FeaturesPlan(0.0, (1000,), 1000, 1000.0)
     replaces_members: bool = False  # an operator replaces members whose disks were lost
     latest_start_ms: float = 0.0  # of members that create the cluster themselves; 0: it already exists
     trial: str = ""  # the gray failure that the run ends with, if any
+    intervals: Intervals = Intervals()
 
     @property
     def cluster_id(self) -> str:

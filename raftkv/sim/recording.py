@@ -7,66 +7,33 @@ of earlier steps are omitted.
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 
 from raftkv.consensus import Envelope, Node, messages
 from raftkv.consensus.quorum import majority
 from raftkv.consensus.roles import Leader
 from raftkv.consensus.types import Entry, Index, NodeId
+from raftkv.sim.story import LogView, State, Step, Story
 from raftkv.transport.wire.codec import encode_envelopes
 
 Nodes = Mapping[NodeId, Node]
 
 
-@dataclass(frozen=True, slots=True)
-class LogView:
-    """The term of each entry in a node's log, and how many of them it knows to be committed."""
-
-    terms: tuple[int, ...]
-    committed: int
-
-
-@dataclass(frozen=True, slots=True)
-class Step:
-    """A request of ``node`` to ``others`` (None), or their replies: accepted (True) or rejected (False).
-    Without ``others``, it is an event. ``logs`` has the logs of all living nodes at that time.
-    """
-
-    at_ms: int
-    node: NodeId
-    text: str
-    logs: Mapping[NodeId, LogView]
-    message: str = ""  # its name in the protocol
-    others: Mapping[NodeId, bool | None] = field(default_factory=dict)
-
-    def repeats(self, other: Step) -> bool:
-        """Whether only the time differs, or the node, if it has the same log."""
-        return self._content == other._content
-
-    @property
-    def _content(self) -> tuple[object, ...]:
-        return self.text, self.message, list(self.others.values()), self.logs.get(self.node)
-
-
 @dataclass(slots=True)
-class Recording:
+class Recording(Story):
     """``leaderless_ms`` is the total time without a leader. The sent ``messages`` include heartbeats."""
 
-    first_logs: Mapping[NodeId, LogView]
-    last_logs: Mapping[NodeId, LogView]
     leader: NodeId | None = None
     leaderless_ms: int = 0
     messages: int = 0
     bytes: int = 0
     entries: int = 0
-    steps: list[Step] = field(default_factory=list)
-    omitted_steps: int = 0
 
 
 class Recorder:
     def __init__(self, now_ms: int, nodes: Nodes) -> None:
         logs = logs_of(nodes)
-        self._recording = Recording(logs, logs)
+        self._recording = Recording(lanes=list(logs), first_logs=logs)
         self._began_ms = self._now_ms = now_ms
         self._committed = max(log.committed for log in logs.values())
         self._leader = leader_of(nodes)
@@ -76,12 +43,16 @@ class Recorder:
     def finish(self, nodes: Nodes) -> Recording:
         leader, self._recording.last_logs = leader_of(nodes), logs_of(nodes)
         self._recording.leader = leader.node_id if leader else None
+        self._recording.failure = "" if leader else "There is still no leader."
+        self._recording.end_ms = self._now_ms - self._began_ms
         return self._recording
 
     def event(self, node: Node, what: str, nodes: Nodes) -> None:
         """``what`` is a sentence without its subject, ``node``."""
         self._leader = leader_of(nodes)
-        self._add(Step(self._now_ms - self._began_ms, node.node_id, f"{node.node_id} {what}", logs_of(nodes)))
+        name, at_ms = node.node_id, self._now_ms - self._began_ms
+        state: State = "" if name in nodes else "down"
+        self._add(Step(at_ms, name, f"{name} {what}", logs_of(nodes), state=state))
 
     def passed(self, now_ms: int, nodes: Nodes, sent: Sequence[Envelope]) -> None:
         """It is ``now_ms``. The nodes have ``sent`` these messages since the last call."""
@@ -105,17 +76,22 @@ class Recorder:
             self.event(self._leader, f"commits entry {self._committed}: a majority has it on disk.", nodes)
 
     def _add(self, step: Step) -> None:
-        if any(step.repeats(earlier) for earlier in self._recording.steps):
+        if any(_content(step) == _content(earlier) for earlier in self._recording.steps):
             self._recording.omitted_steps += 1
         else:
             self._recording.steps.append(step)
+
+
+def _content(step: Step) -> tuple[object, ...]:
+    """Equal for steps that only differ in their time, or their node if it has the same log."""
+    return step.text, step.message, list(step.others.values()), step.logs.get(step.node)
 
 
 def leader_of(nodes: Nodes) -> Node | None:
     return next((node for node in nodes.values() if isinstance(node.role, Leader)), None)
 
 
-def logs_of(nodes: Nodes) -> dict[NodeId, LogView]:
+def logs_of(nodes: Nodes) -> dict[str, LogView]:
     return {
         name: LogView(tuple(entry.term for entry in node.log.slice(Index(1), 1 << 62)), node.commit_index)
         for name, node in nodes.items()
@@ -132,7 +108,7 @@ def _steps(at_ms: int, nodes: Nodes, sent: Sequence[Envelope]) -> list[Step]:
     steps = []
     for (node, kind), group in groups.items():
         texts = dict.fromkeys(_describe(envelope, nodes) for envelope in group)
-        others = {
+        others: dict[str, bool | None] = {
             envelope.receiver if envelope.sender == node else envelope.sender: _reply(envelope.message)
             for envelope in group
         }

@@ -13,6 +13,7 @@ from typing import Protocol
 
 from raftkv.sim.plan import ScheduledFault
 from raftkv.sim.probes import record_logs
+from raftkv.sim.story import Story
 from raftkv.sim.world import World
 
 SHOWN_LINES = 60
@@ -89,6 +90,15 @@ def report(sim: Playable) -> Report:
         probes=sim.world.probes,
         trace="\n".join(trace),
     )
+
+
+def record(sim: Playable) -> Story:
+    """Play ``sim``, and return its story, with the messages between nodes except heartbeats."""
+    world = sim.world
+    world.has_details = True
+    failure = report(sim).failure or ""
+    lanes = sorted({name for step in world.steps for name in (step.node, *step.others) if name})
+    return Story(f"Seed {sim.seed}", lanes, world.steps, failure=failure, end_ms=round(world.now_ms))
 
 
 def play_all(

@@ -11,16 +11,22 @@ from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from random import Random
 
+from raftkv.config import Config
 from raftkv.consensus.quorum import majority
 from raftkv.consensus.roles import Leader
 from raftkv.consensus.types import Entry, Membership
+from raftkv.database import Database
 from raftkv.database.sharding import OtherGroups
+from raftkv.server.environment import FrontEnd
+from raftkv.sim.checked_node import CheckedNode
 from raftkv.sim.checks import Checks
 from raftkv.sim.clients import ClientRequest, Clients, WatchClient
 from raftkv.sim.durable import DurableState
+from raftkv.sim.environment import SimFrontEnd
 from raftkv.sim.faults import Faults
 from raftkv.sim.files import Tear
 from raftkv.sim.founding import create
+from raftkv.sim.loop import VirtualLoop, new_loop
 from raftkv.sim.network import Network
 from raftkv.sim.plan import Plan, ScheduledFault, draw_schedule
 from raftkv.sim.reference import Reference
@@ -44,6 +50,8 @@ class NotLive(Exception):
 
 class Simulation:
     """A simulated cluster and everything around it. ``SimServer.sim`` refers to it."""
+
+    node_class = CheckedNode
 
     def __init__(
         self,
@@ -113,6 +121,13 @@ class Simulation:
     def close(self) -> None:
         for server in self.servers.values():
             server.loop.kill()
+
+    def make_loop(self, name: str, rate: float, waited_s: Callable[[], float]) -> VirtualLoop:
+        """The event loop of a node's next process."""
+        return new_loop(self.world, rate=rate, name=name, waited_s=waited_s)
+
+    def front_end(self, server: SimServer, config: Config, database: Database) -> FrontEnd:
+        return SimFrontEnd(server)
 
     def other_groups(self, server: SimServer) -> OtherGroups | None:
         """The connections of ``server`` to other groups. None: the cluster is alone."""

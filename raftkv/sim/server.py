@@ -81,7 +81,7 @@ class SimServer:
         self.is_up, self.is_stopping, self.is_open = True, False, False
         # NB: a third of the clocks run at the limits, where everything that depends on them is hardest.
         drift = plan.clock_drift * max(-1.0, min(world.random.uniform(-1.5, 1.5), 1.0))
-        self.loop = new_loop(world, rate=1 + drift, name=self.name, waited_s=self._waited_s)
+        self.loop = self.sim.make_loop(self.name, 1 + drift, self._waited_s)
         self.loop.set_exception_handler(self._on_exception)
         self.fsyncs.then(partial(self.loop.post, self._begin))  # a start writes, too
 
@@ -107,9 +107,14 @@ class SimServer:
             self.sim.checks.admitted(self.name, identity, joins=self.joins)
             self.is_replaced, self.is_foreign = self.joins, False
         begin = self._read_disk(config, identity)
-        limits, replica_limits = plan.limits, plan.replica_limits
-        environment = SimEnvironment(self)
-        self.node = CheckedNode(config, begin, environment, limits=limits, replica_limits=replica_limits)
+        self.node = self.sim.node_class(
+            config,
+            begin,
+            SimEnvironment(self, config),
+            limits=plan.limits,
+            replica_limits=plan.replica_limits,
+            intervals=plan.intervals,
+        )
         self.node.watch(self)
         self.check_machine(whole=True)
         await self.node.run()
@@ -149,7 +154,7 @@ class SimServer:
             self.sim.world.probes["start from a snapshot"] += 1
         elif any(name.endswith(".snap") for name in damage):
             self.sim.world.probes["log used without its snapshot"] += 1
-        self.sim.world.note(f"{self.name} starts, incarnation {begin.incarnation}")
+        self.sim.world.tell(self.name, "starts", "running")
         return begin
 
     def _returned(self, process: int, main: asyncio.Task[None]) -> None:
@@ -183,7 +188,7 @@ class SimServer:
         self._end("is killed", None)
 
     def _end(self, how: str, tear: Tear | None) -> None:
-        self.sim.world.note(f"{self.name} {how}")
+        self.sim.world.tell(self.name, how, "down")
         self.sim.world.probes["founder ended before it began"] += self.durable.is_blank
         self.is_up = self.is_open = False
         self.loop.kill()
@@ -199,19 +204,19 @@ class SimServer:
     def stop(self) -> None:
         """Send SIGTERM."""
         self.is_stopping = True
-        self.sim.world.note(f"{self.name} is told to stop")
+        self.sim.world.tell(self.name, "is told to stop")
         if self.node is not None:
             self.loop.post(self.node.stop, "SIGTERM")
         elif self._main is not None:
             self.loop.post(self._main.cancel)
 
     def pause(self) -> None:
-        self.sim.world.note(f"{self.name} pauses")
+        self.sim.world.tell(self.name, "is paused", "paused")
         self.loop.pause()
 
     def resume(self) -> None:
         if self.loop.is_paused:
-            self.sim.world.note(f"{self.name} goes on")
+            self.sim.world.tell(self.name, "continues", "running")
             self.resumed_ms = self.sim.world.now_ms
             self.loop.resume()
 

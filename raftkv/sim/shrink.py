@@ -21,29 +21,40 @@ class Shrunk:
 def shrink(
     report: Report, max_runs: int = MAX_RUNS, play_only: Callable[[int, frozenset[int]], Report] = play
 ) -> Shrunk:
-    """Leave out ever smaller groups of faults, as long as the run fails with the same exception (Zeller and
-    Hildebrandt's ddmin, 2002, without its subsets). ``play_only`` runs a seed with only these faults.
+    """The run that fails with the same exception and the fewest faults. ``play_only`` runs a seed with only
+    these faults.
     """
     best, runs = report, 0
-    size = max(1, len(report.faults) // 2)
-    while runs < max_runs and best.faults:
-        smaller = None
-        for chosen in _without_each([fault.number for fault in best.faults], size):
-            if runs >= max_runs:
+
+    def fails_with(faults: frozenset[int]) -> list[int] | None:
+        nonlocal best, runs
+        runs += 1
+        tried = play_only(report.seed, faults)
+        if _kind(tried) != _kind(report) or len(tried.faults) >= len(best.faults):
+            return None
+        best = tried
+        return [fault.number for fault in tried.faults]
+
+    fewest_faults([fault.number for fault in report.faults], fails_with, max_runs)
+    return Shrunk(best, len(report.faults), runs)
+
+
+def fewest_faults(
+    faults: list[int], fails_with: Callable[[frozenset[int]], list[int] | None], max_runs: int = MAX_RUNS
+) -> list[int]:
+    """Leave out ever smaller groups of faults while the run fails (Zeller and Hildebrandt's ddmin, 2002,
+    without its subsets). ``fails_with`` returns those of the given faults that struck; None: it doesn't fail.
+    """
+    size = max(1, len(faults) // 2)
+    while faults and size:
+        for chosen in _without_each(faults, size)[:max_runs]:
+            max_runs -= 1
+            if (fewer := fails_with(frozenset(chosen))) is not None:
+                faults, size = fewer, min(size, max(1, len(fewer) // 2))
                 break
-            runs += 1
-            tried = play_only(report.seed, frozenset(chosen))
-            if _kind(tried) == _kind(report) and len(tried.faults) < len(best.faults):
-                smaller = tried
-                break
-        if smaller is not None:
-            best = smaller
-            size = min(size, max(1, len(best.faults) // 2))
-        elif size == 1:
-            break
         else:
             size //= 2
-    return Shrunk(best, len(report.faults), runs)
+    return faults
 
 
 def _without_each(faults: Sequence[int], size: int) -> list[list[int]]:

@@ -12,6 +12,7 @@ from hashlib import blake2b
 from typing import Any
 
 from raftkv.consensus import messages
+from raftkv.sim.story import Step
 
 KEPT_LINES = 2_000
 
@@ -78,6 +79,12 @@ _CONTENTS: dict[type, Callable[[Any], str]] = {
     messages.ChangeMembers: lambda m: f" {m.context:x} {m.change}{' by force' if m.force else ''}",
     messages.ChangeMembersReply: lambda m: f" {m.context:x} {m.status.name} {m.index} {m.reason}",
 }
+
+
+def step_of(envelope: messages.Envelope, at_ms: float) -> Step:
+    kind = type(envelope.message)
+    text = f"{_CONTENTS[kind](envelope.message)} (term {envelope.term})".strip()
+    return Step(round(at_ms), envelope.sender, text, message=kind.__name__, others={envelope.receiver: None})
 
 
 def describe(envelope: messages.Envelope) -> str:

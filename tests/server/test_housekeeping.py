@@ -13,7 +13,8 @@ from raftkv.errors import NoQuorum
 from raftkv.kv.commands import encode_compact, encode_level, encode_put, encode_tick
 from raftkv.kv.levels import FEATURE_LEVEL
 from raftkv.ports import PeerView
-from raftkv.server.housekeeping import LOOK_S, Housekeeping
+from raftkv.server.environment import Intervals
+from raftkv.server.housekeeping import Housekeeping
 from tests.database.table import Table
 from tests.server.virtual_time import advance, in_virtual_time
 
@@ -55,7 +56,7 @@ async def test_a_lease_that_is_due_is_ended_whatever_failed_before() -> None:
     assert housekeeping(table)._next_command() is None
     await advance(1001)
     assert housekeeping(table, leads=False)._next_command() is None
-    running = asyncio.create_task(housekeeping(table).run())
+    running = asyncio.create_task(housekeeping(table).run(Intervals().housekeeping_s))
     table.failure = NoQuorum("no leader")
     await advance(500)
     table.failure = None
@@ -72,8 +73,8 @@ async def test_leases_that_are_too_many_for_one_entry_end_without_a_pause() -> N
     for _ in range(2_000):
         table.grant(1000)
     await advance(6_000)
-    running = asyncio.create_task(housekeeping(table).run())
-    await advance(1000 * LOOK_S + 1)
+    running = asyncio.create_task(housekeeping(table).run(Intervals().housekeeping_s))
+    await advance(1000 * Intervals().housekeeping_s + 1)
     assert table.machine.leases.rows() == {}
     assert len(table.commands) > 2
     running.cancel()

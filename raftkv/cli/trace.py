@@ -1,0 +1,51 @@
+"""``raftkv trace``: show a recorded simulation."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from pathlib import Path
+from typing import TYPE_CHECKING, BinaryIO
+
+import click
+
+from raftkv.cli.output import Failure
+
+if TYPE_CHECKING:
+    from raftkv.sim.story import Story
+
+record_option = click.option(
+    "--record",
+    type=click.Path(dir_okay=False, path_type=Path),
+    help="Write what happens to this file. raftkv trace shows it.",
+)
+
+
+@click.command()
+@click.argument("file", type=click.File("rb"))
+@click.option("--messages/--no-messages", default=True, help="Show the messages between nodes (default).")
+def trace(file: BinaryIO, *, messages: bool) -> None:
+    """Show a recorded simulation, step by step.
+
+    FILE is from raftkv simulate --record, raftkv compare --record, or pytest --raftkv-record.
+    """
+    from rich.console import Console  # noqa: PLC0415 - it is slow to import
+
+    from raftkv.sim.ladder import as_text  # noqa: PLC0415
+    from raftkv.sim.story import decode_stories  # noqa: PLC0415
+
+    try:
+        stories = decode_stories(file.read())
+    except ValueError as error:
+        raise click.BadParameter(f"it is not a recorded simulation: {error}", param_hint="FILE") from None
+    for story in stories:
+        story.steps = [step for step in story.steps if messages or not step.message]
+        click.echo(f"{story.title}\n\n{as_text(story, Console(highlight=False))}\n")
+
+
+def write_trace(path: Path, stories: Iterable[Story]) -> None:
+    from raftkv.sim.story import encode_stories  # noqa: PLC0415
+
+    try:
+        path.write_text(encode_stories(stories), encoding="utf-8")
+    except OSError as error:
+        raise Failure(f"{path} can't be written: {error.strerror}") from error

@@ -1,0 +1,125 @@
+"""Observes what programs do with their clients: for the story, the history, and the timing of faults.
+
+The methods are wrapped in their classes, so that clients which a program creates itself are observed, too.
+"""
+
+from __future__ import annotations
+
+import inspect
+import sys
+from asyncio.events import _get_running_loop
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager
+from functools import cache, wraps
+from typing import Any
+
+from raftkv.client.kv import KvCalls, TxnBuilder
+from raftkv.client.leases import KeptLease, LeaseCalls
+from raftkv.client.locks import Held, LockCalls
+from raftkv.client.partitions import Partitions
+from raftkv.client.services import ServiceCalls
+from raftkv.errors import RaftkvError
+from raftkv.sim.programs.host import ProgramLoop
+from raftkv.sim.programs.words import call_text, error_text, result_text, short
+
+Method = Callable[..., Any]
+
+_WRITES = frozenset({"put", "delete", "delete_range", "delete_prefix", "increment", "commit", "batch"})
+_signature = cache(inspect.signature)
+
+
+@contextmanager
+def observed() -> Iterator[None]:
+    observers: list[tuple[type, str, Method]] = [
+        (Held, "acquire", _acquire),
+        (Held, "release", _release),
+        (KeptLease, "start", _keep),
+        (Partitions, "changed", _partitions),
+    ]
+    for calls in (KvCalls, TxnBuilder, LeaseCalls, LockCalls, ServiceCalls):
+        methods = [name for name, each in vars(calls).items() if inspect.iscoroutinefunction(each)]
+        observers += [(calls, name, _request) for name in methods if not name.startswith("_")]
+    with ExitStack() as stack:
+        for owner, name, observer in observers:
+            method = getattr(owner, name)
+            stack.callback(setattr, owner, name, method)
+            setattr(owner, name, _wrapped(method, observer))
+        yield
+
+
+def _wrapped(method: Method, observer: Method) -> Method:
+    @wraps(method)
+    def call(*args: Any, **options: Any) -> Any:
+        loop = _get_running_loop()
+        is_inner = str(sys._getframe(1).f_globals.get("__name__")).startswith("raftkv.client.")
+        if not isinstance(loop, ProgramLoop) or (is_inner and observer is _request):
+            return method(*args, **options)
+        observing = observer(loop, method, *args, **options)
+        observing.__qualname__ = method.__qualname__  # for the warning if it is never awaited
+        return observing
+
+    return call
+
+
+async def _request(loop: ProgramLoop, method: Method, client: Any, /, *args: Any, **options: Any) -> Any:
+    run, name = loop.run, method.__name__
+    if name == "batch":  # the operations may be an iterator, and are needed twice
+        args = (list(args[0] if args else options.pop("operations", ())), *args[1:])
+    await run.faults.step(loop)
+    request = method(client, *args, **options)
+    arguments = _signature(method).bind(client, *args, **options).arguments
+    if isinstance(client, TxnBuilder):
+        arguments["txn"], args = client.txn, (client.txn,)
+    text = call_text(name, args, options)
+    call = run.history.begin(loop.name, name, arguments)
+    run.faults.note_ttl(arguments.get("ttl"))
+    if name in _WRITES:
+        run.writes[call] = loop, text
+    try:
+        result = await request
+    except BaseException as error:
+        run.history.end(call, error)
+        loop.tell(f"calls {text}{error_text(error)}")
+        raise
+    finally:
+        run.writes.pop(call, None)
+    run.history.end(call, result)
+    loop.tell(f"calls {text}{result_text(result)}")
+    await run.faults.step(loop)
+    return result
+
+
+async def _acquire(loop: ProgramLoop, method: Method, held: Held) -> int:
+    try:
+        token: int = await method(held)
+    except RaftkvError as error:
+        loop.tell(f"doesn't get {held}{error_text(error)}")
+        raise
+    loop.held += 1
+    loop.run.leases[held.lease] = loop.name, str(held)
+    loop.tell(f"gets {held}, fencing token {token}")
+    loop.run.faults.trigger("holding", loop)  # NB: without an await, at which it could be cancelled
+    return token
+
+
+async def _release(loop: ProgramLoop, method: Method, held: Held) -> None:
+    if held._token is not None:
+        loop.held -= 1
+        loop.run.leases.pop(held.lease, None)
+        loop.tell(f"notices that it has lost {held}" if held.lost else f"releases {held}")
+    await method(held)
+
+
+async def _keep(loop: ProgramLoop, method: Method, lease: KeptLease) -> None:
+    loop.run.faults.note_ttl(lease.ttl_s)
+    await method(lease)
+
+
+async def _partitions(loop: ProgramLoop, method: Method, /, *args: Any, **options: Any) -> Any:
+    change = await method(*args, **options)
+    if change is not None:
+        for verb, numbers in (("gets", change.gained), ("gives up", change.lost)):
+            if numbers:
+                loop.tell(f"{verb} the partitions {short(sorted(numbers))}")
+        loop.run.faults.trigger("holding", loop)
+    return change

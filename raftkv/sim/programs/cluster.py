@@ -1,0 +1,109 @@
+"""The cluster that programs use: three nodes of the simulator, with the real REST API.
+
+The program is under test here, not raftkv. The simulator's checks are off: they take a quarter of the time.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import TYPE_CHECKING
+
+from raftkv.api import RestServer
+from raftkv.config import Config
+from raftkv.consensus.ready import Ready
+from raftkv.consensus.types import Entry, Limits, Timing
+from raftkv.database import Database
+from raftkv.kv.lease import Leases
+from raftkv.replica.waiting import ReplicaLimits
+from raftkv.server.environment import FrontEnd, Intervals
+from raftkv.server.real import limits_of
+from raftkv.server.runtime import NodeRuntime
+from raftkv.sim.checked_node import CheckedNode
+from raftkv.sim.checks import Checks
+from raftkv.sim.environment import SimFrontEnd
+from raftkv.sim.loop import VirtualLoop
+from raftkv.sim.plan import FeaturesPlan, NetworkPlan, Plan, SnapshotPlan
+from raftkv.sim.programs.host import HostLoop
+from raftkv.sim.reference import Reference
+from raftkv.sim.run import Simulation
+from raftkv.sim.server import SimServer
+
+if TYPE_CHECKING:
+    from raftkv.sim.programs.run import Run
+
+# NB: nodes are idle most of the time. With their usual intervals, that would take nearly all of a run.
+_PLAN = Plan(
+    size=3,
+    timing=Timing(1_000.0, 1_500.0, 2_500.0),
+    intervals=Intervals(status_s=30.0, housekeeping_s=1.0, disk_space_s=30.0),
+    limits=Limits(),
+    replica_limits=ReplicaLimits(),
+    network=NetworkPlan(
+        0.2, 0.3, loss=0.0, duplication=0.0, keeps_order=True, replay_ms=0.0, max_frames=1000
+    ),
+    snapshots=SnapshotPlan(log_bytes=0, margin=1000, chunk_ms=0.1, stream_ms=0.1, patience_ms=5_000.0),
+    features=FeaturesPlan(0.0, (), keep=100_000, watch_ms=0.0),
+    fsync_ms=1.0,
+    segment_bytes=1 << 20,
+)
+
+
+def _nothing(*args: object, **options: object) -> None:
+    pass
+
+
+class _NoChecks(Checks):
+    admitted = restarted = messages_sent = disk_changed = _nothing
+
+
+class _NoReference(Reference):
+    applied = check_machine = check_snapshot = _nothing
+
+
+class _Node(CheckedNode):
+    """Reports to its cluster instead of being checked."""
+
+    _on_envelopes = NodeRuntime._on_envelopes
+
+    def watch(self, server: SimServer) -> None:
+        assert isinstance(server.sim, Cluster)
+        self._server, self._sim, self.replica = server, server.sim, self._replica
+        self._report = server.sim.applied
+
+    def _on_turn(self, ready: Ready) -> None:
+        super()._on_turn(ready)
+        if ready.committed:
+            self._report(self._server, ready.committed[-1])
+
+
+class Cluster(Simulation):
+    node_class = _Node
+
+    def __init__(self, run: Run) -> None:
+        super().__init__(run.seed, world=run.world, plan=_PLAN, reference=_NoReference())
+        self.checks = _NoChecks(run.world, {}, [], _PLAN.membership)
+        self.leases = Leases()  # of the node that is furthest ahead
+        self._run = run
+        self._index = self._term = 0  # of the last entry that any node has applied
+        self.network.is_traced = False
+        self.faults.stop()  # programs have their own
+        self.endpoints = [f"http://{name}:2" for name in self.servers]
+
+    @property
+    def leader(self) -> SimServer | None:
+        return next((each for each in self.servers.values() if each.leads and each.takes_requests), None)
+
+    def applied(self, server: SimServer, entry: Entry) -> None:
+        """``server`` has applied ``entry``, and hasn't responded to any client yet."""
+        if entry.index > self._index:
+            if entry.term > self._term > 0:
+                self.world.tell(server.name, "is the cluster's new leader")
+            self._index, self._term, self.leases = entry.index, entry.term, server.machine.leases
+            self._run.applied()
+
+    def make_loop(self, name: str, rate: float, waited_s: Callable[[], float]) -> VirtualLoop:
+        return HostLoop(self._run, name)  # type: ignore[abstract]
+
+    def front_end(self, server: SimServer, config: Config, database: Database) -> FrontEnd:
+        self._run.sockets.listeners[server.name] = server.loop, RestServer(database, limits_of(config))
+        return SimFrontEnd(server)

@@ -1,0 +1,132 @@
+"""The conditions of ``sim.always`` and ``sim.eventually``, and the variables that they look at."""
+
+from __future__ import annotations
+
+import dis
+import inspect
+import linecache
+from collections import deque
+from collections.abc import Callable, Iterator
+from contextlib import suppress
+from functools import cache
+from itertools import pairwise
+from types import CodeType
+from typing import TYPE_CHECKING, Any
+
+from raftkv.sim.programs.words import short
+
+if TYPE_CHECKING:
+    from raftkv.sim.programs.run import Run
+
+Check = Callable[[], Any]
+
+_DATA = (int, float, str, bytes, list, tuple, dict, set, frozenset, deque, type(None))
+
+
+class Conditions:
+    def __init__(self, run: Run, *, shows_variables: bool) -> None:
+        """``shows_variables``: in the story, whenever they change. That is slow."""
+        self.always: list[Check] = []
+        self.eventually: list[Check] = []
+        self._run = run
+        self._shown: dict[str, str] | None = {} if shows_variables else None
+
+    def show_variables(self, who: str) -> None:
+        """Add what ``who`` has changed to the story."""
+        if self._shown is not None:
+            for check in (*self.always, *self.eventually):
+                for name, text in _variables(check):
+                    if self._shown.setdefault(name, text) != text:
+                        self._shown[name] = text
+                        self._run.world.tell(who, f"changes {name} to {text}")
+
+    def check_always(self, who: str) -> None:
+        """``who`` has just taken a step."""
+        if self._run.failure is not None:
+            return
+        self.show_variables(who)
+        for check in self.always:
+            try:
+                if inspect.isawaitable(result := check()):
+                    raise TypeError("sim.always() can't wait: use sim.eventually() for async functions")
+                if not _holds(check, result):
+                    self._run.fail(_violation("always", check, None))
+            except KeyboardInterrupt:
+                raise
+            except BaseException as error:
+                self._run.fail(_violation("always", check, error))
+
+    async def check_eventually(self) -> Failure | None:
+        for check in self.eventually:
+            try:
+                result = check()
+                if not _holds(check, await result if inspect.isawaitable(result) else result):
+                    return _violation("eventually", check, None)
+            except Exception as error:
+                return _violation("eventually", check, error)
+        return None
+
+
+class Failure(Exception):
+    """Why a run fails. ``kind`` is equal for runs that fail in the same way."""
+
+    def __init__(self, kind: str, text: str, cause: BaseException | None = None) -> None:
+        super().__init__(text)
+        self.kind = kind
+        self.__cause__ = cause
+
+
+def _holds(check: Check, result: object) -> bool:
+    """A function without ``return`` uses ``assert`` instead."""
+    if result is not None:
+        return bool(result)
+    code = _code(check)
+    return code is None or not _returns_values(code)
+
+
+def _code(check: Any) -> CodeType | None:
+    return getattr(inspect.unwrap(getattr(check, "func", check)), "__code__", None)
+
+
+@cache
+def _returns_values(code: CodeType) -> bool:
+    for before, instruction in pairwise(dis.get_instructions(code)):
+        if instruction.opname == "RETURN_CONST" and instruction.argval is not None:
+            return True
+        is_none = (before.opname, before.argval) == ("LOAD_CONST", None)
+        if instruction.opname == "RETURN_VALUE" and not is_none:
+            return True
+    return False
+
+
+def _violation(when: str, check: Check, error: BaseException | None) -> Failure:
+    code = _code(check)
+    what = f"sim.{when}({short(check) if code is None else code.co_name})"
+    if code is not None and code.co_name == "<lambda>":
+        what = linecache.getline(code.co_filename, code.co_firstlineno).partition("  # ")[0].strip() or what
+    values = ", ".join(f"{name} = {text}" for name, text in _variables(check))
+    how = "is false" if error is None else f"raises {summary(error)}"
+    return Failure(what, f"{what} {how}{' with ' if values else ''}{values}", error)
+
+
+def summary(error: BaseException) -> str:
+    """Its class, and the first line of its message."""
+    while isinstance(error, BaseExceptionGroup) and len(error.exceptions) == 1:
+        error = error.exceptions[0]
+    return ": ".join([type(error).__name__, *str(error).splitlines()[:1]])
+
+
+def _variables(check: Check) -> Iterator[tuple[str, str]]:
+    """The variables of enclosing functions that ``check`` uses, or their attributes, as text."""
+    if not inspect.isfunction(check):
+        return
+    for name, cell in zip(check.__code__.co_freevars, check.__closure__ or (), strict=True):
+        with suppress(ValueError):  # it isn't set yet
+            value = cell.cell_contents
+            if isinstance(value, _DATA):
+                yield name, short(value)
+                continue
+            attributes = getattr(getattr(value, "__wrapped__", value), "__dict__", {})
+            for attribute in check.__code__.co_names:
+                if isinstance(attributes.get(attribute, check), _DATA):
+                    yield f"{name}.{attribute}", short(attributes[attribute])

@@ -1,0 +1,249 @@
+"""The faults of a seed, and when they strike.
+
+A program may take milliseconds or minutes, and is vulnerable only for moments. So most faults aren't drawn
+for a time, but for an occasion, such as "the third step of a process that holds a lock". Early occasions are
+more likely, so that short programs get faults, too. Outages are measured in the TTLs that the program uses.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter
+from contextlib import suppress
+from functools import partial
+from random import Random
+from typing import TYPE_CHECKING
+
+from raftkv.consensus.types import NodeId
+from raftkv.durations import seconds
+from raftkv.sim.plan import ScheduledFault
+from raftkv.sim.programs.host import ProgramLoop
+from raftkv.sim.programs.processes import Process
+from raftkv.sim.server import SimServer
+from raftkv.sim.world import Call
+
+if TYPE_CHECKING:
+    from raftkv.sim.programs.run import Run
+
+_OF_PROCESSES = ("pause", "pause", "kill", "isolate")
+_OF_NODES = ("kill_node", "pause_node", "isolate_node", "split_nodes", "slow_node", "outage")
+_KINDS = {  # by occasion
+    "time": (*_OF_PROCESSES, *_OF_NODES, "slow", "restart_all"),
+    "step": (*_OF_PROCESSES, *_OF_PROCESSES, *_OF_NODES, "slow", "restart_all"),  # it calls or sleeps
+    "holding": _OF_PROCESSES,  # a step of a process that holds a lock or is a leader
+    "commit": ("kill_leader", "pause_leader", "outage", "isolate", "kill"),  # while it waits for a write
+    "request": ("lose_request", "lose_response", "delay_request"),  # to a service
+}
+_COUNTS = (0, 0, 1, 1, 2, 3)  # of faults for each kind of occasion
+_LAST_OCCASIONS = (10, 100, 1000)
+_TIMEOUT_MS = 10_000.0  # of clients
+
+
+class Faults:
+    """``ScheduledFault.at_ms`` is when a fault struck."""
+
+    def __init__(self, run: Run, only: frozenset[int] | None) -> None:
+        self.injected: list[ScheduledFault] = []
+        self.have_ended = False
+        self._run = run
+        self._world = run.world
+        self._servers = list(run.cluster.servers.values())
+        self._ttls_ms: list[float] = []
+        self._occasions: Counter[str] = Counter()
+        self._due: dict[tuple[str, int], tuple[int, str, int]] = {}  # number, kind and seed
+        self._repairs: dict[Call, float] = {}  # with their times
+        self._random = random = Random(f"faults of {run.seed}")  # later, that of the current fault
+        drawn = {}
+        for occasion, kinds in _KINDS.items():
+            for _ in range(random.choice(_COUNTS)):
+                count = int(random.choice(_LAST_OCCASIONS) ** random.random())
+                drawn[occasion, count] = random.choice(kinds), random.getrandbits(32)
+        for number, (when, fault) in enumerate(drawn.items(), 1):
+            if only is None or number in only:
+                self._due[when] = number, *fault
+
+    def begin(self, duration_ms: float) -> None:
+        for (occasion, _), fault in self._due.items():
+            if occasion == "time":
+                self._world.after(_share(fault) * duration_ms, partial(self._strike, fault, None))
+
+    @property
+    def are_repaired(self) -> bool:
+        return not self._repairs
+
+    def repair_now(self) -> None:
+        for repair in list(self._repairs):
+            self._repair(repair)
+
+    def note_ttl(self, ttl: object) -> None:
+        with suppress(TypeError, ValueError):  # there is none, or the client will reject it
+            if (ttl_ms := seconds(ttl) * 1000) not in self._ttls_ms and ttl_ms <= 10 * self._run.duration_ms:
+                self._ttls_ms.append(ttl_ms)
+
+    # -- occasions -----------------------------------------------------------------------------------------
+
+    async def step(self, loop: ProgramLoop) -> None:
+        """A process is about to send a request, or to use a response. A fault strikes before it can."""
+        if self.trigger_step(loop):
+            await asyncio.sleep(0)
+
+    def trigger_step(self, loop: ProgramLoop, within_ms: float = 0.0) -> bool:
+        return self.trigger("step", loop, within_ms) | (
+            loop.held > 0 and self.trigger("holding", loop, within_ms)
+        )
+
+    def trigger(self, occasion: str, loop: ProgramLoop, within_ms: float = 0.0) -> bool:
+        """Count an occasion. Returns whether a fault will strike, ``within_ms`` from now."""
+        fault = self._take(occasion, loop)
+        if fault is not None:
+            strike = partial(self._strike, fault, self._run.processes[loop.name])
+            self._world.after(_share(fault) * within_ms, strike)
+        return fault is not None
+
+    def committed(self) -> None:
+        if writers := [loop for loop, _ in self._run.writes.values() if not loop.is_closed()]:
+            self.trigger("commit", writers[0])
+
+    def of_request(self, loop: ProgramLoop) -> tuple[str, float]:
+        """What happens to a request for a service (or ""), and its delay in milliseconds."""
+        fault = self._take("request", loop)
+        kind = "" if fault is None else self._inject(fault)
+        return kind, self._outage_ms() if kind == "delay_request" else 0.0
+
+    def _take(self, occasion: str, loop: ProgramLoop) -> tuple[int, str, int] | None:
+        if self.have_ended or loop.name not in self._run.processes:
+            return None
+        self._occasions[occasion] += 1
+        return self._due.get((occasion, self._occasions[occasion]))
+
+    def _inject(self, fault: tuple[int, str, int]) -> str:
+        number, kind, seed = fault
+        self.injected.append(ScheduledFault(number, self._world.now_ms, kind, seed))
+        self._random = Random(seed)
+        return kind
+
+    def _strike(self, fault: tuple[int, str, int], process: Process | None) -> None:
+        alive = [each for each in self._run.processes.values() if not each.has_finished]
+        if alive and not self.have_ended:
+            kind = self._inject(fault)
+            holders = [each for each in alive if each.loop is not None and each.loop.held]
+            getattr(self, f"_{kind}")(process or self._random.choice(holders or alive))
+
+    # -- their ends ----------------------------------------------------------------------------------------
+
+    def _outage_ms(self) -> float:
+        """Mostly longer than a TTL, or than clients wait."""
+        random, ttls_ms = self._random, self._ttls_ms or [_TIMEOUT_MS]
+        unit_ms = random.choice((random.choice(ttls_ms), random.choice(ttls_ms), _TIMEOUT_MS))
+        return unit_ms * random.uniform(*random.choice(((0.0, 1.0), (1.0, 2.0), (1.0, 2.0), (2.0, 4.0))))
+
+    def _later(self, repair: Call, after_ms: float | None = None) -> None:
+        repair = partial(repair)  # equal to no other
+        self._repairs[repair] = self._world.now_ms + (self._outage_ms() if after_ms is None else after_ms)
+        self._world.at(self._repairs[repair], partial(self._repair, repair))
+
+    def _repair(self, repair: Call) -> None:
+        if self._repairs.pop(repair, None) is not None:
+            repair()
+
+    # -- processes -----------------------------------------------------------------------------------------
+
+    def _kill(self, process: Process) -> None:
+        for loop, text in self._run.writes.values():
+            if loop is process.loop:
+                self._world.tell(process.name, f"has sent {text}, and waits for the response")
+        process.kill()
+        self._later(process.start, self._outage_ms() * self._random.choice((0.01, 0.1, 1.0)))
+
+    def _pause(self, process: Process) -> None:
+        loop, for_ms = process.loop, self._outage_ms()
+        if loop is None or loop.is_paused:
+            return
+
+        def resume() -> None:
+            if not loop.is_closed():
+                self._world.tell(process.name, "continues", "running")
+                loop.resume()
+
+        self._world.tell(process.name, f"is paused for {for_ms / 1000:.1f} s", "paused")
+        loop.pause()
+        self._later(resume, for_ms)
+
+    def _isolate(self, process: Process) -> None:
+        self._cut(process.name, "is cut off from the cluster", from_clients=True)
+
+    def _cut(self, host: str, what: str, *, from_clients: bool) -> None:
+        sockets, network = self._run.sockets, self._run.cluster.network
+        links = network.cut(network.links_of(NodeId(host)))
+        sockets.cuts[host] += from_clients
+
+        def reconnect() -> None:
+            network.mend(links)
+            if from_clients:
+                sockets.reconnect(host)
+            self._world.tell(host, "is connected again")
+
+        self._world.tell(host, what)
+        self._later(reconnect)
+
+    def _slow(self, host: Process | SimServer) -> None:
+        delays_ms = self._run.sockets.slow_ms
+        delays_ms[host.name] = 50 * 60 ** self._random.random()
+
+        def speed_up() -> None:
+            delays_ms.pop(host.name, None)
+            self._world.tell(host.name, "has a fast network again")
+
+        self._world.tell(host.name, f"has a slow network: {delays_ms[host.name]:.0f} ms each way")
+        self._later(speed_up)
+
+    # -- nodes ---------------------------------------------------------------------------------------------
+
+    def _node(self) -> SimServer:
+        """The leader, more often than not."""
+        other = self._random.choice(self._servers)
+        return self._random.choice((self._run.cluster.leader or other, other))
+
+    def _kill_node(self, _: Process, server: SimServer | None = None, for_ms: float | None = None) -> None:
+        server = server or self._node()
+        if server.is_up:
+            server.kill()
+            self._later(server.start_if_down, for_ms)
+
+    def _pause_node(self, _: Process, server: SimServer | None = None) -> None:
+        server = server or self._node()
+        if server.takes_requests:
+            server.pause()
+            self._later(lambda: server.resume() if server.is_up else None)
+
+    def _kill_leader(self, process: Process) -> None:
+        self._kill_node(process, self._run.cluster.leader)
+
+    def _pause_leader(self, process: Process) -> None:
+        self._pause_node(process, self._run.cluster.leader)
+
+    def _isolate_node(self, _: Process) -> None:
+        self._cut(self._node().name, "is cut off from the network", from_clients=True)
+
+    def _split_nodes(self, _: Process) -> None:
+        self._cut(
+            self._node().name, "is cut off from the other nodes, but not from clients", from_clients=False
+        )
+
+    def _slow_node(self, _: Process) -> None:
+        self._slow(self._node())
+
+    def _outage(self, process: Process) -> None:
+        for_ms = self._outage_ms()
+        for server in self._servers:
+            self._kill_node(process, server, for_ms)
+
+    def _restart_all(self, process: Process) -> None:
+        self._outage(process)
+        for each in self._run.processes.values():
+            self._kill(each)
+
+
+def _share(fault: tuple[int, str, int]) -> float:
+    """From 0 to 1."""
+    return fault[2] / 2**32

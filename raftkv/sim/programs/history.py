@@ -1,0 +1,120 @@
+"""The gets, puts and deletes of programs, as a history for ``raftkv verify``.
+
+The checker needs all writes of a key. So keys are left out if they may also change in another way: by
+transactions, batches, range deletes or expiry. The store's revisions are left out for the same reason.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Mapping
+from dataclasses import dataclass
+from math import inf
+from typing import Any
+
+from raftkv.client import operations, results
+from raftkv.client.encoding import data_bytes, key_bytes
+from raftkv.database import prefix_end
+from raftkv.errors import ConditionFailed, Outcome, RaftkvError
+from raftkv.sim.world import World
+from raftkv.verify import history
+
+Range = tuple[bytes, bytes | None]
+
+
+@dataclass(slots=True, eq=False)
+class Call:
+    """Of a method of ``AsyncClient``. ``result`` may be an exception."""
+
+    process: str
+    method: str
+    arguments: Mapping[str, Any]
+    began_s: float
+    ended_s: float = inf
+    result: object = None
+
+
+class History:
+    def __init__(self, world: World) -> None:
+        self._world = world
+        self._calls: list[Call] = []
+
+    def begin(self, process: str, method: str, arguments: Mapping[str, Any]) -> Call:
+        self._calls.append(Call(process, method, arguments, self._world.now_ms / 1000))
+        return self._calls[-1]
+
+    def end(self, call: Call, result: object) -> None:
+        call.ended_s, call.result = self._world.now_ms / 1000, result
+
+    def operations(self) -> list[history.Operation]:
+        calls = [call for call in self._calls if not isinstance(call.result, TypeError | ValueError)]
+        omitted = {each for call in calls for each in _changed_otherwise(call)}
+        return [
+            _operation(call, action)
+            for call in calls
+            if (action := _action(call)) is not None
+            and not any(start <= action.key and (end is None or action.key < end) for start, end in omitted)
+        ]
+
+
+def _changed_otherwise(call: Call) -> Iterator[Range]:
+    given = call.arguments
+    match call.method:
+        case "put" | "delete" if not any(map(given.get, ("ttl", "lease", "idempotency_key"))):
+            pass
+        case "put" | "delete" | "increment":
+            yield from _ranges([operations.Delete(given["key"])])
+        case "delete_range" | "delete_prefix":
+            yield from _ranges([operations.DeleteRange(*map(given.get, ("prefix", "start", "end")))])
+        case "commit" | "batch":
+            yield from _ranges(given.get("operations", [given.get("txn")]))
+
+
+def _ranges(parts: Iterable[object]) -> Iterator[Range]:
+    for part in parts:
+        match part:
+            case operations.Put() | operations.Delete() | operations.Increment():
+                yield key_bytes(part.key), key_bytes(part.key) + b"\0"
+            case operations.DeleteRange(prefix=str() | bytes() as prefix):
+                yield key_bytes(prefix), prefix_end(key_bytes(prefix))
+            case operations.DeleteRange():
+                yield key_bytes(part.start or b""), None if part.end is None else key_bytes(part.end)
+            case operations.Txn():
+                yield from _ranges((*part.then, *part.otherwise))
+
+
+def _action(call: Call) -> history.Get | history.Put | history.Delete | None:
+    given, condition = call.arguments, None
+    if given.get("if_absent"):
+        condition = history.Condition(history.ConditionKind.ABSENT)
+    elif given.get("if_revision") is not None:
+        condition = history.Condition(history.ConditionKind.REVISION_IN, (given["if_revision"],))
+    match call.method:
+        case "get" | "read" if set(given.get("freshness", {}).values()) <= {None, "linearizable"}:
+            return history.Get(key_bytes(given["key"]))
+        case "put":
+            return history.Put(key_bytes(given["key"]), data_bytes(given["value"]), condition)
+        case "delete":
+            return history.Delete(key_bytes(given["key"]), condition)
+        case _:
+            return None
+
+
+def _operation(call: Call, action: history.Action) -> history.Operation:
+    result: history.Result
+    match found := call.result.item if isinstance(call.result, results.ReadResult) else call.result:
+        case results.Item():
+            item = history.Item(found.value, found.create_revision, found.mod_revision, found.version)
+            result = history.Read(item)
+        case None if call.ended_s < inf:
+            result = history.Read(None)
+        case results.PutResult():
+            result = history.Written(version=found.version)
+        case results.DeleteResult():
+            result = history.Deleted(found.deleted)
+        case ConditionFailed():
+            result = history.ConditionNotMet()
+        case RaftkvError(outcome=Outcome.NOT_APPLIED):
+            return history.Operation(call.process, action, call.began_s, call.ended_s, history.Outcome.FAIL)
+        case _:
+            return history.Operation(call.process, action, call.began_s, inf, history.Outcome.UNKNOWN)
+    return history.Operation(call.process, action, call.began_s, call.ended_s, history.Outcome.OK, result)

@@ -1,0 +1,154 @@
+"""The event loop of a simulated process: it has connections, and can be killed without any cleanup."""
+
+from __future__ import annotations
+
+import asyncio
+import ctypes
+import gc
+import sys
+import sysconfig
+from collections.abc import Callable
+from types import AsyncGeneratorType, CoroutineType, GeneratorType
+from typing import TYPE_CHECKING, Any, NoReturn
+
+from raftkv.sim.loop import VirtualLoop
+
+if TYPE_CHECKING:
+    from raftkv.sim.programs.run import Run
+
+USE_A_FAKE = "Replace it with an object in memory, and pass that to sim.service()"
+USE_TASKS = "Call the function directly, or use asyncio.create_task() or sim.process()"
+
+_SUSPENDED = frozenset({GeneratorType, CoroutineType, AsyncGeneratorType})
+_HAS_GC_HEADERS = (
+    sys.implementation.name == "cpython"
+    and sys.version_info < (3, 15)
+    and not sysconfig.get_config_var("Py_GIL_DISABLED")
+)
+
+
+class NotSimulated(RuntimeError):
+    """Simulated code has used something real, such as a file, a socket or a thread."""
+
+
+class _Task(asyncio.Task[Any]):
+    """Sets of these, as in ``asyncio.wait`` and ``TaskGroup``, have the same order in every run."""
+
+    def __init__(self, coro: Any, *, loop: HostLoop, **options: Any) -> None:
+        self._number = loop.created_tasks = loop.created_tasks + 1
+        options["name"] = options["name"] or f"Task-{self._number}"
+        super().__init__(coro, loop=loop, **options)
+
+    def __hash__(self) -> int:
+        return self._number
+
+
+def _refused(call: str) -> Any:
+    return lambda loop, *args, **options: loop.refuse(call, USE_A_FAKE)
+
+
+class HostLoop(VirtualLoop):
+    """That of a node. All hosts have the same clock."""
+
+    task_class = _Task
+
+    def __init__(self, run: Run, name: str) -> None:
+        super().__init__(run.world, 1.0, name, lambda: 0.0)
+        self._began_ms = 0.0
+        self.run = run
+        self.created_tasks = 0
+        run.loops.append(self)
+
+    def kill(self) -> None:
+        """Its coroutines stay where they are: closing them would run their ``finally`` blocks."""
+        if not self._closed:
+            self._closed = self._pass_due = True
+            self.run.sockets.reset_all(self)
+
+
+class ProgramLoop(HostLoop):
+    """One that runs the user's code."""
+
+    def __init__(self, run: Run, name: str) -> None:
+        super().__init__(run, name)
+        self.held = 0  # locks and leaderships that it believes to hold
+        self.failed_tasks: list[asyncio.Task[Any]] = []
+        self.after_callback = lambda: run.conditions.check_always(name)
+        self.set_exception_handler(self._on_exception)
+
+    def tell(self, what: str) -> None:
+        """Add a step of this process to the story."""
+        self.run.conditions.show_variables(self.name)
+        self.run.world.tell(self.name, what)
+
+    def _on_exception(self, loop: object, context: dict[str, Any]) -> None:
+        if "handle" in context:
+            self.run.raised(self.name, context["exception"])
+
+    def create_task(self, coro: Any, **options: Any) -> asyncio.Task[Any]:
+        task = super().create_task(coro, name=options.get("name"), context=options.get("context"))
+        task.add_done_callback(self._on_done)
+        return task
+
+    def _on_done(self, task: asyncio.Task[Any]) -> None:
+        if task._log_traceback:  # it has an exception that wasn't retrieved yet
+            self.failed_tasks.append(task)
+
+    def lost_errors(self) -> list[BaseException]:
+        """The exceptions of tasks that were never awaited."""
+        return [error for task in self.failed_tasks if task._log_traceback and (error := task.exception())]
+
+    async def cancel_tasks(self) -> None:
+        """End all other tasks, as ``asyncio.run`` does."""
+        others = [task for task in self._tasks if task is not asyncio.current_task() and not task.done()]
+        for task in others:
+            task.cancel()
+        if others:
+            await asyncio.wait(others)
+
+    async def create_connection(  # type: ignore[override]
+        self, protocol_factory: Callable[[], asyncio.Protocol], host: str = "", port: int = 0, **options: Any
+    ) -> tuple[asyncio.Transport, asyncio.Protocol]:
+        if host not in self.run.cluster.servers:
+            advice = f"{USE_A_FAKE}. For raftkv, use the process's client, or AsyncClient() without endpoints"
+            self.refuse(f"A connection to {host}:{port}", advice)
+        return await self.run.sockets.connect(self, host, protocol_factory())
+
+    def add_signal_handler(self, *args: Any) -> None:  # type: ignore[override]
+        """It only gets signals that can't be handled."""
+
+    def remove_signal_handler(self, sig: int) -> bool:
+        return True
+
+    def refuse(self, call: str, advice: str) -> NoReturn:
+        """Raise ``NotSimulated``. The test fails even if the program catches it."""
+        error = NotSimulated(f"{call} can't be simulated. {advice}.")
+        self.run.raised(self.name, error)
+        raise error
+
+    def run_in_executor(self, *args: Any) -> NoReturn:  # type: ignore[override]
+        self.refuse("A thread of asyncio.to_thread() or run_in_executor()", USE_TASKS)
+
+    getaddrinfo = _refused("A host name lookup by getaddrinfo()")
+    create_server = _refused("A server of asyncio.start_server() or create_server()")
+    create_unix_server = _refused("create_unix_server()")
+    create_unix_connection = _refused("create_unix_connection()")
+    create_datagram_endpoint = _refused("create_datagram_endpoint()")
+    subprocess_exec = _refused("asyncio.create_subprocess_exec()")
+    subprocess_shell = _refused("asyncio.create_subprocess_shell()")
+    sock_connect = _refused("A connection by sock_connect()")
+    sock_accept = sock_recv = sock_recv_into = sock_sendall = _refused("A real socket")
+    add_reader = add_writer = _refused("A file descriptor in add_reader() or add_writer()")
+    connect_read_pipe = connect_write_pipe = _refused("A real pipe")
+
+
+def discard_coroutines() -> None:
+    """Let all coroutines and generators that were created since the last garbage collection be freed without
+    running them again. See docs/decisions.
+
+    NB: Python finalizes an object only once (PEP 442), and notes that in the lowest bit of the word before
+    it. With other interpreters, the cleanup of killed processes runs after the end of the simulation.
+    """
+    if _HAS_GC_HEADERS:
+        for each in [each for each in gc.get_objects(0) if type(each) in _SUSPENDED]:
+            ctypes.c_size_t.from_address(id(each) - ctypes.sizeof(ctypes.c_size_t)).value |= 1

@@ -1,0 +1,260 @@
+"""Plays one seed of a user's test.
+
+1. The cluster starts, and then the test function. It is never paused or killed.
+2. From its first process on, faults strike for ``duration_ms``, or until all processes have finished.
+3. The last outages end, and the processes get half as long again to finish.
+4. The ``eventually`` conditions are checked, and again while they may still come true.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import gc
+import os
+import random
+import sys
+from asyncio import events
+from collections.abc import AsyncGenerator, Awaitable, Callable, Iterator
+from contextlib import contextmanager
+from math import inf
+from typing import Any, NoReturn
+
+from structlog import DropEvent
+
+from raftkv.client.client import ENDPOINTS_VARIABLE, AsyncClient
+from raftkv.logs import redirected
+from raftkv.sim.programs.cluster import Cluster
+from raftkv.sim.programs.conditions import Conditions, Failure, summary
+from raftkv.sim.programs.faults import Faults
+from raftkv.sim.programs.history import Call, History
+from raftkv.sim.programs.host import HostLoop, ProgramLoop, discard_coroutines
+from raftkv.sim.programs.processes import Process, is_crash
+from raftkv.sim.programs.sim import Sim
+from raftkv.sim.programs.sockets import Sockets
+from raftkv.sim.story import Story
+from raftkv.sim.world import World
+
+Test = Callable[[Sim], Awaitable[object]]
+
+TEST = "test"  # the name of the test function in stories
+MAX_EVENTS = 2_000_000
+MAX_CLOCK_READS = 1_000_000  # within one step
+_PATIENCE = 10  # times the duration
+_MAX_SLEEP_MS = 2 * 3_600_000.0  # a longer sleep means "for ever"
+_POLL_MS = 100.0
+_EPOCH_S, _DAY_S = 1_893_456_000, 86_400  # 2030-01-01
+
+
+class Run:
+    def __init__(
+        self,
+        seed: int,
+        duration_ms: float,
+        only: frozenset[int] | None = None,
+        *,
+        shows_variables: bool = False,
+    ) -> None:
+        """``only``: the numbers of the faults to inject; None: all."""
+        self.seed = seed
+        self.duration_ms = duration_ms
+        self.world = World(seed)
+        self.entropy = random.Random(f"entropy of {seed}")
+        self.epoch_s = _EPOCH_S + self.entropy.randrange(_DAY_S)  # Unix time at the start
+        self.loops: list[HostLoop] = []  # also those that have ended: see ``HostLoop.kill``
+        self.processes: dict[str, Process] = {}
+        self.writes: dict[Call, tuple[ProgramLoop, str]] = {}  # that wait for their responses, with texts
+        self.leases: dict[
+            int, tuple[str, str]
+        ] = {}  # of locks and leaderships: the process, and what it holds
+        self.busy_until_ms = 0.0  # requests are on their way to services
+        self.failure: Failure | None = None
+        self.sockets = Sockets(self.world)
+        self.cluster = Cluster(self)
+        self.history = History(self.world)
+        self.conditions = Conditions(self, shows_variables=shows_variables)
+        self.faults = Faults(self, only)
+        self._lanes = [TEST]
+        self._faults_end_ms = inf
+        self._sleeps_end_ms = 0.0
+        self._clock_reads = (0, 0)  # the event, and how many
+
+    def play(self, test: Test) -> None:
+        """Sets ``failure``. Must be called within ``sandbox`` and ``calls.observed``."""
+        with _isolated(self.seed, ",".join(self.cluster.endpoints)):
+            try:
+                self._play(test)
+            except Failure as failure:
+                self.failure = self.failure or failure
+            finally:
+                for loop in self.loops:
+                    loop.kill()
+
+    def story(self, title: str) -> Story:
+        steps = self.world.steps
+        active = {name for step in steps for name in (step.node, *step.others)}
+        lanes = [name for name in (*self._lanes, *self.cluster.servers) if name in active]
+        return Story(title, lanes, steps, failure=str(self.failure or ""), end_ms=round(self.world.now_ms))
+
+    # -- the phases ----------------------------------------------------------------------------------------
+
+    def _play(self, test: Test) -> None:
+        world, faults, loop = self.world, self.faults, self.new_loop(TEST)
+        for server in self.cluster.servers.values():
+            server.start()
+        self._until(lambda: self.cluster.leader is not None)
+        world.steps.clear()
+        self._await(loop, lambda: test(Sim(self)), "The test function")
+        self._until(lambda: self._have_finished() or (faults.have_ended and faults.are_repaired))
+        faults.have_ended, told = True, len(world.steps)
+        faults.repair_now()
+        del world.steps[told:]
+        self._until(self._have_finished, world.now_ms + self.duration_ms / 2)
+        self._until(lambda: world.now_ms >= self.busy_until_ms)
+        deadline_ms, pause_ms = self._deadline_ms(world.now_ms), self.duration_ms / 8
+        while failure := self._await(loop, self.conditions.check_eventually, "A check of sim.eventually()"):
+            if self._is_over():
+                raise failure
+            if world.now_ms >= deadline_ms:
+                running = ", ".join(name for name, each in self.processes.items() if not each.has_finished)
+                hint = f". Still running: {running}. If that just needs more time, raise duration="
+                raise Failure(failure.kind, f"{failure}{hint if running else ''}", failure.__cause__)
+            self._until(self._is_over, min(deadline_ms, world.now_ms + pause_ms))
+            pause_ms *= 1.5
+        for each in self.loops:
+            if isinstance(each, ProgramLoop) and not each.is_closed():
+                self.check_tasks(each)
+
+    def _have_finished(self) -> bool:
+        return all(process.has_finished for process in self.processes.values())
+
+    def _is_over(self) -> bool:
+        """Whether nothing will change any more."""
+        is_idle = self.world.now_ms >= self._sleeps_end_ms or all(
+            loop.is_closed() or not asyncio.all_tasks(loop)
+            for loop in self.loops
+            if isinstance(loop, ProgramLoop)
+        )
+        return self._have_finished() and not len(self.cluster.leases) and is_idle
+
+    def _deadline_ms(self, since_ms: float) -> float:
+        return max(since_ms, self._sleeps_end_ms) + _PATIENCE * self.duration_ms
+
+    def _await(self, loop: ProgramLoop, function: Callable[[], Awaitable[Any]], what: str) -> Any:
+        async def call() -> Any:
+            try:
+                return await function()
+            except KeyboardInterrupt:
+                raise
+            except BaseException as error:
+                self.raised(TEST, error)
+
+        task, began_ms = loop.create_task(call()), self.world.now_ms
+        self._until(lambda: task.done() or self.world.now_ms >= self._deadline_ms(began_ms))
+        if not task.done():
+            took_s = (self.world.now_ms - began_ms) / 1000
+            raise Failure(
+                "hangs", f"{what} hasn't returned after {took_s:.0f} s. If it needs more, raise duration="
+            )
+        return task.result()
+
+    def _until(self, is_done: Callable[[], bool], deadline_ms: float = inf) -> None:
+        world = self.world
+        while not is_done() and world.now_ms < deadline_ms:
+            world.run(min(deadline_ms, world.now_ms + _POLL_MS))
+            self.faults.have_ended |= world.now_ms >= self._faults_end_ms
+            if world.events > MAX_EVENTS:
+                advice = "Let endless loops pause with await asyncio.sleep(1), or lower duration="
+                raise Failure("busy", f"The run takes more than {MAX_EVENTS:,} steps. {advice}")
+
+    # -- for its parts -------------------------------------------------------------------------------------
+
+    def add_lane(self, name: str) -> None:
+        if not isinstance(name, str) or not name:
+            raise TypeError(f"a name must be a text that isn't empty, got {name!r}")
+        if name in (taken := [*self._lanes, *self.cluster.servers]):
+            raise ValueError(f"the name {name!r} is in use: choose one other than {', '.join(taken)}")
+        self._lanes.append(name)
+
+    def add_process(self, process: Process) -> None:
+        if not self.processes:
+            self._faults_end_ms = self.world.now_ms + self.duration_ms
+            self.faults.begin(self.duration_ms)
+        self.processes[process.name] = process
+
+    def new_loop(self, name: str) -> ProgramLoop:
+        return ProgramLoop(self, name)  # type: ignore[abstract]
+
+    def new_client(self, **options: Any) -> AsyncClient:
+        endpoints = self.cluster.endpoints
+        return AsyncClient(self.world.random.sample(endpoints, len(endpoints)), learn=False, **options)
+
+    def sleeps(self, loop: ProgramLoop, for_ms: float) -> None:
+        """The user's code calls ``asyncio.sleep``."""
+        now_ms = self.world.now_ms
+        self.faults.trigger_step(loop, max(0.0, min(for_ms, self._faults_end_ms - now_ms)))
+        if for_ms <= _MAX_SLEEP_MS and now_ms <= self.duration_ms:
+            self._sleeps_end_ms = max(self._sleeps_end_ms, now_ms + for_ms)
+
+    def read_clock(self, loop: HostLoop) -> float:
+        event, reads = self._clock_reads
+        self._clock_reads = self.world.events, reads + 1 if event == self.world.events else 0
+        if reads == MAX_CLOCK_READS and isinstance(loop, ProgramLoop):
+            loop.refuse("A loop that waits for the clock", "Time only passes during await asyncio.sleep()")
+        return loop.time()
+
+    def applied(self) -> None:
+        """The cluster has applied an entry."""
+        self.faults.committed()
+        for lease in [each for each in self.leases if self.cluster.leases.get(each) is None]:
+            name, what = self.leases.pop(lease)
+            self.world.tell("", f"The lease of {name} ends: it no longer has {what}")
+
+    def check_tasks(self, loop: ProgramLoop) -> None:
+        for error in loop.lost_errors():
+            if not is_crash(error):
+                self.raised(f"A task of {loop.name}", error)
+
+    def raised(self, who: str, error: BaseException) -> None:
+        self.fail(Failure(type(error).__name__, f"{who} raises {summary(error)}", error))
+
+    def fail(self, failure: Failure) -> None:
+        """End the run after the current pass of the event loop."""
+        if self.failure is None:
+            self.failure = failure
+            self.world.fail(failure)
+            self.world.at(0.0, lambda: self.world.fail(failure))  # drops what the rest of the pass schedules
+
+
+@contextmanager
+def _isolated(seed: int, endpoints: str) -> Iterator[None]:
+    """Set what belongs to the whole interpreter. NB: a notebook has a running event loop of its own."""
+    outer, hooks, collects = events._get_running_loop(), sys.get_asyncgen_hooks(), gc.isenabled()
+    settings = {name: os.environ.pop(name) for name in list(os.environ) if name.startswith("RAFTKV_")}
+    os.environ[ENDPOINTS_VARIABLE] = endpoints
+    events._set_running_loop(None)
+    sys.set_asyncgen_hooks(None, _close_later)
+    random.seed(seed)
+    gc.disable()  # when it runs would depend on earlier runs
+    gc.collect(0)
+    try:
+        with redirected(_drop):
+            yield
+    finally:
+        discard_coroutines()
+        if collects:
+            gc.enable()
+        sys.set_asyncgen_hooks(*hooks)
+        events._set_running_loop(outer)
+        os.environ.pop(ENDPOINTS_VARIABLE, None)
+        os.environ.update(settings)
+
+
+def _close_later(generator: AsyncGenerator[Any, Any]) -> None:
+    """As asyncio does with one that is no longer used."""
+    loop = events._get_running_loop()
+    if isinstance(loop, HostLoop) and not loop.is_closed():
+        loop.create_task(generator.aclose())
+
+
+def _drop(*_: object) -> NoReturn:
+    raise DropEvent

@@ -1,0 +1,213 @@
+"""Keeps the real world out of simulated code: clocks and random numbers come from the simulation, and I/O and
+threads are refused.
+
+Every replacement looks at the running event loop first, so other threads of the process aren't affected. This
+is an aid for tests, not a security boundary.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import datetime
+import gc
+import os
+import random
+import socket
+import sys
+import sysconfig
+import threading
+import time
+import traceback
+from asyncio.events import _get_running_loop
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager
+from functools import cache, partialmethod, update_wrapper
+from pathlib import Path
+from types import ModuleType
+from typing import Any
+
+import raftkv
+from raftkv.sim.programs.host import USE_A_FAKE, USE_TASKS, HostLoop, ProgramLoop
+
+_PACKAGE = f"{Path(raftkv.__file__).parent}{os.sep}"
+_STANDARD_LIBRARY = (sysconfig.get_path("stdlib") + os.sep, "<frozen")
+_IO_EVENTS = {  # audit events (PEP 578), and which of their arguments to show
+    **dict.fromkeys(
+        ("open", "os.remove", "os.rename", "os.mkdir", "os.rmdir", "os.listdir", "os.scandir"), 0
+    ),
+    **dict.fromkeys(("subprocess.Popen", "os.system", "os.exec", "os.posix_spawn", "os.fork"), 0),
+    **dict.fromkeys(("sqlite3.connect", "socket.getaddrinfo", "socket.gethostbyname", "builtins.input"), 0),
+    **dict.fromkeys(("socket.connect", "socket.bind", "socket.sendto"), 1),
+}
+# These read source code or write diagnostics, which doesn't affect the program.
+_TOOLS = frozenset(
+    {
+        "importlib",
+        "linecache",
+        "zoneinfo",
+        "logging",
+        "coverage",
+        "bdb",
+        "pdb",
+        "debugpy",
+        "_pytest",
+        "ipykernel",
+    }
+)
+
+
+@cache
+def is_users(path: str) -> bool:
+    """Whether a file is neither of raftkv, nor of the standard library, nor of an installed package."""
+    return not path.startswith((_PACKAGE, *_STANDARD_LIBRARY)) and "-packages" + os.sep not in path
+
+
+@contextmanager
+def sandbox() -> Iterator[None]:
+    """Replace the functions in all modules, also where they were imported by ``from time import ...``."""
+    _refuse_io()
+    with ExitStack() as stack:
+        stack.callback(random.setstate, random.getstate())
+        stack.callback(setattr, threading.Thread, "start", threading.Thread.start)
+        threading.Thread.start = partialmethod(_start, threading.Thread.start)  # type: ignore[assignment,method-assign]
+        for module in list(sys.modules.values()):
+            names = vars(module) if type(module) is ModuleType else {}
+            if names is not globals():
+                table = _IN_USERS_CODE if is_users(names.get("__file__") or _path_of(names)) else _EVERYWHERE
+                for name, value in [each for each in list(names.items()) if id(each[1]) in table]:
+                    if name != "perf_counter" or not module.__name__.startswith("raftkv."):  # only metrics
+                        stack.callback(names.__setitem__, name, value)
+                        names[name] = table[id(value)]
+        yield
+
+
+def _path_of(names: dict[str, Any]) -> str:
+    """For a module without a file: a notebook, or one that is built in."""
+    return "<notebook>" if names.get("__name__") == "__main__" else "<frozen>"
+
+
+class _Replaced:
+    """Calls ``simulated(loop, ...)`` on a simulated host, and otherwise the ``real`` function."""
+
+    def __init__(self, real: Callable[..., Any], simulated: Callable[..., Any]) -> None:
+        update_wrapper(self, real)
+        self._real, self._simulated = real, simulated
+
+    def __call__(self, *args: Any, **options: Any) -> Any:
+        loop = _get_running_loop()
+        if isinstance(loop, HostLoop):
+            return self._simulated(loop, *args, **options)
+        return self._real(*args, **options)
+
+
+_real_sleep, _real_pid, _real_block = asyncio.sleep, os.getpid, time.sleep
+
+
+def _caller() -> str:
+    """The source file that has called a replaced function."""
+    return sys._getframe(3).f_code.co_filename
+
+
+def _sleep(loop: HostLoop, delay: float, result: Any = None) -> Any:
+    if isinstance(loop, ProgramLoop) and not _caller().startswith(_PACKAGE):
+        loop.run.sleeps(loop, delay * 1000)
+    return _real_sleep(delay, result)
+
+
+def _block(loop: ProgramLoop, seconds: float) -> None:
+    if not _is_tool():
+        loop.refuse("time.sleep()", "Use await asyncio.sleep()")
+    _real_block(seconds)
+
+
+def _start(thread: threading.Thread, real: Callable[[threading.Thread], None]) -> None:
+    """NB: Python 3.11 has no audit event for it."""
+    loop = _get_running_loop()
+    if isinstance(loop, ProgramLoop) and not _is_tool():
+        if thread.name == "raftkv-client":
+            loop.refuse("The thread of raftkv.Client", "Use the process's client, which is an AsyncClient")
+        loop.refuse("threading.Thread.start()", USE_TASKS)
+    real(thread)
+
+
+def _pid(loop: HostLoop) -> int:
+    """NB: libraries would take another one for a fork."""
+    is_shown = is_users(_caller()) or _caller().startswith(_PACKAGE)
+    return 100 + loop.run.loops.index(loop) if is_shown else _real_pid()
+
+
+def _unix_s(loop: HostLoop) -> float:
+    return loop.run.epoch_s + loop.run.read_clock(loop)
+
+
+def _of_now(real: Callable[..., Any]) -> Callable[..., Any]:
+    return lambda loop, seconds=None: real(_unix_s(loop) if seconds is None else seconds)
+
+
+class _LikeDatetime(type):
+    def __instancecheck__(cls, instance: object) -> bool:
+        return isinstance(instance, datetime.datetime)
+
+
+class _Datetime(datetime.datetime, metaclass=_LikeDatetime):
+    """Creates ordinary datetimes. The real class can't be changed, and reads the real clock."""
+
+    def __new__(cls, *args: Any, **options: Any) -> Any:
+        return datetime.datetime(*args, **options)
+
+    @classmethod
+    def now(cls, tz: datetime.tzinfo | None = None) -> Any:
+        return datetime.datetime.fromtimestamp(time.time(), tz)
+
+    @classmethod
+    def utcnow(cls) -> Any:
+        return cls.now(datetime.UTC).replace(tzinfo=None)
+
+
+_SIMULATED: dict[Any, Callable[..., Any]] = {
+    time.monotonic: lambda loop: loop.run.read_clock(loop),
+    time.perf_counter: lambda loop: loop.run.read_clock(loop),
+    time.monotonic_ns: lambda loop: round(loop.run.read_clock(loop) * 1e9),
+    time.perf_counter_ns: lambda loop: round(loop.run.read_clock(loop) * 1e9),
+    time.time: _unix_s,
+    time.time_ns: lambda loop: round(_unix_s(loop) * 1e9),
+    time.gmtime: _of_now(time.gmtime),
+    time.localtime: _of_now(time.localtime),
+    time.strftime: lambda loop, form, at=None, real=time.strftime: real(form, at or time.localtime()),
+    time.sleep: _block,
+    asyncio.sleep: _sleep,
+    os.urandom: lambda loop, size: loop.run.entropy.randbytes(size),
+    os.getpid: _pid,
+    socket.gethostname: lambda loop: loop.name,
+    gc.collect: lambda loop, generation=2: 0,  # see ``host.discard_coroutines``
+}
+_DATETIME_MODULE = ModuleType("datetime")
+vars(_DATETIME_MODULE).update(vars(datetime), datetime=_Datetime)
+_EVERYWHERE: dict[int, object] = {id(real): _Replaced(real, each) for real, each in _SIMULATED.items()}
+_IN_USERS_CODE = {**_EVERYWHERE, id(datetime): _DATETIME_MODULE, id(datetime.datetime): _Datetime}
+
+
+@cache
+def _refuse_io() -> None:
+    sys.addaudithook(_audit)  # NB: it can't be removed
+
+
+def _audit(event: str, arguments: tuple[Any, ...]) -> None:
+    if event not in _IO_EVENTS:
+        return
+    loop = _get_running_loop()
+    if not isinstance(loop, ProgramLoop) or arguments[:1] == (":memory:",) or _is_tool():
+        return
+    shown = repr(arguments[_IO_EVENTS[event]]) if arguments else ""
+    loop.refuse(f"Real I/O by {event}({shown})", USE_A_FAKE)
+
+
+def _is_tool() -> bool:
+    """Whether the running callback of the event loop is within one of ``_TOOLS``."""
+    for frame, _ in traceback.walk_stack(sys._getframe()):
+        module = str(frame.f_globals.get("__name__"))
+        if module == "raftkv.sim.loop":
+            break
+        if module.partition(".")[0] in _TOOLS:
+            return True
+    return False

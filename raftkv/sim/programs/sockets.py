@@ -1,0 +1,151 @@
+"""TCP connections between programs and nodes, in virtual time.
+
+Data arrives completely and in order. While a host is cut off, its data waits, as if it were retransmitted.
+When a process ends, the other ends see their connections close. Buffers have no limit.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+from collections import Counter, deque
+from collections.abc import Callable
+from functools import partial
+from typing import Any
+
+from raftkv.sim.loop import VirtualLoop, settle
+from raftkv.sim.world import Call, World
+
+_MIN_DELAY_MS, _MEAN_DELAY_MS = 0.5, 1.0
+
+
+class Sockets:
+    def __init__(self, world: World) -> None:
+        self.world = world
+        self.listeners: dict[str, tuple[VirtualLoop, Callable[[], asyncio.Protocol]]] = {}  # by host
+        self.cuts: Counter[str] = Counter()  # by host
+        self.slow_ms: dict[str, float] = {}  # additional delay, by host
+        self.open: dict[_Socket, None] = {}
+        self.waiting: dict[_Pipe, None] = {}  # for the end of a cut
+
+    def delay_ms(self, one: str, other: str) -> float:
+        slow_ms = self.slow_ms.get(one, 0.0) + self.slow_ms.get(other, 0.0)
+        return _MIN_DELAY_MS + self.world.random.expovariate(1 / _MEAN_DELAY_MS) + slow_ms
+
+    def reconnect(self, host: str) -> None:
+        """End one of the ``cuts``."""
+        self.cuts[host] -= 1
+        waiting, self.waiting = self.waiting, {}
+        for pipe in waiting:
+            self.world.after(self.delay_ms(*pipe.hosts), pipe.deliver)
+
+    def reset_all(self, loop: VirtualLoop) -> None:
+        """Close the connections of a process."""
+        for socket in [each for each in self.open if each.loop is loop]:
+            socket.abort()
+
+    async def connect(
+        self, loop: VirtualLoop, host: str, protocol: asyncio.Protocol
+    ) -> tuple[asyncio.Transport, asyncio.Protocol]:
+        """As ``create_connection``. Raises ``ConnectionRefusedError``."""
+        there, back = _Pipe(self, loop.name, host), _Pipe(self, host, loop.name)
+        own, accepted = _Socket(self, loop, there), loop.create_future()
+
+        def arrive() -> None:
+            server, make_protocol = self.listeners.get(host, (None, asyncio.Protocol))
+            error = None
+            if server is None or server.is_closed():
+                error = ConnectionRefusedError(errno.ECONNREFUSED, "Connection refused")
+            else:  # NB: even if the process is paused
+                other = own.peer = _Socket(self, server, back)
+                other.peer = own
+                server.post(lambda: other.begin(make_protocol()))
+            back.send(partial(loop.post, settle, accepted, None, error))
+
+        there.send(arrive)
+        own.begin(protocol)
+        try:
+            await accepted
+        except BaseException:
+            own.abort()
+            raise
+        return own, protocol
+
+
+class _Pipe:
+    """One direction of a connection."""
+
+    def __init__(self, sockets: Sockets, *hosts: str) -> None:
+        self.hosts = hosts
+        self._sockets = sockets
+        self._queue: deque[tuple[float, Call]] = deque()
+
+    def send(self, arrive: Call) -> None:
+        world = self._sockets.world
+        at_ms = world.now_ms + self._sockets.delay_ms(*self.hosts)
+        self._queue.append((at_ms, arrive))
+        world.at(at_ms, self.deliver)
+
+    def deliver(self) -> None:
+        sockets, queue = self._sockets, self._queue
+        if any(map(sockets.cuts.get, self.hosts)):
+            sockets.waiting[self] = None
+            return
+        while queue and queue[0][0] <= sockets.world.now_ms:
+            queue.popleft()[1]()
+
+
+class _Socket(asyncio.Transport):
+    """One end of a connection."""
+
+    def __init__(self, sockets: Sockets, loop: VirtualLoop, outgoing: _Pipe) -> None:
+        super().__init__({"peername": (outgoing.hosts[1], 0)})
+        self.loop = loop
+        self.peer: _Socket | None = None
+        self._open = sockets.open
+        self._outgoing = outgoing
+        self._protocol = asyncio.Protocol()
+        self._arrived: deque[bytes] = deque()  # b"": the end
+        self._is_reading = True
+        self._open[self] = None
+
+    def begin(self, protocol: asyncio.Protocol) -> None:
+        self._protocol = protocol
+        protocol.connection_made(self)
+
+    def write(self, data: Any) -> None:
+        if data and not self.is_closing():
+            self._outgoing.send(partial(self._arrive, bytes(data)))
+
+    def _arrive(self, data: bytes) -> None:
+        if self.peer is not None:
+            self.peer._arrived.append(data)
+            self.peer.loop.post(self.peer._read)
+
+    def _read(self) -> None:
+        while self._arrived and self._is_reading and not self.is_closing():
+            if data := self._arrived.popleft():
+                self._protocol.data_received(data)
+            elif not self._protocol.eof_received():
+                self.close()
+
+    def pause_reading(self) -> None:
+        self._is_reading = False
+
+    def resume_reading(self) -> None:
+        self._is_reading = True
+        self.loop.call_soon(self._read)
+
+    def get_write_buffer_size(self) -> int:
+        return 0
+
+    def is_closing(self) -> bool:
+        return self not in self._open
+
+    def close(self) -> None:
+        if not self.is_closing():
+            del self._open[self]
+            self._outgoing.send(partial(self._arrive, b""))
+            self.loop.call_soon(lambda: self._protocol.connection_lost(None))
+
+    abort = close

@@ -1,0 +1,49 @@
+"""What pytest's command line says about simulated tests. The plugin sets it, so it must import quickly."""
+
+from __future__ import annotations
+
+import re
+import sys
+from dataclasses import dataclass
+from typing import NamedTuple
+
+PYTHON = f"{sys.version_info.major}.{sys.version_info.minor}"
+
+
+class Replay(NamedTuple):
+    """One run. As text, ``17:2,5@python3.11`` is seed 17 with only its faults 2 and 5."""
+
+    seed: int
+    faults: frozenset[int] | None = None  # None: all
+    python: str = PYTHON  # asyncio schedules tasks differently in each version
+
+    @classmethod
+    def parse(cls, text: str) -> Replay:
+        """Raises ValueError."""
+        match = re.fullmatch(r"([0-9]+)(?::(none|[0-9]+(?:,[0-9]+)*))?(?:@python([0-9.]+))?", text)
+        if match is None:
+            raise ValueError(f"{text!r} isn't a run: give a seed, or copy a text like 17:2,5@python{PYTHON}")
+        seed, faults, python = match.groups(default="")
+        if python not in ("", PYTHON):
+            raise ValueError(
+                f"this run is from Python {python}, and may differ with {PYTHON}. "
+                f"Use Python {python}, or leave out @python{python}"
+            )
+        return cls(int(seed), frozenset(map(int, re.findall("[0-9]+", faults))) if faults else None)
+
+    def __str__(self) -> str:
+        faults = "" if self.faults is None else f":{','.join(map(str, sorted(self.faults))) or 'none'}"
+        return f"{self.seed}{faults}@python{self.python}"
+
+
+@dataclass(slots=True)
+class Options:
+    """They take precedence over the arguments of ``simulate``."""
+
+    seeds: int | None = None
+    replay: Replay | None = None
+    record: str | None = None
+    test: str = ""  # the running test, as an argument of pytest, if it is a simulated one
+
+
+current = Options()

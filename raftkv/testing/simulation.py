@@ -1,0 +1,237 @@
+"""``simulate``: runs a test with many seeds, and explains the first one that fails (docs/testing.md)."""
+
+from __future__ import annotations
+
+import functools
+import gc
+import inspect
+import os
+import re
+import shlex
+import traceback
+import warnings
+from collections.abc import Awaitable, Callable
+from dataclasses import replace
+from pathlib import Path
+from typing import Any, overload
+
+from rich.console import Console
+
+from raftkv.durations import Duration, seconds
+from raftkv.sim.ladder import as_text
+from raftkv.sim.programs.calls import observed
+from raftkv.sim.programs.run import Run, Test
+from raftkv.sim.programs.sandbox import is_users, sandbox
+from raftkv.sim.shrink import fewest_faults
+from raftkv.sim.story import Step, Story, encode_stories
+from raftkv.testing import options
+from raftkv.testing.options import PYTHON, Replay
+from raftkv.verify import write_history
+
+Function = Callable[..., Awaitable[object]]
+
+_WIDTH = 100
+_MAX_STEPS, _LAST_STEPS = 40, 16  # that are shown
+_BEFORE_FAULT, _AFTER_FAULT = 4, 8
+_CRASH_LOOP = 10  # crashes without any fault
+
+
+class SimulationFailed(AssertionError):
+    """A seed has failed. The message tells its story. ``replay`` is the text that repeats the run."""
+
+    def __init__(self, message: str, replay: str = "") -> None:
+        super().__init__(message)
+        self.replay = replay
+
+
+@overload
+def simulate(test: Function, /) -> Callable[..., None]: ...
+@overload
+def simulate(
+    *,
+    seeds: int = ...,
+    duration: Duration = ...,
+    replay: str | int | None = ...,
+    record: str | os.PathLike[str] | None = ...,
+) -> Callable[[Function], Callable[..., None]]: ...
+def simulate(
+    test: Function | None = None,
+    /,
+    *,
+    seeds: int = 100,
+    duration: Duration = 60,
+    replay: str | int | None = None,
+    record: str | os.PathLike[str] | None = None,
+) -> Any:
+    """Turn ``async def test(sim)`` into an ordinary function that runs it once for each seed, with a new
+    cluster and faults, in virtual time. Other parameters, such as pytest's fixtures, are passed on.
+
+    ``seeds``: the number of runs. ``duration``: for how long faults strike, in virtual seconds. ``replay``:
+    play only this run, from the report of a failure. ``record``: a directory for the trace and the history of
+    the run that fails, or else of the last one.
+
+    The function raises ``SimulationFailed``. This raises TypeError and ValueError for wrong arguments.
+    """
+    if type(seeds) is not int or seeds < 1 or not seconds(duration):
+        raise ValueError(f"seeds must be at least 1, and duration above 0, got {seeds!r} and {duration!r}")
+    chosen = None if replay is None else Replay.parse(str(replay))
+
+    def decorate(function: Function) -> Callable[..., None]:
+        name, others = _parameters(function)
+
+        @functools.wraps(function)
+        def run_seeds(*args: Any, **named: Any) -> None:
+            __tracebackhide__ = True
+            given, wanted = others.bind(*args, **named).arguments, options.current
+            search = _Search(lambda sim: function(**given, **{name: sim}), seconds(duration) * 1000)
+            title = wanted.test.rpartition("/")[2] or function.__name__
+            failed = search.play(
+                wanted.replay or chosen or wanted.seeds or seeds, wanted.record or record, title
+            )
+            if failed is not None:
+                raise failed
+
+        vars(run_seeds).update(__signature__=others, is_simulated=True)
+        return run_seeds
+
+    return decorate if test is None else decorate(test)
+
+
+def _parameters(function: Function) -> tuple[str, inspect.Signature]:
+    """The name of the one for ``Sim``, and the others."""
+    parameters = dict(inspect.signature(function).parameters) if inspect.iscoroutinefunction(function) else {}
+    name = "sim" if "sim" in parameters else next((each for each in parameters if each != "self"), None)
+    if name is None:
+        raise TypeError("write @simulate(seeds=100) before a function like this: async def test_name(sim)")
+    del parameters[name]
+    return name, inspect.Signature(list(parameters.values()))
+
+
+class _Search:
+    def __init__(self, test: Test, duration_ms: float) -> None:
+        self._test = test
+        self._duration_ms = duration_ms
+
+    def play(
+        self, seeds: int | Replay, record: str | os.PathLike[str] | None, title: str
+    ) -> SimulationFailed | None:
+        __tracebackhide__ = True
+        with sandbox(), observed():
+            if isinstance(seeds, Replay):
+                found = run = self._run(seeds.seed, seeds.faults, is_shown=True)
+            else:
+                found = self._first_failure(seeds)
+                run = found if found.failure is None else self._reduced(found)
+        is_repeatable = _kind(run) == _kind(found)
+        run = run if is_repeatable else found
+        if record is not None:
+            _record(run, Path(record), title)
+        if run.failure is None:
+            _warn_of_crash_loops(run)
+            return None
+        cause = run.failure.__cause__
+        if cause is not None and type(cause).__name__ in ("Skipped", "XFailed", "Exit"):  # of pytest
+            raise cause
+        failed = _report(run, is_repeatable=is_repeatable)
+        failed.__cause__ = cause
+        return failed
+
+    def _run(self, seed: int, faults: frozenset[int] | None = None, *, is_shown: bool = False) -> Run:
+        run = Run(seed, self._duration_ms, faults, shows_variables=is_shown)
+        run.play(self._test)
+        return run
+
+    def _first_failure(self, seeds: int) -> Run:
+        """The last run if none fails."""
+        collects = gc.isenabled()
+        gc.disable()  # each run frees the one before, without looking at older objects
+        try:
+            for seed in range(seeds - 1):
+                if (run := self._run(seed)).failure is not None:
+                    return run
+                del run
+            return self._run(seeds - 1)
+        finally:
+            if collects:
+                gc.enable()
+
+    def _reduced(self, found: Run) -> Run:
+        """The same failure with as few faults as possible."""
+
+        def fails_with(faults: frozenset[int]) -> list[int] | None:
+            run = self._run(found.seed, faults)
+            return _faults(run) if _kind(run) == _kind(found) else None
+
+        if _kind(found) == "busy":  # each attempt would take long
+            return found
+        return self._run(found.seed, frozenset(fewest_faults(_faults(found), fails_with)), is_shown=True)
+
+
+def _kind(run: Run) -> str | None:
+    return None if run.failure is None else run.failure.kind
+
+
+def _faults(run: Run) -> list[int]:
+    return [fault.number for fault in run.faults.injected]
+
+
+def _report(run: Run, *, is_repeatable: bool) -> SimulationFailed:
+    assert run.failure is not None
+    count, replay = len(_faults(run)), Replay(run.seed, frozenset(_faults(run)))
+    faults = {0: "without any fault", 1: "with 1 fault"}.get(count, f"with {count} faults")
+    console = Console(width=_WIDTH, color_system=None, force_jupyter=False, highlight=False)
+    parts = [f"Seed {run.seed} fails {faults}: {run.failure}", as_text(_shortened(run), console)]
+    if (cause := run.failure.__cause__) is not None:
+        error = traceback.TracebackException.from_exception(cause)
+        error.stack[:] = [frame for frame in error.stack if is_users(frame.filename)] or error.stack
+        parts.append("".join(error.format()).rstrip())
+    if not is_repeatable:
+        parts.append(
+            "The same seed didn't fail like this again, so the test depends on something outside of the "
+            "simulation. Create all state within the test function: global variables and fixtures keep what "
+            "earlier seeds did to them."
+        )
+    elif test := options.current.test:
+        parts.append(
+            f"Replay it with Python {PYTHON}:\n  pytest {shlex.quote(test)} --raftkv-replay {replay}"
+        )
+    else:
+        parts.append(f'Replay it with Python {PYTHON}: add replay="{replay}" to @simulate()')
+    return SimulationFailed("\n\n".join(parts), str(replay))
+
+
+def _shortened(run: Run) -> Story:
+    """If the story is long, only its end and what happened around the faults."""
+    story = replace(run.story(""), failure="The test fails.")
+    steps = story.steps
+    if len(steps) <= _MAX_STEPS:
+        return story
+    changes = [index for index, step in enumerate(steps) if step.state]
+    shown = {*range(len(steps) - _LAST_STEPS, len(steps)), *changes[:_LAST_STEPS]}
+    for fault in run.faults.injected:
+        index = sum(step.at_ms < round(fault.at_ms) for step in steps)
+        shown.update(range(max(0, index - _BEFORE_FAULT), min(len(steps), index + _AFTER_FAULT)))
+    story.steps, following = [], 0
+    for index in sorted(shown):
+        gap = steps[following:index]
+        omitted = f"… {len(gap)} more steps (record the run to see all)"
+        story.steps += [*([Step(gap[0].at_ms, "", omitted)] if len(gap) > 2 else gap), steps[index]]
+        following = index + 1
+    return story
+
+
+def _record(run: Run, directory: Path, title: str) -> None:
+    name, story = re.sub(r"\W+", "-", title).strip("-"), run.story(f"{title}, seed {run.seed}")
+    directory.mkdir(parents=True, exist_ok=True)
+    (directory / f"{name}.trace.json").write_text(encode_stories([story]), encoding="utf-8")
+    history = "".join(write_history(run.history.operations()))
+    (directory / f"{name}.history.jsonl").write_text(history, encoding="utf-8")
+
+
+def _warn_of_crash_loops(run: Run) -> None:
+    """A program that never gets anywhere violates no ``always``."""
+    for name, process in run.processes.items():
+        if len(process.late_crashes) >= _CRASH_LOOP and not process.has_finished:
+            warnings.warn(
+                f"{name} keeps crashing even without faults: {process.late_crashes[-1]}", stacklevel=4
+            )

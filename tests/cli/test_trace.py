@@ -1,0 +1,34 @@
+"""``raftkv trace`` shows what ``--record`` has written."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+from click.testing import CliRunner
+
+from raftkv.cli import main
+from raftkv.sim.story import Step, Story, encode_stories
+
+STORY = encode_stories([Story("title", ["a"], [Step(1, "a", "a starts")])])
+
+
+@pytest.mark.parametrize("command", ["compare killed-leader", "simulate --seeds 1 --from 3"])
+def test_a_recorded_run_is_shown(tmp_path: Path, command: str) -> None:
+    file = str(tmp_path / "run.json")
+    assert CliRunner().invoke(main, [*command.split(), "--record", file]).exit_code == 0
+    assert "RequestVote" in Path(file).read_text()
+    shown = CliRunner().invoke(main, ["trace", "--no-messages", file]).stdout
+    assert "is elected leader of term" in shown
+    assert "RequestVote" not in shown
+
+
+@pytest.mark.parametrize(
+    "content",
+    ["", "[]", "{}", STORY.replace("/1", "/2"), STORY.replace('["a"]', "[]"), STORY.replace(": 1", ': "1"')],
+    ids=["empty", "list", "no fields", "newer", "unknown lane", "wrong type"],
+)
+def test_other_files_are_usage_errors(content: str) -> None:
+    result = CliRunner().invoke(main, ["trace", "-"], input=content)
+    assert result.exit_code == 2
+    assert "not a recorded simulation" in result.stderr

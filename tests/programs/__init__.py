@@ -1,0 +1,1 @@
+"""Tests of ``raftkv.testing.simulate``. All sleeps here are in virtual time."""
