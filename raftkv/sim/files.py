@@ -176,6 +176,7 @@ class SimFiles:
         self.fail_reads = 0
         self.is_full = False  # all writes fail, however much space there is
         self._limit_bytes = TOTAL_BYTES  # for its files; another program may use the rest
+        self.total_bytes = TOTAL_BYTES
         self.was_filled = False
         self._locked: set[Path] = set()
         self._names: dict[Path, Inode] = {}
@@ -279,7 +280,7 @@ class SimFiles:
 
     @property
     def free_bytes(self) -> int:
-        return max(0, self._limit_bytes - self._used_bytes) if self.is_filled else TOTAL_BYTES
+        return max(0, self._limit_bytes - self._used_bytes) if self.is_filled else self.total_bytes
 
     @property
     def _used_bytes(self) -> int:
@@ -342,7 +343,7 @@ class SimFiles:
         return SimFile(self, inode)
 
     def space(self, path: Path) -> Space:
-        return Space(self.free_bytes, TOTAL_BYTES)
+        return Space(self.free_bytes, self.total_bytes)
 
     def allocate(self, path: Path, size_bytes: int) -> None:
         _raise(self.write_error() or self.space_error(size_bytes))

@@ -63,7 +63,7 @@ def pytest_runtest_makereport(call: pytest.CallInfo[None]) -> Generator[None, An
     if report.failed and call.excinfo is not None and call.excinfo.typename == "SimulationFailed":
         report.longrepr = call.excinfo.getrepr(style="value", chain=False)
         report.longrepr.reprcrash = replace(
-            report.longrepr.reprcrash, message=str(call.excinfo.value).partition("\n")[0]
+            report.longrepr.reprcrash, message=" ".join(str(call.excinfo.value).partition("\n\n")[0].split())
         )
 
 

@@ -33,7 +33,13 @@ Function = Callable[..., Awaitable[object]]
 _WIDTH = 100
 _MAX_STEPS, _LAST_STEPS = 40, 16  # that are shown
 _BEFORE_FAULT, _AFTER_FAULT = 4, 8
-_CRASH_LOOP = 10  # crashes without any fault
+_HINTS = {  # by a part of Python's message
+    "takes 0 positional arguments but 1": "A process gets a client: write async def worker(client).",
+    "does not support the context manager": "The client is an AsyncClient: write async with.",
+    "'coroutine' object does not support the asynchronous context": (
+        "Methods of a service can only be awaited. Make each transaction one method of the fake."
+    ),
+}
 
 
 class SimulationFailed(AssertionError):
@@ -50,7 +56,7 @@ def simulate(test: Function, /) -> Callable[..., None]: ...
 def simulate(
     *,
     seeds: int = ...,
-    duration: Duration = ...,
+    duration: Duration | None = ...,
     replay: str | int | None = ...,
     record: str | os.PathLike[str] | None = ...,
 ) -> Callable[[Function], Callable[..., None]]: ...
@@ -59,20 +65,22 @@ def simulate(
     /,
     *,
     seeds: int = 100,
-    duration: Duration = 60,
+    duration: Duration | None = None,
     replay: str | int | None = None,
     record: str | os.PathLike[str] | None = None,
 ) -> Any:
     """Turn ``async def test(sim)`` into an ordinary function that runs it once for each seed, with a new
     cluster and faults, in virtual time. Other parameters, such as pytest's fixtures, are passed on.
 
-    ``seeds``: the number of runs. ``duration``: for how long faults strike, in virtual seconds. ``replay``:
-    play only this run, from the report of a failure. ``record``: a directory for the trace and the history of
-    the run that fails, or else of the last one.
+    ``seeds``: the number of runs. ``duration``: for how long faults strike, in virtual seconds; None: 60, or
+    twice the longest sleep of a process, up to half an hour. ``replay``: play only this run, from the report
+    of a failure. ``record``: a directory for the trace and the history of the run that fails, or else of the
+    last one.
 
     The function raises ``SimulationFailed``. This raises TypeError and ValueError for wrong arguments.
     """
-    if type(seeds) is not int or seeds < 1 or not seconds(duration):
+    duration_ms = None if duration is None else seconds(duration) * 1000
+    if type(seeds) is not int or seeds < 1 or duration_ms == 0:
         raise ValueError(f"seeds must be at least 1, and duration above 0, got {seeds!r} and {duration!r}")
     chosen = None if replay is None else Replay.parse(str(replay))
 
@@ -83,7 +91,7 @@ def simulate(
         def run_seeds(*args: Any, **named: Any) -> None:
             __tracebackhide__ = True
             given, wanted = others.bind(*args, **named).arguments, options.current
-            search = _Search(lambda sim: function(**given, **{name: sim}), seconds(duration) * 1000)
+            search = _Search(lambda sim: function(**given, **{name: sim}), duration_ms)
             title = wanted.test.rpartition("/")[2] or function.__name__
             failed = search.play(
                 wanted.replay or chosen or wanted.seeds or seeds, wanted.record or record, title
@@ -102,13 +110,13 @@ def _parameters(function: Function) -> tuple[str, inspect.Signature]:
     parameters = dict(inspect.signature(function).parameters) if inspect.iscoroutinefunction(function) else {}
     name = "sim" if "sim" in parameters else next((each for each in parameters if each != "self"), None)
     if name is None:
-        raise TypeError("write @simulate(seeds=100) before a function like this: async def test_name(sim)")
+        raise TypeError("@simulate needs an async function with a parameter: async def test_name(sim)")
     del parameters[name]
     return name, inspect.Signature(list(parameters.values()))
 
 
 class _Search:
-    def __init__(self, test: Test, duration_ms: float) -> None:
+    def __init__(self, test: Test, duration_ms: float | None) -> None:
         self._test = test
         self._duration_ms = duration_ms
 
@@ -127,7 +135,8 @@ class _Search:
         if record is not None:
             _record(run, Path(record), title)
         if run.failure is None:
-            _warn_of_crash_loops(run)
+            for doubt in _doubts(run, seeds):
+                warnings.warn(doubt, stacklevel=3)
             return None
         cause = run.failure.__cause__
         if cause is not None and type(cause).__name__ in ("Skipped", "XFailed", "Exit"):  # of pytest
@@ -180,11 +189,12 @@ def _report(run: Run, *, is_repeatable: bool) -> SimulationFailed:
     count, replay = len(_faults(run)), Replay(run.seed, frozenset(_faults(run)))
     faults = {0: "without any fault", 1: "with 1 fault"}.get(count, f"with {count} faults")
     console = Console(width=_WIDTH, color_system=None, force_jupyter=False, highlight=False)
-    parts = [f"Seed {run.seed} fails {faults}: {run.failure}", as_text(_shortened(run), console)]
+    parts = [f"Seed {run.seed} fails {faults}:\n  {run.failure}", as_text(_shortened(run), console)]
     if (cause := run.failure.__cause__) is not None:
         error = traceback.TracebackException.from_exception(cause)
         error.stack[:] = [frame for frame in error.stack if is_users(frame.filename)] or error.stack
         parts.append("".join(error.format()).rstrip())
+        parts += [hint for text, hint in _HINTS.items() if text in str(cause)]
     if not is_repeatable:
         parts.append(
             "The same seed didn't fail like this again, so the test depends on something outside of the "
@@ -228,10 +238,9 @@ def _record(run: Run, directory: Path, title: str) -> None:
     (directory / f"{name}.history.jsonl").write_text(history, encoding="utf-8")
 
 
-def _warn_of_crash_loops(run: Run) -> None:
-    """A program that never gets anywhere violates no ``always``."""
-    for name, process in run.processes.items():
-        if len(process.late_crashes) >= _CRASH_LOOP and not process.has_finished:
-            warnings.warn(
-                f"{name} keeps crashing even without faults: {process.late_crashes[-1]}", stacklevel=4
-            )
+def _doubts(run: Run, seeds: int | Replay) -> list[str]:
+    """Why a run that has passed may prove nothing."""
+    doubts = [process.doubt for process in run.processes.values() if process.doubt]
+    if isinstance(seeds, Replay) and (missed := sorted((seeds.faults or set()) - set(_faults(run)))):
+        doubts.append(f"the faults {missed} didn't strike. If the program has changed, run all seeds instead")
+    return doubts

@@ -18,7 +18,7 @@ from click.testing import CliRunner
 from raftkv import AsyncClient, RaftkvError, verify
 from raftkv.cli import main
 from raftkv.sim.programs import faults
-from raftkv.testing import ServiceError, Sim, SimulationFailed, simulate
+from raftkv.testing import Sim, SimulationFailed, simulate
 from raftkv.verify.history import Item, Read
 from tests.scale import scaled
 
@@ -96,7 +96,7 @@ async def divide() -> float:
         (lambda sim: asyncio.get_running_loop().call_soon(lambda: 1 / 0), "a raises ZeroDivisionError"),
         (lambda sim: pytest.fail("no"), "a raises Failed: no"),
         (lambda sim: sys.exit(3), "a raises SystemExit: 3"),
-        (lambda sim: sim.always(lambda: {}.get("missing")), "is false"),
+        (lambda sim: sim.always(lambda: {}.get("missing")), "returns None"),
         (lambda sim: sim.always(divide), "use sim.eventually"),
         (lambda sim: sim.always(True), "expected a function"),
         (lambda sim: sim.eventually(lambda: False), "is false"),
@@ -140,25 +140,6 @@ async def test_eventually_waits_for_slow_processes(sim: Sim) -> None:
 
     sim.process("a", worker)
     sim.eventually(lambda: done)
-
-
-@pytest.mark.parametrize(("kind", "executed"), [("lose_request", []), ("lose_response", [1])])
-def test_a_failed_call_of_a_service_may_have_been_executed(
-    monkeypatch: pytest.MonkeyPatch, kind: str, executed: list[int]
-) -> None:
-    only(monkeypatch, "request", kind)
-    fake: list[int] = []
-
-    async def worker(client: AsyncClient, service: Any) -> None:
-        with pytest.raises(ServiceError):
-            await service.append(1)
-
-    @simulate(seeds=1)
-    async def run(sim: Sim) -> None:
-        sim.process("a", worker, sim.service("list", fake))
-
-    run()
-    assert fake == executed
 
 
 def test_a_retry_after_an_outage_between_commit_and_response_counts_twice(
@@ -255,13 +236,61 @@ def test_state_from_earlier_seeds_is_pointed_out() -> None:
         run()
 
 
-def test_a_program_that_never_works_is_pointed_out() -> None:
-    @simulate(seeds=1)
-    async def run(sim: Sim) -> None:
-        sim.process("a", lambda client: client.delete_range())
+async def deadlock(client: AsyncClient) -> None:
+    async with client.lock("x"), client.lock("x"):
+        pass
 
-    with pytest.warns(UserWarning, match="a keeps crashing even without faults: BadRequest"):
+
+@pytest.mark.parametrize(
+    ("worker", "replay", "told"),
+    [
+        (lambda client: client.delete_range(), "0:none", "keeps crashing even without faults: BadRequest"),
+        (lambda client: asyncio.sleep(86_400), "0:none", "what follows isn't tested"),
+        (deadlock, "0:none", "deadlock"),
+        (lambda client: client.get("k"), "0:99", "didn't strike"),
+    ],
+)
+def test_a_pass_that_proves_nothing_is_pointed_out(worker: Any, replay: str, told: str) -> None:
+    @simulate(replay=replay)
+    async def run(sim: Sim) -> None:
+        sim.process("a", worker)
+
+    with pytest.warns(UserWarning, match=told):
         run()
+
+
+def test_a_run_lasts_for_the_period_of_its_program() -> None:
+    async def worker(client: AsyncClient) -> None:
+        await asyncio.sleep(200)
+        await divide()
+
+    @simulate(replay="0:none")
+    async def run(sim: Sim) -> None:
+        sim.process("a", worker)
+
+    with pytest.raises(SimulationFailed, match="ZeroDivisionError"):
+        run()
+
+
+@without_faults
+async def test_processes_share_events_and_see_only_their_own_tasks(sim: Sim) -> None:
+    ready, tasks = asyncio.Event(), []
+
+    async def worker(client: AsyncClient) -> None:
+        await ready.wait()
+        tasks.append(len(asyncio.all_tasks()))
+
+    for name in "ab":
+        sim.process(name, worker)
+    asyncio.get_running_loop().call_later(1, ready.set)
+    sim.eventually(lambda: tasks == [1, 1])
+
+
+@without_faults
+async def test_the_cluster_takes_megabytes_and_snapshots(sim: Sim) -> None:
+    for _ in range(4):
+        await sim.client().put("k", b"v" * 900_000)
+    await sim.client().take_snapshot()
 
 
 def test_a_replay_needs_its_version_of_python() -> None:

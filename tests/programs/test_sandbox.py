@@ -14,6 +14,7 @@ import time
 import uuid
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
+from dataclasses import dataclass, field
 from datetime import UTC, datetime
 from pathlib import Path
 from time import monotonic
@@ -35,6 +36,19 @@ async def test_all_clocks_are_virtual(sim: Sim) -> None:
         await asyncio.wait_for(asyncio.sleep(100), 50)
     assert [round(clock() - began) for clock, began in zip(clocks, before, strict=True)] == [50] * 5
     assert isinstance(datetime.now(), datetime)
+
+
+@dataclass
+class Stamp:
+    unix_s: float = field(default_factory=time.time)
+    date: datetime = field(default_factory=datetime.now)
+    clock: Any = time.monotonic
+
+
+@once
+async def test_clocks_in_defaults_are_virtual(sim: Sim) -> None:
+    stamp = Stamp()
+    assert (stamp.unix_s, stamp.date, stamp.clock()) == (time.time(), datetime.now(), time.monotonic())
 
 
 def test_random_numbers_depend_on_the_seed_only() -> None:

@@ -25,6 +25,7 @@ from raftkv.sim.programs.words import call_text, error_text, result_text, short
 Method = Callable[..., Any]
 
 _WRITES = frozenset({"put", "delete", "delete_range", "delete_prefix", "increment", "commit", "batch"})
+_RELEASE_MS = 100.0
 _signature = cache(inspect.signature)
 
 
@@ -90,11 +91,14 @@ async def _request(loop: ProgramLoop, method: Method, client: Any, /, *args: Any
 
 
 async def _acquire(loop: ProgramLoop, method: Method, held: Held) -> int:
+    loop.waits_since_ms = loop.run.world.now_ms
     try:
         token: int = await method(held)
     except RaftkvError as error:
         loop.tell(f"doesn't get {held}{error_text(error)}")
         raise
+    finally:
+        loop.waits_since_ms = float("inf")
     loop.held += 1
     loop.run.leases[held.lease] = loop.name, str(held)
     loop.tell(f"gets {held}, fencing token {token}")
@@ -103,15 +107,22 @@ async def _acquire(loop: ProgramLoop, method: Method, held: Held) -> int:
 
 
 async def _release(loop: ProgramLoop, method: Method, held: Held) -> None:
-    if held._token is not None:
-        loop.held -= 1
-        loop.run.leases.pop(held.lease, None)
-        loop.tell(f"notices that it has lost {held}" if held.lost else f"releases {held}")
+    if held._token is None:
+        await method(held)
+        return
+    run, lease, is_lost = loop.run, held.lease, held.lost
+    loop.held -= 1
+    loop.tell(f"notices that it has lost {held}" if is_lost else f"releases {held}")
+    if not is_lost and (holder := run.leases.pop(lease, None)):
+        # If it is still there by then, the release hasn't arrived, and the story must say when it ends.
+        run.world.after(
+            _RELEASE_MS, lambda: run.leases.update({lease: holder} if run.cluster.leases.get(lease) else {})
+        )
     await method(held)
 
 
 async def _keep(loop: ProgramLoop, method: Method, lease: KeptLease) -> None:
-    loop.run.faults.note_ttl(lease.ttl_s)
+    loop.run.faults.note_ttl(lease.ttl_s, is_renewed=True)
     await method(lease)
 
 

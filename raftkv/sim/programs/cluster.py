@@ -5,6 +5,7 @@ The program is under test here, not raftkv. The simulator's checks are off: they
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Callable
 from typing import TYPE_CHECKING
 
@@ -82,6 +83,9 @@ class Cluster(Simulation):
     def __init__(self, run: Run) -> None:
         super().__init__(run.seed, world=run.world, plan=_PLAN, reference=_NoReference())
         self.checks = _NoChecks(run.world, {}, [], _PLAN.membership)
+        self.checks.batches = defaultdict(int)  # type: ignore[assignment]
+        for server in self.servers.values():
+            server.files.total_bytes = 1 << 40
         self.leases = Leases()  # of the node that is furthest ahead
         self._run = run
         self._index = self._term = 0  # of the last entry that any node has applied

@@ -28,6 +28,7 @@ class Conditions:
         """``shows_variables``: in the story, whenever they change. That is slow."""
         self.always: list[Check] = []
         self.eventually: list[Check] = []
+        self.is_checking = False  # in a function that isn't async
         self._run = run
         self._shown: dict[str, str] | None = {} if shows_variables else None
 
@@ -47,10 +48,10 @@ class Conditions:
         self.show_variables(who)
         for check in self.always:
             try:
-                if inspect.isawaitable(result := check()):
+                if inspect.isawaitable(result := self._call(check)):
                     raise TypeError("sim.always() can't wait: use sim.eventually() for async functions")
                 if not _holds(check, result):
-                    self._run.fail(_violation("always", check, None))
+                    self._run.fail(_violation("always", check, result))
             except KeyboardInterrupt:
                 raise
             except BaseException as error:
@@ -59,12 +60,22 @@ class Conditions:
     async def check_eventually(self) -> Failure | None:
         for check in self.eventually:
             try:
-                result = check()
-                if not _holds(check, await result if inspect.isawaitable(result) else result):
-                    return _violation("eventually", check, None)
-            except Exception as error:
+                result = self._call(check)
+                result = await result if inspect.isawaitable(result) else result
+                if not _holds(check, result):
+                    return _violation("eventually", check, result)
+            except KeyboardInterrupt:
+                raise
+            except BaseException as error:
                 return _violation("eventually", check, error)
         return None
+
+    def _call(self, check: Check) -> Any:
+        self.is_checking = True
+        try:
+            return check()
+        finally:
+            self.is_checking = False
 
 
 class Failure(Exception):
@@ -99,13 +110,20 @@ def _returns_values(code: CodeType) -> bool:
     return False
 
 
-def _violation(when: str, check: Check, error: BaseException | None) -> Failure:
+def _violation(when: str, check: Check, result: object) -> Failure:
+    error = result if isinstance(result, BaseException) else None
     code = _code(check)
     what = f"sim.{when}({short(check) if code is None else code.co_name})"
     if code is not None and code.co_name == "<lambda>":
         what = linecache.getline(code.co_filename, code.co_firstlineno).partition("  # ")[0].strip() or what
     values = ", ".join(f"{name} = {text}" for name, text in _variables(check))
-    how = "is false" if error is None else f"raises {summary(error)}"
+    how = (
+        f"raises {summary(error)}"
+        if error
+        else "returns None instead of True"
+        if result is None
+        else "is false"
+    )
     return Failure(what, f"{what} {how}{' with ' if values else ''}{values}", error)
 
 

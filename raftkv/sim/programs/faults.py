@@ -36,6 +36,7 @@ _KINDS = {  # by occasion
 }
 _COUNTS = (0, 0, 1, 1, 2, 3)  # of faults for each kind of occasion
 _LAST_OCCASIONS = (10, 100, 1000)
+_MAX_RENEWED_TTL_MS = 3_600_000.0
 _TIMEOUT_MS = 10_000.0  # of clients
 
 
@@ -75,9 +76,11 @@ class Faults:
         for repair in list(self._repairs):
             self._repair(repair)
 
-    def note_ttl(self, ttl: object) -> None:
+    def note_ttl(self, ttl: object, *, is_renewed: bool = False) -> None:
+        """NB: outages as long as the TTLs of all keys, such as a day, would take too long."""
+        max_ms = max(self._run.duration_ms, _MAX_RENEWED_TTL_MS if is_renewed else 0)
         with suppress(TypeError, ValueError):  # there is none, or the client will reject it
-            if (ttl_ms := seconds(ttl) * 1000) not in self._ttls_ms and ttl_ms <= 10 * self._run.duration_ms:
+            if (ttl_ms := seconds(ttl) * 1000) not in self._ttls_ms and ttl_ms <= max_ms:
                 self._ttls_ms.append(ttl_ms)
 
     # -- occasions -----------------------------------------------------------------------------------------

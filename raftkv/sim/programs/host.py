@@ -11,11 +11,13 @@ from collections.abc import Callable
 from types import AsyncGeneratorType, CoroutineType, GeneratorType
 from typing import TYPE_CHECKING, Any, NoReturn
 
+from raftkv.errors import RaftkvError
 from raftkv.sim.loop import VirtualLoop
 
 if TYPE_CHECKING:
     from raftkv.sim.programs.run import Run
 
+TEST = "test"  # the name of the test function in stories
 USE_A_FAKE = "Replace it with an object in memory, and pass that to sim.service()"
 USE_TASKS = "Call the function directly, or use asyncio.create_task() or sim.process()"
 
@@ -29,6 +31,13 @@ _HAS_GC_HEADERS = (
 
 class NotSimulated(RuntimeError):
     """Simulated code has used something real, such as a file, a socket or a thread."""
+
+
+def is_crash(error: BaseException) -> bool:
+    """Whether it is one that programs must expect. NB: a ``TaskGroup`` wraps the errors of its tasks."""
+    if isinstance(error, BaseExceptionGroup):
+        return all(map(is_crash, error.exceptions))
+    return isinstance(error, RaftkvError)
 
 
 class _Task(asyncio.Task[Any]):
@@ -72,18 +81,15 @@ class ProgramLoop(HostLoop):
     def __init__(self, run: Run, name: str) -> None:
         super().__init__(run, name)
         self.held = 0  # locks and leaderships that it believes to hold
+        self.waits_since_ms = float("inf")  # for another one
+        self.longest_sleep_ms = 0.0
         self.failed_tasks: list[asyncio.Task[Any]] = []
         self.after_callback = lambda: run.conditions.check_always(name)
-        self.set_exception_handler(self._on_exception)
 
     def tell(self, what: str) -> None:
         """Add a step of this process to the story."""
         self.run.conditions.show_variables(self.name)
         self.run.world.tell(self.name, what)
-
-    def _on_exception(self, loop: object, context: dict[str, Any]) -> None:
-        if "handle" in context:
-            self.run.raised(self.name, context["exception"])
 
     def create_task(self, coro: Any, **options: Any) -> asyncio.Task[Any]:
         task = super().create_task(coro, name=options.get("name"), context=options.get("context"))
@@ -93,18 +99,38 @@ class ProgramLoop(HostLoop):
     def _on_done(self, task: asyncio.Task[Any]) -> None:
         if task._log_traceback:  # it has an exception that wasn't retrieved yet
             self.failed_tasks.append(task)
+            error: Any = task._exception
+            is_verdict = isinstance(error, AssertionError) or not isinstance(
+                error, Exception
+            )  # pytest.fail()
+            if is_verdict and self.name != TEST:  # don't wait: a kill may come first
+                self.run.raised(self.name, error)
 
     def lost_errors(self) -> list[BaseException]:
         """The exceptions of tasks that were never awaited."""
         return [error for task in self.failed_tasks if task._log_traceback and (error := task.exception())]
 
-    async def cancel_tasks(self) -> None:
-        """End all other tasks, as ``asyncio.run`` does."""
-        others = [task for task in self._tasks if task is not asyncio.current_task() and not task.done()]
-        for task in others:
-            task.cancel()
-        if others:
-            await asyncio.wait(others)
+    @property
+    def running_tasks(self) -> list[asyncio.Task[Any]]:
+        return [] if self._closed else [task for task in self._tasks if not task.done()]
+
+    def get_exception_handler(self) -> Any:
+        return self._handler
+
+    def default_exception_handler(self, context: dict[str, Any]) -> None:
+        """Of a callback, or of a future that was never awaited."""
+        error = context.get("exception")
+        if error is not None and not isinstance(error, asyncio.CancelledError) and not is_crash(error):
+            self.run.raised(self.name, error)
+
+    def call_exception_handler(self, context: dict[str, Any]) -> None:
+        if self._handler is not None:
+            super().call_exception_handler(context)
+        elif not self._closed:
+            self.default_exception_handler(context)
+
+    def set_debug(self, enabled: bool) -> None:
+        """It would only report callbacks that are slow in real time."""
 
     async def create_connection(  # type: ignore[override]
         self, protocol_factory: Callable[[], asyncio.Protocol], host: str = "", port: int = 0, **options: Any

@@ -9,21 +9,14 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 from raftkv.client.client import AsyncClient
-from raftkv.errors import RaftkvError
-from raftkv.sim.programs.host import ProgramLoop
+from raftkv.sim.programs.host import ProgramLoop, is_crash
 
 if TYPE_CHECKING:
     from raftkv.sim.programs.run import Run
 
+_CRASH_LOOP = 10  # crashes without any fault
 _START_MS = 10.0  # at most
 _RESTART_MS = (500.0, 2_000.0)  # after a crash
-
-
-def is_crash(error: BaseException) -> bool:
-    """Whether it is one that programs must expect. NB: a ``TaskGroup`` wraps the errors of its tasks."""
-    if isinstance(error, BaseExceptionGroup):
-        return all(map(is_crash, error.exceptions))
-    return isinstance(error, RaftkvError)
 
 
 class Process:
@@ -31,7 +24,7 @@ class Process:
         self.name = name
         self.loop: ProgramLoop | None = None  # None while it is down
         self.has_finished = False
-        self.late_crashes: list[str] = []  # after the end of the faults
+        self._late_crashes: list[str] = []  # after the end of the faults
         self._run = run
         self._world = run.world
         self._main = main
@@ -41,7 +34,26 @@ class Process:
         if self.loop is None and not self.has_finished:
             loop = self.loop = self._run.new_loop(self.name)
             self._world.tell(self.name, "starts", "running")
-            loop.create_task(self._supervise(loop))
+            loop.create_task(self._call_main()).add_done_callback(partial(self._returned, loop))
+
+    @property
+    def doubt(self) -> str:
+        """At the end of a run: why it may never have done its work, or "". That violates no ``always``."""
+        loop = self.loop
+        if len(self._late_crashes) >= _CRASH_LOOP and not self.has_finished:
+            return f"{self.name} keeps crashing even without faults: {self._late_crashes[-1]}"
+        if loop is not None and loop.longest_sleep_ms > self._run.duration_ms:
+            return (
+                f"{self.name} sleeps for {loop.longest_sleep_ms / 1000:.0f} s, so what follows isn't tested. "
+                "Sleep less, or raise duration=. To wait for ever, use await asyncio.Event().wait()"
+            )
+        if (
+            loop is not None
+            and loop.held
+            and self._world.now_ms - loop.waits_since_ms > self._run.duration_ms / 2
+        ):
+            return f"{self.name} holds a lock, and keeps waiting for another one: is that a deadlock?"
+        return ""
 
     def kill(self) -> None:
         if self.loop is not None:
@@ -49,28 +61,34 @@ class Process:
             self.loop.kill()
             self.loop = None
 
-    async def _supervise(self, loop: ProgramLoop) -> None:
-        crash: BaseException | None = None
+    async def _call_main(self) -> BaseException | None:
+        """Returns the error that it has crashed with."""
         try:
-            await loop.create_task(self._call_main())
-        except (Exception, asyncio.CancelledError) as error:
-            crash = error
-        if crash is not None and not is_crash(crash):
-            self._run.raised(self.name, crash)
-            return
-        await loop.cancel_tasks()
-        loop.background(0.0, partial(self._exit, loop, crash))
-
-    async def _call_main(self) -> None:
-        running = self._main(self._run.new_client())
-        if not inspect.isawaitable(running):
-            raise TypeError(f"the function of the process {self.name!r} must be defined by async def")
-        try:
+            running = self._main(self._run.new_client())
+            if not inspect.isawaitable(running):
+                raise TypeError(f"the function of the process {self.name!r} must be defined by async def")
             await running
-        except (Exception, asyncio.CancelledError, KeyboardInterrupt):
+        except KeyboardInterrupt:
             raise
-        except BaseException as error:  # of pytest.fail() or sys.exit(): a task wouldn't just pass it on
-            self._run.raised(self.name, error)
+        except BaseException as error:
+            if is_crash(error):
+                return error
+            if not isinstance(error, SystemExit) or error.code:
+                self._run.raised(self.name, error)
+        return None
+
+    def _returned(self, loop: ProgramLoop, main: asyncio.Task[BaseException | None]) -> None:
+        """End its other tasks, as ``asyncio.run`` does."""
+        others = loop.running_tasks
+        for task in others:
+            task.cancel()
+
+        async def end() -> None:
+            if others:
+                await asyncio.wait(others)
+            loop.background(0.0, partial(self._exit, loop, main.result()))
+
+        loop.create_task(end())
 
     def _exit(self, loop: ProgramLoop, crash: BaseException | None) -> None:
         self._run.check_tasks(loop)
@@ -84,5 +102,5 @@ class Process:
             crash = crash.exceptions[0]
         self._world.tell(self.name, f"crashes with {type(crash).__name__}", "down")
         if self._run.faults.have_ended:
-            self.late_crashes.append(f"{type(crash).__name__}: {crash}")
+            self._late_crashes.append(f"{type(crash).__name__}: {crash}")
         self._world.after(self._world.random.uniform(*_RESTART_MS), self.start)

@@ -8,7 +8,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import gc
 import os
 import random
@@ -27,8 +26,8 @@ from raftkv.sim.programs.cluster import Cluster
 from raftkv.sim.programs.conditions import Conditions, Failure, summary
 from raftkv.sim.programs.faults import Faults
 from raftkv.sim.programs.history import Call, History
-from raftkv.sim.programs.host import HostLoop, ProgramLoop, discard_coroutines
-from raftkv.sim.programs.processes import Process, is_crash
+from raftkv.sim.programs.host import TEST, HostLoop, ProgramLoop, discard_coroutines, is_crash
+from raftkv.sim.programs.processes import Process
 from raftkv.sim.programs.sim import Sim
 from raftkv.sim.programs.sockets import Sockets
 from raftkv.sim.story import Story
@@ -36,11 +35,12 @@ from raftkv.sim.world import World
 
 Test = Callable[[Sim], Awaitable[object]]
 
-TEST = "test"  # the name of the test function in stories
 MAX_EVENTS = 2_000_000
 MAX_CLOCK_READS = 1_000_000  # within one step
 _PATIENCE = 10  # times the duration
 _MAX_SLEEP_MS = 2 * 3_600_000.0  # a longer sleep means "for ever"
+_DURATION_MS = 60_000.0
+_MAX_PERIOD_MS = 900_000.0  # a sleep up to this extends the duration
 _POLL_MS = 100.0
 _EPOCH_S, _DAY_S = 1_893_456_000, 86_400  # 2030-01-01
 
@@ -49,14 +49,17 @@ class Run:
     def __init__(
         self,
         seed: int,
-        duration_ms: float,
+        duration_ms: float | None,
         only: frozenset[int] | None = None,
         *,
         shows_variables: bool = False,
     ) -> None:
-        """``only``: the numbers of the faults to inject; None: all."""
+        """``duration_ms``: None: as the program's sleeps require. ``only``: the numbers of the faults to
+        inject; None: all.
+        """
         self.seed = seed
-        self.duration_ms = duration_ms
+        self.duration_ms = duration_ms or _DURATION_MS
+        self._may_extend = duration_ms is None
         self.world = World(seed)
         self.entropy = random.Random(f"entropy of {seed}")
         self.epoch_s = _EPOCH_S + self.entropy.randrange(_DAY_S)  # Unix time at the start
@@ -66,7 +69,7 @@ class Run:
         self.leases: dict[
             int, tuple[str, str]
         ] = {}  # of locks and leaderships: the process, and what it holds
-        self.busy_until_ms = 0.0  # requests are on their way to services
+        self.service_calls = 0  # that are on their way, or being executed
         self.failure: Failure | None = None
         self.sockets = Sockets(self.world)
         self.cluster = Cluster(self)
@@ -109,7 +112,9 @@ class Run:
         faults.repair_now()
         del world.steps[told:]
         self._until(self._have_finished, world.now_ms + self.duration_ms / 2)
-        self._until(lambda: world.now_ms >= self.busy_until_ms)
+        self._until(
+            lambda: not self.service_calls, self._deadline_ms(world.now_ms) if self._have_finished() else 0
+        )
         deadline_ms, pause_ms = self._deadline_ms(world.now_ms), self.duration_ms / 8
         while failure := self._await(loop, self.conditions.check_eventually, "A check of sim.eventually()"):
             if self._is_over():
@@ -129,10 +134,8 @@ class Run:
 
     def _is_over(self) -> bool:
         """Whether nothing will change any more."""
-        is_idle = self.world.now_ms >= self._sleeps_end_ms or all(
-            loop.is_closed() or not asyncio.all_tasks(loop)
-            for loop in self.loops
-            if isinstance(loop, ProgramLoop)
+        is_idle = self.world.now_ms >= self._sleeps_end_ms or not any(
+            loop.running_tasks for loop in self.loops if isinstance(loop, ProgramLoop)
         )
         return self._have_finished() and not len(self.cluster.leases) and is_idle
 
@@ -191,6 +194,15 @@ class Run:
     def sleeps(self, loop: ProgramLoop, for_ms: float) -> None:
         """The user's code calls ``asyncio.sleep``."""
         now_ms = self.world.now_ms
+        if loop.name in self.processes:
+            loop.longest_sleep_ms = max(loop.longest_sleep_ms, for_ms)
+            if (
+                self._may_extend
+                and not self.faults.have_ended
+                and self.duration_ms / 2 < for_ms <= _MAX_PERIOD_MS
+            ):
+                self._faults_end_ms += 2 * for_ms - self.duration_ms
+                self.duration_ms = 2 * for_ms
         self.faults.trigger_step(loop, max(0.0, min(for_ms, self._faults_end_ms - now_ms)))
         if for_ms <= _MAX_SLEEP_MS and now_ms <= self.duration_ms:
             self._sleeps_end_ms = max(self._sleeps_end_ms, now_ms + for_ms)
@@ -211,7 +223,7 @@ class Run:
 
     def check_tasks(self, loop: ProgramLoop) -> None:
         for error in loop.lost_errors():
-            if not is_crash(error):
+            if loop.name == TEST or not is_crash(error):
                 self.raised(f"A task of {loop.name}", error)
 
     def raised(self, who: str, error: BaseException) -> None:

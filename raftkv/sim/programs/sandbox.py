@@ -19,11 +19,12 @@ import threading
 import time
 import traceback
 from asyncio.events import _get_running_loop
+from asyncio.mixins import _LoopBoundMixin
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, suppress
 from functools import cache, partialmethod, update_wrapper
 from pathlib import Path
-from types import ModuleType
+from types import BuiltinMethodType, FunctionType, ModuleType
 from typing import Any
 
 import raftkv
@@ -68,17 +69,49 @@ def sandbox() -> Iterator[None]:
     _refuse_io()
     with ExitStack() as stack:
         stack.callback(random.setstate, random.getstate())
-        stack.callback(setattr, threading.Thread, "start", threading.Thread.start)
-        threading.Thread.start = partialmethod(_start, threading.Thread.start)  # type: ignore[assignment,method-assign]
-        for module in list(sys.modules.values()):
-            names = vars(module) if type(module) is ModuleType else {}
-            if names is not globals():
-                table = _IN_USERS_CODE if is_users(names.get("__file__") or _path_of(names)) else _EVERYWHERE
-                for name, value in [each for each in list(names.items()) if id(each[1]) in table]:
+        for owner, name, method in (
+            (threading.Thread, "start", _start),
+            (_LoopBoundMixin, "_get_loop", _loop_of),
+        ):
+            _set(stack, owner, name, partialmethod(method, getattr(owner, name)))
+        for module in [each for each in list(sys.modules.values()) if type(each) is ModuleType]:
+            names = vars(module)
+            if is_users(names.get("__file__") or _path_of(names)):
+                _replace_within(stack, module, module.__name__)
+            elif names is not globals():
+                for name, value in [each for each in list(names.items()) if id(each[1]) in _EVERYWHERE]:
                     if name != "perf_counter" or not module.__name__.startswith("raftkv."):  # only metrics
-                        stack.callback(names.__setitem__, name, value)
-                        names[name] = table[id(value)]
+                        _set(stack, module, name, _EVERYWHERE[id(value)])
         yield
+
+
+def _set(stack: ExitStack, owner: object, name: str, value: object) -> None:
+    stack.callback(setattr, owner, name, getattr(owner, name))
+    setattr(owner, name, value)
+
+
+def _replace_within(stack: ExitStack, owner: object, module: str) -> None:
+    """In a module of the user, or one of its classes, and in the defaults of their functions."""
+    for name, value in list(vars(owner).items()):
+        if (simulated := _simulated(value)) is not value:
+            _set(stack, owner, name, simulated)
+        elif issubclass(type(value), type) and type(owner) is ModuleType and value.__module__ == module:
+            _replace_within(stack, value, module)
+        elif type(value) is FunctionType and value.__module__ == module:
+            if value.__defaults__:
+                _set(stack, value, "__defaults__", tuple(map(_simulated, value.__defaults__)))
+            if named := value.__kwdefaults__:
+                _set(stack, value, "__kwdefaults__", {key: _simulated(each) for key, each in named.items()})
+            for cell in value.__closure__ or ():  # such as the default_factory of a dataclass
+                with suppress(ValueError):  # it is empty
+                    if (simulated := _simulated(cell.cell_contents)) is not cell.cell_contents:
+                        _set(stack, cell, "cell_contents", simulated)
+
+
+def _simulated(value: object) -> object:
+    if type(value) is BuiltinMethodType and value.__self__ is datetime.datetime:
+        return getattr(_Datetime, value.__name__)
+    return _IN_USERS_CODE.get(id(value), value)
 
 
 def _path_of(names: dict[str, Any]) -> str:
@@ -130,6 +163,12 @@ def _start(thread: threading.Thread, real: Callable[[threading.Thread], None]) -
     real(thread)
 
 
+def _loop_of(shared: object, real: Callable[[object], object]) -> object:
+    """Lets the test and its processes share an ``asyncio.Event`` or ``Queue``."""
+    loop = _get_running_loop()
+    return loop if isinstance(loop, HostLoop) else real(shared)
+
+
 def _pid(loop: HostLoop) -> int:
     """NB: libraries would take another one for a fork."""
     is_shown = is_users(_caller()) or _caller().startswith(_PACKAGE)
@@ -153,7 +192,7 @@ class _Datetime(datetime.datetime, metaclass=_LikeDatetime):
     """Creates ordinary datetimes. The real class can't be changed, and reads the real clock."""
 
     def __new__(cls, *args: Any, **options: Any) -> Any:
-        return datetime.datetime(*args, **options)
+        return datetime.datetime.__new__(datetime.datetime if cls is _Datetime else cls, *args, **options)
 
     @classmethod
     def now(cls, tz: datetime.tzinfo | None = None) -> Any:

@@ -6,19 +6,17 @@ A service has an event loop of its own. So a request that was sent is executed e
 from __future__ import annotations
 
 import asyncio
+import copy
 import inspect
 from collections.abc import Callable
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from raftkv.errors import Outcome, RaftkvError
 from raftkv.sim.loop import settle
 from raftkv.sim.programs.host import ProgramLoop
 from raftkv.sim.programs.words import call_text, error_text, short
 from raftkv.sim.story import Step
-
-if TYPE_CHECKING:
-    from raftkv.sim.programs.run import Run
 
 
 class ServiceError(RaftkvError, ConnectionError):
@@ -32,24 +30,75 @@ class ServiceError(RaftkvError, ConnectionError):
 class Service:
     """Has the attributes of its fake. Calls of methods go over the network, and must be awaited."""
 
-    def __init__(self, run: Run, name: str, fake: object) -> None:
-        vars(self).update(_run=run, _loop=run.new_loop(name), __wrapped__=fake)
+    def __init__(self, loop: ProgramLoop, path: str, fake: object) -> None:
+        """``path``: its name in stories, such as ``db.users.insert``."""
+        vars(self).update(_service_loop=loop, _service_path=path, __wrapped__=fake)
 
     def __setattr__(self, name: str, value: object) -> None:
         setattr(self.__wrapped__, name, value)
 
     def __getattr__(self, name: str) -> Any:
         found = getattr(self.__wrapped__, name)
-        return partial(_call, self._run, self._loop, name, found) if inspect.isroutine(found) else found
+        is_remote = inspect.isroutine(found) or _has_async_methods(found)
+        return Service(self._service_loop, f"{self._service_path}.{name}", found) if is_remote else found
+
+    def __call__(self, /, *args: Any, **options: Any) -> Any:
+        loop, path = self._service_loop, self._service_path
+        if loop.run.conditions.is_checking:
+            return _at_once(path, self.__wrapped__(*args, **options))
+        call: Any = _call(loop, path, self.__wrapped__, _copied(args), _copied(options))
+        call.__qualname__ = path  # for the warning if it is never awaited
+        return call
+
+    def __deepcopy__(self, memo: object) -> Service:
+        return self
+
+
+def _has_async_methods(value: object) -> bool:
+    """Then it is a part of the service, such as a table or a connection, and not data."""
+    return any(
+        inspect.iscoroutinefunction(each) for kind in type(value).__mro__ for each in vars(kind).values()
+    )
+
+
+def _copied(value: Any) -> Any:
+    """As a network would. NB: if processes shared one row with their database, they couldn't lose updates."""
+    if type(value) in (tuple, list):
+        return type(value)(map(_copied, value))
+    if type(value) is dict:
+        return {key: _copied(each) for key, each in value.items()}
+    if callable(value) or _has_async_methods(value):
+        return value
+    try:
+        return copy.deepcopy(value)
+    except TypeError:  # a cursor, for example
+        return value
+
+
+def _at_once(path: str, result: Any) -> Any:
+    """The result of a call by a check that can't await."""
+    if not inspect.iscoroutine(result):
+        return result
+    try:
+        result.send(None)
+    except StopIteration as returned:
+        return returned.value
+    result.close()
+    raise TypeError(f"{path}() waits, but this check can't: read an attribute of the service instead")
 
 
 async def _call(
-    run: Run, service: ProgramLoop, name: str, method: Callable[..., Any], /, *args: Any, **options: Any
+    service: ProgramLoop,
+    path: str,
+    method: Callable[..., Any],
+    args: tuple[Any, ...],
+    options: dict[str, Any],
 ) -> Any:
+    run = service.run
     caller, world = asyncio.get_running_loop(), run.world
     assert isinstance(caller, ProgramLoop)
     await run.faults.step(caller)
-    text, response = f"{service.name}.{call_text(name, args, options)}", caller.create_future()
+    text, response = call_text(path, args, options), caller.create_future()
     fault, late_ms = run.faults.of_request(caller)
     lost = ServiceError(f"no response to {text}: it may have been executed", outcome=Outcome.UNKNOWN)
 
@@ -72,7 +121,10 @@ async def _call(
         if fault == "lose_response":
             world.tell(service.name, f"responds to {caller.name}, but the response is lost")
             error = lost
-        respond(result, error)
+        run.service_calls -= 1
+        respond(
+            Service(service, f"{path}()", result) if _has_async_methods(result) else _copied(result), error
+        )
 
     if fault == "lose_request":
         world.tell(caller.name, f"calls {text}, but the request is lost")
@@ -81,7 +133,7 @@ async def _call(
         if late_ms:
             world.tell(caller.name, f"sends {text}, which is delayed by {late_ms / 1000:.1f} s")
         delay_ms = late_ms + run.sockets.delay_ms(caller.name, service.name)
-        run.busy_until_ms = max(run.busy_until_ms, world.now_ms + delay_ms + 1)
+        run.service_calls += 1
         world.after(delay_ms, lambda: service.post(service.create_task, execute()))
     result = await response
     await run.faults.step(caller)

@@ -43,26 +43,30 @@ class Sim:
         return self._run.history.operations()
 
     def process(
-        self, name: str, main: Callable[..., Awaitable[object]], /, *args: Any, **options: Any
+        self, name: str, function: Callable[..., Awaitable[object]], /, *args: Any, **options: Any
     ) -> None:
-        """Start a process that runs ``await main(client, *args, **options)`` with a new ``AsyncClient``.
+        """Start a process that runs ``await function(client, *args, **options)`` with a new ``AsyncClient``.
 
         It may be paused, cut off or killed. After a kill or a ``RaftkvError``, it starts again from the
         beginning. Any other exception fails the test. Raises ValueError if the name is in use.
         """
-        _require_function(main, f"sim.process({name!r}, worker), not worker(...)")
+        _require_function(function, f"sim.process({name!r}, worker), not worker(...)")
         self._run.add_lane(name)
-        self._run.add_process(Process(self._run, name, lambda client: main(client, *args, **options)))
+        self._run.add_process(Process(self._run, name, lambda client: function(client, *args, **options)))
 
     def service(self, name: str, fake: object) -> Any:
         """Put ``fake``, such as a database in memory, behind the simulated network.
 
-        Returns an object with its attributes, whose methods must all be awaited. Calls by processes may be
-        delayed, and raise ``ServiceError`` if the request or the response is lost. Raises ValueError if the
-        name is in use.
+        Returns an object with its attributes, whose methods must be awaited, except in checks that aren't
+        async. Arguments and results are copied. Calls by processes may be delayed, and raise ``ServiceError``
+        if the request or the response is lost. Raises ValueError if the name is in use.
         """
+        if isinstance(fake, type):
+            raise TypeError(
+                f"expected an object, got a class: write sim.service({name!r}, {fake.__name__}())"
+            )
         self._run.add_lane(name)
-        return Service(self._run, name, fake)
+        return Service(self._run.new_loop(name), name, fake)
 
     def client(self) -> AsyncClient:
         """A new client, to prepare and check data. It waits until outages are over, and needn't be closed."""
