@@ -29,6 +29,7 @@ logger = get_logger(__name__)
 
 _CHECK_S = 1.0
 _MIN_IDLE_S = 0.5  # a client may be about to send its next request
+_MIN_SILENT_S = 0.02  # or its first one, which follows the handshake at once unless the connection was leaked
 _MIN_STALL_S = 2.0  # when the byte budget is used up
 _CLOSED_AT_ONCE = 64  # idle connections: finding them takes longer than closing them
 _MAX_REFUSALS = 32  # at a time; they use reserved file descriptors
@@ -75,11 +76,12 @@ class Clients:
 
     def make_room(self) -> bool:
         """Close the connections that were idle for longest. Returns whether there were any."""
-        before_s = asyncio.get_running_loop().time() - _MIN_IDLE_S
+        now_s = asyncio.get_running_loop().time()
         idle = [
             (since_s, number, connection)
             for number, connection in enumerate(self._transports)
-            if (since_s := connection.unused_since_s) is not None and since_s <= before_s
+            if (since_s := connection.unused_since_s) is not None
+            and now_s - since_s >= (_MIN_SILENT_S if connection.is_silent else _MIN_IDLE_S)
         ]
         longest = nsmallest(_CLOSED_AT_ONCE, idle)
         closed = [connection for *_, connection in longest if connection.close_unused()]

@@ -50,6 +50,7 @@ class Connection(web.RequestHandler):
         "clients",
         "handling",
         "has_ended",
+        "is_silent",
         "is_watcher",
         "unread_bytes",
         "usage",
@@ -75,6 +76,7 @@ class Connection(web.RequestHandler):
         self.clients = clients
         self.handling: asyncio.Task[Any] | None = None  # the request on the general path
         self.has_ended = False  # no more requests will come
+        self.is_silent = True  # its client has never sent anything
         self.unread_bytes = 0
         self._held_bytes = 0
         self._answered_s = float("inf")  # when the last request was, on the general path
@@ -88,6 +90,7 @@ class Connection(web.RequestHandler):
     # -- fast path -----------------------------------------------------------------------------------------
 
     def data_received(self, data: bytes) -> None:
+        self.is_silent = False
         if self._is_busy:
             # Pipelined: its response must not overtake the current one.
             self._early += data

@@ -27,6 +27,7 @@ def looks_often(monkeypatch: pytest.MonkeyPatch) -> None:
 def small(loop_thread: LoopThread, monkeypatch: pytest.MonkeyPatch) -> Iterator[RestNode]:
     """A node for ``MOST`` clients, which counts them as idle at once."""
     monkeypatch.setattr("raftkv.api.clients._MIN_IDLE_S", 0.0)
+    monkeypatch.setattr("raftkv.api.clients._MIN_SILENT_S", 0.0)
     monkeypatch.setattr("raftkv.api.clients._CLOSED_AT_ONCE", 1)
     node = RestNode(loop_thread, replace(LIMITS, max_connections=MOST))
     yield node
@@ -43,6 +44,21 @@ def test_the_longest_idle_connection_makes_room(small: RestNode) -> None:
     for client in (idle[0], *idle[2:]):
         assert client.request("GET", "/livez").status == 200
     for client in idle:
+        client.close()
+
+
+def test_leaked_connections_make_room_before_others_would(
+    small: RestNode, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("raftkv.api.clients._MIN_IDLE_S", float("inf"))
+    with Connection(small) as leaked:
+        used = [Connection(small) for _ in range(MOST - 1)]
+        for client in used:
+            assert client.request("GET", "/livez").status == 200
+        with Connection(small) as late:
+            assert late.request("PUT", "/v1/kv/a", body=b"v").status == 201
+        assert leaked.is_closed()
+    for client in used:
         client.close()
 
 
