@@ -28,7 +28,7 @@ from tests.cluster.harness import Node
 from tests.cluster.load import ReconnectingLoad, Writes
 
 # Until there is a release: the formats of this commit are those of 0.1.
-OLDEST_REVISION = "4715c9b"
+OLDEST_REVISION = "90196e2e"
 PREFIX = "upgrade/"
 ACKS_PER_STEP = 50  # of every writer
 STEP_DEADLINE_S = 60.0
