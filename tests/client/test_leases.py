@@ -26,7 +26,7 @@ REVOKED = Answer({"deleted": 1, "revision": 5})
 @pytest.fixture(autouse=True)
 def _time_of_the_loop(monkeypatch: pytest.MonkeyPatch) -> None:
     """Leases count by the machine's clock, as the loop does outside of tests."""
-    clock = SimpleNamespace(monotonic=lambda: asyncio.get_running_loop().time())
+    clock = SimpleNamespace(monotonic=lambda: asyncio.get_running_loop().time(), time=lambda: 0.0)
     monkeypatch.setattr(leases, "time", clock)
 
 

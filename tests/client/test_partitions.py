@@ -37,7 +37,7 @@ in_quick_time = partial(in_connected_time, quiet_s=0.003)
 
 @pytest.fixture(autouse=True)
 def _time_of_the_loop(monkeypatch: pytest.MonkeyPatch) -> None:
-    clock = SimpleNamespace(monotonic=lambda: asyncio.get_running_loop().time())
+    clock = SimpleNamespace(monotonic=lambda: asyncio.get_running_loop().time(), time=lambda: 0.0)
     for module in (leases, partitions):
         monkeypatch.setattr(module, "time", clock)
 
