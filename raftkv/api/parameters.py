@@ -121,7 +121,8 @@ def duration_ms(value: object, name: str, low_ms: int, high_ms: int) -> int:
     except ValueError as error:
         raise BadRequest(f"{name}: {error}") from None
     if not low_ms <= found_ms <= high_ms:
-        raise BadRequest(f"{name} must be from {low_ms}ms to {high_ms}ms, got {value!r}")
+        limit = f"at least {low_ms}ms" if found_ms < low_ms else f"at most {high_ms}ms"
+        raise BadRequest(f"{name} must be {limit}, got {value!r}")
     return found_ms
 
 

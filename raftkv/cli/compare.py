@@ -23,7 +23,7 @@ def _names(ctx: click.Context, parameter: click.Parameter, incomplete: str) -> l
 @output_option
 @record_option
 def compare(name: str | None, output: str, record: Path | None) -> None:
-    """Compare Raft and Paxos in a short SCENARIO, message by message.
+    """Compare Raft and Paxos in a short SCENARIO.
 
     Without SCENARIO, list the scenarios. No cluster is needed.
     """

@@ -86,7 +86,8 @@ def freshness_options(command: Command) -> Command:
             "--consistency",
             type=click.Choice(["linearizable", "lease", "stale"]),
             default="linearizable",
-            help="How fresh the data must be. stale: the data of one node, without a quorum.",
+            help="How fresh the data must be. lease: trust the leader's clock to save a round trip. "
+            "stale: the data of one node, without a quorum.",
         ),
     ):
         command = option(command)

@@ -81,7 +81,7 @@ def local(
     secure: bool,
     logs: bool,
 ) -> None:
-    """Run a cluster of separate processes on this machine until Ctrl-C.
+    """Run a cluster on this machine until Ctrl-C.
 
     Node n1 has its data in DIR/n1 and its log in DIR/n1.log. With several groups, these are in DIR/g1, DIR/g2
     and so on.

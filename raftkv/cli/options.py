@@ -154,7 +154,7 @@ output_option = click.option(
     "--output",
     type=click.Choice(["table", "json"]),
     default="table",
-    help="json: for scripts. table: plain lines in a pipe.",
+    help="Output format. A table becomes plain text when it is piped.",
 )
 
 

@@ -43,7 +43,7 @@ def partition_name(ctx: click.Context, parameter: click.Parameter, value: str) -
 def partitions(
     *, name: str, key: bytes | None, watch: bool, limit: int | None, cluster: Cluster, output: str
 ) -> None:
-    """Show the workers that share the partitions NAME, and what each of them owns.
+    """Show which worker owns which of the partitions NAME.
 
     With a KEY, show only the owner of its partition, with the fencing token.
 

@@ -56,7 +56,7 @@ class _Shards(click.Group):
 
 @click.group(cls=_Shards)
 def shards() -> None:
-    """Show the groups of a sharded store, and move shards between them.
+    """Show the groups of a sharded store, and move shards.
 
     Without a command: show.
     """

@@ -43,7 +43,7 @@ def watch(
     cluster: Cluster,
     output: str,
 ) -> None:
-    """Print changes of the keys that begin with PREFIX, as they happen.
+    """Follow changes of the keys that begin with PREFIX.
 
     Each line has the revision, "put" or "delete", the key and the value, separated by tabs. No change is
     lost or repeated if the node fails. Ctrl-C stops it.

@@ -88,7 +88,7 @@ def check_reached(store: Store, revision: int) -> None:
     """
     if revision > store.revision:
         raise FutureRevision(
-            f"revision {revision} is asked for, but this node is at {store.revision}",
+            f"revision {revision} doesn't exist yet: this node is at {store.revision}",
             extra={"revision": store.revision},
         )
 
