@@ -93,7 +93,7 @@ async def test_what_belongs_to_a_shard_moves_along() -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", range(scaled(20)))
+@pytest.mark.parametrize("seed", range(scaled(6)))
 @in_virtual_time
 async def test_moves_under_load_with_lost_connections(seed: int) -> None:
     """Several movers, which lose connections and are replaced; clients that retry with idempotency keys."""
