@@ -18,7 +18,7 @@ from raftkv.consensus.messages import Envelope
 from raftkv.consensus.roles import Leader
 from raftkv.consensus.types import Change, NodeId, Promote, SnapshotMeta
 from raftkv.errors import RaftkvError, StartError
-from raftkv.kv.commands import encode_compact
+from raftkv.kv.commands import encode_compact, encode_put
 from raftkv.kv.results import Postponed
 from raftkv.kv.state_machine import Applied
 from raftkv.replica.replica import Replica
@@ -283,6 +283,10 @@ class SimServer:
 
     def transfer(self, target: NodeId | None, timeout_ms: float) -> None:
         self._request("transfer", timeout_ms, lambda service, deadline: service.transfer(target, deadline))
+
+    def put(self, key: bytes, value: bytes, timeout_ms: float) -> None:
+        command = encode_put(key, value)
+        self._request("put", timeout_ms, lambda service, deadline: service.propose(command, deadline))
 
     def compact(self, revision: int, timeout_ms: float) -> None:
         command = encode_compact(revision)

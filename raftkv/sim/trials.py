@@ -97,6 +97,11 @@ def narrow_links(sim: Simulation, core: Sequence[SimServer]) -> None:
         if _has_repeated_batches(leader):
             raise InvariantBroken(f"{leader.name} appended a batch again before it was committed")
     sim.until(sim.patience_ms, lambda: sim.has_converged(core), core)
+    # The second one no longer fits beside the heartbeats. On the other connection, it would be faster.
+    for share in (0.7, 0.35):
+        leader.put(b"filler", bytes(int(share * sim.plan.limits.max_urgent_bytes)), sim.patience_ms)
+        world.run(world.now_ms + 1)
+    sim.until(sim.patience_ms, lambda: sim.has_converged(core), core)
     if sim.checks.elections != elections:
         raise InvariantBroken(f"slow links caused an election: {leader.name} was the leader")
     if sum(refusals[server.name] for server in core) != refused:
