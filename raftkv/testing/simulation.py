@@ -146,6 +146,7 @@ class _Search:
         return failed
 
     def _run(self, seed: int, faults: frozenset[int] | None = None, *, is_shown: bool = False) -> Run:
+        gc.collect(0)  # NB: before the run exists. What survives isn't looked at again
         run = Run(seed, self._duration_ms, faults, shows_variables=is_shown)
         run.play(self._test)
         return run

@@ -296,3 +296,15 @@ async def test_the_cluster_takes_megabytes_and_snapshots(sim: Sim) -> None:
 def test_a_replay_needs_its_version_of_python() -> None:
     with pytest.raises(ValueError, match=r"from Python 3\.1,"):
         simulate(replay="3:1@python3.1")
+
+
+def test_each_run_is_freed_before_the_next() -> None:
+    loops: weakref.WeakSet[object] = weakref.WeakSet()
+
+    @simulate(seeds=3)
+    async def run(sim: Sim) -> None:
+        assert len(loops) == 0
+        loops.add(asyncio.get_running_loop())
+        sim.process("a", lambda client: client.put("k", "v"))
+
+    run()

@@ -247,7 +247,6 @@ def _isolated(seed: int, endpoints: str) -> Iterator[None]:
     sys.set_asyncgen_hooks(None, _close_later)
     random.seed(seed)
     gc.disable()  # when it runs would depend on earlier runs
-    gc.collect(0)
     try:
         with redirected(_drop):
             yield
