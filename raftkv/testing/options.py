@@ -7,7 +7,7 @@ import sys
 from dataclasses import dataclass
 from typing import NamedTuple
 
-PYTHON = f"{sys.version_info.major}.{sys.version_info.minor}"
+PYTHON = f"{sys.version_info.major}.{sys.version_info.minor}"  # each schedules tasks differently
 
 
 class Replay(NamedTuple):
@@ -15,7 +15,6 @@ class Replay(NamedTuple):
 
     seed: int
     faults: frozenset[int] | None = None  # None: all
-    python: str = PYTHON  # asyncio schedules tasks differently in each version
 
     @classmethod
     def parse(cls, text: str) -> Replay:
@@ -33,7 +32,7 @@ class Replay(NamedTuple):
 
     def __str__(self) -> str:
         faults = "" if self.faults is None else f":{','.join(map(str, sorted(self.faults))) or 'none'}"
-        return f"{self.seed}{faults}@python{self.python}"
+        return f"{self.seed}{faults}@python{PYTHON}"
 
 
 @dataclass(slots=True)

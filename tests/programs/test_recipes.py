@@ -45,7 +45,12 @@ async def test_live_settings(sim: Sim) -> None:
     for name in "ab":
         sim.process(name, mailer, name)
     sim.always(lambda: all(workers == sender != "0" for workers, sender in using.values()))
-    sim.eventually(lambda: using == {"a": ["8", "8"], "b": ["8", "8"]})
+
+    @sim.eventually
+    async def the_last_change_is_in_use() -> None:
+        """NB: that needn't be "8". With seed 859, a write of unknown outcome is applied after it."""
+        last = (await sim.client().get("config/workers")).text
+        assert last == "0" or using == {"a": [last, last], "b": [last, last]}
 
 
 @simulated

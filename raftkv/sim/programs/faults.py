@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 from collections import Counter
 from contextlib import suppress
+from dataclasses import replace
 from functools import partial
 from random import Random
 from typing import TYPE_CHECKING
@@ -41,7 +42,7 @@ _TIMEOUT_MS = 10_000.0  # of clients
 
 
 class Faults:
-    """``ScheduledFault.at_ms`` is when a fault struck."""
+    """Only ``injected`` faults have a time: that at which they struck."""
 
     def __init__(self, run: Run, only: frozenset[int] | None) -> None:
         self.injected: list[ScheduledFault] = []
@@ -51,7 +52,7 @@ class Faults:
         self._servers = list(run.cluster.servers.values())
         self._ttls_ms: list[float] = []
         self._occasions: Counter[str] = Counter()
-        self._due: dict[tuple[str, int], tuple[int, str, int]] = {}  # number, kind and seed
+        self._due: dict[tuple[str, int], ScheduledFault] = {}  # by occasion and its count
         self._repairs: dict[Call, float] = {}  # with their times
         self._random = random = Random(f"faults of {run.seed}")  # later, that of the current fault
         drawn = {}
@@ -61,7 +62,7 @@ class Faults:
                 drawn[occasion, count] = random.choice(kinds), random.getrandbits(32)
         for number, (when, fault) in enumerate(drawn.items(), 1):
             if only is None or number in only:
-                self._due[when] = number, *fault
+                self._due[when] = ScheduledFault(number, 0.0, *fault)
 
     def begin(self, duration_ms: float) -> None:
         for (occasion, _), fault in self._due.items():
@@ -113,19 +114,18 @@ class Faults:
         kind = "" if fault is None else self._inject(fault)
         return kind, self._outage_ms() if kind == "delay_request" else 0.0
 
-    def _take(self, occasion: str, loop: ProgramLoop) -> tuple[int, str, int] | None:
+    def _take(self, occasion: str, loop: ProgramLoop) -> ScheduledFault | None:
         if self.have_ended or loop.name not in self._run.processes:
             return None
         self._occasions[occasion] += 1
         return self._due.get((occasion, self._occasions[occasion]))
 
-    def _inject(self, fault: tuple[int, str, int]) -> str:
-        number, kind, seed = fault
-        self.injected.append(ScheduledFault(number, self._world.now_ms, kind, seed))
-        self._random = Random(seed)
-        return kind
+    def _inject(self, fault: ScheduledFault) -> str:
+        self.injected.append(replace(fault, at_ms=self._world.now_ms))
+        self._random = Random(fault.seed)
+        return fault.kind
 
-    def _strike(self, fault: tuple[int, str, int], process: Process | None) -> None:
+    def _strike(self, fault: ScheduledFault, process: Process | None) -> None:
         alive = [each for each in self._run.processes.values() if not each.has_finished]
         if alive and not self.have_ended:
             kind = self._inject(fault)
@@ -247,6 +247,6 @@ class Faults:
             self._kill(each)
 
 
-def _share(fault: tuple[int, str, int]) -> float:
+def _share(fault: ScheduledFault) -> float:
     """From 0 to 1."""
-    return fault[2] / 2**32
+    return fault.seed / 2**32

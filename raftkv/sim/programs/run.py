@@ -66,9 +66,7 @@ class Run:
         self.loops: list[HostLoop] = []  # also those that have ended: see ``HostLoop.kill``
         self.processes: dict[str, Process] = {}
         self.writes: dict[Call, tuple[ProgramLoop, str]] = {}  # that wait for their responses, with texts
-        self.leases: dict[
-            int, tuple[str, str]
-        ] = {}  # of locks and leaderships: the process, and what it holds
+        self.leases: dict[int, tuple[str, str]] = {}  # the process, and the lock that it holds
         self.service_calls = 0  # that are on their way, or being executed
         self.failure: Failure | None = None
         self.sockets = Sockets(self.world)
@@ -110,11 +108,14 @@ class Run:
         self._until(lambda: self._have_finished() or (faults.have_ended and faults.are_repaired))
         faults.have_ended, told = True, len(world.steps)
         faults.repair_now()
-        del world.steps[told:]
+        del world.steps[told:]  # all processes had finished, so these explain nothing
         self._until(self._have_finished, world.now_ms + self.duration_ms / 2)
-        self._until(
-            lambda: not self.service_calls, self._deadline_ms(world.now_ms) if self._have_finished() else 0
-        )
+        if self._have_finished():
+            self._until(lambda: not self.service_calls, self._deadline_ms(world.now_ms))
+        self._check_end(loop)
+
+    def _check_end(self, loop: ProgramLoop) -> None:
+        world = self.world
         deadline_ms, pause_ms = self._deadline_ms(world.now_ms), self.duration_ms / 8
         while failure := self._await(loop, self.conditions.check_eventually, "A check of sim.eventually()"):
             if self._is_over():
@@ -196,11 +197,8 @@ class Run:
         now_ms = self.world.now_ms
         if loop.name in self.processes:
             loop.longest_sleep_ms = max(loop.longest_sleep_ms, for_ms)
-            if (
-                self._may_extend
-                and not self.faults.have_ended
-                and self.duration_ms / 2 < for_ms <= _MAX_PERIOD_MS
-            ):
+            is_long_period = self.duration_ms / 2 < for_ms <= _MAX_PERIOD_MS
+            if is_long_period and self._may_extend and not self.faults.have_ended:
                 self._faults_end_ms += 2 * for_ms - self.duration_ms
                 self.duration_ms = 2 * for_ms
         self.faults.trigger_step(loop, max(0.0, min(for_ms, self._faults_end_ms - now_ms)))
