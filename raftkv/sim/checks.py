@@ -144,6 +144,8 @@ class Checks:
             check_durability(last, [self._disks[voter].log_up_to(last) for voter in half])
 
     def turn_ended(self, node: Node, ready: Ready) -> None:
+        if ready.membership is not None and isinstance(node.role, Leader):
+            self._check_new_learners(node, node.role)
         name = node.node_id
         if isinstance(node.role, Leader):
             check_election_safety(self._leaders, name, node.current_term)
@@ -165,6 +167,15 @@ class Checks:
         self._check_transfer(node, ready)
         for entry in ready.committed:
             self._check_committed(entry, f"state machine safety: {name} applies")
+
+    def _check_new_learners(self, node: Node, leader: Leader) -> None:
+        """A member that was added in this turn has acknowledged nothing, even if a removed one had its id."""
+        before = self._memberships.get(node.node_id, node.membership).members
+        for name in (each.node for each in node.membership.learners):
+            if name not in before and name in leader.progress and leader.progress[name].match_index:
+                raise InvariantBroken(
+                    f"identity: {node.node_id} counts entries for {name}, which it has just added"
+                )
 
     def _elected(self, node: Node, leader: Leader) -> None:
         name, term = node.node_id, node.current_term

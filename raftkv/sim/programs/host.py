@@ -100,9 +100,8 @@ class ProgramLoop(HostLoop):
         if task._log_traceback:  # it has an exception that wasn't retrieved yet
             self.failed_tasks.append(task)
             error: Any = task._exception
-            is_verdict = isinstance(error, AssertionError) or not isinstance(
-                error, Exception
-            )  # pytest.fail()
+            # NB: what pytest.fail() raises is no Exception.
+            is_verdict = isinstance(error, AssertionError) or not isinstance(error, Exception)
             if is_verdict and self.name != TEST:  # don't wait: a kill may come first
                 self.run.raised(self.name, error)
 
