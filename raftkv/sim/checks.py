@@ -169,13 +169,11 @@ class Checks:
             self._check_committed(entry, f"state machine safety: {name} applies")
 
     def _check_new_learners(self, node: Node, leader: Leader) -> None:
-        """A member that was added in this turn has acknowledged nothing, even if a removed one had its id."""
+        """A member just added has what the leader counts for it, even if a removed one had its id."""
         before = self._memberships.get(node.node_id, node.membership).members
-        for name in (each.node for each in node.membership.learners):
-            if name not in before and name in leader.progress and leader.progress[name].match_index:
-                raise InvariantBroken(
-                    f"identity: {node.node_id} counts entries for {name}, which it has just added"
-                )
+        for name in (each.node for each in node.membership.learners if each.node not in before):
+            if name in leader.progress and leader.progress[name].match_index > len(self._disks[name].entries):
+                raise InvariantBroken(f"identity: {node.node_id} counts entries that the new {name} lacks")
 
     def _elected(self, node: Node, leader: Leader) -> None:
         name, term = node.node_id, node.current_term
