@@ -266,9 +266,9 @@ class _Write:
     def begin(self, value: bytes, content_type: str | None) -> None:
         path, self._value, self._content_type = self._path, value, content_type
         try:
-            result = asyncio.ensure_future(
-                self._database.put(self._key, value, deadline=path.deadline(), content_type=content_type)
-            )
+            result = self._database.put(self._key, value, deadline=path.deadline(), content_type=content_type)
+            if not isinstance(result, asyncio.Future):  # NB: rare, and ensure_future is slow to find out
+                result = asyncio.ensure_future(result)
         except Exception as error:
             self._answer(self._failed(error))
         else:

@@ -198,7 +198,7 @@ def put_response(service: Service, key: dict[str, Any], result: PutResult) -> Re
     if lease:
         body["lease"] = lease
     head = f'{_JSON_LINE}{common_lines(service, revision)}ETag: "{revision}"\r\n'
-    return Response(head, orjson.dumps(body) + b"\n", 201 if version == 1 else 200)
+    return Response(head, orjson.dumps(body, option=orjson.OPT_APPEND_NEWLINE), 201 if version == 1 else 200)
 
 
 def value_head(service: Service, revision: int, freshness: Freshness) -> str:
@@ -345,7 +345,8 @@ class Traffic:
             record = Record(connection.client, method, path_of(key), database=database)
             self._audit.write(record, response.status, response.error)
         connection.answer(response)
-        self.log(method, path_of(key), response.status)
+        if _standard_logger.isEnabledFor(logging.DEBUG):
+            self.log(method, path_of(key), response.status)
 
     def timed(self, method: str, route: str, began_s: float, requests: int = 1) -> None:
         """Count ``requests`` that were answered together. ``route``: the label that they are counted by.
