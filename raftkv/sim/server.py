@@ -286,7 +286,7 @@ class SimServer:
 
     def put(self, key: bytes, value: bytes, timeout_ms: float) -> None:
         command = encode_put(key, value)
-        self._request("put", timeout_ms, lambda service, deadline: service.propose(command, deadline))
+        self._request("", timeout_ms, lambda service, deadline: service.propose(command, deadline))
 
     def compact(self, revision: int, timeout_ms: float) -> None:
         command = encode_compact(revision)
@@ -302,7 +302,7 @@ class SimServer:
         )
 
     def _request(self, what: str, timeout_ms: float, call: ServiceCall) -> None:
-        """Send a request whose result is only counted. ``call`` gets the deadline."""
+        """Send a request. Its result is only counted, as ``what``; "": not at all."""
         if self.node is None:
             return
         service, probes = self.node.service, self.sim.world.probes
@@ -311,9 +311,11 @@ class SimServer:
             try:
                 await call(service, self.loop.time() + timeout_ms / 1000)
             except RaftkvError:
-                probes[f"{what} refused"] += 1
+                outcome = "refused"
             else:
-                probes[f"{what} answered"] += 1
+                outcome = "answered"
+            if what:
+                probes[f"{what} {outcome}"] += 1
 
         self.loop.post(lambda: self.loop.create_task(request()))
 
