@@ -208,6 +208,12 @@ class WrongStep(RaftkvError):
     status, code, title = 409, "wrong_step", "Step of a move isn't possible"
 
 
+class Importing(RaftkvError):
+    """During an import from etcd, a cluster accepts no writes. Or the import itself isn't possible."""
+
+    status, code, title = 409, "importing", "Conflict with an import from etcd"
+
+
 class NoSuchLease(RaftkvError):
     """The lease never existed, or has expired and its keys are deleted."""
 

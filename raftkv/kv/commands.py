@@ -48,6 +48,7 @@ class Opcode(IntEnum):
     COMPACT = 15  # [15, revision]
     ONCE_FOR_CLIENT = 16  # [16, client, seq, low, fingerprint, command]: see ``client_tokens``
     SHARDS = 17  # [17, step, ...]: see ``shards``
+    ETCD = 18  # [18, [step, ...]]: see ``etcd.commands``
 
 
 REVERSE, KEYS_ONLY = 1, 2  # flags of a RANGE

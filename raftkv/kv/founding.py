@@ -5,6 +5,7 @@ nothing that clients remember may have another meaning in the new cluster:
 
 - Revisions continue ``bump_revision`` later, and all earlier ones count as compacted.
 - Lease ids continue as much later, so that no client renews or revokes another client's lease.
+- There are no alarms of etcd's API, and no import is running.
 - There are no sessions: the new nodes have no batches yet, and the old nodes may have had the same names.
 """
 
@@ -18,7 +19,7 @@ import msgpack
 from raftkv.kv.lease import MAX_CHOSEN_ID
 from raftkv.kv.levels import FEATURE_LEVEL
 from raftkv.kv.row import MAX_REVISION
-from raftkv.kv.snapshot import HEAD_VALUES, PIECE_VALUES, VERSION, read_head, unpack
+from raftkv.kv.snapshot import ETCD_VERSION, HEAD_VALUES, PIECE_VALUES, VERSION, read_head, unpack
 
 
 def founding_chunks(chunks: Iterable[bytes], bump_revision: int) -> Iterator[bytes]:
@@ -27,7 +28,7 @@ def founding_chunks(chunks: Iterable[bytes], bump_revision: int) -> Iterator[byt
     (``snapshot.SnapshotChecker`` does that).
     """
     rest = filter(None, chunks)
-    _, revision, keys, nodes, *more = read_head(next(rest, b""))
+    version, revision, keys, nodes, *more = read_head(next(rest, b""))
     begins_at = revision + bump_revision
     if not revision <= begins_at <= MAX_REVISION:
         raise ValueError(f"revision {revision} can't be raised by {bump_revision}")
@@ -37,7 +38,7 @@ def founding_chunks(chunks: Iterable[bytes], bump_revision: int) -> Iterator[byt
     head = [VERSION, begins_at, keys, 0]
     head += [FEATURE_LEVEL, time_ms, begins_at, 0, next_lease, leases, tokens, 0, begins_at, clients]
     yield bytes(msgpack.packb(head))
-    for _ in islice(rest, nodes):
+    for _ in islice(rest, (version == ETCD_VERSION) + nodes):
         pass
     yield from _rows(rest, leases + tokens + clients)
     for _ in _rows(rest, changes, beginning=1):

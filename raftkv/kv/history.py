@@ -13,11 +13,12 @@ from __future__ import annotations
 from bisect import bisect_left, bisect_right
 from collections import Counter, deque
 from collections.abc import Iterable, Iterator, Sequence
-from itertools import islice
+from itertools import islice, takewhile
 from operator import itemgetter
+from typing import NamedTuple
 from zlib import crc32
 
-from raftkv.kv.row import mod_revision_of
+from raftkv.kv.row import MAX_REVISION, mod_revision_of
 
 Change = tuple[int, bytes, bytes | None, bytes | None]
 """(revision, key, old row, new row); None means that there is no row"""
@@ -40,6 +41,19 @@ class Compacted(Exception):
         self.oldest = oldest
 
 
+class Allowance(NamedTuple):
+    """How much more than usual is kept until ``revision`` is compacted: an imported history has any
+    length.
+    """
+
+    revision: int = 0
+    changes: int = 0
+    size_bytes: int = 0
+
+
+_UNLIMITED = Allowance(MAX_REVISION, MAX_REVISION, MAX_REVISION)
+
+
 class History:
     """The changes with a revision above ``compacted``. ``checksum`` covers all changes since the history
     began, in order: two state machines with equal checksums at the same revision had the same changes.
@@ -49,6 +63,9 @@ class History:
         self.compacted = compacted
         self.checksum = checksum
         self.mark: tuple[int, int] | None = None  # (revision, checksum) where the last block ended
+        self.allowance = Allowance()
+        # The changes at ``compacted``, where etcd's watches may start. None: unknown. Not in snapshots.
+        self.last_compacted: list[Change] | None = None
         self.time_ms = 0  # the current cluster time
         # NB: one entry per block. All changes of a revision are in one block. The first entry is never read.
         self._blocks: list[list[Change]] = [[]]
@@ -106,8 +123,24 @@ class History:
                 return
         self.extend(changes)
 
+    def adopt(self, changes: Sequence[Change], begun_ms: int | None = None) -> None:
+        """``extend`` for changes from a snapshot or an import: nothing is discarded, and the checksum stays.
+        ``begun_ms``: they begin one of ``blocks``.
+        """
+        before = self.checksum, self.mark, self.allowance, self.time_ms
+        self.allowance = _UNLIMITED
+        if begun_ms is not None and self._last:
+            self.time_ms = begun_ms
+            self._next_block(changes[0][0])
+        self.extend(changes)
+        self.checksum, self.mark, self.allowance, self.time_ms = before
+
+    def _is_too_long(self) -> bool:
+        more = self.allowance if self.compacted < self.allowance.revision else Allowance()
+        return self._len > MAX_CHANGES + more.changes or self._bytes > MAX_BYTES + more.size_bytes
+
     def _next_block(self, revision: int) -> None:
-        self.mark = self._last[-1][0], self.checksum
+        self.mark = max(self._last[-1][0], self.allowance.revision), self.checksum
         self._sizes[-1] = BLOCK_BYTES - self._room
         self._bytes += self._sizes[-1]
         self._len += len(self._last)
@@ -116,7 +149,7 @@ class History:
         self._firsts.append(revision)
         self._begun_ms.append(self.time_ms)
         self._sizes.append(0)
-        while self._len > MAX_CHANGES or self._bytes > MAX_BYTES:
+        while self._is_too_long():
             self.compact(self._blocks[0][-1][0])
 
     def compact(self, revision: int) -> None:
@@ -126,6 +159,7 @@ class History:
         if revision <= self.compacted:
             return
         self.compacted = revision
+        self.last_compacted = list(takewhile(lambda change: change[0] == revision, self._from(revision)))
         while len(self._blocks) > 1 and self._blocks[0][-1][0] <= revision:
             self._gone.append(self._blocks[0])
             self._bytes -= self._sizes[0]
@@ -242,13 +276,6 @@ class History:
         blocks = [*self._blocks[:-1], self._last.copy()]
         begun_ms = [0, *self._begun_ms[1:]]
         return [each for each in zip(begun_ms, blocks, strict=True) if each[1]]
-
-    def add_block(self, begun_ms: int, revision: int) -> None:
-        """Begin one of ``blocks`` when reading them back. Its changes follow, from ``revision`` on."""
-        self.time_ms = begun_ms
-        if self._last:
-            self._next_block(revision)
-            self.mark = None  # the checksum at that point isn't known
 
 
 def _size_of(change: Change) -> int:

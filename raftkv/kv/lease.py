@@ -14,10 +14,12 @@ from raftkv.kv.ring import SHARDS
 
 MIN_TTL_MS = 100
 MAX_TTL_MS = 100 * 365 * 24 * 3_600_000
+MAX_ETCD_TTL_MS = 9_000_000_000_000
 MAX_LEASES = 200_000
 HELD_MS = 1 << 62  # when a lease expires that stands still, because its shard is moving
 _PASSED_OVER = 5_000  # outdated expiry times of renewed leases, until all are dropped; some milliseconds
-MAX_ID = (1 << 53) - 1  # exact also for JSON readers that only have floats
+MIN_ID, MAX_ID = -(1 << 63), (1 << 63) - 1  # only etcd's API makes use of all of these
+MAX_OWN_ID = (1 << 53) - 1  # of other leases: exact also for JSON readers that only have floats
 MAX_CHOSEN_ID = 1 << 52  # chosen by clients; automatic ids continue after it, and must not run out
 
 
@@ -31,7 +33,7 @@ class Leases:
     def __init__(self) -> None:
         self.next_id = 1
         self.tell_shards = False  # whether an id modulo 256 is the shard that the lease is for
-        self.is_paused = False  # none expires: the group was restored, and has no clients yet
+        self.is_paused = False  # none expires: the store was restored or imported, and has no clients yet
         self._due_ms: float = float("inf")
         self._leases: dict[int, Lease] = {}
         self._by_shard: list[set[int]] = [set() for _ in range(SHARDS)]  # by their ids modulo 256
@@ -54,9 +56,9 @@ class Leases:
         """Grant a lease from ``time_ms`` on, and return its id. ``lease``: an unused id; 0: choose one.
         ``shard``: that it is for.
         """
-        if self.tell_shards and not lease:
-            lease = -(-self.next_id // SHARDS) * SHARDS + (shard or 0)
-        lease = lease or self.next_id
+        while not lease or lease in self._leases:  # NB: a client of etcd's API may have taken the next id
+            lease = -(-self.next_id // SHARDS) * SHARDS + (shard or 0) if self.tell_shards else self.next_id
+            self.next_id = lease + 1
         self.add(lease, Lease(ttl_ms, time_ms + ttl_ms, own))
         return lease
 
@@ -115,7 +117,8 @@ class Leases:
         """Add one of ``rows``, or of another group's."""
         self._leases[lease] = row
         self._by_shard[lease % SHARDS].add(lease)
-        self.next_id = max(self.next_id, lease + 1)
+        if lease <= MAX_CHOSEN_ID or self.tell_shards:
+            self.next_id = max(self.next_id, lease + 1)
         self._ends_at(row.expires_ms, lease)
 
     # -- moving shards -------------------------------------------------------------------------------------

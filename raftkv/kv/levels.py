@@ -10,7 +10,14 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 OLDEST_LEVEL = 1  # assumed for a release that reports none
-FEATURE_LEVEL = 4
+FEATURE_LEVEL = 5
 
-FEATURES: Mapping[str, int] = {"history": 2, "transactions": 2, "leases": 2, "tokens": 2, "shards": 4}
+FEATURES: Mapping[str, int] = {
+    "history": 2,
+    "transactions": 2,
+    "leases": 2,
+    "tokens": 2,
+    "shards": 4,
+    "etcd": 5,
+}
 """The level that introduced each feature. Features that aren't listed have existed since the first level."""

@@ -10,10 +10,12 @@ from collections.abc import Sequence
 from typing import Any
 
 from raftkv.kv import moves
-from raftkv.kv.client_tokens import ClientToken, is_sound, parse_token
+from raftkv.kv.client_tokens import ClientToken, is_sound
 from raftkv.kv.commands import BatchId, Opcode, decode_batch, encode_batch
+from raftkv.kv.etcd import execution, importing
+from raftkv.kv.etcd.state import Import
 from raftkv.kv.history import History
-from raftkv.kv.levels import FEATURE_LEVEL, OLDEST_LEVEL
+from raftkv.kv.levels import FEATURE_LEVEL, FEATURES, OLDEST_LEVEL
 from raftkv.kv.once import execute_once
 from raftkv.kv.ordered import Bucket
 from raftkv.kv.results import (
@@ -33,6 +35,7 @@ from raftkv.kv.results import (
     RevokeResult,
 )
 from raftkv.kv.row import item_of
+from raftkv.kv.shards import Shards
 from raftkv.kv.snapshot import Export, Restore
 from raftkv.kv.state import State
 from raftkv.kv.state_machine import Applied
@@ -55,7 +58,7 @@ _GET = int(Opcode.GET)
 _DELETE = int(Opcode.DELETE)
 _ONCE = (Opcode.ONCE, Opcode.ONCE_FOR_CLIENT)
 _STEP = [Opcode.SHARDS]  # of a move
-_NOT_IN_BATCH = tuple(map(int, (Opcode.BATCH, Opcode.LEVEL, Opcode.SHARDS, *_ONCE)))
+_NOT_IN_BATCH = tuple(map(int, (Opcode.BATCH, Opcode.LEVEL, Opcode.SHARDS, Opcode.ETCD, *_ONCE)))
 _NESTED = [[each] for each in _ONCE]
 _tuple = tuple.__new__
 _FREED_BUCKETS = 8  # per batch; takes about half a millisecond
@@ -75,6 +78,7 @@ class KvMachine(State):
         super().__init__()
         self.work_limit = MAX_WORK  # per command, in batches that this node encodes
         self._former: list[Bucket] = []  # of the store before a restore; freed bit by bit
+        self._gate: Shards | Import | None = None  # what decides which commands may be executed
         self._limit = 0  # work limit of the current batch
         self._worked = 0  # work done for it so far
 
@@ -96,26 +100,6 @@ class KvMachine(State):
         results = self._execute_all(commands)
         return Applied(batch, results, self._worked)
 
-    def incarnation(self, node: str) -> int:
-        """The latest run of ``node`` from which a batch was applied; 0 if there is none."""
-        return self.sessions.incarnation(node)
-
-    def knows(self, token: str) -> bool:
-        """Whether a command with this idempotency key was applied, and its result is still stored."""
-        by_client = parse_token(token)
-        known = self.tokens.get(token) if by_client is None else self.client_tokens.get(by_client)
-        return known is not None
-
-    @property
-    def due_ms(self) -> float:
-        """The cluster time at which the next lease may expire. Without writes, a TICK is needed then."""
-        return self.leases.due_ms
-
-    @property
-    def checksum(self) -> int | None:
-        """A checksum of all changes: equal for equal revisions on all nodes. None at level 1."""
-        return None if self.store.history is None else self.store.history.checksum
-
     # -- snapshots -----------------------------------------------------------------------------------------
 
     def export(self) -> Export:
@@ -128,7 +112,11 @@ class KvMachine(State):
         self._former = self.store.become(other.store).pieces()
         self.leases, self.sessions, self.level = other.leases, other.sessions, other.level
         self.tokens, self.client_tokens, self.time_ms = other.tokens, other.client_tokens, other.time_ms
+        other.etcd.logins = self.etcd.logins
+        self.etcd = other.etcd
         moves.load(self)
+        importing.load(self)
+        self._find_gate()
         return self
 
     # -- commands ------------------------------------------------------------------------------------------
@@ -159,15 +147,18 @@ class KvMachine(State):
             self.store.emptied_leases.clear()
         return len(keys)
 
+    def _find_gate(self) -> None:
+        self._gate = self.etcd.last_import if self.etcd.last_import.is_running else self.shards
+
     def _execute_all(self, commands: list[Any], work: Work | None = None) -> list[Result]:
         """Execute ``commands`` in order. ``work``: the budget of the BATCH that contains them."""
-        shards = self.shards
-        if shards is None:
+        gate = self._gate
+        if gate is None:
             return self._execute_here(commands, work)
         results: list[Result] = []
-        here: list[Any] = []  # commands for shards that this group serves
+        here: list[Any] = []  # commands that may be executed
         for command in commands:
-            rejected = shards.objection(command, self.store.revision)
+            rejected = gate.objection(command, self.store.revision)
             if rejected is None and (type(command) is not list or command[:1] != _STEP):
                 here.append(command)
                 continue
@@ -181,7 +172,7 @@ class KvMachine(State):
         # anything. This runs for every operation on every node, so it uses plain comparisons (``match`` over
         # the enum took twice as long), and executes adjacent puts together.
         results: list[Result] = []
-        shards = self.shards
+        gate = self._gate
         puts: list[Put] = []
         deletes = False  # whether ``puts`` has any
         for command in commands:
@@ -207,7 +198,7 @@ class KvMachine(State):
                 results += self._put_all(puts, deletes)
                 puts, deletes = [], False
             results.append(self._execute(command, work))
-            if shards is not self.shards:  # NB: the rest must be for shards of this group
+            if gate is not self._gate:  # NB: the rest must pass it
                 return results + self._execute_all(commands[len(results) :], work)
         if puts:
             results += self._put_all(puts, deletes)
@@ -249,6 +240,7 @@ class KvMachine(State):
         work = Work(self._limit)
         result = self._execute_other(command, work)
         self._worked += self._limit - work.left
+        self._find_gate()
         return result
 
     def _execute_member(self, command: list[Any], work: Work) -> Result:
@@ -359,6 +351,8 @@ class KvMachine(State):
                 case [Opcode.GRANT, int(lease), int(ttl_ms), *key]:
                     granted = txn.grant(ttl_ms, lease=lease, key=key[0] if key else None)
                     return LeaseResult(granted, ttl_ms, self.time_ms + ttl_ms)
+                case [Opcode.ETCD, operation] if self.level >= FEATURES["etcd"]:
+                    return execution.execute(self, operation, work)
                 case _:
                     result = txn.execute(command)
             txn.commit()

@@ -11,7 +11,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Any
 
 from raftkv.kv.client_tokens import ClientRow, unpack_client
-from raftkv.kv.lease import HELD_MS, MAX_ID, MAX_TTL_MS, Lease
+from raftkv.kv.lease import HELD_MS, MAX_OWN_ID, MAX_TTL_MS, Lease
 from raftkv.kv.owners import TABLE_KEY, Group, Owner, Table
 from raftkv.kv.places import FIRST_KEY, shard_of_row
 from raftkv.kv.results import Done, Malformed, Reason, Rejected, Result
@@ -37,7 +37,7 @@ def execute(state: State, step: Any, arguments: Sequence[Any]) -> Result:
                     groups = {group: Group(home, tuple(map(str, urls)))}
                     table = Table(group, groups, [Owner(group)] * SHARDS, first_lease)
                     state.store.put(TABLE_KEY, table.encode(), None)
-            case [Step.JOIN, str(group), str(home), int(first_lease)] if 0 <= first_lease <= MAX_ID:
+            case [Step.JOIN, str(group), str(home), int(first_lease)] if 0 <= first_lease <= MAX_OWN_ID:
                 result = _begin(state, group, home, first_lease, Holding())
             case [Step.CONFIRM, int(restored), list(epochs), bytes(owned)] if (
                 len(epochs) == len(owned) == SHARDS
@@ -70,6 +70,8 @@ def _begin(state: State, group: str, home: str, first_lease: int, held: Holding)
         return _wrong(state, f"this is group {state.shards.group} already")
     if not held.has_rows and next(state.store.rows(FIRST_KEY, None), None) is not None:
         return _wrong(state, "this cluster has keys: only an empty one can join")
+    if any(not 0 < lease < state.leases.next_id for lease in state.leases.rows()):
+        return _wrong(state, "clients of etcd's API have leases here, and can't use a sharded store")
     restored = state.store.restored_revision
     state.shards = Shards(group, home, [held] * SHARDS, first_lease=first_lease, restored_revision=restored)
     state.leases.tell_shards = True
@@ -102,7 +104,7 @@ def _advance(state: State, step: Step, shard: int, epoch: int, rest: Sequence[An
     if step is Step.ACTIVATE:
         pieces, left_at, next_lease = rest
         _check_numbers([left_at], _MAX_REVISION)
-        _check_numbers([next_lease], MAX_ID)
+        _check_numbers([next_lease], MAX_OWN_ID)
         if pieces != held.pieces:
             return _wrong(state, f"{held.pieces} of {pieces} pieces of shard {shard} are here")
     after = advance(held, step, epoch)
@@ -168,7 +170,7 @@ def _check_piece(
 ) -> None:
     """Raises ValueError. NB: nodes couldn't read a snapshot with wrong rows or leases."""
     _check_numbers([revision], _MAX_REVISION)
-    _check_numbers(leased, MAX_ID)
+    _check_numbers(leased, MAX_OWN_ID)
     _check_numbers([lease.ttl_ms for lease in leased.values()], MAX_TTL_MS)
     if any(shards.shard_of_lease(lease) != shard for lease in leased):
         raise ValueError("a lease of another shard")

@@ -71,6 +71,8 @@ class Reason(StrEnum):
     MOVED = "moved"  # this group doesn't serve the shard
     CROSS_SHARD = "cross_shard"
     WRONG_STEP = "wrong_step"  # of a move
+    NO_SUCH_KEY = "no_such_key"
+    IMPORTING = "importing"
 
 
 @dataclass(frozen=True, slots=True)
@@ -153,6 +155,16 @@ class Postponed:
         return bytes(msgpack.packb(self.command))
 
 
+@dataclass(slots=True)
+class EtcdResult:
+    """The result of one of etcd's operations on keys."""
+
+    revision: int
+    items: tuple[tuple[bytes, Item], ...] = ()  # that were read, replaced or deleted
+    count: int = 0  # keys in the range
+    more: bool = False  # the limit has cut keys off
+
+
 Result = (
     PutResult
     | DeleteResult
@@ -169,6 +181,7 @@ Result = (
     | CompactResult
     | Done
     | Postponed
+    | EtcdResult
 )
 
 # Stored results contain these positions: only append to ``Result``.

@@ -2,7 +2,7 @@
 
 The garbage collector doesn't visit bytes. A million tuples would cost a quarter of a second in each full
 collection, and 100 bytes more per key. The layout is used in snapshots: never change it without a new
-``snapshot.VERSION``.
+feature level.
 
 =====  ====================  =======================================================
 bytes  field
@@ -10,8 +10,9 @@ bytes  field
 8      create_revision       little-endian, like all numbers
 8      mod_revision
 8      version
-4      length of the type    0: none; else 1 + the content type's length; highest bit: has a lease
-8      lease                 only if that bit is set
+4      length of the type    0: none; else 1 + the content type's length; and two flags
+8      lease                 signed; only if bit 31 is set
+4      sub-revision          only if bit 30 is set: see ``with_sub_revision``
 ..     content type          UTF-8
 ..     value                 the rest
 =====  ====================  =======================================================
@@ -27,8 +28,10 @@ MAX_REVISION = (1 << 63) - 1  # never reached; snapshots with larger ones are re
 
 _HEADER = Struct("<QQQI")
 _HEADER_BYTES = _HEADER.size
-_LEASE = Struct("<Q")
+_LEASE = Struct("<q")
 _LEASED = 1 << 31
+_SUB_REVISION = Struct("<I")
+_HAS_SUB_REVISION = 1 << 30
 
 pack_header = _HEADER.pack
 unpack_header: Callable[[bytes], tuple[int, int, int, int]] = _HEADER.unpack_from
@@ -85,10 +88,31 @@ def lease_of(row: bytes) -> int:
 
 
 def _lease_of(row: bytes, size: int) -> tuple[int, int, int]:
-    """(lease, start of the content type, length of the type without its highest bit)"""
+    """(lease, start of the content type, length of the type without its flags)"""
+    lease, start = 0, _HEADER_BYTES
     if size & _LEASED:
-        return _LEASE.unpack_from(row, _HEADER_BYTES)[0], _HEADER_BYTES + _LEASE.size, size ^ _LEASED
-    return 0, _HEADER_BYTES, size
+        lease, start = _LEASE.unpack_from(row, start)[0], start + _LEASE.size
+    if size & _HAS_SUB_REVISION:
+        start += _SUB_REVISION.size
+    return lease, start, size % _HAS_SUB_REVISION
+
+
+def with_sub_revision(row: bytes, sub_revision: int) -> bytes:
+    """``row``, which has none yet, with the number of earlier changes in its revision. Only etcd's checksum
+    needs it (``database/etcd/versions.py``).
+    """
+    *numbers, size = unpack_header(row)
+    _, start, _ = _lease_of(row, size)
+    header = pack_header(*numbers, size | _HAS_SUB_REVISION)
+    return b"".join([header, row[_HEADER_BYTES:start], _SUB_REVISION.pack(sub_revision), row[start:]])
+
+
+def revisions_of(row: bytes) -> tuple[int, int]:
+    """Its mod_revision and its sub-revision, which is 0 if it has none."""
+    _, mod_revision, _, size = unpack_header(row)
+    if not size & _HAS_SUB_REVISION:
+        return mod_revision, 0
+    return mod_revision, _SUB_REVISION.unpack_from(row, _HEADER_BYTES + (size >> 31) * _LEASE.size)[0]
 
 
 def check_row(row: bytes, revision: int) -> None:
@@ -100,13 +124,16 @@ def check_row(row: bytes, revision: int) -> None:
         raise ValueError("a row's revisions are out of order")
     if not 0 < version <= mod_revision - create_revision + 1:
         raise ValueError("a row's version contradicts its revisions")
-    start = _HEADER_BYTES
-    if size & _LEASED:
-        if len(row) < start + _LEASE.size:
-            raise ValueError("a row is too short for its lease")
-        lease, start, size = _lease_of(row, size)
-        if not 0 < lease <= MAX_REVISION:
-            raise ValueError("a row has an invalid lease")
+    if not size:
+        return
+    has_lease = size & _LEASED
+    if has_lease and len(row) < _HEADER_BYTES + _LEASE.size:
+        raise ValueError("a row is too short for its lease")
+    lease, start, size = _lease_of(row, size)
+    if has_lease and not lease:
+        raise ValueError("a row has an invalid lease")
+    if len(row) < start:
+        raise ValueError("a row is too short for its sub-revision")
     if size:
         encoded = row[start : start + size - 1]
         if len(encoded) != size - 1:

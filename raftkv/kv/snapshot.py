@@ -19,6 +19,9 @@ checksum, next_lease, leases, tokens, changes, restored_revision, clients]``, an
   block began, or nil if the chunk continues a block. ``old`` is False if the previous change of the same key
   has it as ``new``.
 
+Version 4 is written only if etcd's API has a state of its own. That is its second chunk:
+``EtcdState.values``.
+
 Chunks must be fed exactly as they were exported. The storage layer detects changed bytes by checksums. The
 checks here ensure that the result is a state that some log leads to, and that a chunk can't allocate more
 memory than it fills.
@@ -34,7 +37,7 @@ import msgpack
 
 from raftkv.kv.client_tokens import pack_client, unpack_client
 from raftkv.kv.history import History
-from raftkv.kv.lease import Lease
+from raftkv.kv.lease import MAX_CHOSEN_ID, MAX_ID, Lease
 from raftkv.kv.levels import FEATURE_LEVEL, OLDEST_LEVEL
 from raftkv.kv.row import MAX_REVISION, check_row, lease_of
 from raftkv.kv.state import State
@@ -42,11 +45,20 @@ from raftkv.kv.store_snapshot import MAX_PIECE_ROWS
 from raftkv.kv.token import StoredResult
 
 VERSION = 3
+ETCD_VERSION = 4
 OLDEST_VERSION = 1
-HEAD_VALUES = {1: 4, 3: 14}  # number of values in each version's first chunk
+HEAD_VALUES = {1: 4, 3: 14, 4: 14}  # number of values in each version's first chunk
 
 _MAX_HEAD_VALUES = 64  # to distinguish the head of a later version from garbage
-_KINDS = ("sessions", "leases", "tokens", "clients", "changes", "keys")  # in this order
+_KINDS = (
+    "states of etcd's API",
+    "sessions",
+    "leases",
+    "tokens",
+    "clients",
+    "changes",
+    "keys",
+)  # in this order
 PIECE_VALUES = 1_024
 _PIECE_BYTES = 64 << 10
 
@@ -76,11 +88,12 @@ class Export(Iterator[bytes]):
         sessions = machine.sessions.rows()
         head: list[Any] = [OLDEST_VERSION, self._snapshot.revision, self._snapshot.keys, len(sessions)]
         rest: Iterator[list[Any]] = iter(())
+        etcd = machine.etcd.values()
         if machine.store.history is not None:
-            head[0] = VERSION
+            head[0] = ETCD_VERSION if etcd else VERSION
             more, rest = _beyond_rows(machine, machine.store.history)
             head += more
-        self._first = chain([head], sessions, rest)
+        self._first = chain([head, etcd] if etcd else [head], sessions, rest)
         self._is_closed = False
 
     def __next__(self) -> bytes:
@@ -214,6 +227,7 @@ class Restore(Generic[Machine]):
     @property
     def _takers(self) -> list[Callable[[bytes], None]]:
         return [
+            self._take_etcd,
             self._take_session,
             self._take_leases,
             self._take_tokens,
@@ -224,7 +238,7 @@ class Restore(Generic[Machine]):
 
     def _take_head(self, chunk: bytes) -> None:
         values, machine = read_head(chunk), self._machine
-        _, revision, keys, nodes, *more = values
+        version, revision, keys, nodes, *more = values
         machine.store.revision = revision
         leases = tokens = changes = clients = 0
         if more:
@@ -239,25 +253,30 @@ class Restore(Generic[Machine]):
             machine.store.restored_revision = restored
         elif keys > revision:
             raise ValueError("the first chunk has invalid numbers")
-        self._wanted = [nodes, leases, tokens, clients, changes, keys]
+        self._wanted = [int(version == ETCD_VERSION), nodes, leases, tokens, clients, changes, keys]
         self._left = self._wanted.copy()
+
+    def _take_etcd(self, chunk: bytes) -> None:
+        self._machine.etcd.load(unpack(chunk, PIECE_VALUES))
+        self._left[0] -= 1
 
     def _take_session(self, chunk: bytes) -> None:
         self._machine.sessions.add_row(unpack(chunk, 4))
-        self._left[0] -= 1
+        self._left[1] -= 1
 
     def _take_leases(self, chunk: bytes) -> None:
         leases = self._machine.leases
-        for lease, ttl_ms, expires_ms, own in self._rows_of(chunk, 4, 1):
+        for lease, ttl_ms, expires_ms, own in self._rows_of(chunk, 4, 2):
             if not all(type(each) is int for each in (lease, ttl_ms, expires_ms)) or type(own) is not bool:
                 raise ValueError("not a lease")
-            if not 0 < lease < leases.next_id or ttl_ms <= 0 or leases.get(lease) is not None:
+            is_possible = 0 != lease <= MAX_ID and not leases.next_id <= lease <= MAX_CHOSEN_ID
+            if not is_possible or ttl_ms <= 0 or leases.get(lease) is not None:
                 raise ValueError("a lease has invalid numbers")
             leases.add(lease, Lease(ttl_ms, expires_ms, own))
 
     def _take_tokens(self, chunk: bytes) -> None:
         tokens = self._machine.tokens
-        for token, time_ms, fingerprint, result in self._rows_of(chunk, 4, 2):
+        for token, time_ms, fingerprint, result in self._rows_of(chunk, 4, 3):
             sound = type(token) is str and type(time_ms) is int
             if not sound or type(fingerprint) is not bytes or type(result) is not bytes:
                 raise ValueError("not an idempotency key")
@@ -266,20 +285,19 @@ class Restore(Generic[Machine]):
             tokens.add(token, StoredResult(time_ms, fingerprint, result))
 
     def _take_clients(self, chunk: bytes) -> None:
-        for row in self._rows_of(chunk, 4, 3):
+        for row in self._rows_of(chunk, 4, 4):
             self._machine.client_tokens.add_row(unpack_client(row))
 
     def _take_changes(self, chunk: bytes) -> None:
         history, last = self._machine.store.history, self._last
         assert history is not None
-        checksum, before = history.checksum, max(history.last_revision, history.compacted + 1)
+        before = max(history.last_revision, history.compacted + 1)
         values = unpack(chunk, PIECE_VALUES * 2)
         begun_ms, rows = values[0] if values else None, values[1:]
-        if type(begun_ms) is int and rows and type(rows[0]) is int:
-            history.add_block(begun_ms, rows[0])
-        elif begun_ms is not None or not last:
+        changes = []
+        if type(begun_ms) is not int and (begun_ms is not None or not last):
             raise ValueError("a piece of the history without a beginning")
-        for revision, key, new, old in self._rows_in(rows, 4, 4):
+        for revision, key, new, old in self._rows_in(rows, 4, 5):
             if type(revision) is not int or not before <= revision <= self._machine.store.revision:
                 raise ValueError("the history's revisions are out of order")
             if type(key) is not bytes or (old is False and key not in last):
@@ -290,16 +308,16 @@ class Restore(Generic[Machine]):
                     check_row(row, revision)
             if new is None and former is None:
                 raise ValueError("a change in the history changes nothing")
-            history.extend([(revision, key, former, new)])
+            changes.append((revision, key, former, new))
             last[key], before = new, revision
-        history.checksum = checksum
+        history.adopt(changes, begun_ms)
         history.time_ms = self._machine.time_ms
 
     def _take_rows(self, chunk: bytes) -> None:
         values = unpack(chunk, 2 * MAX_PIECE_ROWS)
         store, leases, last_key = self._machine.store, self._machine.leases, self._last_key
         append, revision = self._append, store.revision
-        for key, row in self._rows_in(values, 2, 5):
+        for key, row in self._rows_in(values, 2, 6):
             if type(key) is not bytes or type(row) is not bytes:
                 raise ValueError("a key or row is not bytes")
             if last_key is not None and key <= last_key:
@@ -357,7 +375,7 @@ def read_head(chunk: bytes) -> list[int]:
         raise ValueError("the first chunk has other values than numbers")
     version = values[0]
     if version not in HEAD_VALUES:
-        raise UnknownVersion(f"snapshot version {version} (this release reads {VERSION})")
+        raise UnknownVersion(f"snapshot version {version} (this release reads {ETCD_VERSION})")
     if len(values) != HEAD_VALUES[version]:
         raise ValueError(f"the first chunk has {len(values)} numbers instead of {HEAD_VALUES[version]}")
     if not all(0 <= value <= MAX_REVISION for value in values):

@@ -6,6 +6,7 @@ from collections.abc import Iterator
 from typing import Any, NamedTuple
 
 from raftkv.kv.commands import Opcode
+from raftkv.kv.etcd.commands import Step
 
 
 class Span(NamedTuple):
@@ -45,6 +46,26 @@ def spans_of(command: Any) -> Iterator[Span]:
         case [Opcode.BATCH, list(commands)]:
             for each in commands:
                 yield from spans_of(each)
+        case [Opcode.ETCD, operation]:
+            yield from _etcd_spans(operation)
+        case _:
+            raise ValueError("this command isn't about keys")
+
+
+def _etcd_spans(operation: Any) -> Iterator[Span]:
+    match operation:
+        case [Step.PUT, bytes(key), _, lease, with_previous]:
+            yield _key(key, reads=bool(with_previous), writes=True)
+            if lease:
+                yield Span(key, key + b"\0", writes=True, lease=lease)
+        case [Step.DELETE, bytes(start), end, with_previous, _]:
+            yield Span(start, end, reads=bool(with_previous), writes=True)
+        case [Step.RANGE, bytes(start), end, *_]:
+            yield Span(start, end, reads=True)
+        case [Step.TXN, list(compares), list(then), list(otherwise)]:
+            yield from spans_of([Opcode.TXN, compares, [], []])
+            for each in (*then, *otherwise):
+                yield from _etcd_spans(each)
         case _:
             raise ValueError("this command isn't about keys")
 

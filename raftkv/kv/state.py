@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from raftkv.kv.client_tokens import ClientTokens
+from raftkv.kv.client_tokens import ClientTokens, parse_token
 from raftkv.kv.commands import Sessions
+from raftkv.kv.etcd.state import EtcdState
 from raftkv.kv.lease import Leases
 from raftkv.kv.levels import OLDEST_LEVEL
 from raftkv.kv.shards import Shards
@@ -21,5 +22,26 @@ class State:
         self.client_tokens = ClientTokens()
         self.sessions = Sessions()
         self.shards: Shards | None = None  # a view of a row of the store; None: this is the only group
+        self.etcd = EtcdState()
         self.level = OLDEST_LEVEL
         self.time_ms = 0  # cluster time of the last batch
+
+    def incarnation(self, node: str) -> int:
+        """The latest run of ``node`` from which a batch was applied; 0 if there is none."""
+        return self.sessions.incarnation(node)
+
+    def knows(self, token: str) -> bool:
+        """Whether a command with this idempotency key was applied, and its result is still stored."""
+        by_client = parse_token(token)
+        known = self.tokens.get(token) if by_client is None else self.client_tokens.get(by_client)
+        return known is not None
+
+    @property
+    def due_ms(self) -> float:
+        """The cluster time at which the next lease may expire. Without writes, a TICK is needed then."""
+        return self.leases.due_ms
+
+    @property
+    def checksum(self) -> int | None:
+        """A checksum of all changes: equal for equal revisions on all nodes. None at level 1."""
+        return None if self.store.history is None else self.store.history.checksum

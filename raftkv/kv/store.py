@@ -215,14 +215,16 @@ class Store:
         if self.history is not None:
             (self.history.extend if removes else self.history.extend_puts)(made)
 
-    def adopt(self, rows: Iterable[tuple[bytes, Row]]) -> None:
+    def adopt(self, rows: Iterable[tuple[bytes, Row]]) -> list[Row]:
         """Set rows as they were in another store, or remove them (None). This takes no revision, and isn't
-        part of the history.
+        part of the history. Returns the rows that they replace.
         """
+        former: list[Row] = []
         made: list[Change] = []
         for key, new in rows:
             bucket = self._rows.bucket(key)
             old = bucket.get(key)
+            former.append(old)
             if new is old:
                 continue
             for snapshot in self._open_snapshots:
@@ -236,6 +238,7 @@ class Store:
             self.size_bytes += (len(key) + len(new) if new else 0) - (len(key) + len(old) if old else 0)
             made.append((self.revision, key, old, new))
         self._note_leases(made)
+        return former
 
     def _show(self, changes: Iterable[Change]) -> None:
         """Pass the replaced rows to open snapshots."""

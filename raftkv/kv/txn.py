@@ -152,12 +152,15 @@ class Txn:
             case _:
                 raise malformed("unknown command in a transaction")
 
-    def _branch(self, compares: list[Any], then: list[Any], otherwise: list[Any], depth: int) -> TxnResult:
+    def _holds(self, compares: list[Any]) -> bool:
         self._work.spend(OPERATION * len(compares))
         for each in compares:  # check all of them, even if an earlier one fails
             if objection := compare_error(each):
                 raise malformed(objection)
-        succeeded = all(self._compare(*each) for each in compares)
+        return all(self._compare(*each) for each in compares)
+
+    def _branch(self, compares: list[Any], then: list[Any], otherwise: list[Any], depth: int) -> TxnResult:
+        succeeded = self._holds(compares)
         results = [self.execute(each, depth + 1) for each in (then if succeeded else otherwise)]
         return TxnResult(succeeded, tuple(results), self.revision)
 
@@ -174,16 +177,20 @@ class Txn:
         self._check_condition(key, condition)
         if ttl_ms:
             lease = self.grant(ttl_ms, own=True, key=key)
-        elif lease and self._leases.get(lease) is None:
-            raise TxnFailed(
-                self._rejected(Reason.NO_SUCH_LEASE, f"there is no lease {lease}; it may have ended")
-            )
+        elif lease:
+            self._require_lease(lease)
         self._joins_lease |= lease != 0 and not ttl_ms
         self._work.spend(steps_of(len(value)))
         old, revision = self._row(key), self._store.revision + 1
         create_revision, version = _next_version(old, revision)
         self._changes[key] = pack_row(value, create_revision, revision, version, content_type, lease)
         return PutResult(revision, version, lease)
+
+    def _require_lease(self, lease: int) -> None:
+        if self._leases.get(lease) is None:
+            raise TxnFailed(
+                self._rejected(Reason.NO_SUCH_LEASE, f"there is no lease {lease}; it may have ended")
+            )
 
     def _increment(self, key: bytes, by: int) -> IncrementResult:
         """Content type and lease don't change."""
@@ -244,6 +251,10 @@ class Txn:
             raise malformed("a time to live that can't be")
         if not 0 <= lease <= MAX_CHOSEN_ID:
             raise malformed("a lease's id that can't be")
+        return self.add_lease(ttl_ms, own=own, lease=lease, key=key)
+
+    def add_lease(self, ttl_ms: int, *, own: bool = False, lease: int = 0, key: bytes | None = None) -> int:
+        """``grant``, with an id and a TTL that were checked."""
         if len(self._leases) >= MAX_LEASES:
             raise TxnFailed(self._rejected(Reason.TOO_MANY_LEASES, f"there are {MAX_LEASES} leases already"))
         if lease and self._leases.get(lease) is not None:

@@ -95,14 +95,18 @@ class Housekeeping:
         if machine.level < FEATURE_LEVEL:
             others = [each for each in node.membership.members if each != node.node_id]
             level = common_level(others, self._core.network.views())
-            return encode_level(level) if level > machine.level else None
+            if level > machine.level:
+                return encode_level(level)
         if _tick_due_ms(machine) <= now_ms:
             return encode_tick()
         history = machine.store.history
-        assert history is not None
+        if history is None:
+            return None
         if self._drops_history:
             return encode_compact(machine.store.revision) if len(history) else None
-        config = self._core.config
+        config, imported = self._core.config, machine.etcd.last_import
+        if imported.is_running or (imported.id and now_ms < imported.time_ms + config.history_ms):
+            return None  # the whole history is needed to compare the copy with etcd
         upto = history.compactable(config.history_changes, now_ms - config.history_ms)
         return encode_compact(upto) if upto > history.compacted else None
 

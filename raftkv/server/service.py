@@ -70,6 +70,10 @@ class NodeService:
     def leader(self) -> NodeId | None:
         return self._replica.node.leader
 
+    @property
+    def term(self) -> int:
+        return self._replica.node.current_term
+
     def cluster_time(self) -> tuple[int, bool]:
         node = self._replica.node
         now_ms = node.cluster_time_ms

@@ -1,0 +1,146 @@
+"""Operations on keys by etcd's rules. They differ from ``kv.txn`` in these ways:
+
+- All comparisons, nested ones too, see the store as it was before the first write.
+- A range can be filtered, sorted, counted, and read at an earlier revision.
+- A write can return what it replaces, and a put can keep the key's value or lease.
+- A row records its position within its revision, on which etcd's checksum depends.
+"""
+
+from __future__ import annotations
+
+from itertools import islice
+from typing import Any
+
+from raftkv.kv.etcd.commands import Operation, Step
+from raftkv.kv.etcd.ranges import Pair, Query, Selection
+from raftkv.kv.history import Compacted
+from raftkv.kv.results import EtcdResult, Reason, TxnResult
+from raftkv.kv.row import item_of, with_sub_revision
+from raftkv.kv.store import Overlay, Row
+from raftkv.kv.txn import Txn, TxnFailed, malformed
+from raftkv.kv.work import OPERATION, PLAIN, TAKEN, VISITED, overlay_steps, steps_of
+
+MAX_DEPTH = 32
+_PAGE_ROWS = 16  # their values are copied before their cost is known
+
+
+class EtcdTxn(Txn):
+    """``run(choose(operation))``, then ``commit``."""
+
+    def choose(self, operation: Any, depth: int = 0) -> Operation:
+        """``operation`` with its comparisons decided: each txn becomes ``[TXN, succeeded, operations]``."""
+        match operation:
+            case [Step.TXN, [*compares], [*then], [*otherwise]] if depth < MAX_DEPTH:
+                succeeded = self._holds(compares)
+                chosen = then if succeeded else otherwise
+                self._work.spend(PLAIN * len(chosen))
+                return Step.TXN, succeeded, [self.choose(each, depth + 1) for each in chosen]
+            case [Step.PUT, bytes(key), None | bytes() as value, None | int() as lease, _]:
+                # Of several errors, the same one as in etcd.
+                is_missing = None in (value, lease) and self._row(key) is None
+                if lease and not (is_missing and depth):
+                    self._require_lease(lease)
+                if is_missing:
+                    raise self._no_such_key()
+                return tuple(operation)
+            case [Step.DELETE | Step.RANGE, *_]:
+                return tuple(operation)
+            case _:
+                raise malformed("unknown operation in a transaction")
+
+    def run(self, chosen: Operation) -> EtcdResult | TxnResult:
+        match chosen:
+            case [Step.PUT, key, value, lease, with_previous]:
+                return self._set(key, value, lease, with_previous)
+            case [Step.DELETE, bytes(start), None | bytes() as end, with_previous, int(limit)] if limit >= 0:
+                return self._delete(start, end, with_previous, limit)
+            case [Step.RANGE, bytes(start), None | bytes() as end, *numbers] if _are_of_query(numbers):
+                return self._select(Query(start, end, *numbers))
+            case [Step.TXN, succeeded, operations]:
+                return TxnResult(succeeded, tuple(map(self.run, operations)), self.revision)
+            case _:
+                raise malformed("unknown operation in a transaction")
+
+    def _set(self, key: bytes, value: bytes | None, lease: int | None, with_previous: bool) -> EtcdResult:
+        previous: tuple[Pair, ...] = ()
+        content_type = None
+        if with_previous and (row := self._row(key)) is not None:
+            previous = self._returned([(key, row)])
+        if value is None or lease is None:
+            if (row := self._read(key)) is None:
+                raise self._no_such_key()
+            item = item_of(row)
+            lease = item.lease if lease is None else lease
+            if value is None:
+                value, content_type = item.value, item.content_type
+        sub_revision = len(self._changes)
+        self._put(key, value, content_type, None, lease=lease)
+        if sub_revision and (row := self._changes[key]):
+            self._changes[key] = with_sub_revision(row, sub_revision)
+        return EtcdResult(self.revision, previous)
+
+    def _no_such_key(self) -> TxnFailed:
+        return TxnFailed(self._rejected(Reason.NO_SUCH_KEY, "there is no such key"))
+
+    def _delete(self, start: bytes, end: bytes | None, with_previous: bool, limit: int) -> EtcdResult:
+        if end == start + b"\0":
+            row = self._row(start)
+            rows = [] if row is None else [(start, row)]
+        else:
+            self._begin_range()
+            most = min(limit or self._work.left, self._work.left) + 1
+            rows = list(islice(self._store.rows(start, end, overlay=self._changes), most))
+            self._work.spend(VISITED * len(rows))
+        has_more = 0 < limit < len(rows)
+        if has_more:
+            rows.pop()
+        previous = self._returned(rows) if with_previous else ()
+        for key, _ in rows:
+            self._remove(key)
+        return EtcdResult(self.revision, previous, len(rows), has_more)
+
+    def _returned(self, rows: list[tuple[bytes, bytes]]) -> tuple[Pair, ...]:
+        self._work.spend(TAKEN * len(rows))
+        self._take_room(sum([len(key) + len(row) for key, row in rows]))
+        return tuple([(key, item_of(row)) for key, row in rows])
+
+    def _select(self, query: Query) -> EtcdResult:
+        store, selection, (start, end) = self._store, Selection(query), query[:2]
+        overlay = self._rows_at(query) if query.revision > 0 else self._changes
+        self._work.spend(OPERATION)
+        if end == start + b"\0":
+            row = overlay[start] if start in overlay else store.row(start)
+            count, rows = int(row is not None), iter([] if row is None else [(start, row)])
+        else:
+            self._begin_range()
+            count = store.count(start, end) + sum(
+                (row is not None) - (store.row(key) is not None)
+                for key, row in overlay.items()
+                if start <= key and (end is None or key < end)
+            )
+            rows = store.rows(start, end, reverse=selection.is_reversed, overlay=overlay)
+        while page := list(islice(rows, min(selection.wanted, _PAGE_ROWS))):
+            self._work.spend(VISITED * len(page) + steps_of(sum([len(row) for _, row in page])))
+            self._take_room(selection.add([(key, item_of(row)) for key, row in page])[1])
+        return EtcdResult(self.revision, tuple(selection), count, selection.has_more)
+
+    def _rows_at(self, query: Query) -> Overlay:
+        """The rows at the query's revision of those of its keys that have changed since."""
+        if query.revision > self._store.revision:
+            raise TxnFailed(self._rejected(Reason.FUTURE_REVISION, "the revision doesn't exist yet"))
+        try:
+            changes = self._store.changes_since(query.revision)
+        except Compacted as error:
+            raise TxnFailed(self._rejected(Reason.COMPACTED, str(error))) from None
+        rows: dict[bytes, Row] = {}
+        while page := list(islice(changes, _PAGE_ROWS)):
+            self._work.spend(overlay_steps(_PAGE_ROWS))
+            for _, key, old, _ in page:
+                if key not in rows and query.start <= key and (query.end is None or key < query.end):
+                    self._work.spend(VISITED)
+                    rows[key] = old
+        return rows
+
+
+def _are_of_query(numbers: list[Any]) -> bool:
+    return len(numbers) == len(Query._fields) - 2 and all(isinstance(each, int) for each in numbers)

@@ -1,0 +1,125 @@
+"""etcd's commands in the state machine. ``tests/etcd`` compares their results with etcd's."""
+
+from __future__ import annotations
+
+from random import Random
+from typing import Any
+
+import pytest
+
+from raftkv.kv import history
+from raftkv.kv.commands import BatchId, encode_grant, encode_put, encode_tick
+from raftkv.kv.etcd.commands import Step, encode
+from raftkv.kv.etcd.importing import ANY_IMPORT, Part
+from raftkv.kv.etcd.ranges import Query
+from raftkv.kv.founding import founding_chunks
+from raftkv.kv.lease import MAX_CHOSEN_ID
+from raftkv.kv.machine import KvMachine
+from raftkv.kv.results import Malformed, Reason, Rejected
+from raftkv.kv.row import pack_row
+from tests.kv.driven import Driven, chunks_of, restored
+
+ODD = [None, True, -1, 0, 1, 2, 1 << 63, -(1 << 63), 1.0, "a", b"", b"a", b"a" * 40, [], [[]], {}]
+
+
+def part(driven: Driven, *content: Any) -> list[Any]:
+    return [Step.IMPORT, 5, driven.machine.etcd.last_import.number + 1, *content]
+
+
+def change(revision: int, key: bytes, lease: int = 0) -> list[Any]:
+    return [revision, key, pack_row(b"v", revision, revision, 1, None, lease)]
+
+
+def damaged(random: Random, value: Any) -> Any:
+    if random.random() < 0.03:
+        return random.choice(ODD)
+    return [damaged(random, each) for each in value] if isinstance(value, list) else value
+
+
+@pytest.mark.parametrize("seed", range(20))
+def test_any_command_leaves_a_state_that_can_be_restored(seed: int) -> None:
+    """... and a node that was restored continues like the others."""
+    random, driven = Random(seed), Driven()
+    driven.do(encode(part(driven, Part.BEGIN)))
+    for _ in range(150):
+        key, lease, now = (
+            random.choice([b"a", b"b"]),
+            random.choice([0, -3, 1 << 62]),
+            driven.machine.store.revision,
+        )
+        put, delete = [Step.PUT, key, b"v", lease, True], [Step.DELETE, key, None, True, 0]
+        query = [Step.RANGE, *Query(b"a", None, 1, now - 1, 2, 3)]
+        parts = [
+            [Part.CHANGES, [*change(now + 1, key, lease), now + 1, b"b", None]],
+            [Part.LEASES, [lease, 500]],
+        ] * 3
+        parts += [[Part.COMPACT, now - 1], [Part.BEGIN], [Part.FOLLOW], [Part.FINISH]]
+        operations = [put, delete, [Step.TXN, [[key, None, 2, 1, 0]], [delete, put, query], [query]]]
+        operations += [
+            [Step.GRANT, lease, 500],
+            [Step.ALARM, 1, 1, True],
+            *[part(driven, *random.choice(parts))] * 5,
+        ]
+        copy, driven.time_ms = restored(driven.machine), driven.time_ms + 20
+        result = driven.do(encode(damaged(random, random.choice(operations))))
+        assert copy.apply(*driven.log[-1]).results == [result]
+        assert chunks_of(copy) == chunks_of(driven.machine)
+
+
+def test_older_members_must_understand_it() -> None:
+    driven = Driven()
+    driven.machine.level = 4
+    assert isinstance(driven.do(encode([Step.START])), Malformed)
+
+
+def test_automatic_lease_ids_skip_those_of_etcd() -> None:
+    driven = Driven()
+    driven.do(encode([Step.GRANT, MAX_CHOSEN_ID + 1, 500]))
+    driven.do(encode_grant(500, MAX_CHOSEN_ID))
+    assert driven.do(encode_grant(500)).lease == MAX_CHOSEN_ID + 2
+
+
+def test_an_import_excludes_writes_of_the_same_batch() -> None:
+    driven = Driven()
+    commands = [encode(part(driven, Part.BEGIN)), encode_put(b"k", b"")]
+    applied = driven.machine.apply(0, driven.machine.encode_batch(BatchId("n2", 1, 1, 1), commands))
+    assert applied.results[1].reason == Reason.IMPORTING
+    assert isinstance(
+        driven.do(encode([Step.IMPORT, ANY_IMPORT, 1, Part.FINISH])), Rejected
+    )  # it is incomplete
+
+
+def test_parts_are_applied_once_and_leases_wait() -> None:
+    driven = Driven()
+    for content in (
+        [Part.BEGIN],
+        [Part.LEASES, [-3, 2000]],
+        [Part.CHANGES, change(2, b"a", -3)],
+        [Part.FOLLOW],
+        [Part.FINISH],
+    ):
+        driven.time_ms += 10_000
+        command = encode(part(driven, *content))
+        assert driven.do(command) == driven.do(command)
+    assert len(driven.machine.store.history) == 1
+    for later_ms, keys in ((1999, 1), (1, 0)):
+        driven.time_ms += later_ms
+        driven.do(encode_tick())
+        assert len(driven.machine.store) == keys
+
+
+def test_an_imported_history_may_be_longer_for_a_while(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(history, "MAX_CHANGES", 20)
+    monkeypatch.setattr(history, "BLOCK_BYTES", 500)
+    driven, changes = Driven(), [each for at in range(2, 202) for each in change(at, b"k")]
+    for content in ([Part.BEGIN], [Part.CHANGES, changes], [Part.FOLLOW], [Part.FINISH]):
+        driven.do(encode(part(driven, *content)))
+    driven.machine, lengths = restored(driven.machine), []
+    for _ in range(300):
+        driven.do(encode_put(b"k", b""))
+        lengths.append(len(driven.machine.store.history))
+    assert (lengths[15], max(lengths) < 230, lengths[-1] < 30) == (216, True, True)
+    founded = KvMachine().restorer()
+    for chunk in founding_chunks(chunks_of(driven.machine), 10):
+        founded.feed(chunk)
+    assert not founded.finish().etcd.values()
