@@ -11,7 +11,7 @@ RUN python -m venv --without-pip /opt/raftkv
 # Rebuilt only when a version changes.
 COPY deploy/requirements.txt ./
 RUN pip --python /opt/raftkv/bin/python install --no-cache-dir --require-hashes -r requirements.txt
-COPY pyproject.toml README.md LICENSE ./
+COPY pyproject.toml setup.py README.md LICENSE ./
 COPY raftkv ./raftkv
 RUN pip --python /opt/raftkv/bin/python install --no-cache-dir --no-deps .
 

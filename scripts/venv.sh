@@ -4,7 +4,7 @@
 #   run_python ARGUMENTS...    runs the environment's Python
 #
 # VENV_DIR: the environment (default: .venv). PYTHON: the interpreter (default: the first suitable one). It installs again
-# only if pyproject.toml or the checkout's path has changed. The installation is editable. Must work with bash 3.2 (macOS).
+# only if pyproject.toml, a .proto file or the checkout's path has changed. The installation is editable. Must work with bash 3.2 (macOS).
 
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
@@ -50,7 +50,7 @@ find_python() {
 }
 
 # Identifies what the environment was made from.
-venv_stamp() { printf '%s\n%s\n' "$PWD" "$1"; cat pyproject.toml; }
+venv_stamp() { printf '%s\n%s\n' "$PWD" "$1"; cat pyproject.toml raftkv/etcd/proto/*.proto; }
 
 ensure_venv() {
   make_venv "$@"
@@ -64,7 +64,7 @@ run_python() {
 }
 
 make_venv() {
-  local extra=${1:-server} python stamp=$venv_dir/raftkv-installed
+  local extra=${1:-etcd} python stamp=$venv_dir/raftkv-installed
   # An environment with the development tools is also fine without "dev".
   [ -x "$venv_bin/raftkv" ] && [ -f "$stamp" ] && {
     [ "$(cat "$stamp")" = "$(venv_stamp dev)" ] && return 0

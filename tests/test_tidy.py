@@ -41,6 +41,7 @@ IMPURE_BUILTINS = frozenset({"breakpoint", "eval", "exec", "hash", "id", "input"
 # Tests wait on conditions, not on time. Where a real process or disk is waited for, one poll with a deadline
 # does it: that place is named here, "file::function" -> why.
 SLEEPS = {
+    "tests/etcd/servers.py::until": "real processes are polled, with a deadline",
     "tests/cluster/harness.py::until": "real processes are polled, with a deadline and their logs on failure",
     "tests/cluster/load.py::_open_loop": "writes are sent at a fixed rate",
     "tests/cluster/relays.py::_pump": "relays delay data; no test depends on it",

@@ -7,9 +7,11 @@ request, and errors of any origin, also those of aiohttp's parser, have the same
 from __future__ import annotations
 
 import asyncio
+import re
 from functools import cache
+from importlib.util import find_spec
 from time import perf_counter
-from typing import Any, cast
+from typing import TYPE_CHECKING, Any, cast
 
 import orjson
 from aiohttp import web
@@ -19,6 +21,7 @@ from raftkv.api import (
     cluster,
     elections,
     groups,
+    imports,
     kv,
     leases,
     locks,
@@ -29,6 +32,7 @@ from raftkv.api import (
     services,
     shards,
     snapshot,
+    terraform,
     tokens,
     txn,
     users,
@@ -52,9 +56,13 @@ from raftkv.database import Database
 from raftkv.errors import BadRequest, MethodNotAllowed, NoQuorum, NotFound, Outcome, RaftkvError, ShuttingDown
 from raftkv.logs import get_logger
 
+if TYPE_CHECKING:
+    from raftkv.api.etcd.gateway import Gateway
+
 logger = get_logger(__name__)
 
 _METHODS = frozenset({"GET", "HEAD", "PUT", "POST", "PATCH", "DELETE"})
+_ETCD_PATH = re.compile(r"/+v3(beta)?(/|$)|/(version|health)$")
 _LINGER_S = 10.0  # how long to read a body that isn't wanted: closed at once, the client would see a reset
 _STATE_TIMEOUT_S = 0.5  # for the users and tokens that a node may not know yet
 _QUIET_S = 0.25  # while draining, connections that were idle for so long may be closed
@@ -78,7 +86,7 @@ def _encoded_document() -> bytes:
 
 
 _MODULES = (
-    *(kv, pages, watch, txn, leases, locks, elections, services),
+    *(kv, pages, watch, txn, leases, locks, elections, services, terraform, imports),
     *(cluster, members, metrics, snapshot, users, roles, tokens, shards, groups),
 )
 ROUTES = [*routes.all, *(route for module in _MODULES for route in module.routes.all)]
@@ -110,6 +118,23 @@ class Dispatcher:
             forwarding=self._forwarding,
         )
 
+    def gateway(self) -> Gateway:
+        """Of etcd's API, which costs no memory until it is used."""
+        if self.fast_path.gateway is None:
+            from raftkv.api.etcd.gateway import Gateway  # noqa: PLC0415
+            from raftkv.api.etcd.server import EtcdServer  # noqa: PLC0415
+
+            server = EtcdServer(
+                self._database,
+                self._context.limits,
+                logins=self._logins,
+                traffic=self.traffic,
+                budget=self._budget,
+                audit=self._audit,
+            )
+            self.fast_path.gateway = Gateway(server, self._guard)
+        return self.fast_path.gateway
+
     async def handle(self, http: web.BaseRequest) -> web.StreamResponse:
         traffic, connection = self.traffic, cast(Connection, http.protocol)
         traffic.begun += 1
@@ -132,7 +157,7 @@ class Dispatcher:
             connection.release()
         if traffic.is_draining:
             response.force_close()
-        if isinstance(response, Response):
+        if isinstance(response, Response) and (match.methods or not _ETCD_PATH.match(path)):
             method = http.method if http.method in _METHODS else "other"
             traffic.timed(method, match.label, began_s)
         traffic.log(http.method, path, response.status)
@@ -156,6 +181,10 @@ class Dispatcher:
         try:
             if "Origin" in http.headers:
                 http[EXTRA_HEADERS] = self._guard.cors_headers(http.headers)
+            if not match.methods and _ETCD_PATH.match(http.rel_url.raw_path):
+                if self._audit is not None:
+                    http[RECORD].is_written = True  # a call has a record of its own
+                return await self.gateway().handle(http)
             self._guard.check(http._message)
             if http.method == "OPTIONS":
                 return await self._options(http, match)
@@ -255,6 +284,14 @@ def _closed_if_body_may_follow(http: web.BaseRequest, response: Response) -> Res
     return response
 
 
+@cache
+def _has_grpc() -> bool:
+    if find_spec("ngh2") is None:
+        logger.warning("Rejected a gRPC client. To serve it, run: pip install 'raftkv[etcd]', and restart")
+        return False
+    return True
+
+
 class RestServer(web.Server):
     """Called for each new connection, it returns the protocol; see ``transport.acceptor``."""
 
@@ -283,6 +320,14 @@ class RestServer(web.Server):
             return self.clients.refuse(self._dispatcher.fast_path.common_lines)
         return Connection(self, self._loop, self._dispatcher.fast_path, self.clients, **self._settings)
 
+    def grpc(self, client: str) -> asyncio.Protocol | None:
+        """The protocol of a connection that has begun like HTTP/2. None: it isn't installed."""
+        if not _has_grpc():
+            return None
+        from raftkv.api.etcd.grpc import GrpcConnection  # noqa: PLC0415 - optional
+
+        return GrpcConnection(self._dispatcher.gateway().server, self.clients, client)
+
     def connection_made(self, handler: Any, transport: asyncio.Transport) -> None:
         super().connection_made(handler, transport)
         self.clients.opened(handler, transport)
@@ -298,9 +343,13 @@ class RestServer(web.Server):
         traffic, loop = self._dispatcher.traffic, asyncio.get_running_loop()
         traffic.is_draining = True
         self._database.close_watches()
+        if (gateway := self._dispatcher.fast_path.gateway) is not None:
+            gateway.server.drain()
+        for client in self.clients.all():
+            client.drain()
         seen, quiet_since = -1, loop.time()
         deadline = loop.time() + within_s
-        while self.connections and loop.time() < deadline:
+        while self.clients and loop.time() < deadline:
             if traffic.begun != traffic.ended or traffic.begun != seen:
                 seen, quiet_since = traffic.begun, loop.time()
             elif loop.time() - quiet_since >= _QUIET_S:

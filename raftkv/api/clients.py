@@ -15,15 +15,12 @@ import asyncio
 import socket
 import struct
 from heapq import nsmallest
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple, Protocol
 
 from raftkv.api.budget import ByteBudget
 from raftkv.api.response import problem
 from raftkv.errors import Overloaded
 from raftkv.logs import get_logger
-
-if TYPE_CHECKING:
-    from raftkv.api.connection import Connection
 
 logger = get_logger(__name__)
 
@@ -37,6 +34,32 @@ _REFUSAL_S = 2.0
 _RESET = struct.pack("ii", 1, 0)  # SO_LINGER: the kernel discards unsent data, too
 
 
+class Client(Protocol):
+    """A connection over HTTP/1 (``connection.Connection``, which describes these), or over gRPC."""
+
+    is_silent: bool
+    is_watcher: bool
+    unread_bytes: int
+
+    @property
+    def queued_bytes(self) -> int:
+        """Of responses that its transport doesn't have yet."""
+        ...
+
+    @property
+    def unused_since_s(self) -> float | None: ...
+
+    def drain(self) -> None:
+        """The node is stopping."""
+        ...
+
+    def close_idle(self) -> bool: ...
+
+    def close_unused(self) -> bool: ...
+
+    def cut_short(self) -> None: ...
+
+
 class _Stall(NamedTuple):
     since_s: float
     left_bytes: int
@@ -47,23 +70,23 @@ class Clients:
         self.budget = budget
         self._most = most
         self._stall_s = {False: stall_s, True: watcher_stall_s}  # by whether it is a watcher
-        self._transports: dict[Connection, asyncio.WriteTransport] = {}
-        self._stalls: dict[Connection, _Stall] = {}
+        self._transports: dict[Client, asyncio.WriteTransport] = {}
+        self._stalls: dict[Client, _Stall] = {}
         self._timer: asyncio.TimerHandle | None = None
         self._refusals = 0
 
     def __len__(self) -> int:
         return len(self._transports)
 
-    def all(self) -> list[Connection]:
+    def all(self) -> list[Client]:
         return list(self._transports)
 
-    def opened(self, connection: Connection, transport: Any) -> None:
+    def opened(self, connection: Client, transport: Any) -> None:
         self._transports[connection] = transport
         if self._timer is None:
             self._timer = asyncio.get_running_loop().call_later(_CHECK_S, self._check)
 
-    def closed(self, connection: Connection) -> None:
+    def closed(self, connection: Client) -> None:
         self._transports.pop(connection, None)
         self._stalls.pop(connection, None)
         self.count(connection, 0)
@@ -107,7 +130,7 @@ class Clients:
 
     # -- unread responses ----------------------------------------------------------------------------------
 
-    def count(self, connection: Connection, unread_bytes: int) -> None:
+    def count(self, connection: Client, unread_bytes: int) -> None:
         """``connection`` has ``unread_bytes`` of responses that its client hasn't read."""
         self.budget.add(unread_bytes - connection.unread_bytes)
         connection.unread_bytes = unread_bytes
@@ -116,9 +139,9 @@ class Clients:
         loop = asyncio.get_running_loop()
         now_s = loop.time()
         self._timer = loop.call_later(_CHECK_S, self._check) if self._transports else None
-        stalls: dict[Connection, _Stall] = {}
+        stalls: dict[Client, _Stall] = {}
         for connection, transport in self._transports.items():
-            left_bytes = transport.get_write_buffer_size()
+            left_bytes = transport.get_write_buffer_size() + connection.queued_bytes
             if left_bytes:
                 before = self._stalls.get(connection)
                 is_stalled = before is not None and left_bytes >= before.left_bytes

@@ -10,28 +10,23 @@ from __future__ import annotations
 import asyncio
 import select
 from collections.abc import Mapping, Sequence
-from http import HTTPStatus
 from typing import TYPE_CHECKING, Any
 
 from aiohttp import web
-from aiohttp.http_exceptions import BadHttpMessage, LineTooLong
+from aiohttp.http_exceptions import BadHttpMessage
 from aiohttp.streams import EMPTY_PAYLOAD
 
 from raftkv.api.clients import Clients
+from raftkv.api.invalid import MAX_HEAD_BYTES, MAX_HEADER_BYTES, MAX_LINE_BYTES, error_of
 from raftkv.api.response import Response, problem
 from raftkv.database.usage import Usage
-from raftkv.errors import BadRequest, Outcome, RaftkvError, RequestTimeout, UriTooLong
-from raftkv.logs import get_logger
+from raftkv.errors import RequestTimeout
 
 if TYPE_CHECKING:
     from raftkv.api.fast_path import FastPath
 
-logger = get_logger(__name__)
-
-MAX_HEADER_BYTES = 16_384
-MAX_HEAD_BYTES = 131_072  # of all headers
-MAX_LINE_BYTES = 32_768  # a key of 4 KiB may take 12 KiB percent-encoded
 HEAD_END = b"\r\n\r\n"
+_HTTP_2 = b"PRI * HTTP/2.0"  # how its connections begin
 _POLL_S = 0.02
 _LATE_S = 1.0  # until then, a request that arrived just before its connection was to be closed is read
 
@@ -56,6 +51,7 @@ class Connection(web.RequestHandler):
         "usage",
         "when_lost",
     )
+    queued_bytes = 0
 
     def __init__(
         self,
@@ -90,13 +86,33 @@ class Connection(web.RequestHandler):
     # -- fast path -----------------------------------------------------------------------------------------
 
     def data_received(self, data: bytes) -> None:
-        self.is_silent = False
+        if self.is_silent:
+            data, self._early = self._early + data, b""
+            if _HTTP_2.startswith(data):
+                self._early = data
+                return
+            self.is_silent = False
+            if data.startswith(_HTTP_2) and self._switch_to_grpc(data):
+                return
         if self._is_busy:
             # Pipelined: its response must not overtake the current one.
             self._early += data
             self._pause_transport_reading()
         elif not (self._parser.edge.is_here and self.take(data)):
             super().data_received(data)
+
+    def _switch_to_grpc(self, data: bytes) -> bool:
+        server: Any = self._manager  # an ``app.RestServer``
+        transport, handler = self.transport, self._task_handler
+        if transport is None or handler is None or (protocol := server.grpc(self.client)) is None:
+            return False
+        self.transport = None  # so that aiohttp leaves it open
+        self.connection_lost(None)
+        handler.cancel()
+        transport.set_protocol(protocol)
+        protocol.connection_made(transport)
+        protocol.data_received(data)
+        return True
 
     def take(self, data: bytes, parsed: tuple[Any, Any] | None = None, *, is_whole: bool = True) -> bool:
         """Whether ``data`` is a simple request, which is being answered now. ``parsed``: its parsed form."""
@@ -227,6 +243,9 @@ class Connection(web.RequestHandler):
         else:
             self.force_close()
 
+    def drain(self) -> None:
+        """Do nothing: the next response says that it is the last."""
+
     def cut_short(self) -> None:
         """Cancel the current request, and answer it now: the node is stopping."""
         if self.handling is not None:
@@ -275,7 +294,7 @@ class Connection(web.RequestHandler):
         exc: BaseException | None = None,
         message: str | None = None,
     ) -> web.StreamResponse:
-        response = problem(_error(status, exc, message))
+        response = problem(error_of(status, exc, message))
         # NB: not the connection's own force_close, which would drop the response.
         response.force_close()
         return response
@@ -324,20 +343,6 @@ class _Parser:
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._parser, name)
-
-
-def _error(status: int, exc: BaseException | None, message: str | None) -> RaftkvError:
-    if isinstance(exc, ConnectionError):  # the client is gone: the response isn't read
-        return RaftkvError("the connection broke", outcome=Outcome.UNKNOWN)
-    if status >= HTTPStatus.INTERNAL_SERVER_ERROR:
-        logger.error("Connection failed", error=repr(exc))
-        return RaftkvError("internal error", outcome=Outcome.UNKNOWN)
-    reason = " ".join((message or str(exc) or "unreadable").split())[:200]
-    if isinstance(exc, LineTooLong) and exc.args[1] == MAX_LINE_BYTES:
-        return UriTooLong(f"the path and query are too long: at most {MAX_LINE_BYTES} bytes")
-    if isinstance(exc, LineTooLong):
-        return BadRequest(f"a header is too long: at most {MAX_HEADER_BYTES} bytes")
-    return BadRequest(f"this isn't a valid HTTP request: {reason}")
 
 
 class Edge:

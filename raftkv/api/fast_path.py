@@ -1,4 +1,4 @@
-"""The fast path: a simple GET or PUT of a key, without conditions.
+"""The fast path: a simple GET or PUT of a key, without conditions; or a simple call of etcd's API.
 
 Most requests of a busy client are like this. They are answered without a task, by a callback of the future
 that they wait for. Requests with any unusual header or parameter take the general path (``kv.py``), and so do
@@ -12,7 +12,7 @@ from __future__ import annotations
 import asyncio
 import re
 from time import perf_counter
-from typing import Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from aiohttp import HttpVersion11
 
@@ -36,16 +36,21 @@ from raftkv.errors import RaftkvError, ShardMoved
 from raftkv.known_cluster import HEADER
 from raftkv.kv.ring import shard_of
 
+if TYPE_CHECKING:
+    from raftkv.api.etcd.gateway import Gateway
+
 # NB: ``++`` doesn't backtrack, which could take long: a key may be as long as the received data.
 _TARGET = KEY_PATH.encode() + rb"([A-Za-z0-9._~!$&'()*+,;=:@/-]++)(?:\?consistency=(lease|stale))?"
 _PATH = re.compile(_TARGET)
 _REQUEST_LINE = re.compile(rb"(GET|PUT) " + _TARGET + rb" HTTP/1\.1(?=\r\n)")
+_ETCD_LINE = re.compile(rb"(POST) (/v3/[a-z/]++) HTTP/1\.1(?=\r\n)")
 _UNUSUAL = (  # headers that change how a request is handled
     "If-Match",
     "If-None-Match",
     "Expect",
     "Content-Encoding",
     "Content-Range",
+    "Grpc-Metadata-Hasleader",
     "Origin",
     "Sec-Fetch-Site",
     IDEMPOTENCY_KEY.name,
@@ -63,6 +68,7 @@ class _Head(NamedTuple):
     content_type: str | None = None  # of a value
     has_credentials: bool = False
     database: UserDatabase | None = None  # of the user that they belong to
+    token: str = ""  # for etcd's API
 
 
 class FastPath:
@@ -93,6 +99,7 @@ class FastPath:
         self._max_body_bytes = min(_MAX_BODY_BYTES, limits.max_value_bytes)
         self._sharding = database.sharding
         self.forwarding = forwarding
+        self.gateway: Gateway | None = None  # once it is loaded
         self._heads: dict[bytes, _Head] = {}  # by the method and all lines after the first
         self._known_s = float("-inf")  # when the accounts were last known for a write
         self._reads = self._make_reads()
@@ -132,6 +139,8 @@ class FastPath:
         """Handle a parsed request, and call ``connection.answer`` later. Returns False if it needs the
         general path. ``whole``: its bytes; None if other requests arrived with it.
         """
+        if message.method == "POST":
+            return self._take_call(connection, message, payload, whole)
         target = _PATH.fullmatch(message.path.encode("utf-8", "surrogateescape"))
         if target is None or not payload.is_eof():
             return False
@@ -153,7 +162,7 @@ class FastPath:
         """Like ``take``, for ``data`` that begins with a request. Returns False if it must be parsed."""
         line = _REQUEST_LINE.match(data)
         if line is None:
-            return False
+            return self._take_unparsed_call(connection, data)
         method, key, level = line.groups()
         lines_at = line.end()
         body_at = data.find(HEAD_END, lines_at) + len(HEAD_END)
@@ -164,6 +173,28 @@ class FastPath:
         if database is None:
             return False
         self._begin(connection, head, key, level, data[body_at:], database=database)
+        return True
+
+    def _take_call(self, connection: Connection, message: Any, payload: Any, whole: bytes | None) -> bool:
+        gateway, path = self.gateway, message.path.encode("utf-8", "surrogateescape")
+        if gateway is None or path not in gateway.simple or not payload.is_eof():
+            return False
+        if (head := self._head_of(message)) is None:
+            return False
+        if whole is not None and (self._accounts.is_open or self._logins.knows_etcd_token(head.token)):
+            self._remember(whole, head)
+        gateway.take(connection, path, head.token, payload.read_nowait())
+        return True
+
+    def _take_unparsed_call(self, connection: Connection, data: bytes) -> bool:
+        gateway = self.gateway
+        if gateway is None or (line := _ETCD_LINE.match(data)) is None or line[2] not in gateway.simple:
+            return False
+        body_at = data.find(HEAD_END, line.end()) + len(HEAD_END)
+        head = self._heads.get(line[1] + data[line.end() : body_at])
+        if head is None or len(data) != body_at + head.body_bytes:
+            return False
+        gateway.take(connection, line[2], head.token, data[body_at:])
         return True
 
     def _head_of(self, message: Any) -> _Head | None:
@@ -182,13 +213,15 @@ class FastPath:
                 return _Head("GET", size or 0, None, *user) if is_raw else None
             if message.method == "PUT" and size is not None:
                 return _Head("PUT", size, content_type_of(headers), *user)
+            if message.method == "POST" and size is not None and size <= _MAX_BODY_BYTES:
+                return _Head("POST", size, token=headers.get(AUTHORIZATION, ""))
         except RaftkvError:  # the general path reports it
             pass
         return None
 
     def _remember(self, data: bytes, head: _Head) -> None:
         """``data`` is a complete request, which was parsed to ``head``."""
-        line = _REQUEST_LINE.match(data)
+        line = _REQUEST_LINE.match(data) or _ETCD_LINE.match(data)
         if line is None:
             return
         lines = data[line.end() : len(data) - head.body_bytes]

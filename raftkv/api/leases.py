@@ -8,7 +8,6 @@ from raftkv.api.form import bytes_of
 from raftkv.api.parameters import (
     IDEMPOTENCY_KEY,
     LEASE_ID,
-    MAX_REVISION,
     READ,
     TIMEOUT,
     WRITE,
@@ -33,13 +32,13 @@ from raftkv.api.schema import (
 )
 from raftkv.database.reads import LeaseState
 from raftkv.errors import LeaseExists, NoSuchLease, TooManyLeases
-from raftkv.kv.lease import MAX_CHOSEN_ID
+from raftkv.kv.lease import MAX_CHOSEN_ID, MAX_ID, MIN_ID
 
 routes = Routes("leases")
 
 _MAX_PAGE = 1_000
 _LIMIT = integer("limit", 1, _MAX_PAGE, _MAX_PAGE, "The maximum number of leases", component="LeasesLimit")
-_AFTER = integer("after", 0, MAX_REVISION, 0, "Start after this lease")
+_AFTER = integer("after", MIN_ID, MAX_ID, MIN_ID, "Start after this lease")
 _STATE = {"lease": LEASE_FIELD, "ttl_ms": number(), "remaining_ms": number(), "exact": FLAG}
 
 

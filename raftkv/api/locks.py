@@ -13,6 +13,7 @@ from raftkv.api.parameters import (
     WRITE,
     duration,
     integer,
+    lease_id,
     ttl_ms,
 )
 from raftkv.api.request import Request
@@ -32,7 +33,6 @@ from raftkv.api.schema import (
 )
 from raftkv.database import Candidate
 from raftkv.errors import BadRequest, LockHeld, NoSuchLease, TooManyLeases
-from raftkv.kv.lease import MAX_ID
 from raftkv.kv.places import LOCK, Place, Queue
 
 routes = Routes("locks")
@@ -44,7 +44,7 @@ WAIT = duration(
     "How long to wait in the queue, up to an hour. Default: don't wait",
     component="QueueWait",
 )
-HOLDER_LEASE = integer("lease", 1, MAX_ID, None, "The holder's lease", component="HolderLease")
+HOLDER_LEASE = lease_id("lease", None, "The holder's lease", component="HolderLease")
 FENCING_TOKEN = integer("fencing_token", 1, MAX_REVISION, None, "The holder's fencing token")
 
 LEASE_OR_TTL: Schema = {"oneOf": [{"required": ["lease"]}, {"required": ["ttl"]}]}

@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import binascii
 from base64 import b64decode
+from contextlib import suppress
 from typing import Any
 
 from aiohttp import web
@@ -18,6 +19,8 @@ from raftkv.api.connection import Connection
 from raftkv.certificate_names import common_name, is_node
 from raftkv.database import Database
 from raftkv.database.accounts import ROOT
+from raftkv.database.etcd.logins import PREFIX as LOGIN_PREFIX
+from raftkv.database.passwords import Source
 from raftkv.database.sessions import Authentication, Session
 from raftkv.database.usage import Usage
 from raftkv.database.user_database import UserDatabase
@@ -28,6 +31,7 @@ ACTING_USER = "Raftkv-User"
 """Of a request that a node of another group forwards: who has sent it to that node; "": it doesn't know."""
 
 _MAX_KNOWN = 10_000
+_OF_ETCD = "\n"  # before a token that only etcd's API accepts: no header can have it
 
 
 class Logins:
@@ -106,6 +110,39 @@ class Logins:
             case _:
                 raise Unauthenticated(f"{HEADER} must be: Bearer TOKEN, or Basic with a user and a password")
         return self._remember(given[0], session)
+
+    async def log_in(self, source: Source, password: str, timeout_s: float) -> tuple[str, UserDatabase]:
+        """A token for etcd's API. One of the user's own tokens counts as a password. Raises as ``find``."""
+        with suppress(Unauthenticated):
+            if (session := self._authentication.by_token(password)).user == source[1]:
+                return password, UserDatabase(self._database, session)
+        session = await self._authentication.by_password(source, password)
+        token = await self._database.etcd_logins.create(
+            session, asyncio.get_running_loop().time() + timeout_s
+        )
+        return token, UserDatabase(self._database, session)
+
+    def knows_etcd_token(self, token: str) -> bool:
+        """Whether it was accepted before."""
+        return _OF_ETCD + token in self._known
+
+    async def of_etcd_token(self, token: str, deadline: float) -> UserDatabase:
+        """``token``: of ``log_in``, or any other of raftkv. Raises ``Unauthenticated``."""
+        logins, is_login = self._database.etcd_logins, token.startswith(LOGIN_PREFIX)
+        if is_login and not logins.use(token):
+            await self._database.accounts.catch_up(deadline)  # another node may have just created it
+            if not logins.use(token):
+                raise Unauthenticated("the token is unknown, or has expired")
+        found = self._known.get(name := _OF_ETCD + token)
+        if found is None:
+            session = (
+                logins.session(token)
+                if is_login
+                else self._authentication.by_token(token.removeprefix("Bearer "))
+            )
+            found = self._remember(name, session)
+        _ = found.session.access
+        return found
 
     def _of_node(self, http: web.BaseRequest, *, is_sent_by_node: bool) -> UserDatabase:
         """The database of the user that another node acts for; without one, an administrator's."""

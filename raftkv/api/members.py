@@ -77,7 +77,7 @@ async def add_member(request: Request) -> Response:
     replaces = body.get("replaces")
     change = AddLearner(
         node_id(body["id"]),
-        _address(body["address"]),
+        peer_address(body["address"]),
         body.get("promote", True),
         None if replaces is None else node_id(replaces),
     )
@@ -94,7 +94,7 @@ async def add_member(request: Request) -> Response:
 )
 async def move_member(request: Request) -> Response:
     """Change a member's peer address."""
-    address = _address((await request.document())["address"])
+    address = peer_address((await request.document())["address"])
     return await _change(request, Move(request[NODE_ID], address), force=False)
 
 
@@ -118,7 +118,8 @@ async def _change(request: Request, change: Change, *, force: bool) -> Response:
     return json_response({"index": index, **service.members()})
 
 
-def _address(value: str) -> str:
+def peer_address(value: str) -> str:
+    """HOST:PORT. Raises ``BadRequest``."""
     try:
         address = Address.parse(value, "address")
     except StartError:

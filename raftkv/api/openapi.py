@@ -16,7 +16,7 @@ from raftkv import __version__
 from raftkv.api.parameters import CONSISTENCY, REDIRECT, Parameter
 from raftkv.api.response import PROBLEM_JSON
 from raftkv.api.routes import Returns, Route
-from raftkv.api.schema import COMPONENTS, Schema, number, ref, text
+from raftkv.api.schema import COMPONENTS, LEASE_FIELD, Schema, number, ref, text
 from raftkv.database.consistency import LEVELS
 from raftkv.errors import (
     BadRequest,
@@ -57,6 +57,7 @@ _TAGS = {
     "locks": "Locks with a fair queue and fencing tokens",
     "elections": "Leader elections. The leader publishes a value",
     "services": "Service discovery",
+    "terraform": "States of Terraform and OpenTofu. The methods LOCK and UNLOCK are `x-lock` and `x-unlock`",
     "members": "Members of the cluster",
     "accounts": "Users, their roles, and access tokens",
     "nodes": "State of a node and its cluster",
@@ -71,7 +72,7 @@ _HEADERS: dict[str, tuple[Schema, str]] = {
     "Raftkv-Create-Revision": (number(1), "The revision at which the key was created"),
     "Raftkv-Mod-Revision": (number(1), "The revision at which the key was last changed"),
     "Raftkv-Version": (number(1), "How often the key was written since its creation"),
-    "Raftkv-Lease": (number(1), "The lease that the key is attached to"),
+    "Raftkv-Lease": (LEASE_FIELD, "The lease that the key is attached to"),
     "Raftkv-Keys": (number(), "The number of keys in the snapshot"),
     "ETag": (
         text(pattern='^"[0-9]+(-[a-z]+)?"$'),
@@ -119,7 +120,8 @@ class _Document:
         paths: dict[str, dict[str, Any]] = defaultdict(dict)
         for route in sorted(routes, key=lambda route: (route.path, route.method)):
             operation = self._operation(route)
-            paths[route.path][route.method.lower()] = operation
+            extension = "x-" if route.method.endswith("LOCK") else ""  # OpenAPI 3.1 has no such methods
+            paths[route.path][extension + route.method.lower()] = operation
             if route.method == "GET":
                 paths[route.path]["head"] = operation | {"operationId": f"{operation['operationId']}Head"}
         return {

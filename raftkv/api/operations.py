@@ -42,7 +42,7 @@ from raftkv.kv.commands import (
     encode_range,
     encode_txn,
 )
-from raftkv.kv.lease import MAX_ID
+from raftkv.kv.lease import MAX_ID, MIN_ID
 from raftkv.kv.places import ELECTION, FIRST_KEY, LOCK
 from raftkv.kv.txn import MAX_DEPTH, MAX_NUMBER
 
@@ -159,7 +159,9 @@ class Encoder:
             check_content_type(content_type)
         if "lease" in fields and "ttl" in fields:
             raise BadRequest("give lease or ttl, not both")
-        lease = _number(fields, "lease", 0, 1, MAX_ID)
+        lease = _number(fields, "lease", 0, MIN_ID, MAX_ID)
+        if "lease" in fields and not lease:
+            raise BadRequest("lease must be the id of a lease, got 0")
         lasts_ms = ttl_ms(fields["ttl"]) if "ttl" in fields else 0
         return encode_put(key, value, content_type, lease=lease, ttl_ms=lasts_ms)
 

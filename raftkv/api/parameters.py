@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from typing import Any, Generic, Literal, TypeVar
 
 from raftkv.api.limits import Limits
-from raftkv.api.schema import KEY_FIELD, NODE_FIELD, Schema, number, text
+from raftkv.api.schema import KEY_FIELD, LEASE_FIELD, NODE_FIELD, Schema, number, text
 from raftkv.consensus.types import NodeId
 from raftkv.database.consistency import LEVELS
 from raftkv.durations import PATTERN, milliseconds
@@ -19,6 +19,7 @@ from raftkv.errors import (
     BadRequest,
     CrossShard,
     FutureRevision,
+    Importing,
     KeyReleased,
     NoQuorum,
     NoSuchLease,
@@ -37,14 +38,14 @@ from raftkv.errors import (
     TooStale,
     UpgradeUnfinished,
 )
-from raftkv.kv.lease import MAX_ID, MAX_TTL_MS, MIN_TTL_MS
+from raftkv.kv.lease import MAX_ID, MAX_TTL_MS, MIN_ID, MIN_TTL_MS
 
 T = TypeVar("T")
 C = TypeVar("C", bound=str)
 Errors = tuple[type[RaftkvError], ...]
 
 MAX_REVISION = 10**18 - 1
-_NUMBER = re.compile(r"[0-9]{1,18}")
+_NUMBER = re.compile(r"[0-9]{1,19}|-[1-9][0-9]{0,18}")
 _NODE_ID = re.compile(r"[A-Za-z0-9._-]{1,64}")
 _FLAGS = {"true": True, "1": True, "": True, "false": False, "0": False}
 _MAX_CONTENT_TYPE_CHARS = 256
@@ -99,6 +100,18 @@ def integer(
 
     schema = number(low, high) | ({"default": default} if default else {})
     return Parameter(name, description, schema, parse, default, **options)
+
+
+def lease_id(name: str, default: T, description: str, **options: Any) -> Parameter[int | T]:
+    """Clients of etcd's API may choose negative ones."""
+    any_number = integer(name, MIN_ID, MAX_ID, 0, description)
+
+    def parse(data: bytes, limits: Limits) -> int:
+        if not (lease := any_number.parse(data, limits)):
+            raise BadRequest(f"{name} must be the id of a lease, got 0")
+        return lease
+
+    return Parameter(name, description, LEASE_FIELD, parse, default, **options)
 
 
 def duration(
@@ -189,12 +202,11 @@ KEY = Parameter(
     (TooLarge,),
     "Key",
 )
-LEASE_ID = integer(
-    "id", 1, MAX_ID, 0, "The lease", location="path", errors=(NoSuchLease,), component="LeaseId"
-)
+LEASE_ID = lease_id("id", 0, "The lease", location="path", errors=(NoSuchLease,), component="LeaseId")
 LOCK_NAME = _name("name", "The lock's name", "LockName")
 ELECTION_NAME = _name("name", "The election's name", "ElectionName")
 SERVICE_NAME = _name("name", "The service's name", "ServiceName")
+STATE_NAME = _name("name", "The state's name", "StateName")
 INSTANCE_ID = _name("id", "The instance's id", "InstanceId")
 NODE_ID = Parameter(
     "id",
@@ -239,7 +251,7 @@ READ = (TIMEOUT, CONSISTENCY, MAX_STALENESS, MIN_REVISION)
 
 WRITE_ERRORS: Errors = (
     *(NoQuorum, TimedOut, ShuttingDown, TooManyRequests, UpgradeUnfinished),
-    *(ShardMoved, CrossShard),
+    *(ShardMoved, CrossShard, Importing),
 )
 IDEMPOTENCY_KEY = header(
     "Idempotency-Key",
@@ -270,7 +282,7 @@ TTL = duration(
     example="30s",
     errors=(TooManyLeases,),
 )
-LEASE = integer("lease", 1, MAX_ID, None, "Attach the key to this lease", errors=(NoSuchLease,))
+LEASE = lease_id("lease", None, "Attach the key to this lease", errors=(NoSuchLease,))
 
 
 def check_content_type(content_type: object) -> None:

@@ -11,7 +11,7 @@ from typing import Any
 from raftkv import errors
 from raftkv.durations import PATTERN
 from raftkv.errors import BadRequest, RaftkvError
-from raftkv.kv.lease import MAX_ID, MIN_TTL_MS
+from raftkv.kv.lease import MAX_ID, MIN_ID, MIN_TTL_MS
 from raftkv.kv.row import MAX_REVISION
 
 Schema = dict[str, Any]
@@ -106,6 +106,8 @@ def check_fields(document: Mapping[str, Any], schema: Schema) -> None:
             continue
         if type(value) not in [_TYPES[each] for each in types]:
             raise BadRequest(f"{name} must be of type {' or '.join(types)}, got {value!r}")
+        if fields[name].get("not") == {"const": value}:
+            raise BadRequest(f"{name} can't be {value}")
         if type(value) is int:
             low, high = fields[name]["minimum"], fields[name]["maximum"]
             if not low <= value <= high:
@@ -118,7 +120,7 @@ FLAG: Schema = {"type": "boolean"}
 KEY_FIELD = text(minLength=1, pattern="^[^\\x00]")
 NAME_FIELD = text(minLength=1)
 NODE_FIELD = text(pattern="^[A-Za-z0-9._-]{1,64}$")
-LEASE_FIELD = number(1, MAX_ID)
+LEASE_FIELD = number(MIN_ID, MAX_ID) | {"not": {"const": 0}}
 TTL_FIELD: Schema = {
     "type": ["string", "number"],
     "pattern": f"^{PATTERN}$",

@@ -36,6 +36,7 @@ COMMANDS = {
     "backup": "raftkv.cli.backup:backup",
     "restore": "raftkv.cli.restore:restore",
     "snapshot": "raftkv.cli.restore:snapshot",
+    "import": "raftkv.cli.importing:import_data",
     "recover": "raftkv.cli.recover:recover",
     "transfer": "raftkv.cli.members:transfer",
     "members": "raftkv.cli.members:members",

@@ -10,14 +10,14 @@ from __future__ import annotations
 import asyncio
 import re
 import time
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from hashlib import sha256
 from secrets import token_hex, token_urlsafe
 from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
 
 import msgpack
 
-from raftkv.database.permissions import NOTHING, Access, Action, Permission
+from raftkv.database.permissions import ADMINISTRATOR, NOTHING, Access, Action, Permission
 from raftkv.database.usage import Usage, UserLimits
 from raftkv.errors import BadRequest, NotFound
 from raftkv.kv.commands import (
@@ -26,6 +26,7 @@ from raftkv.kv.commands import (
     Target,
     encode_delete,
     encode_delete_range,
+    encode_increment,
     encode_put,
     encode_txn,
 )
@@ -40,11 +41,12 @@ _PREFIX = b"\x00auth/"
 USER, ROLE, TOKEN = _PREFIX + b"user/", _PREFIX + b"role/", _PREFIX + b"token/"
 REQUIRED = _PREFIX + b"required"  # exists if all nodes must authenticate clients
 CHANGED = _PREFIX + b"changed"
+CHANGES = _PREFIX + b"changes"  # their number
 
 _MAX_SPREAD_S = 2.0
 _LOOK_S = 0.05  # nodes report four times a second what they have applied
 
-ROOT = "root"  # the user with the token of ``--root-token-file``
+ROOT = "root"  # the user with the token of ``--root-token-file``; in etcd's API, also a password and a role
 NAME = r"[A-Za-z0-9._-]{1,64}"  # of a user or role
 TOKEN_ID = rf"{NAME}~[0-9a-f]{{12}}"
 _NAME = re.compile(NAME)
@@ -137,6 +139,12 @@ class Accounts:
 
     # -- reading -------------------------------------------------------------------------------------------
 
+    @property
+    def changes(self) -> int:
+        """How many there were. As in etcd, beginning to require credentials doesn't count."""
+        item = self._store.get(CHANGES)
+        return 0 if item is None else int(item.value)
+
     def user(self, name: str) -> User | None:
         row = self._fields(USER, name)
         return None if row is None else _user(name, row)
@@ -165,7 +173,11 @@ class Accounts:
             known = self.user(user)
             roles = [role for name in (known.roles if known else ()) if (role := self.role(name))]
             permissions = [permission for role in roles for permission in role.permissions]
-            found = self._access[user] = Access(permissions) if roles else NOTHING
+            found = Access(permissions) if roles else NOTHING
+            # As in etcd, the role root needn't be created.
+            if known and (user == ROOT or (ROOT in known.roles and self.role(ROOT) is None)):
+                found = ADMINISTRATOR
+            self._access[user] = found
         return found
 
     def usage(self, user: str) -> Usage | None:
@@ -202,32 +214,57 @@ class Accounts:
         ``UserLimits`` that change. Returns whether the user is new. Raises ``NotFound`` for a role that
         doesn't exist.
         """
-        check_name(name)
-        if name == ROOT:
-            raise BadRequest(f"{ROOT} is the user with the token of --root-token-file: choose another name")
-        await self._database.service.barrier(deadline)
-        while True:
+
+        def changed(before: User | None) -> User:
+            if name == ROOT and before is None:
+                raise BadRequest(
+                    f"{ROOT} is the user with the token of --root-token-file: choose another name"
+                )
             for role in roles or ():
                 if self.role(role) is None:
                     raise NotFound(f"there is no role {role[:100]!r}")
-            at = self._store.mod_revision(USER + name.encode())
-            before = self.user(name) or User(name)
-            row = {
-                "roles": before.roles if roles is None else sorted(set(roles)),
-                "password": before.password if password is None else password,
-                "limits": before.limits._replace(**limits)._asdict(),
-            }
-            compares = [self._unchanged(USER, name), *(_exists(ROLE, role) for role in roles or ())]
+            user = before or User(name)
+            return User(
+                name,
+                user.roles if roles is None else tuple(roles),
+                user.password if password is None else password,
+                user.limits._replace(**limits),
+            )
+
+        return await self.update_user(name, changed, deadline=deadline)
+
+    async def update_user(
+        self, name: str, changed: Callable[[User | None], User], *, deadline: float
+    ) -> bool:
+        """Atomically replace a user by what ``changed`` makes of it. Returns whether the user is new."""
+        check_name(name)
+        await self._database.service.barrier(deadline)
+        while True:
+            before = self.user(name)
+            _, roles, password, limits = changed(before)
+            row = {"roles": sorted(set(roles)), "password": password, "limits": limits._asdict()}
+            compares = [self._unchanged(USER, name), *(self._unchanged(ROLE, role) for role in roles)]
             if await self._change([_put(USER, name, row)], deadline, compares):
-                return not at
+                return before is None
 
     async def put_role(self, name: str, permissions: Iterable[Permission], *, deadline: float) -> bool:
         """Create or replace a role. Returns whether it is new."""
+        given = tuple(permissions)
+        return await self.update_role(name, lambda _: given, deadline=deadline)
+
+    async def update_role(
+        self, name: str, changed: Callable[[Role | None], Iterable[Permission]], *, deadline: float
+    ) -> bool:
+        """Like ``update_user``. ``changed`` returns the role's permissions."""
         check_name(name)
-        rows = [[sorted(map(str, actions)), start, end] for actions, start, end in permissions]
-        is_new = _exists(ROLE, name, there=False)
-        put = [_put(ROLE, name, {"permissions": rows})]
-        return await self._change(put, deadline, [is_new], put)
+        await self._database.service.barrier(deadline)
+        while True:
+            before = self.role(name)
+            rows = [[sorted(map(str, actions)), start, end] for actions, start, end in changed(before)]
+            if await self._change(
+                [_put(ROLE, name, {"permissions": rows})], deadline, [self._unchanged(ROLE, name)]
+            ):
+                return before is None
 
     async def create_token(
         self, user: str, *, ttl_s: float | None, description: str, deadline: float
@@ -270,8 +307,8 @@ class Accounts:
         """Whether all nodes authenticate clients. Those with a root token do in any case."""
         await self._database.service.barrier(deadline)
         if required is (self._store.row(REQUIRED) is None):
-            change = encode_put(REQUIRED, b"") if required else encode_delete(REQUIRED)
-            await self._change([change], deadline)
+            enable = [encode_put(REQUIRED, b""), encode_increment(CHANGES, -1)]
+            await self._change(enable if required else [encode_delete(REQUIRED)], deadline)
 
     async def _delete(self, kind: bytes, name: str, deadline: float, *more: bytes) -> bool:
         delete = encode_delete(kind + name.encode())
@@ -281,18 +318,11 @@ class Accounts:
         key = kind + name.encode()
         return Compare(key, Target.MOD_REVISION, Relation.EQUAL, self._store.mod_revision(key))
 
-    async def _change(
-        self,
-        then: Sequence[bytes],
-        deadline: float,
-        compares: Sequence[Compare] = (),
-        otherwise: Sequence[bytes] = (),
-    ) -> bool:
-        """Whether ``compares`` held, and so ``then`` was done, and not ``otherwise``."""
-        changed = encode_put(CHANGED, b"")
-        command = encode_txn(compares, [*then, changed], [*otherwise, changed] if otherwise else [])
+    async def _change(self, then: Sequence[bytes], deadline: float, compares: Sequence[Compare] = ()) -> bool:
+        """Whether ``compares`` held, and so ``then`` was done."""
+        command = encode_txn(compares, [*then, encode_increment(CHANGES, 1), encode_put(CHANGED, b"")], [])
         result: TxnResult = await self._database.execute(command, deadline=deadline, feature="transactions")
-        if result.succeeded or otherwise:
+        if result.succeeded:
             await self._reach_all(min(deadline, asyncio.get_running_loop().time() + _MAX_SPREAD_S))
         return result.succeeded
 
@@ -325,8 +355,8 @@ def _digest(secret: str) -> bytes:
     return sha256(secret.encode()).digest()
 
 
-def _exists(kind: bytes, name: str, *, there: bool = True) -> Compare:
-    return Compare(kind + name.encode(), Target.EXISTS, Relation.EQUAL, int(there))
+def _exists(kind: bytes, name: str) -> Compare:
+    return Compare(kind + name.encode(), Target.EXISTS, Relation.EQUAL, 1)
 
 
 def _put(kind: bytes, name: str, fields: dict[str, Any]) -> bytes:

@@ -12,11 +12,13 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Sequence
-from hashlib import sha256
 from typing import Any
 
 from raftkv.database.accounts import Accounts
 from raftkv.database.deletions import Range, check_deletion
+from raftkv.database.etcd.logins import EtcdLogins
+from raftkv.database.etcd.operations import EtcdOperations
+from raftkv.database.idempotency import applied_once
 from raftkv.database.queues import Queues
 from raftkv.database.reads import Reads
 from raftkv.database.rejections import condition_failed
@@ -33,7 +35,6 @@ from raftkv.kv.commands import (
     encode_delete_range,
     encode_grant,
     encode_keep_alive,
-    encode_once,
     encode_put,
     encode_revoke,
 )
@@ -48,12 +49,10 @@ from raftkv.kv.results import (
 )
 from raftkv.kv.watch import Hub
 
-MAX_KEY_CHARS = 256  # of an idempotency key
 _LOOK_S = 0.1  # how often a write that waits for space checks whether there is some
 _WRITING_SHARE = 0.25  # of its time that is left for the write itself then
 _COPIES = 3  # of what is written: in the log, and in the next snapshot twice, as the past is in it
 _LOOKS = 4  # a node may know only what was free a look ago: then a quarter at a time is the most that is safe
-_FINGERPRINT_BYTES = 16
 
 
 class Database(Reads):
@@ -82,6 +81,8 @@ class Database(Reads):
         self._accounts = Accounts(self, machine.store, hub, root_token)
         self.write_space = WriteSpace()
         self.queues = Queues(self, machine.store, hub)
+        self.etcd = EtcdOperations(self, machine)
+        self.etcd_logins = EtcdLogins(self, machine)
         self._admission = Admission(service, machine, self.write_space, quota_bytes)
 
     @property
@@ -232,13 +233,10 @@ class Database(Reads):
         if self._machine.shards is not None:
             self.sharding.take_command(command)
         if idempotency_key is not None:
-            _check_idempotency_key(idempotency_key)
+            command = applied_once(command, idempotency_key, request)
             feature = feature or "tokens"
         if adds_bytes and not self._admission.admits(adds_bytes):
             await self._admission.wait(adds_bytes, deadline, idempotency_key)
-        if idempotency_key is not None:
-            fingerprint = sha256(request or command).digest()[:_FINGERPRINT_BYTES]
-            command = encode_once(idempotency_key, fingerprint, command)
         if feature is not None:
             await self.service.require(feature, deadline)
         return await self.service.propose(command, deadline)
@@ -304,13 +302,6 @@ def _condition(if_revision: int | Condition | None) -> Condition | None:
     if isinstance(if_revision, int):
         return Condition(ConditionKind.REVISION_IN, (if_revision,))
     return if_revision
-
-
-def _check_idempotency_key(key: str) -> None:
-    if not key or len(key) > MAX_KEY_CHARS or not (key.isascii() and key.isprintable()):
-        raise BadRequest(
-            f"Idempotency-Key must be 1 to {MAX_KEY_CHARS} printable ASCII characters, such as a UUID"
-        )
 
 
 class WriteSpace:

@@ -3,14 +3,42 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Sequence
-from typing import Any
+from collections.abc import Iterable, Sequence
+from time import perf_counter
+from typing import Any, TypeVar
 
 from raftkv.kv.results import BatchResult, GetResult, RangeResult, Reason, Rejected, TxnResult
 from raftkv.kv.work import MAX_READ_BYTES
 
 _LARGE_BYTES = 256 << 10
 _S_PER_BYTE = 0.004 / (1 << 20)  # about as long as a step takes, on the leader and then on the followers
+_SLICE_S = 0.001
+
+T = TypeVar("T")
+
+
+class Pace:
+    """Lets other tasks run after each millisecond of a long computation."""
+
+    def __init__(self) -> None:
+        self._until_s = perf_counter() + _SLICE_S
+
+    @property
+    def is_due(self) -> bool:
+        return perf_counter() >= self._until_s
+
+    async def step(self) -> None:
+        if self.is_due:
+            await asyncio.sleep(0)
+            self._until_s = perf_counter() + _SLICE_S
+
+    async def collect(self, items: Iterable[T]) -> list[T]:
+        found = []
+        for item in items:
+            found.append(item)
+            if perf_counter() >= self._until_s:
+                await self.step()
+        return found
 
 
 async def let_others_pass(size_bytes: int) -> None:

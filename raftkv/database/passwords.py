@@ -9,12 +9,13 @@ from __future__ import annotations
 
 import asyncio
 import hashlib
+import re
 from base64 import b64decode, b64encode
 from collections import Counter
 from hmac import compare_digest
 from secrets import token_bytes
 
-from raftkv.errors import TooManyLogins
+from raftkv.errors import RaftkvError, TooManyLogins
 
 MAX_CHARS = 1024
 _N, _R, _P = 1 << 14, 8, 5  # the costs that OWASP recommends for 16 MiB
@@ -42,9 +43,28 @@ def matches(password: str, stored: str) -> bool:
     """Whether ``stored`` is the hash of ``password``. Takes as long if it is "", so that the duration doesn't
     tell which users exist.
     """
+    if stored.startswith("$"):
+        return _matches_bcrypt(password, stored)
     _, n, r, p, salt, expected = (stored or _NOBODYS).split("$")
     made = _scrypt(password, b64decode(salt), int(n), int(r), int(p))
     return compare_digest(made, b64decode(expected)) and bool(stored)
+
+
+def is_bcrypt(stored: str) -> bool:
+    """Whether it is a hash of etcd that can be checked within seconds."""
+    return (
+        re.fullmatch(r"\$2[aby]\$(0[4-9]|1[0-5])\$[./A-Za-z0-9]{21}[.Oeu][./A-Za-z0-9]{31}", stored)
+        is not None
+    )
+
+
+def _matches_bcrypt(password: str, stored: str) -> bool:
+    try:
+        import bcrypt  # noqa: PLC0415 - optional
+    except ImportError:
+        raise RaftkvError("for passwords from etcd, this node needs: pip install 'raftkv[etcd]'") from None
+    # NB: etcd has ignored what follows 72 bytes, and bcrypt 5 raises an error for it.
+    return bcrypt.checkpw(password.encode("utf-8", "surrogatepass")[:72], stored.encode())
 
 
 def _scrypt(password: str, salt: bytes, n: int, r: int, p: int) -> bytes:

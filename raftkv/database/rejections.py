@@ -10,6 +10,8 @@ from raftkv.errors import (
     ConditionFailed,
     CrossShard,
     FutureRevision,
+    Importing,
+    KeyNotFound,
     KeyReleased,
     LeaseExists,
     NoSuchLease,
@@ -49,6 +51,8 @@ _REASONS: dict[Reason, type[RaftkvError]] = {
     Reason.MOVED: ShardMoved,
     Reason.CROSS_SHARD: CrossShard,
     Reason.WRONG_STEP: WrongStep,
+    Reason.NO_SUCH_KEY: KeyNotFound,
+    Reason.IMPORTING: Importing,
 }
 
 

@@ -128,6 +128,11 @@ class Service(Protocol):
         ...
 
     @property
+    def term(self) -> int:
+        """The latest term that this node knows."""
+        ...
+
+    @property
     def stopping(self) -> bool:
         """Whether this node is shutting down. It still answers, but should get no new requests."""
         ...

@@ -46,6 +46,7 @@ class UserDatabase(Database):
         self.sharding = database.sharding
         self.service = UserService(database.service, session)
         self.queues = UserQueues(database, session)
+        self.etcd = database.etcd.of_user(self, session)
 
     # -- keys ----------------------------------------------------------------------------------------------
 

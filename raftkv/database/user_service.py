@@ -79,6 +79,10 @@ class UserService:
         return self._all.leader
 
     @property
+    def term(self) -> int:
+        return self._all.term
+
+    @property
     def stopping(self) -> bool:
         return self._all.stopping
 

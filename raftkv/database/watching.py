@@ -44,6 +44,10 @@ class Watch:
     def close(self) -> None:
         self._hub.remove(self._watcher)
 
+    def call_back(self, wake: Callable[[], None]) -> None:
+        """Instead of ``wait``, for a task that has many watches."""
+        self._watcher.wake = wake
+
     @property
     def position(self) -> int:
         """The revision up to which all changes are pulled."""

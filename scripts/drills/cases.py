@@ -28,10 +28,12 @@ class Case:
     value_bytes: int = SMALL
     grpc: tuple[int, int] | None = None
     stage: str = "stores"
+    api: str = "REST"  # that raftkv is used with: also "JSON" or "gRPC", which are etcd's
 
     @property
     def name(self) -> str:
         size = "" if self.value_bytes == SMALL else f", {self.value_bytes >> 10} KiB"
+        size += "" if self.api == "REST" else f" over etcd's {self.api}"
         return f"{NAMES[self.operation]}{size}, {self.connections}, {self.target}{_STAGE_NAMES[self.stage]}"
 
     @property
@@ -40,7 +42,7 @@ class Case:
         _, other = STAGES[self.stage]
         return (
             "raftkv",
-            *(() if self.operation in ("lease", "snapshot") else (other,)),
+            *(() if self.operation in ("lease", "snapshot") or self.api == "gRPC" else (other,)),
             *(() if self.grpc is None else ("grpc",)),
             *(("minimal",) if self.operation == "stale" and self.connections == 64 else ()),
         )
@@ -59,6 +61,8 @@ NAMES = {
 HALF_LOAD = frozenset({"half", "snapshot"})  # open loop, at half the rate of a closed loop
 _STAGE_NAMES = {"stores": "", "nodes": "; five nodes", "keys": "; ten times the keys"}
 _IN_FLIGHT = {1: (1, 1), 64: (8, 8), 128: (16, 8)}
+_OVER_JSON = [Case(operation, 64, api="JSON") for operation in ("put", "get")]
+_OVER_GRPC = [Case(operation, 64, grpc=_IN_FLIGHT[64], api="gRPC") for operation in ("put", "get")]
 
 
 def all_cases() -> list[Case]:
@@ -72,7 +76,7 @@ def all_cases() -> list[Case]:
     cases += [Case("lease", connections) for connections in CONNECTIONS]
     cases += [Case("stale", connections) for connections in CONNECTIONS]
     cases += [Case("stale", 64, "follower"), Case("stale", 256, "all")]
-    cases += [Case("mixed", 64), Case("mixed", 256, "all")]
+    cases += [Case("mixed", 64), Case("mixed", 256, "all"), *_OVER_JSON, *_OVER_GRPC]
     cases += [
         Case(operation, 64, value_bytes=size) for operation in ("put", "get") for size in (MEDIUM, LARGE)
     ]
@@ -147,6 +151,8 @@ _ONE, _64 = Case("put", 1, grpc=_IN_FLIGHT[1]), _IN_FLIGHT[64]
 _PUT_MANY, _GET_MANY, _SNAPSHOT = (Case(name, 64, stage="keys") for name in ("put", "get", "snapshot"))
 
 GOALS = (
+    *(Goal(f"{case.name} / etcd gateway", 1.5, case, _ratio_to("etcd")) for case in _OVER_JSON),
+    *(Goal(f"{case.name} / etcd gRPC", 0.5, case, _ratio_to("grpc")) for case in _OVER_GRPC),
     Goal(
         "PUT, 64 connections to the leader / etcd gateway", 2.0, Case("put", 64, grpc=_64), _ratio_to("etcd")
     ),

@@ -75,15 +75,16 @@ class Match:
 
     async def measure(self, case: Case, contender: str) -> Run:
         seconds = self._options.seconds
-        if contender == "grpc":
-            address, keys = self._stores["etcd"].addresses[0], self._keys(1, case.value_bytes)
+        if contender == "grpc" or case.api == "gRPC":
+            store = self._stores["etcd" if contender == "grpc" else contender]
+            address, keys = store.addresses[0], self._keys(1, case.value_bytes)
             return await run_h2load(address, case, keys, seconds, self._directory)
         if contender == "minimal":
             return await run_minimal(self._minimal_port, case.connections, seconds)
         store = self._stores[contender]
         keys = self._keys(store.key_factor, case.value_bytes)
         operation = "put" if case.operation in HALF_LOAD else case.operation
-        request = (store.kind, operation, str(keys), str(case.value_bytes))
+        request = (store.kind if case.api == "REST" else "etcd", operation, str(keys), str(case.value_bytes))
         full = await run_wrk(store.urls(case.target), request, case.connections, seconds)
         return await self._half_load(case, store, keys, full) if case.operation in HALF_LOAD else full
 

@@ -94,11 +94,11 @@ def plot(results: Results, cases: Sequence[Case]) -> None:
     """Requests per second by number of connections to the leader, for PUT and linearizable GET."""
     figure, axes = pyplot().subplots(1, 2, figsize=(10, 4), sharey=True)
     for axis, operation in zip(axes, ("put", "get"), strict=True):
-        wanted = (operation, "leader", SMALL, "stores")
+        wanted = (operation, "leader", SMALL, "stores", "REST")
         shown = [
             case
             for case in cases
-            if (case.operation, case.target, case.value_bytes, case.stage) == wanted
+            if (case.operation, case.target, case.value_bytes, case.stage, case.api) == wanted
             and case.connections in CONNECTIONS
         ]
         for i, (contender, label) in enumerate(_BARS.items()):

@@ -94,6 +94,7 @@ class FakeService:
     changes: list[tuple[Change, bool]] = field(default_factory=list)  # of members, and whether forced
     backup_error: BaseException | None = None
     snapshot_error: BaseException | None = None
+    term: int = 2
     stopping: bool = False
     timeouts_ms: list[int] = field(default_factory=list)  # until each deadline that it was given
     commands: list[bytes] = field(default_factory=list)

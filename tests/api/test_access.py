@@ -66,7 +66,14 @@ ROWS: Mapping[str, Row] = {
     "GET /v1/services/{name}": Row("reader watcher everywhere"),
     "POST /v1/services/{name}": Row("writer everywhere", body={"id": "i", "address": "a", **TTL}),
     "DELETE /v1/services/{name}/{id}": Row("writer everywhere"),
-    # -- the cluster
+    # -- states are below terraform/
+    "POST /v1/terraform/{name}": Row("everywhere", body=b"{}"),
+    "GET /v1/terraform/{name}": Row("everywhere", "/v1/terraform/none", status=404),
+    "DELETE /v1/terraform/{name}": Row("everywhere"),
+    "LOCK /v1/terraform/{name}": Row("everywhere", "/v1/terraform/locked", {"ID": "1"}),
+    "UNLOCK /v1/terraform/{name}": Row("everywhere"),
+    # -- the cluster. For etcd's API, see tests/etcd/test_access.py
+    "POST /v1/import": Row("", body=msgpack.packb([1, 1, 6]), status=409),
     "GET /livez": Row("open"),
     "GET /readyz": Row("open"),
     "GET /metrics": Row(ANYONE),

@@ -85,6 +85,7 @@ SERVICE: dict[str, Any] = {
     "status": (),
     "stopping": None,
     "take_snapshot": (inf,),
+    "term": None,
     "transfer": (None, inf),
 }
 

@@ -68,6 +68,8 @@ def load(files: TlsFiles, host: str = "") -> Contexts:
             raise CertificateError(f"can't read {path}: {error.strerror}") from None
     clients = _context(files, ssl.Purpose.CLIENT_AUTH)
     clients.verify_mode = ssl.CERT_OPTIONAL
+    # Only gRPC is served over HTTP/2, and its clients offer nothing else. So HTTP/1.1 is preferred.
+    clients.set_alpn_protocols(["http/1.1", "h2"])
     peers = _context(files, ssl.Purpose.CLIENT_AUTH)
     peers.verify_mode = ssl.CERT_REQUIRED
     outgoing = _context(files, ssl.Purpose.SERVER_AUTH)

@@ -1,0 +1,80 @@
+"""Replaces an invalid ``:authority`` in requests, before nghttp2 rejects them for it.
+
+etcd's Go client 3.4 sends a whole URL there when it calls one member (findings/etcdctl-authority.sh). Headers
+are compressed with a table that all requests of a connection share, so all of them must be encoded anew. If
+the first request is valid, its connection isn't examined any further.
+"""
+
+from __future__ import annotations
+
+import re
+
+import hpack
+
+MAX_HEADERS_BYTES = 16 << 10  # also the largest frame
+_PREFACE_BYTES, _HEAD_BYTES = 24, 9  # RFC 9113, sections 3.4 and 4.1
+_HEADERS, _CONTINUATION = 1, 9
+_END_STREAM, _END_HEADERS, _PADDED, _PRIORITY = 1, 4, 8, 32
+_VALID = re.compile(rb"[\w.~%:\[\]-]+")
+
+
+class AuthorityRepair:
+    """For the bytes that a client sends, as long as it ``is_needed``."""
+
+    def __init__(self) -> None:
+        self.is_needed = True
+        self._has_repaired = False
+        self._buffer = bytearray()
+        self._passing_bytes = _PREFACE_BYTES  # that come next, and stay as they are
+        self._decoder, self._encoder = hpack.Decoder(MAX_HEADERS_BYTES), hpack.Encoder()
+
+    def feed(self, data: bytes) -> bytes:
+        """What can be passed on by now. Raises ValueError if it isn't HTTP/2."""
+        buffer, passed = self._buffer, bytearray()
+        buffer += data
+        while True:
+            taken = buffer[: self._passing_bytes]
+            passed += taken
+            del buffer[: len(taken)]
+            self._passing_bytes -= len(taken)
+            if len(buffer) < _HEAD_BYTES:
+                return bytes(passed)
+            if buffer[3] != _HEADERS:
+                self._passing_bytes = _HEAD_BYTES + int.from_bytes(buffer[:3])
+            elif (found := self._block()) is None:
+                return bytes(passed)
+            else:
+                self._repair(*found)
+
+    def _block(self) -> tuple[bytes, int] | None:
+        """The compressed headers at the start of the buffer, and where their last frame ends."""
+        buffer, block, end = self._buffer, b"", 0
+        while len(buffer) >= (start := end + _HEAD_BYTES):
+            kind, flags = buffer[end + 3 : end + 5]
+            is_first, end = not end, start + int.from_bytes(buffer[end : end + 3])
+            if end > MAX_HEADERS_BYTES or not (is_first or kind == _CONTINUATION):
+                raise ValueError("the headers are too long, or incomplete")
+            if end > len(buffer):
+                break
+            content = bytes(buffer[start:end])
+            if is_first and flags & _PADDED and content:
+                content = content[1 : len(content) - content[0]]
+            block += content[5:] if is_first and flags & _PRIORITY else content
+            if flags & _END_HEADERS:
+                return block, end
+        return None
+
+    def _repair(self, block: bytes, end: int) -> None:
+        buffer = self._buffer
+        try:
+            headers = [(bytes(name), bytes(value)) for name, value in self._decoder.decode(block, raw=True)]
+        except hpack.HPACKError as error:
+            raise ValueError(str(error)) from None
+        if not self._has_repaired and _VALID.fullmatch(dict(headers).get(b":authority", b"")):
+            self.is_needed, self._passing_bytes = False, len(buffer)
+            return
+        others = [each for each in headers if each[0] != b":authority"]
+        block = self._encoder.encode([(b":authority", b"etcd"), *others], huffman=False)
+        flags = buffer[4] & _END_STREAM | _END_HEADERS
+        buffer[:end] = len(block).to_bytes(3) + bytes([_HEADERS, flags]) + buffer[5:_HEAD_BYTES] + block
+        self._has_repaired, self._passing_bytes = True, _HEAD_BYTES + len(block)

@@ -1,0 +1,209 @@
+"""A call as its handler sees it, over JSON or gRPC, and how handlers declare their methods::
+
+    @method("etcdserverpb.KV.Put", "kv/put")
+    async def put(call: Call, request: Message) -> Fields: ...
+
+A handler whose method takes a stream gets no request: it calls ``receive``. One that returns a stream calls
+``send``, and returns None.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+from collections.abc import Awaitable, Callable
+from dataclasses import dataclass
+from functools import lru_cache
+from hashlib import sha256
+from typing import TYPE_CHECKING, Any, TypeVar
+
+from raftkv.api.etcd.status import Code, Status
+from raftkv.database import Database
+from raftkv.database.large_requests import Pace
+from raftkv.errors import RaftkvError
+from raftkv.etcd.messages import POOL, Descriptor, Fields, Format, Message
+from raftkv.kv.etcd.commands import Operation
+
+if TYPE_CHECKING:
+    from raftkv.api.etcd.server import EtcdServer
+
+Handler = TypeVar("Handler", bound=Callable[..., Awaitable[Fields | None]])
+
+_ITEM_BYTES = 400  # of memory for a key in a response, besides its own bytes
+_MESSAGE_BYTES = 64  # the same for a request that waits
+_SMALL_BYTES = 128 << 10  # smaller calls are served even if the byte budget is used up
+_MAX_WAITING_BYTES = 32 << 20  # of requests in one stream
+
+
+@dataclass(slots=True)
+class Method:
+    """``is_read``: it changes nothing. ``is_open``: it needs no credentials. ``shows_state``: of the node or
+    its cluster, also without a quorum. ``waits``: it may take any time.
+    """
+
+    grpc_path: str
+    handler: Callable[..., Awaitable[Fields | None]]
+    request: Descriptor
+    response: Descriptor
+    takes_stream: bool
+    returns_stream: bool
+    is_read: bool = False
+    is_open: bool = False
+    shows_state: bool = False
+    waits: bool = False
+
+
+GRPC_METHODS: dict[bytes, Method] = {}
+JSON_METHODS: dict[str, Method] = {}
+"""Both by path."""
+
+
+def method(name: str, *paths: str, **options: bool) -> Callable[[Handler], Handler]:
+    """``name``: in ``etcd/proto``. ``paths``: in the gateway, after ``/v3/``. ``options``: see ``Method``."""
+    found = POOL.FindMethodByName(name)
+    kinds = found.input_type, found.output_type, found.client_streaming, found.server_streaming
+
+    def declare(handler: Handler) -> Handler:
+        made = Method(f"/{found.containing_service.full_name}/{found.name}", handler, *kinds, **options)
+        GRPC_METHODS[made.grpc_path.encode()] = made
+        JSON_METHODS.update({f"/{version}/{path}": made for version in ("v3", "v3beta") for path in paths})
+        return handler
+
+    return declare
+
+
+class Call:
+    """A transport passes on what arrives (``feed``, ``end``), and implements ``write`` and ``finish``."""
+
+    format: Format
+    token = ""
+    needs_leader = False  # its client wants an error as soon as there is none
+    has_ended = False  # no more requests will come
+    request_bytes = 0  # of the last request
+    operation: Operation | None = None  # for the audit log
+    failure: RaftkvError | None = None  # why it was aborted
+    task: asyncio.Task[Any] | None = None  # while its handler runs
+    database: Database  # as its user may use it, once that is known
+    _held_bytes = _waiting_bytes = 0
+    _waiter: asyncio.Future[None] | None = None
+
+    def __init__(self, server: EtcdServer, called: Method, connection: Any, timeout_s: float) -> None:
+        self.server = server
+        self.method = called
+        self.connection = connection
+        self.timeout_s = timeout_s
+        self.requests = deque[bytes]()
+
+    @property
+    def deadline(self) -> float:
+        """Of a step that begins now."""
+        return self.server.time() + self.timeout_s
+
+    def header(self, revision: int = 0) -> Fields:
+        """``revision``: of a write or read. Default: the current one."""
+        server = self.server
+        return {
+            "cluster_id": server.cluster_id,
+            "member_id": server.member_id,
+            "revision": revision or server.database.revision or 1,
+            "raft_term": server.service.term,
+        }
+
+    # -- requests ------------------------------------------------------------------------------------------
+
+    def feed(self, request: bytes) -> None:
+        if self.failure is not None:
+            return
+        self.requests.append(request)
+        if self.method.takes_stream:
+            self._count_waiting(len(request) + _MESSAGE_BYTES)
+            if self._waiting_bytes > (_SMALL_BYTES if self.server.budget.is_used_up else _MAX_WAITING_BYTES):
+                self.abort(Status(Code.UNAVAILABLE, "raftkv: too many requests of this stream are waiting"))
+        self.wake()
+
+    def _count_waiting(self, change_bytes: int) -> None:
+        self._waiting_bytes += change_bytes
+        self.server.budget.add(change_bytes)
+
+    def end(self) -> None:
+        self.has_ended = True
+        self.wake()
+
+    def wake(self) -> None:
+        if self._waiter is not None and not self._waiter.done():
+            self._waiter.set_result(None)
+
+    def wait(self) -> Awaitable[None]:
+        """Until the next ``feed``, ``end`` or ``wake``."""
+        self._waiter = asyncio.get_running_loop().create_future()
+        return self._waiter
+
+    async def receive(self) -> Message | None:
+        """The next request; None: there are no more."""
+        while not (self.requests or self.has_ended):
+            await self.wait()
+        return self.take() if self.requests else None
+
+    def take(self) -> Message:
+        """The first of the ``requests``."""
+        data, is_stream = self.requests.popleft(), self.method.takes_stream
+        if is_stream:
+            self._count_waiting(-len(data) - _MESSAGE_BYTES)
+        self.request_bytes = len(data)
+        try:
+            return self.format.decode(self.method.request, data)
+        except ValueError as error:
+            raise Status(Code.UNKNOWN if is_stream else Code.INVALID_ARGUMENT, str(error)) from None
+
+    def abort(self, failure: RaftkvError) -> None:
+        """End it with this error."""
+        if self.failure is None:
+            self.failure = failure
+            if self.task is not None:
+                self.task.cancel()
+
+    # -- responses -----------------------------------------------------------------------------------------
+
+    def count(self, items: int, size_bytes: int) -> None:
+        """The next response has so many more keys and bytes."""
+        size_bytes += items * _ITEM_BYTES
+        self._held_bytes += size_bytes
+        self.server.budget.add(size_bytes)
+
+    def hold(self, items: int, size_bytes: int) -> None:
+        """As ``count``. Raises an error if there is no memory for them."""
+        self.count(items, size_bytes)
+        if self._held_bytes > _SMALL_BYTES and self.server.budget.is_used_up:
+            if self._held_bytes > self.server.limits.max_buffer_bytes // 2:
+                text = "raftkv: the response is too large: read in pages (limit), or raise --max-buffer-bytes"
+                raise Status(Code.RESOURCE_EXHAUSTED, text)
+            self.server.budget.check()
+
+    def release(self) -> None:
+        """It has ended."""
+        self.server.budget.add(-self._held_bytes - self._waiting_bytes)
+        self._held_bytes = self._waiting_bytes = 0
+
+    async def encode(self, response: Fields) -> list[bytes]:
+        if self._held_bytes <= _SMALL_BYTES:
+            return [self.format.encode(self.method.response, response)]
+        return list(filter(None, await Pace().collect(self.format.pieces(self.method.response, response))))
+
+    async def send(self, response: Fields) -> None:
+        """One message of a stream. Returns when the client has read nearly all."""
+        await self.write(await self.encode(response))
+        self.count(0, -self._held_bytes)
+
+    async def write(self, pieces: list[bytes]) -> None:
+        """One encoded message of a stream. Raises ConnectionError if the client is gone."""
+        raise NotImplementedError
+
+    def finish(self, outcome: list[bytes] | Status | None) -> None:
+        """End it with its encoded response, or with an error. None: a stream is complete."""
+        raise NotImplementedError
+
+
+@lru_cache(maxsize=256)
+def number_of(*names: str) -> int:
+    """The id that etcd's clients see of a cluster, or of a cluster's member. It has 16 hex digits."""
+    return int.from_bytes(sha256("/".join(names).encode()).digest()[:8]) >> 2 | 1 << 62

@@ -1,0 +1,236 @@
+"""etcd's JSON gateway: ``POST /v3/...``, ``/version`` and ``/health``.
+
+In a stream, each message is one line and exactly one HTTP chunk, or one WebSocket frame. Clients rely on
+that.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import re
+from contextlib import suppress
+from http import HTTPStatus
+
+import orjson
+from aiohttp import WSMsgType, web
+
+from raftkv.api.connection import Connection
+from raftkv.api.etcd.calls import JSON_METHODS, Call, Method
+from raftkv.api.etcd.maintenance import ALARMS, VERSION
+from raftkv.api.etcd.server import EtcdServer
+from raftkv.api.etcd.status import Code, Status, status_of, too_large
+from raftkv.api.guard import Guard
+from raftkv.api.response import EXTRA_HEADERS, Response, lines_of
+from raftkv.errors import BadRequest, Outcome, RaftkvError
+from raftkv.etcd.json_format import Json, Splitter
+
+_JSON = {"Content-Type": "application/json"}
+_JSON_LINE = lines_of(_JSON)
+_TEXT = {"Content-Type": "text/plain; charset=utf-8", "X-Content-Type-Options": "nosniff"}
+_MAX_TIMEOUT_S = 3.0  # Patroni gives each of three nodes 3.3 s
+_HEALTH_TIMEOUT_S = 1.0
+_READ_BYTES = 8 << 10  # of a stream's requests, in one pass of the event loop
+
+
+class Gateway:
+    def __init__(self, server: EtcdServer, guard: Guard) -> None:
+        self.server = server
+        self._guard = guard
+        self._timeout_s = min(_MAX_TIMEOUT_S, server.limits.request_timeout_ms / 1000)
+        self.simple = {
+            path.encode(): each
+            for path, each in JSON_METHODS.items()
+            if not (each.waits or each.returns_stream)
+        }
+        self._start = asyncio.get_running_loop().create_task
+
+    def take(self, connection: Connection, path: bytes, token: str, body: bytes) -> None:
+        """For the fast path: begin to answer a complete request for one of the ``simple`` methods."""
+        call = _SimpleCall(self.server, self.simple[path], connection, self._timeout_s)
+        call.token = token
+        call.requests.append(body)
+        connection.handling = self._start(self.server.run(call))
+
+    async def handle(self, http: web.BaseRequest) -> web.StreamResponse:
+        path = http.rel_url.raw_path
+        try:
+            self._guard.check(http._message)
+        except RaftkvError as error:
+            return _failure(status_of(error))
+        if http.method == "OPTIONS":
+            return self._guard.preflight(http.headers)
+        if path in ("/version", "/health"):
+            return await self._probe(http) if http.method in ("GET", "HEAD") else _plain(405, Allow="GET")
+        if "//" in path or path.count("/") == 1:
+            return Response({"Location": re.sub("/+", "/", path) if "//" in path else f"{path}/"}, status=301)
+        if (method := JSON_METHODS.get(path)) is None:
+            return _plain(404)
+        is_socket = method.returns_stream and http.headers.get("Upgrade", "").lower() == "websocket"
+        if http.method != ("GET" if is_socket else "POST"):
+            return _plain(405, Allow="POST")
+        return await (_SocketCall if is_socket else _HttpCall)(
+            self.server, method, http, self._timeout_s
+        ).serve()
+
+    async def _probe(self, http: web.BaseRequest) -> Response:
+        if http.path == "/version":
+            return Response(_JSON, orjson.dumps({"etcdserver": VERSION, "etcdcluster": VERSION}))
+        reason, server = "", self.server
+        try:
+            if http.query.get("serializable") != "true":
+                await server.service.barrier(server.time() + _HEALTH_TIMEOUT_S)
+        except RaftkvError:
+            reason = "RAFT NO LEADER"
+        for _, kind in server.database.etcd.alarms:
+            if ALARMS[kind] not in http.query.getall("exclude", ()):
+                reason = f"ALARM {ALARMS[kind]}"
+        body = orjson.dumps({"health": "false" if reason else "true", "reason": reason})
+        return Response(_JSON, body + b"\n", 503) if reason else Response(_JSON, body)
+
+
+class _SimpleCall(Call):
+    format = Json()
+
+    def finish(self, outcome: list[bytes] | Status | None) -> None:
+        response = _response(outcome)
+        if self.server.traffic.is_draining:
+            response.force_close()
+        self.connection.handling = None
+        self.connection.answer(response)
+
+
+class _HttpCall(Call):
+    format = Json()
+
+    def __init__(self, server: EtcdServer, method: Method, http: web.BaseRequest, timeout_s: float) -> None:
+        super().__init__(server, method, http.protocol, timeout_s)
+        self.token = http.headers.get("Authorization", "")
+        self.needs_leader = http.headers.get("Grpc-Metadata-Hasleader") == "true"
+        self._http = http
+        self._max_bytes = 2 * server.max_message_bytes  # in base64
+        self._stream: web.StreamResponse | None = None
+        self._outcome: list[bytes] | Status | None = None
+
+    async def serve(self) -> web.StreamResponse:
+        await self._run()
+        if self._stream is None:
+            response = _response(self._outcome)
+            if not self.has_ended:
+                response.force_close()
+            return response
+        if isinstance(self._outcome, Status):
+            self._stream.force_close()
+            with suppress(ConnectionError):
+                await self._stream.write(_last_message(self._outcome) + b"\n")
+        return self._stream
+
+    async def _run(self) -> None:
+        reading, connection = asyncio.create_task(self._read_all()), self.connection
+        task = asyncio.current_task()
+        if self.method.waits or self.method.returns_stream:
+            connection.when_lost.add(task)
+            if connection.transport is None or connection.has_ended:
+                self.abort(Status(Code.CANCELED, "context canceled"))
+        try:
+            await self.server.run(self)
+        finally:
+            connection.when_lost.discard(task)
+            connection.is_watcher = False
+            reading.cancel()
+            await asyncio.wait([reading])
+
+    async def _read_all(self) -> None:
+        try:
+            await self._read()
+            self.end()
+        except RaftkvError as error:
+            self.abort(error)
+        except (ConnectionError, web.RequestPayloadError):
+            if self.connection.transport is not None:
+                self.abort(BadRequest("the body can't be read"))
+            self.end()
+
+    async def _read(self) -> None:
+        http, body, is_stream = self._http, Splitter(), self.method.takes_stream
+        if http.headers.get("Expect", "").lower() == "100-continue":
+            await http.writer.write(b"HTTP/1.1 100 Continue\r\n\r\n")
+        most_bytes = _READ_BYTES
+        while piece := await (http.content.read(_READ_BYTES) if is_stream else http.content.readany()):
+            if is_stream:
+                for request in body.feed(piece):
+                    self.feed(request)
+                await asyncio.sleep(0)
+            else:
+                body.rest += piece
+            if len(body.rest) > self._max_bytes:
+                raise too_large(
+                    (http.content_length or len(body.rest)) * 3 // 4, self.server.max_message_bytes
+                )
+            if len(body.rest) > most_bytes:
+                self.connection.hold(len(body.rest) - most_bytes)
+                most_bytes = len(body.rest)
+        if body.rest.strip() or not is_stream:
+            self.feed(bytes(body.rest))
+
+    async def write(self, pieces: list[bytes]) -> None:
+        if self._stream is None:
+            self.connection.is_watcher = self.method.waits
+            headers = _JSON | {"X-Accel-Buffering": "no"} | self._http.get(EXTRA_HEADERS, {})
+            self._stream = web.StreamResponse(headers=headers)
+            await self._stream.prepare(self._http)
+        await self._stream.write(b"".join([b'{"result":', *pieces, b"}\n"]))
+
+    def finish(self, outcome: list[bytes] | Status | None) -> None:
+        self._outcome = outcome
+
+
+class _SocketCall(_HttpCall):
+    async def serve(self) -> web.StreamResponse:
+        self._socket = web.WebSocketResponse(
+            max_msg_size=self.server.max_message_bytes, compress=False, timeout=1.0
+        )
+        if not self._socket.can_prepare(self._http):
+            return _plain(400)
+        await self._socket.prepare(self._http)
+        self.connection.is_watcher = True
+        await self._run()
+        with suppress(ConnectionError):
+            if isinstance(self._outcome, Status):
+                await self._socket.send_frame(_last_message(self._outcome), WSMsgType.TEXT)
+        return self._socket
+
+    async def _read(self) -> None:
+        async for frame in self._socket:
+            if frame.type in (WSMsgType.TEXT, WSMsgType.BINARY) and not self.has_ended:
+                self.feed(frame.data.encode() if frame.type == WSMsgType.TEXT else frame.data)
+                self.has_ended = not self.method.takes_stream
+        raise Status(Code.CANCELED, "context canceled")
+
+    async def write(self, pieces: list[bytes]) -> None:
+        await self._socket.send_frame(b"".join([b'{"result":', *pieces, b"}"]), WSMsgType.TEXT)
+
+
+def _response(outcome: list[bytes] | Status | None) -> Response:
+    return _failure(outcome) if isinstance(outcome, Status) else Response(_JSON_LINE, b"".join(outcome or ()))
+
+
+def _failure(error: Status) -> Response:
+    # NB: after UNAVAILABLE, clients repeat a write on another node.
+    number = Code.UNKNOWN if error.outcome is Outcome.UNKNOWN else error.number
+    body = orjson.dumps({"error": error.detail, "code": number, "message": error.detail})
+    response = Response(_JSON_LINE, body, error.status)
+    if error.number == Code.UNAVAILABLE:
+        response.force_close()
+    return response
+
+
+def _last_message(error: Status) -> bytes:
+    """With the fields of etcd 3.5, and ``code`` as in 3.6."""
+    fields = {"grpc_code": error.number, "http_code": error.status, "message": error.detail}
+    return orjson.dumps(
+        {"error": fields | {"http_status": HTTPStatus(error.status).phrase, "code": error.number}}
+    )
+
+
+def _plain(status: int, **headers: str) -> Response:
+    return Response(_TEXT | headers, f"{HTTPStatus(status).phrase}\n".encode(), status)

@@ -1,0 +1,272 @@
+"""The service KV: checks requests as etcd does, and turns them into operations of ``kv.etcd``."""
+
+from __future__ import annotations
+
+from bisect import bisect_left
+from collections.abc import Awaitable, Sequence
+from typing import Any
+
+from raftkv.api.etcd.calls import Call, method
+from raftkv.api.etcd.maintenance import check_alarms, raise_no_space
+from raftkv.api.etcd.status import invalid
+from raftkv.database import Consistency
+from raftkv.database.large_requests import Pace, let_others_pass
+from raftkv.errors import BadRequest, QuotaExceeded, RevisionCompacted
+from raftkv.etcd.messages import Fields, Message, key_value
+from raftkv.kv.commands import Relation, Target
+from raftkv.kv.etcd.commands import Operation, Step
+from raftkv.kv.etcd.ranges import Order, Pair, Query, SortBy
+from raftkv.kv.etcd.txn import MAX_DEPTH
+from raftkv.kv.places import FIRST_KEY
+
+Span = tuple[bytes, bytes | None]
+
+MAX_OPERATIONS = 3_000  # in all branches. With etcd's 128, make-mirror fails when a prefix is deleted
+_STALE = Consistency("stale")
+_RELATIONS = dict(enumerate([Relation.EQUAL, Relation.GREATER, Relation.LESS, Relation.NOT_EQUAL]))
+_TARGETS = dict(
+    enumerate([Target.VERSION, Target.CREATE_REVISION, Target.MOD_REVISION, Target.VALUE, Target.LEASE])
+)
+
+
+@method("etcdserverpb.KV.Range", "kv/range", is_read=True)
+async def get(call: Call, request: Message) -> Fields:
+    query = _query(request)
+    call.operation = Step.RANGE, query.start, query.end
+    await _refresh(call, is_serializable=request.serializable)
+    found = await call.database.etcd.read(query, call.hold)
+    kvs = await _key_values(found.items)
+    return {"header": call.header(found.revision), "kvs": kvs, "more": found.more, "count": found.count}
+
+
+@method("etcdserverpb.KV.Put", "kv/put")
+async def put(call: Call, request: Message) -> Fields:
+    operation = _put(request)
+    result = await write(call, operation, len(operation[1]) + len(operation[2] or b""))
+    previous = key_value(*result.items[0]) if request.prev_kv and result.items else None
+    return {"header": call.header(result.revision), "prev_kv": previous}
+
+
+@method("etcdserverpb.KV.DeleteRange", "kv/deleterange")
+async def delete(call: Call, request: Message) -> Fields:
+    call.operation = _delete(request)
+    await check_alarms(call, adds=False)
+    result = await call.database.etcd.delete(call.operation, call.deadline, call.hold)
+    return await _response(call, call.operation, result, call.header(result.revision))
+
+
+@method("etcdserverpb.KV.Txn", "kv/txn")
+async def transact(call: Call, request: Message) -> Fields:
+    parsed = _Parser()
+    operation = call.operation = parsed.txn(request)
+    if parsed.writes:
+        if parsed.writes > 1:
+            _written([operation])
+        await let_others_pass(call.request_bytes)
+        result = await write(call, operation, parsed.adds_bytes)
+    else:
+        await _refresh(call, is_serializable=parsed.serializable == {True})
+        result = await call.database.etcd.read_txn(operation, call.hold)
+    return await _response(call, operation, result, call.header(result.revision))
+
+
+@method("etcdserverpb.KV.Compact", "kv/compaction")
+async def compact(call: Call, request: Message) -> Fields:
+    database = call.database
+    database.etcd.require_admin()
+    await database.service.barrier(call.deadline)
+    if request.revision <= (database.etcd.compacted or -1):
+        raise RevisionCompacted("it is compacted already")
+    result = await database.compact(request.revision, deadline=call.deadline)
+    return {"header": call.header(result.revision)}
+
+
+async def write(call: Call, operation: Operation, adds_bytes: int) -> Any:
+    """Apply a PUT or TXN, unless there is an alarm."""
+    database, call.operation = call.database, operation
+    if database.etcd.alarms:
+        await check_alarms(call, adds=adds_bytes > 0)
+    try:
+        if operation[3:] == (0, False) and operation[2] is not None:  # a plain put costs every node less
+            return await database.put(operation[1], operation[2], deadline=call.deadline)
+        return await database.etcd.write(operation, call.deadline, adds_bytes)
+    except QuotaExceeded:
+        await raise_no_space(call)
+        raise
+
+
+def _refresh(call: Call, *, is_serializable: bool) -> Awaitable[Any]:
+    if is_serializable:
+        return call.database.refresh(_STALE, call.deadline)
+    return call.server.service.barrier(call.deadline)
+
+
+# -- requests ----------------------------------------------------------------------------------------------
+
+
+def span_of(key: bytes, range_end: bytes) -> Span:
+    """The first key and the end of a range, without raftkv's reserved keys."""
+    if not key:
+        raise invalid("key is not provided")
+    start = key if key[0] else FIRST_KEY
+    return start, None if range_end == b"\0" else max(start, range_end or key + b"\0")
+
+
+def check_key(key: bytes) -> bytes:
+    """Raises an error unless it can be written."""
+    if not key:
+        raise invalid("key is not provided")
+    if not key[0]:
+        raise BadRequest("a key can't begin with a NUL byte")
+    return key
+
+
+def _query(request: Message) -> Query:
+    start, end = span_of(request.key, request.range_end)
+    order, sort_by = request.sort_order, request.sort_target
+    if (order or sort_by) and not (0 <= order < len(Order) and 0 <= sort_by < len(SortBy)):
+        order = sort_by = 0
+    return Query(
+        start,
+        end,
+        request.limit,
+        request.revision,
+        order,
+        sort_by,
+        request.keys_only,
+        request.count_only,
+        request.min_mod_revision,
+        request.max_mod_revision,
+        request.min_create_revision,
+        request.max_create_revision,
+    )
+
+
+def _put(request: Message) -> Operation:
+    key, value, lease = check_key(request.key), request.value, request.lease
+    if request.ignore_value:
+        if value:
+            raise invalid("value is provided")
+        value = None
+    if request.ignore_lease:
+        if lease:
+            raise invalid("lease is provided")
+        lease = None
+    return Step.PUT, key, value, lease, request.prev_kv
+
+
+def _delete(request: Message) -> Operation:
+    return Step.DELETE, *span_of(request.key, request.range_end), request.prev_kv, 0
+
+
+def _compare(compare: Message) -> Sequence[Any]:
+    start, end = span_of(compare.key, compare.range_end)
+    target, relation = _TARGETS.get(compare.target), _RELATIONS.get(compare.result)
+    if (
+        target is None or relation is None
+    ):  # for etcd, an unknown target is equal, and an unknown result holds
+        return (
+            start,
+            None,
+            Target.VERSION,
+            Relation.LESS if compare.result in (1, 2, 3) else Relation.GREATER,
+            -1,
+        )
+    end = None if end == start + b"\0" else end or b""
+    return start, end, target, relation, getattr(compare, target.name.lower())
+
+
+class _Parser:
+    """Reads a transaction, and notes what all of its branches do."""
+
+    def __init__(self) -> None:
+        self.writes = self.adds_bytes = self._operations = 0
+        self.serializable: set[bool] = set()  # of its ranges
+
+    def txn(self, request: Message, depth: int = 0) -> Operation:
+        self._operations += len(request.compare) + len(request.success) + len(request.failure)
+        if self._operations > MAX_OPERATIONS or depth == MAX_DEPTH:
+            raise invalid("too many operations in txn request")
+        return (
+            Step.TXN,
+            [_compare(each) for each in request.compare],
+            [self._operation(each, depth) for each in request.success],
+            [self._operation(each, depth) for each in request.failure],
+        )
+
+    def _operation(self, request: Message, depth: int) -> Operation:
+        match request.WhichOneof("kind"):
+            case "request_put":
+                operation = _put(request.request_put)
+                self.writes += 1
+                self.adds_bytes += len(operation[1]) + len(operation[2] or b"")
+                return operation
+            case "request_delete_range":
+                self.writes += 1
+                return _delete(request.request_delete_range)
+            case "request_range":
+                self.serializable.add(request.request_range.serializable)
+                return Step.RANGE, *_query(request.request_range)
+            case "request_txn":
+                return self.txn(request.request_txn, depth + 1)
+            case _:
+                raise invalid("key not found")
+
+
+def _written(branch: Sequence[Operation]) -> tuple[set[bytes], list[Span]]:
+    """The keys that a branch may put, and the ranges that it may delete. Raises an error if one of its
+    operations puts a key that another one puts or deletes.
+    """
+    parts: list[tuple[set[bytes], list[Span]]] = []
+    for step, *rest in branch:
+        if step == Step.TXN:
+            then, otherwise = _written(rest[1]), _written(rest[2])
+            parts.append((then[0] | otherwise[0], then[1] + otherwise[1]))
+        elif step != Step.RANGE:
+            parts.append(({rest[0]}, []) if step == Step.PUT else (set(), [(rest[0], rest[1])]))
+    if len(parts) == 1:
+        return parts[0]
+    puts = sorted(key for keys, _ in parts for key in keys)
+    has_conflict = len(set(puts)) < len(puts)
+    for keys, spans in parts:
+        own = sorted(keys)
+        has_conflict |= any(_count(puts, *span) > _count(own, *span) for span in spans)
+    if has_conflict:
+        raise invalid("duplicate key given in txn request")
+    return set(puts), [span for _, spans in parts for span in spans]
+
+
+def _count(keys: list[bytes], start: bytes, end: bytes | None) -> int:
+    return (len(keys) if end is None else bisect_left(keys, end)) - bisect_left(keys, start)
+
+
+# -- responses ---------------------------------------------------------------------------------------------
+
+_RESPONSES = {
+    Step.PUT: "response_put",
+    Step.DELETE: "response_delete_range",
+    Step.RANGE: "response_range",
+    Step.TXN: "response_txn",
+}
+
+
+async def _response(call: Call, operation: Operation, result: Any, header: Fields) -> Fields:
+    if operation[0] == Step.TXN:
+        responses = []
+        for each, its in zip(operation[2 if result.succeeded else 3], result.results, strict=True):
+            inner = {} if each[0] == Step.TXN else {"revision": its.revision}
+            responses.append({_RESPONSES[each[0]]: await _response(call, each, its, inner)})
+        return {"header": header, "succeeded": result.succeeded, "responses": responses}
+    call.count(1 + len(result.items), sum([len(item.value) for _, item in result.items]))
+    kvs = await _key_values(result.items)
+    if operation[0] == Step.PUT:
+        return {"header": header, "prev_kv": kvs[0] if kvs else None}
+    if operation[0] == Step.DELETE:
+        return {"header": header, "deleted": result.count, "prev_kvs": kvs}
+    return {"header": header, "kvs": kvs, "more": result.more, "count": result.count}
+
+
+async def _key_values(items: Sequence[Pair]) -> list[Fields]:
+    if len(items) < 1_000:
+        return [key_value(*each) for each in items]
+    return await Pace().collect(key_value(*each) for each in items)

@@ -1,0 +1,211 @@
+"""Runs calls: finds their user, calls their handler, and ends those that can't continue on this node."""
+
+from __future__ import annotations
+
+import asyncio
+from time import perf_counter
+
+from raftkv.api.audit import AuditLog, Record
+from raftkv.api.budget import ByteBudget
+from raftkv.api.etcd import auth, keys, leases, locks, maintenance, members, watch
+from raftkv.api.etcd.calls import Call, number_of
+from raftkv.api.etcd.status import NO_LEADER, STOPPED, Code, Status, invalid, status_of, too_large
+from raftkv.api.limits import Limits
+from raftkv.api.logins import Logins, count
+from raftkv.api.response import Traffic
+from raftkv.database import Database
+from raftkv.errors import Outcome, RaftkvError, Unauthenticated
+from raftkv.etcd.messages import Fields, Message
+from raftkv.kv.etcd.commands import encode
+from raftkv.logs import get_logger
+
+logger = get_logger(__name__)
+
+SERVICES = (keys, watch, leases, members, maintenance, auth, locks)  # they declare the methods
+
+_OVERHEAD_BYTES = 512 << 10  # as in etcd: a request that is too large by less gets a clearer error
+_CHECK_S = 0.5
+_NO_LEADER_MS = 3_000  # as in etcd
+_STATE_TIMEOUT_S = 0.5  # for the users and tokens that a node may not know yet
+
+
+class EtcdServer:
+    """What the calls of one node share. ``database``: without any user's restrictions."""
+
+    def __init__(
+        self,
+        database: Database,
+        limits: Limits,
+        *,
+        logins: Logins,
+        traffic: Traffic,
+        budget: ByteBudget,
+        audit: AuditLog | None,
+    ) -> None:
+        self.database, self.service, self.limits = database, database.service, limits
+        self.logins, self.traffic, self.budget = logins, traffic, budget
+        self.cluster_id = number_of(self.service.cluster_id)
+        self.member_id = number_of(self.service.cluster_id, self.service.node_id)
+        self.max_message_bytes = limits.max_request_bytes + _OVERHEAD_BYTES
+        self.whole_store = asyncio.Semaphore(limits.max_backups)  # for calls that read all of it
+        self._loop = asyncio.get_running_loop()
+        self.time = self._loop.time
+        self._accounts = database.accounts
+        self._audit = audit
+        self._waiting: dict[Call, None] = {}
+        self._timer: asyncio.TimerHandle | None = None
+
+    async def run(self, call: Call) -> None:
+        """Until it is finished. Cancelling this finishes it, too."""
+        method, began_s = call.method, perf_counter()
+        self.traffic.begun += 1
+        outcome: list[bytes] | Status | None
+        try:
+            if call.failure is not None:
+                raise call.failure
+            call.task = asyncio.current_task()
+            response = await self._handle(call)
+            outcome = None if response is None else await call.encode(response)
+        except (Exception, asyncio.CancelledError) as error:
+            outcome = self._failed(call, error)
+        call.task = None
+        call.release()
+        self.traffic.ended += 1
+        if not (method.waits or method.returns_stream):
+            self.traffic.timed("POST", method.grpc_path, began_s)
+        self._waiting.pop(call, None)
+        if self._audit is not None:
+            self.record(call, outcome if isinstance(outcome, Status) else None)
+        call.finish(outcome)
+
+    async def _handle(self, call: Call) -> Fields | None:
+        method, database = call.method, self.database
+        if self._accounts.is_open or method.is_open:
+            call.database = database
+        elif not await self._find_user(call):
+            return None
+        if call.needs_leader and self._lacks_leader(_NO_LEADER_MS):
+            raise Status(Code.UNAVAILABLE, NO_LEADER)
+        if not database.etcd.is_ready() and not method.shows_state:
+            await database.etcd.prepare(call.deadline)
+            if database.etcd.is_loading:
+                raise Status(Code.UNAVAILABLE, "raftkv: the import from etcd isn't complete yet")
+        if method.waits:
+            if self.traffic.is_draining:
+                raise Status(Code.UNAVAILABLE, STOPPED)
+            self._waiting[call] = None
+            self._timer = self._timer or self._loop.call_later(_CHECK_S, self._check)
+        if method.takes_stream:
+            return await method.handler(call)
+        request = call.take() if call.requests else await self._receive(call)
+        if call.request_bytes > self.limits.max_request_bytes:
+            self._check_size(request.ByteSize())
+        return await method.handler(call, request)
+
+    async def _receive(self, call: Call) -> Message:
+        try:
+            async with asyncio.timeout(self.limits.max_stall_ms / 1000):
+                request = await call.receive()
+        except TimeoutError:
+            request = None
+        if request is None:
+            raise Status(Code.INVALID_ARGUMENT, "raftkv: the request did not arrive completely")
+        return request
+
+    def _check_size(self, size_bytes: int) -> None:
+        if size_bytes > self.max_message_bytes:
+            raise too_large(size_bytes, self.max_message_bytes)
+        if size_bytes > self.limits.max_request_bytes:
+            raise invalid("request is too large")
+
+    def _failed(self, call: Call, error: BaseException) -> Status:
+        outcome = Outcome.NOT_APPLIED if call.method.is_read else Outcome.UNKNOWN
+        if isinstance(error, RaftkvError):
+            status = status_of(error)
+        elif call.failure is not None:
+            status = status_of(call.failure)
+        elif not isinstance(error, asyncio.CancelledError | ConnectionError):
+            logger.exception("Request failed", method=call.method.grpc_path)
+            status = Status(Code.UNKNOWN, "raftkv: internal error; the node's log has the details", outcome)
+        elif self.traffic.is_draining:
+            status = Status(Code.UNAVAILABLE, STOPPED, outcome)
+        else:
+            return Status(Code.CANCELED, "context canceled", outcome)
+        self.service.histograms.errors[status.code] += 1
+        return status
+
+    def record(self, call: Call, error: Status | None = None) -> None:
+        """Write the call, with its ``operation``, to the audit log if there is one."""
+        if self._audit is not None:
+            database = None if call.method.is_open and error else getattr(call, "database", None)
+            commands = [] if call.operation is None else [encode(call.operation)]
+            record = Record(call.connection.client, "POST", call.method.grpc_path, "", database, commands)
+            self._audit.write(record, 200 if error is None else error.status, error)
+        call.operation = None
+
+    # -- users ---------------------------------------------------------------------------------------------
+
+    async def _find_user(self, call: Call) -> bool:
+        """Set ``call.database``. Returns False if the call was rejected within its stream, as etcd does."""
+        try:
+            call.database = await self._database_for(call)
+        except (Status, Unauthenticated) as error:
+            if call.method.handler is not watch.watch:
+                raise
+            self.record(call, status_of(error))
+            await watch.reject(call, status_of(error))
+            return False
+        return True
+
+    async def _database_for(self, call: Call) -> Database:
+        accounts, method, transport = self._accounts, call.method, call.connection.transport
+        if transport is None:
+            raise ConnectionResetError("the client is gone")
+        deadline = self.time() + _STATE_TIMEOUT_S if method.shows_state else call.deadline
+        if not accounts.are_known(for_write=not method.is_read):
+            try:
+                await accounts.catch_up(deadline)
+            except RaftkvError:
+                if not method.shows_state:
+                    raise
+        if not accounts.required:
+            return self.database
+        if call.token:
+            database = await self.logins.of_etcd_token(call.token, deadline)
+        elif (certified := self.logins.of_certificate(transport)) is not None:
+            database = certified
+        else:
+            raise invalid("user name is empty")
+        if database.session.usage is not None and call.connection.transport is not None:
+            count(database.session.usage, call.connection)
+        return database
+
+    # -- calls that wait -----------------------------------------------------------------------------------
+
+    def _lacks_leader(self, for_ms: float) -> bool:
+        return (self.service.staleness_ms() or 0.0) > for_ms
+
+    def _check(self) -> None:
+        """NB: clients continue on another node only after UNAVAILABLE."""
+        self._timer = self._loop.call_later(_CHECK_S, self._check) if self._waiting else None
+        has_no_leader = self._lacks_leader(_NO_LEADER_MS)
+        is_cut_off = self._lacks_leader(self.limits.max_watch_staleness_ms)
+        for call in self._waiting:
+            if has_no_leader and call.needs_leader:
+                call.abort(Status(Code.UNAVAILABLE, NO_LEADER))
+            elif is_cut_off:
+                call.abort(Status(Code.UNAVAILABLE, "raftkv: this node has no connection to a leader"))
+            elif self.is_outdated(call):
+                call.abort(Status(Code.UNAVAILABLE, "raftkv: the cluster has changed: call again"))
+
+    def is_outdated(self, call: Call) -> bool:
+        """Whether the cluster has begun to require credentials, or to shard its keys, since the call
+        began.
+        """
+        is_anonymous = call.database is self.database
+        return (is_anonymous and self._accounts.required) or self.database.sharding.shards is not None
+
+    def drain(self) -> None:
+        """The node is stopping."""
+        for call in self._waiting:
+            call.abort(Status(Code.UNAVAILABLE, STOPPED))

@@ -1,0 +1,210 @@
+"""The service Watch: one stream carries many watches.
+
+Rules:
+
+- The node never ends a stream cleanly: clients would take that as final, and not resume.
+- A message without events promises that all events up to its revision were sent.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from functools import partial
+
+from raftkv.api.etcd.calls import Call, method
+from raftkv.api.etcd.keys import span_of
+from raftkv.api.etcd.status import Status, status_of
+from raftkv.database.large_requests import Pace
+from raftkv.database.watching import Change, Compacted, Watch
+from raftkv.errors import PermissionDenied, TooManyRequests, Unauthenticated, UserLimit
+from raftkv.etcd.messages import Fields, Message, Protobuf, key_value, size_of
+from raftkv.kv.etcd.commands import Step
+from raftkv.kv.row import item_of
+
+_NO_WATCH = -1
+_PUT, _DELETE = 0, 1  # types of events, and the filters that leave them out
+_MAX_REVISIONS = 1_000  # in a message
+_MESSAGE_BYTES = 1 << 20  # after so many, the next revision begins another one
+_EVENT_BYTES = 100  # at most, besides keys and values
+_PAUSE_S = 0.05
+
+
+@method("etcdserverpb.Watch.Watch", "watch", is_read=True, waits=True)
+async def watch(call: Call) -> None:
+    stream = _Stream(call)
+    try:
+        await stream.run()
+    finally:
+        stream.close()
+
+
+async def reject(call: Call, error: Status) -> None:
+    """Answer a stream without valid credentials, for a moment."""
+    if not call.token and isinstance(call.format, Protobuf):
+        error = status_of(PermissionDenied("as etcdctl shows it with etcd 3.5.1"))
+    with suppress(TimeoutError):
+        async with asyncio.timeout_at(call.deadline):
+            while (request := await call.receive()) is not None:
+                if request.HasField("create_request"):
+                    await call.send(_rejection(call, error.as_reason))
+                await asyncio.sleep(0)
+
+
+def _rejection(call: Call, reason: str) -> Fields:
+    return {
+        "header": call.header(),
+        "watch_id": _NO_WATCH,
+        "created": True,
+        "canceled": True,
+        "cancel_reason": reason,
+    }
+
+
+@dataclass(slots=True)
+class _Watched:
+    id: int
+    watch: Watch
+    request: Message
+    is_quiet: bool = True  # it had no event since the last heartbeat
+
+
+class _Stream:
+    def __init__(self, call: Call) -> None:
+        self._call = call
+        self._watches: dict[int, _Watched] = {}
+        self._woken: dict[int, None] = {}
+        self._next_id = 0
+        self._pace = Pace()
+
+    def close(self) -> None:
+        for each in self._watches.values():
+            each.watch.close()
+
+    async def run(self) -> None:
+        call = self._call
+        while True:
+            if not (call.requests or self._woken):
+                await call.wait()
+            if arrived := len(call.requests):
+                # So a new watch sees no change that was acknowledged before, on whichever node.
+                await call.database.service.barrier(call.deadline)
+            for _ in range(arrived):
+                await self._handle(call.take())
+                await self._pace.step()
+            woken, self._woken = self._woken, {}
+            for watch_id in woken:
+                if watch_id in self._watches:
+                    await self._pull(self._watches[watch_id])
+
+    def _wake(self, watch_id: int) -> None:
+        self._woken[watch_id] = None
+        self._call.wake()
+
+    async def _handle(self, request: Message) -> None:
+        match request.WhichOneof("kind"):
+            case "create_request":
+                await self._create(request.create_request)
+            case "cancel_request" if watched := self._watches.get(request.cancel_request.watch_id):
+                await self._cancel(watched, self._call.header())
+            case "progress_request":
+                revision = self._call.database.revision
+                for each in list(self._watches.values()):
+                    while each.id in self._watches and each.watch.position < revision:
+                        await self._pull(each)
+                await self._call.send({"header": self._call.header(revision), "watch_id": _NO_WATCH})
+
+    async def _create(self, request: Message) -> None:
+        call, database, key = self._call, self._call.database, request.key or b"\0"
+        if request.range_end not in (b"", b"\0") and request.range_end <= key:
+            return await call.send(_rejection(call, "mvcc: watcher range is empty"))
+        if request.watch_id and request.watch_id in self._watches:
+            return await call.send(_rejection(call, "mvcc: duplicate watch ID provided on the WatchStream"))
+        span, first = span_of(key, request.range_end), request.start_revision
+        call.operation = Step.RANGE, *span
+        try:
+            database.check_watches(call.server.limits.max_watches)
+            earliest = database.etcd.last_compacted(*span) if 0 < first == database.etcd.compacted else None
+            after = max(0, first - (earliest is None)) if first else None
+            opened = database.watch(*span, after)
+        except (PermissionDenied, Unauthenticated, TooManyRequests, UserLimit) as error:
+            call.server.record(call, status_of(error))
+            return await call.send(_rejection(call, status_of(error).as_reason))
+        call.server.record(call)
+        watched = _Watched(request.watch_id or self._free_id(), opened, request)
+        self._watches[watched.id] = watched
+        opened.call_back(partial(self._wake, watched.id))
+        await call.send({"header": call.header(), "watch_id": watched.id, "created": True})
+        return await self._pull(watched, earliest) if earliest else None
+
+    def _free_id(self) -> int:
+        while self._next_id in self._watches:
+            self._next_id += 1
+        self._next_id += 1
+        return self._next_id - 1
+
+    async def _cancel(self, watched: _Watched, header: Fields, **why: int | str) -> None:
+        del self._watches[watched.id]
+        watched.watch.close()
+        await self._call.send({"header": header, "watch_id": watched.id, "canceled": True, **why})
+
+    async def _pull(self, watched: _Watched, earlier: Sequence[Change] = ()) -> None:
+        call, opened = self._call, watched.watch
+        await self._pace.step()
+        while call.server.budget.is_used_up or call.server.is_outdated(call):  # noqa: ASYNC110 - rare
+            await asyncio.sleep(_PAUSE_S)
+        try:
+            changes, more = opened.pull()
+        except Compacted as error:
+            # The client may watch again from there.
+            oldest = error.oldest + (call.database.etcd.last_compacted(opened.start, opened.end) is None)
+            return await self._cancel(watched, call.header() | {"revision": 0}, compact_revision=oldest)
+        except (PermissionDenied, Unauthenticated) as error:
+            return await self._cancel(watched, call.header(), cancel_reason=status_of(error).as_reason)
+        if more:
+            self._wake(watched.id)
+        await self._send(watched, [*earlier, *changes])
+        if opened.has_beaten():
+            was_quiet, watched.is_quiet = watched.is_quiet, True
+            if was_quiet and watched.request.progress_notify and opened.position == call.database.revision:
+                await call.send({"header": call.header(), "watch_id": watched.id})
+        return None
+
+    async def _send(self, watched: _Watched, changes: Sequence[Change]) -> None:
+        """In messages of whole revisions, unless the client accepts fragments."""
+        request = watched.request
+        filters, with_previous = set(request.filters), request.prev_kv
+        max_bytes = self._call.server.limits.max_request_bytes if request.fragment else float("inf")
+        events: list[Fields] = []
+        last = revisions = size_bytes = 0
+        for revision, key, old, new in changes:
+            if (_DELETE if new is None else _PUT) in filters:
+                continue
+            event = _event(revision, key, old if with_previous else None, new)
+            more_bytes = size_of(event) + _EVENT_BYTES
+            is_full = revision != last and (revisions == _MAX_REVISIONS or size_bytes >= _MESSAGE_BYTES)
+            if is_full or (events and size_bytes + more_bytes > max_bytes):
+                await self._send_events(watched, events, is_fragment=revision == last)
+                events, revisions, size_bytes = [], 0, 0
+            self._call.count(1, more_bytes)
+            events.append(event)
+            last, revisions, size_bytes = revision, revisions + (revision != last), size_bytes + more_bytes
+            if self._pace.is_due:
+                await self._pace.step()
+        if events:
+            await self._send_events(watched, events, is_fragment=False)
+
+    async def _send_events(self, watched: _Watched, events: list[Fields], *, is_fragment: bool) -> None:
+        watched.is_quiet, call = False, self._call
+        await call.send(
+            {"header": call.header(), "watch_id": watched.id, "fragment": is_fragment, "events": events}
+        )
+
+
+def _event(revision: int, key: bytes, old: bytes | None, new: bytes | None) -> Fields:
+    previous = None if old is None else key_value(key, item_of(old))
+    if new is None:
+        return {"type": _DELETE, "kv": {"key": key, "mod_revision": revision}, "prev_kv": previous}
+    return {"kv": key_value(key, item_of(new)), "prev_kv": previous}

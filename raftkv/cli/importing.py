@@ -1,0 +1,127 @@
+"""``raftkv import``: copy the data of etcd into a new cluster."""
+
+from __future__ import annotations
+
+import signal
+import threading
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+import click
+
+from raftkv.cli.cluster import Cluster
+from raftkv.cli.options import endpoint_list, endpoints_option, output_option, timeout_option
+from raftkv.cli.output import Failure, counted, reported, show
+from raftkv.client.tls import TlsSettings
+
+if TYPE_CHECKING:
+    from raftkv.cli.etcd_copy import Copy
+
+_FILE = click.Path(exists=True, dir_okay=False, path_type=Path)
+_timeout_option = timeout_option("30s", "How long to try each step until a node responds.")
+_AGAIN = "Run the import again"
+
+
+@click.group("import")
+def import_data() -> None:
+    """Copy the data of etcd into a new cluster.
+
+    The cluster at --endpoints must be running, and have no keys. It gets etcd's keys, revisions, history,
+    leases, users and roles. An interrupted import can be run again. See docs/etcd.md.
+    """
+
+
+@import_data.command("etcd-snapshot")
+@click.argument("file", type=_FILE)
+@endpoints_option
+@_timeout_option
+@output_option
+def from_snapshot(file: Path, endpoints: tuple[str, ...], timeout_s: float, output: str) -> None:
+    """Import FILE, which etcdctl snapshot save has written."""
+    from raftkv.cli.etcd_copy import Copy, opened  # noqa: PLC0415 - needs an extra
+
+    with reported(endpoints, _AGAIN), file.open("rb") as raw, opened(raw, str(file)) as snapshot:
+        copy = Copy(Cluster(endpoints, timeout_s), output)
+        copy.load(snapshot)
+        copy.finish()
+    _report(copy, output)
+
+
+@import_data.command("etcd")
+@click.argument("urls", metavar="URL[,URL...]", callback=endpoint_list)
+@click.option("--etcd-user", metavar="NAME[:PASSWORD]", help="A user of etcd with the role root.")
+@click.option("--etcd-ca", type=_FILE, help="For https: the CA that signs etcd's certificates.")
+@click.option("--etcd-cert", type=_FILE, help="For https: your certificate for etcd.")
+@click.option("--etcd-key", type=_FILE, help="The private key of --etcd-cert.")
+@click.option("--follow/--no-follow", default=True, help="Copy further changes until Ctrl-C.")
+@endpoints_option
+@_timeout_option
+@output_option
+def from_cluster(
+    *,
+    urls: tuple[str, ...],
+    follow: bool,
+    endpoints: tuple[str, ...],
+    timeout_s: float,
+    output: str,
+    **etcd: Any,
+) -> None:
+    """Copy a running etcd, and follow it until you switch over.
+
+    Meanwhile raftkv is read-only. To switch over: stop the clients of etcd, press Ctrl-C here, and start
+    the clients with raftkv's address.
+    """
+    from raftkv.cli.etcd_copy import Copy  # noqa: PLC0415 - needs an extra
+    from raftkv.cli.etcd_source import Source  # noqa: PLC0415
+
+    user, has_password, password = (etcd["etcd_user"] or "").partition(":")
+    if user and not has_password:
+        password = click.prompt(f"Password of {user} in etcd", hide_input=True, err=True)
+    tls = TlsSettings(*(str(etcd[name] or "") for name in ("etcd_ca", "etcd_cert", "etcd_key")))
+    source, switch = Source(urls, tls, user, password), threading.Event()
+    with reported(endpoints, _AGAIN):
+        copy = Copy(Cluster(endpoints, timeout_s), output)
+        with copy.downloaded(source) as snapshot:
+            copy.load(snapshot)
+        if follow:
+            for number in (signal.SIGINT, signal.SIGTERM):
+                signal.signal(number, lambda *_: switch.set())
+            click.echo(
+                f"Copied up to revision {copy.revision}. Following etcd; raftkv is read-only.\n"
+                "To switch over: stop the clients of etcd, then press Ctrl-C.",
+                err=True,
+            )
+            copy.follow(source, switch)
+        copy.finish()
+    _report(copy, output)
+
+
+@import_data.command()
+@endpoints_option
+@_timeout_option
+@output_option
+def finish(endpoints: tuple[str, ...], timeout_s: float, output: str) -> None:
+    """Accept writes after an import has stopped following etcd.
+
+    The cluster keeps what was copied. It lacks later changes of etcd, and etcd's users and roles.
+    """
+    from raftkv.cli.etcd_copy import finish_any  # noqa: PLC0415 - needs an extra
+
+    with reported(endpoints):
+        revision = finish_any(Cluster(endpoints, timeout_s))
+    show({"revision": revision}, output, f"The cluster accepts writes, after revision {revision}.")
+
+
+def _report(copy: Copy, output: str) -> None:
+    counts = {"change": copy.changes, "lease": len(copy.leases), "user": copy.users, "role": copy.roles}
+    text = (
+        f"Imported {', '.join(counted(number, noun) for noun, number in counts.items())}, up to revision "
+        f"{copy.revision}. The cluster accepts writes.\n"
+        "To compare it with etcd, run etcdctl endpoint hashkv on both."
+    )
+    if copy.requires_credentials:
+        text += "\nLike etcd, it requires credentials now."
+    fields = {f"{noun}s": number for noun, number in counts.items()}
+    show({"revision": copy.revision, **fields, "missing": copy.missing}, output, text)
+    if copy.missing:
+        raise Failure("not everything was imported:\n  " + "\n  ".join(copy.missing))

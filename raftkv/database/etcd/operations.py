@@ -1,0 +1,209 @@
+"""etcd's operations on a database. Deadlines and errors are those of ``Database``."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from secrets import randbits
+from typing import TYPE_CHECKING, Any
+
+from raftkv.database.etcd.versions import Versions
+from raftkv.database.large_requests import Pace
+from raftkv.database.permissions import Action
+from raftkv.database.rejections import rejection
+from raftkv.database.sessions import Session
+from raftkv.errors import CrossShard, Outcome, RaftkvError, TooCostly
+from raftkv.kv.etcd.commands import Operation, Step, encode
+from raftkv.kv.etcd.execution import SHARDED
+from raftkv.kv.etcd.ranges import Pair, Query, Selection
+from raftkv.kv.etcd.state import Phase
+from raftkv.kv.etcd.txn import EtcdTxn
+from raftkv.kv.history import Change
+from raftkv.kv.levels import FEATURES
+from raftkv.kv.machine import KvMachine
+from raftkv.kv.results import EtcdResult, LeaseResult, TxnResult
+from raftkv.kv.txn import TxnFailed
+from raftkv.kv.work import MAX_DELETED, BudgetExceeded, Work
+
+if TYPE_CHECKING:
+    from raftkv.database.database import Database
+
+Hold = Callable[[int, int], None]
+"""Is told how many more items and bytes a result has. Raises an error if there is no memory for them."""
+
+_LEVEL = FEATURES["etcd"]
+_PAGE_ROWS, _PAGE_BYTES = 1_000, 1 << 20
+_MAX_SORTED = 20_000
+_MAX_PAGE_S = 5.0  # of a large deletion
+# Set in each lease id that a node chooses. CoreDNS takes the low 32 bits for the maximum TTL of a record.
+_LARGE_ID = 1 << 62 | 1 << 30
+
+
+class EtcdOperations:
+    """``database``: the node's."""
+
+    def __init__(self, database: Database, machine: KvMachine) -> None:
+        self._all = self._database = database
+        self._machine = machine
+        self._session: Session | None = None
+
+    def of_user(self, database: Database, session: Session) -> EtcdOperations:
+        """The same, with the permissions of the user whose ``database`` it is."""
+        own = EtcdOperations(self._all, self._machine)
+        own._database, own._session = database, session
+        return own
+
+    def require_admin(self) -> None:
+        if self._session is not None:
+            self._session.require_admin()
+
+    # -- open to every user --------------------------------------------------------------------------------
+
+    def is_ready(self) -> bool:
+        """Whether ``prepare`` has nothing to do. Raises ``CrossShard`` if the store is sharded."""
+        machine = self._machine
+        if machine.shards is not None:
+            raise CrossShard(SHARDED)
+        return bool(machine.level >= _LEVEL and machine.store.revision and not self.is_loading)
+
+    @property
+    def is_loading(self) -> bool:
+        """Whether an import has copied only a part of the keys."""
+        return self._machine.etcd.last_import.phase == Phase.LOADING
+
+    async def prepare(self, deadline: float) -> None:
+        """Return once the other operations may be used."""
+        await self._all.service.barrier(deadline)
+        await self._all.service.require("etcd", deadline)
+        if not self._machine.store.revision:
+            await self._all.execute(encode([Step.START]), deadline=deadline)
+
+    @property
+    def compacted(self) -> int:
+        """The oldest revision that can be read; 0 if nothing was compacted."""
+        history = self._machine.store.history
+        return 0 if history is None else history.compacted
+
+    @property
+    def alarms(self) -> Sequence[tuple[int, int]]:
+        """(member, kind)"""
+        return self._machine.etcd.alarms
+
+    # -- keys ----------------------------------------------------------------------------------------------
+
+    async def read(self, query: Query, hold: Hold) -> EtcdResult:
+        """From this node's state: see ``Database.refresh``."""
+        now, revision, (start, end) = self._all.revision, max(0, query.revision), query[:2]
+        if end == start + b"\0":
+            item = self._database.item(start, revision)
+            if item is None:
+                return EtcdResult(now)
+            if not any(query[6:]):
+                hold(1, len(item.value))
+                return EtcdResult(now, ((start, item),), 1)
+        view, selection, pace = self._database.view(start, end, revision), Selection(query), Pace()
+        count, bound = await view.count(), None
+        while wanted := min(selection.wanted, _PAGE_ROWS):
+            page = await view.page(wanted, bound=bound, reverse=selection.is_reversed, max_bytes=_PAGE_BYTES)
+            hold(*selection.add(page.items))
+            if (bound := page.rest) is None:
+                break
+            await pace.step()
+        return EtcdResult(now, tuple(await pace.collect(selection)), count, selection.has_more)
+
+    async def read_txn(self, txn: Operation, hold: Hold) -> Any:
+        """The result of a transaction without writes, from this node's state."""
+        self._database.authorize(encode(txn))
+        machine, now, pace = self._machine, self._all.revision, Pace()
+        try:
+            chosen = EtcdTxn(machine.store, machine.leases, machine.time_ms, Work()).choose(txn)
+        except TxnFailed as failure:
+            raise rejection(failure.result) from None
+        except BudgetExceeded:
+            raise TooCostly("the comparisons visit too many keys: narrow their ranges") from None
+
+        async def run(operation: Operation) -> EtcdResult | TxnResult:
+            if operation[0] == Step.TXN:
+                return TxnResult(operation[1], tuple([await run(each) for each in operation[2]]), now)
+            query = Query(*operation[1:])
+            found = await self.read(query if query.revision > 0 else query._replace(revision=now), hold)
+            found.revision = now
+            await pace.step()
+            return found
+
+        return await run(chosen)
+
+    async def write(self, operation: Operation, deadline: float, adds_bytes: int = 0) -> Any:
+        """A PUT, DELETE or TXN. Returns an ``EtcdResult`` or ``TxnResult``."""
+        return await self._database.execute(encode(operation), deadline=deadline, adds_bytes=adds_bytes)
+
+    async def delete(self, operation: Operation, deadline: float, hold: Hold) -> EtcdResult:
+        """A DELETE. If it is too costly for one revision, it takes several."""
+        with suppress(TooCostly):
+            whole: EtcdResult = await self.write(operation, deadline)
+            return whole
+        items: list[Pair] = []
+        count, now = 0, asyncio.get_running_loop().time
+        try:
+            while True:
+                page: EtcdResult = await self.write([*operation[:-1], MAX_DELETED], now() + _MAX_PAGE_S)
+                count += page.count
+                hold(len(page.items), sum(len(item.value) for _, item in page.items))
+                items += page.items
+                if not page.more:
+                    return EtcdResult(page.revision, tuple(items), count)
+        except RaftkvError as error:
+            if count:
+                detail = f"at least {count} keys were deleted, but perhaps not all: {error.detail}"
+                raise RaftkvError(detail, outcome=Outcome.UNKNOWN) from None
+            raise
+
+    def last_compacted(self, start: bytes, end: bytes | None) -> list[Change] | None:
+        """The changes of a range at the revision ``compacted``; None if this node doesn't have them."""
+        if self._session is not None:
+            self._session.require(Action.WATCH, start, end)
+        history = self._machine.store.history
+        if history is None or history.last_compacted is None:
+            return None
+        return [
+            each for each in history.last_compacted if start <= each[1] and (end is None or each[1] < end)
+        ]
+
+    async def grant_lease(self, ttl_ms: int, lease: int, deadline: float) -> LeaseResult:
+        """``lease``: any unused id of 64 bits; 0: a random one. Raises ``LeaseExists``."""
+        if self._session is not None:
+            self._session.require_any(Action.WRITE)
+        command = encode([Step.GRANT, lease or randbits(62) | _LARGE_ID, ttl_ms])
+        granted: LeaseResult = await self._all.execute(command, deadline=deadline)
+        return granted
+
+    def lease_ids(self) -> list[int]:
+        """Of all leases. As in etcd, the one that expires first comes first, unless there are very many."""
+        if self._session is not None:
+            self._session.require_any(Action.READ)
+        leases = self._machine.leases.rows()
+        return (
+            list(leases)
+            if len(leases) > _MAX_SORTED
+            else sorted(leases, key=lambda each: leases[each].expires_ms)
+        )
+
+    # -- for administrators --------------------------------------------------------------------------------
+
+    async def set_alarm(self, member: int, kind: int, deadline: float, *, is_raised: bool) -> None:
+        await self._database.execute(encode([Step.ALARM, member, kind, is_raised]), deadline=deadline)
+
+    async def versions(self) -> Versions:
+        """All that this node has. Raises ``TooManyRequests``."""
+        self.require_admin()
+        return await Versions.of(self._machine)
+
+    async def import_part(self, part: list[Any], size_bytes: int, deadline: float) -> EtcdResult:
+        """``part``: ``[id, number, kv.etcd.importing.Part, ...]``. Raises ``Importing``."""
+        self.require_admin()
+        command = encode([Step.IMPORT, *part])
+        done: EtcdResult = await self._all.execute(
+            command, deadline=deadline, feature="etcd", adds_bytes=size_bytes
+        )
+        return done

@@ -1,0 +1,94 @@
+"""The store as etcd keeps it, for checksums and snapshot files: the keys as they were at the last compaction,
+and every change since, ordered by revision and by *sub-revision*, the position within a revision.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from heapq import merge
+from itertools import chain
+
+from raftkv.database.large_requests import Pace
+from raftkv.errors import TooManyRequests
+from raftkv.kv.machine import KvMachine
+from raftkv.kv.row import revisions_of
+
+_RUN_ROWS = 4_000  # sorted at once
+
+
+class Versions:
+    """Of one moment. Create it with ``of``."""
+
+    def __init__(self, machine: KvMachine) -> None:
+        history = machine.store.history
+        assert history is not None
+        self.revision, self.compacted = machine.store.revision, history.compacted
+        self.leases = machine.leases.rows()
+        self._blocks = [changes for _, changes in history.blocks()]
+        self._runs: list[list[tuple[int, int, bytes, bytes]]] = [[]]  # the rows at the compaction
+        self._replaced: dict[bytes, int] = {}  # when those were changed that were
+
+    @classmethod
+    async def of(cls, machine: KvMachine) -> Versions:
+        """Raises ``TooManyRequests``."""
+        found, pace = cls(machine), Pace()
+        if not found.compacted:
+            return found
+        try:
+            snapshot = machine.store.snapshot()
+        except RuntimeError as error:
+            raise TooManyRequests(str(error), retry_after_ms=1000) from None
+        try:
+            while not snapshot.is_read:
+                piece = snapshot.step()
+                for key, row in zip(piece[::2], piece[1::2], strict=True):
+                    found._maybe_add(key, row)
+                await pace.step()
+        finally:
+            machine.store.release(snapshot)
+        for changes in found._blocks:
+            for revision, key, old, _ in changes:
+                if old is not None and found._maybe_add(key, old):
+                    found._replaced[key] = revision
+            await pace.step()
+        found._runs[-1].sort()
+        return found
+
+    def _maybe_add(self, key: bytes, row: bytes) -> bool:
+        revision, sub_revision = revisions_of(row)
+        if revision > self.compacted or not key[0]:
+            return False
+        run = self._runs[-1]
+        run.append((revision, sub_revision, key, row))
+        if len(run) == _RUN_ROWS:
+            run.sort()
+            self._runs.append([])
+        return True
+
+    async def has_keys_at(self, revision: int) -> bool:
+        keys, pace = sum(map(len, self._runs)), Pace()
+        if keys > len(self._replaced):
+            return True
+        for changes in self._blocks:
+            keys += sum([bool(new) - bool(old) for at, key, old, new in changes if at <= revision and key[0]])
+            await pace.step()
+        return keys > 0
+
+    def until(
+        self, revision: int, *, is_pruned: bool = False
+    ) -> Iterator[tuple[int, int, bytes, bytes | None]]:
+        """(revision, sub-revision, key, row or None) up to ``revision``. ``is_pruned``: without the rows from
+        before the compaction that have changed by then.
+        """
+        last = position = 0
+        for at, sub_revision, key, row in merge(*self._runs):
+            # NB: transactions of the REST API record no sub-revisions.
+            last, position = at, max(sub_revision, position + 1 if at == last else 0)
+            if not is_pruned or self._replaced.get(key, revision + 1) > revision:
+                yield at, position, key, row
+        for at, key, _, new in chain(*self._blocks):
+            if at > revision:
+                return
+            if key[0]:
+                last, position = at, position + 1 if at == last else 0
+                yield at, position, key, new

@@ -1,0 +1,139 @@
+"""States of Terraform, as ordinary keys below ``terraform/{NAME}/``. The braces keep them in one shard.
+
+``lock`` has what its holder sent. ``state`` has the state. A large one is first written to ``parts/ID/0``,
+``parts/ID/1`` ..., and then ``state`` names them. So a reader gets the old state or the new one.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Sequence
+from secrets import token_hex
+from urllib.parse import quote
+
+import orjson
+
+from raftkv.database.database import Database
+from raftkv.errors import BadRequest, NotHolder, RaftkvError
+from raftkv.kv.commands import (
+    Compare,
+    Relation,
+    Target,
+    encode_delete,
+    encode_delete_range,
+    encode_put,
+    encode_txn,
+)
+from raftkv.kv.store import prefix_end
+
+PART_BYTES = 512 << 10
+_JSON, _PARTS = "application/json", "application/vnd.raftkv.parts"
+
+
+class Locked(Exception):
+    """Another client holds the lock. ``holder``: what it sent."""
+
+    def __init__(self, holder: bytes) -> None:
+        super().__init__("the state is locked")
+        self.holder = holder
+
+
+class TerraformState:
+    """Changes raise ``Locked``, and as ``Database.execute``. ``timeout_s``: of each step."""
+
+    def __init__(self, database: Database, name: bytes, timeout_s: float) -> None:
+        self._database = database
+        self._timeout_s = timeout_s
+        prefix = b"terraform/{%b}/" % quote(name).encode()
+        self._state, self._lock, self._parts = prefix + b"state", prefix + b"lock", prefix + b"parts/"
+
+    @property
+    def _deadline(self) -> float:
+        return asyncio.get_running_loop().time() + self._timeout_s
+
+    async def read(self) -> bytes | None:
+        item = await self._database.get(self._state, deadline=self._deadline)
+        if item is None or item.content_type != _PARTS:
+            return None if item is None else item.value
+        revision, parts = self._database.revision, []
+        for name in dict.fromkeys(item.value.split()):
+            if (part := self._database.item(self._parts + name, revision)) is None:
+                raise RaftkvError(f"the state is incomplete: a key below {self._parts.decode()} was deleted")
+            parts.append(part.value)
+            await asyncio.sleep(0)
+        return b"".join(parts)
+
+    async def write(self, data: bytes, holder: str) -> None:
+        """``holder``: the id of the client's lock; "": it has none. Raises ``NotHolder`` if that is gone."""
+        while True:
+            compares, own = [await self._held_by(holder)], token_hex(8).encode() + b"/"
+            names: list[bytes] = []
+            for at in range(0, len(data), PART_BYTES) if len(data) > PART_BYTES else ():
+                names.append(b"%b%d" % (own, len(names)))
+                await self._database.put(
+                    self._parts + names[-1], data[at : at + PART_BYTES], deadline=self._deadline
+                )
+            # NB: a client that doesn't lock may have finished meanwhile, and deleted them.
+            compares += [Compare(self._parts + name, Target.EXISTS, Relation.EQUAL, 1) for name in names]
+            put = (
+                encode_put(self._state, b" ".join(names), _PARTS)
+                if names
+                else encode_put(self._state, data, _JSON)
+            )
+            before = encode_delete_range(self._parts, self._parts + own)
+            after = encode_delete_range(self._parts + own + b"\xff", prefix_end(self._parts))
+            if await self._change(compares, [put, before, after], len(put)):
+                return
+
+    async def delete(self, holder: str) -> None:
+        deletes = [encode_delete(self._state), encode_delete_range(self._parts, prefix_end(self._parts))]
+        while not await self._change([await self._held_by(holder)], deletes):
+            pass
+
+    async def lock(self, info: bytes) -> None:
+        """``info``: JSON with an ``ID``. The holder may lock again."""
+        while not (seen := await self._free_or_held_by(_required_id(info))).operand:
+            if await self._change([seen], [encode_put(self._lock, info, _JSON)], len(info)):
+                return
+
+    async def unlock(self, info: bytes | None) -> None:
+        """``info``: as for ``lock``; None: whoever holds it. It needn't be locked."""
+        while True:
+            compares = [] if info is None else [await self._free_or_held_by(_required_id(info))]
+            if await self._change(compares, [encode_delete(self._lock)]):
+                return
+
+    async def _free_or_held_by(self, holder: str) -> Compare:
+        """Holds as long as the lock doesn't change."""
+        self._database.authorize(encode_delete(self._lock))
+        item = await self._database.get(self._lock, deadline=self._deadline)
+        if item is not None and _id_in(item.value) != holder:
+            raise Locked(item.value)
+        return Compare(
+            self._lock, Target.MOD_REVISION, Relation.EQUAL, 0 if item is None else item.mod_revision
+        )
+
+    async def _held_by(self, holder: str) -> Compare:
+        seen = await self._free_or_held_by(holder)
+        if holder and not seen.operand:
+            raise NotHolder("the state isn't locked with this ID: it may have been unlocked by force")
+        return seen
+
+    async def _change(self, compares: Sequence[Compare], then: Sequence[bytes], adds_bytes: int = 0) -> bool:
+        command = encode_txn(compares, then, [])
+        result = await self._database.transact(command, deadline=self._deadline, adds_bytes=adds_bytes)
+        return bool(result.succeeded)
+
+
+def _id_in(info: bytes) -> str | None:
+    try:
+        found = orjson.loads(info)["ID"]
+    except (ValueError, TypeError, KeyError):
+        return None
+    return found if found and isinstance(found, str) else None
+
+
+def _required_id(info: bytes) -> str:
+    if (found := _id_in(info)) is None:
+        raise BadRequest('a lock must be a JSON object with an "ID"')
+    return found

@@ -1,0 +1,171 @@
+"""Reads and writes the files of bbolt, etcd's storage engine: named *buckets*, each a B+ tree of pages.
+
+A page begins with a header, followed by elements of 16 bytes that point to their keys and values. It may
+continue over several pages. Pages 0 and 1 say where the root is: a tree whose values are the buckets.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Generator, Iterable, Iterator, Mapping
+from struct import Struct
+from typing import Any
+
+Pair = tuple[bytes, bytes]
+
+_PAGE = Struct("<QHHI")  # id, kind, elements, further pages
+_META = Struct("<IIIIQQQQQ")  # magic, version, page size, flags, root, sequence, free list, pages, txn
+_LEAF = Struct("<IIII")  # is a bucket, offset from the element, key size, value size
+_BRANCH = Struct("<IIQ")  # offset from the element, key size, page
+_BUCKET = Struct("<QQ")  # root (0: the page follows), sequence
+_IS_BRANCH, _IS_LEAF, _IS_META, _IS_FREE_LIST = 1, 2, 4, 16
+_MAGIC, _VERSION = 0xED0CDAED, 2
+_MAX_DEPTH = 64
+PAGE_BYTES = 4096  # of files that are written
+_FREE_LIST, _FIRST_PAGE = 2, 3
+
+
+class Reader:
+    """``data``: the bytes of a file, or its ``mmap``. Everything raises ValueError if it is damaged."""
+
+    def __init__(self, data: Any) -> None:
+        self._data = data
+        first = self._meta(0)
+        sizes = [first[2]] if first else [1024 << shift for shift in range(8)]
+        metas = list(filter(None, [first, *map(self._meta, sizes)]))
+        if not metas:
+            raise ValueError("it isn't a snapshot of etcd")
+        _, _, self._page_bytes, _, root, _, _, pages, _ = max(metas, key=lambda meta: meta[-1])
+        if pages * self._page_bytes > len(data):
+            raise ValueError("it is incomplete")
+        self._buckets = dict(self._pairs(self._leaves(data, root * self._page_bytes, set())))
+
+    def _meta(self, at: int) -> tuple[int, ...] | None:
+        raw = self._data[at + _PAGE.size : at + _PAGE.size + _META.size + 8]
+        if raw[_META.size :] != _checksum(raw[: _META.size]):
+            return None
+        meta = _META.unpack_from(raw)
+        return meta if meta[:2] == (_MAGIC, _VERSION) else None
+
+    def __contains__(self, bucket: bytes) -> bool:
+        return bucket in self._buckets
+
+    def pairs(self, bucket: bytes) -> Iterator[Pair]:
+        """Its keys in order, with their values; none if it doesn't exist."""
+        return self._pairs(self._leaves_of(bucket))
+
+    def count(self, bucket: bytes) -> int:
+        return sum(len(elements) for _, elements in self._leaves_of(bucket))
+
+    def _leaves_of(self, bucket: bytes) -> Iterator[tuple[Any, range]]:
+        if (value := self._buckets.get(bucket)) is None:
+            return iter(())
+        if root := int.from_bytes(value[:8], "little"):
+            return self._leaves(self._data, root * self._page_bytes, set())
+        return self._leaves(value, _BUCKET.size, set())
+
+    def _leaves(self, data: Any, at: int, seen: set[int], depth: int = 0) -> Iterator[tuple[Any, range]]:
+        """Where the elements of each leaf are, below the page that begins ``at``."""
+        if at in seen or depth > _MAX_DEPTH or at + _PAGE.size > len(data):
+            raise ValueError("its pages don't form a tree")
+        seen.add(at)
+        _, kind, count, _ = _PAGE.unpack_from(data, at)
+        elements = range(at + _PAGE.size, at + _PAGE.size + count * _LEAF.size, _LEAF.size)
+        if kind not in (_IS_LEAF, _IS_BRANCH) or elements.stop > len(data):
+            raise ValueError(f"the page at byte {at} is damaged")
+        if kind == _IS_LEAF:
+            yield data, elements
+            return
+        for element in elements:
+            child = _BRANCH.unpack_from(data, element)[2] * self._page_bytes
+            yield from self._leaves(self._data, child, seen, depth + 1)
+
+    def _pairs(self, leaves: Iterable[tuple[Any, range]]) -> Iterator[Pair]:
+        for data, elements in leaves:
+            for element in elements:
+                _, offset, key_bytes, value_bytes = _LEAF.unpack_from(data, element)
+                middle = element + offset + key_bytes
+                yield data[element + offset : middle], data[middle : middle + value_bytes]
+
+
+class Writer:
+    """Writes a file without holding it in memory. Its beginning says where its end is, so the content is read
+    twice: first exhaust ``plan``, then take the ``pieces``. ``buckets``: each returns its keys in order.
+    """
+
+    def __init__(self, buckets: Mapping[bytes, Callable[[], Iterable[Pair]]]) -> None:
+        self._buckets = buckets
+        self._pages = self._root = 0
+
+    @property
+    def size_bytes(self) -> int:
+        """Known after ``plan``."""
+        return self._pages * PAGE_BYTES
+
+    def plan(self) -> Iterator[bytes]:
+        """The pages of all trees."""
+        self._pages, roots = _FIRST_PAGE, []
+        for name, pairs in sorted(self._buckets.items()):
+            root = yield from self._tree(pairs(), has_buckets=False)
+            roots.append((name, _BUCKET.pack(root, 0)))
+        self._root = yield from self._tree(roots, has_buckets=True)
+
+    def pieces(self) -> Iterator[bytes]:
+        for page in (0, 1):
+            meta = _META.pack(_MAGIC, _VERSION, PAGE_BYTES, 0, self._root, 0, _FREE_LIST, self._pages, page)
+            yield _page(page, _IS_META, 0, meta + _checksum(meta))
+        yield _page(_FREE_LIST, _IS_FREE_LIST, 0, b"")
+        yield from self.plan()
+
+    def _tree(self, pairs: Iterable[Pair], *, has_buckets: bool) -> Generator[bytes, None, int]:
+        """Its pages, from the leaves up. Returns the id of its root."""
+        kind = _IS_LEAF
+        while True:
+            children = []
+            for group in _groups(pairs):
+                children.append((group[0][0] if group else b"", self._pages.to_bytes(8, "little")))
+                page = _page(self._pages, kind, len(group), _content(group, kind, has_buckets=has_buckets))
+                root, self._pages = self._pages, self._pages + len(page) // PAGE_BYTES
+                yield page
+            if len(children) == 1:
+                return root
+            pairs, kind = children, _IS_BRANCH
+
+
+def _groups(pairs: Iterable[Pair]) -> Iterator[list[Pair]]:
+    """What goes on each page. NB: bbolt needs two elements on each branch, also on the last."""
+    group: list[Pair] = []
+    size_bytes = 0
+    for pair in pairs:
+        group.append(pair)
+        size_bytes += _LEAF.size + len(pair[0]) + len(pair[1])
+        if size_bytes > PAGE_BYTES and len(group) >= 4:
+            yield group[:-2]
+            group = group[-2:]
+            size_bytes = sum(_LEAF.size + len(key) + len(value) for key, value in group)
+    yield group
+
+
+def _content(pairs: list[Pair], kind: int, *, has_buckets: bool) -> bytes:
+    elements, data, offset = [], [], len(pairs) * _LEAF.size
+    for key, value in pairs:
+        if kind == _IS_LEAF:
+            elements.append(_LEAF.pack(has_buckets, offset, len(key), len(value)))
+            data.append(key + value)
+        else:
+            elements.append(_BRANCH.pack(offset, len(key), int.from_bytes(value, "little")))
+            data.append(key)
+        offset += len(data[-1]) - _LEAF.size
+    return b"".join(elements + data)
+
+
+def _page(page: int, kind: int, count: int, content: bytes) -> bytes:
+    further = (_PAGE.size + len(content) - 1) // PAGE_BYTES
+    return (_PAGE.pack(page, kind, count, further) + content).ljust((further + 1) * PAGE_BYTES, b"\0")
+
+
+def _checksum(data: bytes) -> bytes:
+    """FNV-1a with 64 bits."""
+    value = 0xCBF29CE484222325
+    for byte in data:
+        value = (value ^ byte) * 0x100000001B3 % (1 << 64)
+    return value.to_bytes(8, "little")

@@ -1,0 +1,122 @@
+"""The messages in ``proto/``, which are compiled when the package is built (``setup.py``).
+
+A message that is read is a protobuf object. One that is written is a dict of its fields, which is faster.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from functools import cache
+from pathlib import Path
+from typing import Any, Protocol
+
+from google.protobuf import descriptor_pb2, descriptor_pool, message_factory
+from google.protobuf.message import DecodeError
+
+from raftkv.kv.row import Item
+
+Message = Any
+Descriptor = Any
+Fields = dict[str, Any]
+"""In the order of their numbers. One that is None is left out."""
+
+_SLICE_ITEMS = 200
+_SLICE_BYTES = 256 << 10
+
+# NB: not the default pool. A program with an embedded node may use a client of etcd, with the same names.
+POOL = descriptor_pool.DescriptorPool()
+_COMPILED = Path(__file__).with_name("proto") / "compiled.binpb"
+for _file in descriptor_pb2.FileDescriptorSet.FromString(_COMPILED.read_bytes()).file:
+    POOL.Add(_file)
+
+class_of = cache(message_factory.GetMessageClass)
+
+
+def named(name: str) -> Any:
+    """The class of a message, such as ``mvccpb.KeyValue``."""
+    return class_of(POOL.FindMessageTypeByName(name))
+
+
+def key_value(key: bytes, item: Item) -> Fields:
+    """A ``KeyValue``."""
+    value, created, modified, version, _, lease = item
+    return {
+        "key": key,
+        "create_revision": created,
+        "mod_revision": modified,
+        "version": version,
+        "value": value,
+        "lease": lease,
+    }
+
+
+class Format(Protocol):
+    """An encoding of messages."""
+
+    def decode(self, kind: Descriptor, data: bytes) -> Message:
+        """Raises ValueError."""
+        ...
+
+    def encode(self, kind: Descriptor, fields: Fields) -> bytes: ...
+
+    def pieces(self, kind: Descriptor, fields: Fields) -> Iterator[bytes]:
+        """``encode`` for a large message: each piece takes about a millisecond, and may be empty."""
+        ...
+
+
+class Protobuf:
+    """The ``Format`` of gRPC."""
+
+    def decode(self, kind: Descriptor, data: bytes) -> Message:
+        try:
+            return class_of(kind).FromString(data)
+        except DecodeError as error:
+            raise ValueError(f"grpc: error unmarshalling request: {error}") from None
+
+    def encode(self, kind: Descriptor, fields: Fields) -> bytes:
+        encoded: bytes = class_of(kind)(**fields).SerializeToString()
+        return encoded
+
+    def pieces(self, kind: Descriptor, fields: Fields) -> Iterator[bytes]:
+        """Encoded messages, one after the other, are one message with the fields of all."""
+        for name, value in fields.items():
+            field = kind.fields_by_name[name]
+            if not is_nested(field, value):
+                for part in slices(value) if type(value) is list else [value]:
+                    yield self.encode(kind, {name: part})
+                continue
+            for each in value if field.is_repeated else [value]:
+                inner = []
+                for piece in self.pieces(field.message_type, each):
+                    inner.append(piece)
+                    yield b""
+                yield _varint(field.number << 3 | 2) + _varint(sum(map(len, inner)))
+                yield from inner
+
+
+def is_nested(field: Descriptor, value: Any) -> bool:
+    """Whether a field has responses within a transaction, each of which may be large."""
+    return bool(value) and field.name.startswith("response")
+
+
+def slices(values: list[Any]) -> Iterator[list[Any]]:
+    """A repeated field in parts that are quickly encoded."""
+    start = size_bytes = 0
+    for end, value in enumerate(values, 1):
+        size_bytes += size_of(value)
+        if end - start == _SLICE_ITEMS or size_bytes >= _SLICE_BYTES or end == len(values):
+            yield values[start:end]
+            start, size_bytes = end, 0
+
+
+def size_of(value: Any) -> int:
+    """The bytes of the keys and values in a ``KeyValue`` or ``Event``."""
+    if type(value) is not dict:
+        return len(value or b"")
+    if "kv" in value:
+        return size_of(value["kv"]) + size_of(value.get("prev_kv"))
+    return len(value.get("key", b"")) + len(value.get("value", b""))
+
+
+def _varint(number: int) -> bytes:
+    return bytes([number]) if number < 0x80 else bytes([number & 0x7F | 0x80]) + _varint(number >> 7)

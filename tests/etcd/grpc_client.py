@@ -1,0 +1,41 @@
+"""A client over grpcio, which shares no HTTP/2 code with the server."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import Any
+
+import grpc
+import pytest
+
+import raftkv.api.etcd.server  # noqa: F401 - declares the methods
+from raftkv.api.etcd.calls import GRPC_METHODS
+from raftkv.etcd.messages import class_of
+from tests.etcd.servers import DEADLINE_S
+
+METHODS = {path.decode().rpartition("/")[2]: each for path, each in GRPC_METHODS.items()}
+
+
+class Grpc:
+    def __init__(self, port: int) -> None:
+        self.channel = grpc.insecure_channel(f"127.0.0.1:{port}", [("grpc.max_receive_message_length", -1)])
+        self.metadata: dict[str, str] = {}
+
+    def stream(self, name: str, *requests: dict[str, Any]) -> Any:
+        method = METHODS[name]
+        sent = [class_of(method.request)(**each).SerializeToString() for each in requests]
+        call = self.channel.stream_stream(method.grpc_path, None, class_of(method.response).FromString)
+        return call(iter(sent), timeout=DEADLINE_S, metadata=list(self.metadata.items()))
+
+    def __call__(self, name: str, /, **request: Any) -> Any:
+        (response,) = self.stream(name, request)
+        return response
+
+
+@contextmanager
+def fails(code: str, text: str) -> Iterator[None]:
+    with pytest.raises(grpc.RpcError) as caught:
+        yield
+    assert caught.value.code().name == code
+    assert text in caught.value.details()

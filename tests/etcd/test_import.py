@@ -1,0 +1,152 @@
+"""``raftkv import``: afterwards, raftkv has the same checksum as etcd. And the way back."""
+
+from __future__ import annotations
+
+import signal
+import subprocess
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+
+import pytest
+
+from raftkv.testing import LocalCluster
+from raftkv.testing.launcher import PROGRAM
+from tests.etcd.servers import DEADLINE_S, VERSIONS, Server, etcd, program, raftkv, until
+from tests.etcd.workload import LEASES, Workload
+
+pytestmark = pytest.mark.cluster
+
+ALL = {"key": b"\0", "range_end": b"\0"}
+
+
+def revision_of(server: Server) -> int:
+    return int(server.call("maintenance/status")["header"]["revision"])
+
+
+def fill(server: Server, seed: int) -> None:
+    """Also with keys that aren't sorted within their revision, and a revision that is larger than a part."""
+    for prefix in (b"kept", b"gone1", b"gone2"):
+        puts = [{"request_put": {"key": b"x/%b/%d/%d" % (prefix, seed, -at)}} for at in range(2500)]
+        assert server.call("kv/txn", success=puts)["succeeded"]
+    server.call("kv/deleterange", key=b"x/gone", range_end=b"x/h")
+    server.call("kv/put", key=b"x/large", value=bytes(1_570_000))
+    workload = Workload(seed)
+    for _ in range(200):
+        path, body = workload.request(compacts=False)
+        if "xff\\xff" not in str(body):  # a deletion of these keys, too
+            server.call(path, **body)
+
+
+def content(server: Server) -> tuple[object, ...]:
+    leases = sorted(each["ID"] for each in server.call("lease/leases").get("leases", ()))
+    ttls = [server.call("lease/timetolive", ID=each)["grantedTTL"] for each in leases]
+    return server.hash(), leases, ttls, hash(server.send("kv/range", ALL))
+
+
+def run_import(target: Server, *arguments: object) -> subprocess.CompletedProcess[str]:
+    command = [*PROGRAM, "import", *map(str, arguments), "--endpoints", target.url]
+    return subprocess.run(command, capture_output=True, text=True, timeout=DEADLINE_S, check=False)
+
+
+@contextmanager
+def following(source: Server, endpoints: str, *options: str) -> Iterator[subprocess.Popen[str]]:
+    command = [*PROGRAM, "import", "etcd", source.url, "--endpoints", endpoints, *options]
+    with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True) as process:
+        try:
+            assert process.stdout is not None
+            assert "Following etcd" in (line := process.stdout.readline()), line
+            yield process
+        finally:
+            process.kill()
+
+
+def switch_over(process: subprocess.Popen[str]) -> None:
+    process.send_signal(signal.SIGINT)
+    output, _ = process.communicate(timeout=DEADLINE_S)
+    assert process.returncode == 0, output
+
+
+@pytest.mark.parametrize("version", VERSIONS)
+def test_snapshot_there_and_back(tmp_path: Path, version: str) -> None:
+    file, back = tmp_path / "etcd.db", tmp_path / "raftkv.db"
+    with etcd(tmp_path / "old", version) as old, raftkv(tmp_path / "new") as new:
+        fill(old, 1)
+        old.call("kv/compaction", revision=revision_of(old) - 10, physical=True)
+        fill(old, 2)
+        old.etcdctl("snapshot", "save", str(file))
+        assert (done := run_import(new, "etcd-snapshot", file)).returncode == 0, done.stderr
+        assert content(new) == content(old)
+        assert "is in use" in run_import(new, "etcd-snapshot", file).stderr
+        for each in (old, new):
+            fill(each, 3)
+            for lease in LEASES:  # see findings/etcd-restart-loses-leases.sh
+                each.call("lease/revoke", ID=lease)
+            each.call("lease/grant", ID=8, TTL=500)
+        assert content(new) == (expected := content(old))
+        new.etcdctl("snapshot", "save", str(back))
+    with raftkv(tmp_path / "third") as third:
+        assert run_import(third, "etcd-snapshot", back).returncode == 0
+        assert content(third) == expected
+    for arguments in (["status"], ["restore", f"--data-dir={tmp_path / 'restored'}"]):
+        subprocess.run([program("etcdctl", version), "snapshot", *arguments, back], check=True)
+    with etcd(tmp_path / "restored", version) as restored:
+        assert content(restored) == expected
+
+
+@pytest.mark.parametrize("version", VERSIONS)
+def test_following_survives_the_leader(tmp_path: Path, version: str) -> None:
+    with etcd(tmp_path / "old", version) as old, LocalCluster(directory=tmp_path / "new") as cluster:
+        fill(old, 1)
+        with following(old, cluster.endpoints) as process:
+            leader = cluster.leader()
+            new = Server(leader.port)
+            assert "read-only" in new.call("kv/put", key=b"k")["message"]
+            assert new.send("/v1/kv/k", method="PUT")[0] == 409
+            assert new.send("/v1/snapshot")[0] == 200
+            leader.kill()
+            fill(old, 2)
+            leader.start()
+            cluster.wait_ready()
+            until(lambda: revision_of(new) == revision_of(old))
+            old.call("kv/compaction", revision=revision_of(old) - 10, physical=True)
+            old.call("lease/grant", TTL=500)
+            old.call("kv/put", key=b"last")
+            switch_over(process)
+        assert [content(Server(node.port)) for node in cluster.nodes] == [content(old)] * 3
+        assert new.send("kv/put", {"key": b"k"}) == old.send("kv/put", {"key": b"k"})
+
+
+def test_interrupted_imports(tmp_path: Path) -> None:
+    with etcd(tmp_path / "old") as old, raftkv(tmp_path / "new") as new:
+        for seed in (1, 2):
+            fill(old, seed)
+            with following(old, new.url):
+                pass
+        assert "raftkv import finish" in new.call("kv/put", key=b"k")["message"]
+        assert run_import(new, "finish").returncode == 0
+        assert content(new) == content(old)
+        assert "header" in new.call("kv/put", key=b"k")
+
+
+def test_users_keep_their_passwords_and_permissions(tmp_path: Path) -> None:
+    root = "--user=root:secret"
+    with etcd(tmp_path / "old") as old, raftkv(tmp_path / "new") as new:
+        for line in ("put a 1", "del a", "compaction 3", "user add root:secret", "auth enable"):
+            old.etcdctl(*line.split())
+        assert "--etcd-user" in run_import(new, "etcd", old.url).stderr
+        with following(old, new.url, "--etcd-user", "root:secret") as process:
+            assert revision_of(new) == 3  # no key says so
+            for line in (
+                f"user add ada:{'x' * 80}",
+                "role add app",
+                "role grant-permission app write a",
+                "user grant-role ada app",
+            ):
+                old.etcdctl(root, *line.split())
+            switch_over(process)
+        assert new.hash(root) == old.hash(root)
+        assert new.call("kv/put", key=b"a")["code"] == 3
+        assert new.call("auth/authenticate", name="ada", password="wrong")["code"] == 3
+        new.token = new.call("auth/authenticate", name="ada", password="x" * 80)["token"]
+        assert [new.call("kv/put", key=key).get("code") for key in (b"a", b"b")] == [None, 7]

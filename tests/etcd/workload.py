@@ -1,0 +1,102 @@
+"""Random requests on a few keys, many of which etcd rejects."""
+
+from __future__ import annotations
+
+from random import Random
+from typing import Any
+
+# NB: at most six. The order of equal elements in longer lists depends on Go's sorting algorithm.
+KEYS = (b"a", b"a/1", b"a/2", b"b", b"c\xff", b"\xff\xff")
+LEASES = (7, -7, (1 << 63) - 1)
+_TARGETS = ("version", "create_revision", "mod_revision", "value", "lease")
+
+
+class Workload:
+    """Set ``revision`` to the store's."""
+
+    def __init__(self, seed: int) -> None:
+        self.random = Random(seed)
+        self.revision = 1
+
+    def request(self, *, compacts: bool = True) -> tuple[str, dict[str, Any]]:
+        lease = self.random.choice(LEASES)
+        kinds = [
+            (8, "kv/put", self._put),
+            (6, "kv/range", self._range),
+            (1, "kv/deleterange", self._delete),
+            (12, "kv/txn", self._txn),
+            (1, "lease/grant", lambda: {"ID": lease, "TTL": 1000}),
+            (0.3, "lease/revoke", lambda: {"ID": lease}),
+            (0.3, "lease/keepalive", lambda: {"ID": lease}),
+            (0.3 * compacts, "kv/compaction", lambda: {"revision": self._revision(), "physical": True}),
+        ]
+        _, path, make = self.random.choices(kinds, [kind[0] for kind in kinds])[0]
+        return path, make()
+
+    def _some(self, chance: float, **fields: Any) -> dict[str, Any]:
+        return {name: value for name, value in fields.items() if self.random.random() < chance}
+
+    def _revision(self) -> int:
+        return max(1, self.revision - self.random.randrange(-1, 12))
+
+    def _value(self) -> bytes:
+        return self.random.choice([b"", b"1", b"2", b"\0\xff"])
+
+    def _span(self, ends: tuple[bytes, ...] = (*KEYS, b"\0", b"\0")) -> dict[str, Any]:
+        return {
+            "key": self.random.choice((*KEYS, b"\0")),
+            **self._some(0.6, range_end=self.random.choice(ends)),
+        }
+
+    def _put(self) -> dict[str, Any]:
+        return {
+            "key": self.random.choice(KEYS),
+            **self._some(0.7, value=self._value()),
+            **self._some(0.2, lease=self.random.choice(LEASES), prev_kv=True),
+            **self._some(0.05, ignore_value=True, ignore_lease=True),
+        }
+
+    def _delete(self) -> dict[str, Any]:
+        """NB: with an open end, etcd doesn't notice that a transaction also puts one of the keys."""
+        return self._span(KEYS) | self._some(0.5, prev_kv=True)
+
+    def _range(self) -> dict[str, Any]:
+        number = self.random.randrange
+        bounds = {
+            f"{side}_{of}_revision": self._revision() for side in ("min", "max") for of in ("mod", "create")
+        }
+        return {
+            **self._span(),
+            **self._some(0.5, limit=number(-1, 4), sort_order=number(3), sort_target=number(5)),
+            **self._some(
+                0.12, revision=self._revision(), keys_only=True, count_only=True, serializable=True, **bounds
+            ),
+        }
+
+    def _compare(self) -> dict[str, Any]:
+        number, target = self.random.randrange, self.random.randrange(5)
+        operands = (number(3), self._revision(), self._revision(), self._value(), self.random.choice(LEASES))
+        return {
+            **self._span(),
+            "target": target,
+            "result": number(4),
+            **self._some(0.7, **{_TARGETS[target]: operands[target]}),
+        }
+
+    def _txn(self, depth: int = 0) -> dict[str, Any]:
+        def branch() -> list[dict[str, Any]]:
+            kinds = [("put", self._put)] * 3 + [("range", self._range)] * 2
+            # NB: nor does it notice a put and a later deletion in two nested transactions.
+            kinds += [("delete_range", self._delete)] * (not depth) + [
+                ("txn", lambda: self._txn(depth + 1))
+            ] * (depth < 2)
+            return [
+                {f"request_{name}": make()}
+                for name, make in self.random.choices(kinds, k=self.random.randrange(4))
+            ]
+
+        return {
+            "compare": [self._compare() for _ in range(self.random.randrange(3))],
+            "success": branch(),
+            "failure": branch(),
+        }
