@@ -41,6 +41,7 @@ _NAMES = {
             "CrossSite",
             "DiskFull",
             "FutureRevision",
+            "Importing",
             "KeyNotFound",
             "CrossShard",
             "KeyReleased",

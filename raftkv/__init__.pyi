@@ -31,6 +31,7 @@ from raftkv.errors import CrossShard as CrossShard
 from raftkv.errors import CrossSite as CrossSite
 from raftkv.errors import DiskFull as DiskFull
 from raftkv.errors import FutureRevision as FutureRevision
+from raftkv.errors import Importing as Importing
 from raftkv.errors import KeyNotFound as KeyNotFound
 from raftkv.errors import KeyReleased as KeyReleased
 from raftkv.errors import LeaseExists as LeaseExists

@@ -8,6 +8,7 @@ from typing import Any
 from raftkv.cli.output import counted, printable
 from raftkv.client.encoding import field, read_field
 from raftkv.kv.commands import ConditionKind, Opcode, Relation, Target, decode_batch
+from raftkv.kv.etcd.commands import Step
 
 MAX_SHOWN_COMMANDS = 4
 _FIELDS = {  # by position, as described at each Opcode
@@ -30,6 +31,13 @@ _FIELDS = {  # by position, as described at each Opcode
     Opcode.ONCE_FOR_CLIENT: ("client", "seq", "low", "fingerprint", "command"),
 }
 _BYTES = ("key", "value", "start", "end")
+_ETCD_FIELDS = {  # the first ones
+    Step.PUT: ("key", "value", "lease"),
+    Step.DELETE: ("start", "end"),
+    Step.RANGE: ("start", "end", "limit", "revision"),
+    Step.TXN: _FIELDS[Opcode.TXN],
+    Step.GRANT: ("lease", "ttl_ms"),
+}
 _NESTED = ("then", "otherwise", "commands")
 
 
@@ -50,6 +58,8 @@ def as_json(command: Any) -> dict[str, Any]:
     """
     try:
         opcode, *values = command
+        if opcode == Opcode.ETCD:
+            return _of_etcd(*values)
         names = _FIELDS[Opcode(opcode)]
         if opcode == Opcode.SHARDS:
             values = values[: len(names)]  # the rest is what is copied
@@ -60,6 +70,14 @@ def as_json(command: Any) -> dict[str, Any]:
             shown.update(_field(name, value))
     except (ValueError, TypeError, KeyError, RecursionError):
         return _unknown(command)
+    return shown
+
+
+def _of_etcd(operation: Any) -> dict[str, Any]:
+    step, *values = operation
+    shown: dict[str, Any] = {"op": "etcd", "kind": Step(step).name.lower()}
+    for name, value in zip(_ETCD_FIELDS.get(step, ()), values, strict=False):
+        shown |= {name: [_of_etcd(each) for each in value]} if name in _NESTED else _field(name, value)
     return shown
 
 
@@ -115,7 +133,7 @@ def _words(command: Mapping[str, Any]) -> Iterator[str]:
     if "command" in command:  # an idempotency key only wraps the command that matters
         yield f"once: {in_words([command['command']])}"
         return
-    yield op.replace("_", " ")
+    yield f"etcd {command['kind']}" if op == "etcd" else op.replace("_", " ")
     for name in ("key", "start", "end"):
         if name in command or f"{name}_base64" in command:
             yield ("to " if name == "end" else "") + printable(read_field(command, name))

@@ -19,7 +19,7 @@ import msgpack
 from raftkv.kv.lease import MAX_CHOSEN_ID
 from raftkv.kv.levels import FEATURE_LEVEL
 from raftkv.kv.row import MAX_REVISION
-from raftkv.kv.snapshot import ETCD_VERSION, HEAD_VALUES, PIECE_VALUES, VERSION, read_head, unpack
+from raftkv.kv.snapshot import HEAD_VALUES, PIECE_VALUES, PLAIN_VERSION, VERSION, read_head, unpack
 
 
 def founding_chunks(chunks: Iterable[bytes], bump_revision: int) -> Iterator[bytes]:
@@ -32,13 +32,13 @@ def founding_chunks(chunks: Iterable[bytes], bump_revision: int) -> Iterator[byt
     begins_at = revision + bump_revision
     if not revision <= begins_at <= MAX_REVISION:
         raise ValueError(f"revision {revision} can't be raised by {bump_revision}")
-    more = more or [0] * (HEAD_VALUES[VERSION] - 4)
+    more = more or [0] * (HEAD_VALUES[PLAIN_VERSION] - 4)
     _, time_ms, _, _, next_lease, leases, tokens, changes, _, clients = more
     next_lease = max(1, next_lease, min(next_lease + bump_revision, MAX_CHOSEN_ID))
-    head = [VERSION, begins_at, keys, 0]
+    head = [PLAIN_VERSION, begins_at, keys, 0]
     head += [FEATURE_LEVEL, time_ms, begins_at, 0, next_lease, leases, tokens, 0, begins_at, clients]
     yield bytes(msgpack.packb(head))
-    for _ in islice(rest, (version == ETCD_VERSION) + nodes):
+    for _ in islice(rest, (version == VERSION) + nodes):
         pass
     yield from _rows(rest, leases + tokens + clients)
     for _ in _rows(rest, changes, beginning=1):

@@ -44,8 +44,8 @@ from raftkv.kv.state import State
 from raftkv.kv.store_snapshot import MAX_PIECE_ROWS
 from raftkv.kv.token import StoredResult
 
-VERSION = 3
-ETCD_VERSION = 4
+VERSION = 4
+PLAIN_VERSION = 3  # without a state of etcd's API
 OLDEST_VERSION = 1
 HEAD_VALUES = {1: 4, 3: 14, 4: 14}  # number of values in each version's first chunk
 
@@ -90,7 +90,7 @@ class Export(Iterator[bytes]):
         rest: Iterator[list[Any]] = iter(())
         etcd = machine.etcd.values()
         if machine.store.history is not None:
-            head[0] = ETCD_VERSION if etcd else VERSION
+            head[0] = VERSION if etcd else PLAIN_VERSION
             more, rest = _beyond_rows(machine, machine.store.history)
             head += more
         self._first = chain([head, etcd] if etcd else [head], sessions, rest)
@@ -253,7 +253,7 @@ class Restore(Generic[Machine]):
             machine.store.restored_revision = restored
         elif keys > revision:
             raise ValueError("the first chunk has invalid numbers")
-        self._wanted = [int(version == ETCD_VERSION), nodes, leases, tokens, clients, changes, keys]
+        self._wanted = [int(version == VERSION), nodes, leases, tokens, clients, changes, keys]
         self._left = self._wanted.copy()
 
     def _take_etcd(self, chunk: bytes) -> None:
@@ -375,7 +375,7 @@ def read_head(chunk: bytes) -> list[int]:
         raise ValueError("the first chunk has other values than numbers")
     version = values[0]
     if version not in HEAD_VALUES:
-        raise UnknownVersion(f"snapshot version {version} (this release reads {ETCD_VERSION})")
+        raise UnknownVersion(f"snapshot version {version} (this release reads {VERSION})")
     if len(values) != HEAD_VALUES[version]:
         raise ValueError(f"the first chunk has {len(values)} numbers instead of {HEAD_VALUES[version]}")
     if not all(0 <= value <= MAX_REVISION for value in values):

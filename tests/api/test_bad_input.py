@@ -144,7 +144,7 @@ BROKEN = {
     "a TLS hello": b"\x16\x03\x01\x02\x00\x01\x00\x01\xfc\x03\x03" + bytes(100),
     "text": b"hello, is anybody there?\r\n\r\n",
     "no target": b"GET\r\n\r\n",
-    "HTTP/2": b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n",
+    "nearly HTTP/2": b"PRI * HTTP/2.1\r\n\r\nSM\r\n\r\n",
     "HTTP/9": b"GET /livez HTTP/9.9\r\nHost: x\r\n\r\n",
     "unknown method": b"FETCH /livez HTTP/1.1\r\nHost: x\r\n\r\n",
     "no host": b"GET /livez HTTP/1.1\r\n\r\n",

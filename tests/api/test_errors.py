@@ -15,6 +15,7 @@ from raftkv.errors import (
     CrossSite,
     DiskFull,
     FutureRevision,
+    Importing,
     KeyNotFound,
     KeyReleased,
     LeaseExists,
@@ -105,6 +106,7 @@ STATUS = {
     DiskFull: (507, "disk_full"),
     CrossShard: (400, "cross_shard"),
     ShardMoved: (503, "moved"),
+    Importing: (409, "importing"),
     WrongStep: (409, "wrong_step"),
 }
 

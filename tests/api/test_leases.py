@@ -134,7 +134,7 @@ def test_msgpack(client: Connection) -> None:
         ("POST", "/v1/leases/1/keepalive", b'{"ttl": "30s"}'),
         ("GET", "/v1/leases/x", None),
         ("GET", "/v1/leases/0", None),
-        ("GET", "/v1/leases/-1", None),
+        ("GET", "/v1/leases/9223372036854775808", None),
         ("GET", "/v1/leases/", None),
         ("GET", "/v1/leases?limit=0", None),
         ("GET", "/v1/leases?after=x", None),

@@ -24,7 +24,9 @@ from tests.api.node import LIMITS
 from tests.api.test_errors import STATUS
 
 PATHS: dict[str, dict[str, Any]] = DOCUMENT["paths"]
-OPERATIONS = [(method.upper(), path) for path, methods in PATHS.items() for method in methods]
+OPERATIONS = [
+    (method.removeprefix("x-").upper(), path) for path, methods in PATHS.items() for method in methods
+]
 UNROUTED = {"method_not_allowed"}  # what is answered where there is no operation
 TAKES = re.compile(r"unknown query parameter 'nonsense'; this request takes (.*)")
 
@@ -69,7 +71,9 @@ def test_two_parameters_must_not_have_the_same_name_in_the_document() -> None:
 def test_no_other_method_is_answered(client: Connection, path: str) -> None:
     reply = client.request("PATCH", filled(path))
     assert reply.status == 405
-    assert set(reply.headers["allow"].split(", ")) == {method.upper() for method in PATHS[path]}
+    assert set(reply.headers["allow"].split(", ")) == {
+        method.removeprefix("x-").upper() for method in PATHS[path]
+    }
 
 
 @pytest.mark.parametrize(("method", "path"), OPERATIONS)
@@ -130,5 +134,5 @@ def test_a_node_that_starts_does_not_import_it() -> None:
 
 def parameters(method: str, path: str) -> list[dict[str, Any]]:
     known = DOCUMENT["components"]["parameters"]
-    listed = PATHS[path][method.lower()].get("parameters", [])
+    listed = (PATHS[path].get(method.lower()) or PATHS[path][f"x-{method.lower()}"]).get("parameters", [])
     return [known[each["$ref"].rsplit("/", 1)[1]] for each in listed]

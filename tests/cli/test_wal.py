@@ -157,6 +157,9 @@ def test_every_command_is_shown() -> None:
         encode_revoke(7): "revoke lease=7",
         encode_compact(9): "compact revision=9",
         encode_step(Step.FREEZE, 17, 3): "shards step=5 shard=17 epoch=3",
+        msgpack.packb(
+            [18, [4, [], [[1, b"a", b"x", 7, False]], []]]
+        ): "etcd txn if 0 comparisons then [etcd put a lease=7]",
         msgpack.packb([99, b"a"]): "unknown [99, b'a']",
     }
     name, shown = log_commands.batch(encode_batch(BatchId("n1", 1, 2, 1), list(commands)))

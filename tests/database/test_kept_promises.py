@@ -206,7 +206,7 @@ async def test_accounts_are_only_read_when_they_have_changed() -> None:
         assert (store.services[name].database.accounts.user("ann") is None) is (name == "g2")
     own = store.admins[HOME].own
     version, rows = await own.call("accounts", 0, deadline=store.deadline)
-    assert len(rows) == 2
+    assert len(rows) == 3
     assert await own.call("accounts", version, deadline=store.deadline) == (version, [])
 
 

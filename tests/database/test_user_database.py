@@ -173,7 +173,7 @@ async def test_all_other_attributes_are_missing() -> None:
     """An operation that isn't overridden has nothing to work with."""
     service = FakeService()
     database = UserDatabase(service.database, Session(service.database.accounts, "a", "", lambda: True))
-    assert set(vars(database)) == {"session", "_all", "service", "queues", "sharding"}
+    assert set(vars(database)) == {"session", "_all", "service", "queues", "sharding", "etcd"}
     assert (
         await database.refresh(Consistency(), asyncio.get_running_loop().time() + 1)
     ).level == "linearizable"

@@ -79,6 +79,7 @@ def test_numbers_on_disk_stay_what_they_are() -> None:
         "COMPACT": 15,
         "ONCE_FOR_CLIENT": 16,
         "SHARDS": 17,
+        "ETCD": 18,
     }
 
 

@@ -32,6 +32,8 @@ _HTTP = {1: 408, 3: 400, 5: 404, 7: 403, 8: 429, 9: 400, 11: 400, 12: 501, 14: 5
 class Status(RaftkvError):
     """A failed call."""
 
+    code = "etcd"
+
     def __init__(self, number: Code, text: str, outcome: Outcome = Outcome.NOT_APPLIED) -> None:
         super().__init__(text.encode("utf-8", "backslashreplace").decode(), outcome=outcome)
         self.number = number
