@@ -23,7 +23,8 @@ from raftkv.api.response import EXTRA_HEADERS, Headers, Response, common_headers
 from raftkv.api.routes import Route
 from raftkv.api.schema import check_fields
 from raftkv.database import Consistency, Database, Freshness
-from raftkv.errors import BadRequest, TooLarge, UnsupportedMediaType
+from raftkv.database.user_database import UserDatabase
+from raftkv.errors import BadRequest, TooLarge, Unauthenticated, UnsupportedMediaType
 from raftkv.known_cluster import HEADER
 
 T = TypeVar("T")
@@ -207,6 +208,8 @@ class Request:
             else:
                 async with asyncio.timeout_at(self.deadline):
                     body = await self._read(max_bytes)
+                if not isinstance(self.database, UserDatabase) and self.database.accounts.required:
+                    raise Unauthenticated("this cluster has begun to require credentials meanwhile")
         except TimeoutError:
             raise BadRequest("the body did not arrive within the request's timeout") from None
         except web.RequestPayloadError as error:

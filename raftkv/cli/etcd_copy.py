@@ -29,6 +29,7 @@ from raftkv.kv.etcd.importing import ANY_IMPORT, Part
 from raftkv.kv.lease import MIN_TTL_MS
 
 _PART_CHANGES = 4_000
+_REVISION_CHANGES = 12_000  # in a part that has only one
 _PART_BYTES = 1 << 20
 _CHANGE_BYTES = 20  # besides its key and row
 _CHECK_S = 1.0  # for leases and compactions, which no watch reports
@@ -76,7 +77,6 @@ class Copy:
         self._cluster, self._output = cluster, output
         self._id, self._number = 1 + secrets.randbits(62), 0
         self._compacted = 0
-        self._endpoint = ""  # that has responded last
 
     @contextmanager
     def downloaded(self, source: Source) -> Iterator[SnapshotFile]:
@@ -101,16 +101,18 @@ class Copy:
 
     def finish(self) -> None:
         self._send(Part.FINISH)
-        self._copy_accounts(self._accounts)
+        if self._accounts.users or self._accounts.roles:
+            click.echo(
+                "Copying users and roles. If this is interrupted, run it again with --only-users.", err=True
+            )
+            self.copy_accounts(self._accounts, may_exist=False)
 
     # -- parts ---------------------------------------------------------------------------------------------
 
     def _send(self, *part: Any) -> bool:
         """Returns whether it must be sent again."""
         self._number += 1
-        reply = self._cluster.run(self._cluster.caller.call(_request([self._id, self._number, *part])))
-        self._endpoint = reply.endpoint
-        return bool(reply.json()["more"])
+        return bool(self._cluster.call(_request([self._id, self._number, *part]))["more"])
 
     def _compact(self, revision: int) -> None:
         if revision > self._compacted:
@@ -190,7 +192,9 @@ class Copy:
 
     # -- users and roles: they come last, because changing them takes revisions ----------------------------
 
-    def _copy_accounts(self, snapshot: SnapshotFile) -> None:
+    def copy_accounts(self, snapshot: SnapshotFile, *, may_exist: bool) -> None:
+        """``may_exist``: an earlier attempt has created some of them."""
+        self._may_exist = may_exist
         added = {"root"}
         for role in snapshot.roles:
             name = role.name.decode("utf-8", "replace")
@@ -215,11 +219,17 @@ class Copy:
     def _change(self, what: str, path: str, kind: str, **fields: Any) -> bool:
         body = Json().encode(named(f"etcdserverpb.{kind}").DESCRIPTOR, fields)
         request = Request("POST", f"/v3/auth/{path}", body=body, timed=False)
-        try:
-            reply = self._cluster.run(exchange(self._endpoint, request, self._cluster.timeout_s))
-            failure = "" if reply.status == 200 else reply.json().get("message", reply.status)
-        except (NotSent, NoReply) as error:
-            failure = f"no response: {error}"
+        may_exist = self._may_exist
+        for endpoint in self._cluster.endpoints:
+            try:
+                reply = self._cluster.run(exchange(endpoint, request, self._cluster.timeout_s))
+            except (NotSent, NoReply) as error:
+                failure, may_exist = f"no response: {error}", may_exist or isinstance(error, NoReply)
+                continue
+            failure = "" if reply.status == 200 else str(reply.json().get("message", reply.status))
+            failure = "" if may_exist and failure.endswith("already exists") else failure
+            if reply.status != 503:
+                break
         if failure:
             self.missing.append(f"{what}: {failure}")
         return not failure
@@ -238,7 +248,10 @@ def _parts(versions: Iterable[Version]) -> Iterator[list[Any]]:
         if part and part[-3] != revision:
             whole, whole_bytes = len(part), size_bytes
         more_bytes = len(key) + len(row or b"") + _CHANGE_BYTES
-        while part and (len(part) == 3 * _PART_CHANGES or size_bytes + more_bytes > _PART_BYTES):
+        while part and (
+            len(part) >= 3 * (_PART_CHANGES if whole else _REVISION_CHANGES)
+            or size_bytes + more_bytes > _PART_BYTES
+        ):
             yield part[: whole or None]
             part, size_bytes = (part[whole:], size_bytes - whole_bytes) if whole else ([], 0)
             whole = 0

@@ -16,9 +16,13 @@ from raftkv.client.tls import TlsSettings
 
 if TYPE_CHECKING:
     from raftkv.cli.etcd_copy import Copy
+    from raftkv.etcd.snapshot_file import SnapshotFile
 
 _FILE = click.Path(exists=True, dir_okay=False, path_type=Path)
 _timeout_option = timeout_option("30s", "How long to try each step until a node responds.")
+_only_users_option = click.option(
+    "--only-users", is_flag=True, help="Only add the users and roles that an import has left out."
+)
 _AGAIN = "Run the import again"
 
 
@@ -33,15 +37,21 @@ def import_data() -> None:
 
 @import_data.command("etcd-snapshot")
 @click.argument("file", type=_FILE)
+@_only_users_option
 @endpoints_option
 @_timeout_option
 @output_option
-def from_snapshot(file: Path, endpoints: tuple[str, ...], timeout_s: float, output: str) -> None:
+def from_snapshot(
+    *, file: Path, only_users: bool, endpoints: tuple[str, ...], timeout_s: float, output: str
+) -> None:
     """Import FILE, which etcdctl snapshot save has written."""
     from raftkv.cli.etcd_copy import Copy, opened  # noqa: PLC0415 - needs an extra
 
     with reported(endpoints, _AGAIN), file.open("rb") as raw, opened(raw, str(file)) as snapshot:
         copy = Copy(Cluster(endpoints, timeout_s), output)
+        if only_users:
+            _add_users(copy, snapshot, output)
+            return
         copy.load(snapshot)
         copy.finish()
     _report(copy, output)
@@ -54,6 +64,7 @@ def from_snapshot(file: Path, endpoints: tuple[str, ...], timeout_s: float, outp
 @click.option("--etcd-cert", type=_FILE, help="For https: your certificate for etcd.")
 @click.option("--etcd-key", type=_FILE, help="The private key of --etcd-cert.")
 @click.option("--follow/--no-follow", default=True, help="Copy further changes until Ctrl-C.")
+@_only_users_option
 @endpoints_option
 @_timeout_option
 @output_option
@@ -61,6 +72,7 @@ def from_cluster(
     *,
     urls: tuple[str, ...],
     follow: bool,
+    only_users: bool,
     endpoints: tuple[str, ...],
     timeout_s: float,
     output: str,
@@ -82,6 +94,9 @@ def from_cluster(
     with reported(endpoints, _AGAIN):
         copy = Copy(Cluster(endpoints, timeout_s), output)
         with copy.downloaded(source) as snapshot:
+            if only_users:
+                _add_users(copy, snapshot, output)
+                return
             copy.load(snapshot)
         if follow:
             for number in (signal.SIGINT, signal.SIGTERM):
@@ -112,6 +127,13 @@ def finish(endpoints: tuple[str, ...], timeout_s: float, output: str) -> None:
     show({"revision": revision}, output, f"The cluster accepts writes, after revision {revision}.")
 
 
+def _add_users(copy: Copy, snapshot: SnapshotFile, output: str) -> None:
+    copy.copy_accounts(snapshot, may_exist=True)
+    text = f"Imported {counted(copy.users, 'user')} and {counted(copy.roles, 'role')}."
+    show({"users": copy.users, "roles": copy.roles, "missing": copy.missing}, output, text)
+    _check_complete(copy)
+
+
 def _report(copy: Copy, output: str) -> None:
     counts = {"change": copy.changes, "lease": len(copy.leases), "user": copy.users, "role": copy.roles}
     text = (
@@ -123,5 +145,9 @@ def _report(copy: Copy, output: str) -> None:
         text += "\nLike etcd, it requires credentials now."
     fields = {f"{noun}s": number for noun, number in counts.items()}
     show({"revision": copy.revision, **fields, "missing": copy.missing}, output, text)
+    _check_complete(copy)
+
+
+def _check_complete(copy: Copy) -> None:
     if copy.missing:
         raise Failure("not everything was imported:\n  " + "\n  ".join(copy.missing))

@@ -8,13 +8,14 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Sequence
+from contextlib import suppress
 from secrets import token_hex
 from urllib.parse import quote
 
 import orjson
 
 from raftkv.database.database import Database
-from raftkv.errors import BadRequest, NotHolder, RaftkvError
+from raftkv.errors import BadRequest, NotHolder, Outcome, RaftkvError
 from raftkv.kv.commands import (
     Compare,
     Relation,
@@ -66,24 +67,33 @@ class TerraformState:
     async def write(self, data: bytes, holder: str) -> None:
         """``holder``: the id of the client's lock; "": it has none. Raises ``NotHolder`` if that is gone."""
         while True:
-            compares, own = [await self._held_by(holder)], token_hex(8).encode() + b"/"
-            names: list[bytes] = []
-            for at in range(0, len(data), PART_BYTES) if len(data) > PART_BYTES else ():
-                names.append(b"%b%d" % (own, len(names)))
-                await self._database.put(
-                    self._parts + names[-1], data[at : at + PART_BYTES], deadline=self._deadline
-                )
-            # NB: a client that doesn't lock may have finished meanwhile, and deleted them.
-            compares += [Compare(self._parts + name, Target.EXISTS, Relation.EQUAL, 1) for name in names]
-            put = (
-                encode_put(self._state, b" ".join(names), _PARTS)
-                if names
-                else encode_put(self._state, data, _JSON)
+            held, own = await self._held_by(holder), token_hex(8).encode() + b"/"
+            try:
+                if await self._try_write(data, held, own):
+                    return
+            except RaftkvError as error:
+                if error.outcome is Outcome.NOT_APPLIED:  # else the next write removes them
+                    await self._remove_parts(own)
+                raise
+            await self._remove_parts(own)
+
+    async def _try_write(self, data: bytes, held: Compare, own: bytes) -> bool:
+        names: list[bytes] = []
+        for at in range(0, len(data), PART_BYTES) if len(data) > PART_BYTES else ():
+            names.append(b"%b%d" % (own, len(names)))
+            await self._database.put(
+                self._parts + names[-1], data[at : at + PART_BYTES], deadline=self._deadline
             )
-            before = encode_delete_range(self._parts, self._parts + own)
-            after = encode_delete_range(self._parts + own + b"\xff", prefix_end(self._parts))
-            if await self._change(compares, [put, before, after], len(put)):
-                return
+        # NB: a client that doesn't lock may have finished meanwhile, and deleted them.
+        are_there = [Compare(self._parts + name, Target.EXISTS, Relation.EQUAL, 1) for name in names]
+        put = encode_put(self._state, b" ".join(names) or data, _PARTS if names else _JSON)
+        before = encode_delete_range(self._parts, self._parts + own)
+        after = encode_delete_range(self._parts + own + b"\xff", prefix_end(self._parts))
+        return await self._change([held, *are_there], [put, before, after], len(put))
+
+    async def _remove_parts(self, own: bytes) -> None:
+        with suppress(RaftkvError):
+            await self._change([], [encode_delete_range(self._parts + own, prefix_end(self._parts + own))])
 
     async def delete(self, holder: str) -> None:
         deletes = [encode_delete(self._state), encode_delete_range(self._parts, prefix_end(self._parts))]

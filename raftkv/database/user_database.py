@@ -30,7 +30,7 @@ from raftkv.database.watching import Pulled, Watch
 from raftkv.errors import LockHeld
 from raftkv.kv.places import Place, Queue
 from raftkv.kv.results import CompactResult, DeleteResult, LeaseResult, PutResult, RevokeResult
-from raftkv.kv.row import Item
+from raftkv.kv.row import MAX_REVISION, Item
 from raftkv.kv.watch import Hub
 
 READ, WRITE, WATCH = Action.READ, Action.WRITE, Action.WATCH
@@ -67,7 +67,7 @@ class UserDatabase(Database):
     def authorize(self, command: bytes) -> None:
         if self.session.access.is_admin:
             return
-        for action, start, end, lease in needs_of(command):
+        for action, start, end, lease in dict.fromkeys(needs_of(command)):  # a lease has many keys
             if action is Action.ADMIN:
                 self.session.require_admin()
             elif lease:
@@ -202,9 +202,9 @@ class UserWatch(Watch):
             if start.startswith(b"\0"):
                 session.require(READ, start, end)
 
-        def pull() -> Pulled:
+        def pull(until: int = MAX_REVISION) -> Pulled:
             check()
-            return unchecked_pull()
+            return unchecked_pull(until)
 
         def skip() -> None:
             check()
@@ -268,5 +268,7 @@ def _require_lease(database: Database, session: Session, action: Action, lease: 
     sharding.require_lease(lease)  # NB: only its group knows its keys
     shards = sharding.shards
     is_elsewhere = shards is not None and shards.shard_of_lease(lease) is None and not sharding.is_home
-    if is_elsewhere or not all(access.permits_key(action, key) for key in database.leased_keys(lease)):
+    keys = database.leased_keys(lease)
+    is_covered = keys and keys[0][0] and access.permits(action, keys[0], keys[-1] + b"\0")
+    if is_elsewhere or not (is_covered or all(access.permits_key(action, key) for key in keys)):
         raise session.denied(f"{action} on all keys of lease {lease}")  # NB: without their names

@@ -48,6 +48,7 @@ class Store:
         # the previous cluster, which may have continued after the backup.
         self.restored_revision = 0
         self.history: History | None = None  # None: no history is kept
+        self.late_changes = 0  # how often an import has added to a revision that watchers may have passed
         self.size_bytes = 0  # keys and rows
         self._rows = OrderedRows()
         self._open_snapshots: list[StoreSnapshot] = []

@@ -18,6 +18,7 @@ from dataclasses import dataclass
 from typing import NamedTuple
 
 from raftkv.kv.history import Change, Compacted
+from raftkv.kv.row import MAX_REVISION
 from raftkv.kv.store import Store
 
 __all__ = ["Change", "Compacted", "Hub", "Pulled", "Watcher"]
@@ -39,7 +40,7 @@ class Pulled(NamedTuple):
 class Watcher:
     """Watches the keys from ``start`` to before ``end`` (None: no end). Created by a hub."""
 
-    __slots__ = ("_at", "_hub", "end", "group", "is_called", "is_queued", "start", "wake")
+    __slots__ = ("_at", "_hub", "_late_changes", "end", "group", "is_called", "is_queued", "start", "wake")
 
     def __init__(
         self, hub: Hub, start: bytes, end: bytes | None, after: int | None, wake: Callable[[], None]
@@ -49,6 +50,7 @@ class Watcher:
         self.wake = wake
         self.group: dict[Watcher, None] = {}  # the hub's group of watchers of the same keys
         self._hub = hub
+        self._late_changes = hub.store.late_changes
         self._at = after  # None: up to date
         self.is_queued = False  # it will be woken
         self.is_called = False  # it was woken, and has not pulled yet
@@ -64,10 +66,14 @@ class Watcher:
             self._at = revision - 1
         return revision > self._at
 
-    def pull(self) -> Pulled:
-        """The next changes. Its position advances. Raises ``Compacted`` if some are already discarded."""
+    def pull(self, until: int = MAX_REVISION) -> Pulled:
+        """The next changes, up to the revision ``until``. Its position advances. Raises ``Compacted`` if some
+        are already discarded, or if it may have missed some.
+        """
         self._hub.look()
         self.is_called = False
+        if self._late_changes != self._hub.store.late_changes:
+            raise Compacted(self._hub.revision)
         if self._at is None:
             return Pulled([], more=False)
         changes: list[Change] = []
@@ -75,6 +81,9 @@ class Watcher:
         revision = self._at
         for scanned, change in enumerate(self._hub.since(revision)):
             if change[0] != revision:
+                if change[0] > until:
+                    self._at = max(revision, until)
+                    return Pulled(changes, more=True)
                 if scanned >= _SCANNED or size_bytes >= _PULLED_BYTES:
                     self._at = revision
                     return Pulled(changes, more=True)
@@ -113,6 +122,7 @@ class Hub:
         self._call_soon = call_soon
         self.revision = store.revision  # all changes up to here have been checked
         self._noted = _Noted()
+        self._late_changes = store.late_changes
         self.beats = 0
         self.is_closed = False
         self._watchers: dict[Watcher, None] = {}
@@ -200,6 +210,9 @@ class Hub:
         """Wake the watchers whose keys have changed since the last call."""
         # NB: runs in every turn of a node.
         revision = self.store.revision
+        if self._late_changes != self.store.late_changes:
+            self._late_changes = self.store.late_changes
+            self.beat()
         if revision == self.revision:
             return
         after, self.revision = self.revision, revision

@@ -9,6 +9,7 @@ import pytest
 
 from raftkv.api.etcd.calls import JSON_METHODS
 from raftkv.database.etcd.logins import MAX_IDLE_MS
+from tests.api.client import Connection, request_bytes
 from tests.api.node import RestNode
 from tests.etcd.grpc_client import METHODS, Grpc, fails
 from tests.etcd.servers import Server
@@ -134,3 +135,37 @@ def test_a_token_of_raftkv_is_a_password(gateway: Server, rpc: Grpc) -> None:
     assert "authentication failed" in error_of(rpc, "Authenticate", {"name": "root", "password": token})
     rpc.metadata["token"] = rpc("Authenticate", name="reader", password=token).token
     assert [error_of(rpc, name, KEY) for name in ("Range", "Put")] == ["", "etcdserver: permission denied"]
+
+
+def begin(node: RestNode, path: str) -> Connection:
+    """A request whose body the node is waiting for."""
+    client = Connection(node)
+    client.send(request_bytes("POST", path, [("Expect", "100-continue")], b"{}")[:-2])
+    assert client.reply("HEAD").status == 100
+    return client
+
+
+@pytest.mark.parametrize(("path", "status"), [("/v3/kv/txn", 400), ("/v1/txn", 401)])
+def test_a_body_that_arrives_later_needs_credentials(
+    node: RestNode, rpc: Grpc, path: str, status: int
+) -> None:
+    with begin(node, path) as client:
+        rpc("AuthEnable")
+        client.send(b"{}")
+        assert client.reply().status == status
+
+
+def test_unfinished_logins_make_room(node: RestNode, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("raftkv.api.etcd.server._MAX_STRANGERS", 1)
+    with begin(node, "/v3/auth/authenticate") as oldest, begin(node, "/v3/auth/authenticate"):
+        assert oldest.reply().status == 429
+
+
+def test_a_lease_is_checked_once(node: RestNode, rpc: Grpc, monkeypatch: pytest.MonkeyPatch) -> None:
+    rpc("LeaseGrant", **LEASE)
+    rpc("AuthEnable")
+    log_in(rpc, "writer")
+    checked: list[int] = []
+    monkeypatch.setattr(node.service.database, "leased_keys", lambda lease: checked.append(lease) or [])
+    rpc("Txn", success=[{"request_put": {"key": b"k%d" % at, "lease": 1}} for at in range(9)])
+    assert checked == [1]

@@ -95,16 +95,17 @@ def test_streams_end_so_that_clients_resume(node: RestNode, rpc: Grpc) -> None:
 
 def test_a_stopping_node_ends_streams_and_keeps_places(node: RestNode, gateway: Server, rpc: Grpc) -> None:
     rpc("Lock", name=b"job")
+    without_lease = rpc.stream("Lock", {"name": b"job"})  # it can't find its place again
     waiter, events = (
-        rpc.stream("Lock", {"name": b"job"}),
+        rpc.stream("Lock", {"name": b"job", "lease": rpc("LeaseGrant").ID}),
         rpc.stream("Watch", {"create_request": {"key": b"k"}}),
     )
     next(events)
-    node.wait(lambda: len(node.store) == 2)
+    node.wait(lambda: len(node.store) == 3)
     with gateway.open("watch", WATCH) as response:
         node.drain(DEADLINE_S).result()
         assert json.loads(response.readlines()[-1])["error"]["grpc_code"] == 14
-    for each in (waiter, events):
+    for each in (waiter, without_lease, events):
         with fails("UNAVAILABLE", ""):
             next(each)
     assert len(node.store) == 2
@@ -224,3 +225,43 @@ def test_an_invalid_authority_is_accepted(node: RestNode, rpc: Grpc) -> None:
             3,
             4,
         ]
+
+
+def test_a_late_cancellation_releases_no_lock(node: RestNode, rpc: Grpc) -> None:
+    """The client has got the lock through another node, while this one was behind."""
+    first = rpc("Lock", name=b"job").key
+    waiter = rpc.stream("Lock", {"name": b"job", "lease": rpc("LeaseGrant", TTL=100).ID})
+    node.wait(lambda: len(node.service.hub) > 0)
+    node.store.delete(first)
+    commands = len(node.service.commands)
+    waiter.cancel()
+    node.wait(lambda: len(node.service.commands) > commands)
+    assert len(node.store) == 1
+
+
+def test_a_header_is_not_ahead_of_a_short_message(node: RestNode, rpc: Grpc) -> None:
+    fill(node, 100, bytes(40_000))
+    stream = rpc.stream("Watch", {"create_request": ALL | {"start_revision": 1}})
+    _, message = next(stream), next(stream)
+    assert message.header.revision == message.events[-1].kv.mod_revision < node.store.revision
+
+
+@pytest.mark.parametrize("node", [{"max_watch_stall_ms": 50}], indirect=True)
+def test_an_unread_watch_ends_alone(node: RestNode, rpc: Grpc) -> None:
+    fill(node, 40, bytes(1 << 20))
+    other, unread = (
+        rpc.stream("Watch", {"create_request": ALL | {"start_revision": first}}) for first in (0, 1)
+    )
+    assert next(other).created == next(unread).created
+    node.wait(lambda: len(node.service.hub) == 1)
+    with fails("INTERNAL", ""):
+        list(unread)
+    rpc("Put", key=b"k")
+    assert next(other).events
+    assert len(rpc("DeleteRange", **ALL, prev_kv=True).prev_kvs) == 41
+
+
+def test_the_key_of_a_watch_is_limited(rpc: Grpc) -> None:
+    assert (
+        "--max-key-bytes" in next(rpc.stream("Watch", {"create_request": {"key": b"k" * 65}})).cancel_reason
+    )

@@ -145,6 +145,9 @@ def test_users_keep_their_passwords_and_permissions(tmp_path: Path) -> None:
             ):
                 old.etcdctl(root, *line.split())
             switch_over(process)
+        for line in (f"{root} auth disable", "user delete ada"):  # as if it had been interrupted
+            new.etcdctl(*line.split())
+        assert run_import(new, "etcd", old.url, "--etcd-user=root:secret", "--only-users").returncode == 0
         assert new.hash(root) == old.hash(root)
         assert new.call("kv/put", key=b"a")["code"] == 3
         assert new.call("auth/authenticate", name="ada", password="wrong")["code"] == 3

@@ -50,3 +50,8 @@ def test_checksum(node: RestNode) -> None:
             client.request("POST", PATH, [("Content-MD5", digest)], body).status for body in (b"{}", b"[]")
         ] == [200, 400]
         assert client.request("GET", PATH).headers["content-md5"] == digest
+
+
+def test_a_failed_write_leaves_nothing_behind(node: RestNode, gateway: Server) -> None:
+    node.service.database._admission.quota_bytes = 1 << 20
+    assert (gateway.send(PATH, "1" * 2_000_000)[0], len(node.store)) == (507, 0)

@@ -17,6 +17,7 @@ from raftkv.kv.lease import MAX_CHOSEN_ID
 from raftkv.kv.machine import KvMachine
 from raftkv.kv.results import Malformed, Reason, Rejected
 from raftkv.kv.row import pack_row
+from raftkv.kv.watch import Hub
 from tests.kv.driven import Driven, chunks_of, restored
 
 ODD = [None, True, -1, 0, 1, 2, 1 << 63, -(1 << 63), 1.0, "a", b"", b"a", b"a" * 40, [], [[]], {}]
@@ -123,3 +124,14 @@ def test_an_imported_history_may_be_longer_for_a_while(monkeypatch: pytest.Monke
     for chunk in founding_chunks(chunks_of(driven.machine), 10):
         founded.feed(chunk)
     assert not founded.finish().etcd.values()
+
+
+def test_watchers_learn_that_a_revision_came_in_parts() -> None:
+    driven = Driven()
+    driven.do(encode(part(driven, Part.BEGIN)))
+    watcher = Hub(driven.machine.store, lambda wake: wake()).watch_range(b"a", None, None, lambda: None)
+    driven.do(encode(part(driven, Part.CHANGES, change(2, b"a") + change(3, b"b"))))
+    assert [len(watcher.pull(until).changes) for until in (2, 2, 3)] == [1, 0, 1]
+    driven.do(encode(part(driven, Part.CHANGES, change(3, b"c"))))
+    with pytest.raises(history.Compacted):
+        watcher.pull()

@@ -32,7 +32,7 @@ Handler = TypeVar("Handler", bound=Callable[..., Awaitable[Fields | None]])
 _ITEM_BYTES = 400  # of memory for a key in a response, besides its own bytes
 _MESSAGE_BYTES = 64  # the same for a request that waits
 _SMALL_BYTES = 128 << 10  # smaller calls are served even if the byte budget is used up
-_MAX_WAITING_BYTES = 32 << 20  # of requests in one stream
+_MAX_WAITING = 4  # requests of the largest size in one stream, or as many bytes
 
 
 @dataclass(slots=True)
@@ -92,6 +92,7 @@ class Call:
         self.method = called
         self.connection = connection
         self.timeout_s = timeout_s
+        self.max_message_bytes = server.max_message_bytes
         self.requests = deque[bytes]()
 
     @property
@@ -117,7 +118,9 @@ class Call:
         self.requests.append(request)
         if self.method.takes_stream:
             self._count_waiting(len(request) + _MESSAGE_BYTES)
-            if self._waiting_bytes > (_SMALL_BYTES if self.server.budget.is_used_up else _MAX_WAITING_BYTES):
+            if self._waiting_bytes > (
+                _SMALL_BYTES if self.server.budget.is_used_up else _MAX_WAITING * self.max_message_bytes
+            ):
                 self.abort(Status(Code.UNAVAILABLE, "raftkv: too many requests of this stream are waiting"))
         self.wake()
 

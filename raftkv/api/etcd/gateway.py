@@ -107,7 +107,6 @@ class _HttpCall(Call):
         self.token = http.headers.get("Authorization", "")
         self.needs_leader = http.headers.get("Grpc-Metadata-Hasleader") == "true"
         self._http = http
-        self._max_bytes = 2 * server.max_message_bytes  # in base64
         self._stream: web.StreamResponse | None = None
         self._outcome: list[bytes] | Status | None = None
 
@@ -162,10 +161,8 @@ class _HttpCall(Call):
                 await asyncio.sleep(0)
             else:
                 body.rest += piece
-            if len(body.rest) > self._max_bytes:
-                raise too_large(
-                    (http.content_length or len(body.rest)) * 3 // 4, self.server.max_message_bytes
-                )
+            if len(body.rest) > 2 * self.max_message_bytes:  # in base64
+                raise too_large((http.content_length or len(body.rest)) * 3 // 4, self.max_message_bytes)
             if len(body.rest) > most_bytes:
                 self.connection.hold(len(body.rest) - most_bytes)
                 most_bytes = len(body.rest)

@@ -21,6 +21,7 @@ from raftkv.api.etcd.calls import GRPC_METHODS, Call
 from raftkv.api.etcd.server import EtcdServer
 from raftkv.api.etcd.status import NO_LEADER, TRY_ANOTHER, Code, Status, too_large
 from raftkv.api.request import timeout_s
+from raftkv.database.large_requests import Pace
 from raftkv.database.usage import Usage
 from raftkv.errors import Outcome, Overloaded
 from raftkv.etcd.messages import Protobuf
@@ -30,6 +31,7 @@ _HEAD = ((b":status", b"200"), (b"content-type", b"application/grpc"))
 _OK = ((b"grpc-status", b"0"),)
 _PRINTABLE = bytes(range(0x20, 0x7F)).replace(b"%", b"")
 _WINDOW_BYTES = 4 << 20
+_READ_BYTES = 4 << 10  # between two looks at the clock
 _WRITE_BYTES = 1 << 20  # in one pass of the event loop
 _QUEUED_BYTES = 64 << 10  # of a stream, before its handler waits
 _CALL_BYTES = 4 << 10  # of memory
@@ -56,6 +58,7 @@ class GrpcConnection(asyncio.Protocol):
         self.blocked: set[_GrpcCall] = set()  # until their client has read more
         self._server = server
         self._clients = clients
+        self._unread = bytearray()
         self._repair = AuthorityRepair()
         self._timeout_s = timeout_s(server.limits)
         self._loop = asyncio.get_running_loop()
@@ -78,13 +81,31 @@ class GrpcConnection(asyncio.Protocol):
     # -- reading -------------------------------------------------------------------------------------------
 
     def data_received(self, data: bytes) -> None:
-        try:
-            self.http2.receive_data(self._repair.feed(data) if self._repair.is_needed else data)
-        except (ngh2.NGH2Error, ValueError):
-            self.transport.abort()
-            return
-        self._handle_events()
+        is_reading = bool(self._unread)
+        self._unread += data
+        if not is_reading and self._read_some():
+            self.transport.pause_reading()
+
+    def _read_more(self) -> None:
+        if self.transport is not None and not self._read_some() and not self.transport.is_closing():
+            self.transport.resume_reading()
+
+    def _read_some(self) -> bool:
+        """One read may have thousands of calls. Returns whether some are left for the loop's next pass."""
+        pace = Pace()
         self.flush_soon()
+        while data := bytes(self._unread[:_READ_BYTES]):
+            del self._unread[:_READ_BYTES]
+            try:
+                self.http2.receive_data(self._repair.feed(data) if self._repair.is_needed else data)
+            except (ngh2.NGH2Error, ValueError):
+                self.transport.abort()
+                break
+            self._handle_events()
+            if self._unread and pace.is_due:
+                self._loop.call_soon(self._read_more)
+                return True
+        return False
 
     def _handle_events(self) -> None:
         event: Any
@@ -215,8 +236,8 @@ class _GrpcCall(Call):
             is_compressed, size_bytes = _PREFIX.unpack_from(data, at)
             if is_compressed:
                 raise Status(Code.UNIMPLEMENTED, "grpc: compressed requests aren't supported")
-            if size_bytes > server.max_message_bytes:
-                raise too_large(size_bytes, server.max_message_bytes)
+            if size_bytes > self.max_message_bytes:
+                raise too_large(size_bytes, self.max_message_bytes)
             if (end := at + _PREFIX.size + size_bytes) > len(data):
                 break
             self.feed(bytes(data[at + _PREFIX.size : end]))
@@ -251,13 +272,25 @@ class _GrpcCall(Call):
         try:
             self._queue(pieces)
             connection.flush_soon()
-            while connection.http2.queued_body_size(self.stream) > _QUEUED_BYTES:
+            while (left_bytes := connection.http2.queued_body_size(self.stream)) > _QUEUED_BYTES:
                 connection.blocked.add(self)
-                await self.wait()
+                await self._until_read(left_bytes)
         except ngh2.NGH2Error:
             raise ConnectionResetError("the client is gone") from None
         finally:
             connection.blocked.discard(self)
+
+    async def _until_read(self, left_bytes: int) -> None:
+        """A stream that isn't read is reset, so that the others of its connection can continue."""
+        http2 = self.connection.http2
+        try:
+            async with asyncio.timeout(self.server.limits.max_watch_stall_ms / 1000):
+                while http2.queued_body_size(self.stream) >= left_bytes:
+                    await self.wait()
+        except TimeoutError:
+            http2.reset_stream(self.stream, ngh2.ErrorCode.INTERNAL_ERROR)  # clients resume after this one
+            self.connection.flush_soon()
+            raise ConnectionResetError("the client doesn't read") from None
 
     def finish(self, outcome: list[bytes] | Status | None) -> None:
         connection, http2 = self.connection, self.connection.http2

@@ -42,9 +42,17 @@ async def keep_alive(call: Call) -> None:
         return {"header": call.header(), "ID": lease, "TTL": ttl_s}
 
     while (first := await call.receive()) is not None:
-        requests = [first, *(call.take() for _ in range(min(len(call.requests), _AT_ONCE)))]
-        for response in await asyncio.gather(*(renew(each.ID) for each in requests)):
-            await call.send(response)
+        leases = [first.ID, *(call.take().ID for _ in range(min(len(call.requests), _AT_ONCE)))]
+        renewals: dict[int, asyncio.Task[Fields]] = {}
+        try:
+            for lease in dict.fromkeys(leases):
+                renewals[lease] = asyncio.create_task(renew(lease))
+                if call.database is not call.server.database:  # each checks the permissions for all its keys
+                    await asyncio.sleep(0)
+        finally:
+            await asyncio.gather(*renewals.values())
+        for lease in leases:
+            await call.send(renewals[lease].result())
 
 
 @method("etcdserverpb.Lease.LeaseTimeToLive", "lease/timetolive", "kv/lease/timetolive", is_read=True)

@@ -90,6 +90,7 @@ async def _acquire(call: Call, name: bytes, lease: int, value: bytes | None) -> 
     """Join the queue, and return once the key is its first. A repeated call keeps its place."""
     query = _candidates(name)
     call.database.view(query.start, query.end)  # NB: a user who can't wait must not get a place
+    has_lease = bool(lease)
     lease = lease or (await call.database.etcd.grant_lease(_TTL_MS, 0, call.deadline)).lease
     key = b"%b%x" % (query.start, lease)
     is_there = [
@@ -107,14 +108,25 @@ async def _acquire(call: Call, name: bytes, lease: int, value: bytes | None) -> 
     try:
         await asyncio.shield(joining)
         return await _wait_for_turn(call, query, key)
-    except asyncio.CancelledError:
-        with suppress(RaftkvError):
-            await joining
-            if call.failure is None and not call.server.traffic.is_draining:  # else it tries another node
-                await call.database.delete(key, deadline=call.deadline)
-        raise
     except NoSuchLease as error:
         raise Status(Code.UNKNOWN, status_of(error).detail) from None
+    except (asyncio.CancelledError, RaftkvError):
+        with suppress(RaftkvError):
+            await joining
+            if not has_lease:
+                await call.server.database.revoke_lease(lease, deadline=call.deadline)
+            elif call.failure is None and not call.server.traffic.is_draining:  # else it tries another node
+                await _leave(call, query, key)
+        raise
+
+
+async def _leave(call: Call, query: Query, key: bytes) -> None:
+    """NB: not if the key is the first by then. The client may have got the lock through another node."""
+    database = call.server.database
+    if (own := database.item(key)) is not None:
+        is_first = query.start, query.end, Target.CREATE_REVISION, Relation.GREATER, own.create_revision - 1
+        delete = _if_created(key, own.create_revision, _delete(key))
+        await database.etcd.write((Step.TXN, [is_first], [], [delete]), call.deadline)
 
 
 async def _wait_for_turn(call: Call, query: Query, key: bytes) -> Pair:

@@ -14,7 +14,7 @@ from raftkv.api.limits import Limits
 from raftkv.api.logins import Logins, count
 from raftkv.api.response import Traffic
 from raftkv.database import Database
-from raftkv.errors import Outcome, RaftkvError, Unauthenticated
+from raftkv.errors import Outcome, RaftkvError, TooManyRequests, Unauthenticated
 from raftkv.etcd.messages import Fields, Message
 from raftkv.kv.etcd.commands import encode
 from raftkv.logs import get_logger
@@ -24,6 +24,7 @@ logger = get_logger(__name__)
 SERVICES = (keys, watch, leases, members, maintenance, auth, locks)  # they declare the methods
 
 _OVERHEAD_BYTES = 512 << 10  # as in etcd: a request that is too large by less gets a clearer error
+_MAX_STRANGERS, _MAX_STRANGE_BYTES = 100, 16 << 10
 _CHECK_S = 0.5
 _NO_LEADER_MS = 3_000  # as in etcd
 _STATE_TIMEOUT_S = 0.5  # for the users and tokens that a node may not know yet
@@ -53,6 +54,7 @@ class EtcdServer:
         self._accounts = database.accounts
         self._audit = audit
         self._waiting: dict[Call, None] = {}
+        self._strangers: dict[Call, None] = {}  # calls without credentials that wait for their client
         self._timer: asyncio.TimerHandle | None = None
 
     async def run(self, call: Call) -> None:
@@ -74,6 +76,7 @@ class EtcdServer:
         if not (method.waits or method.returns_stream):
             self.traffic.timed("POST", method.grpc_path, began_s)
         self._waiting.pop(call, None)
+        self._strangers.pop(call, None)
         if self._audit is not None:
             self.record(call, outcome if isinstance(outcome, Status) else None)
         call.finish(outcome)
@@ -103,6 +106,8 @@ class EtcdServer:
         return await method.handler(call, request)
 
     async def _receive(self, call: Call) -> Message:
+        if call.method.is_open:
+            self._admit_stranger(call)
         try:
             async with asyncio.timeout(self.limits.max_stall_ms / 1000):
                 request = await call.receive()
@@ -110,7 +115,18 @@ class EtcdServer:
             request = None
         if request is None:
             raise Status(Code.INVALID_ARGUMENT, "raftkv: the request did not arrive completely")
+        self._strangers.pop(call, None)
+        if not call.method.is_open and self.is_outdated(call):
+            await self._find_user(call)
         return request
+
+    def _admit_stranger(self, call: Call) -> None:
+        """They must not use up the byte budget. The oldest one makes room, so that logins stay possible."""
+        self._strangers[call], call.max_message_bytes = None, _MAX_STRANGE_BYTES
+        if len(self._strangers) > _MAX_STRANGERS:
+            oldest = next(iter(self._strangers))
+            del self._strangers[oldest]
+            oldest.abort(TooManyRequests("too many calls without credentials"))
 
     def _check_size(self, size_bytes: int) -> None:
         if size_bytes > self.max_message_bytes:
@@ -153,6 +169,7 @@ class EtcdServer:
             if call.method.handler is not watch.watch:
                 raise
             self.record(call, status_of(error))
+            self._admit_stranger(call)
             await watch.reject(call, status_of(error))
             return False
         return True

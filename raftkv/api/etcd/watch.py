@@ -22,13 +22,15 @@ from raftkv.database.watching import Change, Compacted, Watch
 from raftkv.errors import PermissionDenied, TooManyRequests, Unauthenticated, UserLimit
 from raftkv.etcd.messages import Fields, Message, Protobuf, key_value, size_of
 from raftkv.kv.etcd.commands import Step
-from raftkv.kv.row import item_of
+from raftkv.kv.row import MAX_REVISION, item_of
 
 _NO_WATCH = -1
 _PUT, _DELETE = 0, 1  # types of events, and the filters that leave them out
 _MAX_REVISIONS = 1_000  # in a message
 _MESSAGE_BYTES = 1 << 20  # after so many, the next revision begins another one
 _EVENT_BYTES = 100  # at most, besides keys and values
+_MAX_PULLS = 16  # for one message, after the first
+_SMALL_BYTES = 16 << 10  # of a message that is sent even if the byte budget is used up
 _PAUSE_S = 0.05
 
 
@@ -67,7 +69,10 @@ def _rejection(call: Call, reason: str) -> Fields:
 class _Watched:
     id: int
     watch: Watch
-    request: Message
+    filters: set[int]
+    with_previous: bool
+    with_progress: bool
+    in_fragments: bool
     is_quiet: bool = True  # it had no event since the last heartbeat
 
 
@@ -113,7 +118,7 @@ class _Stream:
                 revision = self._call.database.revision
                 for each in list(self._watches.values()):
                     while each.id in self._watches and each.watch.position < revision:
-                        await self._pull(each)
+                        await self._pull(each, until=revision)
                 await self._call.send({"header": self._call.header(revision), "watch_id": _NO_WATCH})
 
     async def _create(self, request: Message) -> None:
@@ -122,6 +127,8 @@ class _Stream:
             return await call.send(_rejection(call, "mvcc: watcher range is empty"))
         if request.watch_id and request.watch_id in self._watches:
             return await call.send(_rejection(call, "mvcc: duplicate watch ID provided on the WatchStream"))
+        if max(len(key), len(request.range_end) - 1) > call.server.limits.max_key_bytes:
+            return await call.send(_rejection(call, "raftkv: the key is longer than --max-key-bytes"))
         span, first = span_of(key, request.range_end), request.start_revision
         call.operation = Step.RANGE, *span
         try:
@@ -133,7 +140,13 @@ class _Stream:
             call.server.record(call, status_of(error))
             return await call.send(_rejection(call, status_of(error).as_reason))
         call.server.record(call)
-        watched = _Watched(request.watch_id or self._free_id(), opened, request)
+        options = (
+            {_PUT, _DELETE}.intersection(request.filters),
+            request.prev_kv,
+            request.progress_notify,
+            request.fragment,
+        )
+        watched = _Watched(request.watch_id or self._free_id(), opened, *options)
         self._watches[watched.id] = watched
         opened.call_back(partial(self._wake, watched.id))
         await call.send({"header": call.header(), "watch_id": watched.id, "created": True})
@@ -150,13 +163,19 @@ class _Stream:
         watched.watch.close()
         await self._call.send({"header": header, "watch_id": watched.id, "canceled": True, **why})
 
-    async def _pull(self, watched: _Watched, earlier: Sequence[Change] = ()) -> None:
+    async def _pull(
+        self, watched: _Watched, earlier: Sequence[Change] = (), until: int = MAX_REVISION
+    ) -> None:
         call, opened = self._call, watched.watch
         await self._pace.step()
-        while call.server.budget.is_used_up or call.server.is_outdated(call):  # noqa: ASYNC110 - rare
+        while call.server.is_outdated(call):  # noqa: ASYNC110 - the server ends it in a moment
             await asyncio.sleep(_PAUSE_S)
         try:
-            changes, more = opened.pull()
+            changes, more = opened.pull(until)
+            for _ in range(_MAX_PULLS):
+                if more and len(changes) < _MAX_REVISIONS:
+                    later, more = opened.pull(until)
+                    changes += later
         except Compacted as error:
             # The client may watch again from there.
             oldest = error.oldest + (call.database.etcd.last_compacted(opened.start, opened.end) is None)
@@ -165,18 +184,22 @@ class _Stream:
             return await self._cancel(watched, call.header(), cancel_reason=status_of(error).as_reason)
         if more:
             self._wake(watched.id)
-        await self._send(watched, [*earlier, *changes])
+        await self._send(watched, [*earlier, *changes], min(until, opened.position))
         if opened.has_beaten():
             was_quiet, watched.is_quiet = watched.is_quiet, True
-            if was_quiet and watched.request.progress_notify and opened.position == call.database.revision:
+            if was_quiet and watched.with_progress and opened.position == call.database.revision:
                 await call.send({"header": call.header(), "watch_id": watched.id})
         return None
 
-    async def _send(self, watched: _Watched, changes: Sequence[Change]) -> None:
-        """In messages of whole revisions, unless the client accepts fragments."""
-        request = watched.request
-        filters, with_previous = set(request.filters), request.prev_kv
-        max_bytes = self._call.server.limits.max_request_bytes if request.fragment else float("inf")
+    async def _send(self, watched: _Watched, changes: Sequence[Change], position: int) -> None:
+        """In messages of whole revisions, unless the client accepts fragments. They are all up to
+        ``position``.
+        """
+        filters, with_previous, budget = watched.filters, watched.with_previous, self._call.server.budget
+        is_large = sum(len(old or b"") + len(new or b"") for *_, old, new in changes) > _SMALL_BYTES
+        while is_large and budget.is_used_up:  # noqa: ASYNC110 - rare
+            await asyncio.sleep(_PAUSE_S)
+        max_bytes = self._call.server.limits.max_request_bytes if watched.in_fragments else float("inf")
         events: list[Fields] = []
         last = revisions = size_bytes = 0
         for revision, key, old, new in changes:
@@ -186,7 +209,9 @@ class _Stream:
             more_bytes = size_of(event) + _EVENT_BYTES
             is_full = revision != last and (revisions == _MAX_REVISIONS or size_bytes >= _MESSAGE_BYTES)
             if is_full or (events and size_bytes + more_bytes > max_bytes):
-                await self._send_events(watched, events, is_fragment=revision == last)
+                await self._send_events(
+                    watched, events, last * (revisions < _MAX_REVISIONS), is_fragment=revision == last
+                )
                 events, revisions, size_bytes = [], 0, 0
             self._call.count(1, more_bytes)
             events.append(event)
@@ -194,12 +219,22 @@ class _Stream:
             if self._pace.is_due:
                 await self._pace.step()
         if events:
-            await self._send_events(watched, events, is_fragment=False)
+            await self._send_events(watched, events, position, is_fragment=False)
 
-    async def _send_events(self, watched: _Watched, events: list[Fields], *, is_fragment: bool) -> None:
+    async def _send_events(
+        self, watched: _Watched, events: list[Fields], revision: int, *, is_fragment: bool
+    ) -> None:
+        """``revision``: for the header; 0: the current one. NB: npm's etcd3 resumes after it. So it is only
+        ahead of what was sent where etcd's is, too: after a message with a thousand revisions.
+        """
         watched.is_quiet, call = False, self._call
         await call.send(
-            {"header": call.header(), "watch_id": watched.id, "fragment": is_fragment, "events": events}
+            {
+                "header": call.header(revision),
+                "watch_id": watched.id,
+                "fragment": is_fragment,
+                "events": events,
+            }
         )
 
 

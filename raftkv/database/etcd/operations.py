@@ -13,7 +13,7 @@ from raftkv.database.large_requests import Pace
 from raftkv.database.permissions import Action
 from raftkv.database.rejections import rejection
 from raftkv.database.sessions import Session
-from raftkv.errors import CrossShard, Outcome, RaftkvError, TooCostly
+from raftkv.errors import CrossShard, Outcome, RaftkvError, TooCostly, TooLarge
 from raftkv.kv.etcd.commands import Operation, Step, encode
 from raftkv.kv.etcd.execution import SHARDED
 from raftkv.kv.etcd.ranges import Pair, Query, Selection
@@ -140,14 +140,19 @@ class EtcdOperations:
 
     async def delete(self, operation: Operation, deadline: float, hold: Hold) -> EtcdResult:
         """A DELETE. If it is too costly for one revision, it takes several."""
-        with suppress(TooCostly):
+        with suppress(TooCostly, TooLarge):
             whole: EtcdResult = await self.write(operation, deadline)
             return whole
         items: list[Pair] = []
-        count, now = 0, asyncio.get_running_loop().time
+        count, limit, now = 0, MAX_DELETED, asyncio.get_running_loop().time
         try:
             while True:
-                page: EtcdResult = await self.write([*operation[:-1], MAX_DELETED], now() + _MAX_PAGE_S)
+                try:
+                    page: EtcdResult = await self.write([*operation[:-1], limit], now() + _MAX_PAGE_S)
+                except TooLarge:  # to return their values
+                    if limit := limit // 2:
+                        continue
+                    raise
                 count += page.count
                 hold(len(page.items), sum(len(item.value) for _, item in page.items))
                 items += page.items

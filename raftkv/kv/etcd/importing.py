@@ -141,6 +141,7 @@ def _add_changes(
                     raise ValueError("its row has another revision")
     except (ValueError, TypeError) as error:
         raise malformed(f"not a change: {error}") from None
+    store.late_changes += bool(revisions and revisions[0] <= store.revision)
     store.revision = max(store.revision, last)
     former = store.adopt(zip(keys, rows, strict=True))
     changes = zip(revisions, keys, former, rows, strict=True)
