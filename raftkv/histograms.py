@@ -1,4 +1,4 @@
-"""Histograms and counters of a node, for ``/metrics``. Pure: the callers measure the time.
+"""Histograms and counters of a node, for ``/metrics``. The callers measure the time.
 
 A histogram is like one of Prometheus' client library, but takes a tenth of the time per observation, because
 it is used on the hot path. Most values are observed once per batch, turn or fsync. Only requests that aren't
@@ -11,6 +11,8 @@ from bisect import bisect_left
 from collections import defaultdict
 from collections.abc import Iterable
 from dataclasses import dataclass, field
+
+from raftkv.timeline import Timeline
 
 _SECONDS = (0.0001, 0.00025, 0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0)
 _COMMANDS = (1, 2, 5, 10, 20, 50, 100, 200, 500, 1_000)
@@ -72,3 +74,4 @@ class NodeHistograms:
     """Elections that this node started."""
     leader_changes: int = 0
     """Leader changes that this node observed."""
+    timeline: Timeline = field(default_factory=Timeline)

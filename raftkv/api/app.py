@@ -19,6 +19,7 @@ from aiohttp.abc import AbstractStreamWriter
 
 from raftkv.api import (
     cluster,
+    dashboard,
     elections,
     groups,
     imports,
@@ -53,7 +54,16 @@ from raftkv.api.response import EXTRA_HEADERS, Response, Traffic
 from raftkv.api.routes import Match, Route, Router, Routes, json_only
 from raftkv.consensus.types import NodeId
 from raftkv.database import Database
-from raftkv.errors import BadRequest, MethodNotAllowed, NoQuorum, NotFound, Outcome, RaftkvError, ShuttingDown
+from raftkv.errors import (
+    BadRequest,
+    MethodNotAllowed,
+    NoQuorum,
+    NotFound,
+    Outcome,
+    RaftkvError,
+    ShuttingDown,
+    Unauthenticated,
+)
 from raftkv.logs import get_logger
 
 if TYPE_CHECKING:
@@ -87,7 +97,7 @@ def _encoded_document() -> bytes:
 
 _MODULES = (
     *(kv, pages, watch, txn, leases, locks, elections, services, terraform, imports),
-    *(cluster, members, metrics, snapshot, users, roles, tokens, shards, groups),
+    *(cluster, members, metrics, snapshot, users, roles, tokens, shards, groups, dashboard),
 )
 ROUTES = [*routes.all, *(route for module in _MODULES for route in module.routes.all)]
 
@@ -190,6 +200,10 @@ class Dispatcher:
                 return await self._options(http, match)
             return await self._call(http, http.method, match)
         except RaftkvError as error:
+            if isinstance(error, Unauthenticated) and "X-Requested-With" in http.headers:
+                error.headers["WWW-Authenticate"] = (
+                    'Bearer realm="raftkv"'  # for Basic, browsers open a dialog
+                )
             return _closed_if_body_may_follow(http, self.traffic.failed(error, http.method, http.path))
         except (asyncio.CancelledError, ConnectionError):
             raise  # the client is gone
@@ -274,7 +288,9 @@ class Dispatcher:
 
 
 def _not_found(http: web.BaseRequest) -> NotFound:
-    return NotFound(f"there is nothing at {http.rel_url.raw_path}; /openapi.json lists all paths")
+    return NotFound(
+        f"there is nothing at {http.rel_url.raw_path}; /openapi.json lists all paths; /ui is the dashboard"
+    )
 
 
 def _closed_if_body_may_follow(http: web.BaseRequest, response: Response) -> Response:

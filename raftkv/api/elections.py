@@ -14,12 +14,15 @@ from raftkv.api.locks import (
     FENCING_TOKEN,
     HOLDER,
     HOLDER_LEASE,
+    ONLY,
     PLACE,
     RELEASED,
     WAIT,
     acquire,
     holder_fields,
+    list_queues,
     queue_schema,
+    queues_schema,
     release,
     respond_with_place,
     show_queue,
@@ -34,6 +37,12 @@ from raftkv.errors import BadRequest, NotHolder
 from raftkv.kv.places import ELECTION, Queue
 
 routes = Routes("elections")
+
+
+@routes.add("GET /v1/elections", ONLY, *READ, returns=structured("The elections", queues_schema("elections")))
+async def list_elections(request: Request) -> Response:
+    """List the elections, each with its leader and the other candidates in order."""
+    return await list_queues(request, ELECTION, "elections")
 
 
 @routes.add(

@@ -4,7 +4,7 @@
 requests. So no client mixes two clusters, even if its endpoints belong to another one now: a new cluster, or
 a restored copy.
 
-**Web pages.** Browsers may only send requests for the node's own pages, and for sites that are allowed.
+**Web pages.** Browsers may only send requests for the members' own pages, and for sites that are allowed.
 
 A page can send requests to every address that the browser's machine can reach, also in a private network. Two
 checks prevent that foreign sites use a cluster:
@@ -30,7 +30,8 @@ from aiohttp.http import RawRequestMessage
 from multidict import MultiMapping
 
 from raftkv.api.response import Headers, Response
-from raftkv.database import Database
+from raftkv.dashboard import origins_of
+from raftkv.database import Database, Service
 from raftkv.errors import BadRequest, CrossSite, UnknownHost, WrongCluster
 from raftkv.known_cluster import HEADER
 
@@ -70,7 +71,9 @@ class Guard:
         # In an absolute target, the host counts, whatever the header says (RFC 9112 section 3.2.2).
         host = url.raw_authority if url.absolute else hosts[0] if hosts else ""
         self._check_host(host)
-        if _is_cross_site(headers, host) and not self._is_allowed(headers.get("Origin")):
+        if _is_cross_site(headers, host) and not (
+            self._is_allowed(headers.get("Origin")) or _is_link(message)
+        ):
             raise _cross_site(headers.get("Origin"))
         service = self._service
         known = headers.get(HEADER, service.cluster_id)
@@ -98,7 +101,8 @@ class Guard:
             )
 
     def _is_allowed(self, origin: str | None) -> bool:
-        return ANY in self._origins or (origin is not None and origin.lower() in self._origins)
+        origin = (origin or "").lower()
+        return ANY in self._origins or origin in self._origins or origin in member_origins(self._service)
 
     def cors_headers(self, headers: MultiMapping[str]) -> Headers:
         """The headers that let an allowed page read the response; {} for others."""
@@ -121,6 +125,21 @@ class Guard:
         if "Access-Control-Request-Private-Network" in headers:
             allowed["Access-Control-Allow-Private-Network"] = "true"
         return Response(allowed if self._is_allowed(headers.get("Origin")) else {})
+
+
+def member_origins(service: Service) -> set[str]:
+    """Those of the members' dashboards."""
+    return _origins_of((service.client_url(service.node_id), *(peer.client_url for peer in service.peers())))
+
+
+_origins_of = lru_cache(maxsize=8)(origins_of)
+
+
+def _is_link(message: RawRequestMessage) -> bool:
+    """Whether a person opens the dashboard, which changes nothing until they tell it to."""
+    is_window = message.headers.get("Sec-Fetch-Dest", "document") == "document"
+    is_opened = message.method == "GET" and message.headers.get("Sec-Fetch-Mode") == "navigate"
+    return is_window and is_opened and message.url.raw_path in ("/ui", "/ui/")
 
 
 def is_of_page(headers: MultiMapping[str]) -> bool:

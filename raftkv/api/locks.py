@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from operator import attrgetter
 from typing import Any
 
 from raftkv.api.form import Fields, bytes_of
@@ -11,9 +12,11 @@ from raftkv.api.parameters import (
     MAX_REVISION,
     READ,
     WRITE,
+    Parameter,
     duration,
     integer,
     lease_id,
+    parse_name,
     ttl_ms,
 )
 from raftkv.api.request import Request
@@ -21,17 +24,19 @@ from raftkv.api.response import Response
 from raftkv.api.routes import Routes, fields, structured
 from raftkv.api.schema import (
     DELETED,
+    FLAG,
     LEASE_FIELD,
     NAME_FIELD,
     TTL_FIELD,
     Schema,
+    array,
     component,
     number,
     or_null,
     record,
     text,
 )
-from raftkv.database import Candidate
+from raftkv.database import Candidate, prefix_end
 from raftkv.errors import BadRequest, LockHeld, NoSuchLease, TooManyLeases
 from raftkv.kv.places import LOCK, Place, Queue
 
@@ -46,6 +51,17 @@ WAIT = duration(
 )
 HOLDER_LEASE = lease_id("lease", None, "The holder's lease", component="HolderLease")
 FENCING_TOKEN = integer("fencing_token", 1, MAX_REVISION, None, "The holder's fencing token")
+ONLY: Parameter[bytes | None] = Parameter(
+    "name",
+    "List only this one",
+    LOCK_NAME.schema,
+    parse_name,
+    None,
+    errors=LOCK_NAME.errors,
+    component="OnlyName",
+)
+_MAX_PLACES = 1_000
+_TOKEN = attrgetter("token")
 
 LEASE_OR_TTL: Schema = {"oneOf": [{"required": ["lease"]}, {"required": ["ttl"]}]}
 _CANDIDATE = record(optional={"ttl": TTL_FIELD, "lease": LEASE_FIELD}, optional_data={"value": text()})
@@ -62,6 +78,20 @@ def queue_schema(holder: str) -> Schema:
     return record(
         {holder: or_null(HOLDER), "waiters": number(), "revision": number()}, data={"name": NAME_FIELD}
     )
+
+
+def queues_schema(plural: str) -> Schema:
+    each = record({"queue": array(HOLDER)}, data={"name": NAME_FIELD})
+    return record({plural: array(each), "more": FLAG, "revision": number()})
+
+
+@routes.add("GET /v1/locks", ONLY, *READ, returns=structured("The locks", queues_schema("locks")))
+async def list_locks(request: Request) -> Response:
+    """List the locks that are held, each with its holder and its waiters in order.
+
+    `more`: there are too many for one response. Ask for the others by `name`.
+    """
+    return await list_queues(request, LOCK, "locks")
 
 
 @routes.add(
@@ -110,6 +140,29 @@ async def show_queue(request: Request, queue: Queue, holder: str) -> Response:
             "revision": request.database.revision,
         }
     )
+
+
+async def list_queues(request: Request, kind: bytes, plural: str) -> Response:
+    await request.refresh()
+    database, fields, more = request.database, request.form.fields, False
+    queues: dict[bytes, list[Place]] = {}
+    if (only := request[ONLY]) is None:
+        page = await database.view(kind, prefix_end(kind)).page(_MAX_PLACES)
+        for key, item in page.items:
+            place = Place(key, item.lease, item.create_revision, item.mod_revision, item.value)
+            queues.setdefault(key[len(kind) :].partition(b"\0")[0], []).append(place)
+        if (more := page.rest is not None) and queues:
+            queues.popitem()  # its holder may be on the next page
+    elif places := database.queues.places(Queue(kind, only)):
+        queues[only], more = places[:_MAX_PLACES], len(places) > _MAX_PLACES
+    listed = [
+        {
+            **fields("name", name),
+            "queue": [holder_fields(each, fields) for each in sorted(places, key=_TOKEN)],
+        }
+        for name, places in queues.items()
+    ]
+    return request.respond({plural: listed, "more": more, "revision": database.revision})
 
 
 async def acquire(request: Request, queue: Queue) -> Response:

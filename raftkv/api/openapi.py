@@ -45,7 +45,7 @@ A replicated key-value store. Any node accepts any request.
 applied or may still be. Unknown query parameters are errors.
 
 **Credentials.** If the cluster requires them, send a token or a user's password with each request, or use a
-client certificate. Only `/livez` and `/readyz` need none.
+client certificate. Only `/livez`, `/readyz` and the files of `/ui` need none.
 
 **Clusters.** Each response has the cluster's id in `Raftkv-Cluster`. If a request has this header, nodes of
 other clusters reject it with 421.

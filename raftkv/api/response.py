@@ -309,7 +309,7 @@ def problem(error: RaftkvError) -> Response:
         headers["Retry-After"] = str(-(-error.retry_after_ms // 1000))
     body |= error.extra
     if error.status == HTTPStatus.UNAUTHORIZED:
-        headers["WWW-Authenticate"] = CHALLENGE
+        headers.setdefault("WWW-Authenticate", CHALLENGE)
     if isinstance(error, ShardMoved):
         headers[MOVED] = "true"
     if allow := error.extra.get("allow"):

@@ -11,7 +11,7 @@ Rules:
 from __future__ import annotations
 
 from bisect import bisect_right
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from enum import StrEnum
 from typing import NamedTuple
 
@@ -57,6 +57,9 @@ class KeySet:
     def __bool__(self) -> bool:
         return bool(self._starts)
 
+    def __iter__(self) -> Iterator[tuple[bytes, bytes | None]]:
+        return zip(self._starts, self._ends, strict=True)
+
     def __contains__(self, key: bytes) -> bool:
         at = bisect_right(self._starts, key) - 1
         return at >= 0 and ((end := self._ends[at]) is None or key < end)
@@ -85,6 +88,10 @@ class Access:
     def has_any(self, action: Action) -> bool:
         """Whether ``action`` is permitted on any key."""
         return self.is_admin or bool(self._keys[action])
+
+    def ranges(self, action: Action) -> Iterable[tuple[bytes, bytes | None]]:
+        """The keys on which ``action`` is permitted."""
+        return [(FIRST_KEY, None)] if self.is_admin else self._keys[action]
 
     def permits_key(self, action: Action, key: bytes) -> bool:
         if self.is_admin or (key and key[0] and key in self._keys[action]):

@@ -150,6 +150,10 @@ class Service(Protocol):
         """This node's state, as ``GET /v1/status`` returns it (JSON types only)."""
         ...
 
+    def brief_status(self) -> dict[str, Any]:
+        """The part of ``status`` that the dashboard shows."""
+        ...
+
     def peers(self) -> Sequence[PeerView]:
         """The other members, sorted by id."""
         ...

@@ -52,6 +52,10 @@ class UserService:
         self._session.require_role()
         return self._all.status()
 
+    def brief_status(self) -> dict[str, Any]:
+        self._session.require_role()
+        return self._all.brief_status()
+
     def peers(self) -> Sequence[PeerView]:
         self._session.require_role()
         return self._all.peers()

@@ -4,7 +4,7 @@ Only reads the replica.
 
 from __future__ import annotations
 
-from raftkv.consensus.roles import Candidate, Follower, Leader, PreCandidate, Role
+from raftkv.consensus.roles import Candidate, Follower, Leader, PreCandidate, Role, Transfer
 from raftkv.histograms import NodeHistograms
 from raftkv.logs import get_logger
 from raftkv.replica.replica import Replica
@@ -31,24 +31,35 @@ class Observer:
         self._node = replica.node
         self._seen = ("follower", self._node.current_term, self._node.leader)
         self._unfit = ""
+        self._transfer: Transfer | None = None  # the last one
         self._lag_warned_ms = 0.0
         self._unsafe_lag_ms = self._node.timing.election_timeout_min_ms / 3
 
     def turn(self) -> None:
         node = self._node
+        transfer = node.role.transfer if isinstance(node.role, Leader) else None
+        if transfer is not None and transfer is not self._transfer:
+            self._transfer = transfer
+            self._histograms.timeline.add("transfer", node.current_term, transfer.target)
         now = (role_name(node.role), node.current_term, node.leader)
         if now == self._seen:
             return
         (old_role, old_term, old_leader), self._seen = self._seen, now
         role, term, leader = now
+        timeline = self._histograms.timeline
+        if old_role == "leader":
+            timeline.add("stepped_down", old_term)
         if term != old_term and role in ("candidate", "leader"):
             self._histograms.elections += 1
+            timeline.add("candidate", term)
         if leader is not None and leader != old_leader:
             self._histograms.leader_changes += 1
         if role != old_role:
             logger.info("Role changed", role=role, was=old_role, term=term, last_index=node.log.last_index)
         if leader != old_leader or (leader is not None and term != old_term):
             logger.info("New leader" if leader else "Leader lost", leader=leader or old_leader, term=term)
+            if leader is not None:
+                timeline.add("elected" if role == "leader" else "follows", term, leader)
 
     def _look_at_fitness(self) -> None:
         unfit = self._node.unfit

@@ -119,12 +119,12 @@ class NodeRuntime:
             ),
             PeerEvents(
                 on_envelopes=self._on_envelopes,
-                on_peer_lost=lambda peer: self._driver.on_peer_lost(peer),
+                on_peer_lost=self._on_peer_lost,
                 on_offer=lambda sender, offer: self._snapshots.receiver.offered(sender, offer),
                 on_question=self._on_question,
                 acknowledged=lambda node: self._rejection.acknowledged(node),
                 last_index=lambda: log.last_index,
-                on_bulk_up=lambda peer: self._driver.on_bulk_link_up(peer),
+                on_bulk_up=self._on_bulk_link_up,
             ),
         )
 
@@ -180,7 +180,8 @@ class NodeRuntime:
             self._driver.start()
             await front_end.open()
             on_open()
-            logger.info("Node started", url=self._config.client_url, peers=str(self._config.peer_listen))
+            url = self._config.client_url
+            logger.info("Node started", url=url, dashboard=f"{url}/ui", peers=str(self._config.peer_listen))
             if self._config.is_hidden:
                 logger.warning(
                     "Clients on other machines can't use the advertised URL: set --advertise",
@@ -210,6 +211,7 @@ class NodeRuntime:
         while True:
             try:
                 self._network.publish(self.service.summary())
+                self._note_links()
                 self._members.check()
                 self._rejection.check()
                 self._comparison.compare(self._network.views())
@@ -312,6 +314,17 @@ class NodeRuntime:
 
     def _on_envelopes(self, envelopes: Sequence[Envelope]) -> None:
         self._driver.on_envelopes(envelopes)
+
+    def _on_peer_lost(self, peer: NodeId) -> None:
+        self._note_links()
+        self._driver.on_peer_lost(peer)
+
+    def _on_bulk_link_up(self, peer: NodeId) -> None:
+        self._note_links()
+        self._driver.on_bulk_link_up(peer)
+
+    def _note_links(self) -> None:
+        self.histograms.timeline.note_links([peer.node for peer in self._network.views() if peer.connected])
 
     def _on_turn(self, ready: Ready) -> None:
         self._members.after_turn(ready)

@@ -117,24 +117,32 @@ class NodeService:
             **committed_members(node),
         }
 
+    def brief_status(self) -> dict[str, Any]:
+        node, fsync_ms = self._replica.node, self._core.disk.statistics().last_fsync_s * 1000
+        return {
+            **self.summary(),
+            "consensus": self._config.consensus,
+            "alarm": self._comparison.alarm,
+            "cluster_id": self.cluster_id,
+            "members": list(node.membership.members),
+            "voters": list(node.membership.voters),
+            "outgoing": list(node.membership.outgoing),
+            "fsync_ms": round(fsync_ms, 2),
+            "disk_slow": fsync_ms > self._config.slow_fsync_ms,
+        }
+
     def status(self) -> dict[str, Any]:
         node = self._replica.node
         leader = self.leader
         staleness_ms, certificates = self.staleness_ms(), self._core.certificates
         status = {
-            **self.summary(),
-            "consensus": self._config.consensus,
-            "alarm": self._comparison.alarm,
+            **self.brief_status(),
             "certificate_expires_s": None if certificates is None else certificates.current.expires_s,
-            "cluster_id": self.cluster_id,
             "previous_cluster_ids": list(self.previous_cluster_ids),
             "rejected_by": self._rejection.rejected_by,
             "url": self._config.client_url,
             "peer_address": node.membership.address(self.node_id) or self._config.peer_address,
             "leader_url": None if leader is None else self.client_url(leader),
-            "members": list(node.membership.members),
-            "voters": list(node.membership.voters),
-            "outgoing": list(node.membership.outgoing),
             "learners": [each.node for each in node.membership.learners],
             "keys": len(self._machine.store),
             "staleness_ms": None if staleness_ms is None else round(staleness_ms),

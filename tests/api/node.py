@@ -191,6 +191,8 @@ class FakeService:
     def status(self) -> dict[str, Any]:
         return self.status_report
 
+    brief_status = status
+
     def peers(self) -> Sequence[PeerView]:
         return self.peer_views
 

@@ -54,6 +54,8 @@ ROWS: Mapping[str, Row] = {
     "DELETE /v1/leases/{id}": Row("writer everywhere"),
     "POST /v1/leases/{id}/keepalive": Row("writer everywhere"),
     # -- NAME is k
+    "GET /v1/locks": Row("everywhere"),
+    "GET /v1/elections": Row("reader watcher everywhere", "/v1/elections?name=k"),
     "GET /v1/locks/{name}": Row("reader watcher everywhere"),
     "POST /v1/locks/{name}": Row("writer everywhere", body=TTL),
     "DELETE /v1/locks/{name}": Row("writer everywhere", "/v1/locks/k?lease=1"),
@@ -76,6 +78,9 @@ ROWS: Mapping[str, Row] = {
     "POST /v1/import": Row("", body=msgpack.packb([1, 1, 6]), status=409),
     "GET /livez": Row("open"),
     "GET /readyz": Row("open"),
+    "GET /ui": Row("open"),
+    "GET /ui/{file}": Row("open", "/ui/style.css"),
+    "GET /v1/overview": Row(ANYONE),
     "GET /metrics": Row(ANYONE),
     "GET /openapi.json": Row(ANYONE),
     "GET /v1/status": Row(ANYONE),
@@ -156,7 +161,12 @@ def prepare(node: RestNode, route: str = "") -> int:
 
 def test_every_route_has_a_row() -> None:
     assert {route.name for route in ROUTES} == set(ROWS)
-    assert {route.name for route in ROUTES if route.is_open} == {"GET /livez", "GET /readyz"}
+    assert {route.name for route in ROUTES if route.is_open} == {
+        "GET /livez",
+        "GET /readyz",
+        "GET /ui",
+        "GET /ui/{file}",
+    }
 
 
 @pytest.mark.parametrize("route", ROWS)

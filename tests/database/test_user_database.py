@@ -67,6 +67,7 @@ QUEUES: dict[str, Any] = {
 SERVICE: dict[str, Any] = {
     "backup": (),
     "barrier": None,
+    "brief_status": (),
     "change_members": (Remove(NodeId("n2")), {"force": False, **SOON}),
     "client_url": None,
     "cluster_id": None,

@@ -1,0 +1,54 @@
+"""The files of the web page that nodes and the playground serve (docs/dashboard.md). They contain no data:
+the page gets that from the REST API, with its user's credentials.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable
+from functools import cache
+from pathlib import Path
+from secrets import token_urlsafe
+
+File = tuple[dict[str, str], bytes]
+"""Headers and content."""
+
+_STATIC = Path(__file__).with_name("static")
+_TYPES = {".js": "text/javascript", ".css": "text/css", ".svg": "image/svg+xml"}
+_HEADERS = {"Cache-Control": "no-cache", "X-Content-Type-Options": "nosniff", "X-Frame-Options": "DENY"}
+_URL = re.compile(r"(https?)://([a-z0-9._-]+|\[[0-9a-f:]+\])(:[0-9]+)?(?:/.*)?")
+_LOOPBACK = ("localhost", "127.0.0.1")
+
+
+def origins_of(urls: Iterable[str | None]) -> set[str]:
+    """As browsers write them. localhost and 127.0.0.1 count as the same host."""
+    found = set()
+    for match in filter(None, (_URL.fullmatch(url.lower()) for url in urls if url)):
+        scheme, host, port = match.groups("")
+        port = "" if (scheme, port) in (("http", ":80"), ("https", ":443")) else port
+        found |= {f"{scheme}://{each}{port}" for each in (_LOOPBACK if host in _LOOPBACK else [host])}
+    return found
+
+
+def page(origins: Iterable[str], script: str = "dashboard.js") -> File:
+    """``origins``: that it may send requests to, besides its own. ``script``: the first module."""
+    # NB: not script-src 'self'. Any client can store a script as a value, which has the same origin.
+    nonce = token_urlsafe(16)
+    policy = (
+        f"default-src 'none'; script-src 'nonce-{nonce}'; style-src 'nonce-{nonce}'; img-src 'self'; "
+        f"connect-src 'self' {' '.join(sorted(origins))}; base-uri 'none'; form-action 'none'; "
+        "frame-ancestors 'none'"
+    )
+    headers = {"Content-Type": "text/html; charset=utf-8", "Content-Security-Policy": policy}
+    return _HEADERS | headers, _files()["index.html"].decode().format(nonce=nonce, script=script).encode()
+
+
+def file(name: str) -> File | None:
+    """One that the page uses; None if there is none of this name."""
+    content, kind = _files().get(name), _TYPES.get(Path(name).suffix)
+    return (_HEADERS | {"Content-Type": f"{kind}; charset=utf-8"}, content) if content and kind else None
+
+
+@cache
+def _files() -> dict[str, bytes]:
+    return {path.name: path.read_bytes() for path in _STATIC.iterdir()}

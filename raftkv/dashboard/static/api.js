@@ -1,0 +1,77 @@
+// Requests to the cluster: to a node that works, and to the next one if that is safe.
+
+import { queryOf } from "./bytes.js";
+import { notice, number, sleep } from "./dom.js";
+import { Failure, parse, send } from "./http.js";
+import { cluster } from "./model.js";
+
+export async function request(path, query = {}, options = {}) {
+  let failure = new Failure({ detail: "No node is known" });
+  for (const url of cluster.urls) {
+    try {
+      return await send(`${url}${path}?${queryOf(query)}`, options);
+    } catch (error) {
+      const hasLeft = !error.status || error.code === "shutting_down";
+      if (failure.outcome !== "unknown" || (error.status >= 400 && error.status < 500)) failure = error;
+      if (!hasLeft || (error.outcome === "unknown" && !options.headers?.["Idempotency-Key"])) break;
+    }
+  }
+  throw failure;
+}
+
+/** A document. Without a quorum, it is what one node has: see `staleness`. */
+export async function read(path, query = {}) {
+  const stale = () => request(path, { ...query, consistency: "stale" });
+  const current = () => request(path, { ...query, timeout: "2s" }, { timeout: 3000 });
+  const response = await (cluster.spare < 0
+    ? stale()
+    : current().catch((error) => (error.status >= 503 ? stale() : Promise.reject(error))));
+  const [node, age] = ["Node", "Staleness-Ms"].map((name) => response.headers.get(`Raftkv-${name}`));
+  return { ...parse(await response.text()), stale: age && { node, age } };
+}
+
+export const staleness = ({ stale }) =>
+  stale &&
+  notice(
+    "warn",
+    `Stale: this is the copy of ${stale.node}, which last heard from a leader ${number(stale.age / 1000)} s ago.`,
+  );
+
+/** Changes a key, once, even if a node fails meanwhile. */
+export async function write(method, path, query, { body, headers } = {}) {
+  const once = {
+    ...headers,
+    "Idempotency-Key": `ui-${crypto.getRandomValues(new Uint32Array(4)).join("-")}`,
+  };
+  return (await request(path, query, { method, body, headers: once })).json();
+}
+
+/** Passes on lists of events until `signal` aborts. It resumes on another node without losing any. */
+export async function watch(prefix, signal, onEvents) {
+  const headers = { Accept: "application/x-ndjson" };
+  while (!signal.aborted) {
+    const moved = new AbortController();
+    const [url] = cluster.urls;
+    const checking = setInterval(() => cluster.urls[0] === url || moved.abort(), 500);
+    try {
+      const response = await request(
+        "/v1/watch",
+        { prefix },
+        { headers, signal: AbortSignal.any([signal, moved.signal]) },
+      );
+      const reader = response.body.pipeThrough(new TextDecoderStream()).getReader();
+      for (let rest = "", piece; !(piece = await reader.read()).done;) {
+        const lines = (rest + piece.value).split("\n");
+        rest = lines.pop();
+        const events = lines.map(parse);
+        for (const { id } of events) if (id) headers["Last-Event-ID"] = id;
+        onEvents(events.filter(({ event }) => event === "put" || event === "delete"));
+      }
+    } catch (error) {
+      if (error.status >= 400 && error.status < 500) throw error;
+    } finally {
+      clearInterval(checking);
+    }
+    await sleep(300);
+  }
+}

@@ -1,0 +1,153 @@
+// The view of the cluster. The playground shows its parts, too.
+
+import { badge, card, columns, counted, h, number, quiet, scrolling, table, update } from "./dom.js";
+import { chart, network, ring, toneOf } from "./drawings.js";
+import { SAMPLES, cluster, follow } from "./model.js";
+
+const CLOCK = new Intl.DateTimeFormat("en-GB", {
+  hour: "2-digit",
+  minute: "2-digit",
+  second: "2-digit",
+  fractionalSecondDigits: 3,
+});
+const EVENTS = {
+  candidate: ({ node, term }) => ["warn", `${node} asks for votes in term ${term}`],
+  elected: ({ node, term }) => ["good", `${node} is elected leader of term ${term}`],
+  follows: ({ node, peer, term }) => ["", `${node} follows ${peer} in term ${term}`],
+  transfer: ({ node, peer }) => ["learner", `${node} transfers leadership to ${peer}`],
+  stepped_down: ({ node }) => ["warn", `${node} is no longer the leader`],
+  link_down: ({ node, peer }) => ["bad", `${node} lost the link to ${peer}`],
+  link_up: ({ node, peer }) => ["finished", `${node} connected to ${peer}`],
+};
+
+export function clusterView(place, signal) {
+  follow(signal, () => update(place, columns(picture(), timeline()), nodeTable(), charts(), shards()));
+}
+
+/** `states` by node, and `cuts` as [from, to]: what only the playground knows. */
+export function picture(states = {}, cuts = []) {
+  const up = cluster.nodes.filter((node) => node.isUp);
+  const links = up.flatMap(({ name: to, unheard, leader }) =>
+    cluster.nodes
+      .filter(({ name }) => name !== to)
+      .map(({ name: from }) => {
+        const isBroken = unheard.includes(from) || cuts.some((cut) => cut[0] === from && cut[1] === to);
+        return { from, to, tone: isBroken ? "bad" : leader === from ? "good" : "idle" };
+      }),
+  );
+  const nodes = cluster.nodes.map(({ name, state, term, isUp }) => ({
+    name,
+    state: states[name] || state,
+    detail: isUp && `term ${term}`,
+  }));
+  return card(
+    "Cluster",
+    network(nodes, links),
+    quiet("Solid arrow: from a leader to its follower. Dotted arrow: nothing arrives."),
+  );
+}
+
+export function timeline() {
+  // What several nodes notice at about the same time is one line.
+  const lines = [];
+  for (const event of cluster.events.filter(({ kind }) => kind in EVENTS)) {
+    const isSame = (line) =>
+      ["kind", "peer", "term"].every((name) => line[name] === event[name]) && line.at - event.at < 1000;
+    const line = event.peer && lines.slice(-20).find(isSame);
+    if (line) line.nodes.add(event.node);
+    else lines.push({ ...event, nodes: new Set([event.node]) });
+  }
+  const items = lines.map((line) => {
+    const [tone, text] = EVENTS[line.kind]({ ...line, node: [...line.nodes].sort().join(", ") });
+    const day = Date.now() - line.at > 12 * 3_600_000 && `${new Date(line.at).toLocaleDateString()} `;
+    return h(
+      "li",
+      { class: tone },
+      h("time", {}, day, CLOCK.format(line.at)),
+      " ",
+      line.nodes.size > 1 ? text.replace(" follows ", " follow ") : text,
+    );
+  });
+  return card("Timeline", scrolling("Events, newest first", h("ol", { class: "timeline" }, items)));
+}
+
+export function nodeTable() {
+  const heads = [
+    "Node",
+    "Role",
+    "Follows",
+    "Term",
+    "Commit index",
+    "Applied index",
+    "Lag",
+    "Disk",
+    "Links",
+    "Data",
+  ];
+  const rows = cluster.nodes.map((node) => [
+    [h("strong", {}, node.name), " ", h("small", {}, node.consensus)],
+    badge(node.state, node.state.replace("pre_candidate", "pre-vote")),
+    !node.isUp || node.leader === node.name ? "–" : (node.leader ?? "no leader"),
+    ...[node.term, node.commit_index, node.last_applied, node.lag].map((value) => number(value)),
+    node.isUp ? disk(node) : "–",
+    !node.isUp || node.via
+      ? "–"
+      : node.unheard.length
+        ? badge("bad", `lost ${node.unheard.join(", ")}`)
+        : "ok",
+    freshness(node),
+  ]);
+  return card("Nodes", table("Nodes", heads, rows));
+}
+
+function disk({ disk_full, disk_slow, fsync_ms }) {
+  if (disk_full) return badge("bad", "full");
+  const sync = fsync_ms ? `, sync ${number(fsync_ms, 1)} ms` : "";
+  return disk_slow ? badge("warn", `slow${sync}`) : sync ? `ok${sync}` : "has space";
+}
+
+function freshness({ isUp, via, at }) {
+  if (isUp) return via ? `reported by ${via}` : "live";
+  return badge("warn", at ? `stale, ${number((Date.now() - at) / 1000)} s old` : "none");
+}
+
+export function charts() {
+  function of(title, name, unit, digits) {
+    const last = cluster.samples.at(-1);
+    const span = Math.max(15_000, last?.at - cluster.samples[0]?.at || 0);
+    const points = cluster.samples
+      .filter((each) => each[name] !== null)
+      .map((each) => [1 - (last.at - each.at) / span, each[name]]);
+    const peak = `Peak in the last ${SAMPLES / 60} minutes: ${number(Math.max(0, ...points.map(([, value]) => value)), digits)}${unit}`;
+    return card(
+      title,
+      h("div", { class: "figure" }, number(last?.[name], digits), unit),
+      chart(title, points),
+      quiet(peak),
+    );
+  }
+  return columns(of("Writes per second", "writes", "", 0), of("Mean latency of writes", "latency", " ms", 1));
+}
+
+export function shards() {
+  if (!cluster.shards) return null;
+  const groups = cluster.shards.groups.map(({ name, shards, urls, leaves }, index) => [
+    badge(toneOf(index), name),
+    `${shards}${leaves ? ", leaving" : ""}`,
+    /^https?:/.test(urls[0]) && h("a", { href: `${urls[0]}/ui` }, `Nodes of ${name}`),
+  ]);
+  const moving = cluster.shards.shards.filter((each) => each.moves_to);
+  const waiting = cluster.shards.shards.filter((each) => each.wanted && !each.moves_to);
+  const moves = moving.map(({ shard, group, moves_to }) =>
+    h("li", {}, `Shard ${shard} is moving from ${group} to ${moves_to}`),
+  );
+  const summary = quiet(`${counted(moving.length, "move")} in progress, ${waiting.length} waiting.`);
+  const details = h(
+    "div",
+    {},
+    table("Groups", ["Group", "Shards", "Dashboard"], groups),
+    summary,
+    h("ul", {}, moves.slice(0, 8)),
+  );
+  return card("Shards", columns(ring(cluster.shards), details));
+}

@@ -1,0 +1,33 @@
+// The process of `raftkv playground`: its state, and commands to it (playground/server.py).
+
+import { picture } from "./cluster.js";
+import { repeat } from "./dom.js";
+import { send } from "./http.js";
+import { changed, connect } from "./model.js";
+
+export const playground = { nodes: [], cuts: [], load: {}, stories: [], story: null };
+
+async function take(response) {
+  const state = await response.json();
+  if (state.at < playground.at) return; // it was overtaken
+  if (state.run !== playground.run) connect(state.nodes.map((node) => node.url));
+  Object.assign(playground, state);
+  changed();
+}
+
+export const command = (name, json = {}) =>
+  send(`/playground/${name}`, { method: "POST", json, timeout: 120_000 }).then(take);
+
+export const pictureWithFaults = () =>
+  picture(
+    Object.fromEntries(
+      playground.nodes.map(({ name, killed, paused }) => [name, killed ? "killed" : paused && "paused"]),
+    ),
+    playground.cuts,
+  );
+
+repeat(500, null, () =>
+  send("/playground/state")
+    .then(take)
+    .catch(() => {}),
+); // the health says that it has ended

@@ -1,0 +1,134 @@
+// The view of locks, elections, services and leases. It reads them again every second.
+
+import { read, staleness } from "./api.js";
+import { END, bytesOf, fromText, queryOf, readable, toUrl } from "./bytes.js";
+import {
+  badge,
+  card,
+  columns,
+  field,
+  fill,
+  form,
+  h,
+  notice,
+  number,
+  quiet,
+  repeat,
+  table,
+  update,
+} from "./dom.js";
+import { may } from "./model.js";
+
+const MAX_SERVICES = 5; // whose instances are shown without a click
+
+const text = (fields, name) => readable(bytesOf(fields, name));
+const link = (label, query) => h("a", { href: `#coordination?${queryOf(query)}` }, label);
+
+export function coordinationView(place, signal, { name, lease }) {
+  function live(title, isPermitted, load) {
+    const [failure, content] = [
+      h("div"),
+      h("div", {}, !isPermitted && quiet("You may not list all of them. Enter a name above.")),
+    ];
+    async function refresh() {
+      try {
+        update(content, await load());
+        update(failure);
+      } catch (error) {
+        update(failure, notice("bad", error.message, content.hasChildNodes() && " What follows is stale."));
+      }
+    }
+    if (isPermitted) repeat(1000, signal, refresh);
+    return card(title, failure, content);
+  }
+  const mayList = Boolean(name) || may("read", "", END);
+  const input = field(
+    "Only this lock, election or service",
+    h("input", { name: "only", type: "search", value: readable(name ?? "") }),
+  );
+  fill(
+    place,
+    form(
+      "Show",
+      input,
+      ({ only }) => void (location.hash = `coordination?${queryOf({ name: fromText(only) || null })}`),
+    ),
+    lease && live(`Lease ${lease}`, true, () => leasedKeys(lease)),
+    columns(
+      live("Locks", mayList, () => queues("locks", "holder", name)),
+      live("Elections", mayList, () => queues("elections", "leader", name)),
+    ),
+    columns(
+      live("Services", mayList, () => services(name)),
+      live("Leases", true, leases),
+    ),
+  );
+}
+
+const listed = (found, label, heads, rows, hasMore) => [
+  h("div", {}, staleness(found)),
+  rows.length ? table(label, heads, rows) : quiet("There are none."),
+  hasMore && quiet("There are more than these."),
+];
+
+async function queues(kind, first, name) {
+  const found = await read(`/v1/${kind}`, { name });
+  const rows = found[kind].flatMap((each) =>
+    each.queue.map((place, index) => [
+      text(each, "name"),
+      index ? badge("warn", `waiting, no. ${index}`) : badge("good", first),
+      text(place, "value").slice(0, 60),
+      place.fencing_token,
+      link(place.lease, { lease: place.lease }),
+    ]),
+  );
+  return listed(
+    found,
+    `Queues of ${kind}`,
+    ["Name", "Place", "Value", "Fencing token", "Lease"],
+    rows,
+    found.more,
+  );
+}
+
+async function services(only) {
+  const found = only ? {} : await read("/v1/services");
+  const names = only ? [only] : found.services.map((each) => bytesOf(each, "name"));
+  const all = await Promise.all(
+    names.slice(0, MAX_SERVICES).map((name) => read(`/v1/services/${toUrl(name)}`)),
+  );
+  const rows = all.flatMap((each) =>
+    each.instances.map(({ id, address, lease }) => [text(each, "name"), id, address, link(lease, { lease })]),
+  );
+  const others = names
+    .slice(MAX_SERVICES, 500)
+    .map((name) => [readable(name), link("Show instances", { name }), "", ""]);
+  return listed(
+    all[0] ?? found,
+    "Instances",
+    ["Service", "Instance", "Address", "Lease"],
+    [...rows, ...others],
+    names.length > 500,
+  );
+}
+
+async function leases() {
+  const found = await read("/v1/leases", { limit: 100 });
+  const rows = found.leases.map(({ lease, ttl_ms, remaining_ms }) => [
+    link(lease, { lease }),
+    `${number(ttl_ms / 1000, 1)} s`,
+    `${number(remaining_ms / 1000)} s`,
+  ]);
+  return listed(found, "Leases", ["Lease", "TTL", "Expires in"], rows, found.after);
+}
+
+async function leasedKeys(lease) {
+  const found = await read(`/v1/leases/${toUrl(lease)}`);
+  const rows = found.keys.map((each) => [
+    h("a", { href: `#keys?${queryOf({ key: bytesOf(each, "key") })}` }, text(each, "key")),
+  ]);
+  return [
+    quiet(`It expires in ${number(found.remaining_ms / 1000)} s. Its keys:`),
+    listed(found, "Keys of the lease", ["Key"], rows),
+  ];
+}

@@ -1,0 +1,16 @@
+// The page that a node serves. Start reading here.
+
+import { clusterView } from "./cluster.js";
+import { coordinationView } from "./coordination.js";
+import { keysView } from "./keys.js";
+import { connect } from "./model.js";
+import { operationsView } from "./operations.js";
+import { start } from "./shell.js";
+
+connect([location.origin]);
+start({
+  cluster: { title: "Cluster", show: clusterView },
+  keys: { title: "Keys", show: keysView },
+  coordination: { title: "Coordination", show: coordinationView },
+  operations: { title: "Operations", show: operationsView },
+});

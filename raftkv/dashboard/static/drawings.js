@@ -1,0 +1,105 @@
+// Pictures: nodes with their links, charts, and the ring of shards. The text beside each says the same.
+
+import { h } from "./dom.js";
+
+const RADIUS = 42; // of a node
+const TONES = 6;
+const LOG_ENTRIES = 6;
+
+export const toneOf = (index) => `tone-${index % TONES}`;
+const onCircle = (share, radius) => [
+  Math.sin(share * 2 * Math.PI) * radius,
+  -Math.cos(share * 2 * Math.PI) * radius,
+];
+
+/** nodes: {name, state, detail, log}. links: {from, to, tone}; one that is "idle" has no arrow. */
+export function network(nodes, links) {
+  const radius = nodes.length > 1 ? Math.max(130, nodes.length * 26) : 0;
+  const places = new Map(nodes.map((node, index) => [node.name, onCircle(index / nodes.length, radius)]));
+  const edge = Math.max(130, radius) + RADIUS + 6;
+  const bottom = Math.max(65, ...[...places.values()].map(([, y]) => y)) + RADIUS + 26;
+  const label = nodes.map((node) => `${node.name}: ${node.state}`).join(", ") || "No nodes";
+  return h(
+    "svg",
+    { viewBox: `${-edge} ${-edge} ${2 * edge} ${edge + bottom}`, role: "img", "aria-label": label },
+    h(
+      "g",
+      {},
+      links.map(
+        ({ from, to, tone }) =>
+          places.has(from) && places.has(to) && arrow(places.get(from), places.get(to), tone),
+      ),
+    ),
+    nodes.map(({ name, state, detail, log }) =>
+      h(
+        "g",
+        { class: `node ${state}`, transform: `translate(${places.get(name)})` },
+        h("circle", { r: RADIUS }),
+        h(
+          "text",
+          { class: name.length < 7 && "name", y: -8 },
+          name.length > 11 ? `…${name.slice(-10)}` : name,
+        ),
+        h("text", { y: 8 }, state.replace("pre_candidate", "pre-vote")),
+        h("text", { y: 23 }, detail),
+        log && entries(log),
+      ),
+    ),
+  );
+}
+
+function arrow([x, y], [toX, toY], tone) {
+  const end = Math.hypot(toX - x, toY - y) - RADIUS - 5;
+  const degrees = (Math.atan2(toY - y, toX - x) * 180) / Math.PI;
+  return h(
+    "g",
+    { class: `link ${tone}`, transform: `translate(${x} ${y}) rotate(${degrees}) translate(0 4)` },
+    h("line", { x1: RADIUS + 5, x2: end }),
+    tone !== "idle" && h("path", { d: `M${end - 7} -4 ${end} 0 ${end - 7} 4` }),
+  );
+}
+
+/** The last entries of a log, each with its term. Committed ones are filled. */
+function entries({ terms, committed }) {
+  const first = Math.max(0, terms.length - LOG_ENTRIES);
+  return terms.slice(first).map((term, index, { length }) => {
+    const transform = `translate(${(index - length / 2) * 17} ${RADIUS + 5})`;
+    const kind = first + index < committed ? "entry committed" : "entry";
+    return h(
+      "g",
+      { class: kind, transform },
+      h("rect", { width: 14, height: 16, rx: 2 }),
+      h("text", { x: 7, y: 12 }, term),
+    );
+  });
+}
+
+/** points: [x from 0 to 1, value]. */
+export function chart(label, points) {
+  const top = Math.max(1e-9, ...points.map(([, value]) => value));
+  const line = points.map(([x, value]) => `${x * 100} ${98 - (value / top) * 92}`);
+  const d = points.length ? `M${points[0][0] * 100} 110 ${line.join(" ")} V110` : "";
+  return h(
+    "svg",
+    { class: "chart", viewBox: "0 0 100 100", preserveAspectRatio: "none", role: "img", "aria-label": label },
+    h("path", { d }),
+  );
+}
+
+/** Each shard in the colour of its group. One that moves has a mark in the colour of its next group. */
+export function ring({ groups, shards }) {
+  function mark(shard, group, inner, outer) {
+    const [[x1, y1], [x2, y2]] = [inner, outer].map((radius) => onCircle(shard / shards.length, radius));
+    return h("line", { class: toneOf(groups.findIndex(({ name }) => name === group)), x1, y1, x2, y2 });
+  }
+  return h(
+    "svg",
+    { class: "ring", viewBox: "-135 -135 270 270", role: "img", "aria-label": "The ring of shards" },
+    h("text", { y: 4 }, `${shards.length} shards`),
+    shards.map(({ shard, group }) => mark(shard, group, 78, 108)),
+    shards.map(
+      ({ shard, moves_to, wanted }) =>
+        (moves_to || wanted) && mark(shard, moves_to || wanted, 113, moves_to ? 133 : 119),
+    ),
+  );
+}

@@ -1,0 +1,71 @@
+// The sentence at the top of the page: whether the cluster works, what is wrong, and what to do.
+
+import { counted, h, notice } from "./dom.js";
+import { cluster } from "./model.js";
+
+const names = (nodes) => new Intl.ListFormat("en").format(nodes.map((node) => node.name));
+
+export function health() {
+  const [tone, title, ...details] = verdict();
+  if (cluster.lost)
+    details.push(
+      `${cluster.lost.own}, which served this page, doesn't respond. The page continues on ${cluster.lost.instead}.`,
+    );
+  return notice(
+    tone,
+    h("strong", {}, title),
+    details.filter(Boolean).map((text) => h("p", {}, text)),
+  );
+}
+
+function verdict() {
+  const { nodes, leader, working, spare, failure, heardAt } = cluster;
+  if (failure?.code === "wrong_cluster")
+    return ["bad", "Another cluster has this address now.", "Reload the page to see it."];
+  if (failure && heardAt) {
+    const since = `Everything here is stale: it is from ${new Date(heardAt).toLocaleTimeString()}.`;
+    return [
+      "bad",
+      "No node responds.",
+      `${since} Check your connection, and whether the nodes are running. The page keeps trying.`,
+    ];
+  }
+  if (!nodes.length)
+    return [
+      "",
+      cluster.user ? "This node waits to be added to a cluster." : "Connecting …",
+      failure?.status && failure.message,
+    ];
+
+  const voters = nodes.filter((node) => node.votes);
+  const down = voters.filter((node) => !node.isUp);
+  const [up, quorum] = [voters.length - down.length, Math.floor(voters.length / 2) + 1];
+  if (up < quorum) {
+    return [
+      "bad",
+      `No quorum: ${up} of ${voters.length} nodes can be reached, and ${quorum} are needed.`,
+      "Writes and linearizable reads are rejected here. Keys on this page may be stale.",
+      `Start or reconnect ${quorum - up} of ${names(down)}: the cluster then continues by itself. Only if their data is lost for good, see raftkv recover --help.`,
+    ];
+  }
+  if (spare < 0) {
+    return [
+      "bad",
+      "No leader has a majority.",
+      "Enough nodes are running, so an election should end in a moment. If not, repair the links between them.",
+    ];
+  }
+  const apart = voters.filter((node) => node.isUp && !working.includes(node));
+  const full = nodes.filter((node) => node.isUp && node.disk_full);
+  const problems = [
+    down.length && `Start or reconnect ${names(down)}.`,
+    apart.length && `Cut off from the leader: ${names(apart)}. Check the links.`,
+    full.length && `Disk full on ${names(full)}: free some space.`,
+    ...new Set(nodes.map((node) => node.isUp && node.alarm)),
+  ].filter(Boolean);
+  const writable = spare - full.filter((node) => node.votes && working.includes(node)).length;
+  if (writable < 0) return ["bad", "No majority has disk space: writes are rejected.", ...problems];
+  const tolerance = writable ? `${counted(writable, "more node")} may fail.` : "No more nodes may fail.";
+  const title = `Leader ${leader.name}, term ${leader.term}. ${up} of ${voters.length} nodes up. ${tolerance}`;
+  return [problems.length ? "warn" : "good", title, ...problems];
+}

@@ -1,0 +1,46 @@
+// One request to one node, with the credentials of the user who signed in.
+
+export const session = { authorization: sessionStorage.getItem("authorization"), cluster: null };
+
+/** `status` 0: there was no response. `code` and `outcome` are those of the REST API. */
+export class Failure extends Error {
+  constructor({ detail, status = 0, code = "", outcome = "not_applied" }) {
+    const doubt = outcome === "unknown" ? " It may have been applied: check before you try again." : "";
+    super(`${detail.replace(/^[a-z]+\b/, (word) => word[0].toUpperCase() + word.slice(1))}.${doubt}`);
+    Object.assign(this, { status, code, outcome });
+  }
+}
+
+/** Resolves to a successful response. `timeout`: in ms, until that begins. */
+export async function send(url, { method = "GET", headers = {}, body, json, signal, timeout = 7000 } = {}) {
+  const timer = new AbortController();
+  const waiting = setTimeout(() => timer.abort(), timeout);
+  const all = {
+    "X-Requested-With": "dashboard", // so the browser doesn't ask for a password itself
+    ...(session.authorization && { Authorization: session.authorization }),
+    ...(session.cluster && { "Raftkv-Cluster": session.cluster }),
+    ...(json && { "Content-Type": "application/json" }),
+    ...headers,
+  };
+  const outcome = method === "GET" ? "not_applied" : "unknown";
+  const signals = AbortSignal.any([timer.signal, signal ?? timer.signal]);
+  const response = await fetch(url, {
+    method,
+    headers: all,
+    body: json ? JSON.stringify(json) : body,
+    signal: signals,
+  })
+    .catch(() => null)
+    .finally(() => clearTimeout(waiting));
+  if (response?.ok) return response;
+  if (!response) throw new Failure({ detail: "There was no response", outcome });
+  const problem = await response.json().catch(() => ({ outcome }));
+  throw new Failure({
+    detail: `The response was HTTP ${response.status}`,
+    status: response.status,
+    ...problem,
+  });
+}
+
+/** Like JSON.parse, but a lease id of etcd's API, which no number can hold, becomes a string. */
+export const parse = (text) => JSON.parse(text.replace(/([{,]"lease":)(-?\d{16,})/g, '$1"$2"'));

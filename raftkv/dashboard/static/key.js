@@ -1,0 +1,184 @@
+// One key: its value, its history, and an editor that never overwrites a change that its user hasn't seen.
+
+import { read, staleness, write } from "./api.js";
+import { bytesOf, fromText, readable, toArray, toText, toUrl } from "./bytes.js";
+import {
+  badge,
+  button,
+  card,
+  confirmed,
+  counted,
+  download,
+  field,
+  fill,
+  form,
+  h,
+  notice,
+  quiet,
+  report,
+  row,
+} from "./dom.js";
+import { may } from "./model.js";
+import { difference, formatted, valueBlock } from "./values.js";
+
+const VERSIONS = 5; // more with each click
+
+const pathOf = (key) => `/v1/kv/${toUrl(key)}`;
+const textArea = (label, text) =>
+  field(label, h("textarea", { name: "value", rows: 10, spellcheck: "false" }, text), { class: "wide" });
+
+/** A key that doesn't exist has the mod_revision 0. */
+async function load(key, revision) {
+  try {
+    const item = await read(pathOf(key), { format: "json", revision });
+    return { ...item, bytes: bytesOf(item, "value") };
+  } catch (error) {
+    if (error.code !== "key_not_found") throw error;
+    return { bytes: "", mod_revision: 0 };
+  }
+}
+
+/** Keeps the lease and the content type of `item`. */
+function save(key, item, bytes) {
+  const headers = item.content_type ? { "Content-Type": item.content_type } : {};
+  return write(
+    "PUT",
+    pathOf(key),
+    { if_revision: item.mod_revision, lease: item.lease },
+    { headers, body: toArray(bytes) },
+  );
+}
+
+export function newKeyPanel(prefix, onCreated) {
+  const name = field("Key", h("input", { name: "key", required: "", value: toText(prefix) }), {
+    class: "wide",
+  });
+  async function create({ key, value }) {
+    await save(fromText(key), { mod_revision: 0 }, fromText(value));
+    onCreated(fromText(key));
+  }
+  return card("New key", form("Create", [name, textArea("Value", "")], create));
+}
+
+export function keyPanel(place, key, onChanged) {
+  const [content, past, result] = [h("div", { tabindex: -1 }), h("div"), h("div", { role: "status" })];
+  const show = (message) => report(result, async () => (present(await load(key)), message));
+
+  function present(item) {
+    if (!item.mod_revision) return (fill(past), fill(content, quiet("This key doesn't exist.")));
+    const value = formatted(item.bytes);
+    const facts = [
+      counted(item.bytes.length, "byte"),
+      `revision ${item.mod_revision}`,
+      `version ${item.version}`,
+      item.content_type,
+      item.lease && `lease ${item.lease}`,
+    ];
+    const changes = may("write", key) && [
+      button("Edit", () => edit(item), { class: "main" }),
+      button("Delete", () => report(result, () => remove(item))),
+    ];
+    const saveFile = button("Download", () =>
+      download(new Blob([toArray(item.bytes)], { type: "application/octet-stream" }), readable(key)),
+    );
+    fill(
+      content,
+      staleness(item),
+      quiet(badge("", value.kind), " ", facts.filter(Boolean).join(" · ")),
+      valueBlock(value),
+      row(changes, saveFile),
+    );
+    fill(past, history(key, item));
+    content.focus();
+  }
+
+  function edit(seen) {
+    const text = seen.bytes.includes("\r") ? null : toText(seen.bytes); // a text area would change line ends
+    const conflict = h("div", { role: "alert" });
+    async function submit({ value }) {
+      try {
+        const { revision } = await save(key, seen, text === null ? atob(value) : fromText(value));
+        show(`Saved as revision ${revision}.`);
+      } catch (error) {
+        if (error.code !== "condition_failed") throw error;
+        const theirs = await load(key);
+        const what = theirs.mod_revision
+          ? `changed this key meanwhile, in revision ${theirs.mod_revision}`
+          : "deleted this key meanwhile";
+        fill(
+          conflict,
+          notice(
+            "warn",
+            `Not saved: someone else has ${what}. Their change is below. Save again to replace it with your text.`,
+          ),
+          difference(seen.bytes, theirs.bytes),
+        );
+        seen = theirs;
+      }
+    }
+    fill(result);
+    fill(
+      content,
+      form(
+        "Save",
+        textArea(text === null ? "Value in base64" : "Value", text ?? btoa(seen.bytes)),
+        submit,
+        button("Cancel", () => show()),
+      ),
+      conflict,
+    );
+    content.querySelector("textarea").focus();
+  }
+
+  async function remove({ mod_revision }) {
+    if (
+      !(await confirmed(
+        `Delete ${readable(key)}?`,
+        `It is deleted on all nodes, unless it has changed since revision ${mod_revision}.`,
+      ))
+    )
+      return;
+    await write("DELETE", pathOf(key), { if_revision: mod_revision });
+    present({});
+    onChanged();
+    return "Deleted.";
+  }
+
+  fill(place, card(readable(key), result, content), past);
+  show();
+}
+
+/** Each version is what the key was just before the next one. */
+function history(key, item) {
+  const [versions, failure] = [h("div"), h("div", { role: "alert" })];
+  async function older() {
+    more.hidden = true;
+    for (let count = 0; count < VERSIONS; count++) {
+      const isFirst = item.version === 1;
+      const before = isFirst
+        ? { bytes: "" }
+        : await load(key, item.mod_revision - 1).catch((error) =>
+            error.code === "compacted" ? null : Promise.reject(error),
+          );
+      const title = h(
+        "h3",
+        {},
+        `Revision ${item.mod_revision}: ${isFirst ? "created" : `version ${item.version}`}`,
+      );
+      versions.append(
+        h(
+          "div",
+          {},
+          title,
+          before ? difference(before.bytes, item.bytes) : quiet("Earlier versions are compacted."),
+        ),
+      );
+      if (!before?.mod_revision) return;
+      item = before;
+    }
+    more.hidden = false;
+  }
+  const more = button("Older versions", () => report(failure, older));
+  report(failure, older);
+  return card("History", versions, failure, row(more));
+}

@@ -1,0 +1,21 @@
+// The page that `raftkv playground` serves: the dashboard, with faults, load, stories and traces.
+
+import { coordinationView } from "./coordination.js";
+import { faultsView } from "./faults.js";
+import { keysView } from "./keys.js";
+import { operationsView } from "./operations.js";
+import { start } from "./shell.js";
+import { storiesView } from "./stories.js";
+import { tracesView } from "./traces.js";
+
+start({
+  playground: { title: "Playground", show: faultsView, isIndependent: true },
+  stories: { title: "Stories", show: storiesView, isIndependent: true },
+  traces: { title: "Traces", show: tracesView, isIndependent: true, isRecorded: true },
+  keys: { title: "Keys", show: keysView },
+  coordination: { title: "Coordination", show: coordinationView },
+  operations: {
+    title: "Operations",
+    show: (place, signal) => operationsView(place, signal, { hasFixedMembers: true }),
+  },
+});

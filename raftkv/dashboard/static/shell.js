@@ -1,0 +1,107 @@
+// What is around every view: navigation, the cluster's health, signing in, and the theme.
+
+import { fromText, fromUrl } from "./bytes.js";
+import { button, card, field, fill, form, h, notice, quiet, update } from "./dom.js";
+import { health } from "./health.js";
+import { send, session } from "./http.js";
+import { cluster, connect, follow } from "./model.js";
+
+const $ = (selector) => document.querySelector(selector);
+const root = document.documentElement;
+
+/**
+ * views: {name: {title, show(place, signal, query), isIndependent}}. The address says which one is shown, as
+ * #name?query; else the first. `signal` aborts when it is left. `isIndependent`: it needs no node to respond.
+ * `isRecorded`: it isn't about the running cluster.
+ */
+export function start(views) {
+  let [shown, leaving, isOutdated] = [null, null, false];
+
+  function draw() {
+    const [wanted, query = ""] = location.hash.slice(1).split("?");
+    const name = Object.hasOwn(views, wanted) ? wanted : Object.keys(views)[0];
+    const [view, { denied, user }] = [views[name], cluster];
+    const links = Object.entries(views).map(([each, { title }]) =>
+      h("a", { href: `#${each}`, "aria-current": each === name && "page" }, title),
+    );
+    update($("nav"), !denied && links);
+    update(
+      $("#account"),
+      button("Theme", switchTheme),
+      !denied &&
+        user?.name && [
+          h("span", {}, user.name),
+          session.authorization && button("Sign out", () => signIn(null)),
+        ],
+    );
+    const reload =
+      isOutdated && notice("", "There is a new member. Reload the page, so that it can continue there, too.");
+    update($("#health"), !denied && !view.isRecorded && [health(), reload]);
+
+    const identity = denied ? "sign in" : JSON.stringify([name, query, view.isIndependent || user]);
+    if (identity === shown) return;
+    leaving?.abort();
+    [shown, leaving] = [identity, new AbortController()];
+    document.title = `${denied ? "Sign in" : view.title} · raftkv`;
+    fill($("#view"), denied && signInForms(denied));
+    const parameters = Object.fromEntries(query.split("&").map((pair) => pair.split("=").map(fromUrl)));
+    if (!denied && (user || view.isIndependent)) view.show($("#view"), leaving.signal, parameters);
+  }
+
+  root.dataset.theme = localStorage.getItem("theme") ?? "";
+  addEventListener(
+    "securitypolicyviolation",
+    ({ effectiveDirective }) => (isOutdated ||= effectiveDirective === "connect-src"),
+  );
+  addEventListener("hashchange", () => {
+    draw();
+    $("#view").focus({ preventScroll: true });
+  });
+  follow(undefined, draw);
+}
+
+function switchTheme() {
+  const isDark = root.dataset.theme
+    ? root.dataset.theme === "dark"
+    : matchMedia("(prefers-color-scheme: dark)").matches;
+  localStorage.setItem("theme", (root.dataset.theme = isDark ? "light" : "dark"));
+}
+
+/** Credentials are kept until the tab is closed. */
+function remember(authorization) {
+  session.authorization = authorization;
+  if (authorization) sessionStorage.setItem("authorization", authorization);
+  else sessionStorage.removeItem("authorization");
+}
+
+function signIn(authorization) {
+  remember(authorization);
+  connect(cluster.urls);
+}
+
+function signInForms(denied) {
+  async function attempt(Authorization) {
+    await send(`${denied.url}/v1/overview`, { headers: { Authorization } });
+    signIn(Authorization);
+  }
+  const input = (label, name, type, autocomplete) =>
+    field(label, h("input", { name, type, autocomplete, required: "" }), { class: "wide" });
+  const byPassword = [
+    input("User", "user", "text", "username"),
+    input("Password", "password", "password", "current-password"),
+  ];
+  const reason = session.authorization
+    ? notice("warn", denied.message)
+    : quiet("This cluster requires credentials.");
+  remember(null);
+  const forms = [
+    form("Sign in", byPassword, ({ user, password }) =>
+      attempt(`Basic ${btoa(fromText(`${user}:${password}`))}`),
+    ),
+    h("h3", {}, "Or use an access token"),
+    form("Use token", input("Token", "token", "password", "off"), ({ token }) =>
+      attempt(`Bearer ${fromText(token.trim())}`),
+    ),
+  ];
+  return h("div", { class: "narrow" }, card("Sign in", reason, forms));
+}
