@@ -44,7 +44,6 @@ SLEEPS = {
     "tests/etcd/servers.py::until": "real processes are polled, with a deadline",
     "tests/cluster/harness.py::until": "real processes are polled, with a deadline and their logs on failure",
     "tests/cluster/load.py::_open_loop": "writes are sent at a fixed rate",
-    "tests/cluster/relays.py::_pump": "relays delay data; no test depends on it",
     "tests/nemesis/pause.py::pause": "faults have a duration, and clients pause; no test depends on it",
     "tests/client/test_discovery.py::pause": "in virtual time",
     "tests/client/test_leases.py::come_late": "in virtual time",

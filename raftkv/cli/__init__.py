@@ -15,6 +15,7 @@ from raftkv.cli.settings import config_option
 COMMANDS = {
     "serve": "raftkv.cli.serve:serve",
     "local": "raftkv.cli.local:local",
+    "playground": "raftkv.cli.playground:playground",
     "cert": "raftkv.cli.cert:cert",
     "put": "raftkv.cli.kv:put",
     "get": "raftkv.cli.kv:get",

@@ -101,12 +101,7 @@ def local(
         for number, (name, directory) in enumerate(directories.items())
     ]
     children = [child for group in groups for child in group]
-    needed = [port for child in children for port in (child.port, child.peer_port)]
-    if taken := [port for port in needed if not is_free(port)]:
-        ports = ", ".join(map(str, taken))
-        raise Failure(
-            f"ports in use: {ports}. Is a cluster running already? Stop it, or choose another --port"
-        )
+    require_free([port for child in children for port in (child.port, child.peer_port)])
     readers: list[threading.Thread] = []
     with _stop_signals() as (stopping, hurry):
         try:
@@ -131,6 +126,15 @@ def local(
                 names = ", ".join(child.title for child in killed)
                 click.echo(f"killed, because they did not stop in time: {names}", err=True)
     click.echo(f"stopped; the data is in {data_dir}", err=True)
+
+
+def require_free(needed: Sequence[int]) -> None:
+    """Raises ``Failure`` if any of these ports is in use."""
+    if taken := [port for port in needed if not is_free(port)]:
+        ports = ", ".join(map(str, taken))
+        raise Failure(
+            f"ports in use: {ports}. Is a cluster running already? Stop it, or choose another --port"
+        )
 
 
 def plan_nodes(
@@ -232,6 +236,8 @@ def _introduce(
     shards = f"  {_program()} shards{option}\n" if len(groups) > 1 else ""
     click.echo(
         f"""
+Dashboard: {first}/ui
+
 Try, in another terminal:
 
   curl{access.curl} -X PUT --data-binary hello {first}/v1/kv/greeting

@@ -31,15 +31,19 @@ def trace(file: BinaryIO, *, messages: bool) -> None:
     from rich.console import Console  # noqa: PLC0415 - it is slow to import
 
     from raftkv.sim.ladder import as_text  # noqa: PLC0415
+
+    for story in read_trace(file, "FILE"):
+        story.steps = [step for step in story.steps if messages or not step.message]
+        click.echo(f"{story.title}\n\n{as_text(story, Console(highlight=False))}\n")
+
+
+def read_trace(file: BinaryIO, parameter: str) -> list[Story]:
     from raftkv.sim.story import decode_stories  # noqa: PLC0415
 
     try:
-        stories = decode_stories(file.read())
+        return decode_stories(file.read())
     except ValueError as error:
-        raise click.BadParameter(f"it is not a recorded simulation: {error}", param_hint="FILE") from None
-    for story in stories:
-        story.steps = [step for step in story.steps if messages or not step.message]
-        click.echo(f"{story.title}\n\n{as_text(story, Console(highlight=False))}\n")
+        raise click.BadParameter(f"it is not a recorded simulation: {error}", param_hint=parameter) from None
 
 
 def write_trace(path: Path, stories: Iterable[Story]) -> None:

@@ -93,7 +93,11 @@ def leader_of(nodes: Nodes) -> Node | None:
 
 def logs_of(nodes: Nodes) -> dict[str, LogView]:
     return {
-        name: LogView(tuple(entry.term for entry in node.log.slice(Index(1), 1 << 62)), node.commit_index)
+        name: LogView(
+            tuple(entry.term for entry in node.log.slice(Index(1), 1 << 62)),
+            node.commit_index,
+            isinstance(node.role, Leader),
+        )
         for name, node in nodes.items()
     }
 

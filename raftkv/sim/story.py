@@ -23,6 +23,7 @@ class LogView:
 
     terms: tuple[int, ...]
     committed: int
+    leads: bool = field(default=False, compare=False)
 
 
 @dataclass(frozen=True, slots=True)
@@ -94,7 +95,10 @@ def _step(fields: Any) -> Step:
 
 
 def _logs(logs: Any) -> dict[str, LogView]:
-    return {node: LogView(tuple(log["terms"]), _typed(log["committed"], int)) for node, log in logs.items()}
+    return {
+        node: LogView(tuple(log["terms"]), _typed(log["committed"], int), bool(log.get("leads")))
+        for node, log in logs.items()
+    }
 
 
 def _typed(value: object, kind: type[T]) -> T:

@@ -1,132 +1,13 @@
-"""TCP relays between nodes, with which tests partition a cluster.
-
-Every node has its own addresses for its peers, which are relays. A relay can *block*: it holds all data, like
-a network that drops packets. It can also *reset* the connections of one node and refuse new ones, while the
-other node notices nothing: the connections are half-open.
-"""
+"""Clusters whose nodes are connected by relays, and the partitions that tests make with them."""
 
 from __future__ import annotations
 
-import asyncio
-import contextlib
-import math
-import time
 from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager
 from pathlib import Path
-from typing import Protocol
 
-from raftkv.testing.launcher import free_ports
+from raftkv.testing.relays import Relay, make_relays
 from tests.cluster.harness import Cluster, Node, running
-
-
-class Endpoint(Protocol):
-    """A node, or a host for nodes."""
-
-    @property
-    def name(self) -> str: ...
-
-    @property
-    def peer_port(self) -> int: ...
-
-
-class Relay:
-    """Forwards the connections that ``source`` opens to ``target``.
-
-    It listens on ``port`` after ``open``. Without that, the caller accepts the connections, and calls
-    ``forward``.
-    """
-
-    def __init__(self, source: Endpoint, target: Endpoint, port: int = 0) -> None:
-        self.source, self.target, self.port = source, target, port
-        self.delay_s = 0.0
-        self.bytes_per_s = math.inf  # in each direction, for all connections together
-        self._idle_at_s: dict[str, float] = {source.name: 0.0, target.name: 0.0}  # by receiver
-        self._forwarding = asyncio.Event()
-        self._forwarding.set()
-        self._refusing = False
-        self._tasks: set[asyncio.Task[None]] = set()
-        self._writers: dict[str, set[asyncio.StreamWriter]] = {source.name: set(), target.name: set()}
-        self._server: asyncio.Server | None = None
-
-    async def open(self) -> None:
-        self._server = await asyncio.start_server(self.forward, "127.0.0.1", self.port)
-
-    async def close(self) -> None:
-        if self._server is not None:
-            self._server.close()
-        for task in self._tasks:
-            task.cancel()
-        await asyncio.gather(*self._tasks, return_exceptions=True)
-
-    def block(self) -> None:
-        """Hold all data, in both directions."""
-        self._forwarding.clear()
-
-    def reset(self, endpoint: Endpoint) -> None:
-        """Reset the connections of ``endpoint``, and refuse new ones. The other end notices nothing."""
-        self.block()
-        self._refusing = True
-        for writer in self._writers[endpoint.name]:
-            writer.transport.abort()
-
-    def heal(self) -> None:
-        self._refusing = False
-        self._forwarding.set()
-
-    async def forward(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        """Forward one connection until it is closed."""
-        task = asyncio.current_task()
-        assert task is not None
-        self._tasks.add(task)
-        target_writer: asyncio.StreamWriter | None = None
-        try:
-            if not self._refusing:
-                target_reader, target_writer = await asyncio.open_connection(
-                    "127.0.0.1", self.target.peer_port
-                )
-                self._writers[self.source.name].add(writer)
-                self._writers[self.target.name].add(target_writer)
-                await asyncio.gather(
-                    self._pump(reader, target_writer, self.target),
-                    self._pump(target_reader, writer, self.source),
-                )
-        except (OSError, asyncio.CancelledError):
-            pass  # the target is down, or the test is over
-        finally:
-            for each in (writer, target_writer):
-                if each is not None:
-                    each.transport.abort()
-            self._writers[self.source.name].discard(writer)
-            if target_writer is not None:
-                self._writers[self.target.name].discard(target_writer)
-            self._tasks.discard(task)
-
-    async def _pump(
-        self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, receiver: Endpoint
-    ) -> None:
-        """Forward one direction. The end of the stream is held like data."""
-        data = b"any"
-        while data:
-            with contextlib.suppress(ConnectionError):
-                data = b""
-                data = await reader.read(1 << 16)
-            if self.delay_s:
-                await asyncio.sleep(self.delay_s)
-            await asyncio.sleep(self.transfer_s(len(data), receiver, time.monotonic()))
-            await self._forwarding.wait()
-            if not data:
-                writer.transport.abort()
-                return
-            writer.write(data)
-            with contextlib.suppress(ConnectionError):
-                await writer.drain()
-
-    def transfer_s(self, size_bytes: int, receiver: Endpoint, now_s: float) -> float:
-        """How long it takes until ``receiver`` has this data and all that was sent before it."""
-        start_s = max(now_s, self._idle_at_s[receiver.name])
-        self._idle_at_s[receiver.name] = start_s + size_bytes / self.bytes_per_s
-        return self._idle_at_s[receiver.name] - now_s
 
 
 class Network:
@@ -164,18 +45,6 @@ class Network:
     def heal(self) -> None:
         for relay in self._relays:
             relay.heal()
-
-
-def make_relays(nodes: Sequence[Node]) -> list[Relay]:
-    """A relay for each ordered pair, and the nodes' options to use them. The relays must be opened."""
-    pairs = [(source, target) for source in nodes for target in nodes if source is not target]
-    ports = free_ports(len(pairs))
-    relays = [Relay(source, target, port) for (source, target), port in zip(pairs, ports, strict=True)]
-    for node in nodes:
-        addresses = {relay.target.name: relay.port for relay in relays if relay.source is node}
-        addresses[node.name] = 1  # its own address is invalid, so that no node bypasses the relays
-        node.cluster = ",".join(f"{name}=127.0.0.1:{port}" for name, port in sorted(addresses.items()))
-    return relays
 
 
 @asynccontextmanager

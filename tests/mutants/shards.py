@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Mapping
 from typing import Any
 
 from raftkv.database import mover as mover_module
@@ -34,7 +34,7 @@ def _any_epoch(held: Holding, step: Step, epoch: int) -> Holding | None:
 def _tokens_left_behind() -> Patch:
     original = copying_module.read_rest
 
-    def read_rest(state: State, shards: Collection[int]) -> dict[str, Any]:
+    def read_rest(state: State, shards: Mapping[int, int]) -> dict[str, Any]:
         return original(state, shards) | {"tokens": {shard: [] for shard in shards}, "clients": []}
 
     return copying_module, "read_rest", read_rest

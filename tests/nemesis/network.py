@@ -20,7 +20,7 @@ from functools import partial
 from typing import Protocol
 
 from raftkv.testing.launcher import free_ports
-from tests.cluster.relays import Relay
+from raftkv.testing.relays import Relay
 from tests.nemesis.hosts import Host
 from tests.nemesis.plan import Capability
 

@@ -8,8 +8,8 @@ from typing import Any
 
 import pytest
 
+from raftkv.testing.relays import Relay
 from tests.cluster.harness import Node
-from tests.cluster.relays import Relay
 from tests.nemesis.bad_clients import send_costly_commands
 from tests.nemesis.hosts import make_hosts
 from tests.nemesis.test_http_client import respond, server

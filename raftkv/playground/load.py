@@ -1,0 +1,95 @@
+"""Clients that write a new key each time, count the outcomes, and check afterwards that these were true."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Sequence
+from contextlib import suppress
+from itertools import count, cycle
+from typing import Any
+
+import aiohttp
+
+_PREFIX = "load/"
+_PAUSE_S = 0.02
+_WRITE_TIMEOUT, _READ_TIMEOUT = aiohttp.ClientTimeout(total=1.5), aiohttp.ClientTimeout(total=3)
+
+
+class Load:
+    def __init__(self, http: aiohttp.ClientSession, urls: Sequence[str]) -> None:
+        self.keys: dict[str, set[str]] = {"acknowledged": set(), "failed": set(), "unknown": set()}
+        self._http, self._urls = http, urls
+        self._numbers = count(1)
+        self._task: asyncio.Task[None] | None = None
+        self._check: dict[str, Any] | None = None
+
+    def state(self) -> dict[str, Any]:
+        counts = {outcome: len(keys) for outcome, keys in self.keys.items()}
+        return {**counts, "is_running": self._task is not None, "check": self._check}
+
+    def start(self) -> None:
+        self._task, self._check = self._task or asyncio.create_task(self._run()), None
+
+    async def stop(self) -> None:
+        """Returns when each write has its outcome."""
+        task, self._task = self._task, None
+        if task is not None:
+            await task
+
+    async def _run(self) -> None:
+        urls = cycle(self._urls)
+        async with asyncio.TaskGroup() as writes:
+            while self._task is asyncio.current_task():
+                writes.create_task(self._write(next(urls), f"{_PREFIX}{next(self._numbers):07}"))
+                await asyncio.sleep(_PAUSE_S)
+
+    async def _write(self, url: str, key: str) -> None:
+        # NB: a POST. aiohttp would send a PUT again by itself, and only report how the second one failed.
+        body = {"then": [{"put": {"key": key, "value": "written"}}]}
+        try:
+            async with self._http.post(
+                f"{url}/v1/txn?timeout=1s", json=body, timeout=_WRITE_TIMEOUT
+            ) as response:
+                has_failed = (await response.json(content_type=None)).get("outcome") == "not_applied"
+                outcome = "acknowledged" if response.ok else "failed" if has_failed else "unknown"
+        except aiohttp.ClientConnectorError:
+            outcome = "failed"
+        except (aiohttp.ClientError, TimeoutError):
+            outcome = "unknown"
+        self.keys[outcome].add(key)
+
+    async def check(self) -> tuple[bool, str]:
+        """Whether all acknowledged writes are there, and no failed one; and that in words."""
+        acknowledged, failed, unknown = (keys.copy() for keys in self.keys.values())
+        if (found := await self._stored()) is None:
+            is_good, text = (
+                False,
+                "The keys can't be read without a quorum. Repair the cluster, and check again.",
+            )
+        elif wrong := sorted((acknowledged - found) | (failed & found)):
+            is_good = False
+            text = f"Acknowledged but missing: {len(acknowledged - found)}. "
+            text += f"Failed but stored: {len(failed & found)}. The first is {wrong[0]}."
+        else:
+            is_good, text = True, f"None of {len(acknowledged):,} acknowledged writes is missing."
+            text += (
+                f" Applied of the unknown ones: {len(unknown & found)} of {len(unknown)}." if unknown else ""
+            )
+        self._check = {"is_good": is_good, "text": text}
+        return is_good, text
+
+    async def _stored(self) -> set[str] | None:
+        for url in self._urls:
+            found: set[str] = set()
+            query = {"prefix": _PREFIX, "keys_only": "true", "limit": "1000", "timeout": "1s"}
+            with suppress(aiohttp.ClientError, TimeoutError):
+                while True:
+                    async with self._http.get(
+                        f"{url}/v1/kv", params=query, timeout=_READ_TIMEOUT, raise_for_status=True
+                    ) as response:
+                        page = await response.json()
+                    found.update(item["key"] for item in page["items"])
+                    if page["cursor"] is None:
+                        return found
+                    query["cursor"] = page["cursor"]
+        return None

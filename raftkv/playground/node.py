@@ -1,0 +1,53 @@
+"""Runs a node whose disk is slow or full while the file ``DATA_DIR.slow`` or ``DATA_DIR.full`` exists.
+
+It changes what the node's system calls do, so it needs no privileges, and the user's own disk stays usable.
+The node ends with the playground, however that ends.
+"""
+
+from __future__ import annotations
+
+import errno
+import os
+import sys
+import threading
+import time
+from pathlib import Path
+
+from raftkv.cli import main
+from raftkv.storage.files import Space
+from raftkv.storage.os_files import OsAppendFile, OsFiles
+
+SLOW_SYNC_S = 0.25
+
+
+def install_faults(data_dir: Path) -> None:
+    is_slow, is_full = data_dir.with_suffix(".slow").exists, data_dir.with_suffix(".full").exists
+    sync, append, space = OsAppendFile.sync, OsAppendFile.append, OsFiles.space
+
+    def faulty_sync(self: OsAppendFile) -> None:
+        if is_slow():
+            time.sleep(SLOW_SYNC_S)
+        sync(self)
+
+    def faulty_append(self: OsAppendFile, data: bytes) -> None:
+        if is_full():
+            raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
+        append(self, data)
+
+    def faulty_space(self: OsFiles, path: Path) -> Space:
+        return Space(0, space(self, path).total_bytes) if is_full() else space(self, path)
+
+    OsAppendFile.sync, OsAppendFile.append = faulty_sync, faulty_append  # type: ignore[method-assign]
+    OsFiles.space = faulty_space  # type: ignore[method-assign]
+
+
+def _exit_without(parent: int) -> None:
+    while os.getppid() == parent:
+        time.sleep(1)
+    os._exit(1)
+
+
+if __name__ == "__main__":
+    threading.Thread(target=_exit_without, args=(int(sys.argv.pop(1)),), daemon=True).start()
+    install_faults(Path(sys.argv[sys.argv.index("--data-dir") + 1]))
+    main(prog_name="raftkv")

@@ -1,0 +1,159 @@
+"""Serves the playground's page, and carries out its commands, one at a time. It only answers its own page."""
+
+from __future__ import annotations
+
+import asyncio
+import tempfile
+import time
+from collections.abc import AsyncIterator, Sequence
+from contextlib import asynccontextmanager
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import aiohttp
+from aiohttp import web
+from aiohttp.typedefs import Handler
+
+from raftkv import dashboard
+from raftkv.playground.cluster import DISK_FAULTS, MAX_NODES, Cluster, PlaygroundError
+from raftkv.playground.stories import STORIES, Steps
+from raftkv.sim.compare import ALGORITHMS, SCENARIOS, play
+from raftkv.sim.story import Story, decode_stories, encode_stories
+from raftkv.testing.launcher import HOST
+
+_MAX_TRACE_BYTES = 256 << 20
+
+
+class Settings(NamedTuple):
+    port: int  # of the page; the nodes have the next ones
+    nodes: int
+    consensus: str
+    traces: Sequence[Story] = ()
+
+    @property
+    def origins(self) -> set[str]:
+        return dashboard.origins_of([f"http://{HOST}:{self.port}"])
+
+    @property
+    def node_ports(self) -> range:
+        return range(self.port + 1, self.port + 1 + MAX_NODES)
+
+
+@asynccontextmanager
+async def running(settings: Settings) -> AsyncIterator[Cluster]:
+    """Within the block, the page is served. Raises ``PlaygroundError`` and ``OSError``."""
+    with tempfile.TemporaryDirectory(prefix="raftkv-playground-") as directory:
+        async with aiohttp.ClientSession(timeout=aiohttp.ClientTimeout(total=30)) as http:
+            cluster = Cluster(Path(directory, "nodes"), settings.node_ports[0], settings.origins, http)
+            runner = web.AppRunner(_Server(settings, cluster).application, shutdown_timeout=0.1)
+            await runner.setup()
+            try:
+                await cluster.start(settings.nodes, settings.consensus)
+                await web.TCPSite(runner, HOST, settings.port).start()
+                yield cluster
+            finally:
+                await runner.cleanup()
+                await cluster.stop()
+
+
+class _Server:
+    def __init__(self, settings: Settings, cluster: Cluster) -> None:
+        self._settings, self._cluster = settings, cluster
+        self._one_at_a_time = asyncio.Lock()
+        self._story: dict[str, Any] | None = None  # as the page gets it
+        self._steps: Steps | None = None
+        self.application = web.Application(middlewares=[self._guard], client_max_size=_MAX_TRACE_BYTES)
+        self.application.add_routes(
+            [
+                *(web.get(path, self._page) for path in ("/", "/ui", "/ui/")),
+                web.get("/ui/{file}", self._file),
+                web.get("/playground/state", self._state),
+                web.get("/playground/traces", self._traces),
+                web.post("/playground/traces", self._read_trace),
+                web.post("/playground/{command}", self._command),
+            ]
+        )
+
+    @web.middleware
+    async def _guard(self, request: web.Request, handler: Handler) -> web.StreamResponse:
+        """See ``api/guard.py`` for what pages of other sites could do otherwise."""
+        own = f"http://{request.host}"
+        if request.url.host not in (HOST, "localhost") or request.headers.get("Origin", own) != own:
+            return web.json_response({"detail": "only the playground's own page may use it"}, status=403)
+        try:
+            return await handler(request)
+        except (PlaygroundError, ValueError) as error:
+            return web.json_response({"detail": str(error)}, status=400)
+
+    async def _page(self, request: web.Request) -> web.Response:
+        nodes = dashboard.origins_of(f"http://{HOST}:{port}" for port in self._settings.node_ports)
+        headers, body = dashboard.page(nodes, "playground.js")
+        return web.Response(headers=headers, body=body)
+
+    async def _file(self, request: web.Request) -> web.Response:
+        found = dashboard.file(request.match_info["file"])
+        return web.Response(status=404) if found is None else web.Response(headers=found[0], body=found[1])
+
+    async def _state(self, request: web.Request) -> web.Response:
+        stories = [
+            {"name": name, "title": each.title, "summary": each.summary} for name, each in STORIES.items()
+        ]
+        return web.json_response(
+            {**self._cluster.state(), "at": time.monotonic(), "stories": stories, "story": self._story}
+        )
+
+    async def _traces(self, request: web.Request) -> web.Response:
+        compared = [play(scenario, algorithm) for scenario in SCENARIOS.values() for algorithm in ALGORITHMS]
+        return web.json_response(text=encode_stories([*self._settings.traces, *compared]))
+
+    async def _read_trace(self, request: web.Request) -> web.Response:
+        try:
+            return web.json_response(text=encode_stories(decode_stories(await request.read())))
+        except ValueError as error:
+            raise PlaygroundError(f"this file isn't a recorded trace: {error}") from None
+
+    async def _command(self, request: web.Request) -> web.Response:
+        cluster, fields = self._cluster, await request.json()
+        async with self._one_at_a_time:
+            match request.match_info["command"], fields:
+                case "node", {
+                    "name": str(name),
+                    "action": "kill" | "restart" | "pause" | "resume" as action,
+                } if name in cluster.nodes:
+                    getattr(cluster, action)(name)
+                case "disk", {"name": str(name), "fault": fault, "is_on": is_on} if (
+                    name in cluster.nodes and fault in DISK_FAULTS
+                ):
+                    cluster.set_disk(name, fault, is_on=is_on)
+                case "cut", {"sources": list(sources), "targets": list(targets), "both_ways": both_ways}:
+                    cluster.cut(sources, targets, both_ways=both_ways)
+                case "repair", _:
+                    cluster.repair()
+                case "load", {"is_on": is_on}:
+                    cluster.load.start() if is_on else await cluster.load.stop()
+                case "check", _:
+                    await cluster.load.check()
+                case "reset", _:
+                    self._story = self._steps = None
+                    await cluster.start(self._settings.nodes, self._settings.consensus)
+                case "story", {"name": str(name)} if name in STORIES:
+                    title, _, steps, tell = STORIES[name]
+                    self._story, self._steps = (
+                        {"name": name, "title": title, "steps": steps, "texts": []},
+                        tell(cluster),
+                    )
+                    await self._next_step()
+                case "next", _:
+                    await self._next_step()
+                case _:
+                    raise PlaygroundError("there is no such command, node or story")
+        return await self._state(request)
+
+    async def _next_step(self) -> None:
+        if self._story is None or self._steps is None:
+            return
+        try:
+            if text := await anext(self._steps, ""):
+                self._story["texts"].append(" ".join(text.split()))
+        except PlaygroundError as error:
+            self._story["failure"] = f"The story can't go on: {error}. Begin it again under All stories."

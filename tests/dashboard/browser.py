@@ -1,0 +1,56 @@
+"""Chromium, and the playground's process: for these tests and for ``scripts/dashboard``."""
+
+from __future__ import annotations
+
+import shutil
+import subprocess
+from collections.abc import Iterator
+from contextlib import contextmanager
+
+from playwright.sync_api import Browser, Locator, Page, expect, sync_playwright
+
+from raftkv.testing.launcher import PROGRAM, free_ports
+
+CHROMIUM = shutil.which("chromium") or shutil.which("chromium-browser") or shutil.which("google-chrome")
+
+expect.set_options(timeout=60_000)
+
+
+@contextmanager
+def chromium() -> Iterator[Browser]:
+    with sync_playwright() as playwright:
+        yield playwright.chromium.launch(executable_path=CHROMIUM)
+
+
+@contextmanager
+def playground(*options: str) -> Iterator[str]:
+    """The address of its page."""
+    command = [*PROGRAM, "playground", "--no-open", f"--port={free_ports(10)[0]}", *options]
+    with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as process:
+        try:
+            assert process.stdout is not None
+            yield process.stdout.readline().split()[-1]
+        finally:
+            process.terminate()
+            process.communicate()
+    assert process.returncode == 0
+
+
+def click(page: Page, name: str) -> None:
+    """A button or a link."""
+    page.get_by_role("button", name=name, exact=True).or_(
+        page.get_by_role("link", name=name, exact=True)
+    ).click()
+
+
+def see(page: Page, text: str) -> None:
+    expect(page.locator("body")).to_contain_text(text)
+
+
+def row_of(page: Page, node: str) -> Locator:
+    """In the table of nodes."""
+    return page.get_by_role("group", name="Nodes").locator(f"tr:has(strong:text-is('{node}'))")
+
+
+def leader_on(page: Page) -> str:
+    return str(page.locator(".node.leader .name").text_content())

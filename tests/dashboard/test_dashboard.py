@@ -1,0 +1,202 @@
+"""The page of real nodes."""
+
+from __future__ import annotations
+
+import subprocess
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+import pytest
+from playwright.sync_api import Page, expect
+
+from raftkv.testing import LocalCluster
+from raftkv.testing.launcher import PROGRAM
+from tests.dashboard.browser import click, row_of, see
+from tests.etcd.servers import Server
+
+pytestmark = [pytest.mark.cluster, pytest.mark.deep]
+
+Check = Callable[[], None]
+
+
+@pytest.fixture
+def cluster(tmp_path: Path) -> Iterator[LocalCluster]:
+    with LocalCluster(directory=tmp_path) as started:
+        yield started
+
+
+def press(page: Page, name: str) -> None:
+    """With the keyboard alone."""
+    see(page, name)
+    for _ in range(60):
+        page.keyboard.press("Tab")
+        if (
+            page.evaluate("document.activeElement.matches('a, button') && document.activeElement.textContent")
+            == name
+        ):
+            return page.keyboard.press("Enter")
+    raise AssertionError(f"Tab doesn't reach {name}")
+
+
+def test_the_page_outlives_its_node(page: Page, cluster: LocalCluster, check_access: Check) -> None:
+    old = cluster.leader()
+    second, last = (node for node in cluster.nodes if node is not old)
+    page.goto(f"http://localhost:{old.port}/ui")
+    see(page, "1 more node may fail")
+    check_access()
+    click(page, "Keys")
+    click(page, "Watch all keys")
+    see(page, "Watching.")
+    old.kill()
+    with cluster.client() as client:
+        client.put("after", "the kill")
+    see(page, "after = the kill")
+    see(page, f"{old.name}, which served this page, doesn't respond")
+    click(page, "Cluster")
+    expect(row_of(page, old.name)).to_contain_text("stale")
+    for text in (
+        f"lost the link to {old.name}",
+        f"{cluster.leader().name} is elected",
+        "No more nodes may fail",
+    ):
+        see(page, text)
+    second.kill()
+    see(page, "No quorum: 1 of 3 nodes")
+    see(page, "Start or reconnect 1 of")
+    check_access()
+    click(page, "Keys")
+    click(page, "after")
+    see(page, f"Stale: this is the copy of {last.name}")
+    last.kill()
+    see(page, "No node responds.")
+    for node in cluster.nodes:
+        node.start()
+    see(page, "3 of 3 nodes up")
+
+
+def test_nodes_that_the_browser_cannot_reach(page: Page, cluster: LocalCluster) -> None:
+    """As through kubectl port-forward."""
+    page.route(lambda url: not url.startswith(cluster.nodes[0].url), lambda route: route.abort())
+    page.goto(f"{cluster.nodes[0].url}/ui")
+    see(page, "3 of 3 nodes up")
+    expect(row_of(page, "n3")).to_contain_text("reported by n1")
+    cluster.node("n3").pause()
+    expect(row_of(page, "n3")).to_contain_text("unreachable")
+
+
+def test_editing_a_key_that_has_changed(page: Page, cluster: LocalCluster, check_access: Check) -> None:
+    with cluster.client() as client:
+        client.put("app/config", '{"id":12345678901234567890,"workers":1}')
+        client.put(b"app/\xff?", b"\0\1A")
+        page.goto(f"{cluster.nodes[0].url}/ui")
+        for name in ("Keys", "app/", "config"):
+            press(page, name)
+        see(page, '"id": 12345678901234567890,')
+        press(page, "Edit")
+        page.keyboard.press("Control+A")
+        page.keyboard.type("<b>mine</b> ä")
+        lease = int(Server(cluster.nodes[0].port).call("lease/grant", TTL=1000)["ID"])
+        client.put(
+            "app/config", '{"id":12345678901234567890,"workers":2}', lease=lease, content_type="text/x"
+        )
+        press(page, "Save")
+        expect(page.locator("[role=alert] ins")).to_have_text('+ "workers": 2')
+        assert client.get("app/config").version == 2
+        check_access()
+        press(page, "Save")
+        see(page, "+ <b>mine</b> ä")  # in its history
+        saved = client.get("app/config")
+        assert (saved.text, saved.lease, saved.content_type) == ("<b>mine</b> ä", lease, "text/x")
+        click(page, "All keys")
+        see(page, "Watch all keys")
+        page.get_by_label("Part of a key").fill("?")
+        click(page, "Search")
+        click(page, "app/\\xff?")
+        see(page, "00 01 41")
+        for name in ("Delete", "Confirm"):
+            press(page, name)
+        see(page, "Deleted.")
+        assert client.get(b"app/\xff?") is None
+
+
+def test_a_lock_queue(page: Page, cluster: LocalCluster, check_access: Check) -> None:
+    node = Server(cluster.nodes[0].port)
+    node.call("/v1/services/web", id="web-1", address="10.0.0.1:80", ttl="1h")
+    node.call("/v1/elections/boss", value="cleo", ttl="1h")
+    leases = [node.call("/v1/leases", ttl="1h")["lease"] for _ in range(2)]
+    node.call("/v1/locks/job", value="ada", lease=leases[1])
+    page.goto(f"{node.url}/ui#coordination")
+    queue = page.get_by_role("group", name="Queues of locks").locator("tbody tr")
+    with ThreadPoolExecutor() as threads:
+        threads.submit(node.call, "/v1/locks/job?wait=60s", value="bob", lease=leases[0])
+        expect(queue).to_contain_text(["holderada", "waiting, no. 1bob"])
+        for text in ("10.0.0.1:80", "leadercleo", "3,600 s"):
+            see(page, text)
+        check_access()
+        node.send(f"/v1/leases/{leases[1]}", method="DELETE")
+        expect(queue).to_contain_text(["holderbob"])
+
+
+def test_operations_ask_first(page: Page, cluster: LocalCluster, check_access: Check) -> None:
+    target = next(node.name for node in cluster.nodes if node is not cluster.leader())
+    page.goto(f"{cluster.nodes[0].url}/ui#operations")
+    click(page, "Remove")
+    see(page, "2 voters, of which 2 must be up")
+    check_access()
+    page.keyboard.press("Escape")
+    page.get_by_label("New leader").select_option(target)
+    page.get_by_label("Id", exact=True).fill("n4")
+    page.get_by_label("Peer address").fill("127.0.0.1:1")
+    with page.expect_download() as download:
+        for name, text in (
+            ("Download a backup", "Downloaded"),
+            ("Transfer", f"{target} is the leader"),
+            ("Add", "n4 was added"),
+        ):
+            click(page, name)
+            click(page, "Confirm")
+            see(page, text)
+    subprocess.run([*PROGRAM, "snapshot", "verify", download.value.path()], check=True)
+    page.get_by_role("combobox", name="Member").select_option("n4")
+    for name in ("Remove", "Confirm"):
+        click(page, name)
+    see(page, "n4 was removed")
+    check_access()
+    click(page, "Cluster")
+    see(page, f"transfers leadership to {target}")
+    see(page, "3 of 3 nodes up")
+
+
+def test_signing_in(page: Page, tmp_path: Path, check_access: Check) -> None:
+    (token := tmp_path / "token").write_text("0123456789abcdef0123")
+    with LocalCluster(directory=tmp_path, options=[f"--root-token-file={token}"]) as cluster:
+        root = Server(cluster.nodes[0].port, f"Bearer {token.read_text()}")
+        role = {"permissions": [{"actions": ["read"], "prefix": "app/"}]}
+        user = {"roles": ["app"], "password": "pässword:1"}
+        for path, body in (
+            ("roles/app", role),
+            ("users/ada", user),
+            ("kv/app/a", "visible"),
+            ("kv/secret", ""),
+        ):
+            assert root.send(f"/v1/{path}", body, "PUT")[0] == 201
+        page.goto(f"{root.url}/ui#keys")
+        page.get_by_label("User").fill("ada")
+        check_access()
+        for password, text in (("wrong", "the password is wrong"), (user["password"], "app/")):
+            page.get_by_label("Password").fill(password)
+            click(page, "Sign in")
+            see(page, text)
+        assert "secret" not in page.inner_text("body")
+        cluster.nodes[0].kill()  # she stays signed in
+        for name in ("app/", "a"):
+            click(page, name)
+        see(page, "visible")
+        expect(page.get_by_role("button", name="Edit")).to_have_count(0)
+        click(page, "Operations")
+        see(page, "which ada doesn't have")
+        click(page, "Sign out")
+        page.get_by_label("Token").fill(token.read_text())
+        click(page, "Use token")
+        see(page, "Transfer leadership")
