@@ -13,6 +13,7 @@ import statistics
 from collections.abc import Mapping, Sequence
 
 import aiohttp
+import builds
 import compare
 import scaling
 from harness import DrillError, drill_parser, run_drill, running_cluster, say
@@ -130,15 +131,20 @@ def main(arguments: Sequence[str] | None) -> int:
         "--groups", type=numbers, metavar="N,...", help="compare stores with so many groups of nodes"
     )
     parser.add_argument("--against", choices=["etcd"], help="compare raftkv with this store")
-    comparison = parser.add_argument_group("with --against")
+    parser.add_argument(
+        "--before", metavar="REV", help="compare with this git revision, or raftkv command, and with etcd"
+    )
+    comparison = parser.add_argument_group("with --against or --before")
     comparison.add_argument("--cases", default="", metavar="REGEX", help="run only matching cases")
     comparison.add_argument("--only-goals", action="store_true", help="run only the cases that have a goal")
     comparison.add_argument("--write", action="store_true", help="update docs/benchmarks.md")
     options = parser.parse_args(arguments)
     if options.seconds is None:
-        options.seconds = 3 if options.against else 10
+        options.seconds = 3 if options.against or options.before else 10
     if min(options.seconds, options.repetitions, options.connections, options.threads, options.keys) < 1:
         parser.error("numbers must be at least 1")
+    if options.before:
+        return asyncio.run(builds.run(options))
     if options.groups:
         return asyncio.run(scaling.run(options))
     return asyncio.run(compare.run(options) if options.against else run(options))
