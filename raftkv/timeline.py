@@ -28,17 +28,12 @@ class Timeline:
             self.add("link_up" if peer in connected else "link_down", peer=peer)
         self._connected = connected
 
-    def recent(self, within_s: float) -> list[dict[str, Any]]:
-        """Oldest first. They have an age instead of a time, because the clocks of nodes differ."""
+    def recent(self, within_s: float) -> dict[str, Any]:
+        """``events``, oldest first, and what their clock shows now: the clocks of nodes differ."""
         now_s = asyncio.get_running_loop().time()
-        return [
-            {
-                "id": f"{at_s:.3f}-{count}",
-                "age_ms": round((now_s - at_s) * 1000),
-                "kind": kind,
-                "term": term,
-                "peer": peer,
-            }
+        events = [
+            {"number": count, "at_ms": round(at_s * 1000), "kind": kind, "term": term, "peer": peer}
             for count, at_s, kind, term, peer in self._events
             if now_s - at_s <= within_s
         ]
+        return {"clock_ms": round(now_s * 1000), "events": events}

@@ -102,7 +102,7 @@ class Connection(web.RequestHandler):
             super().data_received(data)
 
     def _switch_to_grpc(self, data: bytes) -> bool:
-        server: Any = self._manager  # an ``app.RestServer``
+        server: Any = self._manager  # a ``server.RestServer``
         transport, handler = self.transport, self._task_handler
         if transport is None or handler is None or (protocol := server.grpc(self.client)) is None:
             return False

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from typing import Any
 
 import orjson
@@ -25,6 +26,8 @@ routes = Routes("nodes")
 _RECENT_S = 5.0
 _FILE = Parameter("file", "The file's name", text(), lambda data, _: decoded(data), "", "path")
 _ALL_EVENTS = flag("all_events", f"Also return events that are older than {_RECENT_S:g} seconds")
+_GROUPS = flag("groups", "Also ask all groups, and return those that don't answer")
+_GROUPS_TIMEOUT_S = 1.0
 _OF_PEERS = ("role", "term", "leader", "commit_index", "last_applied", "disk_full")
 
 
@@ -55,7 +58,11 @@ async def get_dashboard_file(request: Request) -> Response:
 
 
 @routes.add(
-    "GET /v1/overview", _ALL_EVENTS, returns=json_only("The overview", {"type": "object"}), shows_state=True
+    "GET /v1/overview",
+    _ALL_EVENTS,
+    _GROUPS,
+    returns=json_only("The overview", {"type": "object"}),
+    shows_state=True,
 )
 async def get_overview(request: Request) -> Response:
     """Show this node, its peers, recent events, and the user's permissions.
@@ -78,10 +85,14 @@ async def get_overview(request: Request) -> Response:
         ],
         "commits": sum(histograms.commit.counts),
         "commit_s": histograms.commit.sum,
+        "group": database.sharding.shards and database.sharding.shards.group,
         "shards_version": 0 if table is None else table.version,
-        "events": histograms.timeline.recent(float("inf") if request[_ALL_EVENTS] else _RECENT_S),
+        **histograms.timeline.recent(float("inf") if request[_ALL_EVENTS] else _RECENT_S),
         "user": _user_fields(database),
     }
+    if request[_GROUPS]:
+        deadline = asyncio.get_running_loop().time() + _GROUPS_TIMEOUT_S
+        overview["silent_groups"] = await database.sharding.silent_groups(deadline)
     if request.context.audit is not None and not request[_ALL_EVENTS]:
         request.http[RECORD].is_written = True  # a page's first request is enough
     return Response({"Content-Type": "application/json", "Cache-Control": "no-store"}, orjson.dumps(overview))

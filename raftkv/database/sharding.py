@@ -5,6 +5,7 @@ The group's own log decides what it serves (``kv/shards.py``). The table says wh
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
@@ -97,6 +98,13 @@ class Sharding:
         """Whether the store has a group with this id."""
         table = self.table
         return table is not None and any(cluster_id == each.cluster_id for each in table.groups.values())
+
+    async def silent_groups(self, deadline: float) -> list[str]:
+        """The names of the groups that don't answer a linearizable read until then."""
+        groups = dict(self.groups())
+        calls = (group.call("state", deadline=deadline) for group in groups.values())
+        answers = await asyncio.gather(*calls, return_exceptions=True)
+        return [name for name, answer in zip(groups, answers, strict=True) if isinstance(answer, Exception)]
 
     # -- checks: each raises ``ShardMoved`` if another group serves the keys ---------------------------------
 

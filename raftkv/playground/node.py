@@ -6,8 +6,10 @@ The node ends with the playground, however that ends.
 
 from __future__ import annotations
 
+import ctypes
 import errno
 import os
+import signal
 import sys
 import threading
 import time
@@ -18,6 +20,7 @@ from raftkv.storage.files import Space
 from raftkv.storage.os_files import OsAppendFile, OsFiles
 
 SLOW_SYNC_S = 0.25
+_PR_SET_PDEATHSIG = 1  # see prctl(2)
 
 
 def install_faults(data_dir: Path) -> None:
@@ -48,6 +51,8 @@ def _exit_without(parent: int) -> None:
 
 
 if __name__ == "__main__":
+    if sys.platform == "linux":
+        ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)  # a paused node can't notice it itself
     threading.Thread(target=_exit_without, args=(int(sys.argv.pop(1)),), daemon=True).start()
     install_faults(Path(sys.argv[sys.argv.index("--data-dir") + 1]))
     main(prog_name="raftkv")

@@ -62,6 +62,9 @@ class _Server:
         self._one_at_a_time = asyncio.Lock()
         self._story: dict[str, Any] | None = None  # as the page gets it
         self._steps: Steps | None = None
+        # NB: now, because later this event loop carries the nodes' heartbeats.
+        compared = [play(scenario, algorithm) for scenario in SCENARIOS.values() for algorithm in ALGORITHMS]
+        self._encoded_traces = encode_stories([*settings.traces, *compared])
         self.application = web.Application(middlewares=[self._guard], client_max_size=_MAX_TRACE_BYTES)
         self.application.add_routes(
             [
@@ -78,7 +81,11 @@ class _Server:
     async def _guard(self, request: web.Request, handler: Handler) -> web.StreamResponse:
         """See ``api/guard.py`` for what pages of other sites could do otherwise."""
         own = f"http://{request.host}"
-        if request.url.host not in (HOST, "localhost") or request.headers.get("Origin", own) != own:
+        is_foreign = request.headers.get("Origin", own) != own or (
+            request.path.startswith("/playground/")
+            and request.headers.get("Sec-Fetch-Site", "none") not in ("none", "same-origin")
+        )
+        if is_foreign or request.url.host not in (HOST, "localhost"):
             return web.json_response({"detail": "only the playground's own page may use it"}, status=403)
         try:
             return await handler(request)
@@ -103,12 +110,12 @@ class _Server:
         )
 
     async def _traces(self, request: web.Request) -> web.Response:
-        compared = [play(scenario, algorithm) for scenario in SCENARIOS.values() for algorithm in ALGORITHMS]
-        return web.json_response(text=encode_stories([*self._settings.traces, *compared]))
+        return web.json_response(text=self._encoded_traces)
 
     async def _read_trace(self, request: web.Request) -> web.Response:
         try:
-            return web.json_response(text=encode_stories(decode_stories(await request.read())))
+            stories = await asyncio.to_thread(decode_stories, await request.read())
+            return web.json_response(text=await asyncio.to_thread(encode_stories, stories))
         except ValueError as error:
             raise PlaygroundError(f"this file isn't a recorded trace: {error}") from None
 

@@ -60,12 +60,13 @@ async def split_vote(cluster: Cluster) -> Steps:
     old, term = await until(lambda: _try_to_split(cluster), "a split vote")
     rivals = cluster.others(old)
     yield f"""{" and ".join(rivals)} both asked for votes in term {term}. A node has one vote in a term, and
-        each had given it to itself. One of three is no majority, so term {term} has no leader. They try again
-        in higher terms. Nothing is lost, but writes wait."""
+        each had given it to itself. One of three is no majority, so term {term} has no leader. They keep
+        trying, so the picture soon shows higher terms. Nothing is lost, but writes wait."""
     cluster.delay_links(0)
     new = await cluster.leader(rivals)
     cluster.resume(old)
-    yield f"""The network is fast again, so a head start of milliseconds is enough: {new} won. That is why
+    yield f"""The network is fast again, so a head start of milliseconds is enough: {new} won, and
+        {old}, which we have resumed, follows. That is why
         timeouts must differ by much more than a message takes. By default, raftkv draws them between 300 and
         600 ms."""
 
@@ -225,7 +226,7 @@ async def moving_shard(cluster: Cluster) -> Steps:
         "n1", "POST", "groups?timeout=20s", json={"name": "g2", "urls": [node.url for node in second]}
     )
     yield f"""One leader can only do so much. So keys are hashed onto a ring of 256 shards, and each shard
-        belongs to one group of nodes. The key cart is in shard {shard}. A second group, g2, has just joined,
+        belongs to one group of nodes. The key "cart" is in shard {shard}. A second group, g2, has just joined,
         and has no shard yet."""
     for node in second:
         node.pause()

@@ -8,7 +8,7 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
-from playwright.sync_api import Page, expect
+from playwright.sync_api import Page, Route, expect
 
 from raftkv.testing import LocalCluster
 from raftkv.testing.launcher import PROGRAM
@@ -68,8 +68,13 @@ def test_the_page_outlives_its_node(page: Page, cluster: LocalCluster, check_acc
     click(page, "Keys")
     click(page, "after")
     see(page, f"Stale: this is the copy of {last.name}")
+    page.evaluate("location.hash = 'keys?key=missing'")
+    see(page, "lacks the key, but it may exist")
     last.kill()
     see(page, "No node responds.")
+    expect(page.get_by_role("link", name=f"127.0.0.1:{last.port}")).to_be_visible()
+    click(page, "Watch all keys")
+    see(page, "Interrupted.")
     for node in cluster.nodes:
         node.start()
     see(page, "3 of 3 nodes up")
@@ -85,6 +90,23 @@ def test_nodes_that_the_browser_cannot_reach(page: Page, cluster: LocalCluster) 
     expect(row_of(page, "n3")).to_contain_text("unreachable")
 
 
+def test_other_programs_get_no_credentials(page: Page, cluster: LocalCluster) -> None:
+    """Through a tunnel, the address that a node advertises may belong to something else."""
+    other, received = cluster.node("n3").url, []
+
+    def respond(route: Route) -> None:
+        received.append(route.request.headers)
+        route.fulfill(json={}, headers={"Access-Control-Allow-Origin": "*"})
+
+    page.route(f"{other}/**", respond)
+    page.add_init_script("sessionStorage.setItem('authorization', 'Bearer secret')")
+    page.goto(f"{cluster.nodes[0].url}/ui")
+    for _ in range(3):
+        page.wait_for_event("response", lambda response: response.url.startswith(other))
+    expect(row_of(page, "n3")).to_contain_text("reported by")
+    assert received and "secret" not in str(received)
+
+
 def test_editing_a_key_that_has_changed(page: Page, cluster: LocalCluster, check_access: Check) -> None:
     with cluster.client() as client:
         client.put("app/config", '{"id":12345678901234567890,"workers":1}')
@@ -96,6 +118,9 @@ def test_editing_a_key_that_has_changed(page: Page, cluster: LocalCluster, check
         press(page, "Edit")
         page.keyboard.press("Control+A")
         page.keyboard.type("<b>mine</b> ä")
+        click(page, "Cluster")
+        see(page, "Timeline")
+        page.go_back()  # the text is kept, with the revision that it is based on
         lease = int(Server(cluster.nodes[0].port).call("lease/grant", TTL=1000)["ID"])
         client.put(
             "app/config", '{"id":12345678901234567890,"workers":2}', lease=lease, content_type="text/x"
@@ -166,6 +191,12 @@ def test_operations_ask_first(page: Page, cluster: LocalCluster, check_access: C
     click(page, "Cluster")
     see(page, f"transfers leadership to {target}")
     see(page, "3 of 3 nodes up")
+    click(page, "Operations")
+    page.get_by_role("combobox", name="Member").select_option("n1")  # the page's own
+    for name in ("Remove", "Confirm"):
+        click(page, name)
+    expect(page).to_have_url(f"{cluster.node('n2').url}/ui")
+    see(page, "2 of 2 nodes up")
 
 
 def test_signing_in(page: Page, tmp_path: Path, check_access: Check) -> None:

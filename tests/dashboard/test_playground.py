@@ -48,6 +48,11 @@ def test_faults_under_load(page: Page, check_access: Callable[[], None]) -> None
             click(page, "Repair everything")
             expect(row_of(page, "n1")).not_to_contain_text(effect)
             see(page, "1 more node may fail")
+        one, other = {"n1", "n2", "n3"} - {leader_on(page)}
+        cut = {"sources": [one], "targets": [other], "both_ways": True}
+        page.request.post(url.replace("ui", "playground/cut"), data=cut)
+        see(page, "1 more follower may fail")  # but not the leader
+        click(page, "Repair everything")
         click(page, "Cut one way")
         expect(row_of(page, "n2")).to_contain_text("lost n1")
         click(page, "Stop writing")
@@ -67,6 +72,10 @@ def test_story(page: Page, url: str, name: str, check_access: Callable[[], None]
     page.goto(f"{url}#stories")
     click(page, f"Begin: {STORIES[name].title}")
     try:
+        if name == "moving_shard":
+            see(page, "Step 1 of")
+            click(page, "Next")
+            see(page, "Group g2 has no leader that responds")
         play(page)
         assert (
             len(page.request.post(url.replace("ui", "playground/next"), data="{}").json()["story"]["texts"])
@@ -102,7 +111,11 @@ def test_other_sites(page: Page, url: str) -> None:
     site.
     """
     node = page.request.get(url.replace("ui", "playground/state")).json()["nodes"][0]["url"]
-    for headers in ({"Origin": "http://localhost:1"}, {"Host": "other.example"}):
+    for headers in (
+        {"Origin": "http://localhost:1"},
+        {"Host": "other.example"},
+        {"Sec-Fetch-Site": "cross-site"},
+    ):
         assert (
             page.request.post(url.replace("ui", "playground/repair"), data="{}", headers=headers).status
             == 403

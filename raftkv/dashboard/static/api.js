@@ -21,7 +21,10 @@ export async function request(path, query = {}, options = {}) {
 
 /** A document. Without a quorum, it is what one node has: see `staleness`. */
 export async function read(path, query = {}) {
-  const stale = () => request(path, { ...query, consistency: "stale" });
+  const stale = () =>
+    request(path, { ...query, consistency: "stale", timeout: "2s" }).catch((error) =>
+      Promise.reject(Object.assign(error, { isStale: true })),
+    );
   const current = () => request(path, { ...query, timeout: "2s" }, { timeout: 3000 });
   const response = await (cluster.spare < 0
     ? stale()
@@ -47,7 +50,7 @@ export async function write(method, path, query, { body, headers } = {}) {
 }
 
 /** Passes on lists of events until `signal` aborts. It resumes on another node without losing any. */
-export async function watch(prefix, signal, onEvents) {
+export async function watch(prefix, signal, onEvents, onInterrupted) {
   const headers = { Accept: "application/x-ndjson" };
   while (!signal.aborted) {
     const moved = new AbortController();
@@ -72,6 +75,7 @@ export async function watch(prefix, signal, onEvents) {
     } finally {
       clearInterval(checking);
     }
+    onInterrupted();
     await sleep(300);
   }
 }

@@ -35,10 +35,11 @@ export function picture(states = {}, cuts = []) {
         return { from, to, tone: isBroken ? "bad" : leader === from ? "good" : "idle" };
       }),
   );
-  const nodes = cluster.nodes.map(({ name, state, term, isUp }) => ({
+  const nodes = cluster.nodes.map(({ name, state, term, isUp, disk_full, disk_slow }) => ({
     name,
     state: states[name] || state,
     detail: isUp && `term ${term}`,
+    fault: isUp && (disk_full ? "disk full" : disk_slow && "disk slow"),
   }));
   return card(
     "Cluster",
@@ -97,7 +98,7 @@ export function nodeTable() {
         : "ok",
     freshness(node),
   ]);
-  return card("Nodes", table("Nodes", heads, rows));
+  return card(cluster.group ? `Nodes of ${cluster.group}` : "Nodes", table("Nodes", heads, rows));
 }
 
 function disk({ disk_full, disk_slow, fsync_ms }) {
@@ -132,7 +133,7 @@ export function charts() {
 export function shards() {
   if (!cluster.shards) return null;
   const groups = cluster.shards.groups.map(({ name, shards, urls, leaves }, index) => [
-    badge(toneOf(index), name),
+    [badge(toneOf(index), name), cluster.silentGroups.includes(name) && [" ", badge("bad", "unavailable")]],
     `${shards}${leaves ? ", leaving" : ""}`,
     /^https?:/.test(urls[0]) && h("a", { href: `${urls[0]}/ui` }, `Nodes of ${name}`),
   ]);

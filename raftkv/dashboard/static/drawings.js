@@ -12,7 +12,7 @@ const onCircle = (share, radius) => [
   -Math.cos(share * 2 * Math.PI) * radius,
 ];
 
-/** nodes: {name, state, detail, log}. links: {from, to, tone}; one that is "idle" has no arrow. */
+/** nodes: {name, state, detail, fault, log}. links: {from, to, tone}; one that is "idle" has no arrow. */
 export function network(nodes, links) {
   const radius = nodes.length > 1 ? Math.max(130, nodes.length * 26) : 0;
   const places = new Map(nodes.map((node, index) => [node.name, onCircle(index / nodes.length, radius)]));
@@ -30,7 +30,7 @@ export function network(nodes, links) {
           places.has(from) && places.has(to) && arrow(places.get(from), places.get(to), tone),
       ),
     ),
-    nodes.map(({ name, state, detail, log }) =>
+    nodes.map(({ name, state, detail, fault, log }) =>
       h(
         "g",
         { class: `node ${state}`, transform: `translate(${places.get(name)})` },
@@ -42,6 +42,7 @@ export function network(nodes, links) {
         ),
         h("text", { y: 8 }, state.replace("pre_candidate", "pre-vote")),
         h("text", { y: 23 }, detail),
+        fault && h("g", { class: "fault" }, h("text", { y: RADIUS + 16 }, fault)),
         log && entries(log),
       ),
     ),
@@ -88,6 +89,7 @@ export function chart(label, points) {
 
 /** Each shard in the colour of its group. One that moves has a mark in the colour of its next group. */
 export function ring({ groups, shards }) {
+  const isFirstGroup = (name) => name === groups[0].name; // the others stand out, even with a single shard
   function mark(shard, group, inner, outer) {
     const [[x1, y1], [x2, y2]] = [inner, outer].map((radius) => onCircle(shard / shards.length, radius));
     return h("line", { class: toneOf(groups.findIndex(({ name }) => name === group)), x1, y1, x2, y2 });
@@ -96,7 +98,7 @@ export function ring({ groups, shards }) {
     "svg",
     { class: "ring", viewBox: "-135 -135 270 270", role: "img", "aria-label": "The ring of shards" },
     h("text", { y: 4 }, `${shards.length} shards`),
-    shards.map(({ shard, group }) => mark(shard, group, 78, 108)),
+    shards.map(({ shard, group }) => mark(shard, group, isFirstGroup(group) ? 84 : 66, 108)),
     shards.map(
       ({ shard, moves_to, wanted }) =>
         (moves_to || wanted) && mark(shard, moves_to || wanted, 113, moves_to ? 133 : 119),

@@ -108,6 +108,6 @@ function load(act) {
       button("Check for lost writes", () => act("check")),
     ),
     loadCounts(),
-    h("div", { role: "status" }, check && notice(check.is_good ? "good" : "bad", check.text)),
+    h("div", { role: "status" }, check && notice(check.is_good ? "good" : "bad", "Last check: ", check.text)),
   );
 }

@@ -13,7 +13,7 @@ export function health() {
     );
   return notice(
     tone,
-    h("strong", {}, title),
+    h("strong", {}, cluster.group && `Group ${cluster.group}: `, title),
     details.filter(Boolean).map((text) => h("p", {}, text)),
   );
 }
@@ -28,6 +28,10 @@ function verdict() {
       "bad",
       "No node responds.",
       `${since} Check your connection, and whether the nodes are running. The page keeps trying.`,
+      [
+        "Or open the page of another node:",
+        cluster.urls.map((url) => [" ", h("a", { href: `${url}/ui` }, new URL(url).host)]),
+      ],
     ];
   }
   if (!nodes.length)
@@ -48,24 +52,32 @@ function verdict() {
       `Start or reconnect ${quorum - up} of ${names(down)}: the cluster then continues by itself. Only if their data is lost for good, see raftkv recover --help.`,
     ];
   }
-  if (spare < 0) {
-    return [
-      "bad",
-      "No leader has a majority.",
-      "Enough nodes are running, so an election should end in a moment. If not, repair the links between them.",
-    ];
-  }
-  const apart = voters.filter((node) => node.isUp && !working.includes(node));
+  const apart = voters.filter((node) => node.isUp && spare >= 0 && !working.includes(node));
   const full = nodes.filter((node) => node.isUp && node.disk_full);
+  const others = voters.filter((node) => node.isUp && !apart.includes(node));
+  const broken = others.flatMap((one) =>
+    others
+      .filter(
+        ({ name, unheard }) => one.name < name && (unheard.includes(one.name) || one.unheard.includes(name)),
+      )
+      .map(({ name }) => `${one.name}–${name}`),
+  );
   const problems = [
     down.length && `Start or reconnect ${names(down)}.`,
     apart.length && `Cut off from the leader: ${names(apart)}. Check the links.`,
-    full.length && `Disk full on ${names(full)}: free some space.`,
+    broken.length && `Broken links: ${broken.join(", ")}. Until you repair them, an election may fail.`,
+    full.length && `Disk full on ${names(full)}: free some space. Such a node can't store writes or votes.`,
+    ...cluster.silentGroups.map(
+      (name) => `Group ${name} has no leader that responds: its keys are unavailable.`,
+    ),
     ...new Set(nodes.map((node) => node.isUp && node.alarm)),
   ].filter(Boolean);
+  if (spare < 0) return ["bad", "No leader has a majority.", "Writes wait for an election.", ...problems];
   const writable = spare - full.filter((node) => node.votes && working.includes(node)).length;
   if (writable < 0) return ["bad", "No majority has disk space: writes are rejected.", ...problems];
-  const tolerance = writable ? `${counted(writable, "more node")} may fail.` : "No more nodes may fail.";
+  const tolerance = writable
+    ? `${counted(writable, broken.length ? "more follower" : "more node")} may fail.`
+    : "No more nodes may fail.";
   const title = `Leader ${leader.name}, term ${leader.term}. ${up} of ${voters.length} nodes up. ${tolerance}`;
   return [problems.length ? "warn" : "good", title, ...problems];
 }

@@ -42,5 +42,13 @@ export async function send(url, { method = "GET", headers = {}, body, json, sign
   });
 }
 
+/** Fails unless a node of the cluster is at `url`. Through a tunnel, it may be any program: no credentials. */
+export async function identify(url, signal) {
+  const response = await fetch(`${url}/livez`, { signal }).catch(() => null);
+  const id = response?.headers.get("Raftkv-Cluster");
+  if (id !== session.cluster)
+    throw new Failure({ detail: "There was no response", code: id ? "wrong_cluster" : "" });
+}
+
 /** Like JSON.parse, but a lease id of etcd's API, which no number can hold, becomes a string. */
 export const parse = (text) => JSON.parse(text.replace(/([{,]"lease":)(-?\d{16,})/g, '$1"$2"'));

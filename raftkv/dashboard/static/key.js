@@ -18,12 +18,19 @@ import {
   report,
   row,
 } from "./dom.js";
-import { may } from "./model.js";
+import { cluster, may } from "./model.js";
 import { difference, formatted, valueBlock } from "./values.js";
 
 const VERSIONS = 5; // more with each click
 
-const pathOf = (key) => `/v1/kv/${toUrl(key)}`;
+// Edits that aren't saved, by user and key. They outlast the view, as when a token expires.
+const drafts = new Map();
+
+function pathOf(key) {
+  if (key === "." || key === "..")
+    throw new Error(`Browsers can't address the key "${key}". Use raftkv get or put.`);
+  return `/v1/kv/${toUrl(key)}`;
+}
 const textArea = (label, text) =>
   field(label, h("textarea", { name: "value", rows: 10, spellcheck: "false" }, text), { class: "wide" });
 
@@ -34,7 +41,7 @@ async function load(key, revision) {
     return { ...item, bytes: bytesOf(item, "value") };
   } catch (error) {
     if (error.code !== "key_not_found") throw error;
-    return { bytes: "", mod_revision: 0 };
+    return { bytes: "", mod_revision: 0, isStale: error.isStale };
   }
 }
 
@@ -62,10 +69,19 @@ export function newKeyPanel(prefix, onCreated) {
 
 export function keyPanel(place, key, onChanged) {
   const [content, past, result] = [h("div", { tabindex: -1 }), h("div"), h("div", { role: "status" })];
-  const show = (message) => report(result, async () => (present(await load(key)), message));
+  const draftId = `${cluster.user.name} ${key}`;
+
+  function show(message) {
+    drafts.delete(draftId);
+    report(result, async () => (present(await load(key)), message));
+  }
 
   function present(item) {
-    if (!item.mod_revision) return (fill(past), fill(content, quiet("This key doesn't exist.")));
+    if (!item.mod_revision) {
+      const doubt =
+        item.isStale && notice("warn", "Stale: this node's copy lacks the key, but it may exist.");
+      return (fill(past), fill(content, doubt || quiet("This key doesn't exist.")));
+    }
     const value = formatted(item.bytes);
     const facts = [
       counted(item.bytes.length, "byte"),
@@ -92,16 +108,18 @@ export function keyPanel(place, key, onChanged) {
     content.focus();
   }
 
-  function edit(seen) {
+  function edit(seen, draft) {
     const text = seen.bytes.includes("\r") ? null : toText(seen.bytes); // a text area would change line ends
     const conflict = h("div", { role: "alert" });
     async function submit({ value }) {
+      const bytes = text === null ? atob(value) : fromText(value);
       try {
-        const { revision } = await save(key, seen, text === null ? atob(value) : fromText(value));
+        const { revision } = await save(key, seen, bytes);
         show(`Saved as revision ${revision}.`);
       } catch (error) {
         if (error.code !== "condition_failed") throw error;
         const theirs = await load(key);
+        if (theirs.mod_revision && theirs.bytes === bytes) return show("The key has this value already.");
         const what = theirs.mod_revision
           ? `changed this key meanwhile, in revision ${theirs.mod_revision}`
           : "deleted this key meanwhile";
@@ -121,13 +139,15 @@ export function keyPanel(place, key, onChanged) {
       content,
       form(
         "Save",
-        textArea(text === null ? "Value in base64" : "Value", text ?? btoa(seen.bytes)),
+        textArea(text === null ? "Value in base64" : "Value", draft ?? text ?? btoa(seen.bytes)),
         submit,
         button("Cancel", () => show()),
       ),
       conflict,
     );
-    content.querySelector("textarea").focus();
+    const [area, opened] = [content.querySelector("textarea"), seen];
+    area.oninput = () => drafts.set(draftId, [opened, area.value]);
+    area.focus();
   }
 
   async function remove({ mod_revision }) {
@@ -145,7 +165,7 @@ export function keyPanel(place, key, onChanged) {
   }
 
   fill(place, card(readable(key), result, content), past);
-  show();
+  drafts.has(draftId) ? edit(...drafts.get(draftId)) : show();
 }
 
 /** Each version is what the key was just before the next one. */

@@ -11,6 +11,7 @@ import {
   fill,
   form,
   h,
+  notice,
   quiet,
   report,
   row,
@@ -18,7 +19,7 @@ import {
   update,
 } from "./dom.js";
 import { keyPanel, newKeyPanel } from "./key.js";
-import { may, permitted } from "./model.js";
+import { cluster, may, permitted } from "./model.js";
 
 const SHOWN = 200; // more with each click
 const SEARCHED = 50_000;
@@ -128,6 +129,11 @@ function list(place, { prefix, key: selected, search }) {
 }
 
 function watchPanel(prefix, signal) {
+  if (cluster.group && !/^[^{]*\{[^}]+\}/.test(prefix))
+    return card(
+      "Live changes",
+      quiet("A watch is for one shard. Open a folder that has a {tag} in its name."),
+    );
   const [log, state] = [h("ol", { class: "timeline" }), h("div", { role: "status" })];
   let watching = null;
 
@@ -154,7 +160,11 @@ function watchPanel(prefix, signal) {
   async function toggle({ target }) {
     if (watching) return watching.abort();
     [watching, target.ariaPressed] = [new AbortController(), "true"];
-    await report(state, () => watch(prefix, AbortSignal.any([signal, watching.signal]), show));
+    await report(state, () =>
+      watch(prefix, AbortSignal.any([signal, watching.signal]), show, () =>
+        update(state, notice("warn", "Interrupted. The watch will resume where it was.")),
+      ),
+    );
     [watching, target.ariaPressed] = [null, "false"];
   }
   return card(

@@ -3,26 +3,35 @@
 
 import { END, bytesOf } from "./bytes.js";
 import { repeat } from "./dom.js";
-import { send, session } from "./http.js";
+import { identify, send, session } from "./http.js";
 
 const POLL_MS = 500;
 const SILENT_MS = 1500;
 const GATHER_MS = 40;
+const CLOCK_JUMP_MS = 10_000;
 const MAX_EVENTS = 1000;
 export const SAMPLES = 120; // one for each second
 
 const changes = new EventTarget();
 const isLocal = (url) => /^(localhost|127\.|\[::1\])/.test(new URL(url).hostname);
-let sources, reports, seen, counters, timer;
+let sources, reports, seen, clocks, counters, timer;
 
 export const cluster = {};
 
 /** Forget everything, and begin with the nodes at `urls`. */
 export function connect(urls) {
-  sources = new Map(urls.map((url) => [url, { url }]));
-  [reports, seen, counters, session.cluster] = [new Map(), new Set(), null, null];
+  sources = new Map(urls.map((url) => [url, { url, isNode: true }]));
+  [reports, seen, clocks, counters, session.cluster] = [new Map(), new Set(), new Map(), null, null];
   Object.assign(cluster, { nodes: [], leader: null, spare: -1, events: [], samples: [], urls });
-  Object.assign(cluster, { user: null, shards: null, denied: null, failure: null, heardAt: 0, lost: null });
+  Object.assign(cluster, {
+    user: null,
+    shards: null,
+    denied: null,
+    failure: null,
+    heardAt: 0,
+    lost: null,
+    silentGroups: [],
+  });
   pollAll();
 }
 
@@ -58,10 +67,14 @@ async function poll(source) {
   let report = null;
   source.isBusy = true;
   try {
-    const signal = AbortSignal.timeout(source.at ? SILENT_MS : 5000);
+    const signal = AbortSignal.timeout(SILENT_MS + 2 * (source.tookMs ?? 4000));
+    if (!source.isNode) await identify(source.url, signal);
+    const began = Date.now();
     report = await (await send(`${source.url}/v1/overview?all_events=${hasGap}`, { signal })).json();
+    source.tookMs = Date.now() - began;
   } catch (error) {
     source.failure = Object.assign(error, { url: source.url });
+    source.tookMs = null; // the connection may just be slow
   }
   source.isBusy = false;
   if (sources.get(source.url) !== source) return;
@@ -71,16 +84,11 @@ async function poll(source) {
 
 function accept(source, report) {
   const at = Date.now();
-  Object.assign(source, { at, failure: null, node: report.node });
+  Object.assign(source, { at, failure: null, isNode: true, node: report.node });
   reports.set(report.node, { ...report, at, source });
-  Object.assign(cluster, { user: report.user, heardAt: at });
+  Object.assign(cluster, { user: report.user, group: report.group, heardAt: at });
   session.cluster = report.cluster_id;
-  for (const event of report.events) {
-    const id = `${report.node} ${event.id}`;
-    if (!seen.has(id)) cluster.events.push({ ...event, node: report.node, at: at - event.age_ms });
-    seen.add(id);
-  }
-  cluster.events.sort((one, other) => other.at - one.at).splice(MAX_EVENTS);
+  addEvents(report, at);
   for (const { node, url } of report.peers) {
     // NB: the loopback address of a node on another machine is some other program here. It gets no password.
     const isUsable = url && (isLocal(location.href) || !isLocal(url));
@@ -90,12 +98,42 @@ function accept(source, report) {
   if (report.shards_version > (cluster.shards?.version ?? 0)) loadShards(source);
 }
 
+/** Times are those of this browser. The response that was fastest tells best how a node's clock differs. */
+function addEvents({ node, clock_ms, events }, at) {
+  if (!(Math.abs(clocks.get(node)?.offset - (at - clock_ms)) < CLOCK_JUMP_MS))
+    clocks.set(node, { offset: Infinity });
+  const clock = clocks.get(node);
+  clock.offset = Math.min(clock.offset, at - clock_ms);
+  for (const event of events) {
+    const id = `${node} ${event.at_ms} ${event.number}`;
+    if (!seen.has(id)) cluster.events.push({ ...event, node, clock });
+    seen.add(id);
+  }
+  for (const event of cluster.events) event.at = event.at_ms + event.clock.offset;
+  const elections = new Map(
+    cluster.events.filter(({ kind }) => kind === "elected").map(({ term, at }) => [term, at]),
+  );
+  for (const event of cluster.events.filter(({ kind }) => kind === "follows"))
+    event.at = Math.max(event.at, (elections.get(event.term) ?? 0) + 1); // never before its cause
+  cluster.events.sort((one, other) => other.at - one.at || other.number - one.number).splice(MAX_EVENTS);
+}
+
 async function loadShards(source) {
   const shards = await send(`${source.url}/v1/shards`).then(
     (response) => response.json(),
     () => null,
   );
   if (shards && sources.get(source.url) === source) cluster.shards = shards;
+}
+
+/** The page may not ask other groups itself, so a node does. */
+async function checkGroups() {
+  const { shards, urls, denied } = cluster;
+  if (!shards || denied) return;
+  const found = await send(`${urls[0]}/v1/overview?groups=true`)
+    .then((response) => response.json())
+    .catch(() => null);
+  if (found && cluster.shards) cluster.silentGroups = found.silent_groups;
 }
 
 function summarize() {
@@ -126,7 +164,9 @@ function summarize() {
     source.failure || !source.at ? 2 : working.some((node) => node.name === source.node) ? 0 : 1;
   for (const [url, { node, failure }] of sources)
     if (failure && node && !members.includes(node)) sources.delete(url);
-  const best = [...sources.values()].sort((one, other) => rank(one) - rank(other));
+  const best = [...sources.values()]
+    .filter((each) => each.isNode)
+    .sort((one, other) => rank(one) - rank(other));
   const own = sources.get(location.origin);
   const lost = own?.failure && live.length ? { own: own.node, instead: best[0].node } : null;
   Object.assign(cluster, { nodes, leader, working, spare, lost, urls: best.map((each) => each.url) });
@@ -178,3 +218,4 @@ function sample(live) {
 
 connect([]);
 repeat(POLL_MS, null, pollAll);
+repeat(4 * POLL_MS, null, checkGroups);

@@ -18,8 +18,10 @@ export function operationsView(place, signal, { hasFixedMembers }) {
     const select = h("select", { name: "id" });
     follow(signal, () => {
       const names = cluster.nodes.map((node) => node.name);
-      if (String(names) !== String([...select.options].map((each) => each.value)))
+      if (String(names) !== String([...select.options].map((each) => each.value))) {
         fill(select, options(names));
+        select.value = names.find((name) => name !== cluster.leader?.name) ?? names[0];
+      }
     });
     return field(label, select);
   }
@@ -80,8 +82,19 @@ async function add({ id, address }) {
 async function remove({ id }) {
   const left = voters().filter((node) => node.name !== id);
   const effect = `${id} stops, and is no longer a member. The cluster then has ${majority(left.length)}. Up now: ${left.filter((node) => node.isUp).length}.`;
-  if (!(await confirmed(`Remove ${id}?`, effect))) return;
+  const isOwn =
+    cluster.nodes.some((node) => node.name === id && node.source?.url === location.origin) ||
+    cluster.lost?.own === id;
+  const next = isOwn && left.find((node) => node.isUp && node.source);
+  if (
+    !(await confirmed(`Remove ${id}?`, [
+      effect,
+      next && ` This page is from ${id}: that of ${next.name} will open.`,
+    ]))
+  )
+    return;
   await request(`/v1/cluster/members/${id}`, {}, { method: "DELETE" });
+  if (next) location.assign(`${next.source.url}/ui`);
   return `${id} was removed.`;
 }
 

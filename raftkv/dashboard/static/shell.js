@@ -35,7 +35,11 @@ export function start(views) {
         ],
     );
     const reload =
-      isOutdated && notice("", "There is a new member. Reload the page, so that it can continue there, too.");
+      isOutdated &&
+      notice(
+        "",
+        "A member has an address that is new to this page. Reload it, so that it can continue there, too.",
+      );
     update($("#health"), !denied && !view.isRecorded && [health(), reload]);
 
     const identity = denied ? "sign in" : JSON.stringify([name, query, view.isIndependent || user]);

@@ -8,7 +8,6 @@ import {
   fill,
   h,
   notice,
-  number,
   quiet,
   report,
   row,
@@ -46,7 +45,8 @@ export function tracesView(place, signal) {
       card(
         story.title || "Trace",
         pictureAfter(story, done, isEnd),
-        quiet("Boxes: the entries of a log, with their terms. Filled ones are committed."),
+        Object.keys(story.last_logs).length > 0 &&
+          quiet("Boxes: the entries of a log, with their terms. Filled ones are committed."),
       ),
     );
     update(
@@ -58,7 +58,7 @@ export function tracesView(place, signal) {
     const lines = done
       .slice(-EARLIER_STEPS)
       .reverse()
-      .map((step) => h("li", {}, h("time", {}, `${number(step.at_ms)} ms`), " ", sentence(step)));
+      .map((step) => h("li", {}, h("time", {}, `${(step.at_ms / 1000).toFixed(3)} s`), " ", sentence(step)));
     update(
       earlier,
       card("Timeline", scrolling("Steps, newest first", h("ol", { class: "timeline" }, lines))),
