@@ -226,8 +226,8 @@ async def moving_shard(cluster: Cluster) -> Steps:
         "n1", "POST", "groups?timeout=20s", json={"name": "g2", "urls": [node.url for node in second]}
     )
     yield f"""One leader can only do so much. So keys are hashed onto a ring of 256 shards, and each shard
-        belongs to one group of nodes. The key "cart" is in shard {shard}. A second group, g2, has just joined,
-        and has no shard yet."""
+        belongs to one group of nodes. The key "cart" is in shard {shard}. A second group, g2, has just
+        joined, and has no shard yet."""
     for node in second:
         node.pause()
     await cluster.do("n1", "PUT", f"moves/{shard}", json={"to": "g2"})

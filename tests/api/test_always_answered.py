@@ -83,7 +83,7 @@ def test_a_node_that_ends_answers_what_hangs(
 def test_a_client_that_sends_first_and_reads_then_learns_that_it_was_too_much(
     loop_thread: LoopThread, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("raftkv.api.app._LINGER_S", DEADLINE_S)
+    monkeypatch.setattr("raftkv.api.server._LINGER_S", DEADLINE_S)
     node = RestNode(loop_thread)
     with Connection(node) as client:
         assert client.request("PUT", "/v1/kv/a", body=bytes(1000 * LIMITS.max_request_bytes)).status == 413

@@ -104,7 +104,8 @@ def test_other_programs_get_no_credentials(page: Page, cluster: LocalCluster) ->
     for _ in range(3):
         page.wait_for_event("response", lambda response: response.url.startswith(other))
     expect(row_of(page, "n3")).to_contain_text("reported by")
-    assert received and "secret" not in str(received)
+    assert received
+    assert "secret" not in str(received)
 
 
 def test_editing_a_key_that_has_changed(page: Page, cluster: LocalCluster, check_access: Check) -> None:
