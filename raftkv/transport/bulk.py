@@ -27,10 +27,10 @@ from raftkv.transport.socket import (
     failure_of,
     next_message,
     target,
-    write_all,
 )
 from raftkv.transport.tls.reloading import Certificates
 from raftkv.transport.wire.frames import WireError
+from raftkv.transport.writer import write_all
 
 logger = get_logger(__name__)
 

@@ -94,15 +94,20 @@ class PeerNetwork:
         return self._listen
 
     def send(self, envelopes: Sequence[Envelope]) -> None:
-        """Queue the envelopes for their receivers. The order is kept, separately for ``bulk`` ones. Never
+        """Send the envelopes to their receivers. The order is kept, separately for ``bulk`` ones. Never
         blocks: envelopes are dropped if the queue is full, or if the receiver has no link, such as a removed
         member.
         """
         links = self._links
+        queues = {}  # in order, each once
         for envelope in envelopes:
             link = links.get(envelope.receiver)
             if link is not None:
-                (link.bulk_queue if envelope.bulk else link.queue).push(envelope)
+                queue = link.bulk_queue if envelope.bulk else link.queue
+                queue.push(envelope)
+                queues[queue] = True
+        for queue in queues:
+            queue.flush()
 
     def publish(self, status: Mapping[str, Any]) -> None:
         """Send ``status`` (JSON types) to all peers. Raises ``WireError``, also if it exceeds 64 KiB."""

@@ -8,8 +8,8 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections import deque
+from collections.abc import Callable
 
 from raftkv.consensus.messages import Envelope
 from raftkv.consensus.types import NodeId
@@ -30,6 +30,7 @@ class SendQueue:
 
     def __init__(self, peer: NodeId, limits: LinkLimits) -> None:
         self.dropped_messages = 0
+        self.flush: Callable[[], None] = lambda: None  # to be called after ``push``; set by the writer
         self._peer = peer
         self._limits = limits
         self._open = False
@@ -38,7 +39,6 @@ class SendQueue:
         self._latest_status: bytes | None = None
         self._status_waits = False
         self._overflowing = False
-        self._wakeup: asyncio.Future[None] | None = None
 
     def open(self) -> None:
         """The link is up. Send the latest status again, because the peer may have forgotten it."""
@@ -67,14 +67,13 @@ class SendQueue:
             return
         self._waiting.append(envelope)
         self._waiting_bytes += size
-        self._wake()
 
     def publish(self, status_frame: bytes) -> None:
         """Replaces a status that wasn't sent yet."""
         self._latest_status = status_frame
         if self._open:
             self._status_waits = True
-            self._wake()
+            self.flush()
 
     def take(self) -> bytes | None:
         """The next frame, or None if nothing is waiting."""
@@ -91,16 +90,6 @@ class SendQueue:
             self._status_waits = False
             return self._latest_status
         return None
-
-    async def filled(self) -> None:
-        """Wait until there is something to take. Only one task may wait."""
-        if self._waiting or self._status_waits:
-            return
-        self._wakeup = asyncio.get_running_loop().create_future()
-        try:
-            await self._wakeup
-        finally:
-            self._wakeup = None
 
     def _take_envelopes(self) -> list[Envelope]:
         waiting = self._waiting
@@ -138,7 +127,3 @@ class SendQueue:
                 queued_bytes=self._waiting_bytes,
                 queued_messages=len(self._waiting),
             )
-
-    def _wake(self) -> None:
-        if self._wakeup is not None and not self._wakeup.done():
-            self._wakeup.set_result(None)

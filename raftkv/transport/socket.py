@@ -17,7 +17,6 @@ from aiohttp import web
 
 from raftkv.transport.hello import Rejection
 from raftkv.transport.limits import LinkLimits
-from raftkv.transport.queue import SendQueue
 from raftkv.transport.tls.certificates import reason_of
 from raftkv.transport.tls.connector import TlsConnector
 from raftkv.transport.tls.reloading import Certificates
@@ -50,17 +49,6 @@ async def close_politely(connection: Socket, limits: LinkLimits, why: Rejection)
     with contextlib.suppress(TimeoutError, OSError, aiohttp.ClientError):
         async with asyncio.timeout(limits.close_timeout_ms / 1000):
             await connection.close(code=why.code, message=why.message)
-
-
-async def write_all(queue: SendQueue, connection: aiohttp.ClientWebSocketResponse) -> None:
-    """Send everything from ``queue`` until the connection breaks."""
-    while True:
-        frame = queue.take()
-        if frame is None:
-            await queue.filled()
-        else:
-            # Only waits while the peer doesn't keep up.
-            await connection.send_bytes(frame)
 
 
 def ending(message: Any, connection: Socket) -> str:

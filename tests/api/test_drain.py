@@ -16,7 +16,7 @@ from tests.api.node import DEADLINE_S, RestNode
 @pytest.fixture(autouse=True)
 def _patience(monkeypatch: pytest.MonkeyPatch) -> None:
     """Quiet connections are kept for longer than any of these tests takes, unless it says otherwise."""
-    monkeypatch.setattr("raftkv.api.app._QUIET_S", 60.0)
+    monkeypatch.setattr("raftkv.api.server._QUIET_S", 60.0)
 
 
 def test_each_answer_is_the_last_on_its_connection(node: RestNode) -> None:
@@ -48,14 +48,14 @@ def test_without_connections_it_is_done(node: RestNode) -> None:
 
 
 def test_quiet_connections_are_not_waited_for_long(node: RestNode, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("raftkv.api.app._QUIET_S", 0.05)
+    monkeypatch.setattr("raftkv.api.server._QUIET_S", 0.05)
     with Connection(node) as client:
         assert client.request("GET", "/livez").status == 200
         node.drain(60.0).result(DEADLINE_S)
 
 
 def test_a_request_under_way_is_waited_for(node: RestNode, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("raftkv.api.app._QUIET_S", 0.0)
+    monkeypatch.setattr("raftkv.api.server._QUIET_S", 0.0)
     begun, go_on = threading.Event(), threading.Event()
 
     async def barrier(deadline: float, *, by_lease: bool) -> Any:

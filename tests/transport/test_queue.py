@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
 from typing import Any
 
 import aiohttp
@@ -147,22 +146,6 @@ def test_the_latest_status_goes_after_the_messages() -> None:
     assert len(decode_envelopes(first)) == 1
     assert decode_status(second) == {"n": 2}
     assert queue.take() is None
-
-
-async def test_the_writer_is_woken_by_a_message_and_by_a_status() -> None:
-    queue = opened()
-    wakes: list[Callable[[], None]] = [
-        lambda: queue.push(envelope("n1", "n2")),
-        lambda: queue.publish(encode_status({})),
-    ]
-    for wake in wakes:
-        waiter = asyncio.create_task(queue.filled())
-        await asyncio.sleep(0)
-        assert not waiter.done()
-        wake()
-        await waiter
-        await queue.filled()  # still filled: doesn't wait
-        assert queue.take() is not None
 
 
 async def test_a_peer_that_never_reads_costs_bounded_memory() -> None:
