@@ -1,6 +1,17 @@
-"""``python -m raftkv``: the same as the ``raftkv`` command."""
+"""The process of the ``raftkv`` command, and of ``python -m raftkv``."""
 
-from raftkv.cli import main
+import atexit
+import gc
+
+
+def run() -> None:
+    """Most commands take a tenth of a second. Searching their modules for garbage would add 15 %."""
+    gc.set_threshold(50_000)
+    atexit.register(gc.freeze)
+    from raftkv.cli import main  # noqa: PLC0415
+
+    main(prog_name="raftkv")
+
 
 if __name__ == "__main__":
-    main(prog_name="raftkv")
+    run()

@@ -6,7 +6,7 @@ An operation is ``{"put": {...}}``, or flat, ``{"op": "put", ...}``. Unknown fie
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, TypeVar
 
 from raftkv.api.form import bytes_of
@@ -96,33 +96,25 @@ class Encoder:
             return encode_puts(puts)
         return encode_batch_of([self.operation(each) for each in documents])
 
-    def _plain_puts(self, documents: Sequence[Mapping[str, Any]]) -> list[tuple[bytes, bytes]] | None:
+    def _plain_puts(self, documents: Sequence[Mapping[str, Any]]) -> Iterable[tuple[bytes, bytes]] | None:
         """The keys and values, if all ``documents`` are valid puts of text without options, as usual; None:
         they must be encoded one by one.
         """
         if self._operations + len(documents) > self._max_operations:
             return None
-        max_key_bytes, max_value_bytes = self._limits.max_key_bytes, self._limits.max_value_bytes
-        puts = []
-        adds_bytes = 0
-        for document in documents:
-            fields = document.get("put")
-            if len(document) != 1 or type(fields) is not dict or len(fields) != 2:
-                return None
-            key, value = fields.get("key"), fields.get("value")
-            if type(key) is not str or type(value) is not str:
-                return None
-            try:
-                put = key.encode(), value.encode()
-            except UnicodeEncodeError:
-                return None
-            if not 0 < len(put[0]) <= max_key_bytes or not put[0][0] or len(put[1]) > max_value_bytes:
-                return None
-            adds_bytes += len(put[0]) + len(put[1])
-            puts.append(put)
+        try:
+            puts = [document["put"] for document in documents]
+            keys, values = [put["key"].encode() for put in puts], [put["value"].encode() for put in puts]
+        except (KeyError, TypeError, AttributeError, UnicodeEncodeError):
+            return None
+        if set(map(len, documents)) != {1} or set(map(len, puts)) != {2} or min(keys) < FIRST_KEY:
+            return None
+        key_sizes, value_sizes = list(map(len, keys)), list(map(len, values))
+        if max(key_sizes) > self._limits.max_key_bytes or max(value_sizes) > self._limits.max_value_bytes:
+            return None
         self._operations += len(documents)
-        self.adds_bytes += adds_bytes
-        return puts
+        self.adds_bytes += sum(key_sizes) + sum(value_sizes)
+        return zip(keys, values, strict=True)
 
     def operation(self, document: Mapping[str, Any], depth: int = -1) -> bytes:
         """``depth``: the number of transactions around it, minus one."""

@@ -87,7 +87,7 @@ async def batch(request: Request) -> Response:
     """Run many independent operations."""
     limits = request.limits
     operations = (await request.document(limits.max_request_bytes))["ops"]
-    if not isinstance(operations, list) or not all(isinstance(each, dict) for each in operations):
+    if not isinstance(operations, list) or set(map(type, operations)) - {dict}:
         raise BadRequest('the body must be like {"ops": [{"put": {...}}, ...]}')
     encoder = Encoder(limits, limits.max_batch_operations)
     parts: list[BatchPart] = []
@@ -108,9 +108,10 @@ async def batch(request: Request) -> Response:
         return _respond(request, {"revision": result.revision, "results": None})
     results: list[Any] = []
     for start in range(0, len(operations), _OUTCOMES_AT_ONCE):
+        if start:
+            await asyncio.sleep(0)
         some = slice(start, start + _OUTCOMES_AT_ONCE)
         results += outcomes(operations[some], kept[some], request.form.fields)
-        await asyncio.sleep(0)
     await let_others_pass(size_bytes)
     return _respond(request, {"revision": result.revision, "results": results})
 

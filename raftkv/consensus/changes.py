@@ -196,8 +196,8 @@ class MembershipChanges:
 
     def _drop_removed_peers(self, leader: Leader) -> None:
         """Stop sending to removed members that know of their removal, or had time to learn of it."""
-        core, since = self._core, self._core.configurations.since
-        for node in [node for node in leader.progress if node not in core.membership.members]:
+        core, since, members = self._core, self._core.configurations.since, self._core.membership.members
+        for node in [node for node in leader.progress if node not in members]:
             progress = leader.progress[node]
             if node not in leader.removed_peers:
                 leader.removed_peers[node] = RemovedPeer(core.now_ms + core.timing.election_timeout_max_ms)

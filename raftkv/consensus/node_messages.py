@@ -65,7 +65,7 @@ class NodeMessages(NodeState):
         if sender == core.node_id or not (isinstance(message, FROM_ANY_SENDER) or self._knows(sender)):
             return
         is_transfer = isinstance(message, RequestVote) and message.transfer  # the leader asked for it
-        if isinstance(message, PreVote | RequestVote) and not is_transfer and self._has_active_leader():
+        if isinstance(message, (PreVote, RequestVote)) and not is_transfer and self._has_active_leader():
             # We hear from a leader, so an election would only disturb. Ignore even the term (thesis 4.2.3).
             if isinstance(message, PreVote):
                 self._election.refuse_pre_vote(sender, message)

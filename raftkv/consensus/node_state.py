@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from math import inf
 
 from raftkv.consensus.core import Core
 from raftkv.consensus.log import Log
@@ -142,7 +143,7 @@ class NodeState:
         """
         role = self._core.role
         if not isinstance(role, Leader) or self._core.commit_index < role.term_start:
-            return float("-inf")
+            return -inf
         return role.confirmed_ms
 
     @property

@@ -51,7 +51,7 @@ def joint_value(halves: Iterable[Iterable[NodeId]], values: Mapping[NodeId, Orde
     """The largest value that a majority of each half has reached. ``values`` needs a value for each voter;
     others are ignored.
     """
-    return min(majority_value([values[voter] for voter in half]) for half in halves)
+    return min([majority_value(map(values.__getitem__, half)) for half in halves])
 
 
 def joint_result(results: Iterable[VoteResult]) -> VoteResult:

@@ -24,7 +24,7 @@ class ChangeReply:
     reply: ChangeMembersReply
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)  # NB: a frozen one takes five times as long to create
 class Ready:
     """The output of a turn. The caller must do the following:
 

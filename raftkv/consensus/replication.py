@@ -310,7 +310,7 @@ class Replication:
         progress = leader.progress[sender]
         if reply.match_index > self._core.log.last_index:
             raise InvariantBroken(f"{sender} acknowledged entry {reply.match_index}, which was never sent")
-        if progress.acknowledged(reply.match_index):
+        if progress.acknowledged(reply.match_index) and reply.match_index > self._core.commit_index:
             self.maybe_commit(leader)
 
     def on_refusal(self, leader: Leader, sender: NodeId, refusal: AppendEntriesRefusal) -> None:

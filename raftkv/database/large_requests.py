@@ -55,7 +55,13 @@ def read_bytes(result: object) -> int:
         return 0 if result.item is None else len(result.item.value)
     if type(result) is RangeResult:
         return sum(len(key) + len(item.value) for key, item in result.items)
-    return sum(map(read_bytes, result.results or ())) if isinstance(result, (TxnResult, BatchResult)) else 0
+    if isinstance(result, (TxnResult, BatchResult)) and result.results and _has_reads(result.results):
+        return sum(map(read_bytes, result.results))
+    return 0
+
+
+def _has_reads(results: Sequence[Any]) -> bool:
+    return not {GetResult, RangeResult, TxnResult, BatchResult}.isdisjoint(map(type, results))
 
 
 def within_read_limit(results: Sequence[Any]) -> tuple[list[Any] | None, int]:
@@ -63,6 +69,8 @@ def within_read_limit(results: Sequence[Any]) -> tuple[list[Any] | None, int]:
     bytes that the others have read. None: a transaction is beyond it, and an error would deny its writes.
     """
     kept, total_bytes = list(results), 0
+    if not _has_reads(results):
+        return kept, 0
     detail = f"more than {MAX_READ_BYTES} bytes would be read at once"
     for index, size_bytes in enumerate(map(read_bytes, results)):
         if total_bytes + size_bytes <= MAX_READ_BYTES:

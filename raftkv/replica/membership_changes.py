@@ -10,6 +10,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from dataclasses import dataclass, field
+from math import inf
 from typing import Any
 
 from raftkv.consensus.membership import decode_membership
@@ -30,7 +31,7 @@ class _Request:
     force: bool
     deadline_ms: float
     asked: tuple[NodeId | None, Term] | None = None  # the leader it was sent to, and the term; None: not yet
-    ask_due_ms: float = float("-inf")  # when to send it again
+    ask_due_ms: float = -inf  # when to send it again
     unanswered: set[int] = field(default_factory=set)  # contexts of messages whose replies may be lost
     reason: str | None = None  # why the leader didn't begin the change, according to its last reply
     accepted: tuple[Index, Term] | None = None  # the entry that a leader appended for it
@@ -54,7 +55,7 @@ class PendingMembershipChanges:
         self._resend_ms = resend_ms
         self._requests: list[_Request] = []
         self._answers: list[Answer] = []
-        self._now_ms = float("-inf")
+        self._now_ms = -inf
 
     def __len__(self) -> int:
         return len(self._requests)
@@ -63,7 +64,7 @@ class PendingMembershipChanges:
     def due_ms(self) -> float:
         """The latest time at which ``pump`` must be called."""
         if not self._requests:  # nearly always
-            return float("inf")
+            return inf
         return min(min(each.deadline_ms, each.ask_due_ms) for each in self._requests)
 
     def add(self, change: Change, force: bool, ticket: Any, deadline_ms: float) -> None:
@@ -85,7 +86,7 @@ class PendingMembershipChanges:
             if request.asked not in (None, routed):
                 # NB: the new leader knows whether a change that the old one began is lost or continues.
                 request.accepted, request.is_joint, request.done_at = None, False, None
-                request.asked, request.ask_due_ms = None, float("-inf")
+                request.asked, request.ask_due_ms = None, -inf
             if now_ms >= request.ask_due_ms:
                 self._ask(request, routed)
         answers, self._answers = self._answers, []
@@ -127,12 +128,12 @@ class PendingMembershipChanges:
                 request.accepted is not None and not request.is_joint and request.accepted[0] <= last_applied
             ):
                 # The entry was lost, or came in a snapshot, or before the reply: the leader knows.
-                request.accepted, request.ask_due_ms = None, float("-inf")
+                request.accepted, request.ask_due_ms = None, -inf
         answers, self._answers = self._answers, []
         return answers
 
     def _ask(self, request: _Request, routed: tuple[NodeId | None, Term]) -> None:
-        request.ask_due_ms = float("inf")
+        request.ask_due_ms = inf
         if request.accepted is not None or request.done_at is not None:
             return
         context = self._next_context

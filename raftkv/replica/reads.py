@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from collections import deque
 from dataclasses import dataclass
+from math import inf
 
 from raftkv.consensus.node import Node
 from raftkv.consensus.ready import ReadGrant
@@ -31,8 +32,8 @@ class ReadGroup:
     first_id: int
     waiters: list[Waiter]
     asked: bool = False  # sent to the current leader, and not too long ago
-    sent_ms: float = float("-inf")
-    first_sent_ms: float = float("inf")  # a grant covers everything acknowledged before this
+    sent_ms: float = -inf
+    first_sent_ms: float = inf  # a grant covers everything acknowledged before this
 
 
 class PendingReads:
@@ -47,7 +48,7 @@ class PendingReads:
         self.granted: list[tuple[Index, list[Waiter]]] = []  # granted, but not applied up to there yet
         # (granted index, time of the request)
         self._granted_times: deque[tuple[Index, float]] = deque(maxlen=16)
-        self.read_confirmed_ms = float("-inf")  # everything acknowledged by then is applied here
+        self.read_confirmed_ms = -inf  # everything acknowledged by then is applied here
 
     @property
     def groups(self) -> list[list[Waiter]]:
@@ -64,19 +65,19 @@ class PendingReads:
     def ask(self, now_ms: float) -> float:
         """Send a request to the leader, if reads are waiting. Returns when to check for its reply."""
         if self.group is None and not self.waiting:
-            return float("inf")
+            return inf
         if self._node.leader is None:
-            return float("inf")
+            return inf
         if self.group is None:
             self.group = ReadGroup(self._next_id, self.waiting)
             self.waiting = []
         group = self.group
         if group is None or group.asked:
-            return float("inf")
+            return inf
         # NB: a leader that doesn't answer may not support leases (an older release), so retry without.
-        by_lease = self._by_lease and group.sent_ms == float("-inf")
+        by_lease = self._by_lease and group.sent_ms == -inf
         if not self._node.read(self._next_id, by_lease=by_lease):
-            return float("inf")
+            return inf
         group.asked, group.sent_ms = True, now_ms
         group.first_sent_ms = min(group.first_sent_ms, now_ms)
         self._next_id += KINDS
@@ -93,7 +94,7 @@ class PendingReads:
             group.asked = False
             if not group.waiters:
                 self.group = None  # all timed out: later reads needn't wait for the reply
-        return float("inf") if self.group is None else now_ms + self._resend_ms
+        return inf if self.group is None else now_ms + self._resend_ms
 
     def take(self, grant: ReadGrant) -> None:
         group = self.group

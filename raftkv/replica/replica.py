@@ -12,6 +12,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable
+from math import inf
 from typing import Any
 
 from raftkv.consensus.invariants import InvariantBroken
@@ -55,9 +56,9 @@ class Replica:
         self._limits = limits
         self.last_applied = applied
         # when the *state machine* last had everything that was committed; -inf: never yet
-        self.up_to_date_ms = float("-inf")
-        self._leadership_confirmed_ms = float("-inf")
-        self._now_ms = float("-inf")
+        self.up_to_date_ms = -inf
+        self._leadership_confirmed_ms = -inf
+        self._now_ms = -inf
         self._answers: list[Answer] = []
         self.writes = PendingWrites(
             node,
@@ -76,8 +77,8 @@ class Replica:
         self._route: Route = (None, 0)  # the leader and term to which our requests were sent
         self._transfers = TransferRequests(node, incarnation << 32)
         self._members = PendingMembershipChanges(node, incarnation << 32, resend_ms=limits.resend_ms)
-        self._expiry_due_ms = float("inf")
-        self._resend_due_ms = float("inf")
+        self._expiry_due_ms = inf
+        self._resend_due_ms = inf
 
     # -- requests ------------------------------------------------------------------------------------------
 
@@ -107,9 +108,15 @@ class Replica:
     @property
     def due_ms(self) -> float:
         """The latest time at which ``tick`` must be called."""
-        writes_due_ms = min(self.writes.expiry_due_ms, self.writes.resend_due_ms)
-        requests_due_ms = min(writes_due_ms, self._transfers.due_ms, self._members.due_ms)
-        return min(self.node.due_ms, self._expiry_due_ms, self._resend_due_ms, requests_due_ms)
+        return min(
+            self.node.due_ms,
+            self._expiry_due_ms,
+            self._resend_due_ms,
+            self.writes.expiry_due_ms,
+            self.writes.resend_due_ms,
+            self._transfers.due_ms,
+            self._members.due_ms,
+        )
 
     @property
     def read_confirmed_ms(self) -> float:
@@ -143,7 +150,7 @@ class Replica:
             self._expire()
         if now_ms >= min(self._resend_due_ms, self.writes.resend_due_ms):
             self.writes.resend(now_ms)
-            self._resend_due_ms = float("inf")
+            self._resend_due_ms = inf
             for reads in (self._reads, self._lease_reads):
                 if reads.group is not None:
                     self._resend_due_ms = min(self._resend_due_ms, reads.resend(now_ms))
@@ -192,7 +199,8 @@ class Replica:
                 self._lease_reads.requeue()
         self.writes.submit(self._now_ms)
         for reads in (self._reads, self._lease_reads):
-            self._resend_due_ms = min(self._resend_due_ms, reads.ask(self._now_ms))
+            if reads.waiting or reads.group is not None:
+                self._resend_due_ms = min(self._resend_due_ms, reads.ask(self._now_ms))
         self._answers += self._transfers.pump(self._now_ms) + self._members.pump(self._now_ms)
         return self.node.take_ready()
 
@@ -221,7 +229,8 @@ class Replica:
         for reads in (self._reads, self._lease_reads):
             for grant in ready.reads:
                 reads.take(grant)
-            self._answers += [(each.ticket, None) for each in reads.released(self.last_applied)]
+            for waiter in reads.released(self.last_applied):
+                self._answers.append((waiter.ticket, None))
         # NB: after a restart, applying all committed entries may take seconds longer than knowing of them.
         if not self.node.has_more and not self._committed:
             self.up_to_date_ms = self.node.up_to_date_ms
@@ -263,7 +272,7 @@ class Replica:
     ) -> None:
         """Fail the due requests, each with the correct outcome for its progress."""
         self.writes.fail_due(is_due, write_error)
-        self._expiry_due_ms = float("inf")
+        self._expiry_due_ms = inf
         for group in self._read_groups():
             error = read_error(Outcome.NOT_APPLIED)
             self._answers += [(waiter.ticket, error) for waiter in group if is_due(waiter)]

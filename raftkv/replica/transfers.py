@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from dataclasses import dataclass
+from math import inf
 from typing import Any
 
 from raftkv.consensus.messages import TransferRejected
@@ -36,7 +37,7 @@ class TransferRequests:
         self._node = node
         self._context = context
         self._requests: list[_Request] = []
-        self.due_ms = float("inf")  # the earliest deadline
+        self.due_ms = inf  # the earliest deadline
 
     def __len__(self) -> int:
         return len(self._requests)
@@ -74,7 +75,7 @@ class TransferRequests:
         self, judged: list[tuple[_Request, tuple[NodeId, Term] | RaftkvError | None]]
     ) -> list[Answer]:
         self._requests = [request for request, answer in judged if answer is None]
-        self.due_ms = min((each.deadline_ms for each in self._requests), default=float("inf"))
+        self.due_ms = min((each.deadline_ms for each in self._requests), default=inf)
         return [(request.ticket, answer) for request, answer in judged if answer is not None]
 
     def _judge(self, request: _Request, now_ms: float) -> tuple[NodeId, Term] | RaftkvError | None:

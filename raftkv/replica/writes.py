@@ -10,6 +10,7 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
+from math import inf
 from typing import Any
 
 from raftkv.consensus.node import Node
@@ -52,8 +53,8 @@ class PendingWrites:
         self._route: Route = (None, 0)  # the leader and term to which the batches were submitted
         self.completed: list[tuple[int, float]] = []  # commands, and ms since creation, of applied batches
         self.was_postponed = False  # a command must be proposed again
-        self.expiry_due_ms = float("inf")  # when the first request must be answered
-        self.resend_due_ms = float("inf")  # when the first batch must be submitted again
+        self.expiry_due_ms = inf  # when the first request must be answered
+        self.resend_due_ms = inf  # when the first batch must be submitted again
 
     @property
     def sizes(self) -> dict[str, int]:
@@ -139,7 +140,7 @@ class PendingWrites:
                 batch.due_ms = now_ms + self._limits.resend_ms
             else:
                 self._propose(batch, now_ms)
-        self.resend_due_ms = min((batch.due_ms for batch in self._inflight.values()), default=float("inf"))
+        self.resend_due_ms = min((batch.due_ms for batch in self._inflight.values()), default=inf)
 
     def apply(self, time_ms: int, data: bytes, now_ms: float) -> int:
         """Apply a committed batch, and answer its commands if it is from here. Returns the cost in steps."""
@@ -182,7 +183,7 @@ class PendingWrites:
         left = self._commands.waiters()
         for batch in self._inflight.values():
             left += (waiter for waiter in batch.waiters if waiter.ticket is not None)
-        self.expiry_due_ms = min((waiter.deadline_ms for waiter in left), default=float("inf"))
+        self.expiry_due_ms = min((waiter.deadline_ms for waiter in left), default=inf)
 
     def _fail(self, waiters: Iterable[Waiter], error: RaftkvError) -> None:
         self._answers += [(waiter.ticket, error) for waiter in waiters]
@@ -196,11 +197,11 @@ class InflightBatch:
     data: bytes
     waiters: list[Waiter]
     resend_after_ms: float  # time until it is submitted to the same leader again
-    created_ms: float = float("-inf")
+    created_ms: float = -inf
     # submitted to any leader, ever: from then on its outcome is unknown until it is applied
     submitted: bool = False
     submitted_to: tuple[NodeId | None, int] = (None, 0)  # the leader and term of the last submission
-    due_ms: float = float("inf")  # when to submit it again
+    due_ms: float = inf  # when to submit it again
 
 
 class PendingCommands:

@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 from collections import deque
 from collections.abc import Callable, Sequence
+from math import inf
 from time import perf_counter
 from typing import Any
 
@@ -63,8 +64,8 @@ class Driver:
         self._stopped = False
         self._refuse_detail: str | None = None
         self._timer: asyncio.Handle | None = None
-        self._timer_due_s = float("inf")
-        self._expected_s = float("inf")  # the event loop runs this driver by then, or it is late
+        self._timer_due_s = inf
+        self._expected_s = inf  # the event loop runs this driver by then, or it is late
         self._max_sleep_s = replica.node.timing.heartbeat_ms / 1000
         # Promises of turns whose write is in progress, oldest first. A turn without a write adds to the last.
         self._promised: deque[list[Envelope]] = deque()
@@ -110,7 +111,7 @@ class Driver:
         return self._age_ms(self._replica.read_confirmed_ms)
 
     def _age_ms(self, at_ms: float) -> float | None:
-        return None if at_ms == float("-inf") else max(0.0, self._now_ms() - at_ms)
+        return None if at_ms == -inf else max(0.0, self._now_ms() - at_ms)
 
     def _admit(self) -> None:
         if self._refuse_detail is not None:
@@ -177,9 +178,8 @@ class Driver:
 
     def _on_timer(self) -> None:
         self._observer.woke(late_ms=(self._loop.time() - self._timer_due_s) * 1000)
-        self._timer, self._timer_due_s = None, float("inf")
-        self._set_time()
-        if self._replica.due_ms > self._now_ms():
+        self._timer, self._timer_due_s = None, inf
+        if self._set_time() < self._replica.due_ms:
             self._set_timer()
         else:
             self._wake()
@@ -200,8 +200,7 @@ class Driver:
             return
         began_s = perf_counter()
         try:
-            self._set_time()
-            self._replica.tick(self._now_ms())
+            self._replica.tick(self._set_time())
             ready = self._replica.take_ready()
             self._carry_out(ready)
             self._apply(ready)
@@ -238,15 +237,16 @@ class Driver:
             else:
                 self._transport.send(ready.promises)
 
-    def _set_time(self) -> None:
-        """Tell the replica the time. If the event loop is late, it may not have read all messages that have
-        arrived, so the node must not take this time for silence of the others.
+    def _set_time(self) -> float:
+        """Tell the replica the time, and return it in ms. If the event loop is late, it may not have read all
+        messages that have arrived, so the node must not take this time for silence of the others.
         """
         now_s = self._clock()
         late_s = max(0.0, now_s - self._expected_s)
         if late_s:
             self._expected_s = now_s
         self._replica.clock(now_s * 1000, late_s * 1000)
+        return now_s * 1000
 
     def _set_timer(self) -> None:
         """Wake when the replica is due, and once every heartbeat interval to notice when the loop is late.
