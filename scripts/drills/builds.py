@@ -1,4 +1,4 @@
-"""``scripts/bench --before REV``: this checkout, an older build and etcd, in turns. Linux only.
+"""``scripts/bench --before REV``: this checkout, an older build, etcd and ``floor.py``, in turns. Linux only.
 
 The goals are for REV 1fed892. Each ratio is the median of those of all turns.
 """
@@ -32,6 +32,9 @@ from tests.cluster.harness import Node
 KEYS, LARGE_KEYS = 10_000, 1_000
 WATCHERS, WATCHED_BYTES = 300, 1 << 20
 NEW_CONNECTIONS = 128
+
+Program = tuple[str, ...]
+FLOOR: Program = (sys.executable, "-P", str(Path(__file__).with_name("floor.py")))
 
 
 class Measure(NamedTuple):
@@ -115,9 +118,12 @@ async def million_keys_mb(store: Store, _: int) -> float:
 async def command_ms(store: Store, _: int) -> float:
     await fill(store, 1, SMALL)
     leader, times_ms = store.processes[0], []
+    program = (
+        (sys.executable, "-c", "import asyncio, click, json") if leader.program == FLOOR else leader.program
+    )
     for _ in range(7):
         began_s = time.perf_counter()
-        await output_of([*leader.program, "get", "key00000", "--endpoints", leader.url])
+        await output_of([*program, "get", "key00000", "--endpoints", leader.url])
         times_ms.append((time.perf_counter() - began_s) * 1000)
     return median(times_ms)
 
@@ -160,16 +166,16 @@ MEASURES = (
 
 
 async def turns(
-    measure: Measure, programs: dict[str, Path], options: argparse.Namespace
+    measure: Measure, programs: dict[str, Program], options: argparse.Namespace
 ) -> dict[str, list[float]]:
     """On new clusters."""
     async with AsyncExitStack() as stack:
         clusters = {}
         for name, program in programs.items():
 
-            def prepare(nodes: Sequence[Node], program: Path = program) -> None:
+            def prepare(nodes: Sequence[Node], program: Program = program) -> None:
                 for node in nodes:
-                    node.program = (str(program),)
+                    node.program = program
 
             clusters[name] = await stack.enter_async_context(
                 running_cluster(options.directory, prepare=prepare)
@@ -189,7 +195,7 @@ async def turns(
 def row_of(measure: Measure, values: dict[str, list[float]]) -> str:
     medians = [
         f"{float(f'{median(values[name]):.3g}'):,g}" if name in values else ""
-        for name in ("old", "new", "etcd")
+        for name in ("old", "new", "floor", "etcd")
     ]
     verdicts = []
     for name, goal in measure.goals.items():
@@ -209,8 +215,12 @@ async def run(options: argparse.Namespace) -> int:
     directory = make_directory(options.directory)
     try:
         old = Path(shutil.which(options.before) or build_revision(options.before, directory))
-        programs = {"old": old, "new": Path(sys.executable).with_name("raftkv")}
-        rows = ["| measure | old | new | etcd's gRPC | result |\n|---|---:|---:|---:|---|"]
+        programs = {
+            "old": (str(old),),
+            "new": (str(Path(sys.executable).with_name("raftkv")),),
+            "floor": FLOOR,
+        }
+        rows = ["| measure | old | new | floor | etcd's gRPC | result |\n|---|---:|---:|---:|---:|---|"]
         say(rows[0])
         for measure in MEASURES:
             if re.search(options.cases, measure.name):
