@@ -24,7 +24,14 @@ from raftkv.errors import NotFound
 routes = Routes("nodes")
 
 _RECENT_S = 5.0
-_FILE = Parameter("file", "The file's name", text(), lambda data, _: decoded(data), "", "path")
+_FILE = Parameter(
+    "file",
+    "The file's name",
+    text(pattern=r"^[a-z]+\.(js|css|svg)$"),
+    lambda data, _: decoded(data),
+    "",
+    "path",
+)
 _ALL_EVENTS = flag("all_events", f"Also return events that are older than {_RECENT_S:g} seconds")
 _GROUPS = flag("groups", "Also ask all groups, and return those that don't answer")
 _GROUPS_TIMEOUT_S = 1.0

@@ -181,7 +181,7 @@ class NodeRuntime:
             await front_end.open()
             on_open()
             url = self._config.client_url
-            logger.info("Node started", url=url, dashboard=f"{url}/ui", peers=str(self._config.peer_listen))
+            logger.info("Node started", url=url, peers=str(self._config.peer_listen), dashboard=f"{url}/ui")
             if self._config.is_hidden:
                 logger.warning(
                     "Clients on other machines can't use the advertised URL: set --advertise",

@@ -21,7 +21,7 @@ from raftkv.kv.commands import BatchId, decode_batch
 from raftkv.kv.levels import FEATURE_LEVEL
 from raftkv.kv.machine import KvMachine
 from raftkv.kv.results import BatchResult, Rejected, TxnResult, unpack_result
-from raftkv.kv.snapshot import VERSION
+from raftkv.kv.snapshot import PLAIN_VERSION
 from raftkv.kv.state_machine import Applied
 from raftkv.sim.model import ModelSummary, StoreModel
 from raftkv.sim.model_state import ABSENT, LEASED, KeyChange, KeyVersion
@@ -155,7 +155,7 @@ def _decode_snapshot(chunks: Iterable[bytes]) -> StateParts:
     version, revision, keys, nodes, *more = next(found)
     sessions = {node: (number, low, _numbers(applied)) for node, number, low, applied in islice(found, nodes)}
     level, time_ms, compacted, checksum, next_lease, leases, tokens, changes, _, clients = more or _LEVEL_1
-    if (version, level) not in {(1, 1), (VERSION, FEATURE_LEVEL)}:
+    if (version, level) not in {(1, 1), (PLAIN_VERSION, FEATURE_LEVEL)}:
         raise InvariantBroken(f"a snapshot of version {version} has feature level {level}")
     rows = {lease: tuple(row) for lease, *row in _rows(found, 4, leases)}
     by_token = [

@@ -180,7 +180,8 @@ def test_a_node_logs_to_the_programs_logging_and_prints_nothing_by_itself(tmp_pa
     )
     assert done.stderr == ""
     lines = done.stdout.splitlines()
-    assert f"INFO raftkv.server.runtime: Node started url=http://{listen} peers={peer}" in lines
+    fields = f"url=http://{listen} peers={peer} dashboard=http://{listen}/ui"
+    assert f"INFO raftkv.server.runtime: Node started {fields}" in lines
     # A busy disk may be worth a warning.
     assert all(line.startswith(("INFO raftkv.", "WARNING raftkv.")) for line in lines)
     assert sum("Node started" in line for line in lines) == 1, "the first node was quiet"

@@ -50,6 +50,15 @@ def test_the_level_rises_when_all_members_understand_it(level: int | None, raise
 
 
 @in_virtual_time
+async def test_leases_expire_during_an_upgrade() -> None:
+    table = Table()
+    table.machine.level = FEATURE_LEVEL - 1
+    table.grant(1000)
+    await advance(1001)
+    assert housekeeping(table)._next_command() == encode_tick()
+
+
+@in_virtual_time
 async def test_a_lease_that_is_due_is_ended_whatever_failed_before() -> None:
     table = Table()
     table.grant(1000)
