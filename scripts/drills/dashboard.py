@@ -114,6 +114,8 @@ def take_screenshots(browser: Browser, url: str) -> None:
     save(light, "dashboard", after_s=6)
     click(page, "Check for lost writes")
     save(page, "playground")
+    click(page, "Repair everything")
+    see(page, "5 of 5 nodes up")
     for workers in (4, 16):
         page.request.put(f"{node}/v1/kv/shop/config", data={"currency": "EUR", "workers": workers})
     page.set_viewport_size({"width": 1200, "height": 660})
