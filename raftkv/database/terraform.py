@@ -107,7 +107,7 @@ class TerraformState:
                 return
 
     async def unlock(self, info: bytes | None) -> None:
-        """``info``: as for ``lock``; None: whoever holds it. It needn't be locked."""
+        """``info``: as for ``lock``; None: any holder. It needn't be locked."""
         while True:
             compares = [] if info is None else [await self._free_or_held_by(_required_id(info))]
             if await self._change(compares, [encode_delete(self._lock)]):

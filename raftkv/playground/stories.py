@@ -111,7 +111,7 @@ async def minority(cluster: Cluster) -> Steps:
         refuses."""
     await cluster.do(new, "PUT", "kv/seat", data="Bob")
     yield f"""Bob asks {new}, and gets the seat: three of five nodes have stored it. There can't be two
-        majorities at a time, so nobody else can have got it."""
+        majorities at a time, so no other client can have it."""
     cluster.repair()
     await cluster.leader()
     yield f"""The links work again, and {old} says: seat = {await _value(cluster, old, "seat")}. There is no
