@@ -80,6 +80,17 @@ def test_the_page_outlives_its_node(page: Page, cluster: LocalCluster, check_acc
     see(page, "3 of 3 nodes up")
 
 
+def test_its_node_dies_before_the_page_has_asked_the_others(page: Page, cluster: LocalCluster) -> None:
+    with cluster.client() as client:
+        client.put("key", "still there")
+    page.add_init_script("Object.defineProperty(document, 'hidden', {value: true})")  # so it polls only once
+    page.goto(f"{cluster.nodes[0].url}/ui#keys")
+    expect(page.get_by_role("link", name="key", exact=True)).to_be_visible()
+    cluster.nodes[0].kill()
+    click(page, "key")
+    see(page, "still there")
+
+
 def test_nodes_that_the_browser_cannot_reach(page: Page, cluster: LocalCluster) -> None:
     """As through kubectl port-forward."""
     page.route(lambda url: not url.startswith(cluster.nodes[0].url), lambda route: route.abort())

@@ -3,11 +3,11 @@
 import { queryOf } from "./bytes.js";
 import { notice, number, sleep } from "./dom.js";
 import { Failure, parse, send } from "./http.js";
-import { cluster } from "./model.js";
+import { cluster, nodeUrls } from "./model.js";
 
 export async function request(path, query = {}, options = {}) {
   let failure = new Failure({ detail: "No node is known" });
-  for (const url of cluster.urls) {
+  for await (const url of nodeUrls()) {
     try {
       return await send(`${url}${path}?${queryOf(query)}`, options);
     } catch (error) {

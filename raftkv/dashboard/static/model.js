@@ -57,6 +57,17 @@ export const permitted = (action) =>
 export const may = (action, start, end = `${start}\0`) =>
   permitted(action).some(([from, to]) => from <= (start || "\x01") && end <= to);
 
+/** Where to send a request, best first. Last come the nodes that the page has heard of, but not yet from. */
+export async function* nodeUrls() {
+  const { urls } = cluster;
+  yield* urls;
+  for (const source of sources.values()) {
+    if (urls.includes(source.url)) continue;
+    if (!source.isNode) await poll(source);
+    if (source.isNode) yield source.url;
+  }
+}
+
 function pollAll() {
   if (cluster.denied) return; // until the user signs in
   for (const source of sources.values()) if (!source.isBusy) poll(source);

@@ -1,9 +1,10 @@
 // What is around every view: navigation, the cluster's health, signing in, and the theme.
 
+import { request } from "./api.js";
 import { fromText, fromUrl } from "./bytes.js";
 import { button, card, field, fill, form, h, notice, quiet, update } from "./dom.js";
 import { health } from "./health.js";
-import { send, session } from "./http.js";
+import { session } from "./http.js";
 import { cluster, connect, follow } from "./model.js";
 
 const $ = (selector) => document.querySelector(selector);
@@ -85,7 +86,7 @@ function signIn(authorization) {
 
 function signInForms(denied) {
   async function attempt(Authorization) {
-    await send(`${denied.url}/v1/overview`, { headers: { Authorization } });
+    await request("/v1/overview", {}, { headers: { Authorization } });
     signIn(Authorization);
   }
   const input = (label, name, type, autocomplete) =>
