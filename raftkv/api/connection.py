@@ -301,9 +301,7 @@ class Connection(web.RequestHandler):
 
 
 def _has_arrived(transport: Any) -> bool:
-    """Whether there is data that the connection hasn't received yet: in the kernel, or in its TLS layer."""
-    if transport.get_extra_info("has_arrived"):
-        return True
+    """Whether the kernel has data that the connection hasn't received yet."""
     if (socket := transport.get_extra_info("socket")) is None:  # a simulated connection
         return False
     poll = select.poll()

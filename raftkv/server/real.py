@@ -97,7 +97,7 @@ def client_acceptor(
 ) -> TcpAcceptor:
     """Accepts clients, with TLS if there are ``certificates``."""
     tls = None if certificates is None else lambda: certificates.current.clients
-    return TcpAcceptor(protocol, on_shortage, tls=tls, is_batched=True)
+    return TcpAcceptor(protocol, on_shortage, tls=tls)
 
 
 async def listen(acceptor: TcpAcceptor, address: Address) -> None:

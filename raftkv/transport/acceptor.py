@@ -34,7 +34,7 @@ _SHORTAGES = frozenset({errno.EMFILE, errno.ENFILE, errno.ENOBUFS, errno.ENOMEM}
 
 class TcpAcceptor:
     """``on_shortage`` is called if there is no file descriptor or memory for another connection. ``tls``
-    returns the current certificates; None: without TLS. ``is_batched``: see ``tls/batch.py``.
+    returns the current certificates; None: without TLS.
     """
 
     def __init__(
@@ -43,9 +43,8 @@ class TcpAcceptor:
         on_shortage: Callable[[], object] = lambda: None,
         *,
         tls: Callable[[], ssl.SSLContext] | None = None,
-        is_batched: bool = False,
     ) -> None:
-        self._handshakes = None if tls is None else TlsListener(protocol, tls, is_batched=is_batched)
+        self._handshakes = None if tls is None else TlsListener(protocol, tls)
         self._protocol: Protocol = self._handshakes or protocol
         self._on_shortage = on_shortage
         self._sockets: list[socket.socket] = []

@@ -8,11 +8,9 @@ import asyncio
 import ssl
 from collections.abc import Iterable
 
-import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from raftkv.transport.tls.batch import Batch
 from raftkv.transport.tls.connection import TlsConnection
 from tests.certificates import HOST, certificates
 from tests.scale import examples
@@ -72,13 +70,13 @@ class Above(asyncio.Protocol):
 
 
 class End:
-    """One end of a connection, with everything around it. ``server``, ``batch``: as for ``TlsConnection``."""
+    """One end of a connection, with everything around it. ``server``: as for ``TlsConnection``."""
 
-    def __init__(self, server: str | None = None, batch: Batch | None = None) -> None:
+    def __init__(self, server: str | None = None) -> None:
         self.below, self.above = Below(), Above()
         self.errors: list[Exception] = []
         context = CURRENT.clients if server is None else CURRENT.outgoing
-        self.tls = TlsConnection(context, self, server, batch)
+        self.tls = TlsConnection(context, self, server)
         self.tls.connection_made(self.below)  # type: ignore[arg-type]
 
     def arrived(self, connection: TlsConnection) -> None:
@@ -113,9 +111,9 @@ def deliver(data: bytes, to: End, sizes: Iterable[int]) -> None:
         to.tls.data_received(data)
 
 
-def connected(batch: Batch | None = None) -> tuple[End, End]:
-    """A client and a server, which uses ``batch``."""
-    client, server = End(HOST), End(batch=batch)
+def connected() -> tuple[End, End]:
+    """A client and a server."""
+    client, server = End(HOST), End()
     while any(data := (client.taken(), server.taken())):
         deliver(data[0], server, ())
         deliver(data[1], client, ())
@@ -167,69 +165,3 @@ def test_damaged_data_ends_the_connection(place: int, change: int, within_handsh
     if not within_handshake:
         server.tls.eof_received()
         assert server.below.aborted or server.above.has_ended
-
-
-@examples(20)
-@given(st.lists(st.tuples(st.integers(1, 40_000), st.booleans()), min_size=1, max_size=8), st.booleans())
-def test_a_batch_keeps_the_order(writes: list[tuple[int, bool]], closes: bool) -> None:
-    """Of small pieces, which wait for the next pass of the event loop, and large ones, which don't."""
-
-    async def scene() -> None:
-        batch, expected = Batch(), b""
-        (client, server), others = connected(batch), connected(batch)
-
-        def be_busy() -> None:
-            """So that the server has to wait."""
-            others[0].tls.write(b"request")
-            deliver(others[0].taken(), others[1], ())
-
-        for number, (length, is_pass_over) in enumerate(writes):
-            data = bytes([number]) * length
-            expected += data
-            be_busy()
-            client.tls.write(data)
-            deliver(client.taken(), server, ())
-            be_busy()
-            sent_bytes = len(server.below.sent)
-            server.tls.write(data)
-            assert len(server.below.sent) > sent_bytes or server.tls.get_write_buffer_size() == length
-            if is_pass_over:
-                await asyncio.sleep(0)
-        server.tls.eof_received()
-        assert server.above.has_ended  # so nothing may arrive afterwards
-        assert server.above.received == expected
-        if closes:
-            server.tls.close()
-        else:
-            await asyncio.sleep(0)
-        assert server.tls.get_write_buffer_size() == 0
-        deliver(server.taken(), client, ())
-        assert client.above.received == expected
-
-    asyncio.run(scene())
-
-
-async def test_a_connection_does_not_wait_for_itself() -> None:
-    client, server = connected(Batch())
-    for number in range(3):
-        client.tls.write(b"request")
-        deliver(client.taken(), server, ())
-        if not number:  # the batch can't know yet
-            await asyncio.sleep(0)
-        assert server.above.received == b"request" * (number + 1)
-        server.tls.write(b"response")
-        assert server.taken()
-
-
-async def test_an_error_ends_only_its_own_connection(monkeypatch: pytest.MonkeyPatch) -> None:
-    batch, reported = Batch(), []
-    asyncio.get_running_loop().set_exception_handler(lambda loop, context: reported.append(context))
-    pairs = [connected(batch) for _ in range(3)]
-    monkeypatch.setattr(pairs[1][1].above, "data_received", None)  # calling it fails
-    for client, server in pairs:
-        client.tls.write(b"request")
-        deliver(client.taken(), server, ())
-    await asyncio.sleep(0)
-    assert [bytes(server.above.received) for _, server in pairs] == [b"request", b"", b"request"]
-    assert [server.below.aborted for _, server in pairs] == [False, True, False]
-    assert len(reported) == 1

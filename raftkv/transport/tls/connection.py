@@ -11,10 +11,7 @@ import asyncio
 import ssl
 from collections.abc import Iterable
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any, Protocol
-
-if TYPE_CHECKING:
-    from raftkv.transport.tls.batch import Batch
+from typing import Any, Protocol
 
 _MAX_RECORD_BYTES = 16_384
 _HANDSHAKE = 0x16  # the first byte of every TLS connection
@@ -45,18 +42,11 @@ class HandshakeEvents(Protocol):
 
 
 class TlsConnection(asyncio.Transport, asyncio.Protocol):
-    """Encrypted data waits in the socket's transport, which alone controls the flow.
-
-    A ``batch`` may let the first small piece that arrives or is written wait, and calls ``decrypt`` and
-    ``deliver``, or ``encrypt`` and ``flush``, soon. Everything else is done at once.
-    """
+    """Encrypted data waits in the socket's transport, which alone controls the flow."""
 
     __slots__ = (
-        "_arrived",
-        "_batch",
         "_certificate",
         "_context",
-        "_decrypted",
         "_error",
         "_events",
         "_has_begun",
@@ -71,23 +61,17 @@ class TlsConnection(asyncio.Transport, asyncio.Protocol):
         "_socket",
         "_tls",
         "_write",
-        "_written",
     )
 
-    def __init__(
-        self,
-        context: ssl.SSLContext,
-        events: HandshakeEvents,
-        server: str | None = None,
-        batch: Batch | None = None,
-    ) -> None:
+    def __init__(self, context: ssl.SSLContext, events: HandshakeEvents, server: str | None = None) -> None:
         """``server``: the host that this client connects to; None: this is the server."""
         super().__init__()
         self._context = context
         self._events = events
         self._incoming, self._outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()  # encrypted
         self._tls = context.wrap_bio(self._incoming, self._outgoing, server is None, server)
-        self._read, self._write = self._tls.read, self._tls.write
+        native = getattr(self._tls, "_sslobj", self._tls)  # saves two calls of Python code per request
+        self._read, self._write = native.read, native.write
         self._socket: Any = None  # the transport below
         self._protocol: Any = None  # that above, after the handshake
         self._is_open = False  # the handshake is complete, and nothing has closed the connection
@@ -97,10 +81,6 @@ class TlsConnection(asyncio.Transport, asyncio.Protocol):
         self._is_refused = False  # there is no handshake, and the other end was told why
         self._has_ended = False  # the other end sends nothing more
         self._has_finished = False  # we send nothing more
-        self._batch = batch
-        self._arrived: bytes | None = None  # to be decrypted soon
-        self._decrypted: bytes | None = None  # to be delivered soon
-        self._written = b""  # to be encrypted soon
 
     # -- as the protocol of the socket's transport ---------------------------------------------------------
 
@@ -109,23 +89,14 @@ class TlsConnection(asyncio.Transport, asyncio.Protocol):
         if not self._tls.server_side:
             self.shake_hands()
 
-    def data_received(self, data: bytes) -> None:
-        if self._has_ended or self._is_refused:
+    def _receive_handshake(self, data: bytes) -> None:
+        is_first, self._has_begun = not self._has_begun, True
+        if is_first and data[0] != _HANDSHAKE and (answer := self._events.is_plain(self)):
+            self._refuse(answer)
             return
-        if self._is_open:
-            batch, is_small = self._batch, len(data) <= _MAX_RECORD_BYTES
-            if batch is not None and self._arrived is None and is_small and batch.arrived(self):
-                self._arrived = data
-            else:
-                self._receive(data)
-        elif self._protocol is None:
-            is_first, self._has_begun = not self._has_begun, True
-            if is_first and data[0] != _HANDSHAKE and (answer := self._events.is_plain(self)):
-                self._refuse(answer)
-                return
-            self._incoming.write(data)
-            self._socket.pause_reading()
-            self._events.arrived(self)
+        self._incoming.write(data)
+        self._socket.pause_reading()
+        self._events.arrived(self)
 
     def shake_hands(self) -> None:
         """The next step of the handshake. Takes up to a few milliseconds."""
@@ -146,7 +117,7 @@ class TlsConnection(asyncio.Transport, asyncio.Protocol):
         self._protocol = self._events.established(self)
         self._protocol.connection_made(self)
         if self._incoming.pending:
-            self._receive()
+            self.data_received(b"")
 
     def _refuse(self, last_words: bytes) -> None:
         """NB: the other end closes the connection. If we did, it might see a reset instead of the reason."""
@@ -154,64 +125,48 @@ class TlsConnection(asyncio.Transport, asyncio.Protocol):
         self._socket.write(last_words)
         self._socket.write_eof()
 
-    def decrypt(self) -> None:
-        """Decrypt what has arrived, for ``deliver``."""
-        data, self._arrived = self._arrived, None
-        if data is None or not self._is_open:
+    def data_received(self, data: bytes) -> None:
+        if self._has_ended or not self._is_open:
+            if self._protocol is None and not self._is_refused:
+                self._receive_handshake(data)
             return
-        pieces: list[bytes] = []
         try:
             if len(data) <= _MAX_RECORD_BYTES:
-                self._decrypt(data, pieces)
+                data = self._decrypt(data)
             else:
-                view = memoryview(data)
-                for start in range(0, len(data), _MAX_RECORD_BYTES):
-                    self._decrypt(view[start : start + _MAX_RECORD_BYTES], pieces)
+                view, size = memoryview(data), _MAX_RECORD_BYTES
+                data = b"".join([self._decrypt(view[at : at + size]) for at in range(0, len(view), size)])
         except OSError as error:  # damaged data, or the other end rejects our certificate
             self._error = error
-        self._decrypted = pieces[0] if len(pieces) == 1 else b"".join(pieces)
-
-    def _decrypt(self, data: bytes | memoryview, pieces: list[bytes]) -> None:
-        """NB: a buffer of ``ssl`` never becomes smaller, so ``data`` should be small."""
-        incoming = self._incoming
-        incoming.write(data)
-        try:
-            while piece := self._read(_MAX_RECORD_BYTES):  # a whole record, so nothing stays decrypted
-                pieces.append(piece)
-                if not incoming.pending:
-                    return
-            self._has_ended = True
-        except ssl.SSLWantReadError:
-            pass
-        except ssl.SSLZeroReturnError:  # we have ended before
-            self._has_ended = True
-
-    def deliver(self) -> None:
-        """Pass on what was decrypted, at once."""
-        data, self._decrypted = self._decrypted, None
-        if data is None or not self._is_open:
-            return
-        if self._outgoing.pending:  # an alert, or new keys at the client's request
-            self.flush()
-        if self._error is not None:
+            self.flush()  # an alert
             self.abort()
             return
+        if self._outgoing.pending:  # new keys, at the client's request
+            self.flush()
         if data:
             self._protocol.data_received(data)
         if self._has_ended:
             self._end()
 
-    def _receive(self, data: bytes = b"") -> None:
-        """Pass on everything that has arrived, and ``data``."""
-        self._arrived = data if self._arrived is None else self._arrived + data
-        self.decrypt()
-        self.deliver()
+    def _decrypt(self, data: bytes | memoryview) -> bytes:
+        """NB: a buffer of ``ssl`` never becomes smaller, so ``data`` should be small."""
+        incoming, plain = self._incoming, b""
+        incoming.write(data)
+        try:
+            while piece := self._read(_MAX_RECORD_BYTES):  # a whole record, so nothing stays decrypted
+                plain += piece
+                if not incoming.pending:
+                    return plain
+            self._has_ended = True
+        except ssl.SSLWantReadError:
+            pass
+        except ssl.SSLZeroReturnError:  # we have ended before
+            self._has_ended = True
+        return plain
 
     def eof_received(self) -> bool:
         if self._protocol is None:
             return False
-        if not self._has_ended:
-            self._receive()
         if not self._has_ended:
             self._has_ended = True
             self._end()
@@ -243,11 +198,6 @@ class TlsConnection(asyncio.Transport, asyncio.Protocol):
         size = len(data)
         if not size or not self._is_open or self._has_finished:
             return
-        batch, is_small = self._batch, size <= _MAX_RECORD_BYTES
-        if batch is not None and not self._written and is_small and batch.written(self):
-            self._written = bytes(data)
-            return
-        self.encrypt()
         sent = self._write(data)
         if sent == size:
             self._socket.write(self._outgoing.read())
@@ -261,12 +211,6 @@ class TlsConnection(asyncio.Transport, asyncio.Protocol):
     def writelines(self, list_of_data: Iterable[Any]) -> None:
         for data in list_of_data:
             self.write(data)
-
-    def encrypt(self) -> None:
-        """Encrypt what was written, for ``flush``."""
-        data, self._written = self._written, b""
-        if data and self._is_open:
-            self._write(data)
 
     def flush(self) -> None:
         """Send what is encrypted."""
@@ -283,7 +227,6 @@ class TlsConnection(asyncio.Transport, asyncio.Protocol):
     def _finish(self) -> None:
         if self._is_open and not self._has_finished:
             self._has_finished = True
-            self.encrypt()
             with suppress(ssl.SSLError, OSError):  # NB: it would wait for the client's own end, as we don't
                 self._tls.unwrap()
             self.flush()
@@ -325,14 +268,10 @@ class TlsConnection(asyncio.Transport, asyncio.Protocol):
         return limits
 
     def get_write_buffer_size(self) -> int:
-        return len(self._written) + int(self._socket.get_write_buffer_size())
+        return int(self._socket.get_write_buffer_size())
 
     def get_extra_info(self, name: str, default: Any = None) -> Any:
-        """Also ``sslcontext``, ``ssl_object``, and ``peercert``: the other end's certificate, or None. And
-        ``has_arrived``: whether the protocol will soon receive something that the socket has no more.
-        """
-        if name == "has_arrived":
-            return self._arrived is not None or bool(self._decrypted)
+        """Also ``sslcontext``, ``ssl_object``, and ``peercert``: the other end's certificate, or None."""
         if name == "peercert":
             if self._certificate is None:
                 self._certificate = self._tls.getpeercert() or {}

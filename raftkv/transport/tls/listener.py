@@ -17,7 +17,6 @@ from time import perf_counter
 
 from raftkv.logs import get_logger
 from raftkv.transport.rejection_log import RejectionLog
-from raftkv.transport.tls.batch import Batch
 from raftkv.transport.tls.certificates import reason_of
 from raftkv.transport.tls.connection import TlsConnection
 
@@ -40,7 +39,7 @@ _PLAIN = {
 
 class TlsListener:
     """``protocol`` creates the protocol of each connection whose handshake is complete. ``context`` returns
-    the current certificates. ``is_batched``: see ``Batch``.
+    the current certificates.
     """
 
     def __init__(
@@ -48,13 +47,10 @@ class TlsListener:
         protocol: Callable[[], asyncio.BaseProtocol],
         context: Callable[[], ssl.SSLContext],
         most: int = MAX_HANDSHAKES,
-        *,
-        is_batched: bool = False,
     ) -> None:
         self._protocol = protocol
         self._context = context
         self._most = most
-        self._batch = Batch() if is_batched else None
         self._handshakes: dict[TlsConnection, asyncio.TimerHandle] = {}  # and their deadlines
         self._silent: dict[TlsConnection, float] = {}  # those that wait for the client, and since when
         self._ready: deque[TlsConnection] = deque()  # those that can continue
@@ -62,7 +58,7 @@ class TlsListener:
 
     def __call__(self) -> TlsConnection:
         """The protocol of a new connection."""
-        made, loop = TlsConnection(self._context(), self, batch=self._batch), asyncio.get_running_loop()
+        made, loop = TlsConnection(self._context(), self), asyncio.get_running_loop()
         self._handshakes[made] = loop.call_later(_DEADLINE_S, self._end, made)
         self._silent[made] = loop.time()
         return made
