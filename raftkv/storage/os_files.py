@@ -13,6 +13,9 @@ from pathlib import Path
 
 from raftkv.storage.files import LockHeldError, ReadFile, Space, is_out_of_space
 
+_SMALL_BYTES = 16 << 10  # for larger appends, writing each block twice would cost more than it saves
+_ZEROED_BYTES = 128 << 10
+
 
 def _sync(fd: int) -> None:
     if sys.platform == "darwin":
@@ -26,10 +29,11 @@ class OsAppendFile:
     """A file descriptor without a buffer: ``append`` passes all data to the kernel.
 
     With ``ahead_bytes``, blocks and file size are allocated before the data is written. A sync is twice as
-    fast if it doesn't have to make them durable, too.
+    fast if it doesn't have to make them durable, too. NB: the first write to an allocated block still changes
+    metadata on ext4. So small appends go to blocks that were filled with zeros.
     """
 
-    __slots__ = ("_ahead_bytes", "_fd", "_file_bytes", "_size_bytes")
+    __slots__ = ("_ahead_bytes", "_fd", "_file_bytes", "_size_bytes", "_zeroed_bytes")
 
     def __init__(self, path: Path, ahead_bytes: int = 0, *, is_new: bool = True) -> None:
         flags = os.O_CREAT | os.O_TRUNC if is_new else 0
@@ -37,6 +41,7 @@ class OsAppendFile:
         self._ahead_bytes = ahead_bytes if hasattr(os, "posix_fallocate") else 0
         self._size_bytes = 0  # appended data
         self._file_bytes = 0
+        self._zeroed_bytes = 0  # the end of the zeros
 
     def append(self, data: bytes) -> None:
         end = self._size_bytes + len(data)
@@ -46,11 +51,18 @@ class OsAppendFile:
         while written < len(data):  # a short write: Linux writes at most 2 GiB, or the disk is full
             written += os.write(self._fd, memoryview(data)[written:])
         self._size_bytes = end
+        if self._ahead_bytes and end > self._zeroed_bytes and len(data) <= _SMALL_BYTES:
+            self._zeroed_bytes = min(end + _ZEROED_BYTES, self._file_bytes)
+            try:
+                os.pwrite(self._fd, bytes(self._zeroed_bytes - end), end)
+            except OSError as error:
+                if not is_out_of_space(error):
+                    raise
 
     def cut(self, size_bytes: int) -> None:
         os.ftruncate(self._fd, size_bytes)
         os.lseek(self._fd, size_bytes, os.SEEK_SET)
-        self._size_bytes = self._file_bytes = size_bytes
+        self._size_bytes = self._file_bytes = self._zeroed_bytes = size_bytes
 
     def sync(self) -> None:
         _sync(self._fd)

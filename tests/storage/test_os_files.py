@@ -1,0 +1,40 @@
+"""The zeros that are written ahead of small appends."""
+
+from __future__ import annotations
+
+import errno
+import os
+from contextlib import closing
+from pathlib import Path
+from random import Random
+
+import pytest
+
+from raftkv.storage.os_files import OsAppendFile
+
+pytestmark = pytest.mark.skipif(not hasattr(os, "posix_fallocate"), reason="nothing is allocated in advance")
+
+
+def test_they_never_replace_data(tmp_path: Path) -> None:
+    random, path, expected = Random(1), tmp_path / "log", b""
+    with closing(OsAppendFile(path, ahead_bytes=200_000)) as file:
+        for _ in range(200):
+            if random.random() < 0.1:
+                expected = expected[: random.randint(0, len(expected))]
+                file.cut(len(expected))
+            file.append(data := random.randbytes(random.choice((1, 3_000, 16_000, 150_000))))
+            expected += data
+    assert path.read_bytes() == expected
+
+
+def test_only_a_full_disk_is_ignored(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    errors = iter((errno.ENOSPC, errno.EIO))
+
+    def fail(*arguments: object) -> None:
+        raise OSError(next(errors), "injected")
+
+    monkeypatch.setattr(os, "pwrite", fail)
+    with closing(OsAppendFile(tmp_path / "log", ahead_bytes=10)) as file:
+        file.append(b"a")
+        with pytest.raises(OSError, match=f"Errno {errno.EIO}"):
+            file.append(b"beyond the zeros")
