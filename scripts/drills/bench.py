@@ -130,6 +130,7 @@ def main(arguments: Sequence[str] | None) -> int:
     parser.add_argument(
         "--groups", type=numbers, metavar="N,...", help="compare stores with so many groups of nodes"
     )
+    parser.add_argument("--secure", action="store_true", help="compare PUTs with and without TLS and a token")
     parser.add_argument("--against", choices=["etcd"], help="compare raftkv with this store")
     parser.add_argument(
         "--before", metavar="REV", help="compare with this git revision, or raftkv command, and with etcd"
@@ -145,6 +146,10 @@ def main(arguments: Sequence[str] | None) -> int:
         parser.error("numbers must be at least 1")
     if options.before:
         return asyncio.run(builds.run(options))
+    if options.secure:
+        import secure  # noqa: PLC0415 - needs cryptography
+
+        return asyncio.run(secure.run(options))
     if options.groups:
         return asyncio.run(scaling.run(options))
     return asyncio.run(compare.run(options) if options.against else run(options))

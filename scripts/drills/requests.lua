@@ -2,7 +2,7 @@
 --   STORE_ADDRESSES=HOST:PORT,... wrk ... -s requests.lua URL -- STORE OPERATION KEYS VALUE_BYTES [QUERY]
 -- Thread i connects to address i (default: URL). The last line printed is the result as JSON, with latencies in
 -- microseconds. QUERY is added to raftkv's GET requests. With STORE_OWNERS=1312..., a digit for each key, a thread uses
--- only the keys of its address.
+-- only the keys of its address. STORE_TOKEN is sent with raftkv's PUT requests.
 
 local BATCH = 100
 local ALPHABET = "ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789+/"
@@ -97,6 +97,8 @@ function init(args)
   encoded = {}
   json = {["Content-Type"] = "application/json"}
   octets = {["Content-Type"] = "application/octet-stream"}
+  local token = os.getenv("STORE_TOKEN") or ""
+  if token ~= "" then octets["Authorization"] = "Bearer " .. token end
   math.randomseed(number * 7919)
   local owners = os.getenv("STORE_OWNERS") or ""
   if owners ~= "" then
