@@ -6,8 +6,10 @@ from collections import deque
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Protocol
 
-from raftkv.consensus.messages import Envelope, LeaseGrant, LeaseRead, TimeoutNow
+from raftkv.consensus.invariants import InvariantBroken
+from raftkv.consensus.messages import Envelope, LeaseGrant, LeaseRead, RequestVote, TimeoutNow
 from raftkv.consensus.ready import Ready
+from raftkv.consensus.roles import Follower
 from raftkv.errors import RaftkvError, StartError
 from raftkv.kv.machine import KvMachine
 from raftkv.kv.state_machine import Applied
@@ -74,11 +76,22 @@ class CheckedNode(NodeRuntime):
             self._sim.time_checks.received(node, envelope)
             if isinstance(envelope.message, TimeoutNow) and envelope.term < node.current_term:
                 world.probes["TimeoutNow ignored"] += 1
+        term, is_loyal = node.current_term, self._must_not_vote(envelopes)
         super()._on_envelopes(envelopes)
+        if is_loyal and node.current_term != term:
+            raise InvariantBroken(f"{node.node_id} hears the leader of term {term}, but joins an election")
         self._note_freshness()
         self._check_time()
         if any(isinstance(envelope.message, LeaseGrant | LeaseRead) for envelope in envelopes):
             self._check_leases()
+
+    def _must_not_vote(self, envelopes: Sequence[Envelope]) -> bool:
+        """Whether these only ask for votes, although the node hears its leader (thesis 4.2.3)."""
+        for each in envelopes:
+            if not isinstance(each.message, RequestVote) or each.message.transfer:
+                return False
+        role = self.replica.node.role
+        return isinstance(role, Follower) and self._environment.clock() * 1000 < role.lease_until_ms
 
     def _checked_take_ready(self) -> Ready:
         ready = self._take_ready()
@@ -91,6 +104,8 @@ class CheckedNode(NodeRuntime):
         return ready
 
     def _checked_apply(self, ready: Ready) -> list[Answer]:
+        if (path := self._server.files.written_twice) is not None:
+            raise InvariantBroken(f"{self._server.name} has two writers of {path.name}")
         answers = self._apply(ready)
         self._server.check_machine(whole=ready.installed is not None)
         for _, result in answers:

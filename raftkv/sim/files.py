@@ -50,6 +50,7 @@ class Inode:
     ahead_bytes: int = 0  # zeros at the end, allocated in advance; invisible while the file is open
     is_flipped: bool = False  # a bit of the synced data
     empty_bytes: int = 0  # allocated space without content
+    writer: int | None = None  # the process that has it open
 
     def write_back(self, ranges: list[tuple[int, int]]) -> None:
         for start, end in ranges:
@@ -93,7 +94,7 @@ class SimFile:
     def __init__(self, files: SimFiles, inode: Inode) -> None:
         self._files = files
         self._inode = inode
-        self._process = files.process
+        self._process = inode.writer = files.process
         self._closed = False
 
     def append(self, data: bytes) -> None:
@@ -126,7 +127,7 @@ class SimFile:
 
     def close(self) -> None:
         """NB: space allocated in advance is freed, but not durably."""
-        self._closed = True
+        self._closed, self._inode.writer = True, None
 
     def _use(self) -> None:
         if self._closed or self._process != self._files.process:
@@ -178,6 +179,7 @@ class SimFiles:
         self._limit_bytes = TOTAL_BYTES  # for its files; another program may use the rest
         self.total_bytes = TOTAL_BYTES
         self.was_filled = False
+        self.written_twice: Path | None = None  # created while it was open: a real file would mix both
         self._locked: set[Path] = set()
         self._names: dict[Path, Inode] = {}
         self._durable_names: dict[Path, Inode] = {}
@@ -325,6 +327,8 @@ class SimFiles:
 
     def create(self, path: Path, *, ahead_bytes: int = 0) -> SimFile:
         self.step()
+        if path in self._names and self._names[path].writer == self.process:
+            self.written_twice = path
         inode = Inode(ahead_bytes=min(ahead_bytes, MAX_AHEAD_BYTES))
         self._change({**self._names, path: inode})
         return SimFile(self, inode)
