@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Iterable, Sequence
+from functools import lru_cache
 from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
 
 import msgpack
@@ -43,6 +44,9 @@ _ACCOUNTS = b"\x00auth/"
 _CHANGED_AT_ONCE = 1_000  # users, roles and tokens
 
 
+_decode_shards = lru_cache(maxsize=32)(Shards.decode)  # the mover asks every second, and they seldom change
+
+
 class GroupState(NamedTuple):
     """``name``: "" for a cluster without shards. ``held``: see ``Shards.encode``. ``version`` and
     ``accounts_version``: of its copies of the home cluster's table and accounts.
@@ -57,8 +61,8 @@ class GroupState(NamedTuple):
     accounts_version: int
 
     def shards(self) -> Shards | None:
-        """None: it has none."""
-        return Shards.decode(self.held, self.restored_revision) if self.name else None
+        """Read-only. None: it has none."""
+        return _decode_shards(self.held, self.restored_revision) if self.name else None
 
     def update(self, group: TableGroup) -> TableGroup:
         """``group`` with its current id and URLs."""

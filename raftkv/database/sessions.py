@@ -82,7 +82,9 @@ class Session:
     # -- checks: each raises ``PermissionDenied`` ----------------------------------------------------------
 
     def require_key(self, action: Action, key: bytes) -> None:
-        if not self.access.permits_key(action, key):
+        if self._version != self._accounts.version or self._expires_s <= time():  # ``access``, without a call
+            self._renew()
+        if not self._access.permits_key(action, key):
             raise self.denied(permission_text([action], key, key + b"\0"))
 
     def require(self, action: Action, start: bytes, end: bytes | None) -> None:

@@ -50,11 +50,15 @@ class UserDatabase(Database):
 
     # -- keys ----------------------------------------------------------------------------------------------
 
-    def put(self, key: bytes, value: bytes, **options: Any) -> Awaitable[PutResult]:
+    def put(
+        self, key: bytes, value: bytes, *, deadline: float, content_type: str | None = None, **options: Any
+    ) -> Awaitable[PutResult]:
         self.session.require_key(WRITE, key)
+        if not options:  # NB: nearly always, and passing them on takes longer than the check
+            return self._all.put(key, value, deadline=deadline, content_type=content_type)
         if lease := options.get("lease"):
             self._require_lease(WRITE, lease)
-        return self._all.put(key, value, **options)
+        return self._all.put(key, value, deadline=deadline, content_type=content_type, **options)
 
     def delete(self, key: bytes, **options: Any) -> Awaitable[DeleteResult]:
         self.session.require_key(WRITE, key)

@@ -170,7 +170,8 @@ class Listener:
     async def _receive_all(self, link: _IncomingLink) -> Rejection:
         """Receive until the connection ends. Returns why."""
         try:
-            return Rejection(CloseCode.STOPPING, await self._receive(link))
+            # NB: without a task of its own, each frame would resume all of aiohttp's coroutines above this.
+            return Rejection(CloseCode.STOPPING, await asyncio.create_task(self._receive(link)))
         except _InvalidData as exc:
             return exc.why
         except Exception as exc:  # from ``on_envelopes``: the exception handler decides what that means

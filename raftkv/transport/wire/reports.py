@@ -158,6 +158,9 @@ def _only_map(data: bytes, expected: FrameKind) -> dict[str, Any]:
     return found
 
 
+_SCALARS = (int, str, bool, float, type(None))
+
+
 def _check_json(value: Any, depth: int) -> None:
     if depth < 0:
         raise WireError(f"a status is nested more than {MAX_STATUS_DEPTH} deep")
@@ -165,9 +168,10 @@ def _check_json(value: Any, depth: int) -> None:
         for key, inner in value.items():
             if type(key) is not str:
                 raise WireError(f"{show(key)} is not a text key")
-            _check_json(inner, depth - 1)
+            if not depth or type(inner) not in _SCALARS:
+                _check_json(inner, depth - 1)
     elif isinstance(value, list | tuple):
         for inner in value:
             _check_json(inner, depth - 1)
-    elif not isinstance(value, str | int | float | None):
+    elif not isinstance(value, _SCALARS):
         raise WireError(f"{show(value)} is not a JSON value")
