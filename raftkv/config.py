@@ -25,6 +25,7 @@ from raftkv.tokens import read_token
 
 __all__ = ["EXIT_CONFIG", "Address", "Config", "parse_allowed", "parse_cluster", "parse_join"]
 
+PACE_MS = 5.0  # see ``Timing.pace_ms``
 MAX_BODY_BYTES = 16 << 20  # half of what a frame between nodes may hold
 MAX_HISTORY_CHANGES = 100_000  # the state machine keeps no more (``kv/history.py``)
 _NODE_ID = re.compile(r"[A-Za-z0-9._-]{1,64}")
@@ -273,6 +274,7 @@ class Config:
                 self.heartbeat_ms,
                 self.election_timeout_min_ms,
                 self.election_timeout_max_ms,
+                pace_ms=min(PACE_MS, self.heartbeat_ms),
                 lease_ms=self.lease_ms,
                 max_clock_drift=self.max_clock_drift,
                 disk_timeout_ms=self.disk_timeout_ms,

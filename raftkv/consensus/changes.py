@@ -63,6 +63,9 @@ class MembershipChanges:
 
     def pump(self, leader: Leader) -> None:
         """Called at the end of each turn: take the next automatic steps."""
+        membership = self._core.membership
+        if len(leader.progress) < len(membership.voters) and not (membership.outgoing or leader.catch_ups):
+            return  # nearly always: we are a voter, and send only to the other voters
         self._update_catch_ups(leader)
         if self._is_committed():
             self._drop_removed_peers(leader)

@@ -22,20 +22,17 @@ from raftkv.consensus.types import NO_SNAPSHOT, Entry, Index, SnapshotMeta, Term
 class Log:
     """The entries after a boundary, which is the start of the log or the last compacted entry."""
 
-    __slots__ = ("_entries", "boundary", "first_unwritten", "truncations")
+    __slots__ = ("_entries", "boundary", "first_unwritten", "last_index", "truncations")
 
     def __init__(self, entries: Iterable[Entry] = (), boundary: SnapshotMeta = NO_SNAPSHOT) -> None:
         self.boundary = boundary
+        self.last_index = boundary.index
         self.truncations = 0  # how many times its end was truncated
         self.first_unwritten: Index | None = None  # entries from here on aren't in any write yet
         self._entries: list[Entry] = []
         for entry in entries:
             self.append(entry)
         self.first_unwritten = None
-
-    @property
-    def last_index(self) -> Index:
-        return Index(self.boundary.index + len(self._entries))
 
     @property
     def last_term(self) -> Term:
@@ -97,6 +94,7 @@ class Log:
                 f"entry {entry.index}@{entry.term} cannot follow {self.last_index}@{self.last_term}"
             )
         self._entries.append(entry)
+        self.last_index = entry.index
         if self.first_unwritten is None or entry.index < self.first_unwritten:
             self.first_unwritten = entry.index
 
@@ -117,6 +115,7 @@ class Log:
                         f"a leader of term {entry.term} sent another entry for committed index {entry.index}"
                     )
                 del self._entries[entry.index - self.boundary.index - 1 :]
+                self.last_index = Index(entry.index - 1)
                 self.truncations += 1
             new = entries[offset:]
             for each in new:
@@ -133,7 +132,7 @@ class Log:
     def reset(self, boundary: SnapshotMeta) -> None:
         """Start again after a snapshot whose last entry this log doesn't have."""
         self.boundary = boundary
-        self._entries = []
+        self._entries, self.last_index = [], boundary.index
         self.truncations += 1
         self.first_unwritten = None
 

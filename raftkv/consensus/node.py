@@ -7,11 +7,13 @@ The node does no I/O and reads no clock. The caller passes in messages and the t
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from math import inf
 
 from raftkv.consensus.changes import MembershipChanges
 from raftkv.consensus.core import Core
 from raftkv.consensus.election import Election, RaftElection
 from raftkv.consensus.follower import Following
+from raftkv.consensus.heartbeats import Heartbeats
 from raftkv.consensus.invariants import InvariantBroken
 from raftkv.consensus.log import Log
 from raftkv.consensus.membership import Configurations
@@ -96,7 +98,8 @@ class Node(NodeMessages):
         self._election = election(self._core)
         self._following = Following(self._core)
         self._replication = Replication(self._core)
-        self._reads = Reads(self._core, self._replication)
+        self._heartbeats = Heartbeats(self._core, self._replication)
+        self._reads = Reads(self._core, self._replication, self._heartbeats)
         self._transfers = Transfers(self._core)
         self._changes = MembershipChanges(self._core, self._election, self._replication, self._transfers)
         self._resignation = Resignation(self._core, self._replication, self._transfers)
@@ -118,15 +121,17 @@ class Node(NodeMessages):
     def tick(self, now_ms: float) -> None:
         """Set the time and do what is due: heartbeats, elections, CheckQuorum. A late call does no harm."""
         core = self._core
-        self.clock(now_ms)
+        if now_ms > core.now_ms:
+            self.clock(now_ms)
         if core.now_ms < self.due_ms:
             return
         if not isinstance(core.role, Leader):
             self._election.tick()
-        elif not self._replication.has_quorum(core.role):
+        elif not self._heartbeats.has_quorum(core.role):
             self._election.follow(core.current_term, None)
         else:
             self._replication.tick(core.role)
+            self._heartbeats.tick(core.role)
             self._transfers.tick(core.role)
             if self._resignation.tick(core.role):
                 self._election.follow(core.current_term, None)
@@ -218,6 +223,7 @@ class Node(NodeMessages):
         if isinstance(core.role, Leader):
             self._changes.pump(core.role)
         if isinstance(core.role, Leader):  # still
+            core.role.paced_due_ms = inf
             self._reads.pump(core.role)
             self._replication.pump(core.role)
             self._transfers.pump(core.role)

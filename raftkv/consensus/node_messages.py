@@ -7,6 +7,7 @@ from typing import assert_never
 from raftkv.consensus.changes import MembershipChanges
 from raftkv.consensus.election import Election
 from raftkv.consensus.follower import Following
+from raftkv.consensus.heartbeats import Heartbeats
 from raftkv.consensus.invariants import InvariantBroken
 from raftkv.consensus.lease import on_lease_grant
 from raftkv.consensus.messages import (
@@ -52,6 +53,7 @@ class NodeMessages(NodeState):
     _changes: MembershipChanges
     _election: Election
     _following: Following
+    _heartbeats: Heartbeats
     _reads: Reads
     _replication: Replication
     _transfers: Transfers
@@ -82,7 +84,7 @@ class NodeMessages(NodeState):
         role = self._core.role
         assert isinstance(role, Leader)
         self._replication.append(role, EntryKind.NOOP, b"")
-        self._replication.tick(role)
+        self._heartbeats.tick(role)
 
     def _knows(self, sender: NodeId) -> bool:
         """Whether ``sender`` is a member, our leader, or a removed member that we still send to."""
@@ -98,7 +100,7 @@ class NodeMessages(NodeState):
         if self._core.has_granted_lease:
             return True
         if isinstance(role, Leader):
-            return self._replication.has_quorum(role)
+            return self._heartbeats.has_quorum(role)
         return isinstance(role, Follower) and self._core.now_ms < role.lease_until_ms
 
     def _answer_stale(self, sender: NodeId, message: Message) -> None:
@@ -172,7 +174,7 @@ class NodeMessages(NodeState):
             case AppendEntriesRefusal():
                 self._replication.on_refusal(leader, sender, message)
             case HeartbeatReply():
-                self._replication.on_heartbeat_reply(leader, sender, message)
+                self._heartbeats.on_reply(leader, sender, message)
                 self._reads.confirm(leader)
             case LeaseGrant():
                 on_lease_grant(self._core, leader, progress, message)

@@ -125,7 +125,7 @@ class NodeState:
         """When ``tick`` must be called at the latest."""
         role = self._core.role
         if isinstance(role, Leader):
-            due_ms = min(role.heartbeat_due_ms, role.notice_due_ms)
+            due_ms = min(role.heartbeat_due_ms, role.notice_due_ms, role.paced_due_ms)
             return min(due_ms, role.transfer.deadline_ms) if role.transfer else due_ms
         return role.election_due_ms
 

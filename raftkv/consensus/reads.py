@@ -12,6 +12,7 @@ for a round like the others.
 from __future__ import annotations
 
 from raftkv.consensus.core import Core
+from raftkv.consensus.heartbeats import Heartbeats
 from raftkv.consensus.messages import ReadIndexReply
 from raftkv.consensus.ready import ReadGrant
 from raftkv.consensus.replication import Replication
@@ -20,9 +21,10 @@ from raftkv.consensus.types import Index
 
 
 class Reads:
-    def __init__(self, core: Core, replication: Replication) -> None:
+    def __init__(self, core: Core, replication: Replication, heartbeats: Heartbeats) -> None:
         self._core = core
         self._replication = replication
+        self._heartbeats = heartbeats
 
     def register(self, leader: Leader, request: ReadRequest) -> bool:
         """Queue ``request`` for the next round, or grant it by lease. Returns False if the queue is full."""
@@ -37,21 +39,30 @@ class Reads:
     def pump(self, leader: Leader) -> None:
         """Called at the end of each turn: start a round for the waiting reads, unless one is in progress."""
         core = self._core
-        if not leader.reads_waiting or leader.reads_open or core.commit_index < leader.term_start:
+        is_new = leader.reads_waiting and not leader.reads_open and core.commit_index >= leader.term_start
+        if is_new:
+            self._heartbeats.new_round(leader)
+            leader.reads_open = ReadRound(leader.round, core.commit_index, leader.reads_waiting)
+            leader.reads_waiting = []
+        if leader.reads_open is None:
             return
-        self._replication.new_round(leader)
-        leader.reads_open = ReadRound(leader.round, core.commit_index, leader.reads_waiting)
-        leader.reads_waiting = []
-        self.confirm(leader)
+        for peer, progress in leader.progress.items():
+            is_unsent = progress.sent_round < leader.reads_open.round
+            if is_unsent and progress.round_pace.allows(leader, core):
+                self._replication.send_heartbeat(leader, peer, progress)
+        if is_new:
+            self.confirm(leader)
 
     def confirm(self, leader: Leader) -> None:
         """Grant the reads of the current round if a majority has answered it, or a later one."""
         open_round = leader.reads_open
         if open_round is None:
             return
-        if self._replication.confirmed_round(leader) < open_round.round:
+        if self._heartbeats.confirmed_round(leader) < open_round.round:
             return
         leader.reads_open = None
+        for progress in leader.progress.values():
+            progress.round_pace.is_needed = progress.acked_round >= open_round.round
         for request in open_round.requests:
             self._grant(leader, request, open_round.index)
 

@@ -13,7 +13,6 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from enum import Enum
 
-from raftkv.consensus.clock import HeardTime
 from raftkv.consensus.core import Core
 from raftkv.consensus.invariants import InvariantBroken
 from raftkv.consensus.messages import (
@@ -21,7 +20,6 @@ from raftkv.consensus.messages import (
     AppendEntriesRefusal,
     AppendEntriesReply,
     Heartbeat,
-    HeartbeatReply,
     Propose,
 )
 from raftkv.consensus.quorum import Ordered, joint_value
@@ -33,6 +31,26 @@ class Mode(Enum):
     PROBE = "probe"
     REPLICATE = "replicate"
     SNAPSHOT = "snapshot"
+
+
+@dataclass(slots=True)
+class Pace:
+    """How often a follower is sent one kind of message. If the last majority was reached without it, then at
+    most every ``Timing.pace_ms``: one message for several requests costs less (docs/decisions/2202).
+
+    It only delays messages, as any network may, so safety doesn't depend on it.
+    """
+
+    is_needed: bool = True  # it was in the last majority
+    next_ms: float = float("-inf")
+
+    def allows(self, leader: Leader, core: Core) -> bool:
+        """Whether to send now. If not, ``leader`` will have a turn when it is time."""
+        if self.is_needed or core.now_ms >= self.next_ms:
+            self.next_ms = core.now_ms + core.timing.pace_ms
+            return True
+        leader.paced_due_ms = min(leader.paced_due_ms, self.next_ms)
+        return False
 
 
 @dataclass(slots=True)
@@ -64,6 +82,9 @@ class Progress:
     inflight_bytes: int = 0
     bulk_until: Index = Index(0)  # the last entry that was, or has to be, sent in bulk
     urgent_until: Index = Index(0)  # the last entry sent on the heartbeats' connection since the last probe
+    entry_pace: Pace = field(default_factory=Pace)
+    round_pace: Pace = field(default_factory=Pace)  # of heartbeats that confirm reads
+    sent_round: int = 0  # that of the last heartbeat
     acked_round: int = 0  # the highest heartbeat round it answered
     # when the lease that it granted expires, by our clock (lease.py)
     vote_lease_expires_ms: float = float("-inf")
@@ -200,9 +221,22 @@ class Replication:
     def pump(self, leader: Leader) -> None:
         """Called at the end of each turn: send each follower the entries that its window allows."""
         for peer, progress in leader.progress.items():
-            self._send_entries(peer, progress)
+            if self._may_send(leader, progress):
+                self._send_entries(peer, progress)
             if progress.commit_sent < progress.commit_wanted:
                 self._tell_commit(leader, peer, progress)
+
+    def _may_send(self, leader: Leader, progress: Progress) -> bool:
+        """New entries keep the follower's pace, unless its own clients or a transfer wait for them."""
+        core = self._core
+        if progress.mode is not Mode.REPLICATE:
+            return True
+        if progress.next_index > core.log.last_index:
+            return False
+        awaited = max(progress.commit_wanted, progress.asked[-1] if progress.asked else 0)
+        if awaited >= progress.next_index or leader.transfer is not None:
+            return True
+        return progress.entry_pace.allows(leader, core)
 
     def _send_entries(self, peer: NodeId, progress: Progress) -> None:
         core, limits = self._core, self._core.limits
@@ -240,17 +274,8 @@ class Replication:
         self._core.send(
             peer, Heartbeat(commit, progress.match_index, leader.round, self._core.heard_time.time_ms)
         )
+        progress.sent_round = leader.round
         progress.commit_sent = max(progress.commit_sent, min(commit, progress.match_index))
-
-    def new_round(self, leader: Leader) -> None:
-        """Send heartbeats with a new round number. The replies confirm that we led when it began."""
-        core = self._core
-        leader.round += 1
-        core.heard_time = HeardTime(core.current_term, leader.cluster_time_ms(core.now_ms))
-        for peer, progress in leader.progress.items():
-            self.send_heartbeat(leader, peer, progress)
-        leader.rounds.append((leader.round, core.now_ms))
-        self._note_confirmed(leader)
 
     def quorum_value(self, leader: Leader, own: Ordered, of: Callable[[Progress], Ordered]) -> Ordered:
         """The value that a majority has reached; in a joint membership, a majority of each half. ``own`` is
@@ -260,51 +285,30 @@ class Replication:
         values[self._core.node_id] = own
         return joint_value(self._core.membership.halves, values)
 
-    def confirmed_round(self, leader: Leader) -> int:
-        """The latest round that a majority has answered."""
-        return self.quorum_value(leader, leader.round, lambda progress: progress.acked_round)
-
-    def _note_confirmed(self, leader: Leader) -> None:
-        """Record that we were the leader when a confirmed round began, so that no other node had committed
-        anything by then. NB: this isn't known of the time when the replies arrived: they may be old.
-        """
-        core, confirmed = self._core, self.confirmed_round(leader)
-        if not leader.rounds or leader.rounds[0][0] > confirmed:
-            return
-        while leader.rounds and leader.rounds[0][0] <= confirmed:
-            _, leader.confirmed_ms = leader.rounds.popleft()
-        # NB: if entries are waiting, only their commit proves that this leader can commit.
-        if core.commit_index == core.log.last_index and self.accepts_entries(leader):
-            leader.clock.served(core.now_ms)
-        self._update_freshness(leader)
-
-    def _update_freshness(self, leader: Leader) -> None:
+    def update_freshness(self, leader: Leader) -> None:
         """Everything committed while we surely led is committed here as soon as our term's no-op is."""
         core = self._core
         if core.commit_index >= leader.term_start:
             core.up_to_date_ms = max(core.up_to_date_ms, leader.confirmed_ms)
 
     def tick(self, leader: Leader) -> None:
+        """Tell followers of the last commit, if no further entries have done that."""
         core = self._core
         if core.now_ms >= leader.notice_due_ms:
             leader.notice_due_ms = float("inf")
             for peer, progress in leader.progress.items():
+                if core.commit_index == core.log.last_index:
+                    self._send_entries(peer, progress)  # those that waited for more
                 self._tell_commit(leader, peer, progress)
-        if core.now_ms >= leader.heartbeat_due_ms:
-            leader.heartbeat_due_ms = core.now_ms + core.timing.heartbeat_ms
-            self.new_round(leader)
-            for peer, progress in leader.progress.items():
-                # Either a message was lost, or the peer is slow. An empty AppendEntries finds out: if entries
-                # are missing there, the refusal leads back to a probe.
-                if progress.stalled() and not self._needs_snapshot(peer, progress):
-                    self._send_append(peer, progress, ())
-                self._retry_snapshot(progress)
 
-    def has_quorum(self, leader: Leader) -> bool:
-        """CheckQuorum: whether we heard from a majority within an election timeout (thesis 6.2)."""
-        core = self._core
-        heard = self.quorum_value(leader, core.now_ms, lambda progress: progress.last_contact_ms)
-        return core.now_ms - heard <= core.timing.election_timeout_min_ms
+    def retry(self, peer: NodeId, progress: Progress) -> None:
+        """At each heartbeat: probe a follower that doesn't confirm entries or a snapshot."""
+        # Either a message was lost, or the peer is slow. An empty AppendEntries finds out: if entries are
+        # missing there, the refusal leads back to a probe.
+        if progress.stalled() and not self._needs_snapshot(peer, progress):
+            self._send_append(peer, progress, ())
+        if progress.mode is Mode.SNAPSHOT and not progress.streaming:
+            progress.become_probe(Index(progress.match_index + 1))
 
     def on_reply(self, leader: Leader, sender: NodeId, reply: AppendEntriesReply) -> None:
         progress = leader.progress[sender]
@@ -341,12 +345,6 @@ class Replication:
         membership = self._core.membership
         return membership.learner(node) is not None and membership.run(node) is None
 
-    def on_heartbeat_reply(self, leader: Leader, sender: NodeId, reply: HeartbeatReply) -> None:
-        progress = leader.progress[sender]
-        progress.acked_round = max(progress.acked_round, min(reply.round, leader.round))
-        progress.unfit, progress.is_slow = reply.unfit, reply.is_slow
-        self._note_confirmed(leader)
-
     def maybe_commit(self, leader: Leader) -> bool:
         """Commit what a majority has on disk, if the last such entry is of this term (5.4.2, Figure 8)."""
         core = self._core
@@ -354,9 +352,11 @@ class Replication:
         if matched <= core.commit_index or core.log.term_at(matched) != core.current_term:
             return False
         core.commit_index = matched
+        for progress in leader.progress.values():
+            progress.entry_pace.is_needed = progress.match_index >= matched
         leader.clock.served(core.now_ms)
         self.settle(leader)
-        self._update_freshness(leader)
+        self.update_freshness(leader)
         leader.notice_due_ms = core.now_ms + core.timing.commit_notice_ms
         while leader.forwarded and leader.forwarded[0][0] <= matched:
             index, requester = leader.forwarded.popleft()
@@ -387,8 +387,3 @@ class Replication:
         role = self._core.role
         if isinstance(role, Leader) and peer in role.progress:
             role.progress[peer].streaming = False
-
-    def _retry_snapshot(self, progress: Progress) -> None:
-        """At each heartbeat: probe a follower that was sent a snapshot and doesn't confirm it."""
-        if progress.mode is Mode.SNAPSHOT and not progress.streaming:
-            progress.become_probe(Index(progress.match_index + 1))

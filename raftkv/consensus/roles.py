@@ -92,6 +92,7 @@ class Leader:
     settled_index: Index = Index(0)  # committed, and on our own disk
     unsettled_bytes: int = 0  # entry data after ``settled_index``, from the no-op on
     notice_due_ms: float = float("inf")  # when idle followers are told a new commit index
+    paced_due_ms: float = float("inf")  # when a message that waits for its ``Pace`` may be sent
     round: int = 0  # heartbeat rounds so far in this term
     rounds: deque[tuple[int, float]] = field(default_factory=deque)  # (round, when), not yet confirmed
     confirmed_ms: float = float("-inf")  # when the latest confirmed round began

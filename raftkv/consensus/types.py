@@ -237,7 +237,7 @@ class Write:
     boundary: SnapshotMeta | None = None
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)  # NB: not frozen, like ``Ready``
 class Mark:
     """Identifies a write: the term in which it was issued, and the last index that it made durable.
 
@@ -263,6 +263,7 @@ class Timing:
     election_timeout_max_ms: float = 600.0
     fast_election_step_ms: float = 4.0  # between the PreVotes of a fast election (election.py)
     commit_notice_ms: float = 2.0  # how long an idle leader waits before it sends followers the commit index
+    pace_ms: float = 0.0  # between messages to a follower that the majority doesn't need (``Pace``); 0: none
     lease_ms: float = 0.0  # duration of a lease that a follower grants its leader (lease.py); 0: no leases
     max_clock_drift: float = 0.1  # clocks run at rates from 1 - this to 1 + this; leases depend on it
     disk_timeout_ms: float = 1_200.0  # a write that takes longer makes a node unfit to lead (fitness.py)
@@ -275,6 +276,8 @@ class Timing:
             )
         if not (self.fast_election_step_ms > 0 and self.commit_notice_ms > 0 and self.disk_timeout_ms > 0):
             raise ValueError("fast_election_step_ms, commit_notice_ms and disk_timeout_ms must be positive")
+        if not 0 <= self.pace_ms <= self.heartbeat_ms:
+            raise ValueError(f"pace_ms must be from 0 to the heartbeat interval, got {self.pace_ms}")
         if not 0 <= self.lease_ms <= self.election_timeout_min_ms:
             raise ValueError(
                 "lease_ms must be from 0 (no leases) to the election timeout min "

@@ -90,11 +90,17 @@ class PendingWrites:
 
     def _has_room(self) -> bool:
         """Whether another batch may be in flight. Small ones wait longer: each costs fsyncs on all nodes."""
-        limits, commands = self._limits, self._commands
-        allowed = limits.max_inflight_batches
-        if len(commands) < limits.max_batch_commands and commands.size_bytes < limits.max_batch_bytes:
-            allowed = min(limits.max_inflight_unfilled, allowed)
-        return len(self._inflight) < allowed
+        limits, inflight, count = self._limits, self._inflight, len(self._commands)
+        if len(inflight) >= limits.max_inflight_batches:
+            return False
+        if (
+            not inflight
+            or count >= limits.max_batch_commands
+            or self._commands.size_bytes >= limits.max_batch_bytes
+        ):
+            return True
+        is_worth_it = all(count >= len(batch.waiters) for batch in inflight.values())  # docs/decisions/0602
+        return is_worth_it and len(inflight) < limits.max_inflight_unfilled
 
     def _propose(self, batch: InflightBatch, now_ms: float) -> None:
         # NB: random, so that not all nodes submit at the same moments and the same one is always too late.

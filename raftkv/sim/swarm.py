@@ -45,6 +45,8 @@ def draw_plan(seed: int, random: Random, consensus: str = "raft") -> Plan:
     plan = with_disk_replacements(plan, Random(f"disks of {seed}"))
     plan = with_founding(plan, Random(f"founders of {seed}"))
     plan = with_gray_failures(plan, Random(f"gray failures of {seed}"))
+    pace_ms = Random(f"pace of {seed}").choice((0.0, 5.0, 5.0, plan.timing.heartbeat_ms))
+    plan = replace(plan, timing=replace(plan.timing, pace_ms=pace_ms))
     plan = with_features(plan, Random(f"machine of {seed}"))
     return plan if consensus == "raft" else with_forks(plan, Random(f"forks of {seed}"))
 

@@ -14,6 +14,7 @@ from raftkv.consensus import election as election_module
 from raftkv.consensus.core import Core
 from raftkv.consensus.election import RaftElection
 from raftkv.consensus.follower import Following
+from raftkv.consensus.heartbeats import Heartbeats
 from raftkv.consensus.log import Log
 from raftkv.consensus.messages import (
     AppendEntriesRefusal,
@@ -174,6 +175,7 @@ def _matches_anything_there(self: Log, index: Index, term: Any) -> bool:
 def _splice_always_cuts(self: Log, entries: Sequence[Entry], committed: Index) -> Sequence[Entry]:
     if entries:
         del self._entries[entries[0].index - self.boundary.index - 1 :]
+        self.last_index = Index(self.boundary.index + len(self._entries))
         for entry in entries:
             self.append(entry)
     return entries
@@ -311,7 +313,7 @@ MUTANTS: tuple[Mutant, ...] = (
     Mutant("damage taken for a torn tail", ((SegmentScan, "_is_torn", _always),)),
     Mutant("one vote less than a majority", ((election_module, "count_votes", _one_vote_less),)),
     Mutant("two votes in a term", ((RaftElection, "on_request_vote", _vote_twice),)),
-    Mutant("leader needs no quorum to stay", ((Replication, "has_quorum", _always),)),
+    Mutant("leader needs no quorum to stay", ((Heartbeats, "has_quorum", _always),)),
     Mutant("vote without comparing logs", ((Log, "is_up_to_date", _always),)),
     Mutant("messages of older terms heard", (_stale_terms_heard(),)),
     Mutant("log check skipped", ((Log, "matches", _matches_anything_there),)),

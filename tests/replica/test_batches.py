@@ -57,6 +57,17 @@ def test_only_a_full_batch_joins_many_that_are_under_way(limits: dict[str, int])
     assert len(leader.answers) == 18
 
 
+def test_a_batch_waits_until_it_is_as_large_as_the_one_in_flight() -> None:
+    cluster = Cluster()
+    leader = cluster.elect()
+    cluster.drop = {AppendEntries}
+    for puts, batches in ((3, 1), (2, 1), (1, 2)):
+        for _ in range(puts):
+            leader.put(b"key", b"value")
+        leader.turn()
+        assert leader.replica.waiting["batches"] == batches
+
+
 def test_a_batch_is_bounded_in_commands_and_in_bytes() -> None:
     cluster = Cluster(
         limits=ReplicaLimits(max_batch_commands=3, max_batch_bytes=1000, max_inflight_batches=99)

@@ -38,7 +38,7 @@ def refusal(fields: dict[str, Any]) -> str:
 
 def test_defaults() -> None:
     sound = config()
-    assert sound.timing == Timing(50, 300, 600)
+    assert sound.timing == Timing(50, 300, 600, pace_ms=5)
     assert sound.peer_address == "127.0.0.1:9001"
     assert sound.client_url == "http://127.0.0.1:8001"
 

@@ -5,7 +5,6 @@ from __future__ import annotations
 import os
 import subprocess
 import sys
-from collections import Counter
 
 import pytest
 from click.testing import CliRunner
@@ -24,13 +23,13 @@ DIGESTS = f"from raftkv.sim import play; print([play(seed).digest for seed in {S
 @pytest.mark.parametrize("first", range(TESTS))
 def test_no_seed_fails(first: int) -> None:
     """``raftkv simulate --seeds 1000 --probes`` does so, too, and finds every rare path taken."""
-    outcomes = Counter[str]()
+    successes = []  # by seed: in some, a full queue rejects more requests than all others send
     for seed in range(first, scaled(24), TESTS):
         report = play(seed)
         assert report.failure is None, f"seed {seed}: {report.failure}\n{report.trace}"
         assert set(report.probes) <= set(PROBES), "one is counted under a name that nothing looks for"
-        outcomes.update(report.outcomes)
-    assert outcomes["ok"] > sum(outcomes.values()) / 4, "a cluster that does nothing is safe, too"
+        successes.append(report.outcomes["ok"] / sum(report.outcomes.values()))
+    assert sum(successes) / len(successes) > 1 / 4, "a cluster that does nothing is safe, too"
 
 
 def test_every_size_is_drawn() -> None:

@@ -1,0 +1,68 @@
+"""Rounds of heartbeats: how a leader keeps its followers, and learns that it still leads (section 5.2)."""
+
+from __future__ import annotations
+
+from raftkv.consensus.clock import HeardTime
+from raftkv.consensus.core import Core
+from raftkv.consensus.messages import HeartbeatReply
+from raftkv.consensus.replication import Replication
+from raftkv.consensus.roles import Leader
+from raftkv.consensus.types import NodeId
+
+
+class Heartbeats:
+    def __init__(self, core: Core, replication: Replication) -> None:
+        self._core = core
+        self._replication = replication
+
+    def tick(self, leader: Leader) -> None:
+        """Send the regular round to all followers, if it is due."""
+        core = self._core
+        if core.now_ms < leader.heartbeat_due_ms:
+            return
+        leader.heartbeat_due_ms = core.now_ms + core.timing.heartbeat_ms
+        self.new_round(leader)
+        for peer, progress in leader.progress.items():
+            self._replication.send_heartbeat(leader, peer, progress)
+        for peer, progress in leader.progress.items():
+            self._replication.retry(peer, progress)
+
+    def new_round(self, leader: Leader) -> None:
+        """Give heartbeats a new round number. The replies confirm that we led when it began."""
+        core = self._core
+        leader.round += 1
+        core.heard_time = HeardTime(core.current_term, leader.cluster_time_ms(core.now_ms))
+        leader.rounds.append((leader.round, core.now_ms))
+        self._note_confirmed(leader)
+
+    def confirmed_round(self, leader: Leader) -> int:
+        """The latest round that a majority has answered."""
+        return self._replication.quorum_value(leader, leader.round, lambda progress: progress.acked_round)
+
+    def _note_confirmed(self, leader: Leader) -> None:
+        """Record that we were the leader when a confirmed round began, so that no other node had committed
+        anything by then. NB: this isn't known of the time when the replies arrived: they may be old.
+        """
+        if not leader.rounds:
+            return
+        core, confirmed = self._core, self.confirmed_round(leader)
+        if leader.rounds[0][0] > confirmed:
+            return
+        while leader.rounds and leader.rounds[0][0] <= confirmed:
+            _, leader.confirmed_ms = leader.rounds.popleft()
+        # NB: if entries are waiting, only their commit proves that this leader can commit.
+        if core.commit_index == core.log.last_index and self._replication.accepts_entries(leader):
+            leader.clock.served(core.now_ms)
+        self._replication.update_freshness(leader)
+
+    def has_quorum(self, leader: Leader) -> bool:
+        """CheckQuorum: whether we heard from a majority within an election timeout (thesis 6.2)."""
+        core = self._core
+        heard = self._replication.quorum_value(leader, core.now_ms, lambda progress: progress.last_contact_ms)
+        return core.now_ms - heard <= core.timing.election_timeout_min_ms
+
+    def on_reply(self, leader: Leader, sender: NodeId, reply: HeartbeatReply) -> None:
+        progress = leader.progress[sender]
+        progress.acked_round = max(progress.acked_round, min(reply.round, leader.round))
+        progress.unfit, progress.is_slow = reply.unfit, reply.is_slow
+        self._note_confirmed(leader)
