@@ -299,6 +299,8 @@ class Replication:
             for peer, progress in leader.progress.items():
                 if core.commit_index == core.log.last_index:
                     self._send_entries(peer, progress)  # those that waited for more
+                sent = Index(min(core.commit_index, progress.next_index - 1))
+                progress.commit_wanted = max(progress.commit_wanted, sent)  # NB: its reply may still come
                 self._tell_commit(leader, peer, progress)
 
     def retry(self, peer: NodeId, progress: Progress) -> None:

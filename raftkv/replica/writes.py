@@ -74,7 +74,7 @@ class PendingWrites:
     def submit(self, now_ms: float) -> None:
         """Submit batches of the waiting commands if a leader accepts them: not during a transfer."""
         limits = self._limits
-        while self._commands and self._node.accepts_proposals and self._has_room():
+        while self._commands and self._node.accepts_proposals and self._has_room(now_ms):
             seq = self._next_seq
             low = min(self._inflight, default=seq)
             if seq - low >= limits.max_batch_span:
@@ -88,7 +88,7 @@ class PendingWrites:
             )
             self._propose(batch, now_ms)
 
-    def _has_room(self) -> bool:
+    def _has_room(self, now_ms: float) -> bool:
         """Whether another batch may be in flight. Small ones wait longer: each costs fsyncs on all nodes."""
         limits, inflight, count = self._limits, self._inflight, len(self._commands)
         if len(inflight) >= limits.max_inflight_batches:
@@ -99,7 +99,10 @@ class PendingWrites:
             or self._commands.size_bytes >= limits.max_batch_bytes
         ):
             return True
-        is_worth_it = all(count >= len(batch.waiters) for batch in inflight.values())  # docs/decisions/0602
+        late_ms = now_ms - self._node.timing.heartbeat_ms  # an older batch may be lost: don't wait for it
+        is_worth_it = all(
+            count >= len(each.waiters) or each.created_ms < late_ms for each in inflight.values()
+        )
         return is_worth_it and len(inflight) < limits.max_inflight_unfilled
 
     def _propose(self, batch: InflightBatch, now_ms: float) -> None:

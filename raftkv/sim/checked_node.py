@@ -76,9 +76,9 @@ class CheckedNode(NodeRuntime):
             self._sim.time_checks.received(node, envelope)
             if isinstance(envelope.message, TimeoutNow) and envelope.term < node.current_term:
                 world.probes["TimeoutNow ignored"] += 1
-        term, is_loyal = node.current_term, self._must_not_vote(envelopes)
+        term, must_not_vote = node.current_term, self._must_not_vote(envelopes)
         super()._on_envelopes(envelopes)
-        if is_loyal and node.current_term != term:
+        if must_not_vote and node.current_term != term:
             raise InvariantBroken(f"{node.node_id} hears the leader of term {term}, but joins an election")
         self._note_freshness()
         self._check_time()

@@ -55,6 +55,17 @@ def test_the_last_write_is_applied_everywhere_with_the_commit_notice(cluster: Cl
     assert cluster.node("n3").commit_index == cluster.node("n1").commit_index
 
 
+def test_a_reply_after_the_commit_notice_gets_another(cluster: Cluster) -> None:
+    cluster.advance(TIMING.pace_ms)
+    cluster.servers["n3"].disk.slow = True
+    assert write(cluster)
+    cluster.advance(TIMING.commit_notice_ms)
+    cluster.settle()
+    cluster.complete_write("n3")
+    cluster.settle()
+    assert cluster.node("n3").commit_index == cluster.node("n1").commit_index
+
+
 @pytest.mark.parametrize("slow", ["n1", "n2"])
 def test_a_hung_disk_delays_only_one_write(cluster: Cluster, slow: str) -> None:
     began_ms, leader = cluster.now_ms, cluster.node("n1")

@@ -68,6 +68,18 @@ def test_a_batch_waits_until_it_is_as_large_as_the_one_in_flight() -> None:
         assert leader.replica.waiting["batches"] == batches
 
 
+def test_a_small_batch_does_not_wait_for_one_that_may_be_lost() -> None:
+    cluster = Cluster()
+    leader = cluster.elect()
+    cluster.drop = {AppendEntries}
+    for puts in (2, 1):
+        for _ in range(puts):
+            leader.put(b"key", b"value")
+        leader.turn()
+    cluster.advance(2 * leader.replica.node.timing.heartbeat_ms)
+    assert leader.replica.waiting["batches"] == 2
+
+
 def test_a_batch_is_bounded_in_commands_and_in_bytes() -> None:
     cluster = Cluster(
         limits=ReplicaLimits(max_batch_commands=3, max_batch_bytes=1000, max_inflight_batches=99)
