@@ -31,6 +31,7 @@ logger = get_logger(__name__)
 
 
 _FAILURES = (RaftkvError, *REJECTIONS)
+_TIMER_STEP_S = 0.001  # uvloop rounds to this. A shorter timer would be early again and again
 
 
 class Driver:
@@ -178,9 +179,10 @@ class Driver:
 
     def _on_timer(self) -> None:
         self._observer.woke(late_ms=(self._loop.time() - self._timer_due_s) * 1000)
+        is_early = self._clock() < self._timer_due_s
         self._timer, self._timer_due_s = None, inf
         if self._set_time() < self._replica.due_ms:
-            self._set_timer()
+            self._set_timer(_TIMER_STEP_S if is_early else 0.0)
         else:
             self._wake()
 
@@ -248,7 +250,7 @@ class Driver:
         self._replica.clock(now_s * 1000, late_s * 1000)
         return now_s * 1000
 
-    def _set_timer(self) -> None:
+    def _set_timer(self, min_sleep_s: float = 0.0) -> None:
         """Wake when the replica is due, and once every heartbeat interval to notice when the loop is late.
         An earlier timer stays: waking early costs less than resetting it in every turn.
         """
@@ -258,7 +260,7 @@ class Driver:
         if self._timer is not None:
             self._timer.cancel()
         now_s = self._clock()
-        due_s = min(max(due_s, now_s), now_s + self._max_sleep_s)  # NB: "at once" is minus infinity
+        due_s = min(max(due_s, now_s + min_sleep_s), now_s + self._max_sleep_s)  # NB: "at once" is -inf
         self._timer, self._timer_due_s = self._loop.call_at(due_s, self._on_timer), due_s
         self._expected_s = due_s
 

@@ -3,6 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+import itertools
+from typing import Any
+from unittest import mock
 
 from raftkv.consensus.messages import (
     AppendEntriesReply,
@@ -157,3 +160,20 @@ async def test_a_leader_that_stood_still_hears_its_followers_before_it_steps_dow
     assert rig.driver_leads
     await advance(400)
     assert not rig.driver_leads, "no follower answers"
+
+
+@in_virtual_time
+async def test_a_timer_that_is_early_does_not_spin() -> None:
+    """uvloop rounds timers to milliseconds, so it runs those of less than half a millisecond at once."""
+    loop, timers, most = asyncio.get_running_loop(), itertools.count(), 100
+    call_at = loop.call_at
+
+    def early(when: float, *arguments: Any, **options: Any) -> asyncio.TimerHandle:
+        return call_at(when - 0.0004 * (next(timers) < most), *arguments, **options)
+
+    with mock.patch.object(loop, "call_at", early):
+        rig = Rig("n1")
+        await advance(1)
+        await rig.complete()
+        await advance(10 * HEARTBEAT_MS)
+    assert 10 < next(timers) < most
