@@ -79,7 +79,7 @@ class Load:
         return is_good, text
 
     async def _stored(self) -> set[str] | None:
-        for url in self._urls:
+        for url in [*self._urls] * 2:  # an election may take longer than one attempt
             found: set[str] = set()
             query = {"prefix": _PREFIX, "keys_only": "true", "limit": "1000", "timeout": "1s"}
             with suppress(aiohttp.ClientError, TimeoutError):

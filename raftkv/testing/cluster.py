@@ -17,6 +17,7 @@ from raftkv.client.sync import Client
 from raftkv.testing.launcher import NodeProcess, kill_all
 
 _START_DEADLINE_S = 60.0
+_ELECTION_DEADLINE_S = 10.0
 _POLL_S = 0.05
 _LOG_TAIL_LINES = 20
 
@@ -67,9 +68,14 @@ class LocalCluster:
         return AsyncClient(self.endpoints, **options)
 
     def leader(self) -> NodeProcess:
-        """The leader. Raises ``RaftkvError`` if no node responds, and ``KeyError`` if there is no leader."""
+        """The leader; waits for an election. Raises ``RaftkvError`` if no node responds, and ``KeyError`` if
+        there is no leader within 10 s.
+        """
+        deadline = time.monotonic() + _ELECTION_DEADLINE_S
         with self.client() as client:
-            return self.node(str(client.cluster()["leader"]))
+            while (name := client.cluster()["leader"]) is None and time.monotonic() < deadline:
+                time.sleep(_POLL_S)
+        return self.node(str(name))
 
     def clear(self) -> None:
         """Delete all keys, and end all leases: locks, elections and services with them."""

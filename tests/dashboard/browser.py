@@ -37,10 +37,12 @@ def playground(*options: str) -> Iterator[str]:
 
 
 def click(page: Page, name: str) -> None:
-    """A button or a link."""
-    page.get_by_role("button", name=name, exact=True).or_(
+    """A button or a link. NB: not with the mouse, which misses if the page moves between down and up."""
+    control = page.get_by_role("button", name=name, exact=True).or_(
         page.get_by_role("link", name=name, exact=True)
-    ).click()
+    )
+    control.click(trial=True)  # it is visible, enabled, and not covered
+    control.evaluate("(control) => (control.focus(), control.click())")
 
 
 def see(page: Page, text: str) -> None:
@@ -53,4 +55,5 @@ def row_of(page: Page, node: str) -> Locator:
 
 
 def leader_on(page: Page) -> str:
+    expect(page.locator(".node.leader")).to_have_count(1)
     return str(page.locator(".node.leader .name").text_content())

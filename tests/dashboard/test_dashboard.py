@@ -22,7 +22,8 @@ Check = Callable[[], None]
 
 @pytest.fixture
 def cluster(tmp_path: Path) -> Iterator[LocalCluster]:
-    with LocalCluster(directory=tmp_path) as started:
+    steady = ["--election-timeout-min-ms=2000", "--election-timeout-max-ms=3000"]  # beside a busy browser
+    with LocalCluster(directory=tmp_path, options=steady) as started:
         yield started
 
 
@@ -89,6 +90,12 @@ def test_its_node_dies_before_the_page_has_asked_the_others(page: Page, cluster:
     cluster.nodes[0].kill()
     click(page, "key")
     see(page, "still there")
+
+
+def test_a_read_without_a_response_is_repeated(page: Page, cluster: LocalCluster) -> None:
+    page.route("**/v1/kv?*", lambda route: route.abort(), times=len(cluster.nodes))
+    page.goto(f"{cluster.nodes[0].url}/ui#keys")
+    see(page, "There are no keys here")
 
 
 def test_nodes_that_the_browser_cannot_reach(page: Page, cluster: LocalCluster) -> None:
@@ -183,6 +190,8 @@ def test_operations_ask_first(page: Page, cluster: LocalCluster, check_access: C
     check_access()
     page.keyboard.press("Escape")
     page.get_by_label("New leader").select_option(target)
+    member = page.get_by_role("combobox", name="Member")
+    member.select_option("n3")
     page.get_by_label("Id", exact=True).fill("n4")
     page.get_by_label("Peer address").fill("127.0.0.1:1")
     with page.expect_download() as download:
@@ -195,7 +204,9 @@ def test_operations_ask_first(page: Page, cluster: LocalCluster, check_access: C
             click(page, "Confirm")
             see(page, text)
     subprocess.run([*PROGRAM, "snapshot", "verify", download.value.path()], check=True)
-    page.get_by_role("combobox", name="Member").select_option("n4")
+    expect(member).to_contain_text("n4")
+    expect(member).to_have_value("n3")
+    member.select_option("n4")
     for name in ("Remove", "Confirm"):
         click(page, name)
     see(page, "n4 was removed")
@@ -204,7 +215,7 @@ def test_operations_ask_first(page: Page, cluster: LocalCluster, check_access: C
     see(page, f"transfers leadership to {target}")
     see(page, "3 of 3 nodes up")
     click(page, "Operations")
-    page.get_by_role("combobox", name="Member").select_option("n1")  # the page's own
+    member.select_option("n1")  # the page's own
     for name in ("Remove", "Confirm"):
         click(page, name)
     expect(page).to_have_url(f"{cluster.node('n2').url}/ui")

@@ -30,6 +30,19 @@ def play(page: Page) -> None:
     assert "The end" in page.inner_text(".story")
 
 
+def cut_between_followers(page: Page, url: str) -> None:
+    """Then a follower may fail, but not the leader. On a busy machine, the leader may change meanwhile."""
+    while True:
+        one, other = {"n1", "n2", "n3"} - {leader := leader_on(page)}
+        cut = {"sources": [one], "targets": [other], "both_ways": True}
+        page.request.post(url.replace("ui", "playground/cut"), data=cut)
+        successor = page.locator(".node.leader .name").filter(has_not_text=leader)
+        expect(page.get_by_text("1 more follower may fail").or_(successor).first).to_be_visible()
+        if not successor.count():
+            return
+        page.request.post(url.replace("ui", "playground/repair"), data="{}")
+
+
 def test_faults_under_load(page: Page, check_access: Callable[[], None]) -> None:
     with playground("--nodes=3", "--consensus=mixed") as url:
         page.goto(url)
@@ -48,11 +61,9 @@ def test_faults_under_load(page: Page, check_access: Callable[[], None]) -> None
             click(page, "Repair everything")
             expect(row_of(page, "n1")).not_to_contain_text(effect)
             see(page, "1 more node may fail")
-        one, other = {"n1", "n2", "n3"} - {leader_on(page)}
-        cut = {"sources": [one], "targets": [other], "both_ways": True}
-        page.request.post(url.replace("ui", "playground/cut"), data=cut)
-        see(page, "1 more follower may fail")  # but not the leader
+        cut_between_followers(page, url)
         click(page, "Repair everything")
+        see(page, "No link is cut.")
         click(page, "Cut one way")
         expect(row_of(page, "n2")).to_contain_text("lost n1")
         click(page, "Stop writing")

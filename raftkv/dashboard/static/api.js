@@ -5,6 +5,8 @@ import { notice, number, sleep } from "./dom.js";
 import { Failure, parse, send } from "./http.js";
 import { cluster, nodeUrls } from "./model.js";
 
+const RETRY_MS = 10_000; // for a read that no node responds to
+
 export async function request(path, query = {}, options = {}) {
   let failure = new Failure({ detail: "No node is known" });
   for await (const url of nodeUrls()) {
@@ -21,6 +23,16 @@ export async function request(path, query = {}, options = {}) {
 
 /** A document. Without a quorum, it is what one node has: see `staleness`. */
 export async function read(path, query = {}) {
+  for (const deadline = Date.now() + RETRY_MS; ; await sleep(300)) {
+    try {
+      return await readOnce(path, query);
+    } catch (error) {
+      if (error.status !== 0 || Date.now() > deadline) throw error;
+    }
+  }
+}
+
+async function readOnce(path, query) {
   const stale = () =>
     request(path, { ...query, consistency: "stale", timeout: "2s" }).catch((error) =>
       Promise.reject(Object.assign(error, { isStale: true })),

@@ -35,6 +35,15 @@ export function connect(urls) {
   pollAll();
 }
 
+/** Forget what the last user could see, but not where the nodes are. */
+export function reconnect() {
+  const [others, id] = [[...sources.values()].filter((each) => !each.isNode), session.cluster];
+  connect([...sources.values()].filter((each) => each.isNode).map((each) => each.url));
+  for (const { url, node } of others) sources.set(url, { url, node });
+  session.cluster = id;
+  pollAll();
+}
+
 /** Calls `draw` now, and whenever something may have changed. */
 export function follow(signal, draw) {
   changes.addEventListener("change", draw, { signal });

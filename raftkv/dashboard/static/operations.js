@@ -19,8 +19,9 @@ export function operationsView(place, signal, { hasFixedMembers }) {
     follow(signal, () => {
       const names = cluster.nodes.map((node) => node.name);
       if (String(names) !== String([...select.options].map((each) => each.value))) {
+        const chosen = names.find((name) => name === select.value);
         fill(select, options(names));
-        select.value = names.find((name) => name !== cluster.leader?.name) ?? names[0];
+        select.value = chosen ?? names.find((name) => name !== cluster.leader?.name) ?? names[0];
       }
     });
     return field(label, select);

@@ -5,7 +5,7 @@ import { fromText, fromUrl } from "./bytes.js";
 import { button, card, field, fill, form, h, notice, quiet, update } from "./dom.js";
 import { health } from "./health.js";
 import { session } from "./http.js";
-import { cluster, connect, follow } from "./model.js";
+import { cluster, follow, reconnect } from "./model.js";
 
 const $ = (selector) => document.querySelector(selector);
 const root = document.documentElement;
@@ -81,7 +81,7 @@ function remember(authorization) {
 
 function signIn(authorization) {
   remember(authorization);
-  connect(cluster.urls);
+  reconnect();
 }
 
 function signInForms(denied) {
