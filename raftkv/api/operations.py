@@ -187,8 +187,8 @@ class Encoder:
         elif target is Target.EXISTS:
             operand = int("value" not in document or _flag(document, "value"))
         else:
-            operand = _number(document, "value", -1, 0, MAX_NUMBER)
-            operand = None if operand < 0 else operand
+            low = MIN_ID if target is Target.LEASE else 0  # clients of etcd's API may choose any id
+            operand = _number(document, "value", 0, low, MAX_NUMBER) if "value" in document else None
         if operand is None:
             raise BadRequest("a compare needs a value to compare with")
         return Compare(key, target, relation, operand, end)
@@ -316,10 +316,11 @@ def _operations() -> Schema:
 
 def _compares() -> Schema:
     relation: Schema = {"op": text(enum=list(_RELATIONS), default="==")}
-    numbers = text(enum=["version", "create_revision", "mod_revision", "lease"])
+    numbers = text(enum=["version", "create_revision", "mod_revision"])
     shapes: list[tuple[Schema, Schema, Schema]] = [
         ({}, {"target": {"const": "value"}, **relation}, {"value": text()}),
         ({"target": numbers, "value": number(0, MAX_NUMBER)}, relation, {}),
+        ({"target": {"const": "lease"}, "value": number(MIN_ID, MAX_ID)}, relation, {}),
         ({"target": {"const": "exists"}}, {"value": FLAG, **relation}, {}),
     ]
     kinds = [record(required, more, data={"key": KEY_FIELD, **data}) for required, more, data in shapes]

@@ -173,3 +173,8 @@ def test_a_look_is_as_fresh_as_any_read(node: RestNode, client: Connection) -> N
     for path in (f"/v1/leases/{lease}", "/v1/leases"):
         assert client.request("GET", path).status == 503
         assert client.request("GET", f"{path}?consistency=stale").status == 200
+
+
+def test_a_compare_takes_the_negative_ids_of_etcd(client: Connection) -> None:
+    body = b'{"if": [{"key": "a", "target": "lease", "op": ">", "value": -5}]}'
+    assert client.request("POST", "/v1/txn", body=body).json["succeeded"]
