@@ -236,6 +236,7 @@ async def test_a_queue(stage: Stage, raftkv_client: Client) -> None:
     await other.line("runs job 0*4, attempt [23]")
 
 
+@pytest.mark.deep
 async def test_shared_work(stage: Stage, raftkv_cluster: LocalCluster) -> None:
     (text,) = blocks("Shared work", "python")
     one = await stage.start(text)

@@ -145,6 +145,7 @@ async def expect_fsync_exit(node: Node) -> None:
     assert "Input/output error" in line
 
 
+@pytest.mark.deep
 async def test_slow_fsyncs(tmp_path: Path) -> None:
     """The leader and a follower have slow fsyncs, which take longer than two heartbeats. The leader must
     stay, and no write may be acknowledged before one of the two has synced it.

@@ -198,6 +198,7 @@ async def test_sending_two_snapshots_does_not_delay_heartbeats(tmp_path: Path) -
         await writes.check(cluster, away[0], "")
 
 
+@pytest.mark.deep
 async def test_a_disk_that_is_too_full_for_snapshots(tmp_path: Path) -> None:
     """The node can't take snapshots, and can't receive one from the leader, until there is space."""
     async with running(tmp_path, options=SLOWLY) as cluster:

@@ -12,7 +12,7 @@ import pytest
 
 from tests.etcd.servers import etcd, program, raftkv, without_ids
 
-pytestmark = pytest.mark.cluster
+pytestmark = [pytest.mark.cluster, pytest.mark.deep]
 
 IGNORED = {
     r'\{"level":.*\n': "",  # the client's own log
@@ -23,7 +23,7 @@ IGNORED = {
 }
 
 
-@pytest.mark.parametrize("version", [pytest.param("3.4", marks=pytest.mark.deep), "3.5"])
+@pytest.mark.parametrize("version", ["3.4", "3.5"])
 def test_same_output(tmp_path: Path, version: str) -> None:
     outputs = []
     for start in (etcd, raftkv):

@@ -99,7 +99,8 @@ def test_unusual_requests(both: Pair) -> None:
     assert not different, "\n".join(different)
 
 
-@pytest.mark.parametrize("seed", [1, pytest.param(2, marks=pytest.mark.deep)])
+@pytest.mark.deep
+@pytest.mark.parametrize("seed", [1, 2])
 def test_random_requests(both: Pair, seed: int) -> None:
     workload = Workload(seed)
     for step in range(1500):

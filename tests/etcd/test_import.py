@@ -68,6 +68,7 @@ def switch_over(process: subprocess.Popen[str]) -> None:
 
 
 @pytest.mark.parametrize("version", VERSIONS)
+@pytest.mark.deep
 def test_snapshot_there_and_back(tmp_path: Path, version: str) -> None:
     file, back = tmp_path / "etcd.db", tmp_path / "raftkv.db"
     with etcd(tmp_path / "old", version) as old, raftkv(tmp_path / "new") as new:
@@ -95,6 +96,7 @@ def test_snapshot_there_and_back(tmp_path: Path, version: str) -> None:
 
 
 @pytest.mark.parametrize("version", VERSIONS)
+@pytest.mark.deep
 def test_following_survives_the_leader(tmp_path: Path, version: str) -> None:
     with etcd(tmp_path / "old", version) as old, LocalCluster(directory=tmp_path / "new") as cluster:
         fill(old, 1)

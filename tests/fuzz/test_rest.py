@@ -303,6 +303,7 @@ FLOODS = {
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", FLOODS)
+@pytest.mark.deep
 def test_a_flood_takes_no_memory(node: RestNode, name: str) -> None:
     """16 MiB, as far as the node takes them: it keeps little of it, and serves others meanwhile."""
     first, more = FLOODS[name]

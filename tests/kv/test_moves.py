@@ -198,6 +198,7 @@ def test_three_groups_and_three_moves() -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("group", ["a", "b"])
+@pytest.mark.deep
 def test_a_group_that_is_restored_from_a_backup(group: str) -> None:
     found = search(2, 2, restored=group)
     assert found.states > 5_000

@@ -60,6 +60,7 @@ def test_the_bug_is_found(tmp_path: Path, code: str, name: str, told: str) -> No
         "test_the_newsletter_with_an_idempotency_key",
     ],
 )
+@pytest.mark.deep
 def test_the_corrected_program_passes(tmp_path: Path, name: str) -> None:
     play(tmp_path, WITH_CONDITION, name, scaled(20))
 

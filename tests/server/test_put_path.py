@@ -121,7 +121,7 @@ async def traced_puts(node: Node, tracer: Tracer) -> list[str]:
     return list(dict.fromkeys(file for file, _, _ in often))
 
 
-@pytest.mark.slow
+@pytest.mark.deep
 async def test_the_page_lists_the_files_that_a_put_passes_through(tmp_path: Path) -> None:
     # Traced code is slow, and must not lose leadership for that.
     slow = {"election_timeout_min_ms": 5_000.0, "election_timeout_max_ms": 10_000.0}
