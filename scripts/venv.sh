@@ -64,7 +64,7 @@ run_python() {
 }
 
 make_venv() {
-  local extra=${1:-etcd} python stamp=$venv_dir/raftkv-installed
+  local extra=${1:-etcd,cert} python stamp=$venv_dir/raftkv-installed
   # An environment with the development tools is also fine without "dev".
   [ -x "$venv_bin/raftkv" ] && [ -f "$stamp" ] && {
     [ "$(cat "$stamp")" = "$(venv_stamp dev)" ] && return 0

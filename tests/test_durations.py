@@ -12,6 +12,7 @@ from structlog.testing import capture_logs
 
 from raftkv import Client
 from raftkv.cli import main
+from raftkv.cli.serve import ms
 from raftkv.config import Config
 from raftkv.durations import limit, milliseconds, seconds
 from tests.api.client import Connection
@@ -73,3 +74,13 @@ def test_every_interface_accepts_them() -> None:
     finally:
         node.close()
         thread.close()
+
+
+def test_options_in_milliseconds_take_units() -> None:
+    assert [ms(text) for text in ("50", "50ms", "5s")] == [50, 50, 5000]
+
+
+@pytest.mark.parametrize("line", ["put a b --ttl 0", "get a --max-staleness 0", "lease grant 0.1ms"])
+def test_no_time_at_all_is_a_usage_error(line: str) -> None:
+    result = CliRunner().invoke(main, line.split())
+    assert (result.exit_code, "at least 1ms" in result.output) == (2, True)

@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Any
 
 from raftkv.api import operations, pages
-from raftkv.api.limits import Limits
+from raftkv.api.limits import ApiLimits
 from raftkv.config import MAX_BODY_BYTES, Config
 from raftkv.consensus.membership import MAX_MEMBERS
 from raftkv.database import queues
@@ -17,7 +17,7 @@ from raftkv.kv.work import MAX_LEASE_KEYS
 from raftkv.server import real
 
 DOCS = Path(__file__).parents[1] / "docs"
-DEFAULTS: dict[str, Any] = {field.name: field.default for cls in (Limits, Config) for field in fields(cls)}
+DEFAULTS: dict[str, Any] = {field.name: field.default for cls in (ApiLimits, Config) for field in fields(cls)}
 
 
 def size(size_bytes: float) -> str:

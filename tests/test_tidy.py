@@ -287,6 +287,15 @@ def test_house(rule: Rule, places: tuple[str, ...]) -> None:
     assert not found, "\n" + "\n".join(found)
 
 
+def test_a_class_name_means_one_thing() -> None:
+    """The client and the checker can't import the server, so they have their own ``Item``, ``Put`` and so
+    on.
+    """
+    own = [each for each in sources("raftkv") if each.room not in ("client", "verify")]
+    names = [name for each in own for name in re.findall(r"^class ([A-Z]\w*)", each.text, re.MULTILINE)]
+    assert not {name for name in names if names.count(name) > 1}
+
+
 @cache
 def complaints() -> dict[Rule, list[str]]:
     """By rule. One pass for all rules, so that each file is parsed once."""

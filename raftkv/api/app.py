@@ -33,13 +33,13 @@ from raftkv.api import (
     users,
     watch,
 )
-from raftkv.api.audit import RECORD, AuditLog, Record
+from raftkv.api.audit import RECORD, AuditLog, AuditRecord
 from raftkv.api.budget import ByteBudget
 from raftkv.api.connection import Connection
 from raftkv.api.fast_path import FastPath
 from raftkv.api.forwarding import Forwarding
 from raftkv.api.guard import Guard
-from raftkv.api.limits import Limits
+from raftkv.api.limits import ApiLimits
 from raftkv.api.logins import Logins, count
 from raftkv.api.parameters import REDIRECT
 from raftkv.api.request import Context, Request, timeout_s
@@ -93,7 +93,7 @@ class Dispatcher:
     """Calls the handler of each request, and turns what it raises into a response."""
 
     def __init__(
-        self, database: Database, limits: Limits, budget: ByteBudget, audit: AuditLog | None = None
+        self, database: Database, limits: ApiLimits, budget: ByteBudget, audit: AuditLog | None = None
     ) -> None:
         service = self._service = database.service
         self._budget = budget
@@ -139,7 +139,7 @@ class Dispatcher:
         connection.handling = asyncio.current_task()
         match = self._router.find(path)
         if self._audit is not None:
-            http[RECORD] = Record(connection.client, http.method, path)
+            http[RECORD] = AuditRecord(connection.client, http.method, path)
         response: web.StreamResponse | None = None
         try:
             response = await self._respond(http, match)

@@ -41,7 +41,7 @@ _MAX_STRANGE_CHARS = 200  # of a path
 
 
 @dataclass(slots=True)
-class Record:
+class AuditRecord:
     """What is known about a request. ``query``: only if all of its parameters are: others could be anything.
     ``commands``: what a transaction or batch consists of.
     """
@@ -55,7 +55,7 @@ class Record:
     is_written: bool = False
 
 
-RECORD = web.RequestKey("record", Record)
+RECORD = web.RequestKey("record", AuditRecord)
 """In a request, if there is an audit log."""
 
 
@@ -77,7 +77,7 @@ class AuditLog:
         """Raises ``OSError`` if the file can't be written."""
         _append(self._path, b"")
 
-    def write(self, record: Record, status: int | None, error: RaftkvError | None = None) -> None:
+    def write(self, record: AuditRecord, status: int | None, error: RaftkvError | None = None) -> None:
         """``status``: of the response; None: the client was gone. A record is written once: that of a stream
         when it begins.
         """

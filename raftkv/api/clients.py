@@ -34,7 +34,7 @@ _REFUSAL_S = 2.0
 _RESET = struct.pack("ii", 1, 0)  # SO_LINGER: the kernel discards unsent data, too
 
 
-class Client(Protocol):
+class ClientConnection(Protocol):
     """A connection over HTTP/1 (``connection.Connection``, which describes these), or over gRPC."""
 
     is_silent: bool
@@ -70,23 +70,23 @@ class Clients:
         self.budget = budget
         self._most = most
         self._stall_s = {False: stall_s, True: watcher_stall_s}  # by whether it is a watcher
-        self._transports: dict[Client, asyncio.WriteTransport] = {}
-        self._stalls: dict[Client, _Stall] = {}
+        self._transports: dict[ClientConnection, asyncio.WriteTransport] = {}
+        self._stalls: dict[ClientConnection, _Stall] = {}
         self._timer: asyncio.TimerHandle | None = None
         self._refusals = 0
 
     def __len__(self) -> int:
         return len(self._transports)
 
-    def all(self) -> list[Client]:
+    def all(self) -> list[ClientConnection]:
         return list(self._transports)
 
-    def opened(self, connection: Client, transport: Any) -> None:
+    def opened(self, connection: ClientConnection, transport: Any) -> None:
         self._transports[connection] = transport
         if self._timer is None:
             self._timer = asyncio.get_running_loop().call_later(_CHECK_S, self._check)
 
-    def closed(self, connection: Client) -> None:
+    def closed(self, connection: ClientConnection) -> None:
         self._transports.pop(connection, None)
         self._stalls.pop(connection, None)
         self.count(connection, 0)
@@ -130,7 +130,7 @@ class Clients:
 
     # -- unread responses ----------------------------------------------------------------------------------
 
-    def count(self, connection: Client, unread_bytes: int) -> None:
+    def count(self, connection: ClientConnection, unread_bytes: int) -> None:
         """``connection`` has ``unread_bytes`` of responses that its client hasn't read."""
         self.budget.add(unread_bytes - connection.unread_bytes)
         connection.unread_bytes = unread_bytes
@@ -139,7 +139,7 @@ class Clients:
         loop = asyncio.get_running_loop()
         now_s = loop.time()
         self._timer = loop.call_later(_CHECK_S, self._check) if self._transports else None
-        stalls: dict[Client, _Stall] = {}
+        stalls: dict[ClientConnection, _Stall] = {}
         for connection, transport in self._transports.items():
             left_bytes = transport.get_write_buffer_size() + connection.queued_bytes
             if left_bytes:

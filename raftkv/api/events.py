@@ -17,7 +17,7 @@ _MAX_SHARED = 4_096
 _MAX_SHARED_BYTES = 8 << 20
 
 
-class Event:
+class StreamEvent:
     """``id``: what a client sends to resume after the event; None: it can't."""
 
     __slots__ = ("_line", "_text", "data", "id", "name", "readers")
@@ -48,10 +48,10 @@ class SharedEvents:
     """A cache of the latest events of one node."""
 
     def __init__(self) -> None:
-        self._events: dict[Hashable, tuple[Event, int]] = {}  # with their sizes
+        self._events: dict[Hashable, tuple[StreamEvent, int]] = {}  # with their sizes
         self._size_bytes = 0
 
-    def get(self, key: Hashable, make: Callable[[], Event], size_bytes: int = 0) -> Event:
+    def get(self, key: Hashable, make: Callable[[], StreamEvent], size_bytes: int = 0) -> StreamEvent:
         """The event with this ``key``, or a new one. ``size_bytes``: its approximate size."""
         found = self._events.get(key)
         if found is not None:

@@ -22,7 +22,7 @@ from raftkv.api.fast_reads import FastReads
 from raftkv.api.forwarding import Forwarding, user_of
 from raftkv.api.guard import Guard
 from raftkv.api.kv import content_type_of, envelope_form, shows_pages
-from raftkv.api.limits import Limits
+from raftkv.api.limits import ApiLimits
 from raftkv.api.logins import ACTING_USER, Logins, count
 from raftkv.api.logins import HEADER as AUTHORIZATION
 from raftkv.api.parameters import IDEMPOTENCY_KEY
@@ -77,7 +77,7 @@ class FastPath:
     def __init__(
         self,
         database: Database,
-        limits: Limits,
+        limits: ApiLimits,
         *,
         guard: Guard,
         logins: Logins,
@@ -287,19 +287,21 @@ class FastPath:
 class _Write:
     """A PUT in progress."""
 
-    __slots__ = ("_began_s", "_connection", "_content_type", "_database", "_key", "_path", "_value")
+    __slots__ = ("_began_s", "_connection", "_content_type", "_database", "_fast_path", "_key", "_value")
 
-    def __init__(self, path: FastPath, connection: Connection, database: Database, key: bytes) -> None:
-        self._path = path
+    def __init__(self, fast_path: FastPath, connection: Connection, database: Database, key: bytes) -> None:
+        self._fast_path = fast_path
         self._connection = connection
         self._database = database
         self._key = key
         self._began_s = perf_counter()
 
     def begin(self, value: bytes, content_type: str | None) -> None:
-        path, self._value, self._content_type = self._path, value, content_type
+        fast_path, self._value, self._content_type = self._fast_path, value, content_type
         try:
-            result = self._database.put(self._key, value, deadline=path.deadline(), content_type=content_type)
+            result = self._database.put(
+                self._key, value, deadline=fast_path.deadline(), content_type=content_type
+            )
             if not isinstance(result, asyncio.Future):  # NB: rare, and ensure_future is slow to find out
                 result = asyncio.ensure_future(result)
         except Exception as error:
@@ -309,20 +311,20 @@ class _Write:
 
     def _done(self, result: asyncio.Future[Any]) -> None:
         try:
-            response = put_response(self._path.service, {"key": self._key.decode()}, result.result())
+            response = put_response(self._fast_path.service, {"key": self._key.decode()}, result.result())
         except ShardMoved as error:  # meanwhile
             headers = {} if self._content_type is None else {"Content-Type": self._content_type}
             moved = Forwarded("PUT", path_of(self._key), headers, self._value, user_of(self._database))
-            self._path.forwarding.answer_later(error, moved, self._key, self._answer)
+            self._fast_path.forwarding.answer_later(error, moved, self._key, self._answer)
             return
         except Exception as error:
             response = self._failed(error)
         self._answer(response)
 
     def _failed(self, error: Exception) -> Response:
-        return self._path.traffic.failed(error, "PUT", path_of(self._key))
+        return self._fast_path.traffic.failed(error, "PUT", path_of(self._key))
 
     def _answer(self, response: Response) -> None:
-        traffic = self._path.traffic
+        traffic = self._fast_path.traffic
         traffic.answer(self._connection, response, "PUT", self._key, self._database)
         traffic.timed("PUT", KEY_ROUTE, self._began_s)

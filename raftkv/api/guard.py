@@ -96,7 +96,7 @@ class Guard:
             addresses += [peer.client_url, peer.address]
         if name not in {_name_of(each.rpartition("://")[2].rstrip("/")) for each in addresses if each}:
             raise UnknownHost(
-                f"this cluster has no host {name[:100]!r}. To let clients use this name, start the node with "
+                f"the host name {name[:100]!r} isn't allowed. To let clients use it, start the node with "
                 f"--allow-host {name[:100]}"
             )
 

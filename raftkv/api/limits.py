@@ -6,7 +6,7 @@ from dataclasses import dataclass
 
 
 @dataclass(frozen=True, slots=True)
-class Limits:
+class ApiLimits:
     """``config.Config`` describes the fields that it has, too."""
 
     max_key_bytes: int

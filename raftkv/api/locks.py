@@ -36,7 +36,7 @@ from raftkv.api.schema import (
     record,
     text,
 )
-from raftkv.database import Candidate, prefix_end
+from raftkv.database import QueueRequest, prefix_end
 from raftkv.errors import BadRequest, LockHeld, NoSuchLease, TooManyLeases
 from raftkv.kv.places import LOCK, Place, Queue
 
@@ -169,7 +169,7 @@ async def acquire(request: Request, queue: Queue) -> Response:
     body = await request.document()
     lease, lasts_ms = lease_or_ttl(body)
     value = bytes_of(body, "value") or b""
-    candidate = Candidate(value, lease, lasts_ms, request[IDEMPOTENCY_KEY])
+    candidate = QueueRequest(value, lease, lasts_ms, request[IDEMPOTENCY_KEY])
     acquired = request.database.queues.acquire(
         queue, candidate, wait_ms=request[WAIT] or 0, timeout_ms=request.timeout_s * 1000
     )

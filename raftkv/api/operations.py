@@ -10,7 +10,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, TypeVar
 
 from raftkv.api.form import bytes_of
-from raftkv.api.limits import Limits
+from raftkv.api.limits import ApiLimits
 from raftkv.api.parameters import check_content_type, parse_key, ttl_ms
 from raftkv.api.schema import (
     FLAG,
@@ -72,7 +72,7 @@ _MAX_ALL_ITEMS = 3_000  # of all ranges that are read in one request: its budget
 class Encoder:
     """Encodes the operations of one request, and counts them."""
 
-    def __init__(self, limits: Limits, max_operations: int) -> None:
+    def __init__(self, limits: ApiLimits, max_operations: int) -> None:
         self._limits = limits
         self._max_operations = max_operations
         self._operations = 0

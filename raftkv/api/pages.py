@@ -7,7 +7,7 @@ import binascii
 from typing import Any, NamedTuple
 
 from raftkv.api.form import Fields, envelope
-from raftkv.api.limits import Limits
+from raftkv.api.limits import ApiLimits
 from raftkv.api.operations import key_range
 from raftkv.api.parameters import (
     IDEMPOTENCY_KEY,
@@ -48,7 +48,7 @@ class Cursor(NamedTuple):
         return base64.urlsafe_b64encode(data).decode().rstrip("=")
 
     @staticmethod
-    def parse(encoded: bytes, _: Limits) -> Cursor:
+    def parse(encoded: bytes, _: ApiLimits) -> Cursor:
         try:
             data = base64.b64decode(encoded + b"=" * (-len(encoded) % 4), altchars=b"-_", validate=True)
         except (binascii.Error, ValueError):

@@ -10,7 +10,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any, Generic, Literal, TypeVar
 
-from raftkv.api.limits import Limits
+from raftkv.api.limits import ApiLimits
 from raftkv.api.schema import KEY_FIELD, LEASE_FIELD, NODE_FIELD, Schema, number, text
 from raftkv.consensus.types import NodeId
 from raftkv.database.consistency import LEVELS
@@ -61,7 +61,7 @@ class Parameter(Generic[T]):
     name: str
     description: str
     schema: Schema
-    parse: Callable[[bytes, Limits], T]
+    parse: Callable[[bytes, ApiLimits], T]
     default: T
     location: Literal["query", "path", "header"] = "query"
     errors: Errors = ()
@@ -69,7 +69,7 @@ class Parameter(Generic[T]):
 
 
 def flag(name: str, description: str) -> Parameter[bool]:
-    def parse(data: bytes, _: Limits) -> bool:
+    def parse(data: bytes, _: ApiLimits) -> bool:
         value = _FLAGS.get(decoded(data))
         if value is None:
             raise BadRequest(f"{name} must be true or false, got {decoded(data)!r}")
@@ -79,7 +79,7 @@ def flag(name: str, description: str) -> Parameter[bool]:
 
 
 def choice(name: str, choices: tuple[C, ...], default: T, description: str) -> Parameter[C | T]:
-    def parse(data: bytes, _: Limits) -> C:
+    def parse(data: bytes, _: ApiLimits) -> C:
         for each in choices:
             if each == decoded(data):
                 return each
@@ -92,7 +92,7 @@ def choice(name: str, choices: tuple[C, ...], default: T, description: str) -> P
 def integer(
     name: str, low: int, high: int, default: T, description: str, **options: Any
 ) -> Parameter[int | T]:
-    def parse(data: bytes, _: Limits) -> int:
+    def parse(data: bytes, _: ApiLimits) -> int:
         digits = decoded(data)
         if _NUMBER.fullmatch(digits) is None or not low <= int(digits) <= high:
             raise BadRequest(f"{name} must be a whole number from {low} to {high}, got {digits!r}")
@@ -106,7 +106,7 @@ def lease_id(name: str, default: T, description: str, **options: Any) -> Paramet
     """Clients of etcd's API may choose negative ones."""
     any_number = integer(name, MIN_ID, MAX_ID, 0, description)
 
-    def parse(data: bytes, limits: Limits) -> int:
+    def parse(data: bytes, limits: ApiLimits) -> int:
         if not (lease := any_number.parse(data, limits)):
             raise BadRequest(f"{name} must be the id of a lease, got 0")
         return lease
@@ -119,7 +119,7 @@ def duration(
 ) -> Parameter[int | None]:
     """In milliseconds. ``high_ms`` None: at most ``--max-request-timeout``."""
 
-    def parse(data: bytes, limits: Limits) -> int:
+    def parse(data: bytes, limits: ApiLimits) -> int:
         most_ms = high_ms or round(limits.max_request_timeout_ms)
         return duration_ms(decoded(data), name, low_ms, most_ms)
 
@@ -160,7 +160,7 @@ def decoded(data: bytes) -> str:
 # -- in paths ----------------------------------------------------------------------------------------------
 
 
-def parse_key(key: bytes, limits: Limits) -> bytes:
+def parse_key(key: bytes, limits: ApiLimits) -> bytes:
     """Raises unless clients may use ``key``: those that begin with a NUL byte are reserved."""
     if len(key) > limits.max_key_bytes:
         raise TooLarge(f"the key has {len(key)} bytes; at most {limits.max_key_bytes} are allowed")
@@ -171,7 +171,7 @@ def parse_key(key: bytes, limits: Limits) -> bytes:
     return key
 
 
-def parse_name(name: bytes, limits: Limits) -> bytes:
+def parse_name(name: bytes, limits: ApiLimits) -> bytes:
     """The name of a lock, election, service or instance."""
     if not name or b"\x00" in name:
         raise BadRequest("a name must not be empty, and can't contain a NUL byte")

@@ -17,7 +17,7 @@ from multidict import MultiMapping
 from raftkv.api.audit import RECORD, AuditLog
 from raftkv.api.events import SharedEvents
 from raftkv.api.form import JSON, Form, check_document_type, form_of, parse_document
-from raftkv.api.limits import Limits
+from raftkv.api.limits import ApiLimits
 from raftkv.api.parameters import CONSISTENCY, IDEMPOTENCY_KEY, KEY, MAX_STALENESS, MIN_REVISION, Parameter
 from raftkv.api.response import EXTRA_HEADERS, Headers, Response, common_headers
 from raftkv.api.routes import Route
@@ -38,7 +38,7 @@ _NODE_SHARE = 0.95  # of the timeout: the response must arrive before the client
 class Context:
     """What the requests of one node share."""
 
-    limits: Limits
+    limits: ApiLimits
     audit: AuditLog | None = None
     events: SharedEvents = field(default_factory=SharedEvents)
     backups: int = 0  # being sent
@@ -255,7 +255,7 @@ class Request:
         return Response(headers, form.dump(document), status)
 
 
-def timeout_s(limits: Limits, timeout_ms: float | None = None) -> float:
+def timeout_s(limits: ApiLimits, timeout_ms: float | None = None) -> float:
     """How long the node may work on a request."""
     return (timeout_ms or limits.request_timeout_ms) * _NODE_SHARE / 1000
 

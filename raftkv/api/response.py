@@ -20,7 +20,7 @@ import orjson
 from aiohttp import HttpVersion10, web
 from aiohttp.abc import AbstractStreamWriter
 
-from raftkv.api.audit import AuditLog, Record
+from raftkv.api.audit import AuditLog, AuditRecord
 from raftkv.api.schema import ERROR_CODE, LEASE_FIELD, component, number, or_null, record, text
 from raftkv.database import Database, Freshness, Service
 from raftkv.errors import KeyNotFound, Outcome, RaftkvError, ShardMoved
@@ -342,7 +342,7 @@ class Traffic:
         if self.is_draining:
             response.force_close()
         if self._audit is not None:
-            record = Record(connection.client, method, path_of(key), database=database)
+            record = AuditRecord(connection.client, method, path_of(key), database=database)
             self._audit.write(record, response.status, response.error)
         connection.answer(response)
         if _standard_logger.isEnabledFor(logging.DEBUG):

@@ -98,7 +98,8 @@ def check_fields(document: Mapping[str, Any], schema: Schema) -> None:
     if document.keys() - fields.keys() or not document.keys() >= set(required):
         optional = ", ".join(name for name in fields if name not in required)
         names = f"the fields {', '.join(required)}" if required else "no required fields"
-        raise BadRequest(f"the body must be an object with {names}; optional: {optional or 'none'}")
+        unknown = next((f"unknown field {name!r:.100}: " for name in document if name not in fields), "")
+        raise BadRequest(f"{unknown}the body must be an object with {names}; optional: {optional or 'none'}")
     for name, value in document.items():
         types = fields[name].get("type", "any")
         types = [types] if isinstance(types, str) else types

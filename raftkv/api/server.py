@@ -19,7 +19,7 @@ from raftkv.api.audit import AuditLog
 from raftkv.api.budget import ByteBudget
 from raftkv.api.clients import Clients
 from raftkv.api.connection import Connection
-from raftkv.api.limits import Limits
+from raftkv.api.limits import ApiLimits
 from raftkv.database import Database
 from raftkv.logs import get_logger
 
@@ -42,7 +42,7 @@ def _has_grpc() -> bool:
 class RestServer(web.Server):
     """Called for each new connection, it returns the protocol; see ``transport.acceptor``."""
 
-    def __init__(self, database: Database, limits: Limits, audit: AuditLog | None = None) -> None:
+    def __init__(self, database: Database, limits: ApiLimits, audit: AuditLog | None = None) -> None:
         self._limits = limits
         self._settings: dict[str, Any] = {
             "access_log": None,

@@ -17,7 +17,7 @@ from typing import Any, NamedTuple, Protocol
 from aiohttp import web
 
 from raftkv.api.accept import accept_of, best_of
-from raftkv.api.events import NDJSON, SSE, Event
+from raftkv.api.events import NDJSON, SSE, StreamEvent
 from raftkv.api.request import Request
 from raftkv.api.response import Response, common_headers
 from raftkv.api.routes import STORE_HEADERS, Returns
@@ -32,12 +32,12 @@ _JOINED_BYTES = 16 << 10  # more isn't copied
 _MOVED = "these keys have moved to another group of nodes: watch again"
 
 
-class Taken(NamedTuple):
-    events: list[Event]
+class TakenEvents(NamedTuple):
+    events: list[StreamEvent]
     more: bool = False  # there may be others already
 
 
-class Source(Protocol):
+class StreamSource(Protocol):
     """Where the events of one stream come from."""
 
     watch: Watch
@@ -47,11 +47,11 @@ class Source(Protocol):
         """Where to resume after all events that were taken."""
         ...
 
-    def begin(self) -> list[Event]:
+    def begin(self) -> list[StreamEvent]:
         """The first events."""
         ...
 
-    def take(self) -> Taken:
+    def take(self) -> TakenEvents:
         """What has happened since. Takes no longer than some milliseconds. Raises ``Compacted``."""
         ...
 
@@ -79,17 +79,17 @@ class States:
         self._shared_by = shared_by
         self._last: dict[str, Any] | None = None
 
-    def begin(self) -> list[Event]:
+    def begin(self) -> list[StreamEvent]:
         return self.take().events
 
-    def take(self) -> Taken:
+    def take(self) -> TakenEvents:
         self.watch.skip()
         at = (self._shared_by, self.watch.position)
-        event = self._events.get(at, lambda: Event(self._name, None, self._read()))
+        event = self._events.get(at, lambda: StreamEvent(self._name, None, self._read()))
         if event.data == self._last:
-            return Taken([])
+            return TakenEvents([])
         self._last = event.data
-        return Taken([event])
+        return TakenEvents([event])
 
 
 def open_watch(request: Request, start: bytes, end: bytes | None, after: int | None = None) -> Watch:
@@ -98,7 +98,7 @@ def open_watch(request: Request, start: bytes, end: bytes | None, after: int | N
     return request.database.watch(start, end, after)
 
 
-async def stream(request: Request, source: Source) -> web.StreamResponse:
+async def stream(request: Request, source: StreamSource) -> web.StreamResponse:
     """Send events until the client is gone, or the node can't continue."""
     media_type = best_of((SSE, NDJSON), accept_of(request.headers))
     database = request.database
@@ -135,15 +135,15 @@ class _Sender:
         self._media_type = media_type
         self._is_chunked = is_chunked
 
-    async def run(self, source: Source) -> None:
+    async def run(self, source: StreamSource) -> None:
         try:
             await self._run(source)
         except (PermissionDenied, Unauthenticated, ShardMoved, CrossShard) as error:  # since the stream began
             why = _MOVED if isinstance(error, ShardMoved) else error.detail
             end = {"revision": source.watch.position, "end": why}
-            await self._write([Event("progress", source.id, end)])
+            await self._write([StreamEvent("progress", source.id, end)])
 
-    async def _run(self, source: Source) -> None:
+    async def _run(self, source: StreamSource) -> None:
         watch = source.watch
         await self._write(source.begin())
         while True:
@@ -151,18 +151,18 @@ class _Sender:
                 taken = source.take()
             except Compacted as error:
                 end = "the next changes are compacted: read the current state, then watch again"
-                await self._write([Event("compacted", None, {"oldest": error.oldest + 1, "end": end})])
+                await self._write([StreamEvent("compacted", None, {"oldest": error.oldest + 1, "end": end})])
                 return
             await self._write(taken.events)
             progress = {"revision": watch.position}
             if (why := self._why_it_ends(watch, more=taken.more)) is not None:
-                await self._write([Event("progress", source.id, {**progress, "end": why})])
+                await self._write([StreamEvent("progress", source.id, {**progress, "end": why})])
                 return
             if taken.more:
                 await asyncio.sleep(0)
                 continue
             if watch.has_beaten() and not taken.events:
-                await self._write([Event("progress", source.id, progress)])
+                await self._write([StreamEvent("progress", source.id, progress)])
             await watch.wait()
 
     def _why_it_ends(self, watch: Watch, *, more: bool) -> str | None:
@@ -178,7 +178,7 @@ class _Sender:
                 return "this node has no connection to a leader"
         return None
 
-    async def _write(self, events: Sequence[Event]) -> None:
+    async def _write(self, events: Sequence[StreamEvent]) -> None:
         """Returns when the client has read nearly all. Raises ConnectionError if it is gone."""
         if not events:
             return
@@ -196,7 +196,7 @@ class _Sender:
         if self._connection.writing_paused:
             await self._drain(events)
 
-    async def _drain(self, events: Sequence[Event]) -> None:
+    async def _drain(self, events: Sequence[StreamEvent]) -> None:
         """Meanwhile each event counts towards the byte budget, once for all clients that haven't read it."""
         budget = self._connection.clients.budget
         for event in events:

@@ -6,7 +6,7 @@ import asyncio
 import re
 from typing import Any
 
-from raftkv.api.limits import Limits
+from raftkv.api.limits import ApiLimits
 from raftkv.api.parameters import READ, TIMEOUT, WRITE_ERRORS, Parameter, decoded
 from raftkv.api.request import Request
 from raftkv.api.response import Response
@@ -42,7 +42,7 @@ def account_name(
 ) -> Parameter[str]:
     """A part of the path that names a user, role or token. ``form``: ``pattern`` in words."""
 
-    def parse(data: bytes, _: Limits) -> str:
+    def parse(data: bytes, _: ApiLimits) -> str:
         if re.fullmatch(pattern, decoded(data)) is None:
             raise BadRequest(f"{of} {form}, got {decoded(data)[:100]!r}")
         return decoded(data)

@@ -15,9 +15,9 @@ from typing import Any, NamedTuple
 
 from aiohttp import web
 
-from raftkv.api.events import NDJSON, SSE, Event
+from raftkv.api.events import NDJSON, SSE, StreamEvent
 from raftkv.api.form import envelope
-from raftkv.api.limits import Limits
+from raftkv.api.limits import ApiLimits
 from raftkv.api.operations import key_range
 from raftkv.api.parameters import MAX_REVISION, RANGE, READ, Parameter, decoded, flag, integer, parse_key
 from raftkv.api.request import Request
@@ -33,7 +33,7 @@ from raftkv.api.schema import (
     record,
     text,
 )
-from raftkv.api.streams import PROGRESS, Taken, event, open_watch, stream, streamed
+from raftkv.api.streams import PROGRESS, TakenEvents, event, open_watch, stream, streamed
 from raftkv.database.rejections import text_or_base64
 from raftkv.database.watching import Change, Compacted, Watch
 from raftkv.errors import BadRequest, RevisionCompacted, TooLarge, UpgradeUnfinished
@@ -51,7 +51,7 @@ class Point(NamedTuple):
     events: int = 0
 
     @staticmethod
-    def parse(data: bytes, _: Limits) -> Point:
+    def parse(data: bytes, _: ApiLimits) -> Point:
         match = _ID.fullmatch(decoded(data).strip())
         if match is None or (match[2] and not int(match[1])):
             raise BadRequest(f"Last-Event-ID isn't the id of an event: {decoded(data)[:40]!r}")
@@ -161,15 +161,15 @@ class Changes:
     def id(self) -> str:
         return self._point.id
 
-    def begin(self) -> list[Event]:
-        return [Event("progress", self._point.id, {"revision": self._point.revision})]
+    def begin(self) -> list[StreamEvent]:
+        return [StreamEvent("progress", self._point.id, {"revision": self._point.revision})]
 
-    def take(self) -> Taken:
+    def take(self) -> TakenEvents:
         came_at = self._sharding.came_at(self.watch.start, self.watch.end)
         if came_at != self._came_at:  # the shard was away, and has returned before this stream could end
             raise Compacted(came_at)
         pulled = self.watch.pull()
-        events: list[Event] = []
+        events: list[StreamEvent] = []
         for revision, changes in groupby(pulled.changes, key=lambda change: change[0]):
             skipped = self._point.events if revision == self._point.revision + 1 else 0
             events += self._events_of(revision, list(changes))[skipped:]
@@ -178,9 +178,9 @@ class Changes:
             position = left_at  # later revisions have other numbers where the shard is now
         if position > self._point.revision:
             self._point = Point(position)
-        return Taken(events, pulled.more)
+        return TakenEvents(events, pulled.more)
 
-    def _events_of(self, revision: int, changes: Sequence[Change]) -> list[Event]:
+    def _events_of(self, revision: int, changes: Sequence[Change]) -> list[StreamEvent]:
         events = []
         for count, change in enumerate(changes, start=1):
             point = Point(revision) if count == len(changes) else Point(revision - 1, count)
@@ -191,7 +191,7 @@ class Changes:
         return events
 
 
-def _event(event_id: str, change: Change, *, with_prev: bool) -> Event:
+def _event(event_id: str, change: Change, *, with_prev: bool) -> StreamEvent:
     revision, key, old, new = change
     data: dict[str, Any] = {"revision": revision}
     if new is None:
@@ -200,4 +200,4 @@ def _event(event_id: str, change: Change, *, with_prev: bool) -> Event:
         data |= envelope(key, item_of(new))
     if with_prev:
         data["prev"] = None if old is None else envelope(key, item_of(old))
-    return Event("delete" if new is None else "put", event_id, data)
+    return StreamEvent("delete" if new is None else "put", event_id, data)

@@ -14,7 +14,7 @@ from raftkv.client.tls import CA_VARIABLE
 from raftkv.testing.launcher import HOST
 
 
-class Access(NamedTuple):
+class SecuritySetup(NamedTuple):
     """What nodes and clients need."""
 
     tls: tuple[Path, Path, Path] | None = None  # of a node: certificate, key and CA
@@ -24,10 +24,10 @@ class Access(NamedTuple):
     variables: str = ""  # of the environment, for all clients
 
 
-NOT_SECURED = Access()
+NOT_SECURED = SecuritySetup()
 
 
-def secured(directory: Path) -> Access:
+def secured(directory: Path) -> SecuritySetup:
     """Create certificates and a root token in ``directory``. Clients of this process use them, too."""
     ca = trial_ca(directory)
     issued = ca.issue_node([HOST])
@@ -38,7 +38,7 @@ def secured(directory: Path) -> Access:
         token.write_text(f"{token_hex(32)}\n", "ascii")
     os.environ[TOKEN_FILE_VARIABLE] = str(token)
     path, token_path = shlex.quote(str(ca.path)), shlex.quote(str(token))
-    return Access(
+    return SecuritySetup(
         (issued.certificate, issued.key, issued.ca),
         token,
         f' --cacert {path} -H "Authorization: Bearer $(cat {token_path})"',

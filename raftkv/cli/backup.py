@@ -47,7 +47,7 @@ def _interval(ctx: click.Context, parameter: click.Parameter, value: str | None)
     "every_s",
     callback=_interval,
     metavar="DURATION",
-    help="Make a backup in the directory FILE this often, such as 6h, until Ctrl-C or SIGTERM.",
+    help="Back up at this interval, such as 6h, until Ctrl-C or SIGTERM. FILE is then a directory.",
 )
 @click.option(
     "--keep",

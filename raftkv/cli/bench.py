@@ -23,7 +23,7 @@ from raftkv.errors import RaftkvError
 
 
 @dataclass(slots=True)
-class Load:
+class BenchLoad:
     """The clients' requests and their results: seconds by operation, and failed requests by code."""
 
     prefix: str
@@ -85,7 +85,7 @@ def bench(
 
     The keys begin with raftkv-bench/, and are deleted at the end.
     """
-    load = Load(f"raftkv-bench/{secrets.token_hex(4)}/", reads, keys, b"x" * value_bytes, consistency)
+    load = BenchLoad(f"raftkv-bench/{secrets.token_hex(4)}/", reads, keys, b"x" * value_bytes, consistency)
     turned = [[*endpoints[i:], *endpoints[:i]] for i in range(len(endpoints))]
     with reported(endpoints):
         lasted_s = asyncio.run(_play(load, turned, timeout_s, clients, time_s))
@@ -104,7 +104,7 @@ def bench(
 
 
 async def _play(
-    load: Load, turned: Sequence[Sequence[str]], timeout_s: float, clients: int, time_s: float
+    load: BenchLoad, turned: Sequence[Sequence[str]], timeout_s: float, clients: int, time_s: float
 ) -> float:
     """Returns the duration in seconds. Raises ``RaftkvError`` if the first write fails."""
     several = [AsyncClient(urls, timeout=timeout_s, learn=False) for urls in turned]

@@ -30,8 +30,8 @@ MAX_DAYS = 3650
 def cert(directory: Path, hosts: tuple[str, ...], users: tuple[str, ...], days: int) -> None:
     """Create a CA and certificates for a trial, in DIR.
 
-    HOST is the name or the address at which the clients and the other nodes reach a node. For several of
-    them, write NAME,ADDRESS. Each node is also valid for localhost. Without HOST and --user, there is one
+    HOST is the name or the address at which the clients and the other nodes reach a node. Separate the names
+    of one node with commas. Each certificate also covers localhost. Without HOST and --user, there is one
     certificate for a cluster on this machine.
 
     If DIR has a CA already, it signs the new certificates. DIR/ca.key can sign more: keep it secret,

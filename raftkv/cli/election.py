@@ -9,7 +9,7 @@ import click
 from raftkv.cli.cluster import Cluster
 from raftkv.cli.options import cluster_options, limit_option, raw_bytes, raw_key
 from raftkv.cli.output import Failure, on_terminal, print_json, printable, show
-from raftkv.cli.queues import Queue, holder_cells, holding_options, run_while_held, show_holder, states
+from raftkv.cli.queues import QueueTarget, holder_cells, holding_options, run_while_held, show_holder, states
 from raftkv.client.encoding import field
 from raftkv.client.locks import acquired
 from raftkv.client.requests import JSON, Request, json_bytes
@@ -20,8 +20,8 @@ lease_option = click.option(
 )
 
 
-def _queue(name: bytes) -> Queue:
-    return Queue("/v1/elections", "leadership of", name)
+def _queue(name: bytes) -> QueueTarget:
+    return QueueTarget("/v1/elections", "leadership of", name)
 
 
 @click.group()

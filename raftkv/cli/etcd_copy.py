@@ -24,7 +24,7 @@ from raftkv.client.connections import NoReply, NotSent
 from raftkv.client.requests import Request
 from raftkv.etcd.json_format import Json
 from raftkv.etcd.messages import named
-from raftkv.etcd.snapshot_file import SnapshotFile, Version
+from raftkv.etcd.snapshot_file import EtcdSnapshot, Version
 from raftkv.kv.etcd.importing import ANY_IMPORT, Part
 from raftkv.kv.lease import MIN_TTL_MS
 
@@ -41,11 +41,11 @@ Changes = queue.Queue[list[Version] | Exception]
 
 
 @contextmanager
-def opened(file: IO[bytes], name: str) -> Iterator[SnapshotFile]:
+def opened(file: IO[bytes], name: str) -> Iterator[EtcdSnapshot]:
     """Raises ``Failure`` if it is damaged, also where that shows later."""
     try:
         with mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ) as data:
-            yield SnapshotFile(data)
+            yield EtcdSnapshot(data)
     except ValueError as error:
         raise Failure(f"can't import {name}: {error}") from None
 
@@ -79,7 +79,7 @@ class Copy:
         self._compacted = 0
 
     @contextmanager
-    def downloaded(self, source: Source) -> Iterator[SnapshotFile]:
+    def downloaded(self, source: Source) -> Iterator[EtcdSnapshot]:
         """NB: only a snapshot has the positions of old keys within their revisions, and passwords."""
         with tempfile.TemporaryFile() as file:
             with bar("bytes downloaded", None, self._output) as advance:
@@ -89,7 +89,7 @@ class Copy:
             with opened(file, "the snapshot of etcd") as snapshot:
                 yield snapshot
 
-    def load(self, snapshot: SnapshotFile) -> None:
+    def load(self, snapshot: EtcdSnapshot) -> None:
         self._accounts = snapshot
         while self._send(Part.BEGIN):
             pass
@@ -192,7 +192,7 @@ class Copy:
 
     # -- users and roles: they come last, because changing them takes revisions ----------------------------
 
-    def copy_accounts(self, snapshot: SnapshotFile, *, may_exist: bool) -> None:
+    def copy_accounts(self, snapshot: EtcdSnapshot, *, may_exist: bool) -> None:
         """``may_exist``: an earlier attempt has created some of them."""
         self._may_exist = may_exist
         added = {"root"}

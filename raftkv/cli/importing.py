@@ -16,7 +16,7 @@ from raftkv.client.tls import TlsSettings
 
 if TYPE_CHECKING:
     from raftkv.cli.etcd_copy import Copy
-    from raftkv.etcd.snapshot_file import SnapshotFile
+    from raftkv.etcd.snapshot_file import EtcdSnapshot
 
 _FILE = click.Path(exists=True, dir_okay=False, path_type=Path)
 _timeout_option = timeout_option("30s", "How long to try each step until a node responds.")
@@ -127,7 +127,7 @@ def finish(endpoints: tuple[str, ...], timeout_s: float, output: str) -> None:
     show({"revision": revision}, output, f"The cluster accepts writes, after revision {revision}.")
 
 
-def _add_users(copy: Copy, snapshot: SnapshotFile, output: str) -> None:
+def _add_users(copy: Copy, snapshot: EtcdSnapshot, output: str) -> None:
     copy.copy_accounts(snapshot, may_exist=True)
     text = f"Imported {counted(copy.users, 'user')} and {counted(copy.roles, 'role')}."
     show({"users": copy.users, "roles": copy.roles, "missing": copy.missing}, output, text)

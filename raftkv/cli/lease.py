@@ -35,7 +35,7 @@ def lease() -> None:
 )
 @cluster_options
 def grant(ttl: str, wanted: int | None, key: bytes | None, cluster: Cluster, output: str) -> None:
-    """Create a lease that expires after TTL (30s, 5m) without renewal. Prints its id."""
+    """Create a lease, and print its id. Without renewal, it expires after TTL (30s, 5m)."""
     chosen = ({} if wanted is None else {"id": wanted}) | ({} if key is None else field("key", key))
     done = cluster.call(post_json(PATH, {"ttl": ttl, **chosen}))
     show(done, output, str(done.get("lease")))

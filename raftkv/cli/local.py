@@ -17,7 +17,7 @@ from typing import IO
 
 import click
 
-from raftkv.cli.access import NOT_SECURED, Access, secured
+from raftkv.cli.access import NOT_SECURED, SecuritySetup, secured
 from raftkv.cli.local_groups import MAX_GROUPS, PORTS, directories_of, join
 from raftkv.cli.observation import NodeView, leader_of
 from raftkv.cli.output import Failure, endpoints_argument, plain_columns
@@ -144,7 +144,7 @@ def plan_nodes(
     config: Path | None,
     consensus: str | None,
     *,
-    access: Access = NOT_SECURED,
+    access: SecuritySetup = NOT_SECURED,
     group: str = "",
 ) -> list[NodeProcess]:
     """``config``: a file with options of ``raftkv serve``. ``consensus``: None: not given here. ``group``: ""
@@ -216,7 +216,7 @@ def _introduce(
     leaders: Sequence[str],
     data_dir: Path,
     logs: bool,
-    access: Access,
+    access: SecuritySetup,
 ) -> None:
     """``leaders``: the URL of each group's."""
     rows = [("NODE", "ROLE", "CLIENTS", "PEERS", "PID", "DATA", "LOG")]
@@ -249,7 +249,7 @@ Ctrl-C stops all nodes; the data stays in {data_dir}."""
     )
 
 
-def _variables(children: Sequence[NodeProcess], access: Access) -> str:
+def _variables(children: Sequence[NodeProcess], access: SecuritySetup) -> str:
     """What other commands and Python programs need to reach a secured cluster."""
     if not access.variables:
         return ""

@@ -8,7 +8,7 @@ import click
 
 from raftkv.cli.cluster import Cluster
 from raftkv.cli.options import cluster_options, raw_key
-from raftkv.cli.queues import Queue, holding_options, run_while_held, show_holder
+from raftkv.cli.queues import QueueTarget, holding_options, run_while_held, show_holder
 from raftkv.client.locks import this_process
 
 
@@ -38,7 +38,7 @@ def lock(
 
     Returns the exit code of COMMAND, or 1 if the lock wasn't acquired or was lost.
     """
-    queue = Queue("/v1/locks", "lock", name)
+    queue = QueueTarget("/v1/locks", "lock", name)
     if show == bool(command):
         raise click.UsageError("Give a COMMAND to run, after --, or use --show.")
     if show:

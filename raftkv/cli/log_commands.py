@@ -8,7 +8,7 @@ from typing import Any
 from raftkv.cli.output import counted, printable
 from raftkv.client.encoding import field, read_field
 from raftkv.kv.commands import ConditionKind, Opcode, Relation, Target, decode_batch
-from raftkv.kv.etcd.commands import Step
+from raftkv.kv.etcd.commands import EtcdStep
 
 MAX_SHOWN_COMMANDS = 4
 _FIELDS = {  # by position, as described at each Opcode
@@ -32,11 +32,11 @@ _FIELDS = {  # by position, as described at each Opcode
 }
 _BYTES = ("key", "value", "start", "end")
 _ETCD_FIELDS = {  # the first ones
-    Step.PUT: ("key", "value", "lease"),
-    Step.DELETE: ("start", "end"),
-    Step.RANGE: ("start", "end", "limit", "revision"),
-    Step.TXN: _FIELDS[Opcode.TXN],
-    Step.GRANT: ("lease", "ttl_ms"),
+    EtcdStep.PUT: ("key", "value", "lease"),
+    EtcdStep.DELETE: ("start", "end"),
+    EtcdStep.RANGE: ("start", "end", "limit", "revision"),
+    EtcdStep.TXN: _FIELDS[Opcode.TXN],
+    EtcdStep.GRANT: ("lease", "ttl_ms"),
 }
 _NESTED = ("then", "otherwise", "commands")
 
@@ -75,7 +75,7 @@ def as_json(command: Any) -> dict[str, Any]:
 
 def _of_etcd(operation: Any) -> dict[str, Any]:
     step, *values = operation
-    shown: dict[str, Any] = {"op": "etcd", "kind": Step(step).name.lower()}
+    shown: dict[str, Any] = {"op": "etcd", "kind": EtcdStep(step).name.lower()}
     for name, value in zip(_ETCD_FIELDS.get(step, ()), values, strict=False):
         shown |= {name: [_of_etcd(each) for each in value]} if name in _NESTED else _field(name, value)
     return shown

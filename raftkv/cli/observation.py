@@ -62,7 +62,7 @@ class NodeView:
 
 
 @dataclass(frozen=True, slots=True)
-class Event:
+class ClusterEvent:
     """``kind``: leader, leaderless, election, lost or returned."""
 
     at_s: float
@@ -93,7 +93,7 @@ def lag(view: NodeView, leader: NodeView | None) -> int | None:
     return None if commit is None or applied is None else max(0, commit - applied)
 
 
-class Observer:
+class ClusterObserver:
     """Collects responses, and finds the events between them. Times are in seconds, on one clock."""
 
     def __init__(self, endpoints: Sequence[str], now_s: float) -> None:
@@ -102,7 +102,7 @@ class Observer:
         self._leader: tuple[str, int] | None = None  # the last known one, and its term
         self._leader_seen_s = now_s
         self._leaderless = False
-        self.events: deque[Event] = deque(maxlen=MAX_EVENTS)
+        self.events: deque[ClusterEvent] = deque(maxlen=MAX_EVENTS)
 
     @property
     def views(self) -> tuple[NodeView, ...]:
@@ -113,7 +113,7 @@ class Observer:
         """Whether every endpoint was asked at least once."""
         return len(self._asked) == len(self._views)
 
-    def answered(self, endpoint: str, report: Mapping[str, Any], now_s: float) -> list[Event]:
+    def answered(self, endpoint: str, report: Mapping[str, Any], now_s: float) -> list[ClusterEvent]:
         before, first = self._views[endpoint], endpoint not in self._asked
         node = str(report.get("node") or endpoint)
         since = now_s if before.report is None else before.since_s
@@ -122,13 +122,15 @@ class Observer:
         self._asked.add(endpoint)
         events = []
         if before.report is None and not first:
-            events.append(Event(now_s, "returned", f"{node} is back after {now_s - before.since_s:.1f} s"))
+            events.append(
+                ClusterEvent(now_s, "returned", f"{node} is back after {now_s - before.since_s:.1f} s")
+            )
         if after.role in ("candidate", "pre_candidate") and before.role != after.role:
             what = "started an election" if after.role == "candidate" else "started a pre-vote"
-            events.append(Event(now_s, "election", f"{node} {what}, term {after.number('term')}"))
+            events.append(ClusterEvent(now_s, "election", f"{node} {what}, term {after.number('term')}"))
         return self._remembered(events + self._leadership(now_s))
 
-    def lost(self, endpoint: str, reason: str, now_s: float) -> list[Event]:
+    def lost(self, endpoint: str, reason: str, now_s: float) -> list[ClusterEvent]:
         before, first = self._views[endpoint], endpoint not in self._asked
         since = before.since_s if before.report is None else now_s
         self._views[endpoint] = NodeView(endpoint, before.node, None, reason, since)
@@ -136,16 +138,16 @@ class Observer:
         events = []
         if before.report is not None or first:
             was = ", the leader," if self._leader is not None and before.node == self._leader[0] else ""
-            events.append(Event(now_s, "lost", f"{before.name}{was} doesn't respond: {reason}"))
+            events.append(ClusterEvent(now_s, "lost", f"{before.name}{was} doesn't respond: {reason}"))
         return self._remembered(events + self._leadership(now_s))
 
-    def _leadership(self, now_s: float) -> list[Event]:
+    def _leadership(self, now_s: float) -> list[ClusterEvent]:
         leader = leader_of(self.views)
         if leader is None:
             if not self.complete or self._leaderless:
                 return []
             self._leaderless = True
-            return [Event(now_s, "leaderless", "no leader responds")]
+            return [ClusterEvent(now_s, "leaderless", "no leader responds")]
         old, new = self._leader, (leader.name, leader.number("term") or 0)
         gap_s = now_s - self._leader_seen_s
         self._leader, self._leader_seen_s = new, now_s
@@ -156,8 +158,8 @@ class Observer:
         if old is not None:
             # NB: at least the time between two requests.
             text += f" ({old[0]} was last seen leading {gap_s:.1f} s ago)"
-        return [Event(now_s, "leader", text)]
+        return [ClusterEvent(now_s, "leader", text)]
 
-    def _remembered(self, events: list[Event]) -> list[Event]:
+    def _remembered(self, events: list[ClusterEvent]) -> list[ClusterEvent]:
         self.events.extend(events)
         return events

@@ -37,8 +37,12 @@ def wait_time(ctx: click.Context, parameter: click.Parameter, value: str) -> flo
 
 
 def duration_text(ctx: click.Context, parameter: click.Parameter, value: str | None) -> str | None:
-    """For a node, which checks the limits."""
-    return None if value is None else f"{round(_read(value) * 1000)}ms"
+    """For a node, which checks the upper limit."""
+    if value is None:
+        return None
+    if not (found_ms := round(_read(value) * 1000)):
+        raise click.BadParameter(f"{value!r} must be at least 1ms")
+    return f"{found_ms}ms"
 
 
 def _read(value: str) -> float:
@@ -64,7 +68,7 @@ def raw_bytes(ctx: click.Context, parameter: click.Parameter, value: str | None)
 
 def raw_key(ctx: click.Context, parameter: click.Parameter, value: str) -> bytes:
     if not value:
-        raise click.BadParameter("a key has at least one byte")
+        raise click.BadParameter("a key must not be empty")
     return os.fsencode(value)
 
 
@@ -125,8 +129,8 @@ def endpoints_option(command: Command) -> Command:
 
 once_option = click.option(
     "--idempotency-key",
-    metavar="TOKEN",
-    help="Any text. Retries with the same key within an hour are applied only once.",
+    metavar="ID",
+    help="A unique id of this write. Retries with the same id within an hour are applied only once.",
 )
 
 
@@ -168,5 +172,5 @@ def cluster_options(command: Callable[..., None]) -> Callable[..., None]:
         with reported(endpoints):
             command(cluster=Cluster(endpoints, timeout_s), **rest)
 
-    timeout = timeout_option("5s", "How long to try until a node responds.")
+    timeout = timeout_option("5s", "Give up after this time.")
     return endpoints_option(timeout(output_option(run)))

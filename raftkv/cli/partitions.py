@@ -43,7 +43,7 @@ def partition_name(ctx: click.Context, parameter: click.Parameter, value: str) -
 def partitions(
     *, name: str, key: bytes | None, watch: bool, limit: int | None, cluster: Cluster, output: str
 ) -> None:
-    """Show which worker owns which of the partitions NAME.
+    """Show the owner of each partition of NAME.
 
     With a KEY, show only the owner of its partition, with the fencing token.
 

@@ -28,7 +28,7 @@ COLUMNS = ("value", "fencing token", "lease", "waiting")
 
 
 @dataclass(frozen=True, slots=True)
-class Queue:
+class QueueTarget:
     """A lock or an election. As text, it is what its holder holds."""
 
     at: str  # "/v1/locks" or "/v1/elections"
@@ -43,7 +43,7 @@ class Queue:
         return f"the {self.what} {printable(self.name)}"
 
 
-def show_holder(cluster: Cluster, queue: Queue, field: str, output: str) -> None:
+def show_holder(cluster: Cluster, queue: QueueTarget, field: str, output: str) -> None:
     """``field``: of the response, with the holder. Raises ``Failure`` if there is none."""
     found = cluster.call(Request("GET", queue.path))
     holder = found.get(field)
@@ -97,11 +97,17 @@ def holding_options(command: Command) -> Command:
         metavar="DURATION",
         help="How long to wait for it. 0s: don't wait.",
     )
-    return ttl_option("If this process dies, others can acquire it after this time.")(wait(command))
+    return ttl_option("If this process dies, another one can take over after this time.")(wait(command))
 
 
 def run_while_held(
-    cluster: Cluster, queue: Queue, command: tuple[str, ...], *, ttl_s: float, wait_s: float, value: bytes
+    cluster: Cluster,
+    queue: QueueTarget,
+    command: tuple[str, ...],
+    *,
+    ttl_s: float,
+    wait_s: float,
+    value: bytes,
 ) -> int:
     """Wait for ``queue``, run ``command``, and release it. Returns the exit code. Raises ``RaftkvError``, and
     ``Failure`` if it was lost.
@@ -119,7 +125,7 @@ def run_while_held(
             click.echo(f"{queue} was not released. It ends by itself within {ttl_s:g} s: {error}", err=True)
 
 
-def _run(lease: KeptLease, queue: Queue, command: tuple[str, ...], token: int) -> int:
+def _run(lease: KeptLease, queue: QueueTarget, command: tuple[str, ...], token: int) -> int:
     """The command's exit code. Raises ``Failure`` if the command was stopped because the lease ended."""
     variables = {
         "RAFTKV_FENCING_TOKEN": str(token),

@@ -24,6 +24,14 @@ def _duration(ctx: click.Context, parameter: click.Parameter, value: str) -> flo
         raise click.BadParameter(str(error)) from None
 
 
+def ms(value: str | float) -> float:
+    """The type of options in milliseconds. They also take a unit, as in 5s. Raises ValueError."""
+    try:
+        return float(value)
+    except ValueError:
+        return seconds(value) * 1000
+
+
 @click.command()
 @click.option("--id", "node_id", required=True, help="Id of this node, such as n1.")
 @click.option(
@@ -88,7 +96,7 @@ def _duration(ctx: click.Context, parameter: click.Parameter, value: str) -> flo
     "--root-token-file",
     type=click.Path(path_type=Path),
     metavar="FILE",
-    help="Require credentials of all clients. The token in FILE is an administrator's.",
+    help="Turn on authentication. FILE has the administrator's token.",
 )
 @click.option(
     "--audit-log",
@@ -96,9 +104,9 @@ def _duration(ctx: click.Context, parameter: click.Parameter, value: str) -> flo
     metavar="FILE",
     help="Add a line to FILE for each request: who did what, to which keys, and with what outcome.",
 )
-@click.option("--heartbeat-ms", default=50.0, help="Heartbeat interval of the leader.")
-@click.option("--election-timeout-min-ms", default=300.0, help="Minimum election timeout.")
-@click.option("--election-timeout-max-ms", default=600.0, help="Maximum election timeout.")
+@click.option("--heartbeat-ms", type=ms, default=50.0, help="Heartbeat interval of the leader.")
+@click.option("--election-timeout-min-ms", type=ms, default=300.0, help="Minimum election timeout.")
+@click.option("--election-timeout-max-ms", type=ms, default=600.0, help="Maximum election timeout.")
 @click.option(
     "--consensus",
     type=click.Choice(["raft", "paxos"]),
@@ -108,6 +116,7 @@ def _duration(ctx: click.Context, parameter: click.Parameter, value: str) -> flo
 )
 @click.option(
     "--lease-ms",
+    type=ms,
     default=0.0,
     help="Leader lease for ?consistency=lease. 0: no leases. Longer leases delay the failover.",
 )
@@ -118,8 +127,9 @@ def _duration(ctx: click.Context, parameter: click.Parameter, value: str) -> flo
 )
 @click.option(
     "--disk-timeout-ms",
+    type=ms,
     default=1200.0,
-    help="A leader whose disk takes longer for a write gives up leadership.",
+    help="A leader steps down if a disk write takes longer than this.",
 )
 @click.option("--segment-bytes", default=16 << 20, help="Size of a log file.")
 @click.option(
@@ -141,7 +151,7 @@ def _duration(ctx: click.Context, parameter: click.Parameter, value: str) -> flo
     default=50_000,
     help="Changes to keep for reads of earlier revisions and interrupted watches. At most 100000.",
 )
-@click.option("--history-ms", default=3_600_000.0, help="Remove changes from the history that are older.")
+@click.option("--history-ms", type=ms, default=3_600_000.0, help="How long to keep old revisions.")
 @click.option("--max-value-bytes", default=1 << 20, help="Maximum size of a value.")
 @click.option("--max-request-bytes", default=3 << 19, help="Maximum size of a request.")
 @click.option(
@@ -176,16 +186,18 @@ def _duration(ctx: click.Context, parameter: click.Parameter, value: str) -> flo
     metavar="BYTES",
     help="With less free disk space, a node gives up leadership. Writes fail if a majority has less.",
 )
-@click.option("--request-timeout-ms", default=5000.0, help="Timeout of requests without ?timeout=.")
-@click.option("--drain-ms", default=5000.0, help="Time to finish pending requests when the node stops.")
+@click.option("--request-timeout-ms", type=ms, default=5000.0, help="Timeout of requests without ?timeout=.")
+@click.option(
+    "--drain-ms", type=ms, default=5000.0, help="Time to finish pending requests when the node stops."
+)
 @click.option("--log-level", default="info", help="debug, info, warning or error.")
 @click.option("--log-format", default="auto", help="json, console or auto.")
 def serve(node_id: str, data_dir: Path, listen: str, peer_listen: str, cluster: str, **rest: object) -> None:
     """Run one node of a cluster until SIGTERM or Ctrl-C.
 
     With --cluster, it creates a new cluster together with the other members. With --join, it waits to be
-    added to an existing one (raftkv member add). Later starts ignore both options: the cluster knows its
-    members.
+    added to an existing one (raftkv member add). Keep the option for later starts; the members are then read
+    from the data directory.
 
     When it is stopped, it transfers leadership and finishes pending requests. A second signal ends it
     immediately.

@@ -93,11 +93,13 @@ def simulate(
 
 
 def _story(seed: int, only: frozenset[int] | None, consensus: str, groups: int) -> Story:
-    from raftkv.sim.groups import Store  # noqa: PLC0415
+    from raftkv.sim.groups import SimStore  # noqa: PLC0415
     from raftkv.sim.report import record  # noqa: PLC0415
     from raftkv.sim.run import Simulation  # noqa: PLC0415
 
-    return record(Simulation(seed, only, consensus) if groups == 1 else Store(seed, groups, only, consensus))
+    return record(
+        Simulation(seed, only, consensus) if groups == 1 else SimStore(seed, groups, only, consensus)
+    )
 
 
 def _numbers(only: str | None) -> frozenset[int] | None:

@@ -13,7 +13,7 @@ from typing import Any
 import click
 
 from raftkv.cli.cluster import exchange
-from raftkv.cli.observation import Event, Observer, leader_elsewhere, leader_of
+from raftkv.cli.observation import ClusterEvent, ClusterObserver, leader_elsewhere, leader_of
 from raftkv.cli.options import endpoints_option, output_option, timeout_option
 from raftkv.cli.output import ExitCode, Failure, on_terminal, print_json
 from raftkv.cli.polling import Look, advertised, look_at, look_at_all
@@ -35,15 +35,16 @@ SHOWN_EVENTS = 10
 def status(watch: bool, discover: bool, endpoints: tuple[str, ...], timeout_s: float, output: str) -> None:
     """Show the state of each node.
 
-    LAG is the number of committed entries that a node hasn't applied yet. In a pipe, --watch prints a line
-    for each event. Exits with 1 if no node answers, and with 4 if there is no leader.
+    LAG is the number of committed entries that a node hasn't applied yet. LAST is the index of its last log
+    entry, and LINKS shows its connections to peers. In a pipe, --watch prints a line for each event. Exits
+    with 1 if no node answers, and with 4 if there is no leader.
     """
     if discover:
         # A node may advertise another URL than the one that was given for it.
         asked = {look.report.get("url") for look in look_at_all(endpoints, timeout_s) if look.report}
         others = (url for url in advertised(endpoints, timeout_s) if url not in asked)
         endpoints = tuple(dict.fromkeys((*endpoints, *others)))
-    observer = Observer(endpoints, time.monotonic())
+    observer = ClusterObserver(endpoints, time.monotonic())
     if watch:
         with suppress(KeyboardInterrupt, asyncio.CancelledError):
             asyncio.run(_watch(observer, endpoints, timeout_s, output))
@@ -61,14 +62,14 @@ def status(watch: bool, discover: bool, endpoints: tuple[str, ...], timeout_s: f
         raise Failure(text, ExitCode.NO_QUORUM)
 
 
-def _note(observer: Observer, look: Look) -> list[Event]:
+def _note(observer: ClusterObserver, look: Look) -> list[ClusterEvent]:
     """Returns what has happened since the last look."""
     if look.report is None:
         return observer.lost(look.endpoint, look.reason, time.monotonic())
     return observer.answered(look.endpoint, look.report, time.monotonic())
 
 
-def _print(observer: Observer) -> None:
+def _print(observer: ClusterObserver) -> None:
     # rich takes a tenth of a second to import: JSON and usage errors need not pay for it.
     from raftkv.cli import status_table  # noqa: PLC0415
 
@@ -85,7 +86,9 @@ def _print(observer: Observer) -> None:
     console.print(status_table.summary(observer.views), *status_table.obstacles(observer.views), sep="\n")
 
 
-async def _watch(observer: Observer, endpoints: tuple[str, ...], timeout_s: float, output: str) -> None:
+async def _watch(
+    observer: ClusterObserver, endpoints: tuple[str, ...], timeout_s: float, output: str
+) -> None:
     """Endless."""
     task = asyncio.current_task()
     assert task is not None
@@ -110,7 +113,7 @@ async def _watch(observer: Observer, endpoints: tuple[str, ...], timeout_s: floa
                 print_json(_document(observer))
 
 
-async def _show_table(observer: Observer) -> None:
+async def _show_table(observer: ClusterObserver) -> None:
     from rich.console import Console  # noqa: PLC0415
     from rich.live import Live  # noqa: PLC0415
 
@@ -127,14 +130,14 @@ async def _show_table(observer: Observer) -> None:
             await asyncio.sleep(REFRESH_S)
 
 
-def _print_events(events: list[Event]) -> None:
+def _print_events(events: list[ClusterEvent]) -> None:
     from raftkv.cli.status_table import event_text  # noqa: PLC0415
 
     for event in events:
         click.echo(event_text(event, time.monotonic()))
 
 
-def _document(observer: Observer) -> list[dict[str, Any]]:
+def _document(observer: ClusterObserver) -> list[dict[str, Any]]:
     return [
         {"endpoint": view.endpoint, "reachable": True, **view.report}
         if view.report is not None

@@ -9,7 +9,7 @@ from rich.console import Group, RenderableType
 from rich.table import Table
 from rich.text import Text
 
-from raftkv.cli.observation import Event, NodeView, lag, leader_elsewhere, leader_of
+from raftkv.cli.observation import ClusterEvent, NodeView, lag, leader_elsewhere, leader_of
 from raftkv.cli.output import plain_columns
 
 COLUMNS = (
@@ -45,7 +45,7 @@ def plain_table(views: Sequence[NodeView], now_s: float) -> str:
 
 
 def live_view(
-    views: Sequence[NodeView], events: Sequence[Event], now_s: float, width: int, shown_events: int
+    views: Sequence[NodeView], events: Sequence[ClusterEvent], now_s: float, width: int, shown_events: int
 ) -> RenderableType:
     """For ``status --watch``: the table, a summary, and the latest events."""
     recent = list(events)[-shown_events:] if shown_events > 0 else []
@@ -94,14 +94,14 @@ def obstacles(views: Sequence[NodeView]) -> list[Text]:
     return [Text(line, style="yellow") for view in _sorted(views) for line in view.obstacles]
 
 
-def event_text(event: Event, now_s: float) -> str:
+def event_text(event: ClusterEvent, now_s: float) -> str:
     """``14:03:22.1  n2 leads, term 4``, in local time."""
     wall_s = time.time() - (now_s - event.at_s)
     clock = time.strftime("%H:%M:%S", time.localtime(wall_s))
     return f"{clock}.{int(wall_s * 10) % 10}  {event.text}"
 
 
-def _event_line(event: Event, now_s: float) -> Text:
+def _event_line(event: ClusterEvent, now_s: float) -> Text:
     return Text(event_text(event, now_s), style=EVENT_STYLES[event.kind], overflow="ellipsis", no_wrap=True)
 
 

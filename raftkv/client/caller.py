@@ -22,7 +22,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
 
 from raftkv.client.connections import Absent, Connections, NoReply, NotSent, Response
 from raftkv.client.credentials import Credentials
-from raftkv.client.discovery import Discovery
+from raftkv.client.discovery import EndpointDiscovery
 from raftkv.client.endpoints import Endpoints
 from raftkv.client.errors import MAYBE_DONE, Unreachable, other_cluster, read_error
 from raftkv.client.requests import Query, Reply, Request, post_json
@@ -87,7 +87,7 @@ class Caller:
         self.credentials = credentials or Credentials()
         self.endpoints = endpoints
         self.timeout_s = _above_zero(timeout)
-        self.discovery = Discovery(endpoints, self.exchange, is_on=learn)
+        self.discovery = EndpointDiscovery(endpoints, self.exchange, is_on=learn)
         self.cluster = KnownCluster()
         self._keys = _write_keys() if idempotent else None
         self._connections: Connections | None = None

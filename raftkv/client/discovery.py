@@ -36,7 +36,7 @@ class _Shards(NamedTuple):
     first_lease: int
 
 
-class Discovery:
+class EndpointDiscovery:
     """For one event loop at a time."""
 
     def __init__(

@@ -33,9 +33,7 @@ def data_bytes(data: Data) -> bytes:
 
 def _plain(data: object, what: str) -> bytes:
     if not isinstance(data, bytes | bytearray | memoryview):  # NB: bytes(5) is five NUL bytes
-        raise TypeError(
-            f"{what} is text or bytes, got {data!r}: write it as text first, by str() or json.dumps()"
-        )
+        raise TypeError(f"{what} must be text or bytes, got {data!r}: convert it with str() or json.dumps()")
     return bytes(data)
 
 

@@ -15,7 +15,7 @@ from raftkv.client.caller import Calls
 from raftkv.client.encoding import Data, Key, data_bytes, duration_text
 from raftkv.client.errors import read_error
 from raftkv.client.operations import Increment, Operation, Txn, TxnParts, checked
-from raftkv.client.requests import Freshness, Request
+from raftkv.client.requests import ReadOptions, Request
 from raftkv.client.results import (
     BatchResult,
     DeleteResult,
@@ -41,7 +41,7 @@ _LONGEST_POLL_S = 50.0  # nodes reject longer ones
 
 class KvCalls(Calls):
     async def get(
-        self, key: Key, *, timeout: Duration | None = None, **freshness: Unpack[Freshness]
+        self, key: Key, *, timeout: Duration | None = None, **freshness: Unpack[ReadOptions]
     ) -> Item | None:
         """The item with this key, or None.
 
@@ -53,7 +53,7 @@ class KvCalls(Calls):
         return (await self.read(key, timeout=timeout, **freshness)).item
 
     async def read(
-        self, key: Key, *, timeout: Duration | None = None, **freshness: Unpack[Freshness]
+        self, key: Key, *, timeout: Duration | None = None, **freshness: Unpack[ReadOptions]
     ) -> ReadResult:
         """Like ``get``, but also returns the node's revision and how stale the data may be."""
         found = await self._read(requests.get(key, requests.freshness(**freshness)), timeout)
@@ -188,7 +188,7 @@ class KvCalls(Calls):
         delimiter: str | None = None,
         count: bool = False,
         timeout: Duration | None = None,
-        **freshness: Unpack[Freshness],
+        **freshness: Unpack[ReadOptions],
     ) -> Page:
         """One page of keys, in order. ``cursor``: from the previous page of the same range. With a
         ``delimiter``, keys that contain it after the prefix are grouped, and only listed in ``prefixes``.
@@ -214,7 +214,7 @@ class KvCalls(Calls):
         reverse: bool = False,
         keys_only: bool = False,
         timeout: Duration | None = None,
-        **freshness: Unpack[Freshness],
+        **freshness: Unpack[ReadOptions],
     ) -> AsyncIterator[Item]:
         """All items of a range, in key order and as of one revision; without arguments, all items. For
         ``freshness``, see ``get``. ``timeout`` is for each page.

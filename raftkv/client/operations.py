@@ -246,7 +246,7 @@ def checked(operations: Iterable[Operation]) -> tuple[Operation, ...]:
     found = tuple(operations)
     for each in found:
         if not isinstance(each, Operation):
-            raise TypeError(f"an operation is Put('key', 'value'), Get('key') or similar, not {each!r}")
+            raise TypeError(f"expected an operation such as Put('key', 'value') or Get('key'), got {each!r}")
     return found
 
 

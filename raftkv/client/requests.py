@@ -20,7 +20,7 @@ DELETED_KEYS = 2_000  # in each request for a large range. Takes each node about
 Query = tuple[tuple[str, str | bytes], ...]
 
 
-class Freshness(TypedDict, total=False):
+class ReadOptions(TypedDict, total=False):
     """How recent a read must be: see docs/consistency.md."""
 
     revision: int | None
@@ -152,7 +152,7 @@ def freshness(
     max_staleness: Duration | None = None,
     min_revision: int | None = None,
 ) -> Query:
-    """See ``Freshness``."""
+    """See ``ReadOptions``."""
     staleness = None if max_staleness is None else duration_text(max_staleness)
     return _given(
         revision=revision, consistency=consistency, max_staleness=staleness, min_revision=min_revision

@@ -56,7 +56,7 @@ Snapshots: this package only knows their position in the log. The caller creates
 from raftkv.consensus.invariants import InvariantBroken
 from raftkv.consensus.log import Log
 from raftkv.consensus.messages import Envelope
-from raftkv.consensus.node import Node
+from raftkv.consensus.node import ConsensusNode
 from raftkv.consensus.ready import Ready
 
-__all__ = ["Envelope", "InvariantBroken", "Log", "Node", "Ready"]
+__all__ = ["ConsensusNode", "Envelope", "InvariantBroken", "Log", "Ready"]

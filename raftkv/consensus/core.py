@@ -1,8 +1,8 @@
 """The state that all parts of the protocol share: the "State" box of the paper's Figure 2, and the output of
 the current turn.
 
-Only data and bookkeeping; no decisions. ``Node`` creates it for its parts (election, replication, reads),
-which read and change it. It isn't visible outside this package.
+Only data and bookkeeping; no decisions. ``ConsensusNode`` creates it for its parts (election, replication,
+reads), which read and change it. It isn't visible outside this package.
 """
 
 from __future__ import annotations

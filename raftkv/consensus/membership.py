@@ -38,7 +38,7 @@ from raftkv.consensus.types import (
     Move,
     NodeId,
     Promote,
-    Register,
+    RegisterRun,
     Remove,
     Run,
 )
@@ -241,7 +241,7 @@ def apply_change(current: Membership, change: Change) -> Membership:
             if node not in current.members:
                 raise ChangeRejected(f"{node} is not a member, so its address can't be changed")
             return _copy(current, addresses=dict(current.addresses) | {node: address})
-        case Register():
+        case RegisterRun():
             return _with_run(current, change)
 
 
@@ -285,7 +285,7 @@ def _with_learner(current: Membership, change: AddLearner) -> Membership:
     return _copy(current, learners=learners, addresses=dict(current.addresses) | {node: change.address})
 
 
-def _with_run(current: Membership, change: Register) -> Membership:
+def _with_run(current: Membership, change: RegisterRun) -> Membership:
     node, run = change.node, change.run
     if node not in current.members:
         raise ChangeRejected(f"{node} is not a member")

@@ -1,8 +1,8 @@
 """The RPCs of the protocol: one frozen dataclass each, and the envelope that carries them.
 
 The names are the paper's. A request and its reply are two one-way messages. Nothing waits for a reply: every
-message may be lost, repeated or late. The sender's term is in the envelope, so ``Node.step`` applies the term
-rule (section 5.1) once for all messages.
+message may be lost, repeated or late. The sender's term is in the envelope, so ``ConsensusNode.step`` applies
+the term rule (section 5.1) once for all messages.
 
 A node sends *messages* at once, and *promises* only when the disk has what they promise (``Ready``). Promises
 are ``RequestVote``, a granted ``RequestVoteReply`` and ``AppendEntriesReply``.

@@ -47,7 +47,7 @@ from raftkv.consensus.types import (
 )
 
 
-class Node(NodeMessages):
+class ConsensusNode(NodeMessages):
     """One node of one group.
 
     - ``hard_state`` and ``log`` are what was durable when the node last stopped.

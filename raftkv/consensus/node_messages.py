@@ -48,7 +48,7 @@ FROM_ANY_SENDER = AppendEntries | Heartbeat | InstallSnapshot | TimeoutNow | Pre
 
 
 class NodeMessages(NodeState):
-    """The part of ``Node`` that handles messages."""
+    """The part of ``ConsensusNode`` that handles messages."""
 
     _changes: MembershipChanges
     _election: Election

@@ -12,7 +12,7 @@ from raftkv.consensus.types import GroupId, Index, Membership, NodeId, Term, Tim
 
 
 class NodeState:
-    """The properties of ``Node``."""
+    """The properties of ``ConsensusNode``."""
 
     _core: Core
     uniform: Callable[[float, float], float]  # the node's source of randomness

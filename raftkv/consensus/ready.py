@@ -18,7 +18,7 @@ class ReadGrant:
 
 @dataclass(frozen=True, slots=True)
 class ChangeReply:
-    """The reply to ``Node.change_members``, from a leader of ``term``."""
+    """The reply to ``ConsensusNode.change_members``, from a leader of ``term``."""
 
     term: Term
     reply: ChangeMembersReply
@@ -32,13 +32,13 @@ class Ready:
     2. Make ``write`` durable. Writes complete in order.
     3. Send ``promises`` only when this Ready's write *and every write before it* is durable. If there is
        none, send them at once.
-    4. Then call ``Node.persisted(mark)``, if there was a write. It returns whether to end a turn.
+    4. Then call ``ConsensusNode.persisted(mark)``, if there was a write. It returns whether to end a turn.
     5. If ``installed`` is set, replace the state machine by that snapshot, which includes all earlier
        entries.
     6. Apply ``committed`` in log order. This needn't wait for this node's disk, because a majority has them.
     7. Answer each of ``reads`` once its index is applied.
     8. Send each of ``snapshots_for`` a snapshot that reaches at least the beginning of our log, and call
-       ``Node.snapshot_ended`` when that is over.
+       ``ConsensusNode.snapshot_ended`` when that is over.
     9. If ``membership`` isn't None, it has changed: connect to its members. NB: it may change back, if its
        entry is truncated.
     """
@@ -53,4 +53,4 @@ class Ready:
     snapshots_for: tuple[NodeId, ...] = ()
     membership: Membership | None = None
     change_replies: tuple[ChangeReply, ...] = ()
-    transfer_rejections: tuple[TransferRejected, ...] = ()  # answers to ``Node.transfer``
+    transfer_rejections: tuple[TransferRejected, ...] = ()  # answers to ``ConsensusNode.transfer``

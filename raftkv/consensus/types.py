@@ -199,7 +199,7 @@ class Move:
 
 
 @dataclass(frozen=True, slots=True)
-class Register:
+class RegisterRun:
     """A member has started: record its ``address`` and ``run``."""
 
     node: NodeId
@@ -207,7 +207,7 @@ class Register:
     run: Run
 
 
-Change = AddLearner | Promote | Remove | Move | Register
+Change = AddLearner | Promote | Remove | Move | RegisterRun
 
 
 class ChangeStatus(IntEnum):

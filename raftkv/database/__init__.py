@@ -7,8 +7,8 @@ it. It knows its node only as an interface (``service.Service``), so it imports 
 
 from raftkv.database.consistency import LINEARIZABLE, Consistency, Freshness
 from raftkv.database.database import Database
-from raftkv.database.queues import Candidate
+from raftkv.database.queues import QueueRequest
 from raftkv.database.service import Service
 from raftkv.kv.store import prefix_end
 
-__all__ = ["LINEARIZABLE", "Candidate", "Consistency", "Database", "Freshness", "Service", "prefix_end"]
+__all__ = ["LINEARIZABLE", "Consistency", "Database", "Freshness", "QueueRequest", "Service", "prefix_end"]

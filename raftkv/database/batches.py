@@ -15,7 +15,7 @@ from raftkv.errors import Outcome, RaftkvError, ShardMoved
 from raftkv.kv.client_tokens import client_token, parse_token
 from raftkv.kv.results import BatchResult, Reason, Rejected, unpack_result
 from raftkv.kv.ring import SHARDS
-from raftkv.kv.shards import CrossShard
+from raftkv.kv.shards import SeveralShards
 from raftkv.kv.work import MAX_READ_BYTES
 
 _MAX_PARTS = 10_000
@@ -91,7 +91,7 @@ async def _apply_by_shard(
         for command in msgpack.unpackb(part.command, use_list=True)[1]:
             try:
                 shard = shards.shard_of(command)
-            except CrossShard as error:
+            except SeveralShards as error:
                 results[position] = Rejected(Reason.CROSS_SHARD, str(error), database.revision)
             else:
                 waiting.setdefault((number, shard or 0), {})[position] = msgpack.packb(command)

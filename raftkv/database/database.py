@@ -20,7 +20,7 @@ from raftkv.database.etcd.logins import EtcdLogins
 from raftkv.database.etcd.operations import EtcdOperations
 from raftkv.database.idempotency import applied_once
 from raftkv.database.queues import Queues
-from raftkv.database.reads import Reads
+from raftkv.database.reads import DatabaseReads
 from raftkv.database.rejections import condition_failed
 from raftkv.database.service import Service
 from raftkv.database.shard_admin import ShardAdmin
@@ -55,7 +55,7 @@ _COPIES = 3  # of what is written: in the log, and in the next snapshot twice, a
 _LOOKS = 4  # a node may know only what was free a look ago: then a quarter at a time is the most that is safe
 
 
-class Database(Reads):
+class Database(DatabaseReads):
     """The database on one node, for its event loop."""
 
     def __init__(

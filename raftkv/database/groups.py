@@ -69,7 +69,7 @@ class GroupState(NamedTuple):
         return group._replace(cluster_id=self.cluster_id, urls=tuple(self.urls) or group.urls)
 
 
-class Group(Protocol):
+class GroupApi(Protocol):
     async def call(self, method: str, *arguments: Any, deadline: float) -> Any:
         """The result has lists instead of tuples if the group is another one. Raises ``RaftkvError``."""
         ...

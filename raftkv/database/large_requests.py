@@ -17,7 +17,7 @@ _SLICE_S = 0.001
 T = TypeVar("T")
 
 
-class Pace:
+class TimeSlice:
     """Lets other tasks run after each millisecond of a long computation."""
 
     def __init__(self) -> None:

@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from heapq import merge
 from typing import Any, NamedTuple
 
-from raftkv.database.groups import Group
+from raftkv.database.groups import GroupApi
 from raftkv.database.listing import Listing
 from raftkv.errors import NoQuorum
 from raftkv.kv.ring import SHARDS
@@ -35,7 +35,7 @@ class _Element(NamedTuple):
         return prefix_end(self.name) if self.item is None else self.name + b"\0"
 
 
-async def ask_all(groups: Callable[[], Mapping[str, Group]], method: str, *arguments: Any) -> list[Any]:
+async def ask_all(groups: Callable[[], Mapping[str, GroupApi]], method: str, *arguments: Any) -> list[Any]:
     """The results of ``method`` of all groups, which begin with what each serves (``Shards.serving``)."""
     loop = asyncio.get_running_loop()
     deadline = loop.time() + _WAIT_S
@@ -59,7 +59,7 @@ class MergedView:
     is_kept = False  # so later pages are of later revisions
 
     def __init__(
-        self, groups: Callable[[], Mapping[str, Group]], revision: int, start: bytes, end: bytes | None
+        self, groups: Callable[[], Mapping[str, GroupApi]], revision: int, start: bytes, end: bytes | None
     ) -> None:
         """``revision``: of this node's group."""
         self.revision = revision

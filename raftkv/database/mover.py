@@ -17,7 +17,7 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, NamedTuple
 
-from raftkv.database.groups import Group, GroupState
+from raftkv.database.groups import GroupApi, GroupState
 from raftkv.errors import RaftkvError, WrongStep
 from raftkv.kv.copying import Piece
 from raftkv.kv.owners import Owner, Send, Table, confirmation, next_action, start
@@ -32,6 +32,7 @@ _FEW_CHANGES = 200
 _CALL_S = 5.0
 _LOOK_S = 0.05  # for a change of the table
 _LOOKS = 20  # then the other groups are asked, too
+_Groups = Mapping[str, GroupApi]
 
 
 class _Seen(NamedTuple):
@@ -52,7 +53,7 @@ class _Copy:
 class Mover:
     def __init__(
         self,
-        groups: Callable[[], Mapping[str, Group]],
+        groups: Callable[[], _Groups],
         read_table: Callable[[], Table | None],
         change_table: Callable[[Callable[[Table], Table], float], Awaitable[object]],
     ) -> None:
@@ -109,7 +110,7 @@ class Mover:
             return await _Lot(self._copies, groups, states, owners).advance(partial(self._save, table))
         return await self._tidy(table, states)
 
-    async def _look(self, groups: Mapping[str, Group]) -> dict[str, _Seen]:
+    async def _look(self, groups: _Groups) -> dict[str, _Seen]:
         """What the groups have; those that don't answer are left out."""
         deadline = _deadline()
         found = await asyncio.gather(
@@ -125,7 +126,7 @@ class Mover:
                 states[name] = _Seen(known, shards)
         return states
 
-    async def _publish(self, table: Table, groups: Mapping[str, Group], states: Mapping[str, _Seen]) -> None:
+    async def _publish(self, table: Table, groups: _Groups, states: Mapping[str, _Seen]) -> None:
         """Give the other groups the current table and accounts."""
         deadline = _deadline()
         others = [(name, state) for name, (state, _) in states.items() if name != table.home]
@@ -210,7 +211,7 @@ class Mover:
                         changed[shard] = after
         return changed
 
-    async def _confirm(self, table: Table, groups: Mapping[str, Group], states: Mapping[str, _Seen]) -> bool:
+    async def _confirm(self, table: Table, groups: _Groups, states: Mapping[str, _Seen]) -> bool:
         """Tell restored groups what they own."""
         deadline = _deadline()
         for name, (state, shards) in states.items():
@@ -238,7 +239,7 @@ class _Lot:
     def __init__(
         self,
         copies: dict[int, _Copy],
-        groups: Mapping[str, Group],
+        groups: _Groups,
         states: Mapping[str, _Seen],
         owners: Mapping[int, Owner],
     ) -> None:

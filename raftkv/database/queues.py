@@ -65,7 +65,7 @@ _NOTHING = encode_txn([Compare(LOCK, Target.EXISTS, Relation.EQUAL, 1)], [], [])
 
 
 @dataclass(frozen=True, slots=True)
-class Candidate:
+class QueueRequest:
     """A request for a place, with an existing ``lease``, or with a new one of ``ttl_ms``. ``check`` raises an
     error once its client may no longer wait.
     """
@@ -93,7 +93,7 @@ class Queues:
         return places(self._store, queue)
 
     async def acquire(
-        self, queue: Queue, candidate: Candidate, *, wait_ms: float, timeout_ms: float
+        self, queue: Queue, candidate: QueueRequest, *, wait_ms: float, timeout_ms: float
     ) -> Place:
         """The candidate's place once it is the first, after ``wait_ms`` at most. ``timeout_ms`` is for each
         write and each confirmation. A place that its lease or idempotency key has already is returned again.
@@ -169,7 +169,7 @@ class Queues:
 
     # -- without waiting -----------------------------------------------------------------------------------
 
-    async def _try(self, queue: Queue, key: bytes, candidate: Candidate, timeout_ms: float) -> Place:
+    async def _try(self, queue: Queue, key: bytes, candidate: QueueRequest, timeout_ms: float) -> Place:
         """The place at once, or none. The log decides which: one write, and no confirmation."""
         free = Compare(queue.prefix, Target.CREATE_REVISION, Relation.EQUAL, 0, queue.end)
         command = encode_txn([free], [_encode_put(key, candidate)], [encode_get(key)])
@@ -181,7 +181,7 @@ class Queues:
             raise NoSuchLease("it was granted, and its lease has expired since")
         raise held(queue, queued)
 
-    async def _request(self, queue: Queue, candidate: Candidate, command: bytes, timeout_ms: float) -> Any:
+    async def _request(self, queue: Queue, candidate: QueueRequest, command: bytes, timeout_ms: float) -> Any:
         return await self._database.execute(
             command,
             deadline=_after(timeout_ms),
@@ -193,7 +193,7 @@ class Queues:
     # -- waiting -------------------------------------------------------------------------------------------
 
     async def _queue_up(
-        self, queue: Queue, key: bytes, candidate: Candidate, wait_ms: float, timeout_ms: float
+        self, queue: Queue, key: bytes, candidate: QueueRequest, wait_ms: float, timeout_ms: float
     ) -> Place:
         end_s = _after(wait_ms)
         result: PutResult = await self._request(queue, candidate, _encode_put(key, candidate), timeout_ms)
@@ -351,7 +351,7 @@ def _after(delay_ms: float) -> float:
     return asyncio.get_running_loop().time() + delay_ms / 1000
 
 
-def _suffix_of(candidate: Candidate) -> bytes:
+def _suffix_of(candidate: QueueRequest) -> bytes:
     """The last part of the place's key."""
     if candidate.lease:
         return b"%016x" % candidate.lease
@@ -360,7 +360,7 @@ def _suffix_of(candidate: Candidate) -> bytes:
     return b"r" + secrets.token_hex(16).encode()
 
 
-def _encode_put(key: bytes, candidate: Candidate) -> bytes:
+def _encode_put(key: bytes, candidate: QueueRequest) -> bytes:
     return encode_put(key, candidate.value, lease=candidate.lease, ttl_ms=candidate.ttl_ms)
 
 

@@ -47,7 +47,7 @@ class Statistics(NamedTuple):
     watchers: int
 
 
-class Reads:
+class DatabaseReads:
     """The reading side of ``Database``."""
 
     def __init__(self, service: Service, machine: KvMachine, hub: Hub) -> None:

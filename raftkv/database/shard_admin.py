@@ -10,7 +10,7 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from typing import TYPE_CHECKING
 
-from raftkv.database.groups import Group, GroupState, OwnGroup
+from raftkv.database.groups import GroupApi, GroupState, OwnGroup
 from raftkv.database.shard_load import NO_LOAD, Load, total
 from raftkv.errors import BadRequest, ChangeRefused, NotFound, RaftkvError, WrongStep
 from raftkv.kv.commands import Compare, Relation, Target, encode_put, encode_txn
@@ -32,14 +32,14 @@ class ShardAdmin:
     """All methods raise as ``Database.execute``."""
 
     def __init__(
-        self, database: Database, machine: KvMachine, connect: Callable[[Sequence[str], str], Group]
+        self, database: Database, machine: KvMachine, connect: Callable[[Sequence[str], str], GroupApi]
     ) -> None:
         self._database = database
         self._store = machine.store
         self._connect = connect
         self.own = OwnGroup(database, machine)
 
-    def groups(self) -> dict[str, Group]:
+    def groups(self) -> dict[str, GroupApi]:
         """All groups that this node knows."""
         table, shards = self._database.sharding.table, self._database.sharding.shards
         own = "" if shards is None else shards.group

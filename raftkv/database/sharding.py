@@ -23,7 +23,7 @@ from raftkv.kv.ring import shard_of
 from raftkv.kv.shards import Shards, shard_of_range
 
 if TYPE_CHECKING:
-    from raftkv.database.groups import Group
+    from raftkv.database.groups import GroupApi
 
 
 class Answer(NamedTuple):
@@ -48,7 +48,7 @@ class Forwarded(NamedTuple):
 class OtherGroups(Protocol):
     """Connections to the nodes of other groups."""
 
-    def connect(self, urls: Sequence[str], cluster_id: str) -> Group:
+    def connect(self, urls: Sequence[str], cluster_id: str) -> GroupApi:
         """``urls``: of its nodes. ``cluster_id``: the group's, or one that it was restored from; "": any."""
         ...
 
@@ -67,7 +67,7 @@ class Sharding:
     def __init__(self, machine: KvMachine) -> None:
         self._machine = machine
         self._store = machine.store
-        self.groups: Callable[[], Mapping[str, Group]] = dict  # by name; none can be reached
+        self.groups: Callable[[], Mapping[str, GroupApi]] = dict  # by name; none can be reached
         self._row: bytes | None = None  # that ``_table`` was decoded from
         self._table: Table | None = None
         self.load = ShardLoad(machine.store)
@@ -130,7 +130,7 @@ class Sharding:
             return False
         try:
             self.require(shard_of_range(start, end))
-        except rules.CrossShard:
+        except rules.SeveralShards:
             return True
         return False
 
@@ -151,7 +151,7 @@ class Sharding:
             return
         try:
             shard = shards.shard_of(decoded)
-        except rules.CrossShard as error:
+        except rules.SeveralShards as error:
             raise CrossShard(str(error)) from None
         self.require(shard)
         if shard is not None:
@@ -159,7 +159,7 @@ class Sharding:
 
     def _count_batch(self, shards: Shards, commands: Sequence[Any]) -> None:
         """Its commands are for one shard."""
-        with suppress(rules.CrossShard, IndexError):
+        with suppress(rules.SeveralShards, IndexError):
             shard = shards.shard_of(commands[0])
             self.load.requests[shard or 0] += len(commands)
 
@@ -223,5 +223,5 @@ def _one_shard(start: bytes, end: bytes | None) -> int | None:
     """As ``shard_of_range``, but raises the error for clients."""
     try:
         return shard_of_range(start, end)
-    except rules.CrossShard as error:
+    except rules.SeveralShards as error:
         raise CrossShard(str(error)) from None

@@ -20,7 +20,7 @@ from raftkv.database.listing import RangeView
 from raftkv.database.merged import MergedView
 from raftkv.database.needs import needs_of
 from raftkv.database.permissions import Action
-from raftkv.database.queues import Candidate, Queues, held
+from raftkv.database.queues import QueueRequest, Queues, held
 from raftkv.database.reads import LeaseState, Statistics
 from raftkv.database.sessions import Session
 from raftkv.database.shard_admin import ShardAdmin
@@ -239,7 +239,7 @@ class UserQueues(Queues):
         self._session.require_key(READ, queue.name)
         return self._all.queues.places(queue)
 
-    async def acquire(self, queue: Queue, candidate: Candidate, **options: Any) -> Place:
+    async def acquire(self, queue: Queue, candidate: QueueRequest, **options: Any) -> Place:
         self._session.require_key(WRITE, queue.name)
         if candidate.lease:
             _require_lease(self._all, self._session, WRITE, candidate.lease)

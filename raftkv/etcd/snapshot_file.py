@@ -27,7 +27,7 @@ _OTHERS = (b"alarm", b"auth", b"authRoles", b"authUsers", b"cluster", b"members"
 _KeyValue, _Lease = named("mvccpb.KeyValue"), named("mvccpb.StoredLease")
 
 
-class SnapshotFile:
+class EtcdSnapshot:
     """``data``: see ``bolt.Reader``. Everything raises ValueError if the file is damaged."""
 
     def __init__(self, data: Any) -> None:

@@ -175,24 +175,26 @@ class Shards:
                 return self._object(inner, revision, is_stored=True)
         try:
             shard = self.shard_of(command)
-        except CrossShard as error:
+        except SeveralShards as error:
             return Rejected(Reason.CROSS_SHARD, str(error), revision)
         return None if shard is None or self.serving[shard] else self.moved(shard, revision)
 
     def shard_of(self, command: Any) -> int | None:
         """The shard of all that a decoded command touches; None: it isn't about clients' data, or can't be
-        executed. Raises ``CrossShard``.
+        executed. Raises ``SeveralShards``.
         """
         match command:
             case [Opcode.GRANT, 0, int()]:
-                raise CrossShard(
+                raise SeveralShards(
                     "in a sharded store, a lease is for the keys of one shard: name one of them (key=)"
                 )
             case [Opcode.GRANT, 0, int(), bytes(key)]:
                 return shard_of(key)
             case [Opcode.GRANT, int(lease), *_]:
                 if lease < self.first_lease:
-                    raise CrossShard(f"in a sharded store, a lease's id must be at least {self.first_lease}")
+                    raise SeveralShards(
+                        f"in a sharded store, a lease's id must be at least {self.first_lease}"
+                    )
                 return lease % SHARDS
             case [Opcode.KEEP_ALIVE | Opcode.REVOKE, int(lease)]:
                 return self.shard_of_lease(lease)
@@ -203,7 +205,7 @@ class Shards:
                     return None
 
     def shard_of_spans(self, spans: Iterable[Span]) -> int | None:
-        """The shard of all that a command touches; None: no client's data. Raises ``CrossShard``."""
+        """The shard of all that a command touches; None: no client's data. Raises ``SeveralShards``."""
         found: int | None = None
         first = b""
         for span in spans:
@@ -232,13 +234,13 @@ class Shards:
         return Rejected(Reason.MOVED, detail, revision)
 
 
-class CrossShard(Exception):
+class SeveralShards(Exception):
     """A command is about keys of several shards. The message says what to do."""
 
 
-def _cross_shard(one: bytes, other: bytes) -> CrossShard:
+def _cross_shard(one: bytes, other: bytes) -> SeveralShards:
     names = " and ".join(repr(each.decode("utf-8", "backslashreplace"))[:100] for each in (one, other))
-    return CrossShard(
+    return SeveralShards(
         f"{names} are in different shards. Give keys that belong together the same tag, such as "
         "{user:7}/cart and {user:7}/name"
     )
@@ -246,7 +248,7 @@ def _cross_shard(one: bytes, other: bytes) -> CrossShard:
 
 def shard_of_range(start: bytes, end: bytes | None) -> int | None:
     """The shard of all keys from ``start`` to before ``end`` (None: to the last). None: they aren't clients'
-    data. Raises ``CrossShard`` if they may be in several shards.
+    data. Raises ``SeveralShards`` if they may be in several shards.
     """
     governing = governing_keys(start, end)
     if governing is None:

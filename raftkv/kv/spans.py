@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from typing import Any, NamedTuple
 
 from raftkv.kv.commands import Opcode
-from raftkv.kv.etcd.commands import Step
+from raftkv.kv.etcd.commands import EtcdStep
 
 
 class Span(NamedTuple):
@@ -54,15 +54,15 @@ def spans_of(command: Any) -> Iterator[Span]:
 
 def _etcd_spans(operation: Any) -> Iterator[Span]:
     match operation:
-        case [Step.PUT, bytes(key), _, lease, with_previous]:
+        case [EtcdStep.PUT, bytes(key), _, lease, with_previous]:
             yield _key(key, reads=bool(with_previous), writes=True)
             if lease:
                 yield Span(key, key + b"\0", writes=True, lease=lease)
-        case [Step.DELETE, bytes(start), end, with_previous, _]:
+        case [EtcdStep.DELETE, bytes(start), end, with_previous, _]:
             yield Span(start, end, reads=bool(with_previous), writes=True)
-        case [Step.RANGE, bytes(start), end, *_]:
+        case [EtcdStep.RANGE, bytes(start), end, *_]:
             yield Span(start, end, reads=True)
-        case [Step.TXN, list(compares), list(then), list(otherwise)]:
+        case [EtcdStep.TXN, list(compares), list(then), list(otherwise)]:
             yield from spans_of([Opcode.TXN, compares, [], []])
             for each in (*then, *otherwise):
                 yield from _etcd_spans(each)

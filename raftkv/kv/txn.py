@@ -198,7 +198,7 @@ class Txn:
         item = _NO_ITEM if row is None else item_of(row)
         digits = item.value if row is not None else b"0"
         if len(digits) > MAX_DIGITS or not digits.removeprefix(b"-").isdigit():
-            raise TxnFailed(self._rejected(Reason.NOT_A_NUMBER, "the value isn't a decimal number"))
+            raise TxnFailed(self._rejected(Reason.NOT_A_NUMBER, "the stored value isn't an integer"))
         value = int(digits) + by
         if abs(value) > MAX_NUMBER:
             raise TxnFailed(self._rejected(Reason.NUMBER_TOO_LARGE, "the sum is beyond 64 bits"))

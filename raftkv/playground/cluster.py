@@ -13,7 +13,7 @@ from typing import Any, NamedTuple, TypeVar
 
 import aiohttp
 
-from raftkv.playground.load import Load
+from raftkv.playground.load import WriteLoad
 from raftkv.testing.launcher import NodeProcess, kill_all
 from raftkv.testing.relays import Relay, make_relays
 
@@ -29,19 +29,19 @@ class PlaygroundError(Exception):
     """The message is shown to the user."""
 
 
-class Reply(NamedTuple):
+class NodeReply(NamedTuple):
     status: int  # 0: there was none
     body: Any
 
 
-class Cluster:
+class PlaygroundCluster:
     """``port``: of the first node. ``origins``: of the playground's page."""
 
     def __init__(
         self, directory: Path, port: int, origins: Collection[str], http: aiohttp.ClientSession
     ) -> None:
         self.nodes: dict[str, NodeProcess] = {}
-        self.load = Load(http, [])
+        self.load = WriteLoad(http, [])
         self._directory, self._port, self._origins, self._http = directory, port, origins, http
         self._run = ""  # changes with each new cluster
         self._others: list[NodeProcess] = []  # of a second group
@@ -60,7 +60,7 @@ class Cluster:
             algorithm = ("raft", "paxos")[number % 2] if consensus == "mixed" else consensus
             node.options += (f"--consensus={algorithm}", *options)
             node.start()
-        self.load = Load(self._http, [node.url for node in nodes])
+        self.load = WriteLoad(self._http, [node.url for node in nodes])
         leader = await self.leader()
         self._run = token_hex(4)
         return leader
@@ -161,16 +161,16 @@ class Cluster:
     def others(self, *names: str) -> list[str]:
         return [name for name in self.nodes if name not in names]
 
-    async def ask(self, node: str | NodeProcess, method: str, path: str, **body: Any) -> Reply:
+    async def ask(self, node: str | NodeProcess, method: str, path: str, **body: Any) -> NodeReply:
         """``path``: after ``/v1/``. ``body``: ``data`` or ``json``."""
         url = f"{(self.nodes[node] if isinstance(node, str) else node).url}/v1/{path}"
         try:
             async with self._http.request(
                 method, url, headers={"Accept": "application/json"}, **body
             ) as response:
-                return Reply(response.status, await response.json(content_type=None))
+                return NodeReply(response.status, await response.json(content_type=None))
         except (aiohttp.ClientError, TimeoutError):
-            return Reply(0, {"detail": "there was no response"})
+            return NodeReply(0, {"detail": "there was no response"})
 
     async def do(self, node: str, method: str, path: str, **body: Any) -> Any:
         """The body of a request that must succeed."""

@@ -15,7 +15,7 @@ _PAUSE_S = 0.02
 _WRITE_TIMEOUT, _READ_TIMEOUT = aiohttp.ClientTimeout(total=1.5), aiohttp.ClientTimeout(total=3)
 
 
-class Load:
+class WriteLoad:
     def __init__(self, http: aiohttp.ClientSession, urls: Sequence[str]) -> None:
         self.keys: dict[str, set[str]] = {"acknowledged": set(), "failed": set(), "unknown": set()}
         self._http, self._urls = http, urls

@@ -15,7 +15,7 @@ from aiohttp import web
 from aiohttp.typedefs import Handler
 
 from raftkv import dashboard
-from raftkv.playground.cluster import DISK_FAULTS, MAX_NODES, Cluster, PlaygroundError
+from raftkv.playground.cluster import DISK_FAULTS, MAX_NODES, PlaygroundCluster, PlaygroundError
 from raftkv.playground.stories import STORIES, Steps
 from raftkv.sim.compare import ALGORITHMS, SCENARIOS, play
 from raftkv.sim.story import Story, decode_stories, encode_stories
@@ -40,11 +40,13 @@ class Settings(NamedTuple):
 
 
 @asynccontextmanager
-async def running(settings: Settings) -> AsyncIterator[Cluster]:
+async def running(settings: Settings) -> AsyncIterator[PlaygroundCluster]:
     """Within the block, the page is served. Raises ``PlaygroundError`` and ``OSError``."""
     with tempfile.TemporaryDirectory(prefix="raftkv-playground-") as directory:
         async with aiohttp.ClientSession(timeout=aiohttp.ClientTimeout(total=30)) as http:
-            cluster = Cluster(Path(directory, "nodes"), settings.node_ports[0], settings.origins, http)
+            cluster = PlaygroundCluster(
+                Path(directory, "nodes"), settings.node_ports[0], settings.origins, http
+            )
             runner = web.AppRunner(_Server(settings, cluster).application, shutdown_timeout=0.1)
             await runner.setup()
             try:
@@ -57,7 +59,7 @@ async def running(settings: Settings) -> AsyncIterator[Cluster]:
 
 
 class _Server:
-    def __init__(self, settings: Settings, cluster: Cluster) -> None:
+    def __init__(self, settings: Settings, cluster: PlaygroundCluster) -> None:
         self._settings, self._cluster = settings, cluster
         self._one_at_a_time = asyncio.Lock()
         self._story: dict[str, Any] | None = None  # as the page gets it

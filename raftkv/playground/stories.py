@@ -8,28 +8,28 @@ from collections.abc import AsyncGenerator, Callable
 from typing import Any, NamedTuple
 
 from raftkv.kv.ring import shard_of
-from raftkv.playground.cluster import Cluster, PlaygroundError, until
+from raftkv.playground.cluster import PlaygroundCluster, PlaygroundError, until
 
 Steps = AsyncGenerator[str]
-Tell = Callable[[Cluster], Steps]
+Tell = Callable[[PlaygroundCluster], Steps]
 
 
-class Story(NamedTuple):
+class GuidedStory(NamedTuple):
     title: str
     summary: str
     steps: int
     tell: Tell
 
 
-STORIES: dict[str, Story] = {}
+STORIES: dict[str, GuidedStory] = {}
 
 
 def story(title: str, summary: str, *, steps: int) -> Callable[[Tell], None]:
-    return lambda tell: STORIES.update({tell.__name__: Story(title, summary, steps, tell)})
+    return lambda tell: STORIES.update({tell.__name__: GuidedStory(title, summary, steps, tell)})
 
 
 @story("An election", "Kill the leader while clients write, and count what is lost.", steps=5)
-async def election(cluster: Cluster) -> Steps:
+async def election(cluster: PlaygroundCluster) -> Steps:
     old = await cluster.start(3)
     yield f"""These are three processes on your machine. {old} is the leader: it puts all writes in order, and
         sends them to its followers. Each leader has a number of its own, the term."""
@@ -50,7 +50,7 @@ async def election(cluster: Cluster) -> Steps:
 
 
 @story("A split vote", "Several candidates at once, and why timeouts are random.", steps=4)
-async def split_vote(cluster: Cluster) -> Steps:
+async def split_vote(cluster: PlaygroundCluster) -> Steps:
     await cluster.start(3, "raft", "--election-timeout-min-ms=1000", "--election-timeout-max-ms=1020")
     yield """A follower that hears nothing from its leader becomes a candidate. Usually each waits for a
         random time, so one is first. These three nodes all wait for almost exactly a second."""
@@ -71,7 +71,7 @@ async def split_vote(cluster: Cluster) -> Steps:
         600 ms."""
 
 
-async def _try_to_split(cluster: Cluster) -> tuple[str, int] | None:
+async def _try_to_split(cluster: PlaygroundCluster) -> tuple[str, int] | None:
     """The frozen leader, and a term in which both others were candidates. None: one was faster by chance."""
     old = await cluster.leader()
     term = (await cluster.do(old, "GET", "status"))["term"] + 1
@@ -92,7 +92,7 @@ async def _try_to_split(cluster: Cluster) -> tuple[str, int] | None:
 
 
 @story("A minority rejects requests", "The network splits. Only one side may go on.", steps=5)
-async def minority(cluster: Cluster) -> Steps:
+async def minority(cluster: PlaygroundCluster) -> Steps:
     await cluster.start(5)
     await cluster.do("n1", "PUT", "kv/seat", data="free")
     yield """Five nodes store one key: seat = free. Ada and Bob both want that seat. Next, the network splits,
@@ -119,7 +119,7 @@ async def minority(cluster: Cluster) -> Steps:
 
 
 @story("A stale read and a linearizable one", "A node that is cut off can answer fast, or right.", steps=5)
-async def stale_read(cluster: Cluster) -> Steps:
+async def stale_read(cluster: PlaygroundCluster) -> Steps:
     lonely = cluster.others(await cluster.start(3))[0]
     await cluster.do(lonely, "PUT", "kv/price", data="10")
     yield f"""Each of three nodes has a copy of price = 10. What could be wrong with just reading that copy?
@@ -143,7 +143,7 @@ async def stale_read(cluster: Cluster) -> Steps:
 
 
 @story("Why a lock needs a fencing token", "A client that still believes that it holds the lock.", steps=5)
-async def fencing(cluster: Cluster) -> Steps:
+async def fencing(cluster: PlaygroundCluster) -> Steps:
     async def write(holder: dict[str, Any]) -> bool:
         fence = {
             "key": holder["key"],
@@ -177,7 +177,7 @@ async def fencing(cluster: Cluster) -> Steps:
 
 
 @story("Raft and Paxos with a stale hub", "The same broken network. Only one elects a leader.", steps=5)
-async def stale_hub(cluster: Cluster) -> Steps:
+async def stale_hub(cluster: PlaygroundCluster) -> Steps:
     hub = await _with_stale_node(cluster, "raft")
     yield f"""Five nodes use Raft. {hub} is cut off, and the others have committed a write without it. Next,
         all their links break, and only those of {hub} come back."""
@@ -198,7 +198,7 @@ async def stale_hub(cluster: Cluster) -> Steps:
         Under Traces, you can follow each message."""
 
 
-async def _with_stale_node(cluster: Cluster, consensus: str) -> str:
+async def _with_stale_node(cluster: PlaygroundCluster, consensus: str) -> str:
     stale = cluster.others(await cluster.start(5, consensus))[0]
     cluster.cut([stale], cluster.nodes)
     await cluster.do(await cluster.leader(cluster.others(stale)), "PUT", "kv/news", data="committed")
@@ -207,14 +207,14 @@ async def _with_stale_node(cluster: Cluster, consensus: str) -> str:
     return stale
 
 
-async def _make_hub(cluster: Cluster, hub: str) -> None:
+async def _make_hub(cluster: PlaygroundCluster, hub: str) -> None:
     cluster.cut(cluster.nodes, cluster.nodes)
     await _until_leaderless(cluster, *cluster.nodes)
     cluster.reconnect(hub)
 
 
 @story("A shard on the move", "Keys change their group while clients write.", steps=5)
-async def moving_shard(cluster: Cluster) -> Steps:
+async def moving_shard(cluster: PlaygroundCluster) -> Steps:
     async def has_settled() -> bool:
         shards = (await cluster.do("n1", "GET", "shards"))["shards"]
         return not any(each["moves_to"] or each["wanted"] for each in shards)
@@ -254,18 +254,18 @@ def _expect(condition: bool, what: str) -> None:
         raise PlaygroundError(what)
 
 
-async def _value(cluster: Cluster, node: str, key: str) -> str:
+async def _value(cluster: PlaygroundCluster, node: str, key: str) -> str:
     return str((await cluster.do(node, "GET", f"kv/{key}"))["value"])
 
 
-async def _until_leaderless(cluster: Cluster, *names: str) -> None:
+async def _until_leaderless(cluster: PlaygroundCluster, *names: str) -> None:
     async def have_none() -> bool:
         return not any([(await cluster.do(name, "GET", "status"))["leader"] for name in names])
 
     await until(have_none, "the leader to step down")
 
 
-async def _write_for_a_while(cluster: Cluster) -> None:
+async def _write_for_a_while(cluster: PlaygroundCluster) -> None:
     async def has_written() -> bool:
         return len(cluster.load.keys["acknowledged"]) >= 10
 
@@ -273,7 +273,7 @@ async def _write_for_a_while(cluster: Cluster) -> None:
     await until(has_written, "writes")
 
 
-async def _checked(cluster: Cluster) -> str:
+async def _checked(cluster: PlaygroundCluster) -> str:
     await cluster.load.stop()
     is_good, text = await cluster.load.check()
     _expect(is_good, text)

@@ -15,7 +15,7 @@ from typing import Any
 
 from raftkv.consensus.membership import decode_membership
 from raftkv.consensus.messages import ChangeMembersReply
-from raftkv.consensus.node import Node
+from raftkv.consensus.node import ConsensusNode
 from raftkv.consensus.ready import ChangeReply
 from raftkv.consensus.types import Change, ChangeStatus, Entry, Index, NodeId, Term
 from raftkv.errors import ChangeRefused, NoQuorum, Outcome, RaftkvError, TimedOut, TooManyRequests
@@ -49,7 +49,7 @@ class _Request:
 class PendingMembershipChanges:
     """``first_context`` must be larger than any context that this node has used before."""
 
-    def __init__(self, node: Node, first_context: int, *, resend_ms: float) -> None:
+    def __init__(self, node: ConsensusNode, first_context: int, *, resend_ms: float) -> None:
         self._node = node
         self._next_context = first_context
         self._resend_ms = resend_ms

@@ -11,7 +11,7 @@ from collections import deque
 from dataclasses import dataclass
 from math import inf
 
-from raftkv.consensus.node import Node
+from raftkv.consensus.node import ConsensusNode
 from raftkv.consensus.ready import ReadGrant
 from raftkv.consensus.roles import Leader
 from raftkv.consensus.types import Index
@@ -37,7 +37,7 @@ class ReadGroup:
 
 
 class PendingReads:
-    def __init__(self, node: Node, first_id: int, *, by_lease: bool, resend_ms: float) -> None:
+    def __init__(self, node: ConsensusNode, first_id: int, *, by_lease: bool, resend_ms: float) -> None:
         """``first_id``: larger than any of earlier runs, and different for each instance modulo ``KINDS``."""
         self._node = node
         self._by_lease = by_lease

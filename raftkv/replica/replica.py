@@ -17,7 +17,7 @@ from typing import Any
 
 from raftkv.consensus.invariants import InvariantBroken
 from raftkv.consensus.messages import Envelope, InstallSnapshot
-from raftkv.consensus.node import Node
+from raftkv.consensus.node import ConsensusNode
 from raftkv.consensus.ready import Ready
 from raftkv.consensus.types import Change, Entry, EntryKind, Index, Membership, NodeId, SnapshotMeta, Term
 from raftkv.errors import Outcome, RaftkvError
@@ -39,7 +39,7 @@ from raftkv.replica.writes import PendingWrites, Route
 class Replica:
     def __init__(
         self,
-        node: Node,
+        node: ConsensusNode,
         machine: StateMachine,
         *,
         incarnation: int,
@@ -139,7 +139,7 @@ class Replica:
         }
 
     def clock(self, now_ms: float, stalled_ms: float = 0.0) -> None:
-        """See ``Node.clock``."""
+        """See ``ConsensusNode.clock``."""
         self._now_ms = now_ms
         self.node.clock(now_ms, stalled_ms)
 
@@ -164,7 +164,7 @@ class Replica:
         self.node.peer_lost(peer)
 
     def bulk_link_up(self, peer: NodeId) -> None:
-        """See ``Node.bulk_link_up``. Also submits large batches to the leader again."""
+        """See ``ConsensusNode.bulk_link_up``. Also submits large batches to the leader again."""
         self.node.bulk_link_up(peer)
         if peer == self.node.leader:
             self.writes.bulk_link_up(self._now_ms)

@@ -13,7 +13,7 @@ from math import inf
 from typing import Any
 
 from raftkv.consensus.messages import TransferRejected
-from raftkv.consensus.node import Node
+from raftkv.consensus.node import ConsensusNode
 from raftkv.consensus.types import NodeId, Term
 from raftkv.errors import BadRequest, NoQuorum, NoSuccessor, Outcome, RaftkvError, TimedOut
 from raftkv.replica.waiting import Answer
@@ -32,7 +32,7 @@ class _Request:
 
 
 class TransferRequests:
-    def __init__(self, node: Node, context: int) -> None:
+    def __init__(self, node: ConsensusNode, context: int) -> None:
         """Requests are numbered from ``context`` on, which must be unique over all runs of this node."""
         self._node = node
         self._context = context

@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from math import inf
 from typing import Any
 
-from raftkv.consensus.node import Node
+from raftkv.consensus.node import ConsensusNode
 from raftkv.consensus.roles import Leader
 from raftkv.consensus.types import NodeId
 from raftkv.errors import Outcome, RaftkvError, TimedOut
@@ -32,7 +32,7 @@ class PendingWrites:
 
     def __init__(
         self,
-        node: Node,
+        node: ConsensusNode,
         machine: StateMachine,
         *,
         session: str,

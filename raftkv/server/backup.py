@@ -11,7 +11,7 @@ from raftkv.kv.machine import KvMachine
 from raftkv.kv.snapshot import Export
 from raftkv.replica.replica import Replica
 from raftkv.server.throttle import Throttle
-from raftkv.storage.segment import Owner
+from raftkv.storage.segment import FileOwner
 from raftkv.storage.snapshot import SnapshotEncoder
 
 _RETRY_AFTER_MS = 1000
@@ -21,7 +21,7 @@ _SHARE = 0.2  # of the event loop's time, for each backup
 class MachineBackup(Iterator[bytes]):
     """``database.service.Backup`` of the node ``owner``, which had applied the log up to ``meta``."""
 
-    def __init__(self, owner: Owner, meta: SnapshotMeta, export: Export, members: bytes = b"") -> None:
+    def __init__(self, owner: FileOwner, meta: SnapshotMeta, export: Export, members: bytes = b"") -> None:
         self.name = f"raftkv-{owner.cluster_id}-{export.revision}.snap"
         self.revision = export.revision
         self.keys = export.keys
@@ -45,7 +45,7 @@ class MachineBackup(Iterator[bytes]):
         self._pieces.close()
 
 
-def backup_of(owner: Owner, replica: Replica, machine: KvMachine) -> MachineBackup:
+def backup_of(owner: FileOwner, replica: Replica, machine: KvMachine) -> MachineBackup:
     """``machine``, which is ``replica``'s, as it is now. Raises as ``ports.Service.backup``."""
     applied = replica.last_applied
     if not applied:

@@ -55,7 +55,7 @@ class Founder:
 
 
 @dataclass(frozen=True, slots=True)
-class Rejected:
+class FounderRejected:
     """The cluster exists already, and doesn't accept the founder as it is."""
 
     cluster_id: str
@@ -64,7 +64,7 @@ class Rejected:
     is_member: bool  # whether the founder's id belongs to a member that has joined
 
 
-Answer = Founder | NewCluster | Rejected
+Answer = Founder | NewCluster | FounderRejected
 
 
 # -- founders among themselves -----------------------------------------------------------------------------
@@ -145,7 +145,7 @@ def admission(
     client_url: str,
     has_started: bool,
     log: Log,
-) -> NewCluster | Rejected | None:
+) -> NewCluster | FounderRejected | None:
     """What a member answers. ``memberships``: those that may be the committed one, the latest last.
     ``has_started``: whether it has met the founder's directory in this cluster.
 
@@ -158,7 +158,7 @@ def admission(
         if any(_obstacle(founder, each, has_started=has_started) is None for each in memberships):
             return None
         reason, is_member = found
-        return Rejected(cluster_id, reason, client_url, is_member=is_member)
+        return FounderRejected(cluster_id, reason, client_url, is_member=is_member)
     entries: tuple[tuple[EntryKind, bytes], ...] = ()
     if not log.boundary.index and not founder.checksum:
         first = log.slice(Index(1), _MAX_TEXT * 16)
@@ -180,7 +180,7 @@ def _obstacle(founder: Founder, membership: Membership, *, has_started: bool) ->
     return None
 
 
-def advice(rejected: Rejected, founder: Founder, former_ids: Sequence[str] = ()) -> str:
+def advice(rejected: FounderRejected, founder: Founder, former_ids: Sequence[str] = ()) -> str:
     """What the operator of a rejected founder must do. ``former_ids``: the clusters its data comes from."""
     node, url, address = founder.node, rejected.client_url, founder.address
     if rejected.cluster_id in former_ids:
@@ -207,7 +207,11 @@ def advice(rejected: Rejected, founder: Founder, former_ids: Sequence[str] = ())
 # -- as bytes ----------------------------------------------------------------------------------------------
 
 
-_KINDS: dict[type, str] = {Founder: "founder", NewCluster: "beginning", Rejected: "rejected"}  # never change
+_KINDS: dict[type, str] = {
+    Founder: "founder",
+    NewCluster: "beginning",
+    FounderRejected: "rejected",
+}  # never change
 
 
 def encode_answer(answer: Answer) -> bytes:
@@ -243,8 +247,8 @@ def _founder(
     return Founder(check_name(node), check_name(directory), check_address(address), known, text, level)
 
 
-def _rejected(*, cluster_id: str, reason: str, client_url: str, is_member: bool) -> Rejected:
-    return Rejected(check_name(cluster_id), _text(reason), _text(client_url), bool(is_member))
+def _rejected(*, cluster_id: str, reason: str, client_url: str, is_member: bool) -> FounderRejected:
+    return FounderRejected(check_name(cluster_id), _text(reason), _text(client_url), bool(is_member))
 
 
 def _beginning(*, cluster_id: str, contacts: dict[str, str], entries: list[list[Any]]) -> NewCluster:

@@ -102,7 +102,7 @@ class Driver:
         return ticket
 
     def avoid_leadership(self, source: str, reason: str | None) -> None:
-        """See ``Node.avoid_leadership``. Cheap enough to repeat."""
+        """See ``ConsensusNode.avoid_leadership``. Cheap enough to repeat."""
         self._replica.node.avoid_leadership(source, reason)
 
     def staleness_ms(self) -> float | None:

@@ -13,7 +13,7 @@ from raftkv.errors import StartError
 from raftkv.logs import get_logger
 from raftkv.server.creation import (
     Founder,
-    Rejected,
+    FounderRejected,
     advice,
     creator_of,
     decode_answer,
@@ -127,7 +127,7 @@ class Founders:
         answers = await asyncio.gather(*(self._ask_one(node, question) for node in self._addresses))
         heard: dict[NodeId, Founder | str] = {}
         for node, answer in zip(self._addresses, answers, strict=True):
-            if isinstance(answer, Rejected):
+            if isinstance(answer, FounderRejected):
                 raise StartError(advice(answer, self._own, self._former_ids), EXIT_DAMAGED)
             if isinstance(answer, NewCluster):
                 if node != creator_of(self._own) or self._may_take(answer):
@@ -145,7 +145,7 @@ class Founders:
         self.waiting_for = waiting_for
         return None
 
-    async def _ask_one(self, node: NodeId, question: bytes) -> Founder | NewCluster | Rejected | str:
+    async def _ask_one(self, node: NodeId, question: bytes) -> Founder | NewCluster | FounderRejected | str:
         """The answer of ``node``, or why there is none."""
         try:
             return decode_answer(await self._ask(self._addresses[node], question))

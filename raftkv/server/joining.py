@@ -25,7 +25,7 @@ from raftkv.server.founders import Founders
 from raftkv.storage.files import Files
 from raftkv.storage.founding import NewCluster, begin_log, has_empty_log, open_identity
 from raftkv.storage.identity import NodeIdentity, random_id, write_identity
-from raftkv.storage.segment import Owner
+from raftkv.storage.segment import FileOwner
 
 logger = get_logger(__name__)
 
@@ -142,7 +142,7 @@ def read_cluster(raw: bytes) -> tuple[str, dict[NodeId, str]]:
     try:
         cluster_id, members = document["cluster_id"], document["members"]
         found: Mapping[NodeId, str] = {NodeId(each["node"]): each["peer_address"] for each in members}
-        Owner(cluster_id, NodeId("any"))
+        FileOwner(cluster_id, NodeId("any"))
         for node, address in found.items():
             Address.parse(address, f"the address of {node}")
     except (KeyError, TypeError, AttributeError, StartError) as error:

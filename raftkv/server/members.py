@@ -16,10 +16,10 @@ from collections.abc import Callable, Mapping
 from typing import Any
 
 from raftkv.consensus.membership import decode_membership
-from raftkv.consensus.node import Node
+from raftkv.consensus.node import ConsensusNode
 from raftkv.consensus.ready import Ready
 from raftkv.consensus.roles import Leader
-from raftkv.consensus.types import EntryKind, Index, Membership, NodeId, Register, Run
+from raftkv.consensus.types import EntryKind, Index, Membership, NodeId, RegisterRun, Run
 from raftkv.errors import RaftkvError
 from raftkv.logs import get_logger
 from raftkv.ports import PeerView
@@ -35,7 +35,7 @@ _REGISTER_PAUSE_S = 1.0
 _HEALTHY_MS = 2_000.0  # the maximum age of a status report; they are sent four times a second
 
 
-class Members:
+class MemberTracker:
     def __init__(self, core: NodeCore, on_removed: Callable[[], None]) -> None:
         """``on_removed`` is called once, when this node was removed and must stop."""
         self._core = core
@@ -136,7 +136,7 @@ class Members:
         if listed is None or address is None or (listed, membership.run(node.node_id)) == (address, run):
             return
         if node.leader is not None and (self._registering is None or self._registering.done()):
-            self._registering = asyncio.create_task(self._register(Register(node.node_id, address, run)))
+            self._registering = asyncio.create_task(self._register(RegisterRun(node.node_id, address, run)))
 
     def _maybe_warn(self) -> None:
         """Log once that the members reject this node because its id belongs to another one."""
@@ -149,7 +149,7 @@ class Members:
                 run=f"raftkv member remove {me}; raftkv member add {me} {self._peer_address}",
             )
 
-    async def _register(self, change: Register) -> None:
+    async def _register(self, change: RegisterRun) -> None:
         deadline = asyncio.get_running_loop().time() + _REGISTER_TIMEOUT_S
         try:
             await self._driver.change_members(change, force=False, deadline=deadline)
@@ -203,7 +203,7 @@ class Members:
         }
 
 
-def _ever_member(node: Node) -> bool:
+def _ever_member(node: ConsensusNode) -> bool:
     """Whether this node was a member in any membership of its log or snapshot."""
     me = node.node_id
     if any(me in membership.members for membership in node.possible_memberships):

@@ -19,7 +19,7 @@ from raftkv.client.endpoints import Endpoints
 from raftkv.client.errors import Unreachable
 from raftkv.client.requests import Request
 from raftkv.client.tls import TlsSettings
-from raftkv.database.groups import Group
+from raftkv.database.groups import GroupApi
 from raftkv.database.sharding import Answer, Forwarded
 from raftkv.errors import NoQuorum, Outcome, TimedOut
 
@@ -39,7 +39,7 @@ class HttpGroups:
         self._connections = Connections(tls)
         self._groups: dict[tuple[str, ...], _HttpGroup] = {}
 
-    def connect(self, urls: Sequence[str], cluster_id: str) -> Group:
+    def connect(self, urls: Sequence[str], cluster_id: str) -> GroupApi:
         known = self._groups.get((cluster_id, *urls))
         if known is None:
             caller = Caller(
@@ -80,7 +80,7 @@ class HttpGroups:
 
 
 class _HttpGroup:
-    """``database.groups.Group``."""
+    """``database.groups.GroupApi``."""
 
     def __init__(self, caller: Caller) -> None:
         self.caller = caller

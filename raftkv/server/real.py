@@ -9,7 +9,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from random import Random
 
-from raftkv.api import AuditLog, Limits, RestServer
+from raftkv.api import ApiLimits, AuditLog, RestServer
 from raftkv.client.tls import TlsSettings
 from raftkv.config import EXIT_CONFIG, Address, Config
 from raftkv.database import Database
@@ -138,8 +138,8 @@ class RestFrontEnd:
             await self._audit.close()
 
 
-def limits_of(config: Config) -> Limits:
-    return Limits(
+def limits_of(config: Config) -> ApiLimits:
+    return ApiLimits(
         max_key_bytes=config.max_key_bytes,
         max_value_bytes=config.max_value_bytes,
         max_request_bytes=config.max_request_bytes,

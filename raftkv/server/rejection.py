@@ -12,7 +12,7 @@ import asyncio
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
-from raftkv.consensus.node import Node
+from raftkv.consensus.node import ConsensusNode
 from raftkv.consensus.quorum import majority
 from raftkv.consensus.roles import Leader
 from raftkv.consensus.types import NodeId, Run
@@ -29,7 +29,7 @@ logger = get_logger(__name__)
 _OMITTED_S = 3.0  # without a leader; if it had been added again, the leader would contact it
 
 
-def committed_members(node: Node) -> dict[str, Any]:
+def committed_members(node: ConsensusNode) -> dict[str, Any]:
     """The part of the status report from which members that were down learn of removals and replacements.
 
     NB: it only has the data directories of *voters*. A voter knows of its own addition, so it doesn't vote
@@ -43,7 +43,7 @@ def committed_members(node: Node) -> dict[str, Any]:
     return {"members_index": since, "members": list(membership.members), "directories": directories}
 
 
-def replaced_members(node: Node, peers: Sequence[PeerView]) -> dict[NodeId, Run]:
+def replaced_members(node: ConsensusNode, peers: Sequence[PeerView]) -> dict[NodeId, Run]:
     """The members that have another data directory in a later committed membership than in this node's.
 
     Without this, a member that was down would reject them forever, and one of them may be the leader.
@@ -146,7 +146,7 @@ def _members_index(status: Mapping[str, Any]) -> int:
     return index if type(index) is int else -1
 
 
-def _omits(status: Mapping[str, Any], node: Node) -> bool:
+def _omits(status: Mapping[str, Any], node: ConsensusNode) -> bool:
     """Whether a peer's report has a committed membership without this node, from after its addition.
 
     NB: the end of this node's log doesn't matter. It may have the removal without knowing that it is

@@ -26,7 +26,7 @@ from raftkv.server.driver import Driver
 from raftkv.server.environment import Environment, FrontEnd, Intervals, NodeCore, Peers
 from raftkv.server.exposure import warn_if_exposed
 from raftkv.server.housekeeping import Housekeeping
-from raftkv.server.members import Members
+from raftkv.server.members import MemberTracker
 from raftkv.server.rejection import RejectionMonitor
 from raftkv.server.revisions import RevisionWaiters
 from raftkv.server.service import NodeService
@@ -132,7 +132,7 @@ class NodeRuntime:
         store = core.machine.store
         self._rejection = RejectionMonitor(core, self._on_fatal, self._on_removed)
         self._revisions = RevisionWaiters(lambda: store.revision)
-        self._members = Members(core, self._on_removed)
+        self._members = MemberTracker(core, self._on_removed)
         self._hub = Hub(store, asyncio.get_running_loop().call_soon)
         self._snapshots = SnapshotJobs(core, begin, self._environment)
         self._space_worker = self._environment.worker("raftkv-disk-space")
@@ -181,7 +181,9 @@ class NodeRuntime:
             await front_end.open()
             on_open()
             url = self._config.client_url
-            logger.info("Node started", url=url, peers=str(self._config.peer_listen), dashboard=f"{url}/ui")
+            logger.info(
+                "Node started", url=url, peer_listen=str(self._config.peer_listen), dashboard=f"{url}/ui"
+            )
             if self._config.is_hidden:
                 logger.warning(
                     "Clients on other machines can't use the advertised URL: set --advertise",
@@ -287,6 +289,8 @@ class NodeRuntime:
     async def _transfer_leadership(self) -> None:
         """If this node is the leader, try to transfer leadership for up to an election timeout."""
         loop, node_id = asyncio.get_running_loop(), self._config.node_id
+        if self._replica.node.membership.members == (node_id,):
+            return
         deadline = loop.time() + self._config.timing.election_timeout_min_ms / 1000
         while self.service.leader == node_id and loop.time() < deadline:
             try:

@@ -12,7 +12,7 @@ from raftkv.errors import Outcome, TimedOut
 from raftkv.server.backup import MachineBackup, backup_of
 from raftkv.server.environment import NodeCore
 from raftkv.server.housekeeping import Housekeeping, own_report
-from raftkv.server.members import Members
+from raftkv.server.members import MemberTracker
 from raftkv.server.observer import role_name
 from raftkv.server.rejection import RejectionMonitor, committed_members
 from raftkv.server.revisions import RevisionWaiters
@@ -28,7 +28,7 @@ class NodeService:
         self,
         core: NodeCore,
         *,
-        members: Members,
+        members: MemberTracker,
         rejection: RejectionMonitor,
         snapshots: SnapshotJobs,
         housekeeping: Housekeeping,

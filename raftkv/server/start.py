@@ -12,7 +12,7 @@ from raftkv.config import Config
 from raftkv.consensus.election import RaftElection
 from raftkv.consensus.log import Log
 from raftkv.consensus.membership import Configurations, decode_membership
-from raftkv.consensus.node import Node
+from raftkv.consensus.node import ConsensusNode
 from raftkv.consensus.paxos import PaxosElection
 from raftkv.consensus.types import (
     NO_MEMBERS,
@@ -105,9 +105,9 @@ def read(
     )
 
 
-def make_node(config: Config, begin: Start, environment: Environment, limits: Limits) -> Node:
+def make_node(config: Config, begin: Start, environment: Environment, limits: Limits) -> ConsensusNode:
     """The consensus node that continues from ``begin``."""
-    return Node(
+    return ConsensusNode(
         config.node_id,
         begin.membership,
         uniform=environment.random.uniform,

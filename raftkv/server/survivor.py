@@ -17,15 +17,15 @@ from raftkv.kv.machine import KvMachine
 from raftkv.server.start import restore_machine
 from raftkv.storage.files import Files
 from raftkv.storage.identity import IDENTITY_NAME, read_identity
-from raftkv.storage.recovery import GroupState, recover
-from raftkv.storage.segment import EXIT_DAMAGED, Owner
+from raftkv.storage.recovery import RecoveredLog, recover
+from raftkv.storage.segment import EXIT_DAMAGED, FileOwner
 from raftkv.storage.snapshot_files import SnapshotFiles
 from raftkv.storage.start import choose_snapshot
 
 
 @dataclass(frozen=True, slots=True)
 class Survivor:
-    owner: Owner
+    owner: FileOwner
     cluster_ids: tuple[str, ...]  # of its cluster, and of those that its data came from
     machine: KvMachine  # with every entry applied
     last: SnapshotMeta  # the last entry
@@ -59,7 +59,7 @@ def read_survivor(files: Files, directory: Path) -> Survivor:
     return Survivor(owner, cluster_ids, machine, applied, current_term)
 
 
-def _after(log: GroupState, applied: SnapshotMeta) -> Sequence[Entry]:
+def _after(log: RecoveredLog, applied: SnapshotMeta) -> Sequence[Entry]:
     """The entries after the snapshot, as a start would use them: none if the log lacks its last entry."""
     if log.summary.term_at(applied.index) != applied.term:
         return ()

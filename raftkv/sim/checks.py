@@ -19,7 +19,7 @@ from raftkv.consensus.invariants import (
     check_leader_completeness,
 )
 from raftkv.consensus.membership import decode_membership
-from raftkv.consensus.node import Node
+from raftkv.consensus.node import ConsensusNode
 from raftkv.consensus.quorum import majority
 from raftkv.consensus.ready import Ready
 from raftkv.consensus.roles import Leader, Transfer
@@ -143,7 +143,7 @@ class Checks:
         for half in self._halves:
             check_durability(last, [self._disks[voter].log_up_to(last) for voter in half])
 
-    def turn_ended(self, node: Node, ready: Ready) -> None:
+    def turn_ended(self, node: ConsensusNode, ready: Ready) -> None:
         if ready.membership is not None and isinstance(node.role, Leader):
             self._check_new_learners(node, node.role)
         name = node.node_id
@@ -168,14 +168,14 @@ class Checks:
         for entry in ready.committed:
             self._check_committed(entry, f"state machine safety: {name} applies")
 
-    def _check_new_learners(self, node: Node, leader: Leader) -> None:
+    def _check_new_learners(self, node: ConsensusNode, leader: Leader) -> None:
         """A member just added has what the leader counts for it, even if a removed one had its id."""
         before = self._memberships.get(node.node_id, node.membership).members
         for name in (each.node for each in node.membership.learners if each.node not in before):
             if name in leader.progress and leader.progress[name].match_index > len(self._disks[name].entries):
                 raise InvariantBroken(f"identity: {node.node_id} counts entries that the new {name} lacks")
 
-    def _elected(self, node: Node, leader: Leader) -> None:
+    def _elected(self, node: ConsensusNode, leader: Leader) -> None:
         name, term = node.node_id, node.current_term
         self._world.probes["leader replaced"] += bool(self._leaders)
         self._leaders[term] = name
@@ -189,7 +189,7 @@ class Checks:
         check_leader_completeness(node.log, earlier)
         self.on_election(name)
 
-    def _check_transfer(self, node: Node, ready: Ready) -> None:
+    def _check_transfer(self, node: ConsensusNode, ready: Ready) -> None:
         """Thesis 3.10: during a transfer, nothing is appended. The target must have the whole log on disk."""
         name, last_index = node.node_id, node.log.last_index
         transfer = node.role.transfer if isinstance(node.role, Leader) else None
@@ -217,7 +217,7 @@ class Checks:
         if self._leaders.get(term) != leader:
             raise InvariantBroken(f"transfer: {leader} was never the leader of term {term}")
 
-    def _check_log_matching(self, node: Node, entries: Sequence[Entry]) -> None:
+    def _check_log_matching(self, node: ConsensusNode, entries: Sequence[Entry]) -> None:
         before = node.log.term_at(Index(entries[0].index - 1)) or 0
         for entry in entries:
             known = self._entries.setdefault((entry.index, entry.term), (entry, before))
@@ -230,7 +230,7 @@ class Checks:
         if known is not entry and known != entry:
             raise InvariantBroken(f"{what} {entry}, but {known} was committed")
 
-    def _commit_moved(self, node: Node) -> None:
+    def _commit_moved(self, node: ConsensusNode) -> None:
         name, after = node.node_id, node.commit_index
         before = self._commits.get(name, Index(0))
         if after == before:
@@ -313,7 +313,7 @@ def check_transfer_target(timeout_now: messages.Envelope, last: SnapshotMeta, di
 
 
 def check_changes(
-    node: Node, entries: Sequence[Entry], committed: int, forced: Container[NodeId] = ()
+    node: ConsensusNode, entries: Sequence[Entry], committed: int, forced: Container[NodeId] = ()
 ) -> None:
     """``entries`` are new in the node's log. ``committed`` is the highest commit index of any node.
     ``forced`` nodes may vote before a start of theirs is registered.

@@ -59,7 +59,7 @@ class ClientRequest:
         return f"c{self.client} #{self.number} {kind} {self.key.decode()}"
 
 
-class Clients:
+class SimClients:
     """Each client has one request at a time."""
 
     def __init__(self, sim: Simulation) -> None:

@@ -9,7 +9,7 @@ from typing import Any
 
 import msgpack
 
-from raftkv.database.groups import Group, unpack_call
+from raftkv.database.groups import GroupApi, unpack_call
 from raftkv.database.sharding import Answer, Forwarded
 from raftkv.errors import NoQuorum, RaftkvError
 from raftkv.sim.loop import settle
@@ -77,7 +77,7 @@ class SimOtherGroups:
         self._network = network
         self._server = server
 
-    def connect(self, urls: Sequence[str], cluster_id: str) -> Group:
+    def connect(self, urls: Sequence[str], cluster_id: str) -> GroupApi:
         return _Link(self._network, self._server, urls)
 
     async def send(self, url: str, request: Forwarded, deadline: float) -> Answer:
@@ -88,7 +88,7 @@ class SimOtherGroups:
 
 
 class _Link:
-    """``database.groups.Group``. As real clients do, it repeats calls at other nodes."""
+    """``database.groups.GroupApi``. As real clients do, it repeats calls at other nodes."""
 
     def __init__(self, network: GroupNetwork, server: SimServer, urls: Sequence[str]) -> None:
         self._network = network

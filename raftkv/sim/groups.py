@@ -117,7 +117,7 @@ class SharedReference(Reference):
 
 class SimGroup(Simulation):
     def __init__(
-        self, store: Store, number: int, seed: int, only: frozenset[int] | None, consensus: str
+        self, store: SimStore, number: int, seed: int, only: frozenset[int] | None, consensus: str
     ) -> None:
         self._store = store
         self.name = f"g{number}"  # the first one is the home cluster
@@ -154,7 +154,7 @@ class SimGroup(Simulation):
         return SimOtherGroups(self._store.network, server)
 
 
-class Store:
+class SimStore:
     """A simulated store."""
 
     def __init__(
@@ -330,4 +330,4 @@ def play_groups(
     seed: int, only: frozenset[int] | None = None, consensus: str = "raft", *, groups: int
 ) -> Report:
     """As ``run.play``, for a store with several groups."""
-    return report(Store(seed, groups, only, consensus))
+    return report(SimStore(seed, groups, only, consensus))

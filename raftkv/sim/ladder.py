@@ -18,7 +18,7 @@ from rich.console import Console
 from rich.table import Table
 from rich.text import Text
 
-from raftkv.sim.story import LogView, Step, Story
+from raftkv.sim.story import LogView, Story, StoryStep
 
 TIME = 5  # characters, at least
 LADDER = 30  # if it shows logs
@@ -102,7 +102,7 @@ class Ladder:
             line.append(" " * (self._gap - len(terms)))
         return line
 
-    def _arrows(self, step: Step) -> Text:
+    def _arrows(self, step: StoryStep) -> Text:
         drawn = [" "] * len(self._head)
         for node, column in self._columns.items():
             drawn[column] = LINES.get(self._states.get(node, ""), "│")
@@ -125,7 +125,7 @@ class Ladder:
         return line
 
 
-def _words(step: Step) -> Text:
+def _words(step: StoryStep) -> Text:
     if not step.others:
         return Text(step.text, style="bold")
     if step.message and None in step.others.values():

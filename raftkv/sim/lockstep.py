@@ -1,4 +1,5 @@
-"""A small cluster in lockstep, to watch the protocol: real ``Node``s, time in steps of a millisecond.
+"""A small cluster in lockstep, to watch the protocol: real ``ConsensusNode``s, time in steps of a
+millisecond.
 
 A message takes one millisecond, and so does a write to a disk. Only the election timeouts are random, and
 they are the same in every run.
@@ -11,7 +12,7 @@ from itertools import combinations
 from math import ceil
 from random import Random
 
-from raftkv.consensus import Envelope, Node, Ready
+from raftkv.consensus import ConsensusNode, Envelope, Ready
 from raftkv.consensus.core import Core
 from raftkv.consensus.election import Election
 from raftkv.consensus.types import Membership, NodeId
@@ -24,13 +25,15 @@ class LockstepCluster:
     def __init__(self, size: int, election: Callable[[Core], Election]) -> None:
         names = [NodeId(f"n{number}") for number in range(1, size + 1)]
         self._nodes = {
-            name: Node(name, Membership.of(*names), uniform=Random(name).uniform, now_ms=0, election=election)
+            name: ConsensusNode(
+                name, Membership.of(*names), uniform=Random(name).uniform, now_ms=0, election=election
+            )
             for name in names
         }
         self._links = {frozenset(pair) for pair in combinations(names, 2)}
         self._now_ms = 0
         self._sent: list[Envelope] = []  # in this millisecond
-        self._writing: list[tuple[Node, Ready]] = []
+        self._writing: list[tuple[ConsensusNode, Ready]] = []
         self.begin_recording()
 
     def begin_recording(self) -> None:

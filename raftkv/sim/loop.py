@@ -4,7 +4,7 @@ Any asyncio code works on it, except for the loop's own I/O (sockets, signals): 
 locks, timeouts and executors. Time passes only from event to event, so hours take seconds, and a program does
 the same each time.
 
-- Loops share a ``Timeline``, and each has its own clock, which may be fast or slow.
+- Loops share a ``Scheduler``, and each has its own clock, which may be fast or slow.
 - A pass of the loop takes ``PASS_MS``, so that time passes even for a program that only yields.
 - ``pause`` and ``resume`` correspond to SIGSTOP and SIGCONT, and ``kill`` to SIGKILL: nothing that was
   scheduled happens any more, and coroutines are closed where they wait.
@@ -27,7 +27,7 @@ Callback = Callable[..., object]
 ExceptionHandler = Callable[[asyncio.AbstractEventLoop, dict[str, Any]], object]
 
 
-class Timeline(Protocol):
+class Scheduler(Protocol):
     """Virtual time in milliseconds, and scheduled events."""
 
     now_ms: float
@@ -63,7 +63,7 @@ def _nothing() -> None:
 
 
 def new_loop(
-    timeline: Timeline, *, rate: float = 1.0, name: str = "", waited_s: Callable[[], float] = lambda: 0.0
+    timeline: Scheduler, *, rate: float = 1.0, name: str = "", waited_s: Callable[[], float] = lambda: 0.0
 ) -> VirtualLoop:
     """A loop whose clock runs ``rate`` times as fast as virtual time, from 0. ``waited_s`` returns how long
     all calls in executors would have waited for the disk: they take the difference.
@@ -76,7 +76,7 @@ class VirtualLoop(asyncio.AbstractEventLoop):
 
     task_class: type[asyncio.Task[Any]] = asyncio.Task
 
-    def __init__(self, timeline: Timeline, rate: float, name: str, waited_s: Callable[[], float]) -> None:
+    def __init__(self, timeline: Scheduler, rate: float, name: str, waited_s: Callable[[], float]) -> None:
         self.name = name
         self.after_callback: Callable[[], None] | None = None
         self._waited_s = waited_s

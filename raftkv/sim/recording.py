@@ -9,14 +9,14 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
-from raftkv.consensus import Envelope, Node, messages
+from raftkv.consensus import ConsensusNode, Envelope, messages
 from raftkv.consensus.quorum import majority
 from raftkv.consensus.roles import Leader
 from raftkv.consensus.types import Entry, Index, NodeId
-from raftkv.sim.story import LogView, State, Step, Story
+from raftkv.sim.story import LogView, State, Story, StoryStep
 from raftkv.transport.wire.codec import encode_envelopes
 
-Nodes = Mapping[NodeId, Node]
+Nodes = Mapping[NodeId, ConsensusNode]
 
 
 @dataclass(slots=True)
@@ -47,12 +47,12 @@ class Recorder:
         self._recording.end_ms = self._now_ms - self._began_ms
         return self._recording
 
-    def event(self, node: Node, what: str, nodes: Nodes) -> None:
+    def event(self, node: ConsensusNode, what: str, nodes: Nodes) -> None:
         """``what`` is a sentence without its subject, ``node``."""
         self._leader = leader_of(nodes)
         name, at_ms = node.node_id, self._now_ms - self._began_ms
         state: State = "" if name in nodes else "down"
-        self._add(Step(at_ms, name, f"{name} {what}", logs_of(nodes), state=state))
+        self._add(StoryStep(at_ms, name, f"{name} {what}", logs_of(nodes), state=state))
 
     def passed(self, now_ms: int, nodes: Nodes, sent: Sequence[Envelope]) -> None:
         """It is ``now_ms``. The nodes have ``sent`` these messages since the last call."""
@@ -75,19 +75,19 @@ class Recorder:
             self._committed = self._leader.commit_index
             self.event(self._leader, f"commits entry {self._committed}: a majority has it on disk.", nodes)
 
-    def _add(self, step: Step) -> None:
+    def _add(self, step: StoryStep) -> None:
         if any(_content(step) == _content(earlier) for earlier in self._recording.steps):
             self._recording.omitted_steps += 1
         else:
             self._recording.steps.append(step)
 
 
-def _content(step: Step) -> tuple[object, ...]:
+def _content(step: StoryStep) -> tuple[object, ...]:
     """Equal for steps that only differ in their time, or their node if it has the same log."""
     return step.text, step.message, list(step.others.values()), step.logs.get(step.node)
 
 
-def leader_of(nodes: Nodes) -> Node | None:
+def leader_of(nodes: Nodes) -> ConsensusNode | None:
     return next((node for node in nodes.values() if isinstance(node.role, Leader)), None)
 
 
@@ -102,7 +102,7 @@ def logs_of(nodes: Nodes) -> dict[str, LogView]:
     }
 
 
-def _steps(at_ms: int, nodes: Nodes, sent: Sequence[Envelope]) -> list[Step]:
+def _steps(at_ms: int, nodes: Nodes, sent: Sequence[Envelope]) -> list[StoryStep]:
     """The steps of all messages that were sent at one moment."""
     groups: dict[tuple[NodeId, type], list[Envelope]] = {}
     for envelope in sent:
@@ -120,7 +120,7 @@ def _steps(at_ms: int, nodes: Nodes, sent: Sequence[Envelope]) -> list[Step]:
             voters = len(nodes[node].membership.voters)
             votes = 1 + sum(reply is True for reply in others.values())  # it votes for itself
             texts[f"{votes} of {voters} votes: {'a' if votes >= majority(voters) else 'no'} majority."] = None
-        steps.append(Step(at_ms, node, " ".join(texts), logs_of(nodes), kind.__name__, others))
+        steps.append(StoryStep(at_ms, node, " ".join(texts), logs_of(nodes), kind.__name__, others))
     return steps
 
 

@@ -20,7 +20,7 @@ from raftkv.database.sharding import OtherGroups
 from raftkv.server.environment import FrontEnd
 from raftkv.sim.checked_node import CheckedNode
 from raftkv.sim.checks import Checks
-from raftkv.sim.clients import ClientRequest, Clients, WatchClient
+from raftkv.sim.clients import ClientRequest, SimClients, WatchClient
 from raftkv.sim.durable import DurableState
 from raftkv.sim.environment import SimFrontEnd
 from raftkv.sim.faults import Faults
@@ -87,7 +87,7 @@ class Simulation:
             deliver=lambda receiver, frame: self.servers[receiver].receive(frame),
             on_peer_lost=lambda told, lost: self.servers[told].peer_lost(lost),
         )
-        self.clients = Clients(self)
+        self.clients = SimClients(self)
         self.servers = {name: SimServer(name, self, disks[name]) for name in names}
         self.faults = Faults(self)
         if not self.plan.latest_start_ms:

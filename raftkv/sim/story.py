@@ -27,7 +27,7 @@ class LogView:
 
 
 @dataclass(frozen=True, slots=True)
-class Step:
+class StoryStep:
     """A request of ``node`` to ``others`` (None), or their replies: accepted (True) or rejected (False).
     Without ``others``, it is an event of ``node``; "": of none in particular.
     """
@@ -45,7 +45,7 @@ class Step:
 class Story:
     title: str = ""
     lanes: list[str] = field(default_factory=list)  # nodes, processes and services, from left to right
-    steps: list[Step] = field(default_factory=list)
+    steps: list[StoryStep] = field(default_factory=list)
     first_logs: Mapping[str, LogView] = field(default_factory=dict)
     last_logs: Mapping[str, LogView] = field(default_factory=dict)
     omitted_steps: int = 0  # that repeat others
@@ -88,10 +88,10 @@ def _story(fields: Any) -> Story:
     )
 
 
-def _step(fields: Any) -> Step:
+def _step(fields: Any) -> StoryStep:
     texts: dict[str, Any] = {name: _typed(fields[name], str) for name in ("node", "text", "message", "state")}
     others = _typed(fields["others"], dict)
-    return Step(_typed(fields["at_ms"], int), logs=_logs(fields["logs"]), others=others, **texts)
+    return StoryStep(_typed(fields["at_ms"], int), logs=_logs(fields["logs"]), others=others, **texts)
 
 
 def _logs(logs: Any) -> dict[str, LogView]:

@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING
 
 from raftkv.consensus.invariants import InvariantBroken
 from raftkv.consensus.messages import Envelope, Heartbeat, RequestVoteReply
-from raftkv.consensus.node import Node
+from raftkv.consensus.node import ConsensusNode
 from raftkv.consensus.roles import Candidate, Leader
 from raftkv.consensus.types import Index, NodeId, Term
 
@@ -58,7 +58,7 @@ class TimeChecks:
         self._heard.pop(name, None)
         self._leaders.pop(name, None)
 
-    def received(self, node: Node, envelope: Envelope) -> None:
+    def received(self, node: ConsensusNode, envelope: Envelope) -> None:
         """Must be called before ``node`` handles the message."""
         match envelope.message:
             case Heartbeat(time_ms=time_ms) if envelope.term >= node.current_term:
@@ -95,7 +95,7 @@ class TimeChecks:
         if has_committed or (now.confirmed_ms > before.confirmed_ms and before.commit == before.last):
             self._leaders[node.node_id] = now
 
-    def _check_beginning(self, node: Node, role: Leader, time_ms: int) -> None:
+    def _check_beginning(self, node: ConsensusNode, role: Leader, time_ms: int) -> None:
         last = node.log.meta_at(Index(role.term_start - 1))
         name, term = node.node_id, node.current_term
         heard = self._heard.get(name, _NEVER), self._heard_by_voters.get((name, term), _NEVER)
@@ -103,7 +103,7 @@ class TimeChecks:
         if time_ms < latest_ms:
             raise InvariantBroken(f"cluster time: {name} begins at {time_ms} ms, before {latest_ms} ms")
 
-    def _check_gain(self, node: Node, ahead_ms: float) -> None:
+    def _check_gain(self, node: ConsensusNode, ahead_ms: float) -> None:
         """``node`` has committed something. NB: a leader that was replaced may learn of a commit late."""
         if node.current_term < self._term:
             return

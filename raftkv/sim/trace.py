@@ -12,7 +12,7 @@ from hashlib import blake2b
 from typing import Any
 
 from raftkv.consensus import messages
-from raftkv.sim.story import Step
+from raftkv.sim.story import StoryStep
 
 KEPT_LINES = 2_000
 
@@ -81,10 +81,12 @@ _CONTENTS: dict[type, Callable[[Any], str]] = {
 }
 
 
-def step_of(envelope: messages.Envelope, at_ms: float) -> Step:
+def step_of(envelope: messages.Envelope, at_ms: float) -> StoryStep:
     kind = type(envelope.message)
     text = f"{_CONTENTS[kind](envelope.message)} (term {envelope.term})".strip()
-    return Step(round(at_ms), envelope.sender, text, message=kind.__name__, others={envelope.receiver: None})
+    return StoryStep(
+        round(at_ms), envelope.sender, text, message=kind.__name__, others={envelope.receiver: None}
+    )
 
 
 def describe(envelope: messages.Envelope) -> str:

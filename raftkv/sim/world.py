@@ -11,7 +11,7 @@ from collections import Counter
 from collections.abc import Callable
 from random import Random
 
-from raftkv.sim.story import State, Step
+from raftkv.sim.story import State, StoryStep
 from raftkv.sim.trace import Trace
 
 Call = Callable[[], None]
@@ -23,7 +23,7 @@ class World:
         self.now_ms = 0.0
         self.events = 0
         self.trace = Trace()
-        self.steps: list[Step] = []  # of its story
+        self.steps: list[StoryStep] = []  # of its story
         self.has_details = False  # whether they include messages and commits
         self.probes: Counter[str] = Counter()  # how often each rare event occurred (``probes.py``)
         self._failure: BaseException | None = None
@@ -46,7 +46,7 @@ class World:
         """Add an event to the trace and the story. ``what`` is a sentence without its subject, ``who``."""
         text = f"{who} {what}".lstrip()
         self.note(text)
-        self.steps.append(Step(round(self.now_ms), who, text, state=state))
+        self.steps.append(StoryStep(round(self.now_ms), who, text, state=state))
 
     def fail(self, error: BaseException) -> None:
         """End the simulation: ``run`` raises the first ``error``."""

@@ -14,7 +14,7 @@ from raftkv.consensus.types import SnapshotMeta
 from raftkv.errors import StartError
 from raftkv.kv.snapshot import UnknownVersion
 from raftkv.storage.files import Files, ReadFile
-from raftkv.storage.segment import EXIT_DAMAGED, Owner, disk_failed, newer
+from raftkv.storage.segment import EXIT_DAMAGED, FileOwner, disk_failed, newer
 from raftkv.storage.snapshot import DamagedSnapshotError, SnapshotReader
 
 
@@ -30,7 +30,7 @@ class BadBackup(StartError):
 class BackupSummary:
     """The metadata of a complete backup."""
 
-    source: Owner  # the node that it was taken from, and its cluster
+    source: FileOwner  # the node that it was taken from, and its cluster
     cluster_ids: tuple[str, ...]  # that cluster's id, and those of the clusters that its data came from
     meta: SnapshotMeta  # the last entry that it covers
     size_bytes: int

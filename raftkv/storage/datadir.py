@@ -10,7 +10,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from raftkv.errors import StartError
-from raftkv.storage.files import Files, Lock, LockHeldError
+from raftkv.storage.files import FileLock, Files, LockHeldError
 from raftkv.storage.segment import EXIT_UNUSABLE
 
 _NAME = re.compile(r"RESERVE\.\d+")
@@ -63,7 +63,7 @@ class Reserve:
 LOCK_NAME = "LOCK"
 
 
-def lock_data_dir(files: Files, path: Path) -> Lock:
+def lock_data_dir(files: Files, path: Path) -> FileLock:
     """Create ``path`` if it doesn't exist, and lock it. Raises ``StartError`` (73)."""
     try:
         files.make_directory(path)

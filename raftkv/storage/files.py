@@ -58,7 +58,7 @@ class ReadFile(Protocol):
     def close(self) -> None: ...
 
 
-class Lock(Protocol):
+class FileLock(Protocol):
     """A lock that is held until ``release`` or the end of the process."""
 
     def release(self) -> None: ...
@@ -124,7 +124,7 @@ class Files(Protocol):
         """Return when all created, renamed and removed names in ``path`` survive a power failure."""
         ...
 
-    def lock(self, path: Path) -> Lock:
+    def lock(self, path: Path) -> FileLock:
         """Take the exclusive lock on ``path`` without waiting. Raises ``LockHeldError``."""
         ...
 

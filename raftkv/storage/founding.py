@@ -46,7 +46,7 @@ from raftkv.storage.segment import (
     EXIT_CONFIG,
     EXIT_DAMAGED,
     EXIT_UNUSABLE,
-    Owner,
+    FileOwner,
     disk_failed,
     segment_paths,
 )
@@ -143,7 +143,7 @@ def write_starting_data(
             digest.update(chunk)
             yield chunk
 
-    _write_snapshot(SnapshotFiles(files, inner, Owner(_NO_CLUSTER, node_id)), last, hashed())
+    _write_snapshot(SnapshotFiles(files, inner, FileOwner(_NO_CLUSTER, node_id)), last, hashed())
     data = StartingData(digest.hexdigest(), last, cluster_ids)
     identity = NodeIdentity(node_id, random_id(files), starting_data=data)
     write_identity(files, directory, identity)

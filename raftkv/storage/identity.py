@@ -22,7 +22,7 @@ from raftkv.consensus.types import NodeId, Run, SnapshotMeta
 from raftkv.errors import StartError
 from raftkv.storage.datadir import Reserve
 from raftkv.storage.files import Files, is_out_of_space
-from raftkv.storage.segment import EXIT_DAMAGED, EXIT_UNUSABLE, TEMPORARY_SUFFIX, Owner, damaged, newer
+from raftkv.storage.segment import EXIT_DAMAGED, EXIT_UNUSABLE, TEMPORARY_SUFFIX, FileOwner, damaged, newer
 
 IDENTITY_NAME = "IDENTITY"
 _VERSION = 1
@@ -55,9 +55,9 @@ class NodeIdentity:
                 raise ValueError(f"an id is 16 hexadecimal digits, got {each!r}")
 
     @property
-    def owner(self) -> Owner:
+    def owner(self) -> FileOwner:
         """The owner of the files in this directory. Only valid once it belongs to a cluster."""
-        return Owner(self.cluster_id, self.node_id)
+        return FileOwner(self.cluster_id, self.node_id)
 
     @property
     def run(self) -> Run:

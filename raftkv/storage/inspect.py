@@ -26,7 +26,7 @@ from raftkv.storage.record import (
     decode_position,
 )
 from raftkv.storage.recovery import Recovery, scans
-from raftkv.storage.segment import Owner, disk_failed, newer
+from raftkv.storage.segment import FileOwner, disk_failed, newer
 from raftkv.storage.snapshot_files import SnapshotFiles
 from raftkv.storage.start import SnapshotChoice, choose_snapshot
 
@@ -72,7 +72,7 @@ class SnapshotReport:
 class WalReport:
     """The content of the log, up to any damage."""
 
-    owner: Owner | None  # None if there is no segment with a readable header
+    owner: FileOwner | None  # None if there is no segment with a readable header
     incarnation: int
     segments: int  # with an intact header
     batches: int
@@ -141,7 +141,7 @@ def verify(directory: Path, files: Files | None = None) -> WalReport:
     """Read everything like a start. Damage is reported, not raised."""
     files = files or OsFiles()
     recovery = Recovery()
-    owner: Owner | None = None
+    owner: FileOwner | None = None
     choice: SnapshotChoice | None = None
     damage: str | None = None
     try:
@@ -169,7 +169,7 @@ def verify(directory: Path, files: Files | None = None) -> WalReport:
     )
 
 
-def _snapshots(files: Files, directory: Path, owner: Owner | None) -> tuple[SnapshotReport, ...]:
+def _snapshots(files: Files, directory: Path, owner: FileOwner | None) -> tuple[SnapshotReport, ...]:
     found = SnapshotFiles(files, directory, owner)
     try:
         return tuple(_snapshot(found, path) for path in found.paths())

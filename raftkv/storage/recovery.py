@@ -27,7 +27,7 @@ from raftkv.storage.record import (
 )
 from raftkv.storage.scan import SegmentScan
 from raftkv.storage.segment import (
-    Owner,
+    FileOwner,
     check_owner,
     damaged,
     decode_header,
@@ -104,7 +104,7 @@ class LogSummary:
 
 
 @dataclass(slots=True)
-class GroupState:
+class RecoveredLog:
     """The state of a group according to the records read so far."""
 
     hard_state: HardState = NO_HARD_STATE
@@ -156,7 +156,7 @@ class Recovery:
     """What the log contains according to the records read so far."""
 
     incarnation: int = 0  # number of starts of this node so far
-    groups: dict[GroupId, GroupState] = field(default_factory=dict)
+    groups: dict[GroupId, RecoveredLog] = field(default_factory=dict)
     segments: list[SegmentInfo] = field(default_factory=list)  # of all segments, in order
     last: SegmentScan | None = None  # the last segment
     batches: int = 0
@@ -164,16 +164,16 @@ class Recovery:
     total_bytes: int = 0  # all segments, without a torn tail
     begins: bool = False  # in the first batch of a log whose oldest segments were removed
 
-    def group(self, number: int) -> GroupState:
+    def group(self, number: int) -> RecoveredLog:
         group = self.groups.get(GroupId(number))
         if group is None:
-            group = self.groups[GroupId(number)] = GroupState()
+            group = self.groups[GroupId(number)] = RecoveredLog()
         return group
 
     @property
-    def log(self) -> GroupState:
+    def log(self) -> RecoveredLog:
         """The state of group 0. It isn't added to ``groups`` if it has no records."""
-        return self.groups.get(GroupId(0)) or GroupState()
+        return self.groups.get(GroupId(0)) or RecoveredLog()
 
     @property
     def torn_tail(self) -> str:
@@ -271,7 +271,7 @@ class Recovery:
             self.segments[-1].position = position
 
 
-def scans(files: Files, directory: Path, owner: Owner | None) -> Iterator[SegmentScan]:
+def scans(files: Files, directory: Path, owner: FileOwner | None) -> Iterator[SegmentScan]:
     """A scan for each segment. Read each to its end before requesting the next. ``owner``: None: any."""
     paths = segment_paths(directory, files.names(directory))
     next_batch: int | None = None
@@ -290,7 +290,7 @@ def scans(files: Files, directory: Path, owner: Owner | None) -> Iterator[Segmen
         next_batch = scan.next_batch
 
 
-def recover(files: Files, directory: Path, owner: Owner) -> Recovery:
+def recover(files: Files, directory: Path, owner: FileOwner) -> Recovery:
     """Read all segments. Raises ``StartError``: 65 for damage, 73, 74, or 78 for another node's files."""
     recovery = Recovery()
     collects_garbage = gc.isenabled()

@@ -35,7 +35,7 @@ _NAME = re.compile(r"wal-(\d{10})-(\d{20})\.log")
 
 
 @dataclass(frozen=True, slots=True)
-class Owner:
+class FileOwner:
     """The node and cluster that files belong to."""
 
     cluster_id: str  # 16 lower-case hexadecimal digits
@@ -50,7 +50,7 @@ class Owner:
 
 @dataclass(frozen=True, slots=True)
 class SegmentHeader:
-    owner: Owner
+    owner: FileOwner
     number: int  # consecutive, from 1
     first_index: int  # the index of group 0's next entry when the segment was created
     first_batch: int  # the number of the batch after the header
@@ -75,7 +75,9 @@ def decode_header(data: bytes, path: Path) -> SegmentHeader:
     return header
 
 
-def encode_file_header(layout: struct.Struct, magic: bytes, owner: Owner, numbers: tuple[int, ...]) -> bytes:
+def encode_file_header(
+    layout: struct.Struct, magic: bytes, owner: FileOwner, numbers: tuple[int, ...]
+) -> bytes:
     """``layout``: magic, version, cluster id, ``numbers``, length of the node id, and node id."""
     cluster_id, node_id = bytes.fromhex(owner.cluster_id), owner.node_id.encode()
     fields = layout.pack(magic, FORMAT_VERSION, cluster_id, *numbers, len(node_id), node_id).ljust(
@@ -90,7 +92,7 @@ def decode_file_header(
     data: bytes,
     path: Path,
     error: Callable[[Path, int, str], StartError],
-) -> tuple[Owner, tuple[int, ...]]:
+) -> tuple[FileOwner, tuple[int, ...]]:
     """The inverse. Raises ``error`` for damage, and ``StartError`` (78) for a newer format."""
     if len(data) < HEADER_BYTES:
         raise error(path, len(data), "the file ends within its header")
@@ -104,12 +106,12 @@ def decode_file_header(
     try:
         if length > _MAX_NODE_ID_BYTES:
             raise ValueError(length)
-        return Owner(cluster_id.hex(), NodeId(node_id[:length].decode())), tuple(numbers)
+        return FileOwner(cluster_id.hex(), NodeId(node_id[:length].decode())), tuple(numbers)
     except ValueError:  # bytes that aren't UTF-8, too
         raise error(path, layout.size - _MAX_NODE_ID_BYTES - 1, "the node id is invalid") from None
 
 
-def check_owner(path: Path, found: Owner, wanted: Owner) -> None:
+def check_owner(path: Path, found: FileOwner, wanted: FileOwner) -> None:
     """Raises ``StartError`` (78) if the file belongs to another node or cluster."""
     if found.node_id != wanted.node_id:
         raise StartError(

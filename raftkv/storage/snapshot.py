@@ -33,7 +33,7 @@ from raftkv.storage.segment import (
     CRC_AT,
     EXIT_DAMAGED,
     HEADER_BYTES,
-    Owner,
+    FileOwner,
     check_owner,
     damaged,
     decode_file_header,
@@ -68,7 +68,7 @@ class SnapshotRecordType(IntEnum):
 class SnapshotEncoder:
     """Encodes a snapshot: call ``begin``, then ``chunk`` for each chunk, then ``end``."""
 
-    def __init__(self, owner: Owner, meta: SnapshotMeta) -> None:
+    def __init__(self, owner: FileOwner, meta: SnapshotMeta) -> None:
         self._owner = owner
         self._meta = meta
         self._chain = 0
@@ -119,7 +119,9 @@ def snapshot_name(meta: SnapshotMeta) -> str:
 class SnapshotWriter:
     """Writes a snapshot. After the first failure only ``abort`` can be called."""
 
-    def __init__(self, files: Files, owner: Owner, temporary: Path, meta: SnapshotMeta, extra: bytes) -> None:
+    def __init__(
+        self, files: Files, owner: FileOwner, temporary: Path, meta: SnapshotMeta, extra: bytes
+    ) -> None:
         """``temporary`` is the path until ``finish``. Raises ``StartError`` (73, 74) if the disk fails."""
         self.meta = meta
         self._files = files
@@ -211,7 +213,7 @@ class SnapshotReader:
     """
 
     def __init__(
-        self, file: ReadFile, path: Path, owner: Owner | None = None, *, checks_name: bool = False
+        self, file: ReadFile, path: Path, owner: FileOwner | None = None, *, checks_name: bool = False
     ) -> None:
         """``file`` is closed with the reader, or if this raises. ``owner``: None accepts any.
         ``checks_name``: whether the name of ``path`` must be that of the snapshot.

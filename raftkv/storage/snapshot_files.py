@@ -12,7 +12,7 @@ from pathlib import Path
 from raftkv.consensus.types import SnapshotMeta
 from raftkv.storage.datadir import Reserve
 from raftkv.storage.files import Files, Space
-from raftkv.storage.segment import TEMPORARY_SUFFIX, Owner, disk_failed
+from raftkv.storage.segment import TEMPORARY_SUFFIX, FileOwner, disk_failed
 from raftkv.storage.snapshot import DamagedSnapshotError, SnapshotReader, SnapshotWriter, snapshot_name
 
 SET_ASIDE_SUFFIX = ".damaged"
@@ -25,7 +25,7 @@ _TEMPORARY_NAME = re.compile(rf"{_NAME.pattern}\.\d+{re.escape(TEMPORARY_SUFFIX)
 class SnapshotFiles:
     """All methods raise ``StartError`` (73, 74) if the disk fails. ``owner``: None: any; only for reading."""
 
-    def __init__(self, files: Files, directory: Path, owner: Owner | None) -> None:
+    def __init__(self, files: Files, directory: Path, owner: FileOwner | None) -> None:
         self._files = files
         self._directory = directory
         self._owner = owner

@@ -20,7 +20,7 @@ from raftkv.errors import StartError
 from raftkv.storage.datadir import Reserve
 from raftkv.storage.files import Files, is_out_of_space
 from raftkv.storage.recovery import Recovery, recover
-from raftkv.storage.segment import Owner, damaged
+from raftkv.storage.segment import FileOwner, damaged
 from raftkv.storage.snapshot import DamagedSnapshotError
 from raftkv.storage.snapshot_files import SnapshotFiles
 from raftkv.storage.wal import SEGMENT_BYTES, Wal
@@ -56,7 +56,7 @@ def open_storage(
     On return, everything in the result and the incarnation itself are durable. Raises ``StartError``: 65 for
     damage, 73 or 74 if the disk fails, 78 if the directory belongs to another node.
     """
-    owner = Owner(cluster_id, node_id)
+    owner = FileOwner(cluster_id, node_id)
     recovery = recover(files, directory, owner)
     snapshots = SnapshotFiles(files, directory, owner)
     choice = choose_snapshot(snapshots, recovery)

@@ -36,7 +36,7 @@ from raftkv.storage.segment import (
     EXIT_INVARIANT,
     HEADER_BYTES,
     TEMPORARY_SUFFIX,
-    Owner,
+    FileOwner,
     SegmentHeader,
     disk_failed,
     encode_header,
@@ -54,7 +54,7 @@ class Wal:
     """An open log. Not thread-safe: one thread at a time."""
 
     def __init__(
-        self, files: Files, directory: Path, owner: Owner, segment_bytes: int, recovery: Recovery
+        self, files: Files, directory: Path, owner: FileOwner, segment_bytes: int, recovery: Recovery
     ) -> None:
         self._files = files
         self._directory = directory
@@ -84,12 +84,14 @@ class Wal:
 
         NB: this ignores snapshots. Use ``start`` to open a log that doesn't begin with its first entry.
         """
-        owner = Owner(cluster_id, node_id)
+        owner = FileOwner(cluster_id, node_id)
         recovery = recover(files, directory, owner)
         return Wal.resume(files, directory, owner, recovery, segment_bytes), recovery
 
     @staticmethod
-    def resume(files: Files, directory: Path, owner: Owner, recovery: Recovery, segment_bytes: int) -> Wal:
+    def resume(
+        files: Files, directory: Path, owner: FileOwner, recovery: Recovery, segment_bytes: int
+    ) -> Wal:
         """The second half of ``open``: continue from the result of ``recover``. Raises like ``open``."""
         try:
             share_bytes = files.space(directory).total_bytes // _SEGMENT_SHARE

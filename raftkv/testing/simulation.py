@@ -20,10 +20,10 @@ from rich.console import Console
 from raftkv.durations import Duration, seconds
 from raftkv.sim.ladder import as_text
 from raftkv.sim.programs.calls import observed
-from raftkv.sim.programs.run import Run, Test
+from raftkv.sim.programs.run import ProgramRun, Test
 from raftkv.sim.programs.sandbox import is_users, sandbox
 from raftkv.sim.shrink import fewest_faults
-from raftkv.sim.story import Step, Story, encode_stories
+from raftkv.sim.story import Story, StoryStep, encode_stories
 from raftkv.testing import options
 from raftkv.testing.options import PYTHON, Replay
 from raftkv.verify import write_history
@@ -145,13 +145,13 @@ class _Search:
         failed.__cause__ = cause
         return failed
 
-    def _run(self, seed: int, faults: frozenset[int] | None = None, *, is_shown: bool = False) -> Run:
+    def _run(self, seed: int, faults: frozenset[int] | None = None, *, is_shown: bool = False) -> ProgramRun:
         gc.collect(0)  # NB: before the run exists. What survives isn't looked at again
-        run = Run(seed, self._duration_ms, faults, shows_variables=is_shown)
+        run = ProgramRun(seed, self._duration_ms, faults, shows_variables=is_shown)
         run.play(self._test)
         return run
 
-    def _first_failure(self, seeds: int) -> Run:
+    def _first_failure(self, seeds: int) -> ProgramRun:
         """The last run if none fails."""
         collects = gc.isenabled()
         gc.disable()  # each run frees the one before, without looking at older objects
@@ -165,7 +165,7 @@ class _Search:
             if collects:
                 gc.enable()
 
-    def _reduced(self, found: Run) -> Run:
+    def _reduced(self, found: ProgramRun) -> ProgramRun:
         """The same failure with as few faults as possible."""
 
         def fails_with(faults: frozenset[int]) -> list[int] | None:
@@ -177,15 +177,15 @@ class _Search:
         return self._run(found.seed, frozenset(fewest_faults(_faults(found), fails_with)), is_shown=True)
 
 
-def _kind(run: Run) -> str | None:
+def _kind(run: ProgramRun) -> str | None:
     return None if run.failure is None else run.failure.kind
 
 
-def _faults(run: Run) -> list[int]:
+def _faults(run: ProgramRun) -> list[int]:
     return [fault.number for fault in run.faults.injected]
 
 
-def _report(run: Run, *, is_repeatable: bool) -> SimulationFailed:
+def _report(run: ProgramRun, *, is_repeatable: bool) -> SimulationFailed:
     assert run.failure is not None
     count, replay = len(_faults(run)), Replay(run.seed, frozenset(_faults(run)))
     faults = {0: "without any fault", 1: "with 1 fault"}.get(count, f"with {count} faults")
@@ -211,7 +211,7 @@ def _report(run: Run, *, is_repeatable: bool) -> SimulationFailed:
     return SimulationFailed("\n\n".join(parts), str(replay))
 
 
-def _shortened(run: Run) -> Story:
+def _shortened(run: ProgramRun) -> Story:
     """If the story is long, only its end and what happened around the faults."""
     story = replace(run.story(""), failure="The test fails.")
     steps = story.steps
@@ -226,12 +226,12 @@ def _shortened(run: Run) -> Story:
     for index in sorted(shown):
         gap = steps[following:index]
         omitted = f"… {len(gap)} more steps (record the run to see all)"
-        story.steps += [*([Step(gap[0].at_ms, "", omitted)] if len(gap) > 2 else gap), steps[index]]
+        story.steps += [*([StoryStep(gap[0].at_ms, "", omitted)] if len(gap) > 2 else gap), steps[index]]
         following = index + 1
     return story
 
 
-def _record(run: Run, directory: Path, title: str) -> None:
+def _record(run: ProgramRun, directory: Path, title: str) -> None:
     name, story = re.sub(r"\W+", "-", title).strip("-"), run.story(f"{title}, seed {run.seed}")
     directory.mkdir(parents=True, exist_ok=True)
     (directory / f"{name}.trace.json").write_text(encode_stories([story]), encoding="utf-8")
@@ -239,7 +239,7 @@ def _record(run: Run, directory: Path, title: str) -> None:
     (directory / f"{name}.history.jsonl").write_text(history, encoding="utf-8")
 
 
-def _doubts(run: Run, seeds: int | Replay) -> list[str]:
+def _doubts(run: ProgramRun, seeds: int | Replay) -> list[str]:
     """Why a run that has passed may prove nothing."""
     doubts = [process.doubt for process in run.processes.values() if process.doubt]
     if isinstance(seeds, Replay) and (missed := sorted((seeds.faults or set()) - set(_faults(run)))):

@@ -62,7 +62,7 @@ class BulkLink:
             session = PeerSession()
             try:
                 await self._serve(session, address, greet)
-                logger.info("Bulk connection to peer lost", peer=self._peer)
+                logger.debug("Bulk connection to peer lost", peer=self._peer)
             except (aiohttp.ClientError, OSError, TimeoutError, WireError, ValueError, LinkRejected) as error:
                 logger.info("Bulk connection to peer failed", peer=self._peer, reason=failure_of(error))
             finally:

@@ -16,6 +16,7 @@ import aiohttp
 import builds
 import compare
 import scaling
+import secure
 from harness import DrillError, drill_parser, run_drill, running_cluster, say
 from process_stats import CpuMeter
 from stores import write_keys
@@ -147,8 +148,6 @@ def main(arguments: Sequence[str] | None) -> int:
     if options.before:
         return asyncio.run(builds.run(options))
     if options.secure:
-        import secure  # noqa: PLC0415 - needs cryptography
-
         return asyncio.run(secure.run(options))
     if options.groups:
         return asyncio.run(scaling.run(options))

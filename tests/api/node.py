@@ -15,7 +15,7 @@ from math import ceil, inf
 from pathlib import Path
 from typing import Any, TypeVar
 
-from raftkv.api import AuditLog, Limits, RestServer
+from raftkv.api import ApiLimits, AuditLog, RestServer
 from raftkv.api.budget import ByteBudget
 from raftkv.consensus.types import Change, Index, NodeId, SnapshotMeta, Term
 from raftkv.database import Database
@@ -32,15 +32,15 @@ from raftkv.kv.watch import Hub
 from raftkv.ports import PeerView
 from raftkv.server.backup import MachineBackup
 from raftkv.server.real import client_acceptor
-from raftkv.storage.segment import Owner
+from raftkv.storage.segment import FileOwner
 from raftkv.transport.tls.reloading import Certificates
 
 T = TypeVar("T")
 N1, N2 = NodeId("n1"), NodeId("n2")
-OWNER, BACKED_UP = Owner("0123456789abcdef", N1), SnapshotMeta(Index(7), Term(2), 1234)
+OWNER, BACKED_UP = FileOwner("0123456789abcdef", N1), SnapshotMeta(Index(7), Term(2), 1234)
 DEADLINE_S = 60.0  # for what takes milliseconds
 
-LIMITS = Limits(
+LIMITS = ApiLimits(
     max_key_bytes=64,
     max_value_bytes=4096,
     max_request_bytes=16384,
@@ -211,7 +211,7 @@ class RestNode:
     def __init__(
         self,
         thread: LoopThread,
-        limits: Limits = LIMITS,
+        limits: ApiLimits = LIMITS,
         *,
         cluster_id: str = OWNER.cluster_id,
         root_token: str | None = None,

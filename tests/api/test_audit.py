@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from raftkv.api import audit
-from raftkv.api.audit import AuditLog, Record
+from raftkv.api.audit import AuditLog, AuditRecord
 from tests.api.accounts import PASSWORD, ROOT_TOKEN, basic, bearer, create_accounts
 from tests.api.client import Connection
 from tests.api.node import LoopThread, RestNode
@@ -87,7 +87,7 @@ async def test_strangers_cannot_fill_the_disk(tmp_path: Path, monkeypatch: pytes
     file = tmp_path / "audit.log"
     log = AuditLog(file, "n1")
     for _ in range(1000):
-        log.write(Record("", "GET", "/" + "x" * 30_000), 401)
+        log.write(AuditRecord("", "GET", "/" + "x" * 30_000), 401)
     await log.close()
     assert file.stat().st_size < 60_000
     assert json.loads(file.read_text().splitlines()[-1]) == {"node": "n1", "lost_records": 900}
@@ -105,7 +105,7 @@ async def test_a_log_that_cannot_be_written_delays_nothing(
 
     def write(number: int) -> None:
         for each in range(number):
-            log.write(Record("", "GET", f"/{each}"), 200)
+            log.write(AuditRecord("", "GET", f"/{each}"), 200)
 
     with capture_logs() as lines:
         write(20)

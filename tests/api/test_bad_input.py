@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from raftkv.api import Limits
+from raftkv.api import ApiLimits
 from tests.api.client import Connection, Headers, chunked, request_bytes
 from tests.api.node import LIMITS, LoopThread, RestNode
 
@@ -79,7 +79,7 @@ def test_a_body_of_a_delete_has_the_same_limit(client: Connection) -> None:
 
 
 def test_a_value_may_be_as_large_as_a_request(loop_thread: LoopThread) -> None:
-    node = RestNode(loop_thread, Limits(64, 1000, 1000, 5000, 60_000))
+    node = RestNode(loop_thread, ApiLimits(64, 1000, 1000, 5000, 60_000))
     with Connection(node) as client:
         for headers, body in (([], b"v" * 1000), (CHUNKED, chunked(b"v" * 1000))):
             assert client.request("PUT", "/v1/kv/a", headers, body).status in (200, 201)

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from raftkv.cli.queues import different
-from raftkv.database import Candidate
+from raftkv.database import QueueRequest
 from raftkv.errors import NoQuorum
 from raftkv.kv.places import ELECTION, Queue, places
 from tests.api.node import LoopThread, RestNode
@@ -36,7 +36,9 @@ def queued(node: RestNode) -> int:
 
 def lead(node: RestNode, value: bytes) -> int:
     """Somebody leads, and says ``value``. Its lease."""
-    work = node.service.database.queues.acquire(CRON, Candidate(value, 0, 10**6), wait_ms=0, timeout_ms=1000)
+    work = node.service.database.queues.acquire(
+        CRON, QueueRequest(value, 0, 10**6), wait_ms=0, timeout_ms=1000
+    )
     return node.run(work).lease
 
 

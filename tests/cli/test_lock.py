@@ -15,7 +15,7 @@ import pytest
 from click.testing import CliRunner
 
 from raftkv.cli import main
-from raftkv.database import Candidate
+from raftkv.database import QueueRequest
 from raftkv.errors import NoQuorum
 from raftkv.kv.commands import encode_keep_alive, encode_put, encode_tick
 from raftkv.kv.places import LOCK, Queue, places
@@ -48,7 +48,7 @@ def started(
 
 def hold(node: RestNode) -> int:
     """Somebody else has the lock. Its lease."""
-    work = node.service.database.queues.acquire(JOB, Candidate(ttl_ms=10**6), wait_ms=0, timeout_ms=1000)
+    work = node.service.database.queues.acquire(JOB, QueueRequest(ttl_ms=10**6), wait_ms=0, timeout_ms=1000)
     return node.run(work).lease
 
 

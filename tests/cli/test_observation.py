@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 from rich.console import Console
 
-from raftkv.cli.observation import NodeView, Observer, lag, leader_of
+from raftkv.cli.observation import ClusterObserver, NodeView, lag, leader_of
 from raftkv.cli.status_table import live_view, plain_table, summary
 
 NODES = ("n1", "n2", "n3")
@@ -27,7 +27,7 @@ class Scene:
 
     def __init__(self) -> None:
         self.now_s = 100.0
-        self.observer = Observer(NODES, self.now_s)
+        self.observer = ClusterObserver(NODES, self.now_s)
 
     def see(self, node: str, role: str, term: int, leader: str | None = None, **more: Any) -> None:
         self.observer.answered(node, report(node, role, term, leader, **more), self.now_s)
@@ -177,6 +177,6 @@ def test_the_summary_says_how_many_more_may_be_lost(down: tuple[str, ...], expec
 
 
 def test_strange_reports_are_shown_not_believed() -> None:
-    observer = Observer(["e"], 0.0)
+    observer = ClusterObserver(["e"], 0.0)
     observer.answered("e", {"term": "x", "links": 7, "role": None, "commit_index": None}, 1.0)
     assert plain_table(observer.views, 1.0).splitlines()[1].split()[:3] == ["e", "None", "-"]

@@ -8,9 +8,9 @@ import pytest
 from click.testing import CliRunner
 
 from raftkv.cli import main
-from raftkv.sim.story import Step, Story, encode_stories
+from raftkv.sim.story import Story, StoryStep, encode_stories
 
-STORY = encode_stories([Story("title", ["a"], [Step(1, "a", "a starts")])])
+STORY = encode_stories([Story("title", ["a"], [StoryStep(1, "a", "a starts")])])
 
 
 @pytest.mark.parametrize("command", ["compare killed-leader", "simulate --seeds 1 --from 3"])

@@ -77,7 +77,7 @@ def test_a_batch_tells_of_each_operation(node: RestNode) -> None:
     operations = [{"put": {"key": "text", "value": "x"}}, {"increment": {"key": "text"}}]
     failed = run(node, "batch", "-", stdin=json.dumps({"ops": operations}))
     assert failed.exit_code == 1
-    assert "error: the value isn't a decimal number\n" in failed.stdout
+    assert "error: the stored value isn't an integer\n" in failed.stdout
 
 
 def test_what_is_no_transaction_is_refused_with_its_reason(node: RestNode) -> None:

@@ -146,5 +146,5 @@ def test_what_is_no_operation_is_named() -> None:
             lambda wrong: client.batch([wrong]),
             lambda wrong: client.commit(Txn(then=(wrong,))),
         ):
-            with pytest.raises(TypeError, match=r"operation is Put.*, not \('put', 'k', 'v'\)"):
+            with pytest.raises(TypeError, match=r"operation such as Put.*, got \('put', 'k', 'v'\)"):
                 use(("put", "k", "v"))  # type: ignore[no-untyped-call]

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import pytest
 
-from raftkv.consensus import Envelope, Node
+from raftkv.consensus import ConsensusNode, Envelope
 from raftkv.consensus.messages import (
     AppendEntries,
     AppendEntriesRefusal,
@@ -154,13 +154,13 @@ def test_who_leads_or_stands_does_not_stand_again_for_a_lost_link(role: str) -> 
     assert all(isinstance(each.message, AppendEntries) and each.receiver == "n2" for each in sent)
 
 
-def outsider() -> Node:
+def outsider() -> ConsensusNode:
     """A node that isn't among its own voters."""
     membership = Membership.of("n1", "n2", "n3")
-    return Node(NodeId("n9"), membership, uniform=lambda low, high: low, now_ms=0.0)
+    return ConsensusNode(NodeId("n9"), membership, uniform=lambda low, high: low, now_ms=0.0)
 
 
-def hear(node: Node, message: Message, term: int) -> list[Message]:
+def hear(node: ConsensusNode, message: Message, term: int) -> list[Message]:
     node.step(Envelope(GroupId(0), NodeId("n1"), node.node_id, Term(term), message))
     ready = node.take_ready()
     if ready.write is not None:

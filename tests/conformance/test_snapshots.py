@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import pytest
 
-from raftkv.consensus import Envelope, Log, Node
+from raftkv.consensus import ConsensusNode, Envelope, Log
 from raftkv.consensus.messages import AppendEntries, AppendEntriesReply, InstallSnapshot, Message, PreVote
 from raftkv.consensus.roles import Follower
 from raftkv.consensus.types import (
@@ -31,9 +31,9 @@ EVERYTHING = entries(1, 1, 1, 2, 2, 2)  # what the leader, n2, has; committed up
 
 def follower(
     log: Log, *, term: int = 2, vote: NodeId | None = None, members: Membership | None = None
-) -> Node:
+) -> ConsensusNode:
     """n1, which has applied what its log doesn't have any more."""
-    return Node(
+    return ConsensusNode(
         ME,
         members or Membership.of("n1", "n2", "n3"),
         uniform=lambda low, high: low,
@@ -43,7 +43,7 @@ def follower(
     )
 
 
-def hear(node: Node, message: Message, term: int = 2) -> list[Message]:
+def hear(node: ConsensusNode, message: Message, term: int = 2) -> list[Message]:
     """What leaves because n2 said that, once the disk has written what it led to."""
     node.step(Envelope(GroupId(0), N2, ME, Term(term), message))
     ready = node.take_ready()

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Mapping, Sequence
 
-from raftkv.consensus import Log, Node
+from raftkv.consensus import ConsensusNode, Log
 from raftkv.consensus.invariants import (
     InvariantBroken,
     check_commit_monotonic,
@@ -67,7 +67,7 @@ class Checks:
     def entry_applied(self, entry: Entry) -> None:
         check_state_machine_safety(self.applied, entry)
 
-    def turn_ended(self, node: Node, others: Collection[Node], disks: Disks) -> None:
+    def turn_ended(self, node: ConsensusNode, others: Collection[ConsensusNode], disks: Disks) -> None:
         """Everything that one node's turn can have broken."""
         if isinstance(node.role, Leader):
             check_election_safety(self.leaders, node.node_id, node.current_term)
@@ -93,7 +93,7 @@ class Checks:
             everything = node.log.slice(Index(node.log.boundary.index + 1), 1 << 62)
             check_one_at_a_time(node.node_id, everything, len(self.committed))
 
-    def leases_hold(self, nodes: Collection[Node], left_ms: Mapping[NodeId, float]) -> None:
+    def leases_hold(self, nodes: Collection[ConsensusNode], left_ms: Mapping[NodeId, float]) -> None:
         """Nobody has a lease while a later term has a leader; ``left_ms``: of each node's own, by its clock
         as it is now.
         """
@@ -107,7 +107,7 @@ class Checks:
                         f"{left_ms[node.node_id]} ms, and term {last} has a leader"
                     )
 
-    def _commit_moved(self, node: Node, disks: Disks) -> None:
+    def _commit_moved(self, node: ConsensusNode, disks: Disks) -> None:
         known, after = self._commits.get(node.node_id, Index(0)), node.commit_index
         check_commit_monotonic(node.node_id, known, after)
         if after == known:

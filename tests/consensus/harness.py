@@ -1,5 +1,5 @@
-"""A whole cluster in one thread, for tests of the core: real ``Node``s, time that moves when told to, a
-network of queues and disks of queues, both controlled from outside.
+"""A whole cluster in one thread, for tests of the core: real ``ConsensusNode``s, time that moves when told
+to, a network of queues and disks of queues, both controlled from outside.
 
 Nothing happens by itself but one thing: a disk that isn't ``slow`` completes its writes at the end of the
 turn that queued them. After every turn the checks of ``checks.py`` run over the whole cluster.
@@ -11,7 +11,7 @@ import random
 from collections import deque
 from collections.abc import Callable, Collection, Iterable, Mapping
 
-from raftkv.consensus import Envelope, Log, Node, Ready
+from raftkv.consensus import ConsensusNode, Envelope, Log, Ready
 from raftkv.consensus.election import RaftElection
 from raftkv.consensus.messages import InstallSnapshot
 from raftkv.consensus.paxos import PaxosElection
@@ -96,7 +96,7 @@ class Cluster:
 
     # -- looking -------------------------------------------------------------------------------------------
 
-    def node(self, name: str) -> Node:
+    def node(self, name: str) -> ConsensusNode:
         node = self.servers[name].node
         assert node is not None, f"{name} is down"
         return node
@@ -307,7 +307,7 @@ class Cluster:
         server = self.servers[name]
         server.applied = list(server.disk.snapshot)
         server.disk.log = list(server.disk.entries)
-        server.node = Node(
+        server.node = ConsensusNode(
             server.node_id,
             server.membership,
             uniform=self.uniform(name),

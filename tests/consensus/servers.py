@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 
-from raftkv.consensus import Envelope, Node
+from raftkv.consensus import ConsensusNode, Envelope
 from raftkv.consensus.ready import ChangeReply, ReadGrant
 from raftkv.consensus.types import NO_MEMBERS, Entry, Membership, NodeId
 from tests.consensus.disk import Disk
@@ -24,7 +24,7 @@ class Server:
 
     node_id: NodeId
     disk: Disk
-    node: Node | None = None
+    node: ConsensusNode | None = None
     applied: list[Entry] = field(default_factory=list)
     grants: list[ReadGrant] = field(default_factory=list)
     membership: Membership = NO_MEMBERS  # what its snapshot says, or that it was founded with

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from raftkv.consensus import Envelope, Log, Node, Ready
+from raftkv.consensus import ConsensusNode, Envelope, Log, Ready
 from raftkv.consensus.messages import (
     AppendEntries,
     AppendEntriesReply,
@@ -52,7 +52,7 @@ class Single:
         self.instant_disk = instant_disk
         self.unwritten: list[Ready] = []
         self.applied: list[Entry] = []
-        self.node = Node(
+        self.node = ConsensusNode(
             ME,
             Membership.of(*self.names),
             uniform=lambda low, high: low,

@@ -1,4 +1,6 @@
-"""``Node.up_to_date_ms``: since when a stale read may be out of date. It may be too old, never too young."""
+"""``ConsensusNode.up_to_date_ms``: since when a stale read may be out of date. It may be too old, never too
+young.
+"""
 
 from __future__ import annotations
 

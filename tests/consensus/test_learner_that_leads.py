@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from raftkv.consensus import Envelope, Log, Node
+from raftkv.consensus import ConsensusNode, Envelope, Log
 from raftkv.consensus.membership import encode_membership
 from raftkv.consensus.messages import Message, PreVoteReply, RequestVoteReply
 from raftkv.consensus.roles import Leader
@@ -24,7 +24,7 @@ LEARNING = Membership((NodeId("n1"), NodeId("n2")), learners=(Learner(ME, True, 
 
 def test_it_does_not_count_its_own_rounds_as_a_learner() -> None:
     entry = Entry(Index(1), Term(1), EntryKind.CONFIG, 0, encode_membership(LEARNING))
-    node = Node(
+    node = ConsensusNode(
         ME,
         Membership.of("n1", "n2", "n3"),
         uniform=lambda low, high: low,

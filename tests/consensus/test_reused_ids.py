@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from raftkv.consensus import Log, Node
+from raftkv.consensus import ConsensusNode, Log
 from raftkv.consensus.membership import encode_membership
 from raftkv.consensus.roles import Follower, Leader, PreCandidate
 from raftkv.consensus.types import Entry, EntryKind, HardState, Index, Membership, NodeId, Run, Term
@@ -12,11 +12,11 @@ from raftkv.consensus.types import Entry, EntryKind, HardState, Index, Membershi
 ME, OTHER = NodeId("n1"), NodeId("n2")
 
 
-def after_a_timeout(directory: str, *voters: NodeId) -> Node:
+def after_a_timeout(directory: str, *voters: NodeId) -> ConsensusNode:
     """n1 with this data directory. Its log has a list of ``voters``, all with the directory "old"."""
     runs = tuple((voter, Run("old", 1, "first")) for voter in voters)
     entry = Entry(Index(1), Term(1), EntryKind.CONFIG, 0, encode_membership(Membership(voters, runs=runs)))
-    node = Node(
+    node = ConsensusNode(
         ME,
         Membership(()),
         uniform=lambda low, high: low,

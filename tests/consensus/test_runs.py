@@ -13,7 +13,7 @@ from raftkv.consensus.membership import (
     joint_membership,
 )
 from raftkv.consensus.runs import MAX_RUNS, retained_runs, run_conflict
-from raftkv.consensus.types import AddLearner, Membership, NodeId, Promote, Register, Remove, Run
+from raftkv.consensus.types import AddLearner, Membership, NodeId, Promote, RegisterRun, Remove, Run
 
 N1, N2, N4 = NodeId("n1"), NodeId("n2"), NodeId("n4")
 SEVENTH = Run("disk", 7, "g")
@@ -73,7 +73,7 @@ def test_runs_and_cluster_ids_are_written_with_the_members() -> None:
 
 
 def test_a_start_is_registered_with_its_address() -> None:
-    after = apply_change(MEMBERS, Register(N2, "b:2", Run("disk", 8, "h")))
+    after = apply_change(MEMBERS, RegisterRun(N2, "b:2", Run("disk", 8, "h")))
     assert (after.run(N2), after.address(N2), after.run(N1)) == (Run("disk", 8, "h"), "b:2", MEMBERS.run(N1))
     assert after.cluster_ids == MEMBERS.cluster_ids
 
@@ -81,7 +81,7 @@ def test_a_start_is_registered_with_its_address() -> None:
 @pytest.mark.parametrize("run", [Run("other", 8, "h"), Run("disk", 6, "f"), Run("disk", 7, "x")])
 def test_a_start_that_is_not_the_member_s_is_not_registered(run: Run) -> None:
     with pytest.raises(ChangeRejected, match="n2 can't be registered"):
-        apply_change(MEMBERS, Register(N2, "b:1", run))
+        apply_change(MEMBERS, RegisterRun(N2, "b:1", run))
 
 
 def test_who_is_removed_may_come_back_from_another_directory() -> None:
@@ -89,7 +89,7 @@ def test_who_is_removed_may_come_back_from_another_directory() -> None:
     assert without.run(N2) is None
     assert joint_membership(MEMBERS, without).run(N2) == SEVENTH, "it still votes: its directory still counts"
     again = apply_change(after_joint(joint_membership(MEMBERS, without)), AddLearner(N2, "b:1"))
-    assert apply_change(again, Register(N2, "b:1", Run("new disk", 1, "a"))).run(N2) == Run(
+    assert apply_change(again, RegisterRun(N2, "b:1", Run("new disk", 1, "a"))).run(N2) == Run(
         "new disk", 1, "a"
     )
 

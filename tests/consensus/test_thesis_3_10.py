@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from raftkv.consensus import Envelope, Node
+from raftkv.consensus import ConsensusNode, Envelope
 from raftkv.consensus.messages import (
     AppendEntries,
     AppendEntriesReply,
@@ -297,7 +297,9 @@ def test_timeout_now_of_an_older_term_is_ignored() -> None:
 
 def test_who_is_no_voter_does_not_stand() -> None:
     """TestTransferNonMember: one that isn't a member, or no more, has nothing to win."""
-    node = Node(NodeId("n9"), Membership.of("n1", "n2", "n3"), uniform=lambda low, high: low, now_ms=0.0)
+    node = ConsensusNode(
+        NodeId("n9"), Membership.of("n1", "n2", "n3"), uniform=lambda low, high: low, now_ms=0.0
+    )
     node.step(Envelope(GroupId(0), N2, NodeId("n9"), Term(0), TimeoutNow()))
     assert isinstance(node.role, Follower)
     assert node.current_term == 0

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import assert_never
 
-from raftkv.consensus import Envelope, Node
+from raftkv.consensus import ConsensusNode, Envelope
 from raftkv.consensus.membership import decode_membership
 from raftkv.consensus.messages import (
     AppendEntries,
@@ -135,7 +135,7 @@ def write_text(write: Write) -> str:
     return " ".join(parts)
 
 
-def role_text(node: Node) -> str:
+def role_text(node: ConsensusNode) -> str:
     """``n1@3 leader``, ``n2@3 follower of n1``."""
     match node.role:
         case Leader():
@@ -151,7 +151,7 @@ def role_text(node: Node) -> str:
     return f"{node.node_id}@{node.current_term} {role}"
 
 
-def progress_text(node: Node) -> list[str]:
+def progress_text(node: ConsensusNode) -> list[str]:
     """How a leader sees each follower."""
     assert isinstance(node.role, Leader), f"{node.node_id} doesn't lead"
     return [

@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Sequence
 from typing import Any
 
-from raftkv.database.groups import Group
+from raftkv.database.groups import GroupApi
 from raftkv.database.mover import Mover
 from raftkv.database.shard_admin import HOME, ShardAdmin
 from raftkv.errors import NoQuorum, ShardMoved
@@ -59,7 +59,7 @@ class ShardedStore:
         )
         self.admins[name] = ShardAdmin(service.database, machine, self.connect)
 
-    def connect(self, urls: Sequence[str], cluster_id: str) -> Group:
+    def connect(self, urls: Sequence[str], cluster_id: str) -> GroupApi:
         return Link(self, urls[0])
 
     @property

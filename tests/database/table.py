@@ -8,7 +8,7 @@ import asyncio
 from math import inf
 from typing import Any
 
-from raftkv.database import Candidate, Database
+from raftkv.database import Database, QueueRequest
 from raftkv.database.rejections import REJECTIONS, rejection
 from raftkv.kv.commands import (
     BatchId,
@@ -81,10 +81,10 @@ class Table:
     # -- what the tests ask ----------------------------------------------------------------------------------
 
     def acquire(self, *, wait_ms: float = 1e6, queue: Queue = JOB, **fields: Any) -> asyncio.Task[Place]:
-        candidate = Candidate(**fields)
+        candidate = QueueRequest(**fields)
         return asyncio.create_task(self._acquire(queue, candidate, wait_ms))
 
-    async def _acquire(self, queue: Queue, candidate: Candidate, wait_ms: float) -> Place:
+    async def _acquire(self, queue: Queue, candidate: QueueRequest, wait_ms: float) -> Place:
         return await self.queues.acquire(queue, candidate, wait_ms=wait_ms, timeout_ms=TIMEOUT_MS)
 
     async def release(self, place: Place, queue: Queue = JOB) -> int:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from raftkv.database.groups import Group
+from raftkv.database.groups import GroupApi
 from raftkv.database.merged import MergedView
 from raftkv.kv.places import FIRST_KEY
 from tests.database.sharded import Link, ShardedStore
@@ -19,7 +19,7 @@ async def test_a_node_that_does_not_know_the_groups_yet_waits() -> None:
     await store.call("put", b"key", b"")
     asked = 0
 
-    def groups() -> Mapping[str, Group]:
+    def groups() -> Mapping[str, GroupApi]:
         nonlocal asked
         asked += 1
         return {name: Link(store, name) for name in store.table.groups} if asked > 2 else {}

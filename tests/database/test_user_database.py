@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from raftkv.consensus.types import NodeId, Remove
-from raftkv.database import Candidate, Consistency, Database, Service
+from raftkv.database import Consistency, Database, QueueRequest, Service
 from raftkv.database.batches import BatchPart, apply_batch
 from raftkv.database.permissions import Access, Action, Permission
 from raftkv.database.queues import Queues
@@ -59,7 +59,7 @@ DATABASE: dict[str, Any] = {
     "watch": (b"k", b"l"),
 }
 QUEUES: dict[str, Any] = {
-    "acquire": (JOB, Candidate(ttl_ms=1000), {"wait_ms": 0, "timeout_ms": 1000}),
+    "acquire": (JOB, QueueRequest(ttl_ms=1000), {"wait_ms": 0, "timeout_ms": 1000}),
     "places": (JOB,),
     "proclaim": (JOB, 1, b"", SOON),
     "release": (JOB, {"lease": 1, **SOON}),

@@ -13,7 +13,7 @@ from typing import Any
 
 import aiohttp
 
-from raftkv.consensus import Envelope, Log, Node
+from raftkv.consensus import ConsensusNode, Envelope, Log
 from raftkv.consensus.types import Membership, NodeId, Write
 from raftkv.kv.commands import encode_put
 from raftkv.kv.machine import KvMachine
@@ -38,7 +38,7 @@ class Server:
         self.name = name
         self.fatal: list[BaseException] = []
         self.machine = KvMachine()
-        node = Node(
+        node = ConsensusNode(
             name,
             Membership.of(*VOTERS),
             uniform=Random(name).uniform,

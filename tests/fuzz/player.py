@@ -5,7 +5,7 @@ from __future__ import annotations
 from random import Random
 from typing import Any
 
-from raftkv.consensus import Log, Node
+from raftkv.consensus import ConsensusNode, Log
 from raftkv.consensus import messages as m
 from raftkv.consensus.paxos import PaxosElection
 from raftkv.consensus.roles import Candidate, Leader
@@ -50,7 +50,7 @@ class Player:
         self.commit_index = 0
         self.machine = KvMachine()
         log = Log([entry(1, 1), entry(2, 1), entry(3, 2), entry(4, 3)])
-        node = Node(
+        node = ConsensusNode(
             ME,
             Membership.of(ME, *PEERS),
             uniform=Random(7).uniform,
@@ -62,7 +62,7 @@ class Player:
         self.replica = Replica(node, self.machine, incarnation=5, limits=LIMITS)
 
     @property
-    def node(self) -> Node:
+    def node(self) -> ConsensusNode:
         return self.replica.node
 
     def hear(self, message: m.Message, term: int | None = None, sender: str = "n2") -> None:

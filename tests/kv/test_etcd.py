@@ -9,7 +9,7 @@ import pytest
 
 from raftkv.kv import history
 from raftkv.kv.commands import BatchId, encode_grant, encode_put, encode_tick
-from raftkv.kv.etcd.commands import Step, encode
+from raftkv.kv.etcd.commands import EtcdStep, encode
 from raftkv.kv.etcd.importing import ANY_IMPORT, Part
 from raftkv.kv.etcd.ranges import Query
 from raftkv.kv.founding import founding_chunks
@@ -24,7 +24,7 @@ ODD = [None, True, -1, 0, 1, 2, 1 << 63, -(1 << 63), 1.0, "a", b"", b"a", b"a" *
 
 
 def part(driven: Driven, *content: Any) -> list[Any]:
-    return [Step.IMPORT, 5, driven.machine.etcd.last_import.number + 1, *content]
+    return [EtcdStep.IMPORT, 5, driven.machine.etcd.last_import.number + 1, *content]
 
 
 def change(revision: int, key: bytes, lease: int = 0) -> list[Any]:
@@ -48,17 +48,17 @@ def test_any_command_leaves_a_state_that_can_be_restored(seed: int) -> None:
             random.choice([0, -3, 1 << 62]),
             driven.machine.store.revision,
         )
-        put, delete = [Step.PUT, key, b"v", lease, True], [Step.DELETE, key, None, True, 0]
-        query = [Step.RANGE, *Query(b"a", None, 1, now - 1, 2, 3)]
+        put, delete = [EtcdStep.PUT, key, b"v", lease, True], [EtcdStep.DELETE, key, None, True, 0]
+        query = [EtcdStep.RANGE, *Query(b"a", None, 1, now - 1, 2, 3)]
         parts = [
             [Part.CHANGES, [*change(now + 1, key, lease), now + 1, b"b", None]],
             [Part.LEASES, [lease, 500]],
         ] * 3
         parts += [[Part.COMPACT, now - 1], [Part.BEGIN], [Part.FOLLOW], [Part.FINISH]]
-        operations = [put, delete, [Step.TXN, [[key, None, 2, 1, 0]], [delete, put, query], [query]]]
+        operations = [put, delete, [EtcdStep.TXN, [[key, None, 2, 1, 0]], [delete, put, query], [query]]]
         operations += [
-            [Step.GRANT, lease, 500],
-            [Step.ALARM, 1, 1, True],
+            [EtcdStep.GRANT, lease, 500],
+            [EtcdStep.ALARM, 1, 1, True],
             *[part(driven, *random.choice(parts))] * 5,
         ]
         copy, driven.time_ms = restored(driven.machine), driven.time_ms + 20
@@ -70,12 +70,12 @@ def test_any_command_leaves_a_state_that_can_be_restored(seed: int) -> None:
 def test_older_members_must_understand_it() -> None:
     driven = Driven()
     driven.machine.level = 4
-    assert isinstance(driven.do(encode([Step.START])), Malformed)
+    assert isinstance(driven.do(encode([EtcdStep.START])), Malformed)
 
 
 def test_automatic_lease_ids_skip_those_of_etcd() -> None:
     driven = Driven()
-    driven.do(encode([Step.GRANT, MAX_CHOSEN_ID + 1, 500]))
+    driven.do(encode([EtcdStep.GRANT, MAX_CHOSEN_ID + 1, 500]))
     driven.do(encode_grant(500, MAX_CHOSEN_ID))
     assert driven.do(encode_grant(500)).lease == MAX_CHOSEN_ID + 2
 
@@ -86,7 +86,7 @@ def test_an_import_excludes_writes_of_the_same_batch() -> None:
     applied = driven.machine.apply(0, driven.machine.encode_batch(BatchId("n2", 1, 1, 1), commands))
     assert applied.results[1].reason == Reason.IMPORTING
     assert isinstance(
-        driven.do(encode([Step.IMPORT, ANY_IMPORT, 1, Part.FINISH])), Rejected
+        driven.do(encode([EtcdStep.IMPORT, ANY_IMPORT, 1, Part.FINISH])), Rejected
     )  # it is incomplete
 
 

@@ -11,7 +11,7 @@ from raftkv.consensus.core import Core
 from raftkv.consensus.election import RaftElection
 from raftkv.consensus.membership import Configurations
 from raftkv.consensus.messages import Envelope, PreVote, RequestVote
-from raftkv.consensus.node import Node
+from raftkv.consensus.node import ConsensusNode
 from raftkv.consensus.node_messages import NodeMessages
 from raftkv.consensus.quorum import VoteResult, count_votes, majority_value
 from raftkv.consensus.replication import Progress, Replication
@@ -173,9 +173,9 @@ def learners_stand() -> Patch:
 
 def only_members_are_heard() -> Patch:
     """Candidates that aren't in one's own membership, which may be old, get no votes."""
-    original = Node.step
+    original = ConsensusNode.step
 
-    def step(self: Node, envelope: Envelope) -> None:
+    def step(self: ConsensusNode, envelope: Envelope) -> None:
         is_candidate = isinstance(envelope.message, PreVote | RequestVote)
         if not is_candidate or envelope.sender in self.membership.electorate:
             original(self, envelope)

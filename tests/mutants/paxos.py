@@ -9,7 +9,7 @@ from raftkv.consensus import election as election_module
 from raftkv.consensus import votes
 from raftkv.consensus.election import RaftElection
 from raftkv.consensus.messages import Promise
-from raftkv.consensus.node import Node
+from raftkv.consensus.node import ConsensusNode
 from raftkv.consensus.paxos import PaxosElection
 from raftkv.consensus.quorum import VoteResult, count_votes, joint_result
 from raftkv.consensus.roles import Candidate
@@ -59,12 +59,12 @@ def votes_counted_by_the_old_membership() -> tuple[Patch, ...]:
 
 def marks_of_another_log_counted() -> tuple[Patch, ...]:
     """A leader counts its disk for entries that it wrote as a candidate and has replaced since."""
-    original = Node.persisted
+    original = ConsensusNode.persisted
 
-    def persisted(self: Node, mark: Mark) -> bool:
+    def persisted(self: ConsensusNode, mark: Mark) -> bool:
         return original(self, replace(mark, truncations=self._core.log.truncations))
 
-    return ((Node, "persisted", persisted),)
+    return ((ConsensusNode, "persisted", persisted),)
 
 
 ALL = {

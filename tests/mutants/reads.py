@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from raftkv.consensus.node import Node
+from raftkv.consensus.node import ConsensusNode
 from raftkv.consensus.node_messages import NodeMessages
 from raftkv.consensus.reads import Reads
 from raftkv.consensus.ready import Ready
@@ -42,7 +42,7 @@ def fresh_before_applied() -> Patch:
 def without_stickiness() -> Patch:
     """Who hears its leader, or is bound to it, votes for others all the same."""
 
-    def has_active_leader(self: Node) -> bool:
+    def has_active_leader(self: ConsensusNode) -> bool:
         return False
 
     return NodeMessages, "_has_active_leader", has_active_leader

@@ -9,7 +9,7 @@ from typing import Any
 from raftkv.consensus.core import Core
 from raftkv.consensus.follower import Following
 from raftkv.consensus.messages import AppendEntriesReply, InstallSnapshot
-from raftkv.consensus.node import Node
+from raftkv.consensus.node import ConsensusNode
 from raftkv.consensus.ready import Ready
 from raftkv.consensus.types import Index, NodeId, SnapshotMeta
 from raftkv.kv.commands import Sessions
@@ -101,24 +101,24 @@ class _Nothing:
 
 def applied_ignored() -> Patch:
     """A start applies what the log holds, whatever the snapshot had of it."""
-    original = Node.__init__
+    original = ConsensusNode.__init__
 
-    def init(self: Node, *positional: Any, **named: Any) -> None:
+    def init(self: ConsensusNode, *positional: Any, **named: Any) -> None:
         named["applied"] = None
         original(self, *positional, **named)
 
-    return Node, "__init__", init
+    return ConsensusNode, "__init__", init
 
 
 def compacted_beyond() -> Patch:
     """All that is applied is forgotten, not only what the snapshot covers."""
 
-    original = Node.compact
+    original = ConsensusNode.compact
 
-    def compact(self: Node, index: Index) -> None:
+    def compact(self: ConsensusNode, index: Index) -> None:
         original(self, self._returned_index)
 
-    return Node, "compact", compact
+    return ConsensusNode, "compact", compact
 
 
 def named_too_late() -> Patch:

@@ -25,7 +25,7 @@ from raftkv.consensus.messages import (
     LeaseGrant,
     RequestVoteReply,
 )
-from raftkv.consensus.node import Node
+from raftkv.consensus.node import ConsensusNode
 from raftkv.consensus.node_messages import NodeMessages
 from raftkv.consensus.quorum import VoteResult
 from raftkv.consensus.reads import Reads
@@ -154,9 +154,9 @@ def _vote_twice(self: RaftElection, sender: NodeId, request: Any) -> None:
 
 def _stale_terms_heard() -> Patch:
     """Answers count whatever term they are of."""
-    original = Node.step
+    original = ConsensusNode.step
 
-    def step(self: Node, envelope: Envelope) -> None:
+    def step(self: ConsensusNode, envelope: Envelope) -> None:
         if envelope.term < self._core.current_term and isinstance(envelope.message, ANSWERS):
             self._dispatch(envelope.sender, envelope.message)
         else:
@@ -231,7 +231,7 @@ def _heartbeat_commits_whatever_is_there() -> Patch:
     return Following, "on_heartbeat", on_heartbeat
 
 
-def _no_noop(self: Node) -> None:
+def _no_noop(self: ConsensusNode) -> None:
     role = self._core.role
     assert isinstance(role, Leader)
     self._replication.tick(role)

@@ -6,7 +6,7 @@ from typing import Any
 
 from raftkv.consensus.election import RaftElection
 from raftkv.consensus.messages import Envelope, RequestVote, TimeoutNow
-from raftkv.consensus.node import Node
+from raftkv.consensus.node import ConsensusNode
 from raftkv.consensus.node_messages import NodeMessages
 from raftkv.consensus.replication import Replication
 from raftkv.consensus.roles import Leader
@@ -18,9 +18,9 @@ Patch = tuple[Any, str, Any]
 
 def old_terms_obeyed() -> Patch:
     """TimeoutNow of an older term makes a node stand, too."""
-    original = Node.step
+    original = ConsensusNode.step
 
-    def step(self: Node, envelope: Envelope) -> None:
+    def step(self: ConsensusNode, envelope: Envelope) -> None:
         if isinstance(envelope.message, TimeoutNow) and envelope.term < self.current_term:
             self._election.stand_now()
         original(self, envelope)

@@ -12,7 +12,7 @@ from collections import deque
 from collections.abc import Iterable
 from typing import Any
 
-from raftkv.consensus import Envelope, Log, Node
+from raftkv.consensus import ConsensusNode, Envelope, Log
 from raftkv.consensus.messages import Message
 from raftkv.consensus.roles import Leader
 from raftkv.consensus.types import (
@@ -66,7 +66,7 @@ class Server:
         meta, chunks = self.snapshot
         if chunks:
             feed(self.machine.restorer(), chunks).finish()
-        node = Node(
+        node = ConsensusNode(
             self.name,
             self.membership,
             uniform=self.cluster.random.uniform,

@@ -14,7 +14,7 @@ from raftkv.consensus.types import (
     Move,
     NodeId,
     Promote,
-    Register,
+    RegisterRun,
     Remove,
     Run,
     Term,
@@ -155,7 +155,7 @@ def test_a_new_member_votes_once_its_data_directory_is_registered() -> None:
     request(cluster, leader, AddLearner(N4, "n4:1"))
     cluster.advance(1000)
     assert N4 not in voters(leader)
-    leader.replica.node.change_members(7, Register(N4, "n4:1", Run("another", 1, "first")), force=False)
+    leader.replica.node.change_members(7, RegisterRun(N4, "n4:1", Run("another", 1, "first")), force=False)
     cluster.advance(1000)
     assert N4 in voters(leader)
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from raftkv.consensus import Log, Node
+from raftkv.consensus import ConsensusNode, Log
 from raftkv.consensus.invariants import InvariantBroken
 from raftkv.consensus.messages import Envelope, InstallSnapshot
 from raftkv.consensus.types import GroupId, Index, Membership, NodeId, SnapshotMeta
@@ -115,7 +115,7 @@ def test_a_log_that_keeps_entries_for_slow_followers_is_not_applied_twice() -> N
 
 def test_a_machine_that_the_log_does_not_join_is_refused() -> None:
     with pytest.raises(InvariantBroken, match="isn't adjacent"):
-        Node(
+        ConsensusNode(
             NodeId("n1"),
             Membership.of("n1"),
             uniform=lambda a, b: a,

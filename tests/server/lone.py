@@ -18,7 +18,7 @@ from typing import Any, cast
 
 from raftkv.config import Address, Config, parse_cluster
 from raftkv.consensus.messages import Envelope, Message
-from raftkv.consensus.node import Node
+from raftkv.consensus.node import ConsensusNode
 from raftkv.consensus.ready import Ready
 from raftkv.consensus.types import GroupId, Membership, NodeId, Term
 from raftkv.histograms import NodeHistograms
@@ -87,7 +87,7 @@ class Lone:
         self.sent: list[Message] = []
         self.machine = begin.machine
         self.files = begin.snapshots
-        node = Node(
+        node = ConsensusNode(
             config.node_id,
             begin.membership if begin.membership.members else Membership.of(*config.cluster),
             uniform=Random(1).uniform,

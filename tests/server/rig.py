@@ -10,7 +10,7 @@ from collections import deque
 from collections.abc import Callable, Sequence
 from typing import Any
 
-from raftkv.consensus import Log, Node
+from raftkv.consensus import ConsensusNode, Log
 from raftkv.consensus.messages import (
     AppendEntries,
     AppendEntriesReply,
@@ -50,7 +50,7 @@ class Rig:
         self.fatal: list[BaseException] = []
         self.under_way: deque[tuple[Write, Callable[[], None]]] = deque()
         self.machine = KvMachine()
-        node = Node(
+        node = ConsensusNode(
             N1,
             Membership.of(*voters),
             uniform=lambda least, _: least,

@@ -8,7 +8,7 @@ from raftkv.consensus.log import Log
 from raftkv.consensus.types import Entry, EntryKind, Index, Membership, NodeId, Run, Term
 from raftkv.server.creation import (
     Founder,
-    Rejected,
+    FounderRejected,
     admission,
     advice,
     decode_answer,
@@ -33,7 +33,7 @@ def asked(
     *,
     committed: Membership | None = None,
     has_started: bool = False,
-) -> NewCluster | Rejected | None:
+) -> NewCluster | FounderRejected | None:
     log = Log(
         [Entry(Index(1), Term(1), EntryKind.NOOP, 0, b""), Entry(Index(2), Term(2), EntryKind.NOOP, 0, b"")]
     )
@@ -54,7 +54,7 @@ def test_a_listed_directory_is_let_in_until_it_has_started() -> None:
         MEMBERS.voters, addresses=MEMBERS.addresses, runs=((NodeId("n2"), Run("d2", 3, "y")),)
     )
     for rejected in (asked(FOUNDER, started), asked(FOUNDER, has_started=True)):
-        assert isinstance(rejected, Rejected)
+        assert isinstance(rejected, FounderRejected)
         assert "has started in it before" in rejected.reason
 
 
@@ -76,7 +76,7 @@ def test_a_listed_directory_is_let_in_until_it_has_started() -> None:
 )
 def test_who_is_not_let_in_is_told_the_commands(founder: Founder, commands: list[str]) -> None:
     rejected = asked(founder)
-    assert isinstance(rejected, Rejected)
+    assert isinstance(rejected, FounderRejected)
     text = advice(rejected, founder)
     assert all(command in text for command in commands)
 
@@ -84,7 +84,7 @@ def test_who_is_not_let_in_is_told_the_commands(founder: Founder, commands: list
 def test_a_member_that_was_added_again_is_told_to_join() -> None:
     added = Membership(MEMBERS.voters, addresses=MEMBERS.addresses, runs=((NodeId("n1"), Run("d1", 4, "x")),))
     rejected = asked(FOUNDER, added)
-    assert isinstance(rejected, Rejected)
+    assert isinstance(rejected, FounderRejected)
     text = advice(rejected, FOUNDER)
     assert "n2 was added to it later. To let it join, start this node with --join http://n1" in text
     assert "member replace" not in text
@@ -94,13 +94,13 @@ def test_only_committed_memberships_reject() -> None:
     """A removal that isn't committed yet may be undone, and the founder would have stopped."""
     removed = Membership((NodeId("n1"),), addresses=MEMBERS.addresses[:1], runs=MEMBERS.runs[:1])
     assert asked(FOUNDER, removed, committed=MEMBERS) is None
-    assert isinstance(asked(FOUNDER, removed), Rejected)
+    assert isinstance(asked(FOUNDER, removed), FounderRejected)
 
 
 def test_a_restored_founder_is_told_to_stop_the_old_cluster() -> None:
     restored = Founder(NodeId("n2"), "d9", "b:2", (NodeId("n1"), NodeId("n2")), "sha", 2)
     rejected = asked(restored)
-    assert isinstance(rejected, Rejected)
+    assert isinstance(rejected, FounderRejected)
     text = advice(rejected, restored, former_ids=("c",))
     assert "a backup of cluster c, which is still running at http://n1" in text
     assert "Stop all nodes of that cluster" in text

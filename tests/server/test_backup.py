@@ -18,10 +18,10 @@ from raftkv.server import backup as backup_module
 from raftkv.server.backup import MachineBackup, backup_of
 from raftkv.server.throttle import Throttle
 from raftkv.storage.backup import BackupSummary, check_backup
-from raftkv.storage.segment import Owner
+from raftkv.storage.segment import FileOwner
 from tests.server.lone import Lone, lone
 
-OWNER = Owner("0123456789abcdef", NodeId("n1"))
+OWNER = FileOwner("0123456789abcdef", NodeId("n1"))
 
 
 def backup(node: Lone) -> MachineBackup:

@@ -180,7 +180,7 @@ def test_a_node_logs_to_the_programs_logging_and_prints_nothing_by_itself(tmp_pa
     )
     assert done.stderr == ""
     lines = done.stdout.splitlines()
-    fields = f"url=http://{listen} peers={peer} dashboard=http://{listen}/ui"
+    fields = f"url=http://{listen} peer_listen={peer} dashboard=http://{listen}/ui"
     assert f"INFO raftkv.server.runtime: Node started {fields}" in lines
     # A busy disk may be worth a warning.
     assert all(line.startswith(("INFO raftkv.", "WARNING raftkv.")) for line in lines)

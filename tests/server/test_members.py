@@ -20,14 +20,14 @@ from raftkv.consensus.types import (
     Learner,
     Membership,
     NodeId,
-    Register,
+    RegisterRun,
     Run,
     Term,
     Timing,
 )
 from raftkv.errors import ChangeRefused
 from raftkv.ports import PeerView
-from raftkv.server.members import Members
+from raftkv.server.members import MemberTracker
 from raftkv.server.rejection import committed_members
 from raftkv.storage.identity import NodeIdentity
 from raftkv.transport.hello import CloseCode
@@ -48,7 +48,7 @@ def listed(*nodes: NodeId) -> dict[NodeId, str]:
 
 
 class Process:
-    """n1's ``Members`` among fakes that remember what they were told."""
+    """n1's ``MemberTracker`` among fakes that remember what they were told."""
 
     def __init__(
         self,
@@ -84,7 +84,7 @@ class Process:
             driver=self,
             network=self,
         )
-        self.members = Members(core, self._on_removed)
+        self.members = MemberTracker(core, self._on_removed)
 
     def set_peers(self, peers: Mapping[NodeId, str], own_address: str, runs: Mapping[NodeId, Run]) -> None:
         self.linked.append((dict(peers), own_address))
@@ -240,7 +240,7 @@ async def test_each_start_is_registered_with_where_it_is() -> None:
     process.move_error = ChangeRefused("another membership change is in progress")
     with capture_logs() as lines:
         await process.look_for(4)
-    assert process.asked[0] == Register(N1, "new:1", RUN)
+    assert process.asked[0] == RegisterRun(N1, "new:1", RUN)
     assert 3 <= len(process.asked) <= 4
     assert len(lines) == 1, "said once"
     process.move_error = None
@@ -259,7 +259,7 @@ async def test_one_that_does_not_say_where_it_is_stays_where_it_is_listed() -> N
     process.members.start()
     process.members.check()
     await settle()
-    assert process.asked == [Register(N1, "a:1", RUN)]
+    assert process.asked == [RegisterRun(N1, "a:1", RUN)]
     await process.members.stop()
 
 

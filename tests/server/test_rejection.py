@@ -9,7 +9,7 @@ import pytest
 
 from raftkv.consensus.log import Log
 from raftkv.consensus.membership import encode_membership
-from raftkv.consensus.node import Node
+from raftkv.consensus.node import ConsensusNode
 from raftkv.consensus.replication import Progress
 from raftkv.consensus.roles import Follower, Leader
 from raftkv.consensus.types import Entry, EntryKind, HardState, Index, Membership, NodeId, Run, Term
@@ -24,7 +24,7 @@ WRONG_DATA = (CloseCode.WRONG_DATA, "older copy")
 
 
 class Process:
-    def __init__(self, *voters: str, node: Node | None = None) -> None:
+    def __init__(self, *voters: str, node: ConsensusNode | None = None) -> None:
         runs = tuple((NodeId(voter), Run(f"disk of {voter}", 1, "x")) for voter in sorted(voters))
         membership = Membership(Membership.of(*voters).voters, runs=runs)
         self.node: Any = node or SimpleNamespace(
@@ -120,7 +120,9 @@ async def test_a_removal_is_noticed_whatever_the_log_ends_with(
         for index, membership in enumerate(memberships, start=1)
     ]
     state = HardState(Term(1), None)
-    node = Node(N1, WITHOUT, uniform=min, now_ms=0, hard_state=state, log=Log(entries), directory="own")
+    node = ConsensusNode(
+        N1, WITHOUT, uniform=min, now_ms=0, hard_state=state, log=Log(entries), directory="own"
+    )
     process = Process("n1", node=node)
     process.statuses[N2] = {"members_index": 2, "members": ["n2", "n3"]}
     await process.look_for(10)

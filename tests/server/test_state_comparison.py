@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from raftkv.consensus import Node
+from raftkv.consensus import ConsensusNode
 from raftkv.consensus.types import Membership, NodeId
 from raftkv.errors import StartError
 from raftkv.kv import history
@@ -25,7 +25,7 @@ class Compared:
     def __init__(self, *voters: str) -> None:
         self.machine = KvMachine()
         self.stops: list[StartError] = []
-        node = Node(N1, Membership.of(*voters), uniform=lambda least, _: least, now_ms=0.0)
+        node = ConsensusNode(N1, Membership.of(*voters), uniform=lambda least, _: least, now_ms=0.0)
         self.node = node
         core: Any = SimpleNamespace(replica=SimpleNamespace(node=node), machine=self.machine)
         self.comparing = StateComparison(core, self.stops.append)

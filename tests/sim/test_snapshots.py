@@ -27,7 +27,7 @@ from raftkv.sim.network import Network
 from raftkv.sim.plan import NetworkPlan
 from raftkv.sim.reference import Reference
 from raftkv.sim.world import World
-from raftkv.storage.segment import Owner
+from raftkv.storage.segment import FileOwner
 from raftkv.storage.snapshot import DamagedSnapshotError, snapshot_name
 from raftkv.storage.snapshot_files import SnapshotFiles
 
@@ -181,7 +181,7 @@ def with_a_flipped_bit(seed: int) -> tuple[SimFiles, SnapshotFiles]:
     """Of a segment and two snapshots."""
     files = SimFiles(Random(seed))
     files.put(DIRECTORY / "wal-1.log", b"durable")
-    snapshots = SnapshotFiles(files, DIRECTORY, Owner("5" * 16, N1))
+    snapshots = SnapshotFiles(files, DIRECTORY, FileOwner("5" * 16, N1))
     for index in (4, 8):
         writer = snapshots.begin(meta(index), b"")
         writer.append(b"chunk")

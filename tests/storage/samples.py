@@ -17,7 +17,7 @@ from raftkv.consensus.types import (
     Write,
 )
 from raftkv.storage.files import Files
-from raftkv.storage.recovery import GroupState, Recovery
+from raftkv.storage.recovery import RecoveredLog, Recovery
 from raftkv.storage.wal import Wal
 
 DIRECTORY = Path("/data")
@@ -25,7 +25,7 @@ CLUSTER = "0123456789abcdef"
 NODE = NodeId("n1")
 G0 = GroupId(0)
 
-Groups = Mapping[GroupId, GroupState]
+Groups = Mapping[GroupId, RecoveredLog]
 
 
 def entry(index: int, data: bytes = b"value", term: int = 1) -> Entry:
@@ -52,11 +52,11 @@ def open_wal(files: Files, directory: Path = DIRECTORY, segment_bytes: int = 1 <
     return Wal.open(files, directory, CLUSTER, NODE, segment_bytes=segment_bytes)
 
 
-def apply(groups: Groups, writes: Sequence[Write]) -> dict[GroupId, GroupState]:
+def apply(groups: Groups, writes: Sequence[Write]) -> dict[GroupId, RecoveredLog]:
     """The model: what ``groups`` become by ``writes``, said in the plainest way."""
     result = dict(groups)
     for one in writes:
-        before = result.get(one.group, GroupState())
+        before = result.get(one.group, RecoveredLog())
         boundary, entries = before.boundary, before.entries
         if one.boundary is not None:
             ends = [boundary, *(SnapshotMeta(e.index, e.term, e.time_ms) for e in entries)]
@@ -64,9 +64,9 @@ def apply(groups: Groups, writes: Sequence[Write]) -> dict[GroupId, GroupState]:
                 boundary, entries = one.boundary, []
         for new in one.entries:
             entries = [*(old for old in entries if old.index < new.index), new]
-        result[one.group] = GroupState(one.hard_state or before.hard_state, boundary, entries)
-    return {group: kept for group, kept in result.items() if kept != GroupState()}
+        result[one.group] = RecoveredLog(one.hard_state or before.hard_state, boundary, entries)
+    return {group: kept for group, kept in result.items() if kept != RecoveredLog()}
 
 
 def indexes(recovered: Recovery, group: GroupId = G0) -> list[int]:
-    return [e.index for e in recovered.groups.get(group, GroupState()).entries]
+    return [e.index for e in recovered.groups.get(group, RecoveredLog()).entries]

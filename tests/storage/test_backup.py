@@ -13,11 +13,11 @@ from raftkv.kv.machine import KvMachine
 from raftkv.kv.snapshot import SnapshotChecker
 from raftkv.sim.files import SimFiles
 from raftkv.storage.backup import BackupSummary, BadBackup, backup_chunks, check_backup, open_backup
-from raftkv.storage.segment import Owner
+from raftkv.storage.segment import FileOwner
 from raftkv.storage.snapshot import SnapshotEncoder
 from tests.storage.samples import CLUSTER, NODE
 
-OLD, NEW = Owner(CLUSTER, NodeId("n2")), Owner("fedcba9876543210", NODE)
+OLD, NEW = FileOwner(CLUSTER, NodeId("n2")), FileOwner("fedcba9876543210", NODE)
 META = SnapshotMeta(Index(4711), Term(9), 12_345)
 FILE = Path("/backups/tuesday")
 

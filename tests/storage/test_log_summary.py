@@ -8,7 +8,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from raftkv.consensus.types import Index, SnapshotMeta
-from raftkv.storage.recovery import GroupState
+from raftkv.storage.recovery import RecoveredLog
 from tests.scale import examples
 from tests.storage.samples import entry, position
 
@@ -21,9 +21,9 @@ STEPS = st.lists(
 )
 
 
-def reopened(log: GroupState) -> GroupState:
+def reopened(log: RecoveredLog) -> RecoveredLog:
     """As the next start reads it."""
-    again = GroupState()
+    again = RecoveredLog()
     again.begin_at(log.boundary)
     assert all(again.put(each) for each in log.entries)
     again.summary.floor = log.summary.floor
@@ -33,7 +33,7 @@ def reopened(log: GroupState) -> GroupState:
 @examples(400)
 @given(start=st.sampled_from([position(0, 0), position(5), position(5, 3)]), steps=STEPS)
 def test_the_summary_agrees_with_the_entries(start: SnapshotMeta, steps: list[tuple[str, int, int]]) -> None:
-    log = GroupState()
+    log = RecoveredLog()
     log.begin_at(start)
     for step, distance, term in steps:
         floor, last = log.summary.floor, log.summary.last.index

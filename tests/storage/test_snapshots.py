@@ -16,7 +16,7 @@ from raftkv.consensus.types import Index, NodeId, SnapshotMeta, Term
 from raftkv.errors import StartError
 from raftkv.sim.files import PowerCut, SimFiles, Tear
 from raftkv.storage.os_files import OsFiles
-from raftkv.storage.segment import Owner
+from raftkv.storage.segment import FileOwner
 from raftkv.storage.snapshot import (
     MAX_CHUNK_BYTES,
     SYNC_BYTES,
@@ -27,7 +27,7 @@ from raftkv.storage.snapshot import (
 from raftkv.storage.snapshot_files import SnapshotFiles
 from tests.storage.samples import CLUSTER, DIRECTORY, NODE, position
 
-OWNER = Owner(CLUSTER, NODE)
+OWNER = FileOwner(CLUSTER, NODE)
 EXTRA = b"members"
 CHUNKS = [b"one", bytes(40), b"", b"three" * 9]
 LARGE = [bytes(SYNC_BYTES), b"small"]
@@ -365,7 +365,7 @@ def test_another_node_s_snapshot_is_refused() -> None:
     files = SimFiles(Random(1))
     taken(snapshots(files))
     with pytest.raises(StartError, match="belongs to node 'n1', but this is node 'n2'"):
-        SnapshotFiles(files, DIRECTORY, Owner(CLUSTER, NodeId("n2"))).open(META)
+        SnapshotFiles(files, DIRECTORY, FileOwner(CLUSTER, NodeId("n2"))).open(META)
 
 
 def test_a_stream_is_the_file_byte_for_byte() -> None:

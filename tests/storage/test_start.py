@@ -14,8 +14,8 @@ import pytest
 from raftkv.consensus.types import Entry, HardState, Index, NodeId, SnapshotMeta, Term
 from raftkv.errors import StartError
 from raftkv.sim.files import PowerCut, SimFiles, Tear
-from raftkv.storage.recovery import GroupState
-from raftkv.storage.segment import Owner
+from raftkv.storage.recovery import RecoveredLog
+from raftkv.storage.segment import FileOwner
 from raftkv.storage.snapshot_files import SnapshotFiles
 from raftkv.storage.start import OpenedStorage, open_storage
 from raftkv.storage.wal import Wal
@@ -43,7 +43,7 @@ def node(last: int, *snapshots: int, drop: int = 0) -> SimFiles:
 
 
 def snapshots_in(files: SimFiles) -> SnapshotFiles:
-    return SnapshotFiles(files, DIRECTORY, Owner(CLUSTER, NODE))
+    return SnapshotFiles(files, DIRECTORY, FileOwner(CLUSTER, NODE))
 
 
 def indexes(opened: OpenedStorage) -> list[int]:
@@ -229,7 +229,7 @@ def test_a_vote_of_a_later_term_than_the_snapshot_s_stays() -> None:
     wal = Wal.open(files, DIRECTORY, CLUSTER, NODE)[0]
     wal.commit([write(term=9, vote="n3")])
     take(snapshots_in(files), position(5, 4), [entry(n) for n in range(1, 6)])
-    assert start(files).recovery.groups[G0] == GroupState(
+    assert start(files).recovery.groups[G0] == RecoveredLog(
         HardState(Term(9), NodeId("n3")), position(5, 4), []
     )
 

@@ -12,7 +12,7 @@ from raftkv.errors import StartError
 from raftkv.storage.inspect import dump
 from raftkv.storage.os_files import OsFiles
 from raftkv.storage.record import RecordType
-from raftkv.storage.recovery import GroupState
+from raftkv.storage.recovery import RecoveredLog
 from raftkv.storage.wal import Wal
 from tests.storage.faulty_files import FaultyFiles, Tear
 from tests.storage.samples import CLUSTER, DIRECTORY, G0, NODE, apply, entry, indexes, open_wal, write
@@ -114,7 +114,7 @@ def test_segments_roll_and_repeat_what_recovery_needs() -> None:
     _, recovered = open_wal(files, segment_bytes=4096)
     assert indexes(recovered) == list(range(1, 31))
     assert len(recovered.segments) == len(names)
-    assert recovered.groups[GroupId(2)] == GroupState(HardState(Term(8), None))
+    assert recovered.groups[GroupId(2)] == RecoveredLog(HardState(Term(8), None))
 
 
 def test_an_entry_may_be_replaced_in_a_later_segment() -> None:

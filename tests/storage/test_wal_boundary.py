@@ -11,7 +11,7 @@ from raftkv.errors import StartError
 from raftkv.sim.files import PowerCut, SimFiles, Tear
 from raftkv.storage.inspect import dump
 from raftkv.storage.record import Commit, RecordType, encode_commit
-from raftkv.storage.recovery import GroupState, Recovery
+from raftkv.storage.recovery import RecoveredLog, Recovery
 from raftkv.storage.scan import SegmentScan
 from raftkv.storage.segment import HEADER_BYTES, decode_header, segment_paths
 from raftkv.storage.wal import Wal
@@ -197,7 +197,7 @@ def test_a_boundary_at_an_entry_that_is_there_leaves_the_log_as_it_is(index: int
 
 
 def test_a_boundary_of_an_earlier_version_at_an_entry_that_is_there_keeps_what_follows() -> None:
-    log = GroupState()
+    log = RecoveredLog()
     assert all(log.put(entry(index)) for index in range(1, 5))
     assert log.begin_after(position(2))
     assert (log.boundary, log.entries) == (position(2), [entry(3), entry(4)])

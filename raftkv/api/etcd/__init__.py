@@ -1,5 +1,5 @@
 """etcd's v3 API, as JSON (``gateway``) and as gRPC (``grpc``). See docs/etcd.md.
 
-Both turn a request into a ``calls.Call``. ``server.EtcdServer`` checks it, and runs the handler of its
+Both turn a request into a ``calls.EtcdCall``. ``server.EtcdServer`` checks it, and runs the handler of its
 method. A node imports this package when the first such request arrives.
 """

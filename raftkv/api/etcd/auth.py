@@ -9,7 +9,7 @@ from base64 import b64decode
 from collections.abc import Callable
 from contextlib import suppress
 
-from raftkv.api.etcd.calls import Call, method
+from raftkv.api.etcd.calls import EtcdCall, method
 from raftkv.api.etcd.keys import span_of
 from raftkv.api.etcd.status import Code, Status, impossible, invalid
 from raftkv.database.accounts import ROOT, Accounts, Role, User
@@ -27,7 +27,7 @@ _ADMIN = Permission(frozenset({Action.ADMIN}))
 
 
 @method(f"{_AUTH}.Authenticate", "auth/authenticate", is_open=True, is_read=True)
-async def authenticate(call: Call, request: Message) -> Fields:
+async def authenticate(call: EtcdCall, request: Message) -> Fields:
     database = call.database
     await database.accounts.catch_up(call.deadline)
     if not database.accounts.required:
@@ -41,7 +41,7 @@ async def authenticate(call: Call, request: Message) -> Fields:
 
 
 @method(f"{_AUTH}.AuthEnable", "auth/enable")
-async def enable(call: Call, request: Message) -> Fields:
+async def enable(call: EtcdCall, request: Message) -> Fields:
     accounts = await _current(call)
     if not accounts.required:
         if (root := accounts.user(ROOT)) is None:
@@ -53,7 +53,7 @@ async def enable(call: Call, request: Message) -> Fields:
 
 
 @method(f"{_AUTH}.AuthDisable", "auth/disable")
-async def disable(call: Call, request: Message) -> Fields:
+async def disable(call: EtcdCall, request: Message) -> Fields:
     if call.database.accounts.root_digest is not None:
         raise Status(Code.FAILED_PRECONDITION, "raftkv: first restart the nodes without --root-token-file")
     await call.database.accounts.require_everywhere(call.deadline, required=False)
@@ -61,17 +61,17 @@ async def disable(call: Call, request: Message) -> Fields:
 
 
 @method(f"{_AUTH}.AuthStatus", "auth/status", is_read=True)
-async def status(call: Call, request: Message) -> Fields:
+async def status(call: EtcdCall, request: Message) -> Fields:
     accounts = await _current(call)
     return {"header": call.header(), "enabled": accounts.required, "authRevision": 1 + accounts.changes}
 
 
-async def _current(call: Call) -> Accounts:
+async def _current(call: EtcdCall) -> Accounts:
     await call.database.service.barrier(call.deadline)
     return call.database.accounts
 
 
-def _own(call: Call) -> User | None:
+def _own(call: EtcdCall) -> User | None:
     """Who calls. Users may see their own roles."""
     database = call.database
     return (
@@ -81,7 +81,7 @@ def _own(call: Call) -> User | None:
     )
 
 
-def _protect_root(call: Call, *names: str) -> None:
+def _protect_root(call: EtcdCall, *names: str) -> None:
     if call.database.accounts.required and set(names) == {ROOT}:
         raise invalid("invalid auth management")
 
@@ -90,7 +90,7 @@ def _protect_root(call: Call, *names: str) -> None:
 
 
 @method(f"{_AUTH}.UserAdd", "auth/user/add")
-async def add_user(call: Call, request: Message) -> Fields:
+async def add_user(call: EtcdCall, request: Message) -> Fields:
     accounts = call.database.accounts
     if not request.name:
         raise invalid("user name is empty")
@@ -106,7 +106,7 @@ async def add_user(call: Call, request: Message) -> Fields:
 
 
 @method(f"{_AUTH}.UserGet", "auth/user/get", is_read=True)
-async def get_user(call: Call, request: Message) -> Fields:
+async def get_user(call: EtcdCall, request: Message) -> Fields:
     await call.database.service.barrier(call.deadline)
     own = _own(call)
     user = own if own and own.name == request.name else call.database.accounts.user(request.name)
@@ -114,13 +114,13 @@ async def get_user(call: Call, request: Message) -> Fields:
 
 
 @method(f"{_AUTH}.UserList", "auth/user/list", is_read=True)
-async def list_users(call: Call, request: Message) -> Fields:
+async def list_users(call: EtcdCall, request: Message) -> Fields:
     names = [each.name for each in (await _current(call)).users()]
     return {"header": call.header(), "users": names}
 
 
 @method(f"{_AUTH}.UserDelete", "auth/user/delete")
-async def delete_user(call: Call, request: Message) -> Fields:
+async def delete_user(call: EtcdCall, request: Message) -> Fields:
     _protect_root(call, request.name)
     if not await call.database.accounts.delete_user(request.name, deadline=call.deadline):
         raise impossible("user name not found")
@@ -128,14 +128,14 @@ async def delete_user(call: Call, request: Message) -> Fields:
 
 
 @method(f"{_AUTH}.UserChangePassword", "auth/user/changepw")
-async def change_password(call: Call, request: Message) -> Fields:
+async def change_password(call: EtcdCall, request: Message) -> Fields:
     call.database.etcd.require_admin()
     password = await _stored_password(request)
     return await _change_user(call, request.name, lambda user: user._replace(password=password))
 
 
 @method(f"{_AUTH}.UserGrantRole", "auth/user/grant")
-async def grant_role(call: Call, request: Message) -> Fields:
+async def grant_role(call: EtcdCall, request: Message) -> Fields:
     def granted(user: User) -> User:
         if request.role != ROOT:
             _role(call.database.accounts.role(request.role))
@@ -145,7 +145,7 @@ async def grant_role(call: Call, request: Message) -> Fields:
 
 
 @method(f"{_AUTH}.UserRevokeRole", "auth/user/revoke")
-async def revoke_role(call: Call, request: Message) -> Fields:
+async def revoke_role(call: EtcdCall, request: Message) -> Fields:
     def revoked(user: User) -> User:
         if request.role not in user.roles:
             raise impossible("role is not granted to the user")
@@ -155,7 +155,7 @@ async def revoke_role(call: Call, request: Message) -> Fields:
     return await _change_user(call, request.name, revoked)
 
 
-async def _change_user(call: Call, name: str, changed: Callable[[User], User]) -> Fields:
+async def _change_user(call: EtcdCall, name: str, changed: Callable[[User], User]) -> Fields:
     await call.database.accounts.update_user(name, lambda user: changed(_user(user)), deadline=call.deadline)
     return {"header": call.header()}
 
@@ -181,7 +181,7 @@ async def _stored_password(request: Message) -> str:
 
 
 @method(f"{_AUTH}.RoleAdd", "auth/role/add")
-async def add_role(call: Call, request: Message) -> Fields:
+async def add_role(call: EtcdCall, request: Message) -> Fields:
     def added(before: Role | None) -> list[Permission]:
         if before is not None:
             raise impossible("role name already exists")
@@ -195,7 +195,7 @@ async def add_role(call: Call, request: Message) -> Fields:
 
 
 @method(f"{_AUTH}.RoleGet", "auth/role/get", is_read=True)
-async def get_role(call: Call, request: Message) -> Fields:
+async def get_role(call: EtcdCall, request: Message) -> Fields:
     await call.database.service.barrier(call.deadline)
     own = _own(call)
     database = call.server.database if own and request.role in own.roles else call.database
@@ -205,13 +205,13 @@ async def get_role(call: Call, request: Message) -> Fields:
 
 
 @method(f"{_AUTH}.RoleList", "auth/role/list", is_read=True)
-async def list_roles(call: Call, request: Message) -> Fields:
+async def list_roles(call: EtcdCall, request: Message) -> Fields:
     names = [each.name for each in (await _current(call)).roles()]
     return {"header": call.header(), "roles": names}
 
 
 @method(f"{_AUTH}.RoleDelete", "auth/role/delete")
-async def delete_role(call: Call, request: Message) -> Fields:
+async def delete_role(call: EtcdCall, request: Message) -> Fields:
     _protect_root(call, request.role)
     if not await call.database.accounts.delete_role(request.role, deadline=call.deadline):
         raise impossible("role name not found")
@@ -219,7 +219,7 @@ async def delete_role(call: Call, request: Message) -> Fields:
 
 
 @method(f"{_AUTH}.RoleGrantPermission", "auth/role/grant")
-async def grant_permission(call: Call, request: Message) -> Fields:
+async def grant_permission(call: EtcdCall, request: Message) -> Fields:
     accounts, given = call.database.accounts, request.perm
     if not request.HasField("perm") or given.permType not in _ACTIONS:
         raise invalid("permission not given")
@@ -233,7 +233,7 @@ async def grant_permission(call: Call, request: Message) -> Fields:
 
 
 @method(f"{_AUTH}.RoleRevokePermission", "auth/role/revoke")
-async def revoke_permission(call: Call, request: Message) -> Fields:
+async def revoke_permission(call: EtcdCall, request: Message) -> Fields:
     def revoked(role: Role | None) -> list[Permission]:
         if len(left := _without(role, request)) == len(_role(role).permissions):
             raise impossible("permission is not granted to the role")

@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 from raftkv.api.etcd.status import Code, Status
 from raftkv.database import Database
-from raftkv.database.large_requests import Pace
+from raftkv.database.large_requests import TimeSlice
 from raftkv.errors import RaftkvError
 from raftkv.etcd.messages import POOL, Descriptor, Fields, Format, Message
 from raftkv.kv.etcd.commands import Operation
@@ -72,7 +72,7 @@ def method(name: str, *paths: str, **options: bool) -> Callable[[Handler], Handl
     return declare
 
 
-class Call:
+class EtcdCall:
     """A transport passes on what arrives (``feed``, ``end``), and implements ``write`` and ``finish``."""
 
     format: Format
@@ -190,7 +190,9 @@ class Call:
     async def encode(self, response: Fields) -> list[bytes]:
         if self._held_bytes <= _SMALL_BYTES:
             return [self.format.encode(self.method.response, response)]
-        return list(filter(None, await Pace().collect(self.format.pieces(self.method.response, response))))
+        return list(
+            filter(None, await TimeSlice().collect(self.format.pieces(self.method.response, response)))
+        )
 
     async def send(self, response: Fields) -> None:
         """One message of a stream. Returns when the client has read nearly all."""

@@ -15,7 +15,7 @@ import orjson
 from aiohttp import WSMsgType, web
 
 from raftkv.api.connection import Connection
-from raftkv.api.etcd.calls import JSON_METHODS, Call, Method
+from raftkv.api.etcd.calls import JSON_METHODS, EtcdCall, Method
 from raftkv.api.etcd.maintenance import ALARMS, VERSION
 from raftkv.api.etcd.server import EtcdServer
 from raftkv.api.etcd.status import Code, Status, status_of, too_large
@@ -88,7 +88,7 @@ class Gateway:
         return Response(_JSON, body + b"\n", 503) if reason else Response(_JSON, body)
 
 
-class _SimpleCall(Call):
+class _SimpleCall(EtcdCall):
     format = Json()
 
     def finish(self, outcome: list[bytes] | Status | None) -> None:
@@ -99,7 +99,7 @@ class _SimpleCall(Call):
         self.connection.answer(response)
 
 
-class _HttpCall(Call):
+class _HttpCall(EtcdCall):
     format = Json()
 
     def __init__(self, server: EtcdServer, method: Method, http: web.BaseRequest, timeout_s: float) -> None:

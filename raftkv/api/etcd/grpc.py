@@ -17,11 +17,11 @@ import ngh2
 
 from raftkv.api.clients import Clients
 from raftkv.api.etcd.authority import MAX_HEADERS_BYTES, AuthorityRepair
-from raftkv.api.etcd.calls import GRPC_METHODS, Call
+from raftkv.api.etcd.calls import GRPC_METHODS, EtcdCall
 from raftkv.api.etcd.server import EtcdServer
 from raftkv.api.etcd.status import NO_LEADER, TRY_ANOTHER, Code, Status, too_large
 from raftkv.api.request import timeout_s
-from raftkv.database.large_requests import Pace
+from raftkv.database.large_requests import TimeSlice
 from raftkv.database.usage import Usage
 from raftkv.errors import Outcome, Overloaded
 from raftkv.etcd.messages import Protobuf
@@ -44,7 +44,7 @@ _CONFIGURATION = ngh2.Configuration(
 
 
 class GrpcConnection(asyncio.Protocol):
-    """A ``clients.Client``. ``client``: its address."""
+    """A ``clients.ClientConnection``. ``client``: its address."""
 
     is_silent = is_watcher = False
 
@@ -92,7 +92,7 @@ class GrpcConnection(asyncio.Protocol):
 
     def _read_some(self) -> bool:
         """One read may have thousands of calls. Returns whether some are left for the loop's next pass."""
-        pace = Pace()
+        pace = TimeSlice()
         self.flush_soon()
         while data := bytes(self._unread[:_READ_BYTES]):
             del self._unread[:_READ_BYTES]
@@ -211,7 +211,7 @@ class GrpcConnection(asyncio.Protocol):
             call.cancel()
 
 
-class _GrpcCall(Call):
+class _GrpcCall(EtcdCall):
     format = Protobuf()
     connection: GrpcConnection
     stream = 0

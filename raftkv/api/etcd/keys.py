@@ -6,15 +6,15 @@ from bisect import bisect_left
 from collections.abc import Awaitable, Sequence
 from typing import Any
 
-from raftkv.api.etcd.calls import Call, method
+from raftkv.api.etcd.calls import EtcdCall, method
 from raftkv.api.etcd.maintenance import check_alarms, raise_no_space
 from raftkv.api.etcd.status import invalid
 from raftkv.database import Consistency
-from raftkv.database.large_requests import Pace, let_others_pass
+from raftkv.database.large_requests import TimeSlice, let_others_pass
 from raftkv.errors import BadRequest, QuotaExceeded, RevisionCompacted
 from raftkv.etcd.messages import Fields, Message, key_value
 from raftkv.kv.commands import Relation, Target
-from raftkv.kv.etcd.commands import Operation, Step
+from raftkv.kv.etcd.commands import EtcdStep, Operation
 from raftkv.kv.etcd.ranges import Order, Pair, Query, SortBy
 from raftkv.kv.etcd.txn import MAX_DEPTH
 from raftkv.kv.places import FIRST_KEY
@@ -30,9 +30,9 @@ _TARGETS = dict(
 
 
 @method("etcdserverpb.KV.Range", "kv/range", is_read=True)
-async def get(call: Call, request: Message) -> Fields:
+async def get(call: EtcdCall, request: Message) -> Fields:
     query = _query(request)
-    call.operation = Step.RANGE, query.start, query.end
+    call.operation = EtcdStep.RANGE, query.start, query.end
     await _refresh(call, is_serializable=request.serializable)
     found = await call.database.etcd.read(query, call.hold)
     kvs = await _key_values(found.items)
@@ -40,7 +40,7 @@ async def get(call: Call, request: Message) -> Fields:
 
 
 @method("etcdserverpb.KV.Put", "kv/put")
-async def put(call: Call, request: Message) -> Fields:
+async def put(call: EtcdCall, request: Message) -> Fields:
     operation = _put(request)
     result = await write(call, operation, len(operation[1]) + len(operation[2] or b""))
     previous = key_value(*result.items[0]) if request.prev_kv and result.items else None
@@ -48,7 +48,7 @@ async def put(call: Call, request: Message) -> Fields:
 
 
 @method("etcdserverpb.KV.DeleteRange", "kv/deleterange")
-async def delete(call: Call, request: Message) -> Fields:
+async def delete(call: EtcdCall, request: Message) -> Fields:
     call.operation = _delete(request)
     await check_alarms(call, adds=False)
     result = await call.database.etcd.delete(call.operation, call.deadline, call.hold)
@@ -56,7 +56,7 @@ async def delete(call: Call, request: Message) -> Fields:
 
 
 @method("etcdserverpb.KV.Txn", "kv/txn")
-async def transact(call: Call, request: Message) -> Fields:
+async def transact(call: EtcdCall, request: Message) -> Fields:
     parsed = _Parser()
     operation = call.operation = parsed.txn(request)
     if parsed.writes:
@@ -71,7 +71,7 @@ async def transact(call: Call, request: Message) -> Fields:
 
 
 @method("etcdserverpb.KV.Compact", "kv/compaction")
-async def compact(call: Call, request: Message) -> Fields:
+async def compact(call: EtcdCall, request: Message) -> Fields:
     database = call.database
     database.etcd.require_admin()
     await database.service.barrier(call.deadline)
@@ -81,7 +81,7 @@ async def compact(call: Call, request: Message) -> Fields:
     return {"header": call.header(result.revision)}
 
 
-async def write(call: Call, operation: Operation, adds_bytes: int) -> Any:
+async def write(call: EtcdCall, operation: Operation, adds_bytes: int) -> Any:
     """Apply a PUT or TXN, unless there is an alarm."""
     database, call.operation = call.database, operation
     if database.etcd.alarms:
@@ -95,7 +95,7 @@ async def write(call: Call, operation: Operation, adds_bytes: int) -> Any:
         raise
 
 
-def _refresh(call: Call, *, is_serializable: bool) -> Awaitable[Any]:
+def _refresh(call: EtcdCall, *, is_serializable: bool) -> Awaitable[Any]:
     if is_serializable:
         return call.database.refresh(_STALE, call.deadline)
     return call.server.service.barrier(call.deadline)
@@ -152,11 +152,11 @@ def _put(request: Message) -> Operation:
         if lease:
             raise invalid("lease is provided")
         lease = None
-    return Step.PUT, key, value, lease, request.prev_kv
+    return EtcdStep.PUT, key, value, lease, request.prev_kv
 
 
 def _delete(request: Message) -> Operation:
-    return Step.DELETE, *span_of(request.key, request.range_end), request.prev_kv, 0
+    return EtcdStep.DELETE, *span_of(request.key, request.range_end), request.prev_kv, 0
 
 
 def _compare(compare: Message) -> Sequence[Any]:
@@ -188,7 +188,7 @@ class _Parser:
         if self._operations > MAX_OPERATIONS or depth == MAX_DEPTH:
             raise invalid("too many operations in txn request")
         return (
-            Step.TXN,
+            EtcdStep.TXN,
             [_compare(each) for each in request.compare],
             [self._operation(each, depth) for each in request.success],
             [self._operation(each, depth) for each in request.failure],
@@ -206,7 +206,7 @@ class _Parser:
                 return _delete(request.request_delete_range)
             case "request_range":
                 self.serializable.add(request.request_range.serializable)
-                return Step.RANGE, *_query(request.request_range)
+                return EtcdStep.RANGE, *_query(request.request_range)
             case "request_txn":
                 return self.txn(request.request_txn, depth + 1)
             case _:
@@ -219,11 +219,11 @@ def _written(branch: Sequence[Operation]) -> tuple[set[bytes], list[Span]]:
     """
     parts: list[tuple[set[bytes], list[Span]]] = []
     for step, *rest in branch:
-        if step == Step.TXN:
+        if step == EtcdStep.TXN:
             then, otherwise = _written(rest[1]), _written(rest[2])
             parts.append((then[0] | otherwise[0], then[1] + otherwise[1]))
-        elif step != Step.RANGE:
-            parts.append(({rest[0]}, []) if step == Step.PUT else (set(), [(rest[0], rest[1])]))
+        elif step != EtcdStep.RANGE:
+            parts.append(({rest[0]}, []) if step == EtcdStep.PUT else (set(), [(rest[0], rest[1])]))
     if len(parts) == 1:
         return parts[0]
     puts = sorted(key for keys, _ in parts for key in keys)
@@ -243,25 +243,25 @@ def _count(keys: list[bytes], start: bytes, end: bytes | None) -> int:
 # -- responses ---------------------------------------------------------------------------------------------
 
 _RESPONSES = {
-    Step.PUT: "response_put",
-    Step.DELETE: "response_delete_range",
-    Step.RANGE: "response_range",
-    Step.TXN: "response_txn",
+    EtcdStep.PUT: "response_put",
+    EtcdStep.DELETE: "response_delete_range",
+    EtcdStep.RANGE: "response_range",
+    EtcdStep.TXN: "response_txn",
 }
 
 
-async def _response(call: Call, operation: Operation, result: Any, header: Fields) -> Fields:
-    if operation[0] == Step.TXN:
+async def _response(call: EtcdCall, operation: Operation, result: Any, header: Fields) -> Fields:
+    if operation[0] == EtcdStep.TXN:
         responses = []
         for each, its in zip(operation[2 if result.succeeded else 3], result.results, strict=True):
-            inner = {} if each[0] == Step.TXN else {"revision": its.revision}
+            inner = {} if each[0] == EtcdStep.TXN else {"revision": its.revision}
             responses.append({_RESPONSES[each[0]]: await _response(call, each, its, inner)})
         return {"header": header, "succeeded": result.succeeded, "responses": responses}
     call.count(1 + len(result.items), sum([len(item.value) for _, item in result.items]))
     kvs = await _key_values(result.items)
-    if operation[0] == Step.PUT:
+    if operation[0] == EtcdStep.PUT:
         return {"header": header, "prev_kv": kvs[0] if kvs else None}
-    if operation[0] == Step.DELETE:
+    if operation[0] == EtcdStep.DELETE:
         return {"header": header, "deleted": result.count, "prev_kvs": kvs}
     return {"header": header, "kvs": kvs, "more": result.more, "count": result.count}
 
@@ -269,4 +269,4 @@ async def _response(call: Call, operation: Operation, result: Any, header: Field
 async def _key_values(items: Sequence[Pair]) -> list[Fields]:
     if len(items) < 1_000:
         return [key_value(*each) for each in items]
-    return await Pace().collect(key_value(*each) for each in items)
+    return await TimeSlice().collect(key_value(*each) for each in items)

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import asyncio
 
-from raftkv.api.etcd.calls import Call, method
+from raftkv.api.etcd.calls import EtcdCall, method
 from raftkv.api.etcd.maintenance import check_alarms
 from raftkv.api.etcd.status import Code, Status
-from raftkv.database.large_requests import Pace
+from raftkv.database.large_requests import TimeSlice
 from raftkv.errors import NoSuchLease
 from raftkv.etcd.messages import Fields, Message
 from raftkv.kv.lease import MAX_ETCD_TTL_MS
@@ -17,7 +17,7 @@ _AT_ONCE = 200  # renewals of one stream
 
 
 @method("etcdserverpb.Lease.LeaseGrant", "lease/grant")
-async def grant(call: Call, request: Message) -> Fields:
+async def grant(call: EtcdCall, request: Message) -> Fields:
     ttl_s = max(_MIN_TTL_S, request.TTL)
     if ttl_s * 1000 > MAX_ETCD_TTL_MS:
         raise Status(Code.OUT_OF_RANGE, "etcdserver: too large lease TTL")
@@ -27,13 +27,13 @@ async def grant(call: Call, request: Message) -> Fields:
 
 
 @method("etcdserverpb.Lease.LeaseRevoke", "lease/revoke", "kv/lease/revoke")
-async def revoke(call: Call, request: Message) -> Fields:
+async def revoke(call: EtcdCall, request: Message) -> Fields:
     revoked = await call.database.revoke_lease(request.ID, deadline=call.deadline)
     return {"header": call.header(revoked.revision)}
 
 
 @method("etcdserverpb.Lease.LeaseKeepAlive", "lease/keepalive", waits=True)
-async def keep_alive(call: Call) -> None:
+async def keep_alive(call: EtcdCall) -> None:
     async def renew(lease: int) -> Fields:
         try:
             ttl_s = _seconds((await call.database.renew_lease(lease, deadline=call.deadline)).ttl_ms)
@@ -56,7 +56,7 @@ async def keep_alive(call: Call) -> None:
 
 
 @method("etcdserverpb.Lease.LeaseTimeToLive", "lease/timetolive", "kv/lease/timetolive", is_read=True)
-async def time_to_live(call: Call, request: Message) -> Fields:
+async def time_to_live(call: EtcdCall, request: Message) -> Fields:
     await call.database.service.barrier(call.deadline)
     found = call.database.lease(request.ID)
     if found is None:
@@ -73,11 +73,11 @@ async def time_to_live(call: Call, request: Message) -> Fields:
 
 
 @method("etcdserverpb.Lease.LeaseLeases", "lease/leases", "kv/lease/leases", is_read=True)
-async def list_leases(call: Call, request: Message) -> Fields:
+async def list_leases(call: EtcdCall, request: Message) -> Fields:
     await call.database.service.barrier(call.deadline)
     ids = call.database.etcd.lease_ids()
     call.hold(len(ids), 0)
-    return {"header": call.header(), "leases": await Pace().collect({"ID": each} for each in ids)}
+    return {"header": call.header(), "leases": await TimeSlice().collect({"ID": each} for each in ids)}
 
 
 def _seconds(ttl_ms: int) -> int:

@@ -7,7 +7,7 @@ from __future__ import annotations
 import asyncio
 from contextlib import suppress
 
-from raftkv.api.etcd.calls import Call, method
+from raftkv.api.etcd.calls import EtcdCall, method
 from raftkv.api.etcd.keys import check_key, span_of, write
 from raftkv.api.etcd.status import Code, Status, status_of
 from raftkv.database import prefix_end
@@ -15,35 +15,35 @@ from raftkv.database.watching import Compacted, Watch
 from raftkv.errors import NoSuchLease, RaftkvError
 from raftkv.etcd.messages import Fields, Message, key_value
 from raftkv.kv.commands import Relation, Target
-from raftkv.kv.etcd.commands import Operation, Step
+from raftkv.kv.etcd.commands import EtcdStep, Operation
 from raftkv.kv.etcd.ranges import Order, Pair, Query, SortBy
 
 _TTL_MS = 60_000  # of the lease for a candidate that has none. Nothing renews it
 
 
 @method("v3lockpb.Lock.Lock", "lock/lock", waits=True)
-async def lock(call: Call, request: Message) -> Fields:
+async def lock(call: EtcdCall, request: Message) -> Fields:
     key, _ = await _acquire(call, request.name, request.lease, None)
     return {"header": call.header(), "key": key}
 
 
 @method("v3lockpb.Lock.Unlock", "lock/unlock")
-async def unlock(call: Call, request: Message) -> Fields:
-    deleted = await write(call, (Step.TXN, [], [_delete(request.key)], []), 0)
+async def unlock(call: EtcdCall, request: Message) -> Fields:
+    deleted = await write(call, (EtcdStep.TXN, [], [_delete(request.key)], []), 0)
     return {"header": call.header(deleted.revision)}
 
 
 @method("v3electionpb.Election.Campaign", "election/campaign", waits=True)
-async def campaign(call: Call, request: Message) -> Fields:
+async def campaign(call: EtcdCall, request: Message) -> Fields:
     key, item = await _acquire(call, request.name, request.lease, request.value)
     leader = {"name": request.name, "key": key, "rev": item.create_revision, "lease": item.lease}
     return {"header": call.header(), "leader": leader}
 
 
 @method("v3electionpb.Election.Proclaim", "election/proclaim")
-async def proclaim(call: Call, request: Message) -> Fields:
+async def proclaim(call: EtcdCall, request: Message) -> Fields:
     key, created = _leader_in(request)
-    put = Step.PUT, key, request.value, None, False
+    put = EtcdStep.PUT, key, request.value, None, False
     result = await write(call, _if_created(key, created, put), len(key) + len(request.value))
     if not result.succeeded:
         raise Status(Code.UNKNOWN, "election: not leader")
@@ -51,14 +51,14 @@ async def proclaim(call: Call, request: Message) -> Fields:
 
 
 @method("v3electionpb.Election.Resign", "election/resign")
-async def resign(call: Call, request: Message) -> Fields:
+async def resign(call: EtcdCall, request: Message) -> Fields:
     key, created = _leader_in(request)
     result = await write(call, _if_created(key, created, _delete(key)), 0)
     return {"header": call.header(result.revision)}
 
 
 @method("v3electionpb.Election.Leader", "election/leader", is_read=True)
-async def get_leader(call: Call, request: Message) -> Fields:
+async def get_leader(call: EtcdCall, request: Message) -> Fields:
     await call.database.service.barrier(call.deadline)
     revision = call.database.revision
     if (leader := await _first(call, _candidates(request.name))) is None:
@@ -67,7 +67,7 @@ async def get_leader(call: Call, request: Message) -> Fields:
 
 
 @method("v3electionpb.Election.Observe", "election/observe", is_read=True, waits=True)
-async def observe(call: Call, request: Message) -> None:
+async def observe(call: EtcdCall, request: Message) -> None:
     """Each leader, and each value that it proclaims."""
     await call.database.service.barrier(call.deadline)
     query = _candidates(request.name)
@@ -86,7 +86,7 @@ async def observe(call: Call, request: Message) -> None:
     raise Status(Code.UNAVAILABLE, "raftkv: this stream can't continue: call again")
 
 
-async def _acquire(call: Call, name: bytes, lease: int, value: bytes | None) -> Pair:
+async def _acquire(call: EtcdCall, name: bytes, lease: int, value: bytes | None) -> Pair:
     """Join the queue, and return once the key is its first. A repeated call keeps its place."""
     query = _candidates(name)
     call.database.view(query.start, query.end)  # NB: a user who can't wait must not get a place
@@ -101,7 +101,7 @@ async def _acquire(call: Call, name: bytes, lease: int, value: bytes | None) -> 
     joining = asyncio.ensure_future(
         write(
             call,
-            (Step.TXN, is_there, [], [(Step.PUT, key, value or b"", lease, False)]),
+            (EtcdStep.TXN, is_there, [], [(EtcdStep.PUT, key, value or b"", lease, False)]),
             len(key) + len(value or b""),
         )
     )
@@ -120,16 +120,16 @@ async def _acquire(call: Call, name: bytes, lease: int, value: bytes | None) -> 
         raise
 
 
-async def _leave(call: Call, query: Query, key: bytes) -> None:
+async def _leave(call: EtcdCall, query: Query, key: bytes) -> None:
     """NB: not if the key is the first by then. The client may have got the lock through another node."""
     database = call.server.database
     if (own := database.item(key)) is not None:
         is_first = query.start, query.end, Target.CREATE_REVISION, Relation.GREATER, own.create_revision - 1
         delete = _if_created(key, own.create_revision, _delete(key))
-        await database.etcd.write((Step.TXN, [is_first], [], [delete]), call.deadline)
+        await database.etcd.write((EtcdStep.TXN, [is_first], [], [delete]), call.deadline)
 
 
-async def _wait_for_turn(call: Call, query: Query, key: bytes) -> Pair:
+async def _wait_for_turn(call: EtcdCall, query: Query, key: bytes) -> Pair:
     database = call.database
     while (own := database.item(key)) is not None:
         earlier = query._replace(order=Order.DESCEND, max_create=own.create_revision - 1)
@@ -153,12 +153,12 @@ def _candidates(name: bytes) -> Query:
     return Query(prefix, prefix_end(prefix), limit=1, order=Order.ASCEND, sort_by=SortBy.CREATE)
 
 
-async def _first(call: Call, query: Query) -> Pair | None:
+async def _first(call: EtcdCall, query: Query) -> Pair | None:
     found = await call.database.etcd.read(query, lambda *_: None)
     return found.items[0] if found.items else None
 
 
-def _watch(call: Call, start: bytes, end: bytes | None) -> Watch:
+def _watch(call: EtcdCall, start: bytes, end: bytes | None) -> Watch:
     call.database.check_watches(call.server.limits.max_watches)
     return call.database.watch(start, end)
 
@@ -170,8 +170,8 @@ def _leader_in(request: Message) -> tuple[bytes, int]:
 
 
 def _if_created(key: bytes, revision: int, then: Operation) -> Operation:
-    return Step.TXN, [(key, None, Target.CREATE_REVISION, Relation.EQUAL, revision)], [then], []
+    return EtcdStep.TXN, [(key, None, Target.CREATE_REVISION, Relation.EQUAL, revision)], [then], []
 
 
 def _delete(key: bytes) -> Operation:
-    return Step.DELETE, *span_of(key, b""), False, 0
+    return EtcdStep.DELETE, *span_of(key, b""), False, 0

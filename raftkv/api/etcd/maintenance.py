@@ -7,9 +7,9 @@ from hashlib import sha256
 
 import google_crc32c
 
-from raftkv.api.etcd.calls import Call, method, number_of
+from raftkv.api.etcd.calls import EtcdCall, method, number_of
 from raftkv.api.etcd.status import Code, Status
-from raftkv.database.large_requests import Pace
+from raftkv.database.large_requests import TimeSlice
 from raftkv.errors import FutureRevision, QuotaExceeded, RaftkvError, RevisionCompacted
 from raftkv.etcd import bolt, snapshot_file
 from raftkv.etcd.messages import Fields, Message
@@ -22,7 +22,7 @@ _BLOB_BYTES = 32 << 10
 
 
 @method("etcdserverpb.Maintenance.Status", "maintenance/status", is_read=True, shows_state=True)
-async def status(call: Call, request: Message) -> Fields:
+async def status(call: EtcdCall, request: Message) -> Fields:
     database, service = call.database, call.database.service
     own, size_bytes = service.status(), max(bolt.PAGE_BYTES, database.statistics().size_bytes)
     errors = [] if service.leader else ["etcdserver: no leader"]
@@ -45,7 +45,7 @@ async def status(call: Call, request: Message) -> Fields:
 
 
 @method("etcdserverpb.Maintenance.Defragment", "maintenance/defragment", is_read=True)
-async def defragment(call: Call, request: Message) -> Fields:
+async def defragment(call: EtcdCall, request: Message) -> Fields:
     """There is nothing to do: raftkv's files have no free pages."""
     call.database.etcd.require_admin()
     return {}
@@ -55,7 +55,7 @@ async def defragment(call: Call, request: Message) -> Fields:
 
 
 @method("etcdserverpb.Maintenance.Alarm", "maintenance/alarm")
-async def alarm(call: Call, request: Message) -> Fields:
+async def alarm(call: EtcdCall, request: Message) -> Fields:
     etcd, named = call.database.etcd, (request.memberID, request.alarm)
     await call.database.service.barrier(call.deadline)
     if request.action in (_ACTIVATE, _DEACTIVATE):
@@ -72,7 +72,7 @@ async def alarm(call: Call, request: Message) -> Fields:
     }
 
 
-async def check_alarms(call: Call, *, adds: bool) -> None:
+async def check_alarms(call: EtcdCall, *, adds: bool) -> None:
     """Raises an error if an alarm forbids a write. ``adds``: it needs space."""
     if call.database.etcd.alarms:
         await call.database.service.barrier(call.deadline)  # it may have been disarmed through another node
@@ -83,7 +83,7 @@ async def check_alarms(call: Call, *, adds: bool) -> None:
         raise QuotaExceeded("there is an alarm")
 
 
-async def raise_no_space(call: Call) -> None:
+async def raise_no_space(call: EtcdCall) -> None:
     """A write has exceeded the quota."""
     server = call.server
     with suppress(RaftkvError):  # the next write tries again
@@ -94,22 +94,22 @@ async def raise_no_space(call: Call) -> None:
 
 
 @method("etcdserverpb.Maintenance.Hash", "maintenance/hash", is_read=True)
-async def hash_all(call: Call, request: Message) -> Fields:
+async def hash_all(call: EtcdCall, request: Message) -> Fields:
     """etcd's is of its whole file, and can't be compared between members. This is that of the keys."""
     return await _hashed(call, 0) | {"compact_revision": 0}
 
 
 @method("etcdserverpb.Maintenance.HashKV", "maintenance/hashkv", is_read=True)
-async def hash_keys(call: Call, request: Message) -> Fields:
+async def hash_keys(call: EtcdCall, request: Message) -> Fields:
     return await _hashed(call, request.revision)
 
 
-async def _hashed(call: Call, revision: int) -> Fields:
+async def _hashed(call: EtcdCall, revision: int) -> Fields:
     """The same number as etcd 3.4 and 3.5 have for the same history."""
     call.database.etcd.require_admin()
     await call.database.service.barrier(call.deadline)
     async with call.server.whole_store:
-        versions, pace = await call.database.etcd.versions(), Pace()
+        versions, pace = await call.database.etcd.versions(), TimeSlice()
         if 0 < revision <= versions.compacted:
             raise RevisionCompacted("it is compacted")
         if revision > versions.revision:
@@ -130,12 +130,12 @@ async def _hashed(call: Call, revision: int) -> Fields:
 
 
 @method("etcdserverpb.Maintenance.Snapshot", "maintenance/snapshot", is_read=True)
-async def snapshot(call: Call, request: Message) -> None:
+async def snapshot(call: EtcdCall, request: Message) -> None:
     """Keys, history and leases, in etcd's own format."""
     call.database.etcd.require_admin()
     await call.database.service.barrier(call.deadline)
     async with call.server.whole_store:
-        versions, pace = await call.database.etcd.versions(), Pace()
+        versions, pace = await call.database.etcd.versions(), TimeSlice()
         leases = {lease: -(-each.ttl_ms // 1000) for lease, each in versions.leases.items()}
         writer = snapshot_file.writer(lambda: versions.until(versions.revision), versions.compacted, leases)
         for _ in writer.plan():

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from secrets import token_hex
 
-from raftkv.api.etcd.calls import Call, method, number_of
+from raftkv.api.etcd.calls import EtcdCall, method, number_of
 from raftkv.api.etcd.status import Code, Status, impossible, invalid
 from raftkv.api.members import peer_address
 from raftkv.consensus.types import AddLearner, Change, Move, NodeId, Promote, Remove
@@ -13,14 +13,14 @@ from raftkv.etcd.messages import Fields, Message
 
 
 @method("etcdserverpb.Cluster.MemberList", "cluster/member/list", is_read=True, shows_state=True)
-async def list_members(call: Call, request: Message) -> Fields:
+async def list_members(call: EtcdCall, request: Message) -> Fields:
     if request.linearizable:
         await call.database.service.barrier(call.deadline)
     return _listed(call)
 
 
 @method("etcdserverpb.Cluster.MemberAdd", "cluster/member/add")
-async def add(call: Call, request: Message) -> Fields:
+async def add(call: EtcdCall, request: Message) -> Fields:
     """etcd's request has no name. So the new node must be started with the one that is drawn here."""
     call.database.etcd.require_admin()
     name, address = NodeId(f"n{token_hex(4)}"), _address(request)
@@ -32,17 +32,17 @@ async def add(call: Call, request: Message) -> Fields:
 
 
 @method("etcdserverpb.Cluster.MemberRemove", "cluster/member/remove")
-async def remove(call: Call, request: Message) -> Fields:
+async def remove(call: EtcdCall, request: Message) -> Fields:
     return await _change(call, Remove(await _find(call, request.ID)))
 
 
 @method("etcdserverpb.Cluster.MemberUpdate", "cluster/member/update")
-async def update(call: Call, request: Message) -> Fields:
+async def update(call: EtcdCall, request: Message) -> Fields:
     return await _change(call, Move(await _find(call, request.ID), _address(request)))
 
 
 @method("etcdserverpb.Cluster.MemberPromote", "cluster/member/promote")
-async def promote(call: Call, request: Message) -> Fields:
+async def promote(call: EtcdCall, request: Message) -> Fields:
     name = await _find(call, request.ID)
     if name not in call.database.service.status()["learners"]:
         raise impossible("can only promote a learner member")
@@ -50,7 +50,7 @@ async def promote(call: Call, request: Message) -> Fields:
 
 
 @method("etcdserverpb.Maintenance.MoveLeader", "maintenance/transfer-leadership")
-async def move_leader(call: Call, request: Message) -> Fields:
+async def move_leader(call: EtcdCall, request: Message) -> Fields:
     try:
         name = await _find(call, request.targetID)
     except Status:
@@ -59,7 +59,7 @@ async def move_leader(call: Call, request: Message) -> Fields:
     return {}
 
 
-def _listed(call: Call) -> Fields:
+def _listed(call: EtcdCall) -> Fields:
     service = call.database.service
     scheme = (service.client_url(service.node_id) or "http").partition(":")[0]
     members = [
@@ -78,7 +78,7 @@ def _listed(call: Call) -> Fields:
     }
 
 
-async def _find(call: Call, number: int) -> NodeId:
+async def _find(call: EtcdCall, number: int) -> NodeId:
     call.database.etcd.require_admin()
     await call.database.service.barrier(call.deadline)
     for each in _listed(call)["members"]:
@@ -95,6 +95,6 @@ def _address(request: Message) -> str:
         raise invalid("given member URLs are invalid") from None
 
 
-async def _change(call: Call, change: Change) -> Fields:
+async def _change(call: EtcdCall, change: Change) -> Fields:
     await call.database.service.change_members(change, force=False, deadline=call.deadline)
     return _listed(call)

@@ -5,12 +5,12 @@ from __future__ import annotations
 import asyncio
 from time import perf_counter
 
-from raftkv.api.audit import AuditLog, Record
+from raftkv.api.audit import AuditLog, AuditRecord
 from raftkv.api.budget import ByteBudget
 from raftkv.api.etcd import auth, keys, leases, locks, maintenance, members, watch
-from raftkv.api.etcd.calls import Call, number_of
+from raftkv.api.etcd.calls import EtcdCall, number_of
 from raftkv.api.etcd.status import NO_LEADER, STOPPED, Code, Status, invalid, status_of, too_large
-from raftkv.api.limits import Limits
+from raftkv.api.limits import ApiLimits
 from raftkv.api.logins import Logins, count
 from raftkv.api.response import Traffic
 from raftkv.database import Database
@@ -36,7 +36,7 @@ class EtcdServer:
     def __init__(
         self,
         database: Database,
-        limits: Limits,
+        limits: ApiLimits,
         *,
         logins: Logins,
         traffic: Traffic,
@@ -53,11 +53,11 @@ class EtcdServer:
         self.time = self._loop.time
         self._accounts = database.accounts
         self._audit = audit
-        self._waiting: dict[Call, None] = {}
-        self._strangers: dict[Call, None] = {}  # calls without credentials that wait for their client
+        self._waiting: dict[EtcdCall, None] = {}
+        self._strangers: dict[EtcdCall, None] = {}  # calls without credentials that wait for their client
         self._timer: asyncio.TimerHandle | None = None
 
-    async def run(self, call: Call) -> None:
+    async def run(self, call: EtcdCall) -> None:
         """Until it is finished. Cancelling this finishes it, too."""
         method, began_s = call.method, perf_counter()
         self.traffic.begun += 1
@@ -81,7 +81,7 @@ class EtcdServer:
             self.record(call, outcome if isinstance(outcome, Status) else None)
         call.finish(outcome)
 
-    async def _handle(self, call: Call) -> Fields | None:
+    async def _handle(self, call: EtcdCall) -> Fields | None:
         method, database = call.method, self.database
         if self._accounts.is_open or method.is_open:
             call.database = database
@@ -105,7 +105,7 @@ class EtcdServer:
             self._check_size(request.ByteSize())
         return await method.handler(call, request)
 
-    async def _receive(self, call: Call) -> Message:
+    async def _receive(self, call: EtcdCall) -> Message:
         if call.method.is_open:
             self._admit_stranger(call)
         try:
@@ -120,7 +120,7 @@ class EtcdServer:
             await self._find_user(call)
         return request
 
-    def _admit_stranger(self, call: Call) -> None:
+    def _admit_stranger(self, call: EtcdCall) -> None:
         """They must not use up the byte budget. The oldest one makes room, so that logins stay possible."""
         self._strangers[call], call.max_message_bytes = None, _MAX_STRANGE_BYTES
         if len(self._strangers) > _MAX_STRANGERS:
@@ -134,7 +134,7 @@ class EtcdServer:
         if size_bytes > self.limits.max_request_bytes:
             raise invalid("request is too large")
 
-    def _failed(self, call: Call, error: BaseException) -> Status:
+    def _failed(self, call: EtcdCall, error: BaseException) -> Status:
         outcome = Outcome.NOT_APPLIED if call.method.is_read else Outcome.UNKNOWN
         if isinstance(error, RaftkvError):
             status = status_of(error)
@@ -150,18 +150,20 @@ class EtcdServer:
         self.service.histograms.errors[status.code] += 1
         return status
 
-    def record(self, call: Call, error: Status | None = None) -> None:
+    def record(self, call: EtcdCall, error: Status | None = None) -> None:
         """Write the call, with its ``operation``, to the audit log if there is one."""
         if self._audit is not None:
             database = None if call.method.is_open and error else getattr(call, "database", None)
             commands = [] if call.operation is None else [encode(call.operation)]
-            record = Record(call.connection.client, "POST", call.method.grpc_path, "", database, commands)
+            record = AuditRecord(
+                call.connection.client, "POST", call.method.grpc_path, "", database, commands
+            )
             self._audit.write(record, 200 if error is None else error.status, error)
         call.operation = None
 
     # -- users ---------------------------------------------------------------------------------------------
 
-    async def _find_user(self, call: Call) -> bool:
+    async def _find_user(self, call: EtcdCall) -> bool:
         """Set ``call.database``. Returns False if the call was rejected within its stream, as etcd does."""
         try:
             call.database = await self._database_for(call)
@@ -174,7 +176,7 @@ class EtcdServer:
             return False
         return True
 
-    async def _database_for(self, call: Call) -> Database:
+    async def _database_for(self, call: EtcdCall) -> Database:
         accounts, method, transport = self._accounts, call.method, call.connection.transport
         if transport is None:
             raise ConnectionResetError("the client is gone")
@@ -215,7 +217,7 @@ class EtcdServer:
             elif self.is_outdated(call):
                 call.abort(Status(Code.UNAVAILABLE, "raftkv: the cluster has changed: call again"))
 
-    def is_outdated(self, call: Call) -> bool:
+    def is_outdated(self, call: EtcdCall) -> bool:
         """Whether the cluster has begun to require credentials, or to shard its keys, since the call
         began.
         """

@@ -14,14 +14,14 @@ from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 
-from raftkv.api.etcd.calls import Call, method
+from raftkv.api.etcd.calls import EtcdCall, method
 from raftkv.api.etcd.keys import span_of
 from raftkv.api.etcd.status import Status, status_of
-from raftkv.database.large_requests import Pace
+from raftkv.database.large_requests import TimeSlice
 from raftkv.database.watching import Change, Compacted, Watch
 from raftkv.errors import PermissionDenied, TooManyRequests, Unauthenticated, UserLimit
 from raftkv.etcd.messages import Fields, Message, Protobuf, key_value, size_of
-from raftkv.kv.etcd.commands import Step
+from raftkv.kv.etcd.commands import EtcdStep
 from raftkv.kv.row import MAX_REVISION, item_of
 
 _NO_WATCH = -1
@@ -35,7 +35,7 @@ _PAUSE_S = 0.05
 
 
 @method("etcdserverpb.Watch.Watch", "watch", is_read=True, waits=True)
-async def watch(call: Call) -> None:
+async def watch(call: EtcdCall) -> None:
     stream = _Stream(call)
     try:
         await stream.run()
@@ -43,7 +43,7 @@ async def watch(call: Call) -> None:
         stream.close()
 
 
-async def reject(call: Call, error: Status) -> None:
+async def reject(call: EtcdCall, error: Status) -> None:
     """Answer a stream without valid credentials, for a moment."""
     if not call.token and isinstance(call.format, Protobuf):
         error = status_of(PermissionDenied("as etcdctl shows it with etcd 3.5.1"))
@@ -55,7 +55,7 @@ async def reject(call: Call, error: Status) -> None:
                 await asyncio.sleep(0)
 
 
-def _rejection(call: Call, reason: str) -> Fields:
+def _rejection(call: EtcdCall, reason: str) -> Fields:
     return {
         "header": call.header(),
         "watch_id": _NO_WATCH,
@@ -77,12 +77,12 @@ class _Watched:
 
 
 class _Stream:
-    def __init__(self, call: Call) -> None:
+    def __init__(self, call: EtcdCall) -> None:
         self._call = call
         self._watches: dict[int, _Watched] = {}
         self._woken: dict[int, None] = {}
         self._next_id = 0
-        self._pace = Pace()
+        self._pace = TimeSlice()
 
     def close(self) -> None:
         for each in self._watches.values():
@@ -130,7 +130,7 @@ class _Stream:
         if max(len(key), len(request.range_end) - 1) > call.server.limits.max_key_bytes:
             return await call.send(_rejection(call, "raftkv: the key is longer than --max-key-bytes"))
         span, first = span_of(key, request.range_end), request.start_revision
-        call.operation = Step.RANGE, *span
+        call.operation = EtcdStep.RANGE, *span
         try:
             database.check_watches(call.server.limits.max_watches)
             earliest = database.etcd.last_compacted(*span) if 0 < first == database.etcd.compacted else None

@@ -9,7 +9,7 @@ from secrets import token_urlsafe
 from typing import TYPE_CHECKING
 
 from raftkv.database.sessions import Session
-from raftkv.kv.etcd.commands import Step, encode
+from raftkv.kv.etcd.commands import EtcdStep, encode
 from raftkv.kv.machine import KvMachine
 
 if TYPE_CHECKING:
@@ -28,7 +28,7 @@ class EtcdLogins:
         """A token for a user whose password was just checked."""
         _ = session.access  # NB: the password may have changed while it was being checked
         token = PREFIX + token_urlsafe(24)
-        command = encode([Step.LOGIN, _digest(token), session.user, self._password(session.user)])
+        command = encode([EtcdStep.LOGIN, _digest(token), session.user, self._password(session.user)])
         await self._database.execute(command, deadline=deadline, feature="etcd")
         return token
 

@@ -9,12 +9,12 @@ from secrets import randbits
 from typing import TYPE_CHECKING, Any
 
 from raftkv.database.etcd.versions import Versions
-from raftkv.database.large_requests import Pace
+from raftkv.database.large_requests import TimeSlice
 from raftkv.database.permissions import Action
 from raftkv.database.rejections import rejection
 from raftkv.database.sessions import Session
 from raftkv.errors import CrossShard, Outcome, RaftkvError, TooCostly, TooLarge
-from raftkv.kv.etcd.commands import Operation, Step, encode
+from raftkv.kv.etcd.commands import EtcdStep, Operation, encode
 from raftkv.kv.etcd.execution import SHARDED
 from raftkv.kv.etcd.ranges import Pair, Query, Selection
 from raftkv.kv.etcd.state import Phase
@@ -77,7 +77,7 @@ class EtcdOperations:
         await self._all.service.barrier(deadline)
         await self._all.service.require("etcd", deadline)
         if not self._machine.store.revision:
-            await self._all.execute(encode([Step.START]), deadline=deadline)
+            await self._all.execute(encode([EtcdStep.START]), deadline=deadline)
 
     @property
     def compacted(self) -> int:
@@ -102,7 +102,7 @@ class EtcdOperations:
             if not any(query[6:]):
                 hold(1, len(item.value))
                 return EtcdResult(now, ((start, item),), 1)
-        view, selection, pace = self._database.view(start, end, revision), Selection(query), Pace()
+        view, selection, pace = self._database.view(start, end, revision), Selection(query), TimeSlice()
         count, bound = await view.count(), None
         while wanted := min(selection.wanted, _PAGE_ROWS):
             page = await view.page(wanted, bound=bound, reverse=selection.is_reversed, max_bytes=_PAGE_BYTES)
@@ -115,7 +115,7 @@ class EtcdOperations:
     async def read_txn(self, txn: Operation, hold: Hold) -> Any:
         """The result of a transaction without writes, from this node's state."""
         self._database.authorize(encode(txn))
-        machine, now, pace = self._machine, self._all.revision, Pace()
+        machine, now, pace = self._machine, self._all.revision, TimeSlice()
         try:
             chosen = EtcdTxn(machine.store, machine.leases, machine.time_ms, Work()).choose(txn)
         except TxnFailed as failure:
@@ -124,7 +124,7 @@ class EtcdOperations:
             raise TooCostly("the comparisons visit too many keys: narrow their ranges") from None
 
         async def run(operation: Operation) -> EtcdResult | TxnResult:
-            if operation[0] == Step.TXN:
+            if operation[0] == EtcdStep.TXN:
                 return TxnResult(operation[1], tuple([await run(each) for each in operation[2]]), now)
             query = Query(*operation[1:])
             found = await self.read(query if query.revision > 0 else query._replace(revision=now), hold)
@@ -179,7 +179,7 @@ class EtcdOperations:
         """``lease``: any unused id of 64 bits; 0: a random one. Raises ``LeaseExists``."""
         if self._session is not None:
             self._session.require_any(Action.WRITE)
-        command = encode([Step.GRANT, lease or randbits(62) | _LARGE_ID, ttl_ms])
+        command = encode([EtcdStep.GRANT, lease or randbits(62) | _LARGE_ID, ttl_ms])
         granted: LeaseResult = await self._all.execute(command, deadline=deadline)
         return granted
 
@@ -197,7 +197,7 @@ class EtcdOperations:
     # -- for administrators --------------------------------------------------------------------------------
 
     async def set_alarm(self, member: int, kind: int, deadline: float, *, is_raised: bool) -> None:
-        await self._database.execute(encode([Step.ALARM, member, kind, is_raised]), deadline=deadline)
+        await self._database.execute(encode([EtcdStep.ALARM, member, kind, is_raised]), deadline=deadline)
 
     async def versions(self) -> Versions:
         """All that this node has. Raises ``TooManyRequests``."""
@@ -207,7 +207,7 @@ class EtcdOperations:
     async def import_part(self, part: list[Any], size_bytes: int, deadline: float) -> EtcdResult:
         """``part``: ``[id, number, kv.etcd.importing.Part, ...]``. Raises ``Importing``."""
         self.require_admin()
-        command = encode([Step.IMPORT, *part])
+        command = encode([EtcdStep.IMPORT, *part])
         done: EtcdResult = await self._all.execute(
             command, deadline=deadline, feature="etcd", adds_bytes=size_bytes
         )

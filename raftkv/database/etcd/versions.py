@@ -8,7 +8,7 @@ from collections.abc import Iterator
 from heapq import merge
 from itertools import chain
 
-from raftkv.database.large_requests import Pace
+from raftkv.database.large_requests import TimeSlice
 from raftkv.errors import TooManyRequests
 from raftkv.kv.machine import KvMachine
 from raftkv.kv.row import revisions_of
@@ -31,7 +31,7 @@ class Versions:
     @classmethod
     async def of(cls, machine: KvMachine) -> Versions:
         """Raises ``TooManyRequests``."""
-        found, pace = cls(machine), Pace()
+        found, pace = cls(machine), TimeSlice()
         if not found.compacted:
             return found
         try:
@@ -66,7 +66,7 @@ class Versions:
         return True
 
     async def has_keys_at(self, revision: int) -> bool:
-        keys, pace = sum(map(len, self._runs)), Pace()
+        keys, pace = sum(map(len, self._runs)), TimeSlice()
         if keys > len(self._replaced):
             return True
         for changes in self._blocks:

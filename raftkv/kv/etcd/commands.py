@@ -11,7 +11,7 @@ import msgpack
 from raftkv.kv.commands import Opcode
 
 
-class Step(IntEnum):
+class EtcdStep(IntEnum):
     # Operations on keys: see ``txn``.
     PUT = 1  # [1, key, value | nil, lease | nil, with_previous]; nil: as it is
     DELETE = 2  # [2, start, end | nil, with_previous, limit]; limit 0: all keys, or none

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from raftkv.kv.etcd import importing
-from raftkv.kv.etcd.commands import Step
+from raftkv.kv.etcd.commands import EtcdStep
 from raftkv.kv.etcd.state import MAX_ALARMS, MAX_LOGINS, Login
 from raftkv.kv.etcd.txn import EtcdTxn
 from raftkv.kv.results import Done, LeaseResult, Reason, Rejected, Result
@@ -23,22 +23,22 @@ def execute(state: State, operation: Any, work: Work) -> Result:
         return Rejected(Reason.CROSS_SHARD, SHARDED, store.revision)
     txn = EtcdTxn(store, state.leases, state.time_ms, work)
     match operation:
-        case [Step.TXN | Step.PUT | Step.DELETE, *_]:
+        case [EtcdStep.TXN | EtcdStep.PUT | EtcdStep.DELETE, *_]:
             result = txn.run(txn.choose(operation))
             txn.commit()
             return result
-        case [Step.START]:
+        case [EtcdStep.START]:
             store.revision = max(1, store.revision)
-        case [Step.GRANT, lease, ttl_ms] if importing.is_lease(lease, ttl_ms):
+        case [EtcdStep.GRANT, lease, ttl_ms] if importing.is_lease(lease, ttl_ms):
             return LeaseResult(txn.add_lease(ttl_ms, lease=lease), ttl_ms, state.time_ms + ttl_ms)
-        case [Step.ALARM, member, kind, is_raised] if type(member) is type(kind) is int and kind:
+        case [EtcdStep.ALARM, member, kind, is_raised] if type(member) is type(kind) is int and kind:
             others = [each for each in etcd.alarms if each != (member, kind)]
             etcd.alarms = [*others, (member, kind)][-MAX_ALARMS:] if is_raised else others
-        case [Step.LOGIN, bytes(digest), str(user), bytes(password)]:
+        case [EtcdStep.LOGIN, bytes(digest), str(user), bytes(password)]:
             etcd.logins[digest] = Login(user, password, state.time_ms)
             if len(etcd.logins) > MAX_LOGINS:
                 etcd.logins.popitem(last=False)
-        case [Step.IMPORT, import_id, number, *part] if type(import_id) is type(number) is int:
+        case [EtcdStep.IMPORT, import_id, number, *part] if type(import_id) is type(number) is int:
             return importing.execute(state, import_id, number, part, work)
         case _:
             raise malformed("unknown command")

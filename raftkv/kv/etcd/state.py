@@ -8,7 +8,7 @@ from enum import IntEnum
 from typing import Any
 
 from raftkv.kv.commands import Opcode
-from raftkv.kv.etcd.commands import Step
+from raftkv.kv.etcd.commands import EtcdStep
 from raftkv.kv.results import Reason, Rejected
 
 MAX_ALARMS = 100
@@ -45,7 +45,7 @@ class Import:
         match command:
             case [Opcode.LEVEL | Opcode.TICK | Opcode.COMPACT, *_]:
                 return None
-            case [Opcode.ETCD, [Step.IMPORT | Step.LOGIN | Step.ALARM, *_]]:
+            case [Opcode.ETCD, [EtcdStep.IMPORT | EtcdStep.LOGIN | EtcdStep.ALARM, *_]]:
                 return None
             case _:
                 return Rejected(Reason.IMPORTING, self.advice, revision)

@@ -11,7 +11,7 @@ from __future__ import annotations
 from itertools import islice
 from typing import Any
 
-from raftkv.kv.etcd.commands import Operation, Step
+from raftkv.kv.etcd.commands import EtcdStep, Operation
 from raftkv.kv.etcd.ranges import Pair, Query, Selection
 from raftkv.kv.history import Compacted
 from raftkv.kv.results import EtcdResult, Reason, TxnResult
@@ -30,12 +30,12 @@ class EtcdTxn(Txn):
     def choose(self, operation: Any, depth: int = 0) -> Operation:
         """``operation`` with its comparisons decided: each txn becomes ``[TXN, succeeded, operations]``."""
         match operation:
-            case [Step.TXN, [*compares], [*then], [*otherwise]] if depth < MAX_DEPTH:
+            case [EtcdStep.TXN, [*compares], [*then], [*otherwise]] if depth < MAX_DEPTH:
                 succeeded = self._holds(compares)
                 chosen = then if succeeded else otherwise
                 self._work.spend(PLAIN * len(chosen))
-                return Step.TXN, succeeded, [self.choose(each, depth + 1) for each in chosen]
-            case [Step.PUT, bytes(key), None | bytes() as value, None | int() as lease, _]:
+                return EtcdStep.TXN, succeeded, [self.choose(each, depth + 1) for each in chosen]
+            case [EtcdStep.PUT, bytes(key), None | bytes() as value, None | int() as lease, _]:
                 # Of several errors, the same one as in etcd.
                 is_missing = None in (value, lease) and self._row(key) is None
                 if lease and not (is_missing and depth):
@@ -43,20 +43,22 @@ class EtcdTxn(Txn):
                 if is_missing:
                     raise self._no_such_key()
                 return tuple(operation)
-            case [Step.DELETE | Step.RANGE, *_]:
+            case [EtcdStep.DELETE | EtcdStep.RANGE, *_]:
                 return tuple(operation)
             case _:
                 raise malformed("unknown operation in a transaction")
 
     def run(self, chosen: Operation) -> EtcdResult | TxnResult:
         match chosen:
-            case [Step.PUT, key, value, lease, with_previous]:
+            case [EtcdStep.PUT, key, value, lease, with_previous]:
                 return self._set(key, value, lease, with_previous)
-            case [Step.DELETE, bytes(start), None | bytes() as end, with_previous, int(limit)] if limit >= 0:
+            case [EtcdStep.DELETE, bytes(start), None | bytes() as end, with_previous, int(limit)] if (
+                limit >= 0
+            ):
                 return self._delete(start, end, with_previous, limit)
-            case [Step.RANGE, bytes(start), None | bytes() as end, *numbers] if _are_of_query(numbers):
+            case [EtcdStep.RANGE, bytes(start), None | bytes() as end, *numbers] if _are_of_query(numbers):
                 return self._select(Query(start, end, *numbers))
-            case [Step.TXN, succeeded, operations]:
+            case [EtcdStep.TXN, succeeded, operations]:
                 return TxnResult(succeeded, tuple(map(self.run, operations)), self.revision)
             case _:
                 raise malformed("unknown operation in a transaction")

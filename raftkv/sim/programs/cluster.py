@@ -30,7 +30,7 @@ from raftkv.sim.run import Simulation
 from raftkv.sim.server import SimServer
 
 if TYPE_CHECKING:
-    from raftkv.sim.programs.run import Run
+    from raftkv.sim.programs.run import ProgramRun
 
 # NB: nodes are idle most of the time. With their usual intervals, that would take nearly all of a run.
 _PLAN = Plan(
@@ -67,7 +67,7 @@ class _Node(CheckedNode):
     _on_envelopes = NodeRuntime._on_envelopes
 
     def watch(self, server: SimServer) -> None:
-        assert isinstance(server.sim, Cluster)
+        assert isinstance(server.sim, SimCluster)
         self._server, self._sim, self.replica = server, server.sim, self._replica
         self._report = server.sim.applied
 
@@ -77,10 +77,10 @@ class _Node(CheckedNode):
             self._report(self._server, ready.committed[-1])
 
 
-class Cluster(Simulation):
+class SimCluster(Simulation):
     node_class = _Node
 
-    def __init__(self, run: Run) -> None:
+    def __init__(self, run: ProgramRun) -> None:
         super().__init__(run.seed, world=run.world, plan=_PLAN, reference=_NoReference())
         self.checks = _NoChecks(run.world, {}, [], _PLAN.membership)
         self.checks.batches = defaultdict(int)  # type: ignore[assignment]

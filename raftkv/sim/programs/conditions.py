@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any
 from raftkv.sim.programs.words import short
 
 if TYPE_CHECKING:
-    from raftkv.sim.programs.run import Run
+    from raftkv.sim.programs.run import ProgramRun
 
 Check = Callable[[], Any]
 
@@ -24,7 +24,7 @@ _DATA = (int, float, str, bytes, list, tuple, dict, set, frozenset, deque, type(
 
 
 class Conditions:
-    def __init__(self, run: Run, *, shows_variables: bool) -> None:
+    def __init__(self, run: ProgramRun, *, shows_variables: bool) -> None:
         """``shows_variables``: in the story, whenever they change. That is slow."""
         self.always: list[Check] = []
         self.eventually: list[Check] = []
@@ -57,7 +57,7 @@ class Conditions:
             except BaseException as error:
                 self._run.fail(_violation("always", check, error))
 
-    async def check_eventually(self) -> Failure | None:
+    async def check_eventually(self) -> RunFailure | None:
         for check in self.eventually:
             try:
                 result = self._call(check)
@@ -78,7 +78,7 @@ class Conditions:
             self.is_checking = False
 
 
-class Failure(Exception):
+class RunFailure(Exception):
     """Why a run fails. ``kind`` is equal for runs that fail in the same way."""
 
     def __init__(self, kind: str, text: str, cause: BaseException | None = None) -> None:
@@ -110,7 +110,7 @@ def _returns_values(code: CodeType) -> bool:
     return False
 
 
-def _violation(when: str, check: Check, result: object) -> Failure:
+def _violation(when: str, check: Check, result: object) -> RunFailure:
     error = result if isinstance(result, BaseException) else None
     code = _code(check)
     what = f"sim.{when}({short(check) if code is None else code.co_name})"
@@ -124,7 +124,7 @@ def _violation(when: str, check: Check, result: object) -> Failure:
         if result is None
         else "is false"
     )
-    return Failure(what, f"{what} {how}{' with ' if values else ''}{values}", error)
+    return RunFailure(what, f"{what} {how}{' with ' if values else ''}{values}", error)
 
 
 def summary(error: BaseException) -> str:

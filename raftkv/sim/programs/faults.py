@@ -24,7 +24,7 @@ from raftkv.sim.server import SimServer
 from raftkv.sim.world import Call
 
 if TYPE_CHECKING:
-    from raftkv.sim.programs.run import Run
+    from raftkv.sim.programs.run import ProgramRun
 
 _OF_PROCESSES = ("pause", "pause", "kill", "isolate")
 _OF_NODES = ("kill_node", "pause_node", "isolate_node", "split_nodes", "slow_node", "outage")
@@ -41,10 +41,10 @@ _MAX_RENEWED_TTL_MS = 3_600_000.0
 _TIMEOUT_MS = 10_000.0  # of clients
 
 
-class Faults:
+class ProgramFaults:
     """Only ``injected`` faults have a time: that at which they struck."""
 
-    def __init__(self, run: Run, only: frozenset[int] | None) -> None:
+    def __init__(self, run: ProgramRun, only: frozenset[int] | None) -> None:
         self.injected: list[ScheduledFault] = []
         self.have_ended = False
         self._run = run

@@ -33,7 +33,7 @@ class Call:
     result: object = None
 
 
-class History:
+class CallHistory:
     def __init__(self, world: World) -> None:
         self._world = world
         self._calls: list[Call] = []

@@ -15,7 +15,7 @@ from raftkv.errors import RaftkvError
 from raftkv.sim.loop import VirtualLoop
 
 if TYPE_CHECKING:
-    from raftkv.sim.programs.run import Run
+    from raftkv.sim.programs.run import ProgramRun
 
 TEST = "test"  # the name of the test function in stories
 USE_A_FAKE = "Replace it with an object in memory, and pass that to sim.service()"
@@ -61,7 +61,7 @@ class HostLoop(VirtualLoop):
 
     task_class = _Task
 
-    def __init__(self, run: Run, name: str) -> None:
+    def __init__(self, run: ProgramRun, name: str) -> None:
         super().__init__(run.world, 1.0, name, lambda: 0.0)
         self._began_ms = 0.0
         self.run = run
@@ -78,7 +78,7 @@ class HostLoop(VirtualLoop):
 class ProgramLoop(HostLoop):
     """One that runs the user's code."""
 
-    def __init__(self, run: Run, name: str) -> None:
+    def __init__(self, run: ProgramRun, name: str) -> None:
         super().__init__(run, name)
         self.held = 0  # locks and leaderships that it believes to hold
         self.waits_since_ms = float("inf")  # for another one

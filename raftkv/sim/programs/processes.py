@@ -12,7 +12,7 @@ from raftkv.client.client import AsyncClient
 from raftkv.sim.programs.host import ProgramLoop, is_crash
 
 if TYPE_CHECKING:
-    from raftkv.sim.programs.run import Run
+    from raftkv.sim.programs.run import ProgramRun
 
 _CRASH_LOOP = 10  # crashes without any fault
 _START_MS = 10.0  # at most
@@ -20,7 +20,7 @@ _RESTART_MS = (500.0, 2_000.0)  # after a crash
 
 
 class Process:
-    def __init__(self, run: Run, name: str, main: Callable[[AsyncClient], Awaitable[object]]) -> None:
+    def __init__(self, run: ProgramRun, name: str, main: Callable[[AsyncClient], Awaitable[object]]) -> None:
         self.name = name
         self.loop: ProgramLoop | None = None  # None while it is down
         self.has_finished = False

@@ -22,10 +22,10 @@ from structlog import DropEvent
 
 from raftkv.client.client import ENDPOINTS_VARIABLE, AsyncClient
 from raftkv.logs import redirected
-from raftkv.sim.programs.cluster import Cluster
-from raftkv.sim.programs.conditions import Conditions, Failure, summary
-from raftkv.sim.programs.faults import Faults
-from raftkv.sim.programs.history import Call, History
+from raftkv.sim.programs.cluster import SimCluster
+from raftkv.sim.programs.conditions import Conditions, RunFailure, summary
+from raftkv.sim.programs.faults import ProgramFaults
+from raftkv.sim.programs.history import Call, CallHistory
 from raftkv.sim.programs.host import TEST, HostLoop, ProgramLoop, discard_coroutines, is_crash
 from raftkv.sim.programs.processes import Process
 from raftkv.sim.programs.sim import Sim
@@ -45,7 +45,7 @@ _POLL_MS = 100.0
 _EPOCH_S, _DAY_S = 1_893_456_000, 86_400  # 2030-01-01
 
 
-class Run:
+class ProgramRun:
     def __init__(
         self,
         seed: int,
@@ -68,12 +68,12 @@ class Run:
         self.writes: dict[Call, tuple[ProgramLoop, str]] = {}  # that wait for their responses, with texts
         self.leases: dict[int, tuple[str, str]] = {}  # the process, and the lock that it holds
         self.service_calls = 0  # that are on their way, or being executed
-        self.failure: Failure | None = None
+        self.failure: RunFailure | None = None
         self.sockets = Sockets(self.world)
-        self.cluster = Cluster(self)
-        self.history = History(self.world)
+        self.cluster = SimCluster(self)
+        self.history = CallHistory(self.world)
         self.conditions = Conditions(self, shows_variables=shows_variables)
-        self.faults = Faults(self, only)
+        self.faults = ProgramFaults(self, only)
         self._lanes = [TEST]
         self._faults_end_ms = inf
         self._sleeps_end_ms = 0.0
@@ -84,7 +84,7 @@ class Run:
         with _isolated(self.seed, ",".join(self.cluster.endpoints)):
             try:
                 self._play(test)
-            except Failure as failure:
+            except RunFailure as failure:
                 self.failure = self.failure or failure
             finally:
                 for loop in self.loops:
@@ -123,7 +123,7 @@ class Run:
             if world.now_ms >= deadline_ms:
                 running = ", ".join(name for name, each in self.processes.items() if not each.has_finished)
                 hint = f". Still running: {running}. If that just needs more time, raise duration="
-                raise Failure(failure.kind, f"{failure}{hint if running else ''}", failure.__cause__)
+                raise RunFailure(failure.kind, f"{failure}{hint if running else ''}", failure.__cause__)
             self._until(self._is_over, min(deadline_ms, world.now_ms + pause_ms))
             pause_ms *= 1.5
         for each in self.loops:
@@ -156,7 +156,7 @@ class Run:
         self._until(lambda: task.done() or self.world.now_ms >= self._deadline_ms(began_ms))
         if not task.done():
             took_s = (self.world.now_ms - began_ms) / 1000
-            raise Failure(
+            raise RunFailure(
                 "hangs", f"{what} hasn't returned after {took_s:.0f} s. If it needs more, raise duration="
             )
         return task.result()
@@ -168,7 +168,7 @@ class Run:
             self.faults.have_ended |= world.now_ms >= self._faults_end_ms
             if world.events > MAX_EVENTS:
                 advice = "Let endless loops pause with await asyncio.sleep(1), or lower duration="
-                raise Failure("busy", f"The run takes more than {MAX_EVENTS:,} steps. {advice}")
+                raise RunFailure("busy", f"The run takes more than {MAX_EVENTS:,} steps. {advice}")
 
     # -- for its parts -------------------------------------------------------------------------------------
 
@@ -225,9 +225,9 @@ class Run:
                 self.raised(f"A task of {loop.name}", error)
 
     def raised(self, who: str, error: BaseException) -> None:
-        self.fail(Failure(type(error).__name__, f"{who} raises {summary(error)}", error))
+        self.fail(RunFailure(type(error).__name__, f"{who} raises {summary(error)}", error))
 
-    def fail(self, failure: Failure) -> None:
+    def fail(self, failure: RunFailure) -> None:
         """End the run after the current pass of the event loop."""
         if self.failure is None:
             self.failure = failure

@@ -16,7 +16,7 @@ from raftkv.errors import Outcome, RaftkvError
 from raftkv.sim.loop import settle
 from raftkv.sim.programs.host import ProgramLoop
 from raftkv.sim.programs.words import call_text, error_text, short
-from raftkv.sim.story import Step
+from raftkv.sim.story import StoryStep
 
 
 class ServiceError(RaftkvError, ConnectionError):
@@ -27,7 +27,7 @@ class ServiceError(RaftkvError, ConnectionError):
     code, title = "service_error", "A simulated service didn't respond"
 
 
-class Service:
+class ServiceProxy:
     """Has the attributes of its fake. Calls of methods go over the network, and must be awaited."""
 
     def __init__(self, loop: ProgramLoop, path: str, fake: object) -> None:
@@ -40,7 +40,7 @@ class Service:
     def __getattr__(self, name: str) -> Any:
         found = getattr(self.__wrapped__, name)
         is_remote = inspect.isroutine(found) or _has_async_methods(found)
-        return Service(self._service_loop, f"{self._service_path}.{name}", found) if is_remote else found
+        return ServiceProxy(self._service_loop, f"{self._service_path}.{name}", found) if is_remote else found
 
     def __call__(self, /, *args: Any, **options: Any) -> Any:
         loop, path = self._service_loop, self._service_path
@@ -50,7 +50,7 @@ class Service:
         call.__qualname__ = path  # for the warning if it is never awaited
         return call
 
-    def __deepcopy__(self, memo: object) -> Service:
+    def __deepcopy__(self, memo: object) -> ServiceProxy:
         return self
 
 
@@ -117,13 +117,14 @@ async def _call(
                 run.raised(service.name, error)
         outcome = error_text(error) if error else "" if result is None else f" → {short(result)}"
         told = f"{caller.name} calls {text}{outcome}"
-        world.steps.append(Step(round(world.now_ms), caller.name, told, others={service.name: None}))
+        world.steps.append(StoryStep(round(world.now_ms), caller.name, told, others={service.name: None}))
         if fault == "lose_response":
             world.tell(service.name, f"responds to {caller.name}, but the response is lost")
             error = lost
         run.service_calls -= 1
         respond(
-            Service(service, f"{path}()", result) if _has_async_methods(result) else _copied(result), error
+            ServiceProxy(service, f"{path}()", result) if _has_async_methods(result) else _copied(result),
+            error,
         )
 
     if fault == "lose_request":

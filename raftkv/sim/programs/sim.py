@@ -11,11 +11,11 @@ from raftkv.client.client import AsyncClient
 from raftkv.sim.programs.conditions import Check
 from raftkv.sim.programs.host import ProgramLoop
 from raftkv.sim.programs.processes import Process
-from raftkv.sim.programs.services import Service
+from raftkv.sim.programs.services import ServiceProxy
 from raftkv.verify.history import Operation
 
 if TYPE_CHECKING:
-    from raftkv.sim.programs.run import Run
+    from raftkv.sim.programs.run import ProgramRun
 
 C = TypeVar("C", bound=Check)
 
@@ -25,7 +25,7 @@ _PATIENT_S = 600.0  # longer than outages
 class Sim:
     """One run of a test. ``seed`` determines all of it, including the random numbers of ``rng``."""
 
-    def __init__(self, run: Run) -> None:
+    def __init__(self, run: ProgramRun) -> None:
         self._run = run
         self.seed = run.seed
         self.rng = Random(f"test of {run.seed}")
@@ -66,7 +66,7 @@ class Sim:
                 f"expected an object, got a class: write sim.service({name!r}, {fake.__name__}())"
             )
         self._run.add_lane(name)
-        return Service(self._run.new_loop(name), name, fake)
+        return ServiceProxy(self._run.new_loop(name), name, fake)
 
     def client(self) -> AsyncClient:
         """A new client, to prepare and check data. It waits until outages are over, and needn't be closed."""

@@ -107,7 +107,7 @@ class TlsListener:
     def lost(self, connection: TlsConnection, *, within: bool) -> None:
         self._forget(connection)
         if within:
-            self._rejected(connection, "the client has left: it may reject our certificate")
+            self._rejected(connection, "the client aborted the handshake: it may not trust our CA")
 
     def failed(self, connection: TlsConnection, error: Exception) -> None:
         self._rejected(connection, reason_of(error))

@@ -29,7 +29,7 @@ from raftkv.consensus.types import (
     Move,
     NodeId,
     Promote,
-    Register,
+    RegisterRun,
     Remove,
     Run,
     SnapshotMeta,
@@ -244,7 +244,7 @@ def _write_change_members(message: messages.ChangeMembers) -> tuple[Any, ...]:
             change = 2, node, None, False, None
         case Move(node, address):
             change = 3, node, address, False, None
-        case Register(node, address, run):
+        case RegisterRun(node, address, run):
             change = 4, node, address, False, f"{run.directory}/{run.number}/{run.id}"
     return message.context, message.force, *change
 
@@ -266,7 +266,7 @@ def _read_change_members(values: list[Any]) -> messages.ChangeMembers:
         case 3:
             change = Move(node, _read_address(address))
         case 4:
-            change = Register(node, _read_address(address), _read_run(detail))
+            change = RegisterRun(node, _read_address(address), _read_run(detail))
         case _:
             raise WireError(f"unknown kind of membership change: {kind}")
     message = messages.ChangeMembers(context, change, read_bool(force))

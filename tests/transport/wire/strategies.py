@@ -21,7 +21,7 @@ from raftkv.consensus.types import (
     Move,
     NodeId,
     Promote,
-    Register,
+    RegisterRun,
     Remove,
     Run,
     SnapshotMeta,
@@ -78,7 +78,7 @@ def changes(draw: st.DrawFn) -> Change:
         Promote(node),
         Remove(node),
         Move(node, address),
-        Register(node, address, draw(runs)),
+        RegisterRun(node, address, draw(runs)),
     ]
     return draw(st.sampled_from(kinds))
 
