@@ -6,7 +6,7 @@ from typing import Any
 
 from raftkv.consensus import core as core_module
 from raftkv.consensus import election as election_module
-from raftkv.consensus import replication as replication_module
+from raftkv.consensus import heartbeats as replication_module
 from raftkv.consensus.clock import HeardTime, LeaderClock
 from raftkv.consensus.core import Core
 
