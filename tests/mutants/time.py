@@ -6,7 +6,8 @@ from typing import Any
 
 from raftkv.consensus import core as core_module
 from raftkv.consensus import election as election_module
-from raftkv.consensus import heartbeats as replication_module
+from raftkv.consensus import follower as follower_module
+from raftkv.consensus import heartbeats as heartbeats_module
 from raftkv.consensus.clock import HeardTime, LeaderClock
 from raftkv.consensus.core import Core
 
@@ -34,7 +35,8 @@ def _of_the_last_entry(self: Core) -> HeardTime:
 
 ALL: dict[str, tuple[Patch, ...]] = {
     "heard times compared without their terms": tuple(
-        (module, "HeardTime", _ByTimeAlone) for module in (core_module, election_module, replication_module)
+        (module, "HeardTime", _ByTimeAlone)
+        for module in (core_module, election_module, follower_module, heartbeats_module)
     ),
     "time without a serving leader counts": ((LeaderClock, "served", _all_counts),),
     "a new leader goes on from the last entry": ((Core, "latest_time", property(_of_the_last_entry)),),
