@@ -172,6 +172,13 @@ def missing_docstrings(source: Source) -> Iterator[str]:
         yield source.at(1, "no module docstring: what is it, its rules, what must it not know?")
 
 
+def files_without_tests(source: Source) -> Iterator[str]:
+    """A test file that has lost its content still passes. Importing another file's tests counts."""
+    is_test_file = source.path.rpartition("/")[2].startswith("test_")
+    if is_test_file and not re.search(r"\btest_\w+", source.text):
+        yield source.at(1, "a test file without tests")
+
+
 def undocumented_fields(source: Source) -> Iterator[str]:
     """Each field of config.py says what it is: a comment on its line or right above it, or a docstring."""
     comments = {
@@ -272,6 +279,7 @@ RULES: list[tuple[Rule, tuple[str, ...]]] = [
     (long_files, ("raftkv", "tests", "scripts/drills")),
     (long_functions, ("raftkv", "tests", "scripts/drills")),
     (shapeless_names, ("raftkv", "tests", "scripts/drills")),
+    (files_without_tests, ("tests",)),
     (undocumented_fields, ("raftkv/config.py",)),
     (banned_words, ("raftkv", "tests", "scripts/drills", "docs", "README.md")),
     (long_lines, ("docs", "README.md", "CHANGELOG.md")),
@@ -321,6 +329,7 @@ BROKEN: list[tuple[Rule, str, str]] = [
     (long_functions, "raftkv/server/runtime.py", "async def f():\n" + "    pass\n" * MAX_FUNCTION_LINES),
     (shapeless_names, "raftkv/server/utils.py", ""),
     (shapeless_names, "raftkv/common/__init__.py", ""),
+    (files_without_tests, "tests/sim/test_mutants.py", ""),
     (undocumented_fields, "raftkv/config.py", "class Config:\n    a_ms: int  # ms\n    b: str\n"),
     (
         undocumented_fields,

@@ -6,7 +6,8 @@ arrives. Messages without a connection are dropped.
 
 A snapshot is sent in pieces, separately from the frames, and each piece is acknowledged. The receiving side
 is a task on the receiver's event loop, like a real request handler. A lost piece causes no error, so both
-sides have a timeout.
+sides have a timeout. The receiver's is longer, as if only the sender had noticed a broken connection: the
+next attempt often begins while the receiver still waits for the rest of the previous one.
 """
 
 from __future__ import annotations
@@ -35,6 +36,7 @@ if TYPE_CHECKING:
     from raftkv.sim.server import SimServer
 
 LAST_TIMEOUTS = 4  # the last piece has a longer timeout, because the snapshot must become durable
+RECEIVER_TIMEOUTS = 4
 
 Piece = SnapshotOffer | bytes | None
 """None marks the end."""
@@ -240,10 +242,12 @@ class SimPeers:
     async def _receive(self, stream: _Stream) -> None:
         incoming: IncomingSnapshot | None = None
         queue = self._incoming[stream]
+        timeout_s = RECEIVER_TIMEOUTS * self.sim.plan.snapshots.patience_ms / 1000
+        self.sim.world.probes["snapshot offered during another"] += len(self._incoming) > 1
         with suppress(TimeoutError):
             try:
                 while True:
-                    async with asyncio.timeout(self.sim.plan.snapshots.patience_ms / 1000):
+                    async with asyncio.timeout(timeout_s):
                         piece, reply = await queue.get()
                     try:
                         if isinstance(piece, SnapshotOffer):

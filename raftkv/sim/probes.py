@@ -95,6 +95,7 @@ PROBES = (
     "snapshot installed",
     "snapshot not needed",
     "snapshot of second generation",
+    "snapshot offered during another",
     "stale-term stream refused",
     "start failed on a bad disk",
     "start from a snapshot",

@@ -142,7 +142,13 @@ MEASURES = (
     Measure(
         "PUT, 64 connections, per second",
         under(Case("put", 64, grpc=(8, 8)), lambda run, _: run.per_second),
-        {"etcd": 2},
+        {"old": 0.97, "etcd": 2},
+        is_rate=True,
+    ),
+    Measure(
+        "GET, 64 connections, per second",
+        under(Case("get", 64), lambda run, _: run.per_second),
+        {"old": 0.97},
         is_rate=True,
     ),
     Measure(
