@@ -84,6 +84,7 @@ class PasswordChecks:
 
     def __init__(self) -> None:
         self._one_at_a_time = asyncio.Lock()
+        self._tasks: set[asyncio.Task[bool]] = set()
         self._waiting = Counter[str]()  # by address
         self._failures: dict[Source, tuple[int, float]] = {}  # how many, and when to forget them
 
@@ -94,6 +95,19 @@ class PasswordChecks:
         if waiting.total() >= _MAX_WAITING or waiting[address] >= _MAX_WAITING_OF_ONE:
             raise TooManyLogins("too many clients are logging in with passwords", retry_after_ms=5000)
         waiting[address] += 1
+        # NB: a client that cancels its request doesn't stop the thread, so its attempt must still count.
+        checking = asyncio.create_task(self._check(source, password, stored))
+        self._tasks.add(checking)
+        checking.add_done_callback(self._forget)
+        return await asyncio.shield(checking)
+
+    def _forget(self, checking: asyncio.Task[bool]) -> None:
+        self._tasks.discard(checking)
+        if not checking.cancelled():
+            checking.exception()  # its client may be gone
+
+    async def _check(self, source: Source, password: str, stored: str) -> bool:
+        waiting, (address, _) = self._waiting, source
         try:
             async with self._one_at_a_time:
                 self._check_failures(source)  # of those that it waited for

@@ -38,3 +38,14 @@ def test_memory_for_failed_logins_is_bounded(monkeypatch: pytest.MonkeyPatch) ->
         return len(checks._failures)
 
     assert asyncio.run(fail()) == 5
+
+
+async def test_cancelled_logins_count_as_failures(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(passwords, "matches", lambda password, hashed: False)
+    checks, source = passwords.PasswordChecks(), ("1.2.3.4", "ada")
+    for _ in range(10):
+        login = asyncio.create_task(checks.check(source, "guess", ""))
+        await asyncio.sleep(0)
+        login.cancel()
+    with pytest.raises(TooManyLogins):
+        await checks.check(source, "guess", "")
