@@ -6,6 +6,8 @@ from __future__ import annotations
 
 from raftkv.errors import Overloaded
 
+SMALL_BYTES = 128 << 10  # a response up to this size is sent even if the budget is used up by then
+
 
 class ByteBudget:
     """The budget of one node. Requests in progress may exceed it; new ones are rejected then."""
@@ -21,6 +23,9 @@ class ByteBudget:
         """Count ``change_bytes`` more. Negative: fewer."""
         self.used_bytes += change_bytes
         self.is_used_up = self.used_bytes >= self._limit_bytes
+
+    def is_used_up_without(self, own_bytes: int) -> bool:
+        return self.used_bytes - own_bytes >= self._limit_bytes
 
     def check(self) -> None:
         """Raises ``Overloaded`` if the budget is used up."""

@@ -14,14 +14,16 @@ from typing import cast
 
 from aiohttp import web
 
+from raftkv.api.budget import SMALL_BYTES
 from raftkv.api.connection import Connection
+from raftkv.api.guard import is_of_page
 from raftkv.api.parameters import ELECTION_NAME, IDEMPOTENCY_KEY, KEY, LEASE_ID, LOCK_NAME, SERVICE_NAME
 from raftkv.api.request import Request
 from raftkv.api.response import EXTRA_HEADERS, MOVED, Response, Traffic
 from raftkv.database import Database
 from raftkv.database.sharding import Answer, Forwarded
 from raftkv.database.user_database import UserDatabase
-from raftkv.errors import NoQuorum, Outcome, RaftkvError, ShardMoved, WrongCluster
+from raftkv.errors import NoQuorum, Outcome, Overloaded, RaftkvError, ShardMoved, WrongCluster
 from raftkv.known_cluster import FORWARDED, HEADER, REFUSED
 from raftkv.kv.owners import Group
 from raftkv.kv.ring import shard_of
@@ -30,7 +32,6 @@ _NAMES = (KEY, LOCK_NAME, ELECTION_NAME, SERVICE_NAME)
 _HOME = frozenset({"accounts", "groups"})  # what the home cluster manages, by tag
 _PAUSE_S = 0.005  # while a shard is served by no group; doubled each time
 _MAX_PAUSE_S = 0.08
-_COMPLETE_BYTES = 4 << 20  # a longer response is passed on piece by piece
 _NOT_SENT = frozenset(  # request headers that are for one connection, or that this node has checked
     [
         "host",
@@ -188,7 +189,8 @@ class Forwarding:
             try:
                 answer = await self._others.send(url, request, deadline)
             except RaftkvError as error:
-                if error.outcome is Outcome.UNKNOWN and request.method not in ("GET", "HEAD"):
+                may_be_applied = error.outcome is Outcome.UNKNOWN and request.method not in ("GET", "HEAD")
+                if may_be_applied or isinstance(error, Overloaded):
                     raise
                 failure = error
             else:
@@ -206,6 +208,8 @@ async def _forwarded(request: Request) -> Forwarded:
     http, database = request.http, request.database
     # NB: names in one form, as others are added or replaced.
     headers = {name.title(): value for name, value in http.headers.items() if name.lower() not in _NOT_SENT}
+    if is_of_page(http.headers):  # this node has allowed the page. The rules for its body still apply
+        headers["Sec-Fetch-Site"] = "same-origin"
     headers[FORWARDED] = database.service.cluster_id
     if IDEMPOTENCY_KEY in request.route.parameters and (key := request[IDEMPOTENCY_KEY]) is not None:
         headers[IDEMPOTENCY_KEY.name] = key
@@ -230,25 +234,31 @@ async def _read(answer: Answer) -> bytes:
 
 
 async def _returned(request: Request, answer: Answer) -> web.StreamResponse:
-    """Return ``answer`` to the client."""
+    """Return ``answer`` to the client. A large one is passed on piece by piece, so it needs no memory."""
     length = answer.headers.get("content-length", "0" if answer.status == HTTPStatus.NOT_MODIFIED else None)
-    if request.http.method == "HEAD" or (length is not None and int(length) <= _COMPLETE_BYTES):
+    if request.http.method == "HEAD" or (length is not None and int(length) <= SMALL_BYTES):
         return Response(_headers(answer), await _read(answer), answer.status)
     database, connection = request.database, cast(Connection, request.http.protocol)
     connection.is_watcher = length is None
     headers = _headers(answer) | request.http.get(EXTRA_HEADERS, {})
     response = web.StreamResponse(status=answer.status, headers=headers)
-    await response.prepare(request.http)
+    response.content_length = None if length is None else int(length)
 
     async def pass_on() -> None:
+        await response.prepare(request.http)
         async for piece in answer.pieces:
-            if isinstance(database, UserDatabase) and not database.session.is_valid:
+            if length is None and isinstance(database, UserDatabase) and not database.session.is_valid:
                 return  # NB: the other node knows the user, but not by which token
             await response.write(piece)
 
     try:
-        await request.while_connected(pass_on())
+        await (request.while_connected(pass_on()) if length is None else pass_on())
+    except Exception as error:  # too late for a problem document: it would become a part of the body
+        if request.http.transport is not None:
+            request.http.transport.abort()
+        raise ConnectionResetError("the response of the other group broke off") from error
     finally:
         answer.close()
-    response.force_close()
+    if length is None:
+        response.force_close()
     return response

@@ -81,8 +81,9 @@ class Caller:
         idempotent: bool,
         tls: TlsSettings | None = None,
         credentials: Credentials | None = None,
+        connections: Connections | None = None,
     ) -> None:
-        """``tls`` and ``credentials``: None: as in the environment."""
+        """``tls`` and ``credentials``: None: as in the environment. ``connections``: None: its own."""
         self.tls = tls or TlsSettings.of()
         self.credentials = credentials or Credentials()
         self.endpoints = endpoints
@@ -90,7 +91,7 @@ class Caller:
         self.discovery = EndpointDiscovery(endpoints, self.exchange, is_on=learn)
         self.cluster = KnownCluster()
         self._keys = _write_keys() if idempotent else None
-        self._connections: Connections | None = None
+        self._connections = connections
         self._closed = False
 
     @property

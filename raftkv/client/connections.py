@@ -10,6 +10,7 @@ import socket
 import ssl
 from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping
 from contextlib import closing
+from functools import partial
 from typing import NamedTuple
 from urllib.parse import quote, urlencode, urlsplit
 from weakref import WeakSet
@@ -18,7 +19,7 @@ from raftkv.client.credentials import HEADER as CREDENTIALS
 from raftkv.client.forks import disconnect, notify_after_fork
 from raftkv.client.requests import Request
 from raftkv.client.tls import Tls, TlsSettings, why_no_tls
-from raftkv.errors import BadRequest
+from raftkv.errors import BadRequest, Overloaded
 
 _NO_REPLY_IN_TIME = "no response in time"
 _CLOSED = "the connection was closed without a response"
@@ -100,14 +101,28 @@ class _Connection(asyncio.StreamReader):
         self.feed_eof()  # what came before the connection broke can still be read
 
 
+class _Protocol(asyncio.StreamReaderProtocol):
+    def __init__(self, connection: _Connection, on_lost: Callable[[], None]) -> None:
+        super().__init__(connection)
+        self._on_lost = on_lost
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        self._on_lost()
+        super().connection_lost(exc)
+
+
 class Connections:
     """For one event loop: ``loop``, None once they are abandoned."""
 
-    def __init__(self, tls: TlsSettings | None = None) -> None:
-        """``tls``: None: as in the environment."""
+    def __init__(self, tls: TlsSettings | None = None, *, limit: int = 0) -> None:
+        """``tls``: None: as in the environment. ``limit``: of open connections, for a node that must keep
+        file descriptors free; requests beyond it raise ``Overloaded``. 0: none.
+        """
+        self._limit = limit
         self._tls = Tls(tls or TlsSettings.of())
         self.loop: asyncio.AbstractEventLoop | None = asyncio.get_running_loop()
         self._all: WeakSet[_Connection] = WeakSet()
+        self._open: WeakSet[_Connection] = WeakSet()  # or being opened
         self._idle: dict[str, list[_Connection]] = {}  # by endpoint
         notify_after_fork(self)
 
@@ -151,8 +166,10 @@ class Connections:
     async def _connect(self, endpoint: str, deadline: float) -> _Connection:
         parts, loop = urlsplit(endpoint), asyncio.get_running_loop()
         tls = self._tls.context() if parts.scheme == "https" else None
+        self._make_room()
         connection = _Connection(limit=_PIECE_BYTES, loop=loop)
-        protocol = asyncio.StreamReaderProtocol(connection, loop=loop)
+        protocol = _Protocol(connection, partial(self._open.discard, connection))
+        self._open.add(connection)
         try:
             async with asyncio.timeout_at(deadline):
                 connection.transport, _ = await loop.create_connection(
@@ -162,8 +179,25 @@ class Connections:
             raise NotSent("no connection in time") from None
         except OSError as error:
             raise not_connected(error) from error
+        finally:
+            if not hasattr(connection, "transport"):
+                self._open.discard(connection)
         self._all.add(connection)
         return connection
+
+    def _make_room(self) -> None:
+        """For one more connection, by closing idle ones. Raises ``Overloaded`` if all are in use."""
+        while self._limit and len(self._open) >= self._limit:
+            idle = next(filter(None, self._idle.values()), None)
+            if idle is None:
+                raise Overloaded(
+                    f"this node has {self._limit} connections to other groups, and its limit of open files "
+                    "allows no more: ask a node of the key's own group, or raise the limit (ulimit -n)",
+                    retry_after_ms=1000,
+                )
+            oldest = idle.pop(0)
+            oldest.transport.abort()
+            self._open.discard(oldest)
 
     async def _send(
         self, request: Request, endpoint: str, connection: _Connection, deadline: float, stall_s: float | None

@@ -32,11 +32,13 @@ _STALL_S = 60.0  # without a byte of the response; watches report their progress
 class HttpGroups:
     """``database.sharding.OtherGroups``."""
 
-    def __init__(self, tls: TlsSettings, root_token: str | None) -> None:
-        """``tls``: this node's certificate."""
+    def __init__(self, tls: TlsSettings, root_token: str | None, max_connections: int = 64) -> None:
+        """``tls``: this node's certificate. ``max_connections``: to all groups together."""
         self._tls = tls
         self._credentials = Credentials(root_token or "")
-        self._connections = Connections(tls)
+        # Forwarded watches stay open. They must leave connections for the calls that move shards.
+        self._for_calls = Connections(tls, limit=max_connections // 4)
+        self._connections = Connections(tls, limit=max_connections - max_connections // 4)
         self._groups: dict[tuple[str, ...], _HttpGroup] = {}
 
     def connect(self, urls: Sequence[str], cluster_id: str) -> GroupApi:
@@ -49,6 +51,7 @@ class HttpGroups:
                 idempotent=False,
                 tls=self._tls,
                 credentials=self._credentials,
+                connections=self._for_calls,
             )
             known = self._groups[cluster_id, *urls] = _HttpGroup(caller)
         known.caller.cluster.id = cluster_id  # NB: without one, it may have learned that of a former cluster

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import resource
+import sys
 import time
 from collections.abc import Callable
 from contextlib import suppress
@@ -73,7 +74,9 @@ class RealEnvironment:
         config = self._config
         files = (config.tls_ca, config.tls_cert, config.tls_key)
         tls = TlsSettings(*("" if each is None else str(each) for each in files))
-        return HttpGroups(tls, config.root_token)
+        return HttpGroups(
+            tls, config.root_token, max_forwarded(config.max_connections, has_tls=config.has_tls)
+        )
 
     def front_end(self, database: Database) -> RestFrontEnd:
         return RestFrontEnd(self._config, database, self.certificates)
@@ -157,6 +160,7 @@ def limits_of(config: Config) -> ApiLimits:
 # File descriptors that clients can't use up. Without a free one, a node can't create its next log file or
 # connect to a peer, and stops.
 RESERVED = 256
+_MIN_FORWARDED = 64  # of these: for connections to other groups
 _HANDSHAKES = 2 * MAX_HANDSHAKES  # at both ports
 _MOST_CONNECTIONS = 30_000  # by default: each takes memory, too
 
@@ -170,10 +174,18 @@ def raise_limit() -> None:
 
 def max_connections(wanted: int, *, has_tls: bool = False) -> int:
     """The maximum number of client connections: ``wanted`` (0: the default), within this process's limit."""
+    return min(wanted or _MOST_CONNECTIONS, _unreserved(has_tls=has_tls))
+
+
+def max_forwarded(wanted: int, *, has_tls: bool = False) -> int:
+    """The maximum number of connections to other groups: what the clients (``max_connections``) leave."""
+    return max(_MIN_FORWARDED, _unreserved(has_tls=has_tls) - max_connections(wanted, has_tls=has_tls))
+
+
+def _unreserved(*, has_tls: bool) -> int:
+    """The number of file descriptors for connections."""
     soft, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
     if soft == resource.RLIM_INFINITY:
-        return wanted or _MOST_CONNECTIONS
+        return sys.maxsize
     reserved = RESERVED + (_HANDSHAKES if has_tls else 0)
-    # With a very low limit, only half of it is reserved.
-    room = max(soft - reserved, soft // 2)
-    return min(wanted or _MOST_CONNECTIONS, room)
+    return max(soft - reserved, soft // 2)  # with a very low limit, only half of it is reserved

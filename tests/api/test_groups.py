@@ -370,3 +370,11 @@ def test_nothing_is_written_while_nothing_moves(groups: Groups) -> None:
         groups.move("g1")  # where the shard is
         versions.append(groups.ask(groups.home, "GET", "/v1/shards").json["version"])
     assert versions[0] == versions[1]
+
+
+def test_an_allowed_page_may_use_other_groups(groups: Groups) -> None:
+    groups.move("g2")
+    page = [("Origin", url_of(groups.home)), ("Sec-Fetch-Site", "cross-site")]  # a member's dashboard
+    with Connection(groups.home) as client:
+        assert client.request("PUT", f"/v1/kv/{KEY}", page, b"v").status == 201
+        assert client.request("POST", f"/v1/locks/{KEY}", page[:1], b'{"ttl": 5}').status == 415

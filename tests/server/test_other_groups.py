@@ -11,8 +11,9 @@ from raftkv.client.connections import NotSent
 from raftkv.client.requests import Request
 from raftkv.client.tls import TlsSettings
 from raftkv.database.sharding import Forwarded
-from raftkv.errors import NoQuorum, Outcome, TimedOut
+from raftkv.errors import NoQuorum, Outcome, Overloaded, TimedOut
 from raftkv.server.other_groups import HttpGroups
+from raftkv.server.real import max_connections, max_forwarded
 from raftkv.testing.launcher import free_ports
 
 PUT = Forwarded("PUT", "/v1/kv/a", {}, b"1")
@@ -69,3 +70,37 @@ async def test_a_node_without_a_user_is_no_administrator(monkeypatch: pytest.Mon
             await groups.send("https://a", PUT._replace(user=user), 0)
     assert sent == [{ACTING_USER: ""}, {ACTING_USER: "ann"}]
     await groups.close()
+
+
+async def test_connections_are_limited() -> None:
+    """Forwarded watches must leave file descriptors for the log, and connections for the moves of shards."""
+    writers: list[asyncio.StreamWriter] = []
+
+    async def respond(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        writers.append(writer)
+        await reader.readuntil(b"\r\n\r\n")
+        writer.write(b"HTTP/1.1 200 OK\r\nContent-Length: 1\r\n\r\n\x07")
+
+    groups, deadline = HttpGroups(TlsSettings(), None, 4), asyncio.get_running_loop().time() + 60
+    get = Forwarded("GET", "/v1/watch", {}, b"")
+    async with await asyncio.start_server(respond, "127.0.0.1", 0) as server:
+        url = f"http://127.0.0.1:{server.sockets[0].getsockname()[1]}"
+        first, *_others = [await groups.send(url, get, deadline) for _ in range(3)]
+        with pytest.raises(Overloaded, match="ulimit -n"):
+            await groups.send(url, get, deadline)
+        assert await groups.connect([url], "").call("state", deadline=deadline) == 7
+        assert [piece async for piece in first.pieces] == [b"\x07"]
+        first.close()  # it is idle now, and makes room for a connection to another node
+        assert (await groups.send(url.replace("127.0.0.1", "localhost"), get, deadline)).status == 200
+        await groups.close()
+        for writer in writers:
+            writer.close()
+
+
+@pytest.mark.parametrize(("open_files", "forwarded"), [(1024, 64), (65_536, 35_280)])
+def test_clients_and_other_groups_share_the_open_files(
+    monkeypatch: pytest.MonkeyPatch, open_files: int, forwarded: int
+) -> None:
+    monkeypatch.setattr("resource.getrlimit", lambda _: (open_files, open_files))
+    assert max_forwarded(0) == forwarded
+    assert max_connections(0) + forwarded <= open_files - 192
