@@ -27,6 +27,7 @@ __all__ = ["EXIT_CONFIG", "Address", "Config", "parse_allowed", "parse_cluster",
 
 PACE_MS = 5.0  # see ``Timing.pace_ms``
 MAX_BODY_BYTES = 16 << 20  # half of what a frame between nodes may hold
+MAX_KEY_BYTES = 8 << 10  # percent-encoded, it must fit into a request line
 MAX_HISTORY_CHANGES = 100_000  # the state machine keeps no more (``kv/history.py``)
 _NODE_ID = re.compile(r"[A-Za-z0-9._-]{1,64}")
 _ADVERTISED = re.compile(r"https?://(\[[0-9A-Fa-f:.]+\]|[^\s:/\[\]]+)(:[0-9]{1,5})?/?")
@@ -162,7 +163,7 @@ class Config:
     """Bandwidth for sending snapshots, to all followers together, in bytes per second."""
 
     max_key_bytes: int = 4096
-    """Maximum size of a key, in bytes after percent-decoding."""
+    """Maximum size of a key, in bytes after percent-decoding; at most 8 KiB."""
 
     max_value_bytes: int = 1 << 20
     """Maximum size of a value, in bytes; at most 16 MiB. The node that receives a request checks it, so it
@@ -250,6 +251,8 @@ class Config:
             raise StartError(
                 f"max_value_bytes and max_request_bytes must be at most {MAX_BODY_BYTES}", EXIT_CONFIG
             )
+        if self.max_key_bytes > MAX_KEY_BYTES:
+            raise StartError(f"max_key_bytes must be at most {MAX_KEY_BYTES}", EXIT_CONFIG)
         if self.history_changes > MAX_HISTORY_CHANGES:
             raise StartError(f"history_changes must be at most {MAX_HISTORY_CHANGES}", EXIT_CONFIG)
         if self.request_timeout_ms > self.max_request_timeout_ms:

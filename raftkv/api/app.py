@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import re
+from contextlib import suppress
 from functools import cache
+from importlib import import_module
 from time import perf_counter
 from typing import TYPE_CHECKING, cast
 
@@ -34,7 +36,7 @@ from raftkv.api import (
     watch,
 )
 from raftkv.api.audit import RECORD, AuditLog, AuditRecord
-from raftkv.api.budget import ByteBudget
+from raftkv.api.budget import SMALL_BYTES, ByteBudget
 from raftkv.api.connection import Connection
 from raftkv.api.fast_path import FastPath
 from raftkv.api.forwarding import Forwarding
@@ -53,6 +55,7 @@ from raftkv.errors import (
     NoQuorum,
     NotFound,
     Outcome,
+    Overloaded,
     RaftkvError,
     ShuttingDown,
     Unauthenticated,
@@ -102,6 +105,7 @@ class Dispatcher:
         self._audit = audit
         self._context = Context(limits, audit)
         self._router = Router(ROUTES)
+        self._loading: asyncio.Future[None] | None = None
         self._guard = Guard(database, limits.allow_host, limits.allow_origin)
         self.traffic = Traffic(service.histograms, audit)
         self._forwarding = Forwarding(database, self.traffic, timeout_s(limits))
@@ -115,8 +119,16 @@ class Dispatcher:
             forwarding=self._forwarding,
         )
 
+    def load_gateway(self) -> asyncio.Future[None]:
+        """Import etcd's API, which costs no memory until it is used. That takes a tenth of a second, so it is
+        done in a thread.
+        """
+        if self._loading is None:
+            self._loading = asyncio.get_running_loop().run_in_executor(None, _import_etcd)
+        return self._loading
+
     def gateway(self) -> Gateway:
-        """Of etcd's API, which costs no memory until it is used."""
+        """Of etcd's API, after ``load_gateway``."""
         if self.fast_path.gateway is None:
             from raftkv.api.etcd.gateway import Gateway  # noqa: PLC0415
             from raftkv.api.etcd.server import EtcdServer  # noqa: PLC0415
@@ -179,13 +191,15 @@ class Dispatcher:
             if "Origin" in http.headers:
                 http[EXTRA_HEADERS] = self._guard.cors_headers(http.headers)
             if not match.methods and _ETCD_PATH.match(http.rel_url.raw_path):
-                if self._audit is not None:
-                    http[RECORD].is_written = True  # a call has a record of its own
+                await asyncio.shield(self.load_gateway())
                 return await self.gateway().handle(http)
             self._guard.check(http._message)
             if http.method == "OPTIONS":
                 return await self._options(http, match)
-            return await self._call(http, http.method, match)
+            response = await self._call(http, http.method, match)
+            if isinstance(response, Response) and response.size_bytes > SMALL_BYTES:
+                self._check_memory(http)
+            return response
         except RaftkvError as error:
             if isinstance(error, Unauthenticated) and "X-Requested-With" in http.headers:
                 error.headers["WWW-Authenticate"] = (
@@ -196,6 +210,17 @@ class Dispatcher:
             raise  # the client is gone
         except Exception as error:
             return self.traffic.failed(error, http.method, http.path)
+
+    def _check_memory(self, http: web.BaseRequest) -> None:
+        """Before a large response: thousands of requests may have been admitted while there was room."""
+        cast(Connection, http.protocol).release()
+        try:
+            self._budget.check()
+        except Overloaded as error:
+            if http.method not in ("GET", "HEAD"):
+                error.outcome = Outcome.UNKNOWN
+                error.detail = f"the request was executed, but its response was dropped: {error.detail}"
+            raise
 
     async def _options(self, http: web.BaseRequest, match: Match) -> web.StreamResponse:
         """What a web page may send; at ``/``, where load balancers ask, whether this node is ready; or which
@@ -272,6 +297,12 @@ class Dispatcher:
         location = f"{url.rstrip('/')}{http.rel_url.raw_path}{'?' if query else ''}{query}"
         headers = {"Location": location, "Raftkv-Node": service.node_id, "Raftkv-Leader": str(leader)}
         return Response(headers, status=307)
+
+
+def _import_etcd() -> None:
+    import_module("raftkv.api.etcd.gateway")
+    with suppress(ImportError):  # it needs an extra
+        import_module("raftkv.api.etcd.grpc")
 
 
 def _not_found(http: web.BaseRequest) -> NotFound:

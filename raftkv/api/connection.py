@@ -91,9 +91,9 @@ class Connection(web.RequestHandler):
             if _HTTP_2.startswith(data):
                 self._early = data
                 return
-            self.is_silent = False
             if data.startswith(_HTTP_2) and self._switch_to_grpc(data):
                 return
+            self.is_silent = False
         if self._is_busy:
             # Pipelined: its response must not overtake the current one.
             self._early += data
@@ -103,6 +103,11 @@ class Connection(web.RequestHandler):
 
     def _switch_to_grpc(self, data: bytes) -> bool:
         server: Any = self._manager  # a ``server.RestServer``
+        if not (loading := server.load_grpc()).done():
+            self._early, self._is_busy = data, True
+            self._pause_transport_reading()
+            loading.add_done_callback(lambda _: self._take_early())
+            return True
         transport, handler = self.transport, self._task_handler
         if transport is None or handler is None or (protocol := server.grpc(self.client)) is None:
             return False

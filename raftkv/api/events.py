@@ -6,7 +6,7 @@ Streams that send the same event share its bytes, down to the sockets.
 from __future__ import annotations
 
 from collections.abc import Callable, Hashable
-from typing import Any
+from typing import Any, Generic, TypeVar
 
 import orjson
 
@@ -15,6 +15,8 @@ SSE = "text/event-stream"
 
 _MAX_SHARED = 4_096
 _MAX_SHARED_BYTES = 8 << 20
+
+T = TypeVar("T")
 
 
 class StreamEvent:
@@ -44,14 +46,14 @@ class StreamEvent:
         return self._text
 
 
-class SharedEvents:
+class SharedEvents(Generic[T]):
     """A cache of the latest events of one node."""
 
     def __init__(self) -> None:
-        self._events: dict[Hashable, tuple[StreamEvent, int]] = {}  # with their sizes
+        self._events: dict[Hashable, tuple[T, int]] = {}  # with their sizes
         self._size_bytes = 0
 
-    def get(self, key: Hashable, make: Callable[[], StreamEvent], size_bytes: int = 0) -> StreamEvent:
+    def get(self, key: Hashable, make: Callable[[], T], size_bytes: int = 0) -> T:
         """The event with this ``key``, or a new one. ``size_bytes``: its approximate size."""
         found = self._events.get(key)
         if found is not None:

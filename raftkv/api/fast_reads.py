@@ -11,6 +11,7 @@ from collections.abc import Awaitable, Callable
 from functools import partial
 from time import perf_counter
 
+from raftkv.api.budget import SMALL_BYTES
 from raftkv.api.connection import Connection
 from raftkv.api.forwarding import Forwarding, user_of
 from raftkv.api.response import (
@@ -93,6 +94,8 @@ class FastReads:
                 item = database.item(key)
                 if item is None:
                     raise no_such_key(service, revision, freshness)
+                if len(item.value) > SMALL_BYTES:  # earlier reads may have used up the memory
+                    connection.clients.budget.check()
                 response = Response(f"{content_lines(item.content_type)}{head}{item_lines(item)}", item.value)
             except ShardMoved as error:  # meanwhile
                 path = f"{path_of(key)}?consistency={freshness.level}"

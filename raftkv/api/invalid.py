@@ -13,7 +13,7 @@ logger = get_logger(__name__)
 
 MAX_HEADER_BYTES = 16_384
 MAX_HEAD_BYTES = 131_072  # of all headers
-MAX_LINE_BYTES = 32_768  # a key of 4 KiB may take 12 KiB percent-encoded
+MAX_LINE_BYTES = 32_768  # a key of 8 KiB may take 24 KiB percent-encoded
 
 
 def error_of(status: int, exc: BaseException | None, message: str | None) -> RaftkvError:

@@ -15,7 +15,7 @@ from aiohttp import web
 from multidict import MultiMapping
 
 from raftkv.api.audit import RECORD, AuditLog
-from raftkv.api.events import SharedEvents
+from raftkv.api.events import SharedEvents, StreamEvent
 from raftkv.api.form import JSON, Form, check_document_type, form_of, parse_document
 from raftkv.api.limits import ApiLimits
 from raftkv.api.parameters import CONSISTENCY, IDEMPOTENCY_KEY, KEY, MAX_STALENESS, MIN_REVISION, Parameter
@@ -40,7 +40,7 @@ class Context:
 
     limits: ApiLimits
     audit: AuditLog | None = None
-    events: SharedEvents = field(default_factory=SharedEvents)
+    events: SharedEvents[StreamEvent] = field(default_factory=SharedEvents)
     backups: int = 0  # being sent
 
 
@@ -161,6 +161,11 @@ class Request:
         finally:
             connection.when_lost.discard(task)
 
+    def hold(self, size_bytes: int) -> None:
+        """Count so many bytes towards the byte budget until the response. Raises ``Overloaded``."""
+        connection: Any = self.http.protocol
+        connection.hold(size_bytes)
+
     def note(self, command: bytes) -> None:
         """The request applies ``command``: for the audit log."""
         if self.context.audit is not None:
@@ -222,11 +227,10 @@ class Request:
         """A body that is still arriving, or its first bytes if it is too large. It counts towards the byte
         budget until the request is answered.
         """
-        connection: Any = self.http.protocol
         pieces: list[bytes] = []
         size_bytes = 0
         while size_bytes <= max_bytes and (piece := await self.http.content.readany()):
-            connection.hold(len(piece))
+            self.hold(len(piece))
             pieces.append(piece)
             size_bytes += len(piece)
         return b"".join(pieces)

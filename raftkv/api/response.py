@@ -79,6 +79,11 @@ class Response(web.StreamResponse):
         return self._response_status
 
     @property
+    def size_bytes(self) -> int:
+        """Of its body."""
+        return len(self._complete_body)
+
+    @property
     def keep_alive(self) -> bool:
         return not self._closes
 
@@ -362,6 +367,7 @@ class Traffic:
         """The response to a request that raised ``error``. Call it in the ``except`` block."""
         if isinstance(error, RaftkvError):
             self._histograms.errors[error.code] += 1
+            error.__traceback__ = None  # its frames may hold large results
             return problem(error)
         logger.exception("Request failed", method=method, path=path)
         detail = "internal error; the node's log has the details"

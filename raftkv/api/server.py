@@ -67,6 +67,10 @@ class RestServer(web.Server):
             return self.clients.refuse(self._dispatcher.fast_path.common_lines)
         return Connection(self, self._loop, self._dispatcher.fast_path, self.clients, **self._settings)
 
+    def load_grpc(self) -> asyncio.Future[None]:
+        """Done once ``grpc`` can be called."""
+        return self._dispatcher.load_gateway()
+
     def grpc(self, client: str) -> asyncio.Protocol | None:
         """The protocol of a connection that has begun like HTTP/2. None: it isn't installed."""
         if not _has_grpc():

@@ -22,6 +22,7 @@ from raftkv.api.request import Request
 from raftkv.api.response import Response, common_headers
 from raftkv.api.routes import STORE_HEADERS, Returns
 from raftkv.api.schema import Schema, component, number, record, text
+from raftkv.database.large_requests import LARGE_BYTES, next_slice
 from raftkv.database.watching import Compacted, Watch
 from raftkv.errors import CrossShard, PermissionDenied, ShardMoved, Unauthenticated
 from raftkv.logs import get_logger
@@ -182,11 +183,13 @@ class _Sender:
         """Returns when the client has read nearly all. Raises ConnectionError if it is gone."""
         if not events:
             return
+        pieces = [event.encoded(self._media_type) for event in events]
+        size_bytes = sum(map(len, pieces))
+        if size_bytes > LARGE_BYTES:
+            await next_slice()
         transport = self._http.transport
         if transport is None or transport.is_closing():
             raise ConnectionResetError("the client is gone")
-        pieces = [event.encoded(self._media_type) for event in events]
-        size_bytes = sum(map(len, pieces))
         if self._is_chunked:
             pieces = [b"%x\r\n" % size_bytes, *pieces, b"\r\n"]
         if size_bytes <= _JOINED_BYTES:

@@ -36,7 +36,7 @@ _ERRORS = (*WRITE_ERRORS, NotHolder, DiskFull, QuotaExceeded)
 )
 async def get_state(request: Request) -> Response:
     """Read a state."""
-    if (data := await _state(request).read()) is None:
+    if (data := await _state(request).read(request.hold)) is None:
         raise NotFound("there is no such state")
     headers = {"Content-MD5": await _digest(data), "Cache-Control": "no-store"}
     return Response(content_lines(JSON) + lines_of(headers), data)

@@ -152,6 +152,7 @@ def ms(value: str | float) -> float:
     help="Changes to keep for reads of earlier revisions and interrupted watches. At most 100000.",
 )
 @click.option("--history-ms", type=ms, default=3_600_000.0, help="How long to keep old revisions.")
+@click.option("--max-key-bytes", default=4096, help="Maximum size of a key.")
 @click.option("--max-value-bytes", default=1 << 20, help="Maximum size of a value.")
 @click.option("--max-request-bytes", default=3 << 19, help="Maximum size of a request.")
 @click.option(

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from collections import deque
 from collections.abc import Iterable, Sequence
 from time import perf_counter
 from typing import Any, TypeVar
@@ -10,11 +11,34 @@ from typing import Any, TypeVar
 from raftkv.kv.results import BatchResult, GetResult, RangeResult, Reason, Rejected, TxnResult
 from raftkv.kv.work import MAX_READ_BYTES
 
-_LARGE_BYTES = 256 << 10
+LARGE_BYTES = 256 << 10
 _S_PER_BYTE = 0.004 / (1 << 20)  # about as long as a step takes, on the leader and then on the followers
 _SLICE_S = 0.001
 
 T = TypeVar("T")
+
+_waiting: dict[asyncio.AbstractEventLoop, deque[asyncio.Future[None]]] = {}  # see ``next_slice``
+
+
+def next_slice() -> asyncio.Future[None]:
+    """Wait for permission to do about a millisecond of work. Each pass of the event loop gives it to one
+    task, in order. After ``sleep(0)``, hundreds of tasks would all work in the same pass.
+    """
+    loop = asyncio.get_running_loop()
+    if loop not in _waiting:
+        _waiting[loop] = deque()
+        loop.call_soon(_give_slice, loop)
+    _waiting[loop].append(permission := loop.create_future())
+    return permission
+
+
+def _give_slice(loop: asyncio.AbstractEventLoop) -> None:
+    if not (permission := _waiting[loop].popleft()).cancelled():
+        permission.set_result(None)
+    if _waiting[loop]:
+        loop.call_soon(_give_slice, loop)
+    else:
+        del _waiting[loop]
 
 
 class TimeSlice:
@@ -29,7 +53,7 @@ class TimeSlice:
 
     async def step(self) -> None:
         if self.is_due:
-            await asyncio.sleep(0)
+            await next_slice()
             self._until_s = perf_counter() + _SLICE_S
 
     async def collect(self, items: Iterable[T]) -> list[T]:
@@ -45,7 +69,7 @@ async def let_others_pass(size_bytes: int) -> None:
     """Pause between two steps of a large request. Other requests need several passes of the event loop, so
     they would wait for all steps otherwise: parsing, writing, applying and responding.
     """
-    if size_bytes > _LARGE_BYTES:
+    if size_bytes > LARGE_BYTES:
         await asyncio.sleep(size_bytes * _S_PER_BYTE)
 
 

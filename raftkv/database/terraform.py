@@ -7,14 +7,16 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
+from io import BytesIO
 from secrets import token_hex
 from urllib.parse import quote
 
 import orjson
 
 from raftkv.database.database import Database
+from raftkv.database.large_requests import next_slice
 from raftkv.errors import BadRequest, NotHolder, Outcome, RaftkvError
 from raftkv.kv.commands import (
     Compare,
@@ -52,17 +54,19 @@ class TerraformState:
     def _deadline(self) -> float:
         return asyncio.get_running_loop().time() + self._timeout_s
 
-    async def read(self) -> bytes | None:
+    async def read(self, hold: Callable[[int], None]) -> bytes | None:
+        """``hold``: is told the size of a large state first. It raises an error if there is no memory."""
         item = await self._database.get(self._state, deadline=self._deadline)
         if item is None or item.content_type != _PARTS:
             return None if item is None else item.value
-        revision, parts = self._database.revision, []
-        for name in dict.fromkeys(item.value.split()):
+        revision, names, data = self._database.revision, dict.fromkeys(item.value.split()), BytesIO()
+        hold(len(names) * PART_BYTES)
+        for name in names:
+            await next_slice()
             if (part := self._database.item(self._parts + name, revision)) is None:
                 raise RaftkvError(f"the state is incomplete: a key below {self._parts.decode()} was deleted")
-            parts.append(part.value)
-            await asyncio.sleep(0)
-        return b"".join(parts)
+            data.write(part.value)
+        return data.getvalue()
 
     async def write(self, data: bytes, holder: str) -> None:
         """``holder``: the id of the client's lock; "": it has none. Raises ``NotHolder`` if that is gone."""

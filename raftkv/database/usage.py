@@ -11,6 +11,8 @@ from typing import NamedTuple
 
 from raftkv.errors import UserLimit
 
+_SPARE_STREAMS = 8  # without a watch, such as those that renew leases
+
 
 class UserLimits(NamedTuple):
     """0: unlimited."""
@@ -27,6 +29,7 @@ class Usage:
         self.limits = UserLimits()
         self._connections: set[Hashable] = set()
         self._watches: set[Hashable] = set()
+        self._streams: set[Hashable] = set()
         self._left = 0.0  # requests that may be sent at once: as many as in a second
         self._at_s = float("-inf")
 
@@ -67,3 +70,12 @@ class Usage:
 
     def unwatch(self, watch: Hashable) -> None:
         self._watches.discard(watch)
+
+    def open_stream(self, stream: Hashable) -> None:
+        """The user begins a call of etcd's API that may take any time, until ``close_stream``."""
+        if self.limits.watches and len(self._streams) >= self.limits.watches + _SPARE_STREAMS:
+            raise UserLimit(f"the user has {len(self._streams)} streams on this node, and may not have more")
+        self._streams.add(stream)
+
+    def close_stream(self, stream: Hashable) -> None:
+        self._streams.discard(stream)

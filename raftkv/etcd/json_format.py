@@ -87,6 +87,14 @@ class Json:
             yield b"]" * field.is_repeated
         yield b"}"
 
+    def element(self, kind: Descriptor, name: str, fields: Fields) -> bytes:
+        return self.encode(kind.fields_by_name[name].message_type, fields)
+
+    def with_elements(
+        self, kind: Descriptor, fields: Fields, name: str, elements: list[bytes]
+    ) -> list[bytes]:
+        return [b'%b,"%b":[' % (self.encode(kind, fields)[:-1], name.encode()), b",".join(elements), b"]}"]
+
 
 class Splitter:
     """Divides a stream of bytes into JSON objects, without checking them."""

@@ -63,6 +63,16 @@ class Format(Protocol):
         """``encode`` for a large message: each piece takes about a millisecond, and may be empty."""
         ...
 
+    def element(self, kind: Descriptor, name: str, fields: Fields) -> bytes:
+        """One element of the repeated field ``name``. Many messages can share it: see ``with_elements``."""
+        ...
+
+    def with_elements(
+        self, kind: Descriptor, fields: Fields, name: str, elements: list[bytes]
+    ) -> list[bytes]:
+        """The pieces of a message with ``fields``, followed by the field ``name``. Neither may be empty."""
+        ...
+
 
 class Protobuf:
     """The ``Format`` of gRPC."""
@@ -88,10 +98,19 @@ class Protobuf:
             for each in value if field.is_repeated else [value]:
                 inner = []
                 for piece in self.pieces(field.message_type, each):
-                    inner.append(piece)
+                    if piece:  # NB: the empty ones would double with each level
+                        inner.append(piece)
                     yield b""
                 yield _varint(field.number << 3 | 2) + _varint(sum(map(len, inner)))
                 yield from inner
+
+    def element(self, kind: Descriptor, name: str, fields: Fields) -> bytes:
+        return self.encode(kind, {name: [fields]})
+
+    def with_elements(
+        self, kind: Descriptor, fields: Fields, name: str, elements: list[bytes]
+    ) -> list[bytes]:
+        return [self.encode(kind, fields), b"".join(elements)]
 
 
 def is_nested(field: Descriptor, value: Any) -> bool:
@@ -110,11 +129,9 @@ def slices(values: list[Any]) -> Iterator[list[Any]]:
 
 
 def size_of(value: Any) -> int:
-    """The bytes of the keys and values in a ``KeyValue`` or ``Event``."""
+    """The bytes of a key, or of the key and value in a ``KeyValue``."""
     if type(value) is not dict:
         return len(value or b"")
-    if "kv" in value:
-        return size_of(value["kv"]) + size_of(value.get("prev_kv"))
     return len(value.get("key", b"")) + len(value.get("value", b""))
 
 

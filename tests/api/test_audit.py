@@ -119,3 +119,28 @@ async def test_a_log_that_cannot_be_written_delays_nothing(
     assert record["path"] == "/0"
     assert lost == {"node": "n1", "lost_records": 20}
     assert file.stat().st_mode & 0o777 == 0o600
+
+
+def test_calls_of_etcd_say_what_they_name(
+    node: RestNode, records: Callable[[], list[dict[str, Any]]]
+) -> None:
+    calls = [
+        ("auth/role/add", {"name": "r"}, "name=r"),
+        ("auth/role/grant", {"name": "r", "perm": {"permType": 1, "key": "aw=="}}, "name=r&permType=1&key=k"),
+        ("auth/role/revoke", {"role": "r", "key": "aw=="}, "role=r&key=k"),
+        ("auth/user/add", {"name": "ada", "password": PASSWORD}, "name=ada"),
+        ("auth/user/grant", {"user": "ada", "role": "r"}, "user=ada&role=r"),
+        ("lease/grant", {"ID": 7}, "ID=7"),
+        ("election/campaign", {"name": "aw==", "lease": 7, "value": "c2VjcmV0"}, "name=k"),
+        ("lease/revoke", {"ID": 7}, "ID=7"),
+    ]
+    with Connection(node) as client:
+        for path, body, _ in calls:
+            assert (
+                client.request("POST", f"/v3/{path}", bearer(ROOT_TOKEN), json.dumps(body).encode()).status
+                == 200
+            )
+        client.request("POST", "/v3/kv/put", [("Origin", "http://other.example")], b"{}")
+    *accepted, of_other_site = records()
+    assert [each["query"] for each in accepted] == [query for *_, query in calls]
+    assert (of_other_site["path"], of_other_site["status"]) == ("/v3/kv/put", 403)

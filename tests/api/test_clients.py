@@ -182,3 +182,31 @@ def test_a_body_counts_while_it_arrives(node: RestNode, client: Connection) -> N
     client.send(bytes(2000))
     assert client.reply().status == 201
     node.wait(lambda: node.budget.used_bytes == 0)
+
+
+@pytest.mark.parametrize(
+    ("method", "path", "outcome"),
+    [
+        ("GET", "/v1/kv/k", "not_applied"),
+        ("GET", "/v1/kv?prefix=k", "not_applied"),
+        ("POST", "/v1/txn", "unknown"),
+    ],
+)
+def test_large_responses_need_memory_when_they_are_ready(
+    node: RestNode, monkeypatch: pytest.MonkeyPatch, method: str, path: str, outcome: str
+) -> None:
+    """Other requests use it up while this one waits for the cluster."""
+    node.store.put(b"k", b"v" * (1 << 20), None)
+    body = (
+        b'{"then": [{"put": {"key": "a", "value": ""}}, {"get": {"key": "k"}}]}' if method == "POST" else None
+    )
+    step = getattr(node.service, name := "propose" if body else "barrier")
+
+    async def wait(*arguments: object, **options: object) -> object:
+        node.budget.add(LIMITS.max_buffer_bytes)
+        return await step(*arguments, **options)
+
+    monkeypatch.setattr(node.service, name, wait)
+    with Connection(node) as client:
+        reply = client.request(method, path, body=body)
+    assert (reply.status, reply.json["outcome"]) == (503, outcome)

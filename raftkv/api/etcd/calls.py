@@ -15,12 +15,16 @@ from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from functools import lru_cache
 from hashlib import sha256
+from math import inf
 from typing import TYPE_CHECKING, Any, TypeVar
 
+from raftkv.api.budget import SMALL_BYTES
 from raftkv.api.etcd.status import Code, Status
+from raftkv.api.logins import count
 from raftkv.database import Database
 from raftkv.database.large_requests import TimeSlice
-from raftkv.errors import RaftkvError
+from raftkv.database.usage import Usage
+from raftkv.errors import Outcome, RaftkvError, UserLimit
 from raftkv.etcd.messages import POOL, Descriptor, Fields, Format, Message
 from raftkv.kv.etcd.commands import Operation
 
@@ -31,8 +35,8 @@ Handler = TypeVar("Handler", bound=Callable[..., Awaitable[Fields | None]])
 
 _ITEM_BYTES = 400  # of memory for a key in a response, besides its own bytes
 _MESSAGE_BYTES = 64  # the same for a request that waits
-_SMALL_BYTES = 128 << 10  # smaller calls are served even if the byte budget is used up
-_MAX_WAITING = 4  # requests of the largest size in one stream, or as many bytes
+_TINY_BYTES = 4 << 10  # instead of ``SMALL_BYTES``, if the client hasn't read earlier responses
+_MAX_WAITING_BYTES = 8 << 20  # of the requests in one stream
 
 
 @dataclass(slots=True)
@@ -81,6 +85,9 @@ class EtcdCall:
     has_ended = False  # no more requests will come
     request_bytes = 0  # of the last request
     operation: Operation | None = None  # for the audit log
+    query = ""  # the same: what else the request names, such as a user or a lease
+    usage: Usage | None = None  # of its user, who has limits
+    max_waiting_bytes = _MAX_WAITING_BYTES
     failure: RaftkvError | None = None  # why it was aborted
     task: asyncio.Task[Any] | None = None  # while its handler runs
     database: Database  # as its user may use it, once that is known
@@ -92,7 +99,8 @@ class EtcdCall:
         self.method = called
         self.connection = connection
         self.timeout_s = timeout_s
-        self.max_message_bytes = server.max_message_bytes
+        is_stream = called.takes_stream or called.returns_stream
+        self.max_message_bytes = server.max_stream_message_bytes if is_stream else server.max_message_bytes
         self.requests = deque[bytes]()
 
     @property
@@ -118,9 +126,8 @@ class EtcdCall:
         self.requests.append(request)
         if self.method.takes_stream:
             self._count_waiting(len(request) + _MESSAGE_BYTES)
-            if self._waiting_bytes > (
-                _SMALL_BYTES if self.server.budget.is_used_up else _MAX_WAITING * self.max_message_bytes
-            ):
+            is_short = self.server.budget.is_used_up or self.has_rate_limit
+            if self._waiting_bytes > min(self.max_waiting_bytes, SMALL_BYTES if is_short else inf):
                 self.abort(Status(Code.UNAVAILABLE, "raftkv: too many requests of this stream are waiting"))
         self.wake()
 
@@ -158,6 +165,19 @@ class EtcdCall:
         except ValueError as error:
             raise Status(Code.UNKNOWN if is_stream else Code.INVALID_ARGUMENT, str(error)) from None
 
+    @property
+    def has_rate_limit(self) -> bool:
+        return self.usage is not None and self.usage.limits.requests_per_s > 0
+
+    async def wait_for_rate_limit(self) -> None:
+        """Count one request of a stream for its user. An error would end the stream's other watches, too."""
+        while self.usage is not None and self.has_rate_limit and self.connection.transport is not None:
+            try:
+                return count(self.usage, self.connection)
+            except UserLimit as error:
+                await asyncio.sleep((error.retry_after_ms or 1000) / 1000)
+        return None
+
     def abort(self, failure: RaftkvError) -> None:
         """End it with this error."""
         if self.failure is None:
@@ -176,11 +196,23 @@ class EtcdCall:
     def hold(self, items: int, size_bytes: int) -> None:
         """As ``count``. Raises an error if there is no memory for them."""
         self.count(items, size_bytes)
-        if self._held_bytes > _SMALL_BYTES and self.server.budget.is_used_up:
+        if self.server.budget.is_used_up and self._is_large:
             if self._held_bytes > self.server.limits.max_buffer_bytes // 2:
                 text = "raftkv: the response is too large: read in pages (limit), or raise --max-buffer-bytes"
                 raise Status(Code.RESOURCE_EXHAUSTED, text)
             self.server.budget.check()
+
+    def check_written(self) -> None:
+        """A write was applied. Raises an error if other requests have left no memory for its response."""
+        if self._is_large and self.server.budget.is_used_up_without(self._held_bytes):
+            text = (
+                "raftkv: the write was applied, but there is no memory for its response (--max-buffer-bytes)"
+            )
+            raise Status(Code.RESOURCE_EXHAUSTED, text, Outcome.UNKNOWN)
+
+    @property
+    def _is_large(self) -> bool:
+        return self._held_bytes > (_TINY_BYTES if self.connection.unread_bytes else SMALL_BYTES)
 
     def release(self) -> None:
         """It has ended."""
@@ -188,7 +220,7 @@ class EtcdCall:
         self._held_bytes = self._waiting_bytes = 0
 
     async def encode(self, response: Fields) -> list[bytes]:
-        if self._held_bytes <= _SMALL_BYTES:
+        if self._held_bytes <= SMALL_BYTES:
             return [self.format.encode(self.method.response, response)]
         return list(
             filter(None, await TimeSlice().collect(self.format.pieces(self.method.response, response)))
@@ -196,7 +228,10 @@ class EtcdCall:
 
     async def send(self, response: Fields) -> None:
         """One message of a stream. Returns when the client has read nearly all."""
-        await self.write(await self.encode(response))
+        await self.send_encoded(await self.encode(response))
+
+    async def send_encoded(self, pieces: list[bytes]) -> None:
+        await self.write(pieces)
         self.count(0, -self._held_bytes)
 
     async def write(self, pieces: list[bytes]) -> None:

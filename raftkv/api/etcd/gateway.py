@@ -14,6 +14,7 @@ from http import HTTPStatus
 import orjson
 from aiohttp import WSMsgType, web
 
+from raftkv.api.audit import RECORD
 from raftkv.api.connection import Connection
 from raftkv.api.etcd.calls import JSON_METHODS, EtcdCall, Method
 from raftkv.api.etcd.maintenance import ALARMS, VERSION
@@ -27,6 +28,7 @@ from raftkv.etcd.json_format import Json, Splitter
 _JSON = {"Content-Type": "application/json"}
 _JSON_LINE = lines_of(_JSON)
 _TEXT = {"Content-Type": "text/plain; charset=utf-8", "X-Content-Type-Options": "nosniff"}
+_PROBES = ("/version", "/health")
 _MAX_TIMEOUT_S = 3.0  # Patroni gives each of three nodes 3.3 s
 _HEALTH_TIMEOUT_S = 1.0
 _READ_BYTES = 8 << 10  # of a stream's requests, in one pass of the event loop
@@ -59,7 +61,9 @@ class Gateway:
             return _failure(status_of(error))
         if http.method == "OPTIONS":
             return self._guard.preflight(http.headers)
-        if path in ("/version", "/health"):
+        if RECORD in http:  # a call has a record of its own, and probes have none
+            http[RECORD].is_written = path in JSON_METHODS or path in _PROBES
+        if path in _PROBES:
             return await self._probe(http) if http.method in ("GET", "HEAD") else _plain(405, Allow="GET")
         if "//" in path or path.count("/") == 1:
             return Response({"Location": re.sub("/+", "/", path) if "//" in path else f"{path}/"}, status=301)
@@ -163,7 +167,7 @@ class _HttpCall(EtcdCall):
                 body.rest += piece
             if len(body.rest) > 2 * self.max_message_bytes:  # in base64
                 raise too_large((http.content_length or len(body.rest)) * 3 // 4, self.max_message_bytes)
-            if len(body.rest) > most_bytes:
+            if len(body.rest) > most_bytes and not is_stream:
                 self.connection.hold(len(body.rest) - most_bytes)
                 most_bytes = len(body.rest)
         if body.rest.strip() or not is_stream:
@@ -183,9 +187,8 @@ class _HttpCall(EtcdCall):
 
 class _SocketCall(_HttpCall):
     async def serve(self) -> web.StreamResponse:
-        self._socket = web.WebSocketResponse(
-            max_msg_size=self.server.max_message_bytes, compress=False, timeout=1.0
-        )
+        most_bytes = 2 * self.max_message_bytes  # in base64
+        self._socket = web.WebSocketResponse(max_msg_size=most_bytes, compress=False, timeout=1.0)
         if not self._socket.can_prepare(self._http):
             return _plain(400)
         await self._socket.prepare(self._http)
@@ -216,6 +219,7 @@ def _failure(error: Status) -> Response:
     number = Code.UNKNOWN if error.outcome is Outcome.UNKNOWN else error.number
     body = orjson.dumps({"error": error.detail, "code": number, "message": error.detail})
     response = Response(_JSON_LINE, body, error.status)
+    response.error = error
     if error.number == Code.UNAVAILABLE:
         response.force_close()
     return response

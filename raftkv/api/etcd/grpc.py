@@ -64,6 +64,7 @@ class GrpcConnection(asyncio.Protocol):
         self._loop = asyncio.get_running_loop()
         self._used_s = self._loop.time()
         self._is_paused = self._will_flush = False
+        self._idle_timer = self._loop.call_later(server.limits.keep_alive_s, self._close_if_idle)
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self.transport = transport
@@ -73,6 +74,7 @@ class GrpcConnection(asyncio.Protocol):
 
     def connection_lost(self, exc: Exception | None) -> None:
         self.transport = None
+        self._idle_timer.cancel()
         self._clients.closed(self)
         if self.usage is not None:
             self.usage.disconnected(self)
@@ -133,7 +135,7 @@ class GrpcConnection(asyncio.Protocol):
             call.stream, call.has_ended = stream, has_ended
             call.token = (headers.get(b"token") or headers.get(b"authorization", b"")).decode("latin-1")
             call.needs_leader = headers.get(b"hasleader") == b"true"
-            server.budget.add(_CALL_BYTES)
+            call.count_requests(0 if method.waits else _CALL_BYTES)
             self._loop.create_task(server.run(call))
 
     def _reject(self, stream: int, error: Status) -> None:
@@ -206,6 +208,15 @@ class GrpcConnection(asyncio.Protocol):
 
     close_unused = close_idle
 
+    def _close_if_idle(self) -> None:
+        """After ``--keep-alive``. NB: a ping counts as a use."""
+        now_s = self._loop.time()
+        due_s = (self.unused_since_s or now_s) + self._server.limits.keep_alive_s
+        if due_s > now_s:
+            self._idle_timer = self._loop.call_at(due_s, self._close_if_idle)
+        else:
+            self.close_idle()
+
     def cut_short(self) -> None:
         for call in self.calls.values():
             call.cancel()
@@ -217,7 +228,11 @@ class _GrpcCall(EtcdCall):
     stream = 0
     _has_head = _is_cancelled = False
     _partial: bytearray | None = None  # the beginning of a message
-    _counted_bytes = 0  # of requests
+    _counted_bytes = 0  # for the call and its request, in the byte budget
+
+    def count_requests(self, size_bytes: int) -> None:
+        self.server.budget.add(size_bytes - self._counted_bytes)
+        self._counted_bytes = size_bytes
 
     def arrived(self, data: bytes, *, is_last: bool) -> None:
         if self.failure is None and not self.has_ended:
@@ -231,7 +246,7 @@ class _GrpcCall(EtcdCall):
             self.end()
 
     def _split(self, data: bytes | bytearray) -> None:
-        at, server = 0, self.server
+        at = 0
         while len(data) - at >= _PREFIX.size and not self.has_ended:
             is_compressed, size_bytes = _PREFIX.unpack_from(data, at)
             if is_compressed:
@@ -244,10 +259,9 @@ class _GrpcCall(EtcdCall):
             at, self.has_ended = end, not self.method.takes_stream
         if at or self._partial is None:
             self._partial = bytearray(data[at:]) if at < len(data) else None
-        if len(data) > max(self._counted_bytes, _CALL_BYTES):
-            server.budget.check()
-            server.budget.add(len(data) - self._counted_bytes)
-            self._counted_bytes = len(data)
+        if len(data) > max(self._counted_bytes, _CALL_BYTES) and not self.method.takes_stream:
+            self.server.budget.check()
+            self.count_requests(len(data))
 
     def cancel(self) -> None:
         if self.task is None:
@@ -295,7 +309,7 @@ class _GrpcCall(EtcdCall):
     def finish(self, outcome: list[bytes] | Status | None) -> None:
         connection, http2 = self.connection, self.connection.http2
         del connection.calls[self.stream]
-        self.server.budget.add(-_CALL_BYTES - self._counted_bytes)
+        self.count_requests(0)
         trailers = _trailers(self._for_retry(outcome)) if isinstance(outcome, Status) else _OK
         try:
             if type(outcome) is list:

@@ -41,10 +41,10 @@ async def get(call: EtcdCall, request: Message) -> Fields:
 
 @method("etcdserverpb.KV.Put", "kv/put")
 async def put(call: EtcdCall, request: Message) -> Fields:
-    operation = _put(request)
+    operation = _put(request, call)
     result = await write(call, operation, len(operation[1]) + len(operation[2] or b""))
-    previous = key_value(*result.items[0]) if request.prev_kv and result.items else None
-    return {"header": call.header(result.revision), "prev_kv": previous}
+    header = call.header(result.revision)
+    return await _response(call, operation, result, header) if request.prev_kv else {"header": header}
 
 
 @method("etcdserverpb.KV.DeleteRange", "kv/deleterange")
@@ -57,11 +57,11 @@ async def delete(call: EtcdCall, request: Message) -> Fields:
 
 @method("etcdserverpb.KV.Txn", "kv/txn")
 async def transact(call: EtcdCall, request: Message) -> Fields:
-    parsed = _Parser()
+    parsed = _Parser(call)
     operation = call.operation = parsed.txn(request)
     if parsed.writes:
         if parsed.writes > 1:
-            _written([operation])
+            await _written([operation], TimeSlice())
         await let_others_pass(call.request_bytes)
         result = await write(call, operation, parsed.adds_bytes)
     else:
@@ -112,12 +112,14 @@ def span_of(key: bytes, range_end: bytes) -> Span:
     return start, None if range_end == b"\0" else max(start, range_end or key + b"\0")
 
 
-def check_key(key: bytes) -> bytes:
+def check_key(call: EtcdCall, key: bytes) -> bytes:
     """Raises an error unless it can be written."""
     if not key:
         raise invalid("key is not provided")
     if not key[0]:
         raise BadRequest("a key can't begin with a NUL byte")
+    if len(key) > (most := call.server.limits.max_key_bytes):
+        raise BadRequest(f"the key has {len(key)} bytes; at most {most} are allowed (--max-key-bytes)")
     return key
 
 
@@ -142,8 +144,8 @@ def _query(request: Message) -> Query:
     )
 
 
-def _put(request: Message) -> Operation:
-    key, value, lease = check_key(request.key), request.value, request.lease
+def _put(request: Message, call: EtcdCall) -> Operation:
+    key, value, lease = check_key(call, request.key), request.value, request.lease
     if request.ignore_value:
         if value:
             raise invalid("value is provided")
@@ -179,7 +181,8 @@ def _compare(compare: Message) -> Sequence[Any]:
 class _Parser:
     """Reads a transaction, and notes what all of its branches do."""
 
-    def __init__(self) -> None:
+    def __init__(self, call: EtcdCall) -> None:
+        self._call = call
         self.writes = self.adds_bytes = self._operations = 0
         self.serializable: set[bool] = set()  # of its ranges
 
@@ -197,7 +200,7 @@ class _Parser:
     def _operation(self, request: Message, depth: int) -> Operation:
         match request.WhichOneof("kind"):
             case "request_put":
-                operation = _put(request.request_put)
+                operation = _put(request.request_put, self._call)
                 self.writes += 1
                 self.adds_bytes += len(operation[1]) + len(operation[2] or b"")
                 return operation
@@ -213,14 +216,15 @@ class _Parser:
                 raise invalid("key not found")
 
 
-def _written(branch: Sequence[Operation]) -> tuple[set[bytes], list[Span]]:
+async def _written(branch: Sequence[Operation], pace: TimeSlice) -> tuple[set[bytes], list[Span]]:
     """The keys that a branch may put, and the ranges that it may delete. Raises an error if one of its
     operations puts a key that another one puts or deletes.
     """
     parts: list[tuple[set[bytes], list[Span]]] = []
     for step, *rest in branch:
         if step == EtcdStep.TXN:
-            then, otherwise = _written(rest[1]), _written(rest[2])
+            then, otherwise = await _written(rest[1], pace), await _written(rest[2], pace)
+            await pace.step()
             parts.append((then[0] | otherwise[0], then[1] + otherwise[1]))
         elif step != EtcdStep.RANGE:
             parts.append(({rest[0]}, []) if step == EtcdStep.PUT else (set(), [(rest[0], rest[1])]))

@@ -42,7 +42,10 @@ async def keep_alive(call: EtcdCall) -> None:
         return {"header": call.header(), "ID": lease, "TTL": ttl_s}
 
     while (first := await call.receive()) is not None:
-        leases = [first.ID, *(call.take().ID for _ in range(min(len(call.requests), _AT_ONCE)))]
+        await call.wait_for_rate_limit()
+        more = 0 if call.has_rate_limit else min(len(call.requests), _AT_ONCE)
+        leases = [first.ID, *(call.take().ID for _ in range(more))]
+        call.query = "&".join(f"ID={lease}" for lease in leases)
         renewals: dict[int, asyncio.Task[Fields]] = {}
         try:
             for lease in dict.fromkeys(leases):
@@ -51,6 +54,7 @@ async def keep_alive(call: EtcdCall) -> None:
                     await asyncio.sleep(0)
         finally:
             await asyncio.gather(*renewals.values())
+        call.server.record(call)
         for lease in leases:
             await call.send(renewals[lease].result())
 

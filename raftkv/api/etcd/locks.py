@@ -42,7 +42,7 @@ async def campaign(call: EtcdCall, request: Message) -> Fields:
 
 @method("v3electionpb.Election.Proclaim", "election/proclaim")
 async def proclaim(call: EtcdCall, request: Message) -> Fields:
-    key, created = _leader_in(request)
+    key, created = _leader_in(call, request)
     put = EtcdStep.PUT, key, request.value, None, False
     result = await write(call, _if_created(key, created, put), len(key) + len(request.value))
     if not result.succeeded:
@@ -52,7 +52,7 @@ async def proclaim(call: EtcdCall, request: Message) -> Fields:
 
 @method("v3electionpb.Election.Resign", "election/resign")
 async def resign(call: EtcdCall, request: Message) -> Fields:
-    key, created = _leader_in(request)
+    key, created = _leader_in(call, request)
     result = await write(call, _if_created(key, created, _delete(key)), 0)
     return {"header": call.header(result.revision)}
 
@@ -61,7 +61,7 @@ async def resign(call: EtcdCall, request: Message) -> Fields:
 async def get_leader(call: EtcdCall, request: Message) -> Fields:
     await call.database.service.barrier(call.deadline)
     revision = call.database.revision
-    if (leader := await _first(call, _candidates(request.name))) is None:
+    if (leader := await _first(call, _candidates(call, request.name))) is None:
         raise Status(Code.UNKNOWN, "election: no leader")
     return {"header": call.header(revision), "kv": key_value(*leader)}
 
@@ -70,7 +70,7 @@ async def get_leader(call: EtcdCall, request: Message) -> Fields:
 async def observe(call: EtcdCall, request: Message) -> None:
     """Each leader, and each value that it proclaims."""
     await call.database.service.barrier(call.deadline)
-    query = _candidates(request.name)
+    query = _candidates(call, request.name)
     with _watch(call, query.start, query.end) as watch, suppress(Compacted):
         if (leader := await _first(call, query)) is not None:
             await call.send({"header": call.header(), "kv": key_value(*leader)})
@@ -88,11 +88,11 @@ async def observe(call: EtcdCall, request: Message) -> None:
 
 async def _acquire(call: EtcdCall, name: bytes, lease: int, value: bytes | None) -> Pair:
     """Join the queue, and return once the key is its first. A repeated call keeps its place."""
-    query = _candidates(name)
+    query = _candidates(call, name)
     call.database.view(query.start, query.end)  # NB: a user who can't wait must not get a place
     has_lease = bool(lease)
     lease = lease or (await call.database.etcd.grant_lease(_TTL_MS, 0, call.deadline)).lease
-    key = b"%b%x" % (query.start, lease)
+    key = check_key(call, b"%b%x" % (query.start, lease))
     is_there = [
         (key, None, Target.VALUE, Relation.EQUAL, value)
         if value is not None
@@ -148,8 +148,8 @@ async def _wait_for_turn(call: EtcdCall, query: Query, key: bytes) -> Pair:
     raise Status(Code.UNKNOWN, "mutex: session is expired")
 
 
-def _candidates(name: bytes) -> Query:
-    prefix = check_key(name + b"/")
+def _candidates(call: EtcdCall, name: bytes) -> Query:
+    prefix = check_key(call, name + b"/")
     return Query(prefix, prefix_end(prefix), limit=1, order=Order.ASCEND, sort_by=SortBy.CREATE)
 
 
@@ -163,10 +163,10 @@ def _watch(call: EtcdCall, start: bytes, end: bytes | None) -> Watch:
     return call.database.watch(start, end)
 
 
-def _leader_in(request: Message) -> tuple[bytes, int]:
+def _leader_in(call: EtcdCall, request: Message) -> tuple[bytes, int]:
     if not request.HasField("leader"):
         raise Status(Code.UNKNOWN, '"leader" field must be provided')
-    return check_key(request.leader.key), request.leader.rev
+    return check_key(call, request.leader.key), request.leader.rev
 
 
 def _if_created(key: bytes, revision: int, then: Operation) -> Operation:

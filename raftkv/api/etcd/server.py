@@ -4,17 +4,20 @@ from __future__ import annotations
 
 import asyncio
 from time import perf_counter
+from typing import Any
+from urllib.parse import urlencode
 
 from raftkv.api.audit import AuditLog, AuditRecord
 from raftkv.api.budget import ByteBudget
 from raftkv.api.etcd import auth, keys, leases, locks, maintenance, members, watch
 from raftkv.api.etcd.calls import EtcdCall, number_of
 from raftkv.api.etcd.status import NO_LEADER, STOPPED, Code, Status, invalid, status_of, too_large
+from raftkv.api.events import SharedEvents
 from raftkv.api.limits import ApiLimits
 from raftkv.api.logins import Logins, count
 from raftkv.api.response import Traffic
 from raftkv.database import Database
-from raftkv.errors import Outcome, RaftkvError, TooManyRequests, Unauthenticated
+from raftkv.errors import Outcome, PermissionDenied, RaftkvError, TooManyRequests, Unauthenticated
 from raftkv.etcd.messages import Fields, Message
 from raftkv.kv.etcd.commands import encode
 from raftkv.logs import get_logger
@@ -25,6 +28,13 @@ SERVICES = (keys, watch, leases, members, maintenance, auth, locks)  # they decl
 
 _OVERHEAD_BYTES = 512 << 10  # as in etcd: a request that is too large by less gets a clearer error
 _MAX_STRANGERS, _MAX_STRANGE_BYTES = 100, 16 << 10
+_FIELDS_BYTES = 4 << 10  # of a request in a stream, besides its two keys
+# The fields of requests that the audit log shows. Never values or passwords.
+_AUDITED = frozenset(
+    {"name", "user", "role", "permType", "ID", "targetID", "peerURLs", "action", "alarm", "revision"}
+)
+_AUDITED_RANGE = frozenset({"key", "range_end"})  # of a permission
+_MAX_AUDITED_CHARS = 4 << 10
 _CHECK_S = 0.5
 _NO_LEADER_MS = 3_000  # as in etcd
 _STATE_TIMEOUT_S = 0.5  # for the users and tokens that a node may not know yet
@@ -48,6 +58,9 @@ class EtcdServer:
         self.cluster_id = number_of(self.service.cluster_id)
         self.member_id = number_of(self.service.cluster_id, self.service.node_id)
         self.max_message_bytes = limits.max_request_bytes + _OVERHEAD_BYTES
+        # So an incomplete message needs little memory, however long its stream stays open.
+        self.max_stream_message_bytes = 2 * limits.max_key_bytes + _FIELDS_BYTES
+        self.events = SharedEvents[bytes]()
         self.whole_store = asyncio.Semaphore(limits.max_backups)  # for calls that read all of it
         self._loop = asyncio.get_running_loop()
         self.time = self._loop.time
@@ -67,14 +80,19 @@ class EtcdServer:
                 raise call.failure
             call.task = asyncio.current_task()
             response = await self._handle(call)
+            if not method.is_read:
+                call.check_written()
             outcome = None if response is None else await call.encode(response)
         except (Exception, asyncio.CancelledError) as error:
             outcome = self._failed(call, error)
+            error.__traceback__ = None  # NB: a cycle, which would keep a large response until a collection
         call.task = None
         call.release()
         self.traffic.ended += 1
         if not (method.waits or method.returns_stream):
             self.traffic.timed("POST", method.grpc_path, began_s)
+        elif call.usage is not None:
+            call.usage.close_stream(call)
         self._waiting.pop(call, None)
         self._strangers.pop(call, None)
         if self._audit is not None:
@@ -94,15 +112,14 @@ class EtcdServer:
             if database.etcd.is_loading:
                 raise Status(Code.UNAVAILABLE, "raftkv: the import from etcd isn't complete yet")
         if method.waits:
-            if self.traffic.is_draining:
-                raise Status(Code.UNAVAILABLE, STOPPED)
-            self._waiting[call] = None
-            self._timer = self._timer or self._loop.call_later(_CHECK_S, self._check)
+            self._admit_waiting(call)
         if method.takes_stream:
             return await method.handler(call)
         request = call.take() if call.requests else await self._receive(call)
         if call.request_bytes > self.limits.max_request_bytes:
             self._check_size(request.ByteSize())
+        if self._audit is not None and not method.is_open:
+            call.query = urlencode(_audited(request))[:_MAX_AUDITED_CHARS]
         return await method.handler(call, request)
 
     async def _receive(self, call: EtcdCall) -> Message:
@@ -122,7 +139,9 @@ class EtcdServer:
 
     def _admit_stranger(self, call: EtcdCall) -> None:
         """They must not use up the byte budget. The oldest one makes room, so that logins stay possible."""
-        self._strangers[call], call.max_message_bytes = None, _MAX_STRANGE_BYTES
+        self._strangers[call] = None
+        call.max_message_bytes = min(call.max_message_bytes, _MAX_STRANGE_BYTES)
+        call.max_waiting_bytes = 4 * _MAX_STRANGE_BYTES
         if len(self._strangers) > _MAX_STRANGERS:
             oldest = next(iter(self._strangers))
             del self._strangers[oldest]
@@ -156,10 +175,10 @@ class EtcdServer:
             database = None if call.method.is_open and error else getattr(call, "database", None)
             commands = [] if call.operation is None else [encode(call.operation)]
             record = AuditRecord(
-                call.connection.client, "POST", call.method.grpc_path, "", database, commands
+                call.connection.client, "POST", call.method.grpc_path, call.query, database, commands
             )
             self._audit.write(record, 200 if error is None else error.status, error)
-        call.operation = None
+        call.operation, call.query = None, ""
 
     # -- users ---------------------------------------------------------------------------------------------
 
@@ -167,7 +186,7 @@ class EtcdServer:
         """Set ``call.database``. Returns False if the call was rejected within its stream, as etcd does."""
         try:
             call.database = await self._database_for(call)
-        except (Status, Unauthenticated) as error:
+        except (Status, Unauthenticated, PermissionDenied) as error:
             if call.method.handler is not watch.watch:
                 raise
             self.record(call, status_of(error))
@@ -195,11 +214,25 @@ class EtcdServer:
             database = certified
         else:
             raise invalid("user name is empty")
-        if database.session.usage is not None and call.connection.transport is not None:
-            count(database.session.usage, call.connection)
+        call.database = database  # for the audit log, also if it is rejected now
+        database.session.require_role()
+        call.usage = database.session.usage
+        if call.usage is not None and call.connection.transport is not None:
+            count(call.usage, call.connection)
         return database
 
     # -- calls that wait -----------------------------------------------------------------------------------
+
+    def _admit_waiting(self, call: EtcdCall) -> None:
+        """Their number is limited, because they don't count towards the byte budget."""
+        if self.traffic.is_draining:
+            raise Status(Code.UNAVAILABLE, STOPPED)
+        if len(self._waiting) >= self.limits.max_watches:
+            raise Status(Code.UNAVAILABLE, "raftkv: this node has too many streams (--max-watches)")
+        if call.usage is not None:
+            call.usage.open_stream(call)
+        self._waiting[call] = None
+        self._timer = self._timer or self._loop.call_later(_CHECK_S, self._check)
 
     def _lacks_leader(self, for_ms: float) -> bool:
         return (self.service.staleness_ms() or 0.0) > for_ms
@@ -228,3 +261,16 @@ class EtcdServer:
         """The node is stopping."""
         for call in self._waiting:
             call.abort(Status(Code.UNAVAILABLE, STOPPED))
+
+
+def _audited(request: Message) -> list[tuple[str, Any]]:
+    """The users, roles, leases, members and locks that a request names. Its keys are in its operation."""
+    is_permission = request.DESCRIPTOR.name in ("Permission", "RevokedPermission")
+    found: list[tuple[str, Any]] = []
+    for field, value in request.ListFields():
+        if field.name == "perm":
+            found += _audited(value)
+        elif field.name in _AUDITED or (is_permission and field.name in _AUDITED_RANGE):
+            shown = value[0] if field.is_repeated else value
+            found.append((field.name, shown if isinstance(shown, int) else shown[:_MAX_AUDITED_CHARS]))
+    return found

@@ -4,6 +4,7 @@ Rules:
 
 - The node never ends a stream cleanly: clients would take that as final, and not resume.
 - A message without events promises that all events up to its revision were sent.
+- Each event is encoded once for all streams (``EtcdServer.events``).
 """
 
 from __future__ import annotations
@@ -17,10 +18,10 @@ from functools import partial
 from raftkv.api.etcd.calls import EtcdCall, method
 from raftkv.api.etcd.keys import span_of
 from raftkv.api.etcd.status import Status, status_of
-from raftkv.database.large_requests import TimeSlice
+from raftkv.database.large_requests import LARGE_BYTES, TimeSlice, next_slice
 from raftkv.database.watching import Change, Compacted, Watch
 from raftkv.errors import PermissionDenied, TooManyRequests, Unauthenticated, UserLimit
-from raftkv.etcd.messages import Fields, Message, Protobuf, key_value, size_of
+from raftkv.etcd.messages import Fields, Message, Protobuf, key_value
 from raftkv.kv.etcd.commands import EtcdStep
 from raftkv.kv.row import MAX_REVISION, item_of
 
@@ -28,7 +29,7 @@ _NO_WATCH = -1
 _PUT, _DELETE = 0, 1  # types of events, and the filters that leave them out
 _MAX_REVISIONS = 1_000  # in a message
 _MESSAGE_BYTES = 1 << 20  # after so many, the next revision begins another one
-_EVENT_BYTES = 100  # at most, besides keys and values
+_EVENT_BYTES = 100  # at most, besides keys and rows
 _MAX_PULLS = 16  # for one message, after the first
 _SMALL_BYTES = 16 << 10  # of a message that is sent even if the byte budget is used up
 _PAUSE_S = 0.05
@@ -93,10 +94,12 @@ class _Stream:
         while True:
             if not (call.requests or self._woken):
                 await call.wait()
+                self._pace = TimeSlice()
             if arrived := len(call.requests):
                 # So a new watch sees no change that was acknowledged before, on whichever node.
                 await call.database.service.barrier(call.deadline)
             for _ in range(arrived):
+                await call.wait_for_rate_limit()
                 await self._handle(call.take())
                 await self._pace.step()
             woken, self._woken = self._woken, {}
@@ -195,26 +198,32 @@ class _Stream:
         """In messages of whole revisions, unless the client accepts fragments. They are all up to
         ``position``.
         """
-        filters, with_previous, budget = watched.filters, watched.with_previous, self._call.server.budget
-        is_large = sum(len(old or b"") + len(new or b"") for *_, old, new in changes) > _SMALL_BYTES
-        while is_large and budget.is_used_up:  # noqa: ASYNC110 - rare
+        call, filters, with_previous = self._call, watched.filters, watched.with_previous
+        server = call.server
+        total_bytes = sum(len(old or b"") + len(new or b"") for *_, old, new in changes)
+        if total_bytes > LARGE_BYTES:
+            await next_slice()
+        while total_bytes > _SMALL_BYTES and server.budget.is_used_up:
             await asyncio.sleep(_PAUSE_S)
-        max_bytes = self._call.server.limits.max_request_bytes if watched.in_fragments else float("inf")
-        events: list[Fields] = []
+            await next_slice()
+        max_bytes = server.limits.max_request_bytes if watched.in_fragments else float("inf")
+        events: list[bytes] = []
         last = revisions = size_bytes = 0
         for revision, key, old, new in changes:
             if (_DELETE if new is None else _PUT) in filters:
                 continue
-            event = _event(revision, key, old if with_previous else None, new)
-            more_bytes = size_of(event) + _EVENT_BYTES
+            previous = old if with_previous else None
+            more_bytes = 2 * len(key) + len(previous or b"") + len(new or b"") + _EVENT_BYTES
             is_full = revision != last and (revisions == _MAX_REVISIONS or size_bytes >= _MESSAGE_BYTES)
             if is_full or (events and size_bytes + more_bytes > max_bytes):
                 await self._send_events(
                     watched, events, last * (revisions < _MAX_REVISIONS), is_fragment=revision == last
                 )
                 events, revisions, size_bytes = [], 0, 0
-            self._call.count(1, more_bytes)
-            events.append(event)
+            call.count(1, more_bytes)
+            encode = partial(_encoded, call, (revision, key, previous, new))
+            name = type(call.format), revision, key, previous is None
+            events.append(server.events.get(name, encode, more_bytes))
             last, revisions, size_bytes = revision, revisions + (revision != last), size_bytes + more_bytes
             if self._pace.is_due:
                 await self._pace.step()
@@ -222,24 +231,20 @@ class _Stream:
             await self._send_events(watched, events, position, is_fragment=False)
 
     async def _send_events(
-        self, watched: _Watched, events: list[Fields], revision: int, *, is_fragment: bool
+        self, watched: _Watched, events: list[bytes], revision: int, *, is_fragment: bool
     ) -> None:
         """``revision``: for the header; 0: the current one. NB: npm's etcd3 resumes after it. So it is only
         ahead of what was sent where etcd's is, too: after a message with a thousand revisions.
         """
         watched.is_quiet, call = False, self._call
-        await call.send(
-            {
-                "header": call.header(revision),
-                "watch_id": watched.id,
-                "fragment": is_fragment,
-                "events": events,
-            }
-        )
+        fields = {"header": call.header(revision), "watch_id": watched.id, "fragment": is_fragment}
+        await call.send_encoded(call.format.with_elements(call.method.response, fields, "events", events))
 
 
-def _event(revision: int, key: bytes, old: bytes | None, new: bytes | None) -> Fields:
-    previous = None if old is None else key_value(key, item_of(old))
-    if new is None:
-        return {"type": _DELETE, "kv": {"key": key, "mod_revision": revision}, "prev_kv": previous}
-    return {"kv": key_value(key, item_of(new)), "prev_kv": previous}
+def _encoded(call: EtcdCall, change: Change) -> bytes:
+    revision, key, old, new = change
+    event: Fields = {"type": _DELETE, "kv": {"key": key, "mod_revision": revision}}
+    if new is not None:
+        event = {"kv": key_value(key, item_of(new))}
+    event["prev_kv"] = None if old is None else key_value(key, item_of(old))
+    return call.format.element(call.method.response, "events", event)
