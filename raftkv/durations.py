@@ -30,7 +30,8 @@ def seconds(duration: object) -> float:
         case str() if text := _TEXT.fullmatch(duration.strip()):
             found = float(text[1]) * _UNIT_S[text[2]]
     if not 0 <= found <= _MAX_S:  # a NaN is neither
-        raise ValueError(f"{duration!r} is not a duration: use seconds, or text such as 500ms, 30s, 5m or 2h")
+        forms = "use seconds, or a number with one unit, such as 500ms, 30s, 90m or 2h"
+        raise ValueError(f"{duration!r} is not a duration: {forms}")
     return float(found)
 
 

@@ -34,7 +34,7 @@ def test_forms(duration: Any, ms: int) -> None:
     "wrong", ["", "5 s", "1d", "-1s", b"5s", -1, True, None, float("nan"), 10**400, timedelta(-1)], ids=str
 )
 def test_anything_else_is_rejected(wrong: Any) -> None:
-    with pytest.raises(ValueError, match="not a duration: use seconds, or text such as"):
+    with pytest.raises(ValueError, match="not a duration: use seconds, or a number with one unit"):
         seconds(wrong)
 
 

@@ -13,7 +13,7 @@ import re
 import tokenize
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
-from functools import cache, cached_property
+from functools import cached_property
 from pathlib import Path
 
 import pytest
@@ -175,7 +175,7 @@ def missing_docstrings(source: Source) -> Iterator[str]:
 def files_without_tests(source: Source) -> Iterator[str]:
     """A test file that has lost its content still passes. Importing another file's tests counts."""
     is_test_file = source.path.rpartition("/")[2].startswith("test_")
-    if is_test_file and not re.search(r"\btest_\w+", source.text):
+    if is_test_file and not re.search(r"\b(test_|Test[A-Z])", source.text):
         yield source.at(1, "a test file without tests")
 
 
@@ -288,10 +288,16 @@ RULES: list[tuple[Rule, tuple[str, ...]]] = [
 ]
 
 
-@pytest.mark.parametrize(("rule", "places"), RULES, ids=[rule.__name__ for rule, _ in RULES])
-def test_house(rule: Rule, places: tuple[str, ...]) -> None:
-    assert all((ROOT / place).exists() for place in places)
-    found = complaints()[rule]
+def test_house() -> None:
+    """One test for all rules, so that each file is parsed once, and by one worker."""
+    assert all((ROOT / place).exists() for _, places in RULES for place in places)
+    found = [
+        complaint
+        for source in sources("raftkv", "tests", "scripts/drills", "docs", "README.md", "CHANGELOG.md")
+        for rule, places in RULES
+        if any(f"{source.path}/".startswith(f"{place}/") for place in places)
+        for complaint in rule(source)
+    ]
     assert not found, "\n" + "\n".join(found)
 
 
@@ -302,17 +308,6 @@ def test_a_class_name_means_one_thing() -> None:
     own = [each for each in sources("raftkv") if each.room not in ("client", "verify")]
     names = [name for each in own for name in re.findall(r"^class ([A-Z]\w*)", each.text, re.MULTILINE)]
     assert not {name for name in names if names.count(name) > 1}
-
-
-@cache
-def complaints() -> dict[Rule, list[str]]:
-    """By rule. One pass for all rules, so that each file is parsed once."""
-    found: dict[Rule, list[str]] = {rule: [] for rule, _ in RULES}
-    for source in sources("raftkv", "tests", "scripts/drills", "docs", "README.md", "CHANGELOG.md"):
-        for rule, places in RULES:
-            if any(f"{source.path}/".startswith(f"{place}/") for place in places):
-                found[rule] += rule(source)
-    return found
 
 
 # What each rule must complain of: (rule, path, text).

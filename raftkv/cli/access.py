@@ -37,7 +37,7 @@ def secured(directory: Path) -> SecuritySetup:
         token.touch(0o600)
         token.write_text(f"{token_hex(32)}\n", "ascii")
     os.environ[TOKEN_FILE_VARIABLE] = str(token)
-    path, token_path = shlex.quote(str(ca.path)), shlex.quote(str(token))
+    path, token_path = shlex.quote(str(ca.path.absolute())), shlex.quote(str(token.absolute()))
     return SecuritySetup(
         (issued.certificate, issued.key, issued.ca),
         token,

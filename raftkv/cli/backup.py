@@ -82,7 +82,7 @@ def backup(
     path = Path(file)
     if every_s is not None:
         if file == _STDOUT or force:
-            raise click.UsageError("--every needs a directory, and never replaces a file")
+            raise click.UsageError("--every writes to a directory: it can't be used with - or --force")
         if path.is_file():
             raise click.UsageError(f"{path} is a file, but --every needs a directory")
         from raftkv.cli.backup_schedule import repeat  # noqa: PLC0415

@@ -128,7 +128,8 @@ class Source:
         except (OSError, HTTPException) as error:
             raise SourceError(f"can't reach etcd at {url}: {error}") from None
         except (ValueError, AttributeError, TypeError):
-            raise SourceError(f"{url} doesn't respond like etcd. Is --enable-grpc-gateway off?") from None
+            hint = "Use etcd's client port (usually 2379), and don't turn off --enable-grpc-gateway"
+            raise SourceError(f"{url} doesn't respond like etcd. {hint}") from None
 
     def _connect(self, url: str) -> HTTPConnection:
         if url.startswith("https:"):

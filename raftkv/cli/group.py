@@ -16,6 +16,9 @@ import click
 
 from raftkv.cli.settings import config_option, option_word
 
+# What other stores call these commands.
+_OTHER_NAMES = {"set": "put", "del": "delete", "rm": "delete", "ls": "list", "elect": "election"}
+
 
 class CommandGroup(click.Group):
     """``commands_at`` maps the name of each command to ``module:attribute``, in the order of the help."""
@@ -52,6 +55,13 @@ class CommandGroup(click.Group):
             if isinstance(error, NotInstalled):
                 raise click.ClickException(str(error)) from None
             raise
+
+    def resolve_command(
+        self, ctx: click.Context, args: list[str]
+    ) -> tuple[str | None, click.Command | None, list[str]]:
+        if args[0] in _OTHER_NAMES and not ctx.resilient_parsing:
+            ctx.fail(f"No such command {args[0]!r}. Did you mean {_OTHER_NAMES[args[0]]!r}?")
+        return super().resolve_command(ctx, args)
 
     def list_commands(self, ctx: click.Context) -> list[str]:
         return list(self._commands_at)

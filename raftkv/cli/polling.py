@@ -23,16 +23,18 @@ class Look:
     endpoint: str
     report: Mapping[str, Any] | None
     reason: str
+    rejection: RaftkvError | None = None  # if the node has answered with an error
 
 
 async def look_at(endpoint: str, timeout_s: float) -> Look:
     """Ask one node, of any cluster, for ``/v1/status``. Raises nothing."""
     try:
         reply = await exchange(endpoint, Request("GET", "/v1/status"), timeout_s)
-    except (NotSent, NoReply) as error:
-        return Look(endpoint, None, str(error))
+    except (NotSent, NoReply) as failure:
+        return Look(endpoint, None, str(failure))
     if 400 <= reply.status < 500:  # such as without credentials, or without TLS
-        return Look(endpoint, None, read_error(reply).detail)
+        error = read_error(reply)
+        return Look(endpoint, None, error.detail, error)
     if reply.status != 200:
         return Look(endpoint, None, f"answered {reply.status}")
     report = json_object(reply.body)

@@ -188,7 +188,8 @@ from node {found["node"]} of cluster {found["cluster_id"]}
 {click.style("intact", fg="green")}"""
     if restored is not None:
         compared = counted(restored["compared_keys"], "key")
-        text += f"\nrestored to {restored['nodes']} nodes: each has the same {compared} without a lease"
+        text += f"\nrestored to {restored['nodes']} nodes: each has the same {compared}"
+        text += " (including users and roles; keys with a lease aren't compared)"
     show(found, output, text)
 
 

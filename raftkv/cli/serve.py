@@ -118,12 +118,12 @@ def ms(value: str | float) -> float:
     "--lease-ms",
     type=ms,
     default=0.0,
-    help="Leader lease for ?consistency=lease. 0: no leases. Longer leases delay the failover.",
+    help="Leader lease for ?consistency=lease. 0: none. A longer one delays the failover.",
 )
 @click.option(
     "--max-clock-drift",
     default=0.1,
-    help="Maximum error of the clocks' rate (0.1: 10 %). Leases are only safe within it.",
+    help="Maximum error of the clocks' rate (0.1: 10 %). Leader leases are only safe within it.",
 )
 @click.option(
     "--disk-timeout-ms",

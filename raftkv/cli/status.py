@@ -15,11 +15,12 @@ import click
 from raftkv.cli.cluster import exchange
 from raftkv.cli.observation import ClusterEvent, ClusterObserver, leader_elsewhere, leader_of
 from raftkv.cli.options import endpoints_option, output_option, timeout_option
-from raftkv.cli.output import ExitCode, Failure, on_terminal, print_json
+from raftkv.cli.output import ExitCode, Failure, on_terminal, print_json, reported
 from raftkv.cli.polling import Look, advertised, look_at, look_at_all
 from raftkv.client.connections import NoReply, NotSent
 from raftkv.client.encoding import json_object
 from raftkv.client.requests import Request
+from raftkv.errors import PermissionDenied, Unauthenticated
 
 INTERVAL_S = 0.25
 REFRESH_S = 0.125
@@ -49,8 +50,13 @@ def status(watch: bool, discover: bool, endpoints: tuple[str, ...], timeout_s: f
         with suppress(KeyboardInterrupt, asyncio.CancelledError):
             asyncio.run(_watch(observer, endpoints, timeout_s, output))
         return
-    for look in look_at_all(endpoints, timeout_s):
+    looks = look_at_all(endpoints, timeout_s)
+    for look in looks:
         _note(observer, look)
+        is_denied = isinstance(look.rejection, Unauthenticated | PermissionDenied)
+        if look.rejection is not None and is_denied and not any(each.report for each in looks):
+            with reported(endpoints):
+                raise look.rejection
     if output == "json":
         print_json(_document(observer))
     else:

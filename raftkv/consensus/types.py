@@ -271,8 +271,8 @@ class Timing:
     def __post_init__(self) -> None:
         if not 0 < self.heartbeat_ms < self.election_timeout_min_ms < self.election_timeout_max_ms:
             raise ValueError(
-                "timings must satisfy 0 < heartbeat < election timeout min < election timeout max, got "
-                f"{self.heartbeat_ms}, {self.election_timeout_min_ms}, {self.election_timeout_max_ms} ms"
+                "timings must satisfy 0 < heartbeat_ms < election_timeout_min_ms < election_timeout_max_ms, "
+                f"got {self.heartbeat_ms}, {self.election_timeout_min_ms}, {self.election_timeout_max_ms} ms"
             )
         if not (self.fast_election_step_ms > 0 and self.commit_notice_ms > 0 and self.disk_timeout_ms > 0):
             raise ValueError("fast_election_step_ms, commit_notice_ms and disk_timeout_ms must be positive")

@@ -382,8 +382,8 @@ class Admission:
         while not space.take(adds_bytes):
             if (space.looks > looks and not space.may_grow) or loop.time() >= give_up_at:
                 raise DiskFull(
-                    "no majority of the members has free disk space for this write: delete keys, or give "
-                    "the volumes more room",
+                    "no majority of the members has free disk space for this write: delete keys, free disk "
+                    "space, or enlarge the disks",
                     retry_after_ms=5000,
                 )
             await asyncio.sleep(_LOOK_S)

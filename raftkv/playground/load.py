@@ -72,9 +72,10 @@ class WriteLoad:
             text += f"Failed but stored: {len(failed & found)}. The first is {wrong[0]}."
         else:
             is_good, text = True, f"None of {len(acknowledged):,} acknowledged writes is missing."
-            text += (
-                f" Applied of the unknown ones: {len(unknown & found)} of {len(unknown)}." if unknown else ""
-            )
+            if unknown:
+                text += (
+                    f" Of the {len(unknown)} with an unknown outcome, {len(unknown & found)} were applied."
+                )
         self._check = {"is_good": is_good, "text": text}
         return is_good, text
 

@@ -192,6 +192,7 @@ def advice(rejected: FounderRejected, founder: Founder, former_ids: Sequence[str
     if rejected.is_member:
         new = f"{node}-{founder.directory[:4]}"
         text += (
+            f"If {node} has run before, start it with its former --data-dir. "
             f"If the data of {node} is lost, replace the member: start this node with --id {new} and "
             f"--join {url} instead of --cluster, and run: "
             f"raftkv member replace {node} {new} {address} --endpoints {url}"

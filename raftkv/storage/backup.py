@@ -15,7 +15,10 @@ from raftkv.errors import StartError
 from raftkv.kv.snapshot import UnknownVersion
 from raftkv.storage.files import Files, ReadFile
 from raftkv.storage.segment import EXIT_DAMAGED, FileOwner, disk_failed, newer
-from raftkv.storage.snapshot import DamagedSnapshotError, SnapshotReader
+from raftkv.storage.snapshot import MAGIC, DamagedSnapshotError, SnapshotReader
+
+_COMPRESSED = (b"\x1f\x8b", b"\x28\xb5\x2f\xfd", b"\xfd7zXZ", b"BZh")  # gzip, zstd, xz, bzip2
+_BOLT_MAGIC = (0xED0CDAED).to_bytes(4, "little")
 
 
 class BadBackup(StartError):
@@ -24,6 +27,18 @@ class BadBackup(StartError):
     def __init__(self, path: Path, offset: int, what: str) -> None:
         super().__init__(f"{path}: damaged at byte {offset}: {what}. Take another backup", EXIT_DAMAGED)
         self.offset = offset
+
+
+class NotABackup(StartError):
+    """The file has another format. ``head``: its first bytes."""
+
+    def __init__(self, path: Path, head: bytes) -> None:
+        hint = ""
+        if head.startswith(_COMPRESSED):
+            hint = ". It is compressed: decompress it first"
+        elif head[16:20] == _BOLT_MAGIC:
+            hint = ". It is a snapshot of etcd: use raftkv import etcd-snapshot"
+        super().__init__(f"{path} is not a backup of raftkv{hint}", EXIT_DAMAGED)
 
 
 @dataclass(frozen=True, slots=True)
@@ -39,8 +54,8 @@ class BackupSummary:
 
 def check_backup(path: Path, file: ReadFile, feed: Callable[[bytes], None]) -> BackupSummary:
     """Read and close ``file``, and pass each chunk to ``feed``. A ValueError from ``feed`` counts as damage.
-    ``path`` is only used in messages. Raises ``BadBackup``, or ``StartError`` with exit code 74 if the disk
-    fails, 78 for a newer format.
+    ``path`` is only used in messages. Raises ``BadBackup``, ``NotABackup``, or ``StartError`` with exit code
+    74 if the disk fails, 78 for a newer format.
     """
     hashed = _Hashed(file)
     try:
@@ -60,6 +75,8 @@ def check_backup(path: Path, file: ReadFile, feed: Callable[[bytes], None]) -> B
             cluster_ids = ids or (reader.owner.cluster_id,)
             return BackupSummary(reader.owner, cluster_ids, reader.meta, hashed.size_bytes, hashed.digest)
     except DamagedSnapshotError as error:
+        if sum(one != other for one, other in zip(hashed.head, MAGIC, strict=False)) > 1:  # not a flipped bit
+            raise NotABackup(path, hashed.head) from error
         raise BadBackup(path, error.offset, error.what) from error
 
 
@@ -90,6 +107,7 @@ class _Hashed:
         self._file = file
         self._hash = hashlib.sha256()
         self.size_bytes = 0
+        self.head = b""  # what the first read returned
 
     @property
     def digest(self) -> str:
@@ -98,6 +116,7 @@ class _Hashed:
     def read(self, size_bytes: int) -> bytes:
         data = self._file.read(size_bytes)
         self._hash.update(data)
+        self.head = self.head or data
         self.size_bytes += len(data)
         return data
 

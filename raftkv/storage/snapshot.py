@@ -43,7 +43,7 @@ from raftkv.storage.segment import (
 )
 
 MAX_CHUNK_BYTES = 64 << 20
-_MAGIC = b"raftkvSN"
+MAGIC = b"raftkvSN"
 # magic, version, cluster id, index, term, time_ms, length of the node id, node id
 _FIELDS = struct.Struct("<8sI8sQQQB64s")
 _END = struct.Struct("<QQ")
@@ -78,7 +78,7 @@ class SnapshotEncoder:
     def begin(self, extra: bytes) -> bytes:
         """The header and ``extra``. Raises ValueError if ``extra`` is too large."""
         meta = self._meta
-        header = encode_file_header(_FIELDS, _MAGIC, self._owner, (meta.index, meta.term, meta.time_ms))
+        header = encode_file_header(_FIELDS, MAGIC, self._owner, (meta.index, meta.term, meta.time_ms))
         self._chain = _U32.unpack_from(header, CRC_AT)[0]
         self._size_bytes = len(header)
         return header + self._record(SnapshotRecordType.EXTRA, extra)
@@ -225,7 +225,7 @@ class SnapshotReader:
         self._is_done = False
         try:
             header = self._read(HEADER_BYTES)
-            self.owner, position = decode_file_header(_FIELDS, _MAGIC, header, path, DamagedSnapshotError)
+            self.owner, position = decode_file_header(_FIELDS, MAGIC, header, path, DamagedSnapshotError)
             self.meta = SnapshotMeta(Index(position[0]), Term(position[1]), position[2])
             if checks_name and (name := snapshot_name(self.meta)) != path.name:
                 raise DamagedSnapshotError(path, 0, f"according to its header, the file's name is {name}")

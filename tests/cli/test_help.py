@@ -7,6 +7,7 @@ from collections.abc import Iterator
 
 import click
 import pytest
+from click.testing import CliRunner
 
 from raftkv.cli import main
 
@@ -37,3 +38,8 @@ def test_no_url_and_no_option_is_broken_across_lines(context: click.Context, wid
 def _help(context: click.Context) -> str:
     """Without the list of subcommands, which shortens their descriptions."""
     return context.get_help().partition("\nCommands:\n")[0]
+
+
+def test_the_commands_of_other_stores_lead_to_ours() -> None:
+    result = CliRunner().invoke(main, ["del", "key"])
+    assert (result.exit_code, "Did you mean 'delete'?" in result.output) == (2, True)

@@ -75,6 +75,15 @@ def test_a_rejected_request_is_explained() -> None:
         assert "this port expects TLS" in run(endpoints=one.url).stdout
 
 
+def test_missing_credentials_are_not_taken_for_a_stopped_cluster() -> None:
+    with running(Stub(fail=problem(401, "unauthenticated", "send a token", "not_applied"))) as (one,):
+        result = run(endpoints=f"{dead_url()},{one.url}")
+    assert (result.exit_code, result.output) == (
+        1,
+        "Error: send a token. To send a token, use --token-file\n",
+    )
+
+
 def test_discover_asks_the_advertised_urls_too() -> None:
     with running(leader(), follower()) as (one, two):
         two.members = [

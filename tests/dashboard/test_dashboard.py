@@ -154,7 +154,7 @@ def test_editing_a_key_that_has_changed(page: Page, cluster: LocalCluster, check
         assert (saved.text, saved.lease, saved.content_type) == ("<b>mine</b> ä", lease, "text/x")
         click(page, "All keys")
         see(page, "Watch all keys")
-        page.get_by_label("Part of a key").fill("?")
+        page.get_by_label("Search keys").fill("?")
         click(page, "Search")
         click(page, "app/\\xff?")
         see(page, "00 01 41")

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gzip
 from collections.abc import Iterable
 from pathlib import Path
 from random import Random
@@ -9,6 +10,7 @@ from random import Random
 import pytest
 
 from raftkv.consensus.types import Index, NodeId, SnapshotMeta, Term
+from raftkv.errors import StartError
 from raftkv.kv.machine import KvMachine
 from raftkv.kv.snapshot import SnapshotChecker
 from raftkv.sim.files import SimFiles
@@ -73,6 +75,20 @@ def test_a_backup_with_any_byte_changed_is_refused() -> None:
         changed = content[:at] + bytes([content[at] ^ 4]) + content[at + 1 :]
         with pytest.raises(BadBackup, match="damaged at byte"):
             checked(files_with(changed))
+
+
+@pytest.mark.parametrize(
+    ("content", "hint"),
+    [
+        (gzip.compress(b"raftkvSN"), "decompress it first"),
+        (bytes(16) + bytes.fromhex("edda0ced") + bytes(4096), "raftkv import etcd-snapshot"),
+        (b"# Notes", "is not a backup of raftkv"),
+    ],
+    ids=["gzip", "etcd", "text"],
+)
+def test_another_kind_of_file_is_not_called_damaged(content: bytes, hint: str) -> None:
+    with pytest.raises(StartError, match=f"{hint}$"):
+        checked(files_with(content))
 
 
 def test_chunks_that_are_no_machines_are_refused_where_they_begin() -> None:

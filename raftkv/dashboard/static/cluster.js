@@ -27,11 +27,12 @@ export function clusterView(place, signal) {
 /** `states` by node, and `cuts` as [from, to]: what only the playground knows. */
 export function picture(states = {}, cuts = []) {
   const up = cluster.nodes.filter((node) => node.isUp);
-  const links = up.flatMap(({ name: to, unheard, leader }) =>
+  const links = up.flatMap(({ name: to, silent, leader }) =>
     cluster.nodes
       .filter(({ name }) => name !== to)
-      .map(({ name: from }) => {
-        const isBroken = unheard.includes(from) || cuts.some((cut) => cut[0] === from && cut[1] === to);
+      .map(({ name: from, isUp }) => {
+        const isCut = cuts.some((cut) => cut[0] === from && cut[1] === to);
+        const isBroken = isCut || !isUp || silent.includes(from);
         return { from, to, tone: isBroken ? "bad" : leader === from ? "good" : "idle" };
       }),
   );
@@ -83,11 +84,11 @@ export function nodeTable() {
     "Lag",
     "Disk",
     "Links",
-    "Data",
+    "Last update",
   ];
   const rows = cluster.nodes.map((node) => [
     [h("strong", {}, node.name), " ", h("small", {}, node.consensus)],
-    badge(node.state, node.state.replace("pre_candidate", "pre-vote")),
+    badge(node.state, node.state.replace("pre_candidate", "pre-candidate")),
     !node.isUp || node.leader === node.name ? "–" : (node.leader ?? "no leader"),
     ...[node.term, node.commit_index, node.last_applied, node.lag].map((value) => number(value)),
     node.isUp ? disk(node) : "–",

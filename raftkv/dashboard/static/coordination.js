@@ -43,7 +43,7 @@ export function coordinationView(place, signal, { name, lease }) {
   }
   const mayList = Boolean(name) || may("read", "", END);
   const input = field(
-    "Only this lock, election or service",
+    "Filter by name",
     h("input", { name: "only", type: "search", value: readable(name ?? "") }),
   );
   fill(

@@ -40,7 +40,7 @@ export function network(nodes, links) {
           { class: name.length < 7 && "name", y: -8 },
           name.length > 11 ? `…${name.slice(-10)}` : name,
         ),
-        h("text", { y: 8 }, state.replace("pre_candidate", "pre-vote")),
+        h("text", { y: 8 }, state.replace("pre_candidate", "pre-candidate")),
         h("text", { y: 23 }, detail),
         fault && h("g", { class: "fault" }, h("text", { y: RADIUS + 16 }, fault)),
         log && entries(log),

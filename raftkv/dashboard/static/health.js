@@ -49,7 +49,7 @@ function verdict() {
       "bad",
       `No quorum: ${up} of ${voters.length} nodes can be reached, and ${quorum} are needed.`,
       "Writes and linearizable reads are rejected here. Keys on this page may be stale.",
-      `Start or reconnect ${quorum - up} of ${names(down)}: the cluster then continues by itself. Only if their data is lost for good, see raftkv recover --help.`,
+      `Start or reconnect ${quorum - up} of these nodes: ${names(down)}. The cluster then continues by itself. Only if their data is lost for good, see raftkv recover --help.`,
     ];
   }
   const apart = voters.filter((node) => node.isUp && spare >= 0 && !working.includes(node));
@@ -72,9 +72,12 @@ function verdict() {
     ),
     ...new Set(nodes.map((node) => node.isUp && node.alarm)),
   ].filter(Boolean);
-  if (spare < 0) return ["bad", "No leader has a majority.", "Writes wait for an election.", ...problems];
+  if (spare < 0) return ["bad", "No leader.", "Writes wait for an election.", ...problems];
   const writable = spare - full.filter((node) => node.votes && working.includes(node)).length;
-  if (writable < 0) return ["bad", "No majority has disk space: writes are rejected.", ...problems];
+  if (writable < 0) {
+    const text = `Only ${quorum + writable} of ${voters.length} nodes can write to disk, and ${quorum} are needed.`;
+    return ["bad", text, "Writes are rejected.", ...problems];
+  }
   const tolerance = writable
     ? `${counted(writable, broken.length ? "more follower" : "more node")} may fail.`
     : "No more nodes may fail.";

@@ -37,7 +37,7 @@ export function keysView(place, signal, { prefix = "", key, search = "" }) {
   const input = h("input", { name: "text", type: "search", value: readable(search) });
   const finder = form(
     "Search",
-    field("Part of a key", input),
+    field("Search keys", input),
     ({ text }) => go({ search: fromText(text) }),
     button("Refresh", refresh),
   );

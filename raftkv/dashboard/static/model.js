@@ -195,13 +195,16 @@ function summarize() {
 
 function nodeOf(name, live) {
   const own = reports.get(name);
-  const isHeard = (peer) => peer.connected && peer.age_ms !== null && peer.age_ms < SILENT_MS;
+  const isSilent = (peer) => peer.age_ms === null || peer.age_ms >= SILENT_MS;
+  const isHeard = (peer) => peer.connected && !isSilent(peer);
   if (live.includes(own)) {
     return {
       ...own,
       name,
       isUp: true,
+      // A link is broken if either direction is. From a silent peer, nothing arrives.
       unheard: own.peers.filter((peer) => !isHeard(peer)).map((peer) => peer.node),
+      silent: own.peers.filter(isSilent).map((peer) => peer.node),
     };
   }
   const [told] = live
@@ -213,7 +216,7 @@ function nodeOf(name, live) {
     .sort((one, other) => isHeard(other) - isHeard(one) || other.at - one.at);
   const before = cluster.nodes.find((node) => node.name === name);
   const isUp = Boolean(told && isHeard(told));
-  return { ...(isUp ? told : (before ?? told)), name, isUp, unheard: [] };
+  return { ...(isUp ? told : (before ?? told)), name, isUp, unheard: [], silent: [] };
 }
 
 /** Writes are counted by revisions. Each node measures the latency of those that it has received. */

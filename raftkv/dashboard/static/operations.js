@@ -90,7 +90,7 @@ async function remove({ id }) {
   if (
     !(await confirmed(`Remove ${id}?`, [
       effect,
-      next && ` This page is from ${id}: that of ${next.name} will open.`,
+      next && ` ${id} serves this page, so you will be redirected to ${next.name}.`,
     ]))
   )
     return;

@@ -106,8 +106,11 @@ class TlsListener:
 
     def lost(self, connection: TlsConnection, *, within: bool) -> None:
         self._forget(connection)
-        if within:
-            self._rejected(connection, "the client aborted the handshake: it may not trust our CA")
+        remote = _remote(connection)
+        if within and self._log.is_due(remote, "aborted"):  # not a warning: founding members do it, too
+            logger.info(
+                "A client aborted its TLS handshake: it was cancelled, or doesn't trust our CA", remote=remote
+            )
 
     def failed(self, connection: TlsConnection, error: Exception) -> None:
         self._rejected(connection, reason_of(error))
@@ -119,7 +122,7 @@ class TlsListener:
         return f"{head}Content-Length: {len(body)}\r\n\r\n".encode() + body
 
     def _rejected(self, connection: TlsConnection, reason: str) -> None:
-        remote = (connection.get_extra_info("peername") or ("",))[0]
+        remote = _remote(connection)
         port = (connection.get_extra_info("sockname") or ("", 0))[1]
         if self._log.is_due(remote, reason):
             logger.warning("Rejected a connection: TLS failed", remote=remote, port=port, reason=reason)
@@ -133,3 +136,7 @@ class TlsListener:
         timer = self._handshakes.pop(connection, None)
         if timer is not None:
             timer.cancel()
+
+
+def _remote(connection: TlsConnection) -> str:
+    return str((connection.get_extra_info("peername") or ("",))[0])
