@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import gc
 import signal
+from collections.abc import Iterator
 
 import pytest
 
 import tests.scale  # noqa: F401 # loads the profile of hypothesis
+from raftkv.testing import LocalCluster
 
 if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
     # A shell makes what it runs in the background ignore SIGINT, children included; some tests send one.
@@ -26,6 +28,13 @@ def pytest_collection_finish() -> None:
     """Thousands of tests and their modules stay until the end: don't search them for garbage each time."""
     gc.freeze()
     gc.set_threshold(10_000)
+
+
+@pytest.fixture(scope="module")
+def raftkv_cluster() -> Iterator[LocalCluster]:
+    """Instead of the plugin's, which would send heartbeats until the last test of each worker."""
+    with LocalCluster(3) as cluster:
+        yield cluster
 
 
 @pytest.fixture

@@ -47,7 +47,7 @@ def examples(count: int, **options: Any) -> settings:
     return settings(max_examples=scaled(count), **options)
 
 
-def spread(cases: Iterable[str], every: int) -> list[ParameterSet]:
+def spread(cases: Iterable[object], every: int) -> list[ParameterSet]:
     """For ``parametrize``: every ``every``-th of these cases runs always, the others only in depth."""
     return [
         pytest.param(case, marks=() if number % every == 0 else pytest.mark.deep)

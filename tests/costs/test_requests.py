@@ -61,7 +61,7 @@ def node() -> Iterator[RestNode]:
     thread.close()
 
 
-@pytest.mark.slow
+@pytest.mark.deep
 def test_no_request_keeps_the_loop(node: RestNode, monkeypatch: pytest.MonkeyPatch) -> None:
     most = Most()
     most.install(monkeypatch)

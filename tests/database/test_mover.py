@@ -17,7 +17,7 @@ from raftkv.kv.places import LOCK, Queue
 from raftkv.kv.ring import shard_of
 from raftkv.kv.shards import Step
 from tests.database.sharded import ShardedStore
-from tests.scale import scaled
+from tests.scale import scaled, spread
 from tests.server.virtual_time import in_virtual_time
 
 GROUPS = (HOME, "g2", "g3")
@@ -93,7 +93,7 @@ async def test_what_belongs_to_a_shard_moves_along() -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", range(scaled(6)))
+@pytest.mark.parametrize("seed", spread(range(scaled(6)), 6))
 @in_virtual_time
 async def test_moves_under_load_with_lost_connections(seed: int) -> None:
     """Several movers, which lose connections and are replaced; clients that retry with idempotency keys."""

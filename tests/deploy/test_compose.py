@@ -28,6 +28,7 @@ def image_environment() -> dict[str, str]:
     return dict(re.findall(r"(RAFTKV_\w+)=(\S+)", (ROOT / "Dockerfile").read_text(encoding="utf-8")))
 
 
+@pytest.mark.deep
 def test_two_groups_become_one_store(tmp_path: Path) -> None:
     if why := why_no_namespaces():
         pytest.skip(why)

@@ -119,6 +119,7 @@ def test_following_survives_the_leader(tmp_path: Path, version: str) -> None:
         assert new.send("kv/put", {"key": b"k"}) == old.send("kv/put", {"key": b"k"})
 
 
+@pytest.mark.deep
 def test_interrupted_imports(tmp_path: Path) -> None:
     with etcd(tmp_path / "old") as old, raftkv(tmp_path / "new") as new:
         for seed in (1, 2):

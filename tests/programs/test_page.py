@@ -78,6 +78,7 @@ def run_pytest(directory: Path, *arguments: str, hash_seed: str = "0") -> str:
 
 
 @pytest.mark.cluster
+@pytest.mark.deep
 def test_the_story_is_replayed_by_its_last_line_in_another_process(tmp_path: Path, rewrite: bool) -> None:
     output = run_pytest(tmp_path, "-k", FIRST, hash_seed="1")
     story, arguments = re.findall(r"(?ms)^(Seed .*?^  pytest (.*?))$", output)[0]

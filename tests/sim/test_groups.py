@@ -12,6 +12,7 @@ from raftkv.sim.groups import play_groups
 from tests.scale import scaled
 
 
+@pytest.mark.deep
 def test_no_seed_fails() -> None:
     """``raftkv simulate --seeds 1000 --groups 3`` plays more."""
     outcomes, probes = Counter[str](), Counter[str]()

@@ -13,14 +13,14 @@ from raftkv.cli import main
 from raftkv.sim import play
 from raftkv.sim.probes import PROBES
 from raftkv.sim.run import Simulation
-from tests.scale import scaled
+from tests.scale import scaled, spread
 
 TESTS = min(8, scaled(24))  # that share the seeds, so that workers can share them, too
 SEEDS = (0, 8, 15)
 DIGESTS = f"from raftkv.sim import play; print([play(seed).digest for seed in {SEEDS}])"
 
 
-@pytest.mark.parametrize("first", range(TESTS))
+@pytest.mark.parametrize("first", spread(range(TESTS), 3))
 def test_no_seed_fails(first: int) -> None:
     """``raftkv simulate --seeds 1000 --probes`` does so, too, and finds every rare path taken."""
     successes = []  # by seed: in some, a full queue rejects more requests than all others send
