@@ -180,7 +180,7 @@ class Config:
     """Maximum number of watches, including requests that wait for a change of a key."""
 
     max_connections: int = 0
-    """Maximum number of client connections; 0: the limit of open files, less a reserve."""
+    """Maximum number of client connections; 0: three quarters of the open files that aren't reserved."""
 
     keep_alive_s: float = 75.0
     """Idle client connections are closed after this time, in seconds."""

@@ -44,7 +44,7 @@ LIMITS = {
     "watches, for each node": f"{DEFAULTS['max_watches']:,}",
     "waiting requests for locks and elections, for each node": f"{queues.MAX_WAITING:,}",
     "client connections, for each node": (
-        f"{real._MOST_CONNECTIONS:,}, or the limit of open files less {real.RESERVED} "
+        f"{real._MOST_CONNECTIONS:,}, or three quarters of the limit of open files less {real.RESERVED} "
         f"(less {real.RESERVED + real._HANDSHAKES} with encryption)"
     ),
     "memory for requests and responses in progress, for each node": size(DEFAULTS["max_buffer_bytes"]),

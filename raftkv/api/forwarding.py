@@ -237,10 +237,11 @@ async def _returned(request: Request, answer: Answer) -> web.StreamResponse:
     """Return ``answer`` to the client. A large one is passed on piece by piece, so it needs no memory."""
     length = answer.headers.get("content-length", "0" if answer.status == HTTPStatus.NOT_MODIFIED else None)
     if request.http.method == "HEAD" or (length is not None and int(length) <= SMALL_BYTES):
-        return Response(_headers(answer), await _read(answer), answer.status)
+        size = {"Content-Length": length} if request.http.method == "HEAD" and length is not None else {}
+        return Response(_headers(answer) | size, await _read(answer), answer.status)
     database, connection = request.database, cast(Connection, request.http.protocol)
     connection.is_watcher = length is None
-    headers = _headers(answer) | request.http.get(EXTRA_HEADERS, {})
+    headers = _headers(answer) | {HEADER: database.service.cluster_id} | request.http.get(EXTRA_HEADERS, {})
     response = web.StreamResponse(status=answer.status, headers=headers)
     response.content_length = None if length is None else int(length)
 
@@ -253,9 +254,14 @@ async def _returned(request: Request, answer: Answer) -> web.StreamResponse:
 
     try:
         await (request.while_connected(pass_on()) if length is None else pass_on())
-    except Exception as error:  # too late for a problem document: it would become a part of the body
+    except (
+        Exception,
+        asyncio.CancelledError,
+    ) as error:  # too late for a problem document: it would become a part of the body
         if request.http.transport is not None:
             request.http.transport.abort()
+        if isinstance(error, asyncio.CancelledError):
+            raise
         raise ConnectionResetError("the response of the other group broke off") from error
     finally:
         answer.close()

@@ -8,6 +8,7 @@ import asyncio
 import errno
 import socket
 import ssl
+from collections import deque
 from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping
 from contextlib import closing
 from functools import partial
@@ -70,6 +71,14 @@ def not_connected(error: OSError) -> NotSent:
     return NotSent((error.strerror or str(error)).lower())
 
 
+def too_many_connections() -> Overloaded:
+    return Overloaded(
+        "this node has as many connections to other groups as its limit of open files allows: ask a node of "
+        "the key's own group, or raise the limit (ulimit -n)",
+        retry_after_ms=1000,
+    )
+
+
 class Response(NamedTuple):
     """Close it. ``headers`` have lower-case names. ``pieces``: the body as it arrives; raises ``NoReply``."""
 
@@ -116,13 +125,14 @@ class Connections:
 
     def __init__(self, tls: TlsSettings | None = None, *, limit: int = 0) -> None:
         """``tls``: None: as in the environment. ``limit``: of open connections, for a node that must keep
-        file descriptors free; requests beyond it raise ``Overloaded``. 0: none.
+        file descriptors free; requests beyond it wait, then raise ``Overloaded``. 0: none.
         """
         self._limit = limit
         self._tls = Tls(tls or TlsSettings.of())
         self.loop: asyncio.AbstractEventLoop | None = asyncio.get_running_loop()
         self._all: WeakSet[_Connection] = WeakSet()
         self._open: WeakSet[_Connection] = WeakSet()  # or being opened
+        self._waiting: deque[asyncio.Future[None]] = deque()  # for room below the limit
         self._idle: dict[str, list[_Connection]] = {}  # by endpoint
         notify_after_fork(self)
 
@@ -146,12 +156,19 @@ class Connections:
         """
         deadline = asyncio.get_running_loop().time() + head_s
         # NB: the node may close an idle connection at any time, so only repeatable requests use one.
+        was_sent = False
         while request.repeatable and (idle := self._take_idle(endpoint)) is not None:
             try:
                 return await self._send(request, endpoint, idle, deadline, stall_s)
             except Closed:
-                continue
-        return await self._send(request, endpoint, await self._connect(endpoint, deadline), deadline, stall_s)
+                was_sent = True
+        try:
+            connection = await self._connect(endpoint, deadline)
+            return await self._send(request, endpoint, connection, deadline, stall_s)
+        except (NotSent, Overloaded) as error:
+            if was_sent and request.method not in ("GET", "HEAD"):  # the node may have applied it, and died
+                raise Closed(_CLOSED) from error
+            raise
 
     def _take_idle(self, endpoint: str) -> _Connection | None:
         while idle := self._idle.get(endpoint):
@@ -166,9 +183,9 @@ class Connections:
     async def _connect(self, endpoint: str, deadline: float) -> _Connection:
         parts, loop = urlsplit(endpoint), asyncio.get_running_loop()
         tls = self._tls.context() if parts.scheme == "https" else None
-        self._make_room()
+        await self._make_room(deadline)
         connection = _Connection(limit=_PIECE_BYTES, loop=loop)
-        protocol = _Protocol(connection, partial(self._open.discard, connection))
+        protocol = _Protocol(connection, partial(self._forget, connection))
         self._open.add(connection)
         try:
             async with asyncio.timeout_at(deadline):
@@ -181,23 +198,33 @@ class Connections:
             raise not_connected(error) from error
         finally:
             if not hasattr(connection, "transport"):
-                self._open.discard(connection)
+                self._forget(connection)
         self._all.add(connection)
         return connection
 
-    def _make_room(self) -> None:
-        """For one more connection, by closing idle ones. Raises ``Overloaded`` if all are in use."""
+    async def _make_room(self, deadline: float) -> None:
+        """For one more connection: close an idle one, or wait for one. Raises ``Overloaded``."""
         while self._limit and len(self._open) >= self._limit:
-            idle = next(filter(None, self._idle.values()), None)
-            if idle is None:
-                raise Overloaded(
-                    f"this node has {self._limit} connections to other groups, and its limit of open files "
-                    "allows no more: ask a node of the key's own group, or raise the limit (ulimit -n)",
-                    retry_after_ms=1000,
-                )
-            oldest = idle.pop(0)
-            oldest.transport.abort()
-            self._open.discard(oldest)
+            if idle := next(filter(None, self._idle.values()), None):
+                self._open.discard(oldest := idle.pop(0))
+                oldest.transport.abort()
+                continue
+            self._waiting.append(room := asyncio.get_running_loop().create_future())
+            try:
+                async with asyncio.timeout_at(deadline):
+                    await room
+            except TimeoutError:
+                raise too_many_connections() from None
+
+    def _forget(self, connection: _Connection) -> None:
+        self._open.discard(connection)
+        self._offer_room()
+
+    def _offer_room(self) -> None:
+        while self._waiting:
+            if not (room := self._waiting.popleft()).done():
+                room.set_result(None)
+                return
 
     async def _send(
         self, request: Request, endpoint: str, connection: _Connection, deadline: float, stall_s: float | None
@@ -223,8 +250,9 @@ class Connections:
 
         async def pieces() -> AsyncGenerator[bytes]:
             nonlocal is_complete
-            async for piece in _body(connection, status, headers, stall_s):
-                yield piece
+            if request.method != "HEAD":
+                async for piece in _body(connection, status, headers, stall_s):
+                    yield piece
             is_complete = True
 
         def close() -> None:
@@ -234,6 +262,7 @@ class Connections:
                 is_complete = False
                 connection.idle_since_s = asyncio.get_running_loop().time()
                 self._idle.setdefault(endpoint, []).append(connection)
+                self._offer_room()
             else:
                 transport.abort()
 

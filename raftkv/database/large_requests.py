@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import deque
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from time import perf_counter
 from typing import Any, TypeVar
 
@@ -14,6 +14,7 @@ from raftkv.kv.work import MAX_READ_BYTES
 LARGE_BYTES = 256 << 10
 _S_PER_BYTE = 0.004 / (1 << 20)  # about as long as a step takes, on the leader and then on the followers
 _SLICE_S = 0.001
+_BATCH = 32
 
 T = TypeVar("T")
 
@@ -39,6 +40,21 @@ def _give_slice(loop: asyncio.AbstractEventLoop) -> None:
         loop.call_soon(_give_slice, loop)
     else:
         del _waiting[loop]
+
+
+def in_batches(action: Callable[[T], object], items: Iterable[T]) -> None:
+    """Apply ``action`` to the first ``items`` now, and to the others in the next passes of the event loop.
+    For waking thousands of tasks.
+    """
+    left = list(items)[::-1]
+
+    def next_batch() -> None:
+        for _ in range(min(_BATCH, len(left))):
+            action(left.pop())
+        if left:
+            asyncio.get_running_loop().call_soon(next_batch)
+
+    next_batch()
 
 
 class TimeSlice:

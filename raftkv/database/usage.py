@@ -11,7 +11,7 @@ from typing import NamedTuple
 
 from raftkv.errors import UserLimit
 
-_SPARE_STREAMS = 8  # without a watch, such as those that renew leases
+_SPARE_STREAMS = 8  # beyond the limit of watches
 
 
 class UserLimits(NamedTuple):
@@ -29,7 +29,7 @@ class Usage:
         self.limits = UserLimits()
         self._connections: set[Hashable] = set()
         self._watches: set[Hashable] = set()
-        self._streams: set[Hashable] = set()
+        self._streams: dict[Hashable, set[Hashable]] = {}  # by kind
         self._left = 0.0  # requests that may be sent at once: as many as in a second
         self._at_s = float("-inf")
 
@@ -71,11 +71,15 @@ class Usage:
     def unwatch(self, watch: Hashable) -> None:
         self._watches.discard(watch)
 
-    def open_stream(self, stream: Hashable) -> None:
-        """The user begins a call of etcd's API that may take any time, until ``close_stream``."""
-        if self.limits.watches and len(self._streams) >= self.limits.watches + _SPARE_STREAMS:
-            raise UserLimit(f"the user has {len(self._streams)} streams on this node, and may not have more")
-        self._streams.add(stream)
+    def maybe_open_stream(self, kind: Hashable, stream: Hashable) -> bool:
+        """Whether the user may begin a call of etcd's API that takes any time, until ``close_stream``. Each
+        ``kind`` has its own limit.
+        """
+        streams = self._streams.setdefault(kind, set())
+        if self.limits.watches and len(streams) >= self.limits.watches + _SPARE_STREAMS:
+            return False
+        streams.add(stream)
+        return True
 
-    def close_stream(self, stream: Hashable) -> None:
-        self._streams.discard(stream)
+    def close_stream(self, kind: Hashable, stream: Hashable) -> None:
+        self._streams.get(kind, set()).discard(stream)

@@ -13,7 +13,7 @@ import msgpack
 
 from raftkv.api.logins import ACTING_USER
 from raftkv.client.caller import Caller
-from raftkv.client.connections import Connections, NoReply, NotSent
+from raftkv.client.connections import Connections, NoReply, NotSent, Response, too_many_connections
 from raftkv.client.credentials import Credentials
 from raftkv.client.endpoints import Endpoints
 from raftkv.client.errors import Unreachable
@@ -36,7 +36,9 @@ class HttpGroups:
         """``tls``: this node's certificate. ``max_connections``: to all groups together."""
         self._tls = tls
         self._credentials = Credentials(root_token or "")
-        # Forwarded watches stay open. They must leave connections for the calls that move shards.
+        # Calls that move shards have their own. Streams stay open, so they get only a part of the rest.
+        self._max_streams = max_connections // 2
+        self._streams: set[object] = set()
         self._for_calls = Connections(tls, limit=max_connections // 4)
         self._connections = Connections(tls, limit=max_connections - max_connections // 4)
         self._groups: dict[tuple[str, ...], _HttpGroup] = {}
@@ -70,11 +72,26 @@ class HttpGroups:
         left_s = max(0.001, deadline - asyncio.get_running_loop().time())
         try:
             head_s = left_s + _LATE_S
-            return Answer(*await self._connections.open(sent, url, head_s=head_s, stall_s=_STALL_S))
+            response = await self._connections.open(sent, url, head_s=head_s, stall_s=_STALL_S)
         except NotSent as error:
             raise NoQuorum(f"{url}: {error}") from None
         except NoReply as error:
             raise TimedOut(f"{url}: {error}", outcome=Outcome.UNKNOWN) from None
+        is_stream = request.method == "GET" and "transfer-encoding" in response.headers
+        return Answer(*(self._counted(response) if is_stream else response))
+
+    def _counted(self, stream: Response) -> Response:
+        """Raises ``Overloaded`` if there are too many streams."""
+        if len(self._streams) >= self._max_streams:
+            stream.close()
+            raise too_many_connections()
+        self._streams.add(stream.pieces)
+
+        def close() -> None:
+            self._streams.discard(stream.pieces)
+            stream.close()
+
+        return stream._replace(close=close)
 
     async def close(self) -> None:
         for group in self._groups.values():

@@ -174,7 +174,8 @@ def raise_limit() -> None:
 
 def max_connections(wanted: int, *, has_tls: bool = False) -> int:
     """The maximum number of client connections: ``wanted`` (0: the default), within this process's limit."""
-    return min(wanted or _MOST_CONNECTIONS, _unreserved(has_tls=has_tls))
+    room = _unreserved(has_tls=has_tls)
+    return min(wanted, room) if wanted else min(_MOST_CONNECTIONS, room * 3 // 4)  # see ``max_forwarded``
 
 
 def max_forwarded(wanted: int, *, has_tls: bool = False) -> int:

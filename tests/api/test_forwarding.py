@@ -27,6 +27,15 @@ def test_the_connection_can_be_used_again(client: Connection) -> None:
         assert [client.request("GET", f"/v1/kv/{KEY}").body == VALUE for _ in range(2)] == [True, True]
 
 
+def test_headers(groups: Groups, client: Connection) -> None:  # noqa: F811
+    with client:
+        replies = [client.request(method, f"/v1/kv/{KEY}") for method in ("HEAD", "GET")]
+    expected = str(len(VALUE)), groups.home.service.cluster_id
+    assert [(each.headers["content-length"], each.headers["raftkv-cluster"]) for each in replies] == [
+        expected
+    ] * 2
+
+
 def test_no_error_becomes_a_part_of_the_value(groups: Groups, client: Connection) -> None:  # noqa: F811
     others: Any = groups.home.service.other_groups
     send = others.send

@@ -210,3 +210,22 @@ async def test_an_idle_connection_is_closed_when_the_node_closes_it() -> None:
         url = f"http://127.0.0.1:{listening.sockets[0].getsockname()[1]}"
         assert (await connections.exchange(GET, url, DEADLINE_S))[2] == b"ok"
         await asyncio.wait_for(closed.wait(), DEADLINE_S)
+
+
+@pytest.mark.parametrize(("method", "error"), [("PUT", NoReply), ("GET", NotSent)])
+async def test_a_node_that_dies_on_a_reused_connection(method: str, error: type[Exception]) -> None:
+    """It may have applied the write, although the next connection is refused."""
+
+    async def answer_once(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        listening.close()
+        await reader.readuntil(b"\r\n\r\n")
+        writer.write(b"HTTP/1.1 200 OK\r\nContent-Length: 0\r\n\r\n")
+        await reader.readuntil(b"\r\n\r\n")
+        writer.close()
+
+    listening, connections = await asyncio.start_server(answer_once, "127.0.0.1", 0), Connections()
+    url = f"http://127.0.0.1:{listening.sockets[0].getsockname()[1]}"
+    await connections.exchange(GET, url, DEADLINE_S)
+    with pytest.raises(error):
+        await connections.exchange(GET._replace(method=method), url, DEADLINE_S)
+    await connections.close()

@@ -5,8 +5,10 @@ from __future__ import annotations
 import asyncio
 import json
 import socket
+import threading
 from collections.abc import Iterator
 from contextlib import contextmanager
+from itertools import pairwise
 from typing import Any
 
 import aiohttp
@@ -17,6 +19,7 @@ from raftkv.api import logins
 from raftkv.api.etcd import watch
 from raftkv.database.large_requests import next_slice
 from raftkv.etcd.messages import Protobuf, class_of
+from raftkv.kv.commands import encode_put
 from tests.api.client import Connection, request_bytes
 from tests.api.node import RestNode
 from tests.etcd.grpc_client import METHODS, Grpc, fails
@@ -150,11 +153,32 @@ def test_streams_are_limited(node: RestNode, gateway: Server, rpc: Grpc) -> None
         node.wait(lambda: len(node._server._dispatcher.gateway().server._waiting) == 2)
         with fails("UNAVAILABLE", "--max-watches"):
             rpc("LeaseKeepAlive", ID=1)
+        assert next(rpc.stream("Watch", WATCH)).created, "watches have their own limit"
+
+
+def test_streams_end_in_batches(node: RestNode, gateway: Server) -> None:
+    server, loop = node._server._dispatcher.gateway().server, node._thread.loop
+    passes, done = [], threading.Event()
+    with open_streams(node, "LeaseKeepAlive", 100, b"\0"):
+        node.wait(lambda: len(server._waiting) == 100)
+
+        def note_pass() -> None:
+            passes.append(len(server._waiting))
+            if server._waiting:
+                loop.call_soon(note_pass)
+            else:
+                done.set()
+
+        loop.call_soon_threadsafe(note_pass)
+    assert done.wait(DEADLINE_S)
+    assert max(before - after for before, after in pairwise([100, *passes])) <= 32
 
 
 def test_messages_of_streams_are_small(gateway: Server, rpc: Grpc) -> None:
     with fails("RESOURCE_EXHAUSTED", "larger than max"):
         rpc("Watch", create_request={"key": b"k", "filters": [0] * 10_000})
+    with fails("RESOURCE_EXHAUSTED", "larger than max"):  # it may wait for hours
+        rpc("Campaign", name=b"job", value=bytes(10_000))
 
     async def over_websocket() -> int | None:
         async with aiohttp.ClientSession() as http, http.ws_connect(f"{gateway.url}/v3/watch") as stream:
@@ -167,7 +191,7 @@ def test_messages_of_streams_are_small(gateway: Server, rpc: Grpc) -> None:
 
 def test_a_large_response_to_a_write_needs_memory(node: RestNode, rpc: Grpc) -> None:
     node.store.put(b"k", bytes(MIB), None)
-    with memory_used_up(node), fails("RESOURCE_EXHAUSTED", "the write was applied"):
+    with memory_used_up(node), fails("RESOURCE_EXHAUSTED", "was executed"):
         rpc("Put", key=b"k", value=b"new", prev_kv=True)
     with memory_used_up(node):
         assert rpc("Put", key=b"k", prev_kv=True).prev_kv.value == b"new", "a small one doesn't"
@@ -209,8 +233,17 @@ def test_the_streams_of_a_user_are_limited(gateway: Server, rpc: Grpc) -> None:
     log_in_with_limits(gateway, rpc, ["all"], watches=1)
     streams = [rpc.stream("Watch", {"progress_request": {}}) for _ in range(9)]
     assert all(next(each).watch_id == -1 for each in streams)
-    with fails("RESOURCE_EXHAUSTED", "too many requests"):
-        rpc("LeaseKeepAlive", ID=1)
+    with fails("UNAVAILABLE", "the user has too many streams"):  # after this one, clients try again
+        next(rpc.stream("Watch", WATCH))
+    assert rpc("LeaseKeepAlive", ID=1).ID == 1
+
+
+def test_events_arrive_while_requests_wait(node: RestNode, gateway: Server, rpc: Grpc) -> None:
+    log_in_with_limits(gateway, rpc, ["all"], requests_per_s=2)
+    stream = rpc.stream("Watch", WATCH, *[{"progress_request": {}}] * 200)
+    assert next(stream).created
+    node.run(node.service.propose(encode_put(b"k", b"v")))
+    assert any(message.events for message in stream)  # the requests take longer than the deadline
 
 
 @pytest.mark.parametrize(

@@ -73,34 +73,43 @@ async def test_a_node_without_a_user_is_no_administrator(monkeypatch: pytest.Mon
 
 
 async def test_connections_are_limited() -> None:
-    """Forwarded watches must leave file descriptors for the log, and connections for the moves of shards."""
+    """Forwarded requests must leave file descriptors for the log, and connections for the moves of shards."""
     writers: list[asyncio.StreamWriter] = []
 
     async def respond(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         writers.append(writer)
-        await reader.readuntil(b"\r\n\r\n")
-        writer.write(b"HTTP/1.1 200 OK\r\nContent-Length: 1\r\n\r\n\x07")
+        is_watch = b"/watch" in await reader.readuntil(b"\r\n\r\n")
+        rest = b"Transfer-Encoding: chunked\r\n\r\n" if is_watch else b"Content-Length: 1\r\n\r\n\x07"
+        writer.write(b"HTTP/1.1 200 OK\r\n" + rest)
 
-    groups, deadline = HttpGroups(TlsSettings(), None, 4), asyncio.get_running_loop().time() + 60
-    get = Forwarded("GET", "/v1/watch", {}, b"")
+    now = asyncio.get_running_loop().time
+    groups, deadline = HttpGroups(TlsSettings(), None, 4), now() + 60
+    watch, get = (Forwarded("GET", path, {}, b"") for path in ("/v1/watch", "/v1/kv/a"))
     async with await asyncio.start_server(respond, "127.0.0.1", 0) as server:
         url = f"http://127.0.0.1:{server.sockets[0].getsockname()[1]}"
-        first, *_others = [await groups.send(url, get, deadline) for _ in range(3)]
+        watches = [await groups.send(url, watch, deadline) for _ in range(2)]
+        with pytest.raises(Overloaded, match="ulimit -n"):  # streams leave room for other requests
+            await groups.send(url, watch, deadline)
+        unread = await groups.send(url, get, deadline)
         with pytest.raises(Overloaded, match="ulimit -n"):
-            await groups.send(url, get, deadline)
+            await groups.send(url, get, now())
         assert await groups.connect([url], "").call("state", deadline=deadline) == 7
-        assert [piece async for piece in first.pieces] == [b"\x07"]
-        first.close()  # it is idle now, and makes room for a connection to another node
-        assert (await groups.send(url.replace("127.0.0.1", "localhost"), get, deadline)).status == 200
+        waiting = asyncio.create_task(groups.send(url, get, deadline))
+        await asyncio.sleep(0)
+        assert [piece async for piece in unread.pieces] == [b"\x07"]
+        unread.close()
+        assert (await waiting).status == 200
+        watches.pop().close()
+        assert (await groups.send(url, watch, deadline)).status == 200
         await groups.close()
         for writer in writers:
             writer.close()
 
 
-@pytest.mark.parametrize(("open_files", "forwarded"), [(1024, 64), (65_536, 35_280)])
+@pytest.mark.parametrize(("open_files", "forwarded"), [(1024, 192), (65_536, 35_280)])
 def test_clients_and_other_groups_share_the_open_files(
     monkeypatch: pytest.MonkeyPatch, open_files: int, forwarded: int
 ) -> None:
     monkeypatch.setattr("resource.getrlimit", lambda _: (open_files, open_files))
     assert max_forwarded(0) == forwarded
-    assert max_connections(0) + forwarded <= open_files - 192
+    assert max_connections(0) + forwarded <= open_files - 256

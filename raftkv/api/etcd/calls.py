@@ -15,7 +15,6 @@ from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from functools import lru_cache
 from hashlib import sha256
-from math import inf
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from raftkv.api.budget import SMALL_BYTES
@@ -87,6 +86,7 @@ class EtcdCall:
     operation: Operation | None = None  # for the audit log
     query = ""  # the same: what else the request names, such as a user or a lease
     usage: Usage | None = None  # of its user, who has limits
+    is_throttled = False  # see ``admit``
     max_waiting_bytes = _MAX_WAITING_BYTES
     failure: RaftkvError | None = None  # why it was aborted
     task: asyncio.Task[Any] | None = None  # while its handler runs
@@ -99,8 +99,8 @@ class EtcdCall:
         self.method = called
         self.connection = connection
         self.timeout_s = timeout_s
-        is_stream = called.takes_stream or called.returns_stream
-        self.max_message_bytes = server.max_stream_message_bytes if is_stream else server.max_message_bytes
+        is_long = called.waits or called.returns_stream
+        self.max_message_bytes = server.max_stream_message_bytes if is_long else server.max_message_bytes
         self.requests = deque[bytes]()
 
     @property
@@ -126,8 +126,8 @@ class EtcdCall:
         self.requests.append(request)
         if self.method.takes_stream:
             self._count_waiting(len(request) + _MESSAGE_BYTES)
-            is_short = self.server.budget.is_used_up or self.has_rate_limit
-            if self._waiting_bytes > min(self.max_waiting_bytes, SMALL_BYTES if is_short else inf):
+            most_bytes = SMALL_BYTES if self.server.budget.is_used_up else _MAX_WAITING_BYTES
+            if self._waiting_bytes > min(most_bytes, self.max_waiting_bytes):
                 self.abort(Status(Code.UNAVAILABLE, "raftkv: too many requests of this stream are waiting"))
         self.wake()
 
@@ -148,6 +148,14 @@ class EtcdCall:
         self._waiter = asyncio.get_running_loop().create_future()
         return self._waiter
 
+    async def receive_some(self, most: int) -> list[Message]:
+        """The next requests of a stream, as far as ``admit`` allows; []: there are no more."""
+        while not (admitted := self.admit(min(most, len(self.requests)))):
+            if self.has_ended and not self.requests:
+                return []
+            await self.wait()
+        return [self.take() for _ in range(admitted)]
+
     async def receive(self) -> Message | None:
         """The next request; None: there are no more."""
         while not (self.requests or self.has_ended):
@@ -165,18 +173,24 @@ class EtcdCall:
         except ValueError as error:
             raise Status(Code.UNKNOWN if is_stream else Code.INVALID_ARGUMENT, str(error)) from None
 
-    @property
-    def has_rate_limit(self) -> bool:
-        return self.usage is not None and self.usage.limits.requests_per_s > 0
-
-    async def wait_for_rate_limit(self) -> None:
-        """Count one request of a stream for its user. An error would end the stream's other watches, too."""
-        while self.usage is not None and self.has_rate_limit and self.connection.transport is not None:
+    def admit(self, most: int) -> int:
+        """How many of a stream's next requests may be taken now, up to ``most``. Beyond its user's rate, they
+        wait while it ``is_throttled``: an error would end the stream's other watches, too.
+        """
+        if self.usage is None or not self.usage.limits.requests_per_s or self.connection.transport is None:
+            return most
+        for admitted in range(0 if self.is_throttled else most):
             try:
-                return count(self.usage, self.connection)
+                count(self.usage, self.connection)
             except UserLimit as error:
-                await asyncio.sleep((error.retry_after_ms or 1000) / 1000)
-        return None
+                self.is_throttled = True
+                asyncio.get_running_loop().call_later((error.retry_after_ms or 1000) / 1000, self._continue)
+                return admitted
+        return 0 if self.is_throttled else most
+
+    def _continue(self) -> None:
+        self.is_throttled = False
+        self.wake()
 
     def abort(self, failure: RaftkvError) -> None:
         """End it with this error."""
@@ -205,9 +219,7 @@ class EtcdCall:
     def check_written(self) -> None:
         """A write was applied. Raises an error if other requests have left no memory for its response."""
         if self._is_large and self.server.budget.is_used_up_without(self._held_bytes):
-            text = (
-                "raftkv: the write was applied, but there is no memory for its response (--max-buffer-bytes)"
-            )
+            text = "raftkv: the request was executed, but its response was dropped (--max-buffer-bytes)"
             raise Status(Code.RESOURCE_EXHAUSTED, text, Outcome.UNKNOWN)
 
     @property

@@ -28,7 +28,6 @@ from raftkv.etcd.json_format import Json, Splitter
 _JSON = {"Content-Type": "application/json"}
 _JSON_LINE = lines_of(_JSON)
 _TEXT = {"Content-Type": "text/plain; charset=utf-8", "X-Content-Type-Options": "nosniff"}
-_PROBES = ("/version", "/health")
 _MAX_TIMEOUT_S = 3.0  # Patroni gives each of three nodes 3.3 s
 _HEALTH_TIMEOUT_S = 1.0
 _READ_BYTES = 8 << 10  # of a stream's requests, in one pass of the event loop
@@ -61,9 +60,8 @@ class Gateway:
             return _failure(status_of(error))
         if http.method == "OPTIONS":
             return self._guard.preflight(http.headers)
-        if RECORD in http:  # a call has a record of its own, and probes have none
-            http[RECORD].is_written = path in JSON_METHODS or path in _PROBES
-        if path in _PROBES:
+        if path in ("/version", "/health"):
+            _leave_unrecorded(http)
             return await self._probe(http) if http.method in ("GET", "HEAD") else _plain(405, Allow="GET")
         if "//" in path or path.count("/") == 1:
             return Response({"Location": re.sub("/+", "/", path) if "//" in path else f"{path}/"}, status=301)
@@ -72,6 +70,7 @@ class Gateway:
         is_socket = method.returns_stream and http.headers.get("Upgrade", "").lower() == "websocket"
         if http.method != ("GET" if is_socket else "POST"):
             return _plain(405, Allow="POST")
+        _leave_unrecorded(http)  # the call has a record of its own
         return await (_SocketCall if is_socket else _HttpCall)(
             self.server, method, http, self._timeout_s
         ).serve()
@@ -167,7 +166,7 @@ class _HttpCall(EtcdCall):
                 body.rest += piece
             if len(body.rest) > 2 * self.max_message_bytes:  # in base64
                 raise too_large((http.content_length or len(body.rest)) * 3 // 4, self.max_message_bytes)
-            if len(body.rest) > most_bytes and not is_stream:
+            if len(body.rest) > most_bytes and not self.method.waits:
                 self.connection.hold(len(body.rest) - most_bytes)
                 most_bytes = len(body.rest)
         if body.rest.strip() or not is_stream:
@@ -208,6 +207,11 @@ class _SocketCall(_HttpCall):
 
     async def write(self, pieces: list[bytes]) -> None:
         await self._socket.send_frame(b"".join([b'{"result":', *pieces, b"}"]), WSMsgType.TEXT)
+
+
+def _leave_unrecorded(http: web.BaseRequest) -> None:
+    if RECORD in http:
+        http[RECORD].is_written = True
 
 
 def _response(outcome: list[bytes] | Status | None) -> Response:

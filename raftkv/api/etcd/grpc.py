@@ -21,7 +21,7 @@ from raftkv.api.etcd.calls import GRPC_METHODS, EtcdCall
 from raftkv.api.etcd.server import EtcdServer
 from raftkv.api.etcd.status import NO_LEADER, TRY_ANOTHER, Code, Status, too_large
 from raftkv.api.request import timeout_s
-from raftkv.database.large_requests import TimeSlice
+from raftkv.database.large_requests import TimeSlice, in_batches
 from raftkv.database.usage import Usage
 from raftkv.errors import Outcome, Overloaded
 from raftkv.etcd.messages import Protobuf
@@ -218,8 +218,7 @@ class GrpcConnection(asyncio.Protocol):
             self.close_idle()
 
     def cut_short(self) -> None:
-        for call in self.calls.values():
-            call.cancel()
+        in_batches(_GrpcCall.cancel, self.calls.values())
 
 
 class _GrpcCall(EtcdCall):
@@ -259,7 +258,7 @@ class _GrpcCall(EtcdCall):
             at, self.has_ended = end, not self.method.takes_stream
         if at or self._partial is None:
             self._partial = bytearray(data[at:]) if at < len(data) else None
-        if len(data) > max(self._counted_bytes, _CALL_BYTES) and not self.method.takes_stream:
+        if len(data) > max(self._counted_bytes, _CALL_BYTES) and not self.method.waits:
             self.server.budget.check()
             self.count_requests(len(data))
 

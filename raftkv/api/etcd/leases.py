@@ -41,10 +41,7 @@ async def keep_alive(call: EtcdCall) -> None:
             ttl_s = 0
         return {"header": call.header(), "ID": lease, "TTL": ttl_s}
 
-    while (first := await call.receive()) is not None:
-        await call.wait_for_rate_limit()
-        more = 0 if call.has_rate_limit else min(len(call.requests), _AT_ONCE)
-        leases = [first.ID, *(call.take().ID for _ in range(more))]
+    while leases := [each.ID for each in await call.receive_some(_AT_ONCE)]:
         call.query = "&".join(f"ID={lease}" for lease in leases)
         renewals: dict[int, asyncio.Task[Fields]] = {}
         try:

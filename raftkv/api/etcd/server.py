@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import asyncio
+from collections import Counter
 from time import perf_counter
 from typing import Any
 from urllib.parse import urlencode
 
 from raftkv.api.audit import AuditLog, AuditRecord
-from raftkv.api.budget import ByteBudget
+from raftkv.api.budget import SMALL_BYTES, ByteBudget
 from raftkv.api.etcd import auth, keys, leases, locks, maintenance, members, watch
 from raftkv.api.etcd.calls import EtcdCall, number_of
 from raftkv.api.etcd.status import NO_LEADER, STOPPED, Code, Status, invalid, status_of, too_large
@@ -17,6 +18,7 @@ from raftkv.api.limits import ApiLimits
 from raftkv.api.logins import Logins, count
 from raftkv.api.response import Traffic
 from raftkv.database import Database
+from raftkv.database.large_requests import in_batches
 from raftkv.errors import Outcome, PermissionDenied, RaftkvError, TooManyRequests, Unauthenticated
 from raftkv.etcd.messages import Fields, Message
 from raftkv.kv.etcd.commands import encode
@@ -35,6 +37,7 @@ _AUDITED = frozenset(
 )
 _AUDITED_RANGE = frozenset({"key", "range_end"})  # of a permission
 _MAX_AUDITED_CHARS = 4 << 10
+_WAITING_BYTES = 1 << 10  # for each request per second that a user may send
 _CHECK_S = 0.5
 _NO_LEADER_MS = 3_000  # as in etcd
 _STATE_TIMEOUT_S = 0.5  # for the users and tokens that a node may not know yet
@@ -67,6 +70,7 @@ class EtcdServer:
         self._accounts = database.accounts
         self._audit = audit
         self._waiting: dict[EtcdCall, None] = {}
+        self._waiting_counts = Counter[bool]()  # by whether they are reads
         self._strangers: dict[EtcdCall, None] = {}  # calls without credentials that wait for their client
         self._timer: asyncio.TimerHandle | None = None
 
@@ -91,9 +95,8 @@ class EtcdServer:
         self.traffic.ended += 1
         if not (method.waits or method.returns_stream):
             self.traffic.timed("POST", method.grpc_path, began_s)
-        elif call.usage is not None:
-            call.usage.close_stream(call)
-        self._waiting.pop(call, None)
+        elif call in self._waiting:
+            self._forget_waiting(call)
         self._strangers.pop(call, None)
         if self._audit is not None:
             self.record(call, outcome if isinstance(outcome, Status) else None)
@@ -224,15 +227,28 @@ class EtcdServer:
     # -- calls that wait -----------------------------------------------------------------------------------
 
     def _admit_waiting(self, call: EtcdCall) -> None:
-        """Their number is limited, because they don't count towards the byte budget."""
+        """Their number is limited, because they don't count towards the byte budget. Watches are counted
+        separately, so that they can't keep leases from being renewed.
+        """
+        is_read = call.method.is_read
         if self.traffic.is_draining:
             raise Status(Code.UNAVAILABLE, STOPPED)
-        if len(self._waiting) >= self.limits.max_watches:
+        if self._waiting_counts[is_read] >= self.limits.max_watches:
             raise Status(Code.UNAVAILABLE, "raftkv: this node has too many streams (--max-watches)")
         if call.usage is not None:
-            call.usage.open_stream(call)
+            if not call.usage.maybe_open_stream(is_read, call):
+                raise Status(Code.UNAVAILABLE, "raftkv: the user has too many streams (--max-watches)")
+            if rate := call.usage.limits.requests_per_s:  # requests that wait for it count in the byte budget
+                call.max_waiting_bytes = SMALL_BYTES + rate * _WAITING_BYTES
         self._waiting[call] = None
+        self._waiting_counts[is_read] += 1
         self._timer = self._timer or self._loop.call_later(_CHECK_S, self._check)
+
+    def _forget_waiting(self, call: EtcdCall) -> None:
+        del self._waiting[call]
+        self._waiting_counts[call.method.is_read] -= 1
+        if call.usage is not None:
+            call.usage.close_stream(call.method.is_read, call)
 
     def _lacks_leader(self, for_ms: float) -> bool:
         return (self.service.staleness_ms() or 0.0) > for_ms
@@ -242,13 +258,19 @@ class EtcdServer:
         self._timer = self._loop.call_later(_CHECK_S, self._check) if self._waiting else None
         has_no_leader = self._lacks_leader(_NO_LEADER_MS)
         is_cut_off = self._lacks_leader(self.limits.max_watch_staleness_ms)
-        for call in self._waiting:
+
+        def check(call: EtcdCall) -> None:
             if has_no_leader and call.needs_leader:
                 call.abort(Status(Code.UNAVAILABLE, NO_LEADER))
             elif is_cut_off:
                 call.abort(Status(Code.UNAVAILABLE, "raftkv: this node has no connection to a leader"))
             elif self.is_outdated(call):
                 call.abort(Status(Code.UNAVAILABLE, "raftkv: the cluster has changed: call again"))
+
+        if has_no_leader or is_cut_off:
+            in_batches(check, self._waiting)
+        else:
+            in_batches(check, filter(self.is_outdated, self._waiting))
 
     def is_outdated(self, call: EtcdCall) -> bool:
         """Whether the cluster has begun to require credentials, or to shard its keys, since the call
@@ -259,8 +281,7 @@ class EtcdServer:
 
     def drain(self) -> None:
         """The node is stopping."""
-        for call in self._waiting:
-            call.abort(Status(Code.UNAVAILABLE, STOPPED))
+        in_batches(lambda call: call.abort(Status(Code.UNAVAILABLE, STOPPED)), self._waiting)
 
 
 def _audited(request: Message) -> list[tuple[str, Any]]:

@@ -30,6 +30,7 @@ _PUT, _DELETE = 0, 1  # types of events, and the filters that leave them out
 _MAX_REVISIONS = 1_000  # in a message
 _MESSAGE_BYTES = 1 << 20  # after so many, the next revision begins another one
 _EVENT_BYTES = 100  # at most, besides keys and rows
+_MAX_REQUESTS = 1_000  # handled before events are sent again
 _MAX_PULLS = 16  # for one message, after the first
 _SMALL_BYTES = 16 << 10  # of a message that is sent even if the byte budget is used up
 _PAUSE_S = 0.05
@@ -92,14 +93,13 @@ class _Stream:
     async def run(self) -> None:
         call = self._call
         while True:
-            if not (call.requests or self._woken):
+            if not (self._woken or (call.requests and not call.is_throttled)):
                 await call.wait()
                 self._pace = TimeSlice()
-            if arrived := len(call.requests):
+            if arrived := call.admit(min(len(call.requests), _MAX_REQUESTS)):
                 # So a new watch sees no change that was acknowledged before, on whichever node.
                 await call.database.service.barrier(call.deadline)
             for _ in range(arrived):
-                await call.wait_for_rate_limit()
                 await self._handle(call.take())
                 await self._pace.step()
             woken, self._woken = self._woken, {}
