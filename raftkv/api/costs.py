@@ -12,7 +12,7 @@ from raftkv.kv.work import GRANT, MAX_WORK, OPERATION, PLAIN
 
 # A part of a batch delays other requests on the leader, and again on the followers that acknowledge them.
 # So it may do less than a command that must be applied at once.
-_PART_WORK = MAX_WORK // 6
+_PART_WORK = MAX_WORK // 8
 
 _LEASE_FIELDS = ("lease", "ttl")
 _KEY_FIELDS = ("key", "key_base64")

@@ -30,7 +30,7 @@ from raftkv.errors import (
 routes = Routes("transactions", are_large=True)
 
 _RESULTS: Schema = {"results": or_null(array(RESULT))}  # null: see ``_NOT_KEPT``
-_OUTCOMES_AT_ONCE = 1_000
+_OUTCOMES_AT_ONCE = 200  # other requests need several passes of the event loop, each with such a step
 _NOT_KEPT = (
     "this request was applied at revision {}, but its results were too large to be returned, or stored "
     "for a retry: read what you need again"
@@ -54,6 +54,7 @@ async def transact(request: Request) -> Response:
     """Run a transaction: all operations take effect at once, or none does."""
     limits = request.limits
     document = await request.document(limits.max_request_bytes)
+    await let_others_pass(request.http.content_length or 0)
     encoder = Encoder(limits, limits.max_txn_operations)
     command = encoder.txn(document)
     deletes = certain_deletions(document)

@@ -51,16 +51,18 @@ def range_holds(
 ) -> bool:
     """Whether the comparison holds for all rows, or for a missing key. Raises ``BudgetExceeded``."""
     column, stands = _COLUMNS[target], _RELATIONS[relation]
-    affordable, visited, read_bytes = work.left // VISITED, 0, 0
+    reads_values, is_same_for_all = target == Target.VALUE, target == Target.EXISTS
+    affordable, visited, read_bytes, read_steps = work.left // VISITED, 0, 0, 0
     holds = True
     for _, row in rows:
         visited += 1
-        if target == Target.VALUE:
+        if reads_values:
             read_bytes += len(row)
-        if visited + steps_of(read_bytes) > affordable:
+            read_steps = steps_of(read_bytes)
+        if visited + read_steps > affordable:
             raise work.exhausted()
         holds = stands(column(row), operand)
-        if not holds or target == Target.EXISTS:  # the other rows give the same result
+        if not holds or is_same_for_all:
             break
-    work.spend(visited * VISITED + steps_of(read_bytes))
+    work.spend(visited * VISITED + read_steps)
     return holds if visited else row_holds(None, target, relation, operand)

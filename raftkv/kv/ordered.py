@@ -32,6 +32,7 @@ class OrderedRows:
     def __init__(self, max_bucket_keys: int = MAX_BUCKET_KEYS) -> None:
         self._max_keys = max_bucket_keys
         self._half = max_bucket_keys // 2
+        self._few_keys = self._half // 4  # such a bucket is merged with its neighbour if possible
         # Buckets that grow at the same pace would all split at once, hundreds in a batch of puts. So a fairly
         # full bucket is split early if none was split while ``_pace`` keys were added.
         self._early_keys = max_bucket_keys * 5 // 8
@@ -71,14 +72,15 @@ class OrderedRows:
         self._buckets[-1][key] = row
         self._len += 1
 
-    def remove(self, key: bytes) -> None:
-        """Remove ``key``, which must exist."""
+    def remove(self, key: bytes) -> bytes | None:
+        """Remove ``key``. Returns its row; None if it had none."""
         at = bisect_right(self._firsts, key) - 1
         bucket = self._buckets[at]
-        del bucket[key]
-        self._len -= 1
-        if len(bucket) <= self._half // 4 and len(self._buckets) > 1:
-            self._maybe_merge(at - 1 if at else at)
+        if (row := bucket.pop(key, None)) is not None:
+            self._len -= 1
+            if len(bucket) <= self._few_keys and len(self._buckets) > 1:
+                self._maybe_merge(at - 1 if at else at)
+        return row
 
     def ascending(self, start: bytes) -> Iterator[tuple[bytes, bytes]]:
         """The keys from ``start`` on, with their rows. No key may be added or removed meanwhile."""

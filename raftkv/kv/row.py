@@ -30,10 +30,12 @@ _HEADER = Struct("<QQQI")
 _HEADER_BYTES = _HEADER.size
 _LEASE = Struct("<q")
 _LEASED = 1 << 31
+_FLAGS_AT, _LEASED_FLAG = _HEADER_BYTES - 1, _LEASED >> 24  # the same bit, in its byte
 _SUB_REVISION = Struct("<I")
 _HAS_SUB_REVISION = 1 << 30
 
 pack_header = _HEADER.pack
+_unpack_lease: Callable[[bytes, int], tuple[int]] = _LEASE.unpack_from
 unpack_header: Callable[[bytes], tuple[int, int, int, int]] = _HEADER.unpack_from
 
 
@@ -84,7 +86,7 @@ def item_of(row: bytes) -> Item:
 
 def lease_of(row: bytes) -> int:
     """The lease that the key is attached to; 0: none."""
-    return _lease_of(row, unpack_header(row)[3])[0]
+    return _unpack_lease(row, _HEADER_BYTES)[0] if row[_FLAGS_AT] & _LEASED_FLAG else 0
 
 
 def _lease_of(row: bytes, size: int) -> tuple[int, int, int]:

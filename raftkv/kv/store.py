@@ -147,17 +147,17 @@ class Store:
         versions: list[int] = []
         revision, added_bytes, removes = self.revision, 0, False
         for key, value, content_type in puts:
-            bucket = rows.bucket(key)
-            old = bucket.get(key)
             if value is None:
+                old = rows.remove(key)
                 versions.append(int(old is not None))
                 if old is not None:
                     revision += 1
-                    rows.remove(key)
                     added_bytes -= len(key) + len(old)
                     changes.append((revision, key, old, None))
                     removes = True
                 continue
+            bucket = rows.bucket(key)
+            old = bucket.get(key)
             revision += 1
             if old is None:
                 create_revision, version = revision, 1
@@ -191,26 +191,24 @@ class Store:
 
     def take(self, changes: Overlay) -> None:
         """Apply all of ``changes`` at one new revision, which is already set in their rows."""
-        self.revision += 1
+        revision = self.revision = self.revision + 1
         rows = self._rows
         made: list[Change] = []
-        removes = False
+        removes, added_bytes = False, 0
         for key, new in changes.items():
-            bucket = rows.bucket(key)
-            old = bucket.get(key)
             if new is None:
-                if old is None:
+                if (old := rows.remove(key)) is None:
                     continue
                 removes = True
-                rows.remove(key)
-                self.size_bytes -= len(key) + len(old)
-            elif old is None:
+                added_bytes -= len(key) + len(old)
+            elif (old := (bucket := rows.bucket(key)).get(key)) is None:
                 rows.add(key, new)
-                self.size_bytes += len(key) + len(new)
+                added_bytes += len(key) + len(new)
             else:
                 bucket[key] = new
-                self.size_bytes += len(new) - len(old)
-            made.append((self.revision, key, old, new))
+                added_bytes += len(new) - len(old)
+            made.append((revision, key, old, new))
+        self.size_bytes += added_bytes
         self._show(made)
         self._note_leases(made)
         if self.history is not None:

@@ -174,7 +174,8 @@ class Txn:
         lease: int = 0,
         ttl_ms: int = 0,
     ) -> PutResult:
-        self._check_condition(key, condition)
+        if condition is not None:
+            self._check_condition(key, condition)
         if ttl_ms:
             lease = self.grant(ttl_ms, own=True, key=key)
         elif lease:
@@ -237,8 +238,11 @@ class Txn:
         if more and wanted != limit:
             raise self._work.exhausted()
         self._work.spend((VISITED + TAKEN) * len(keys))
-        for key in keys:
-            self._remove(key)
+        if self._changes:
+            for key in keys:
+                self._remove(key)
+        else:  # all of them are in the store
+            self._changes.update(dict.fromkeys(keys))
         return DeleteResult(len(keys), self.revision, more)
 
     def _begin_range(self) -> int:
