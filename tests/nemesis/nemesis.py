@@ -284,6 +284,11 @@ class Nemesis:
 
     async def _full_disk(self, node: Node, duration_s: float) -> None:
         """The node must keep running, and must be able to start."""
+
+        def has_reserve() -> bool:  # a new node needs free space for its first start
+            return not node.alive or any(node.data_dir.glob("RESERVE.*"))
+
+        await until(has_reserve, f"{node.name} has reserved disk space", CHANGE_DEADLINE_S)
         filler = node.data_dir.with_name("filler")
         fill_disk(filler)
         try:
