@@ -289,7 +289,7 @@ async def test_a_cluster_that_has_answered_may_be_down_for_a_while() -> None:
         loop = asyncio.get_running_loop()
         began_s = loop.time()
         with pytest.raises(Unreachable, match="connection refused"):
-            await client.put("k", "v")
+            await client.get("k")
         assert loop.time() - began_s > 4
 
 

@@ -42,3 +42,8 @@ def fill_disk(path: Path) -> None:
                     chunk = chunk[: len(chunk) // 2]
         except OSError:
             pass  # full
+
+
+def has_reserve(data_dir: Path) -> bool:
+    """Whether its node has reserved space for a full disk. Until then, it needs free space to start."""
+    return any(data_dir.glob("RESERVE.*"))

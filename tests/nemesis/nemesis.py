@@ -22,7 +22,7 @@ import aiohttp
 
 from tests.cluster.harness import Cluster, Node, until
 from tests.nemesis.bad_clients import leak_connections, send_costly_commands
-from tests.nemesis.disks import fdatasync_fault, fill_disk
+from tests.nemesis.disks import fdatasync_fault, fill_disk, has_reserve
 from tests.nemesis.fault_log import FaultLog
 from tests.nemesis.hosts import Host
 from tests.nemesis.membership import CHANGE_DEADLINE_S, Membership
@@ -284,11 +284,7 @@ class Nemesis:
 
     async def _full_disk(self, node: Node, duration_s: float) -> None:
         """The node must keep running, and must be able to start."""
-
-        def has_reserve() -> bool:  # a new node needs free space for its first start
-            return not node.alive or any(node.data_dir.glob("RESERVE.*"))
-
-        await until(has_reserve, f"{node.name} has reserved disk space", CHANGE_DEADLINE_S)
+        await until(lambda: has_reserve(node.data_dir) or not node.alive, f"{node.name} has started once")
         filler = node.data_dir.with_name("filler")
         fill_disk(filler)
         try:
