@@ -254,10 +254,8 @@ async def _returned(request: Request, answer: Answer) -> web.StreamResponse:
 
     try:
         await (request.while_connected(pass_on()) if length is None else pass_on())
-    except (
-        Exception,
-        asyncio.CancelledError,
-    ) as error:  # too late for a problem document: it would become a part of the body
+    except (Exception, asyncio.CancelledError) as error:
+        # It is too late for a problem document: that would become a part of the body.
         if request.http.transport is not None:
             request.http.transport.abort()
         if isinstance(error, asyncio.CancelledError):
