@@ -21,6 +21,7 @@ from raftkv.addresses import (
 )
 from raftkv.consensus.types import NodeId, Timing
 from raftkv.errors import StartError
+from raftkv.kv.work import MAX_WORK, WRITTEN, steps_of
 from raftkv.tokens import read_token
 
 __all__ = ["EXIT_CONFIG", "Address", "Config", "parse_allowed", "parse_cluster", "parse_join"]
@@ -28,6 +29,7 @@ __all__ = ["EXIT_CONFIG", "Address", "Config", "parse_allowed", "parse_cluster",
 PACE_MS = 5.0  # see ``Timing.pace_ms``
 MAX_BODY_BYTES = 16 << 20  # half of what a frame between nodes may hold
 MAX_KEY_BYTES = 8 << 10  # percent-encoded, it must fit into a request line
+MAX_WORK_BUDGET = 100_000  # a command would take about as long as an election timeout with more
 MAX_HISTORY_CHANGES = 100_000  # the state machine keeps no more (``kv/history.py``)
 _NODE_ID = re.compile(r"[A-Za-z0-9._-]{1,64}")
 _ADVERTISED = re.compile(r"https?://(\[[0-9A-Fa-f:.]+\]|[^\s:/\[\]]+)(:[0-9]{1,5})?/?")
@@ -172,6 +174,10 @@ class Config:
     max_request_bytes: int = 3 << 19
     """Maximum size of a request body, in bytes; at most 16 MiB."""
 
+    work_budget: int = MAX_WORK
+    """Maximum work of a write, in steps (``kv/work.py``); 8,000 to 100,000. More allows larger transactions
+    and deletions, which delay other requests for longer. It may differ between nodes."""
+
     quota_bytes: int = 0
     """Maximum size of the store: keys, values and their metadata, in bytes; 0: unlimited. Set it to the same
     value on all nodes, because the node that receives a request checks it."""
@@ -241,27 +247,7 @@ class Config:
         self._check_tls()
         self._read_root_token()
         check_allowed(self.allow_host, self.allow_origin)
-        for limit in _SIZES:
-            if getattr(self, limit) <= 0:
-                raise StartError(f"{limit} must be positive", EXIT_CONFIG)
-        for duration in _DURATIONS:
-            if not 0 < getattr(self, duration) < float("inf"):  # a NaN is neither
-                raise StartError(f"{duration} must be positive and finite", EXIT_CONFIG)
-        if max(self.max_value_bytes, self.max_request_bytes) > MAX_BODY_BYTES:
-            raise StartError(
-                f"max_value_bytes and max_request_bytes must be at most {MAX_BODY_BYTES}", EXIT_CONFIG
-            )
-        if self.max_key_bytes > MAX_KEY_BYTES:
-            raise StartError(f"max_key_bytes must be at most {MAX_KEY_BYTES}", EXIT_CONFIG)
-        if self.history_changes > MAX_HISTORY_CHANGES:
-            raise StartError(f"history_changes must be at most {MAX_HISTORY_CHANGES}", EXIT_CONFIG)
-        if self.request_timeout_ms > self.max_request_timeout_ms:
-            raise StartError("request_timeout_ms must not be above max_request_timeout_ms", EXIT_CONFIG)
-        for limit in ("snapshot_margin_bytes", "max_connections", "min_free_disk", "quota_bytes"):
-            if getattr(self, limit) < 0:
-                raise StartError(f"{limit} must not be negative", EXIT_CONFIG)
-        if self.segment_bytes < 4096:
-            raise StartError("segment_bytes must be at least 4096", EXIT_CONFIG)
+        self._check_limits()
         if self.consensus not in ("raft", "paxos"):
             raise StartError(f"consensus must be raft or paxos, got {self.consensus!r}", EXIT_CONFIG)
         if self.log_level not in ("debug", "info", "warning", "error"):
@@ -292,6 +278,38 @@ class Config:
         except ValueError as error:
             raise StartError(f"--root-token-file: {error}", EXIT_CONFIG) from None
         object.__setattr__(self, "root_token", token)
+
+    def _check_limits(self) -> None:
+        for limit in _SIZES:
+            if getattr(self, limit) <= 0:
+                raise StartError(f"{limit} must be positive", EXIT_CONFIG)
+        for duration in _DURATIONS:
+            if not 0 < getattr(self, duration) < float("inf"):  # a NaN is neither
+                raise StartError(f"{duration} must be positive and finite", EXIT_CONFIG)
+        if max(self.max_value_bytes, self.max_request_bytes) > MAX_BODY_BYTES:
+            raise StartError(
+                f"max_value_bytes and max_request_bytes must be at most {MAX_BODY_BYTES}", EXIT_CONFIG
+            )
+        if self.max_key_bytes > MAX_KEY_BYTES:
+            raise StartError(f"max_key_bytes must be at most {MAX_KEY_BYTES}", EXIT_CONFIG)
+        if not MAX_WORK <= self.work_budget <= MAX_WORK_BUDGET:
+            raise StartError(f"work_budget must be from {MAX_WORK} to {MAX_WORK_BUDGET}", EXIT_CONFIG)
+        if self.history_changes > MAX_HISTORY_CHANGES:
+            raise StartError(f"history_changes must be at most {MAX_HISTORY_CHANGES}", EXIT_CONFIG)
+        if self.request_timeout_ms > self.max_request_timeout_ms:
+            raise StartError("request_timeout_ms must not be above max_request_timeout_ms", EXIT_CONFIG)
+        for limit in ("snapshot_margin_bytes", "max_connections", "min_free_disk", "quota_bytes"):
+            if getattr(self, limit) < 0:
+                raise StartError(f"{limit} must not be negative", EXIT_CONFIG)
+        if self.segment_bytes < 4096:
+            raise StartError("segment_bytes must be at least 4096", EXIT_CONFIG)
+
+    @property
+    def work_limit(self) -> int:
+        """``work_budget``, or more if the largest request needs it."""
+        return max(
+            self.work_budget, (WRITTEN + 1) * steps_of(max(self.max_value_bytes, self.max_request_bytes))
+        )
 
     def _check_advertised(self) -> None:
         """Raise ``StartError`` if an address for others is a wildcard address."""

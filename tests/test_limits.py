@@ -7,7 +7,7 @@ from dataclasses import fields
 from pathlib import Path
 from typing import Any
 
-from raftkv.api import operations, pages
+from raftkv.api import pages
 from raftkv.api.limits import ApiLimits
 from raftkv.config import MAX_BODY_BYTES, Config
 from raftkv.consensus.membership import MAX_MEMBERS
@@ -18,6 +18,7 @@ from raftkv.server import real
 
 DOCS = Path(__file__).parents[1] / "docs"
 DEFAULTS: dict[str, Any] = {field.name: field.default for cls in (ApiLimits, Config) for field in fields(cls)}
+API = ApiLimits(1, 1, 1, 1, 1)
 
 
 def size(size_bytes: float) -> str:
@@ -33,11 +34,12 @@ LIMITS = {
     "key": size(DEFAULTS["max_key_bytes"]),
     "value": size(DEFAULTS["max_value_bytes"]),
     "request body": size(DEFAULTS["max_request_bytes"]),
-    "transaction": f"{DEFAULTS['max_txn_operations']:,} conditions and operations",
+    "work of a write ([what counts](transactions.md#limits))": f"{DEFAULTS['work_budget']:,} steps",
+    "transaction": f"{API.max_txn_operations:,} conditions and operations",
     "batch": f"{DEFAULTS['max_batch_operations']:,} operations",
     "keys attached to a lease": f"{MAX_LEASE_KEYS:,}",
     "keys in a page of a listing": f"{pages._MAX_PAGE_ITEMS:,}",
-    "keys in all ranges of a transaction or batch": f"{operations._MAX_ALL_ITEMS:,}",
+    "keys in all ranges of a transaction or batch": f"{API.max_read_items:,}",
     "size of the store": "unlimited" if DEFAULTS["quota_bytes"] == 0 else "",
     "leases": f"{MAX_LEASES:,}",
     "members": f"{MAX_MEMBERS}",

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
+from raftkv.kv.work import MAX_WORK
+
 
 @dataclass(frozen=True, slots=True)
 class ApiLimits:
@@ -21,10 +23,20 @@ class ApiLimits:
     max_backups: int = 2  # at a time; less than the number of snapshots that the state machine can keep
     max_backup_stall_ms: float = 30_000.0  # how long the client of a backup may read nothing
     max_backup_kept_bytes: int = 256 << 20  # for each backup, of rows that were changed meanwhile
-    max_txn_operations: int = 1_000  # compares and operations of all branches
+    work_budget: int = MAX_WORK
     max_batch_operations: int = 10_000
     max_watches: int = 20_000  # at a time, including requests that wait for a change
     max_watch_stall_ms: float = 10_000.0  # how long a watching client may read nothing
     max_watch_staleness_ms: float = 10_000.0  # without a leader for so long, a node ends its watches
     allow_host: tuple[str, ...] = ()
     allow_origin: tuple[str, ...] = ()
+
+    @property
+    def max_txn_operations(self) -> int:
+        """Compares and operations of all branches. The budget may allow fewer."""
+        return self.work_budget // 16
+
+    @property
+    def max_read_items(self) -> int:
+        """Of all ranges that a transaction or batch reads."""
+        return self.work_budget // 4

@@ -6,7 +6,7 @@ An operation is ``{"put": {...}}``, or flat, ``{"op": "put", ...}``. Unknown fie
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Any, TypeVar
 
 from raftkv.api.form import bytes_of
@@ -27,7 +27,10 @@ from raftkv.api.schema import (
     text,
 )
 from raftkv.database import prefix_end
-from raftkv.errors import BadRequest, TooLarge
+from raftkv.database.batches import BatchPart
+from raftkv.database.deletions import Range
+from raftkv.errors import BadRequest, TooCostly, TooLarge
+from raftkv.kv import work
 from raftkv.kv.commands import (
     Compare,
     Relation,
@@ -66,35 +69,63 @@ _RELATIONS = {
     ">": Relation.GREATER,
 }
 _MAX_ITEMS = 1_000
-_MAX_ALL_ITEMS = 3_000  # of all ranges that are read in one request: its budget is enough for them
+# A part of a batch is followed by the next one at once. So it may do less than a single command.
+_PART_STEPS, _PART_OPERATIONS = work.MAX_WORK // 4, 250
 
 
 class Encoder:
-    """Encodes the operations of one request, and counts them."""
+    """Encodes the operations of one request, counts them, and estimates their work (``kv/work.py``)."""
 
     def __init__(self, limits: ApiLimits, max_operations: int) -> None:
         self._limits = limits
         self._max_operations = max_operations
         self._operations = 0
         self._items = 0
+        self._least_steps = 0  # whatever the store holds
+        self._most_steps = 0  # without the rows that ranges compare or delete
         self.adds_bytes = 0  # of keys and values that it may store
+        self.deletes: list[Range] = []  # the ranges that it deletes in any case
 
-    def txn(self, document: Mapping[str, Any], depth: int = 0) -> bytes:
-        """Encode ``{"if": [...], "then": [...], "else": [...]}``; all fields are optional."""
+    def txn(self, document: Mapping[str, Any]) -> bytes:
+        """Encode ``{"if": [...], "then": [...], "else": [...]}``; all fields are optional. Raises
+        ``TooCostly`` if no branch is within the budget.
+        """
+        self._spend(work.OPERATION)
+        command = self._txn(document, 0)
+        if self._least_steps > self._limits.work_budget:
+            raise TooCostly(work.too_costly(self._limits.work_budget))
+        return command
+
+    def _txn(self, document: Mapping[str, Any], depth: int) -> bytes:
         _check_fields("a transaction", document, _FIELDS["txn"])
         if depth == MAX_DEPTH:
             raise BadRequest(f"transactions are nested deeper than {MAX_DEPTH}")
         compares = [self._compare(each) for each in _objects(document, "if")]
+        least_steps, deletes = self._least_steps, len(self.deletes)
         then = [self.operation(each, depth) for each in _objects(document, "then")]
+        then_steps, self._least_steps = self._least_steps, least_steps
+        deletes = deletes if compares else len(self.deletes)
         otherwise = [self.operation(each, depth) for each in _objects(document, "else")]
+        self._least_steps = min(then_steps, self._least_steps) if compares else then_steps
+        del self.deletes[deletes:]
         return encode_txn(compares, then, otherwise)
 
-    def batch(self, documents: Sequence[Mapping[str, Any]]) -> bytes:
-        """Encode independent operations."""
-        puts = self._plain_puts(documents)
-        if puts is not None:
-            return encode_puts(puts)
-        return encode_batch_of([self.operation(each) for each in documents])
+    def batch(self, documents: Sequence[Mapping[str, Any]]) -> Iterator[BatchPart]:
+        """Encode independent operations, in parts that delay other requests only briefly."""
+        for start in range(0, len(documents) or 1, _PART_OPERATIONS):
+            some = documents[start : start + _PART_OPERATIONS]
+            if (puts := self._plain_puts(some)) is not None:
+                yield BatchPart(encode_puts(puts), len(some))
+                continue
+            commands: list[bytes] = []
+            until_steps = self._most_steps + _PART_STEPS
+            for each in some:
+                steps, command = self._most_steps, self.operation(each)
+                if commands and self._most_steps > until_steps:
+                    yield BatchPart(encode_batch_of(commands), len(commands))
+                    commands, until_steps = [], steps + _PART_STEPS
+                commands.append(command)
+            yield BatchPart(encode_batch_of(commands), len(commands))
 
     def _plain_puts(self, documents: Sequence[Mapping[str, Any]]) -> Iterable[tuple[bytes, bytes]] | None:
         """The keys and values, if all ``documents`` are valid puts of text without options, as usual; None:
@@ -121,6 +152,7 @@ class Encoder:
         self._count()
         name, fields = named(document)
         _check_fields(name, fields, _FIELDS[name])
+        self._spend(_steps_of(name, fields, in_batch=depth < 0))
         match name:
             case "put":
                 return self._put(fields)
@@ -130,13 +162,14 @@ class Encoder:
                 if "key" in fields or "key_base64" in fields:
                     _check_fields("delete of one key", fields, _KEY_FIELDS)
                     return encode_delete(self._key(fields))
-                return encode_delete_range(*range_of(fields))
+                self.deletes.append(range_of(fields))
+                return encode_delete_range(*self.deletes[-1])
             case "increment":
                 key = self._key(fields)
                 self.adds_bytes += len(key)
                 return encode_increment(key, _number(fields, "by", 1, -MAX_NUMBER, MAX_NUMBER))
             case _:
-                return self.txn(fields, depth + 1)
+                return self._txn(fields, depth + 1)
 
     def _put(self, fields: Mapping[str, Any]) -> bytes:
         key, value = self._key(fields), bytes_of(fields, "value")
@@ -155,6 +188,7 @@ class Encoder:
         if "lease" in fields and not lease:
             raise BadRequest("lease must be the id of a lease, got 0")
         lasts_ms = ttl_ms(fields["ttl"]) if "ttl" in fields else 0
+        self._spend(work.WRITTEN * work.steps_of(len(value)))
         return encode_put(key, value, content_type, lease=lease, ttl_ms=lasts_ms)
 
     def _get(self, fields: Mapping[str, Any]) -> bytes:
@@ -163,8 +197,9 @@ class Encoder:
             return encode_get(self._key(fields))
         limit = _number(fields, "limit", 100, 1, _MAX_ITEMS)
         self._items += limit
-        if self._items > _MAX_ALL_ITEMS:
-            raise TooLarge(f"at most {_MAX_ALL_ITEMS} items can be read at once: give smaller limits")
+        self._most_steps += (work.VISITED + work.TAKEN) * limit
+        if self._items > (most := self._limits.max_read_items):
+            raise TooLarge(f"at most {most} items can be read at once: give smaller limits")
         start, end = range_of(fields)
         return encode_range(
             start, end, limit, reverse=_flag(fields, "reverse"), keys_only=_flag(fields, "keys_only")
@@ -172,6 +207,7 @@ class Encoder:
 
     def _compare(self, document: Mapping[str, Any]) -> Compare:
         self._count()
+        self._spend(work.OPERATION)
         _check_fields("a compare", document, _COMPARE_FIELDS)
         target = _chosen(document, "target", _TARGETS, "value")
         relation = _chosen(document, "op", _RELATIONS, "==")
@@ -179,6 +215,7 @@ class Encoder:
         key = bytes_of(document, "key") or b""
         if end is not None:
             key = max(FIRST_KEY, key)
+            self._most_steps += work.RANGE
         elif not key.startswith((LOCK, ELECTION)):  # the key that was returned with a lock is allowed, too
             key = self._key(document)
         operand: bytes | int | None
@@ -199,12 +236,25 @@ class Encoder:
             raise BadRequest("a key is missing: give key, or key_base64")
         return parse_key(key, self._limits)
 
+    def _spend(self, steps: int) -> None:
+        self._least_steps += steps
+        self._most_steps += steps
+
     def _count(self) -> None:
         self._operations += 1
         if self._operations > self._max_operations:
             raise TooLarge(
                 f"at most {self._max_operations} operations and compares are allowed in one request"
             )
+
+
+def _steps_of(name: str, fields: Mapping[str, Any], *, in_batch: bool) -> int:
+    """The work of an operation, without its values, rows and inner operations."""
+    if "key" not in fields and "key_base64" not in fields:
+        return work.OPERATION if name == "txn" else work.OPERATION + work.RANGE
+    if in_batch and name != "increment" and "lease" not in fields and "ttl" not in fields:
+        return work.PLAIN
+    return work.OPERATION + work.CHANGED * (name != "get") + work.GRANT * ("ttl" in fields)
 
 
 def named(document: Mapping[str, Any]) -> tuple[str, Mapping[str, Any]]:

@@ -63,25 +63,23 @@ def lines_of(headers: Mapping[str, str]) -> str:
 class Response(web.StreamResponse):
     """A complete response, for any request method. Only ``force_close`` changes it."""
 
-    def __init__(self, head: Mapping[str, str] | str, body: bytes = b"", status: int = 200) -> None:
+    def __init__(
+        self, head: Mapping[str, str] | str, body: bytes | list[bytes] = b"", status: int = 200
+    ) -> None:
         """``head``: the headers or their lines (``lines_of``), without Content-Length, Date and Connection.
-        Raises ValueError if one contains a line break.
+        Raises ValueError if one contains a line break. ``body``: or its pieces, which aren't copied.
         """
         # NB: doesn't call the superclass, which would create objects that nothing here uses.
         self._head = head if isinstance(head, str) else lines_of(head)
         self._response_status = status
         self._complete_body = body
+        self.size_bytes = len(body) if isinstance(body, bytes) else sum(map(len, body))  # of its body
         self._closes = False
         self.error: RaftkvError | None = None  # that it is about
 
     @property
     def status(self) -> int:
         return self._response_status
-
-    @property
-    def size_bytes(self) -> int:
-        """Of its body."""
-        return len(self._complete_body)
 
     @property
     def keep_alive(self) -> bool:
@@ -105,7 +103,7 @@ class Response(web.StreamResponse):
         head = f"{_STATUS_LINES[self._response_status]}{self._head}{common}{_date_line(int(time.time()))}"
         # For a HEAD, it is the length of the GET's body, or left out if unknown (RFC 9110 section 8.6).
         if body or (self._response_status != HTTPStatus.NOT_MODIFIED and not is_head):
-            head += f"Content-Length: {len(body)}\r\n"
+            head += f"Content-Length: {self.size_bytes}\r\n"
         if self._closes:
             head += "Connection: close\r\n"
         elif is_http_1_0:
@@ -113,6 +111,8 @@ class Response(web.StreamResponse):
         head += "\r\n"
         if is_head or not body:
             transport.write(head.encode())
+        elif not isinstance(body, bytes):
+            transport.writelines((head.encode(), *body))
         elif len(body) <= _JOINED_BYTES:
             transport.write(head.encode() + body)
         else:

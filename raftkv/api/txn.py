@@ -2,10 +2,8 @@
 
 from __future__ import annotations
 
-import asyncio
 from typing import Any
 
-from raftkv.api.costs import certain_deletions, split_batch
 from raftkv.api.operations import OPERATION, TRANSACTION, Encoder
 from raftkv.api.outcomes import RESULT, outcomes, txn_outcome
 from raftkv.api.parameters import IDEMPOTENCY_KEY, WRITE
@@ -14,7 +12,7 @@ from raftkv.api.response import Response
 from raftkv.api.routes import Routes, fields, structured
 from raftkv.api.schema import FLAG, Schema, array, component, number, or_null, record, text
 from raftkv.database.batches import BatchPart, apply_batch
-from raftkv.database.large_requests import let_others_pass, read_bytes, within_read_limit
+from raftkv.database.large_requests import let_others_pass, let_others_run, read_bytes, within_read_limit
 from raftkv.errors import (
     BadRequest,
     DiskFull,
@@ -31,6 +29,7 @@ routes = Routes("transactions", are_large=True)
 
 _RESULTS: Schema = {"results": or_null(array(RESULT))}  # null: see ``_NOT_KEPT``
 _OUTCOMES_AT_ONCE = 200  # other requests need several passes of the event loop, each with such a step
+_FEW_BYTES = 4 << 10
 _NOT_KEPT = (
     "this request was applied at revision {}, but its results were too large to be returned, or stored "
     "for a retry: read what you need again"
@@ -57,18 +56,18 @@ async def transact(request: Request) -> Response:
     await let_others_pass(request.http.content_length or 0)
     encoder = Encoder(limits, limits.max_txn_operations)
     command = encoder.txn(document)
-    deletes = certain_deletions(document)
     request.note(command)
     await let_others_pass(len(command))
     result = await request.database.transact(
         command,
         deadline=request.deadline,
         adds_bytes=encoder.adds_bytes,
-        deletes=deletes,
+        deletes=encoder.deletes,
         idempotency_key=request[IDEMPOTENCY_KEY],
     )
-    size_bytes = read_bytes(result)
-    await let_others_pass(size_bytes)
+    if (size_bytes := read_bytes(result)) > _FEW_BYTES:
+        await let_others_run()  # it may be thousands of small keys
+        await let_others_pass(size_bytes)
     outcome = txn_outcome(document, result, request.form.fields)
     await let_others_pass(size_bytes)
     return _respond(request, {"revision": result.revision, **outcome})
@@ -88,15 +87,16 @@ async def batch(request: Request) -> Response:
     """Run many independent operations."""
     limits = request.limits
     operations = (await request.document(limits.max_request_bytes))["ops"]
+    await let_others_pass(request.http.content_length or 0)
     if not isinstance(operations, list) or set(map(type, operations)) - {dict}:
         raise BadRequest('the body must be like {"ops": [{"put": {...}}, ...]}')
     encoder = Encoder(limits, limits.max_batch_operations)
     parts: list[BatchPart] = []
-    for part in split_batch(operations):
-        if parts:
-            await asyncio.sleep(0)  # serve others in between
-        parts.append(BatchPart(encoder.batch(part), len(part)))
-        request.note(parts[-1].command)
+    for part in encoder.batch(operations):
+        request.note(part.command)
+        parts.append(part)
+        if len(parts) > 1:
+            await let_others_run()
     result = await apply_batch(
         request.database,
         parts,
@@ -110,7 +110,7 @@ async def batch(request: Request) -> Response:
     results: list[Any] = []
     for start in range(0, len(operations), _OUTCOMES_AT_ONCE):
         if start:
-            await asyncio.sleep(0)
+            await let_others_run()
         some = slice(start, start + _OUTCOMES_AT_ONCE)
         results += outcomes(operations[some], kept[some], request.form.fields)
     await let_others_pass(size_bytes)

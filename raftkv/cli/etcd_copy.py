@@ -27,9 +27,10 @@ from raftkv.etcd.messages import named
 from raftkv.etcd.snapshot_file import EtcdSnapshot, Version
 from raftkv.kv.etcd.importing import ANY_IMPORT, Part
 from raftkv.kv.lease import MIN_TTL_MS
+from raftkv.kv.work import MAX_WORK
 
-_PART_CHANGES = 4_000
-_REVISION_CHANGES = 12_000  # in a part that has only one
+_PART_CHANGES = MAX_WORK // 2
+_REVISION_CHANGES = MAX_WORK  # in a part that has only one
 _PART_BYTES = 1 << 20
 _CHANGE_BYTES = 20  # besides its key and row
 _CHECK_S = 1.0  # for leases and compactions, which no watch reports

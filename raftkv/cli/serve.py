@@ -156,6 +156,11 @@ def ms(value: str | float) -> float:
 @click.option("--max-value-bytes", default=1 << 20, help="Maximum size of a value.")
 @click.option("--max-request-bytes", default=3 << 19, help="Maximum size of a request.")
 @click.option(
+    "--work-budget",
+    default=8_000,
+    help="Maximum work of a write, in steps. More allows larger transactions, which delay other requests.",
+)
+@click.option(
     "--quota-bytes",
     default=0,
     help="Maximum size of the store. Beyond it, keys can only be deleted. 0: unlimited.",

@@ -33,6 +33,7 @@ from raftkv.kv.commands import (
 from raftkv.kv.results import TxnResult
 from raftkv.kv.store import Store, prefix_end
 from raftkv.kv.watch import Hub
+from raftkv.kv.work import MAX_DELETED
 
 if TYPE_CHECKING:
     from raftkv.database.database import Database
@@ -44,6 +45,7 @@ CHANGED = _PREFIX + b"changed"
 CHANGES = _PREFIX + b"changes"  # their number
 
 _MAX_SPREAD_S = 2.0
+_USERS_AT_ONCE = 100  # are changed by one command, within the work budget
 _LOOK_S = 0.05  # nodes report four times a second what they have applied
 
 ROOT = "root"  # the user with the token of ``--root-token-file``; in etcd's API, also a password and a role
@@ -284,19 +286,26 @@ class Accounts:
     async def delete_user(self, name: str, *, deadline: float) -> bool:
         """Also deletes the user's tokens. Returns whether the user existed."""
         tokens = TOKEN + name.encode() + b"~"
-        return await self._delete(USER, name, deadline, encode_delete_range(tokens, prefix_end(tokens)))
+        end = prefix_end(tokens)
+        await self._database.service.barrier(deadline)
+        while self._store.count(tokens, end) > MAX_DELETED:
+            await self._change([encode_delete_range(tokens, end, MAX_DELETED)], deadline)
+        return await self._delete(USER, name, deadline, encode_delete_range(tokens, end))
 
     async def delete_role(self, name: str, *, deadline: float) -> bool:
         """Also takes it from its users: a later one of this name isn't theirs. Returns whether it existed."""
         await self._database.service.barrier(deadline)
         while self.role(name) is not None:
             users = [(user, row) for user, row in self._all(USER) if name in row["roles"]]
+            users, others = users[:_USERS_AT_ONCE], users[_USERS_AT_ONCE:]
             without = [
                 _put(USER, user, {**row, "roles": [role for role in row["roles"] if role != name]})
                 for user, row in users
             ]
             compares = [_exists(ROLE, name), *(self._unchanged(USER, user) for user, _ in users)]
-            if await self._change([encode_delete(ROLE + name.encode()), *without], deadline, compares):
+            if others:
+                await self._change(without, deadline, compares)
+            elif await self._change([encode_delete(ROLE + name.encode()), *without], deadline, compares):
                 return True
         return False
 

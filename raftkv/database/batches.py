@@ -10,7 +10,7 @@ from typing import Any, NamedTuple
 import msgpack
 
 from raftkv.database.database import Database
-from raftkv.database.large_requests import let_others_pass, read_bytes, within_read_limit
+from raftkv.database.large_requests import let_others_pass, let_others_run, read_bytes, within_read_limit
 from raftkv.errors import Outcome, RaftkvError, ShardMoved
 from raftkv.kv.client_tokens import client_token, parse_token
 from raftkv.kv.results import BatchResult, Reason, Rejected, unpack_result
@@ -50,7 +50,7 @@ async def apply_batch(
     applied = revision = total_bytes = 0
     for number, part in enumerate(parts):
         if number:
-            await asyncio.sleep(0)  # others are served, even if the result was there at once
+            await let_others_run()  # even if the result was there at once
         try:
             result: BatchResult = await database.transact(
                 part.command,

@@ -167,7 +167,7 @@ class Database(DatabaseReads):
         only the first so many; 0: all. Raises ``TooCostly`` if they are too many for one request.
         """
         if not limit:
-            await check_deletion(self, self._store, [(start, end)], deadline, idempotency_key)
+            await check_deletion(self, self._machine, [(start, end)], deadline, idempotency_key)
         command = encode_delete_range(start, end, limit)
         deleted: DeleteResult = await self.execute(
             command, deadline=deadline, idempotency_key=idempotency_key, feature="transactions"
@@ -193,7 +193,7 @@ class Database(DatabaseReads):
         as ``execute``.
         """
         if deletes:
-            await check_deletion(self, self._store, deletes, deadline, idempotency_key)
+            await check_deletion(self, self._machine, deletes, deadline, idempotency_key)
         return await self.execute(
             command,
             deadline=deadline,

@@ -6,27 +6,31 @@ from collections.abc import Iterable, Sequence
 from typing import TYPE_CHECKING
 
 from raftkv.errors import TooCostly
+from raftkv.kv.machine import KvMachine
 from raftkv.kv.store import Store
-from raftkv.kv.work import MAX_DELETED, MAX_WORK, TAKEN, VISITED
+from raftkv.kv.work import MAX_DELETED, TAKEN, VISITED
 
 if TYPE_CHECKING:
     from raftkv.database.database import Database
-
-_MAX_DELETED = MAX_WORK // (VISITED + TAKEN)  # keys in one request: more are beyond any budget
 
 Range = tuple[bytes, bytes | None]
 """The keys from a first one to before a second one; None: to the last."""
 
 
 async def check_deletion(
-    database: Database, store: Store, ranges: Sequence[Range], deadline: float, idempotency_key: str | None
+    database: Database,
+    machine: KvMachine,
+    ranges: Sequence[Range],
+    deadline: float,
+    idempotency_key: str | None,
 ) -> None:
     """Raises ``TooCostly`` if ``ranges`` hold more keys than one request can delete."""
-    if _count(store, ranges) <= _MAX_DELETED:
+    store, most = machine.store, machine.work_limit // (VISITED + TAKEN)
+    if _count(store, ranges) <= most:
         return
     await database.service.barrier(deadline)  # keys may have been deleted that this node still has
     keys = _count(store, ranges)
-    if keys > _MAX_DELETED and not database.has_applied(idempotency_key):
+    if keys > most and not database.has_applied(idempotency_key):
         raise TooCostly(
             f"{keys} keys would be deleted at once. Delete them in pages: with limit={MAX_DELETED}, and "
             'again while "more" is true, as raftkv delete --prefix and Client.delete_prefix do',

@@ -41,7 +41,7 @@ if TYPE_CHECKING:
     from raftkv.database.reads import LeaseState
 
 _ACCOUNTS = b"\x00auth/"
-_CHANGED_AT_ONCE = 1_000  # users, roles and tokens
+_CHANGED_AT_ONCE = 100  # users, roles and tokens
 
 
 _decode_shards = lru_cache(maxsize=32)(Shards.decode)  # the mover asks every second, and they seldom change

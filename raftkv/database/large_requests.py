@@ -15,10 +15,23 @@ LARGE_BYTES = 256 << 10
 _S_PER_BYTE = 0.004 / (1 << 20)  # about as long as a step takes, on the leader and then on the followers
 _SLICE_S = 0.001
 _BATCH = 32
+_PASSES = 6
 
 T = TypeVar("T")
 
 _waiting: dict[asyncio.AbstractEventLoop, deque[asyncio.Future[None]]] = {}  # see ``next_slice``
+
+
+async def let_others_run() -> None:
+    """Pause between two steps of a long computation. Another request needs about fifteen passes of the event
+    loop, and after ``sleep(0)`` it would wait for a step in each. Empty passes take microseconds.
+    """
+    now = asyncio.get_running_loop().time
+    until_s = now() + 2 * _SLICE_S
+    for _ in range(_PASSES):
+        await asyncio.sleep(0)
+        if now() > until_s:  # the node is busy, and this must go on, too
+            return
 
 
 def next_slice() -> asyncio.Future[None]:
@@ -69,6 +82,7 @@ class TimeSlice:
 
     async def step(self) -> None:
         if self.is_due:
+            await let_others_run()
             await next_slice()
             self._until_s = perf_counter() + _SLICE_S
 
@@ -82,8 +96,8 @@ class TimeSlice:
 
 
 async def let_others_pass(size_bytes: int) -> None:
-    """Pause between two steps of a large request. Other requests need several passes of the event loop, so
-    they would wait for all steps otherwise: parsing, writing, applying and responding.
+    """Pause between two steps of a large request, long enough for others to be replicated. Otherwise they
+    would wait for all steps: parsing, writing, applying and responding.
     """
     if size_bytes > LARGE_BYTES:
         await asyncio.sleep(size_bytes * _S_PER_BYTE)

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Callable
 
 from raftkv.database.consistency import compacted
+from raftkv.database.large_requests import let_others_run
 from raftkv.kv.history import Compacted
 from raftkv.kv.range_reader import Listing, RangeReader
 from raftkv.kv.row import Item
@@ -90,12 +90,12 @@ class RangeView:
             has_enough = len(items) + len(folders) == limit or size_bytes == max_bytes
             if bound is None or ((ended_early or has_enough) and not part.is_paused):
                 return Listing(items, folders, bound, size_bytes)
-            await asyncio.sleep(0)
+            await let_others_run()
 
     async def _catch_up(self) -> None:
         """Take into account what has changed since the last step."""
         try:
-            while not self._view.catch_up():  # noqa: ASYNC110
-                await asyncio.sleep(0)
+            while not self._view.catch_up():
+                await let_others_run()
         except Compacted as error:
             raise compacted(self._store, self.revision, error.oldest) from None

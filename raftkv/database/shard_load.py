@@ -11,6 +11,7 @@ from collections.abc import Iterable, Sequence
 from itertools import islice
 from typing import NamedTuple
 
+from raftkv.database.large_requests import let_others_run
 from raftkv.kv.places import FIRST_KEY, shard_of_row
 from raftkv.kv.ring import SHARDS
 from raftkv.kv.store import Store
@@ -65,7 +66,7 @@ class ShardLoad:
                     keys[shard] += 1
                     sizes[shard] += len(key) + len(row)
                 after = key + b"\0"
-            await asyncio.sleep(0)
+            await let_others_run()
         self._sizes = list(zip(keys, sizes, strict=True))
         self._counting = None
         self._count_again_at = asyncio.get_running_loop().time() + _KEPT_S

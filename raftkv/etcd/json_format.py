@@ -52,7 +52,7 @@ class Json:
 
     def decode(self, kind: Descriptor, data: bytes) -> Message:
         """Text after the first value is ignored, and none at all is an empty message."""
-        if len(data) > _MAX_VALUES and sum(map(data.count, b",[{")) > _MAX_VALUES:
+        if len(data) > _MAX_VALUES and len(data) - len(data.translate(None, b",[{")) > _MAX_VALUES:
             raise ValueError("etcdserver: request is too large")
         try:
             try:

@@ -6,8 +6,7 @@ This module only knows when leases expire; the store knows their keys.
 
 from __future__ import annotations
 
-from bisect import bisect_right
-from heapq import heapify, heappop, heappush
+from heapq import heapify, heappop, heappush, nsmallest
 from typing import NamedTuple
 
 from raftkv.kv.ring import SHARDS
@@ -105,9 +104,8 @@ class Leases:
 
     def page(self, after: int, limit: int) -> list[tuple[int, Lease]]:
         """The first ``limit`` leases with an id above ``after``, in the order of their ids."""
-        ids = sorted(self._leases)  # NB: nearly in order already, so this takes some milliseconds at most
-        at = bisect_right(ids, after)
-        return [(lease, self._leases[lease]) for lease in ids[at : at + limit]]
+        ids = nsmallest(limit, filter(after.__lt__, self._leases))  # NB: those of etcd's API are random
+        return [(lease, self._leases[lease]) for lease in ids]
 
     def rows(self) -> dict[int, Lease]:
         """A copy of all leases."""

@@ -46,11 +46,11 @@ from raftkv.kv.work import (
     MAX_WORK,
     OPERATION,
     PLAIN,
-    TAKEN,
-    VISITED,
     BudgetExceeded,
     Work,
+    deletion_steps,
     steps_of,
+    too_costly,
 )
 
 _PUT = int(Opcode.PUT)
@@ -141,7 +141,7 @@ class KvMachine(State):
     def _remove_keys(self, lease: int) -> int:
         """Delete the keys of ``lease`` at one revision. NB: a lease from an old backup may have more."""
         keys = self.store.leased(lease)[:MAX_LEASE_KEYS]
-        self._worked += (VISITED + TAKEN) * len(keys)
+        self._worked += deletion_steps(keys)
         if keys:
             self.store.take(dict.fromkeys(keys))
             self.store.emptied_leases.clear()
@@ -365,12 +365,7 @@ class KvMachine(State):
         return result
 
     def _too_costly(self) -> Rejected:
-        return self._rejected(
-            Reason.TOO_COSTLY,
-            f"this takes more than {self._limit} steps of work (rows visited or changed, KiB read or "
-            "written), the limit of one request. Narrow its ranges, split it, or delete a large range in "
-            "pages (limit=)",
-        )
+        return self._rejected(Reason.TOO_COSTLY, too_costly(self._limit))
 
     def _compact(self, revision: int) -> Result:
         history, now = self.store.history, self.store.revision

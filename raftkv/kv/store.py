@@ -133,6 +133,10 @@ class Store:
         """The number of keys attached to ``lease``."""
         return len(self._leased.get(lease, ()))
 
+    def lease_bytes(self, lease: int) -> int:
+        """The size of the keys attached to ``lease``, without their values."""
+        return sum(map(len, self._leased.get(lease, ())))
+
     # -- writing -------------------------------------------------------------------------------------------
 
     def put(self, key: bytes, value: bytes, content_type: str | None) -> int:

@@ -29,14 +29,18 @@ from raftkv.kv.results import (
 from raftkv.kv.row import Item, item_of, lease_of, mod_revision_of, pack_row, unpack_header
 from raftkv.kv.store import Row, Store
 from raftkv.kv.work import (
+    CHANGED,
     GRANT,
+    MAX_LEASE_BYTES,
     MAX_LEASE_KEYS,
     MAX_READ_BYTES,
     OPERATION,
     RANGE,
     TAKEN,
     VISITED,
+    WRITTEN,
     Work,
+    deletion_steps,
     overlay_steps,
     steps_of,
 )
@@ -97,11 +101,19 @@ class Txn:
     def _check_leases(self) -> None:
         """No lease may get more keys than can be deleted at once when it expires."""
         joined: dict[int, int] = {}
+        long_bytes: dict[int, int] = {}
         for key, row in self._changes.items():
             old = self._store.row(key)
             before, after = (0 if each is None else lease_of(each) for each in (old, row))
             joined[before] = joined.get(before, 0) - 1
             joined[after] = joined.get(after, 0) + 1
+            if after and after != before and len(key) * MAX_LEASE_KEYS > MAX_LEASE_BYTES:
+                long_bytes[after] = long_bytes.get(after, 0) + len(key)
+        for lease, more_bytes in long_bytes.items():
+            self._work.spend(overlay_steps(self._store.lease_size(lease)))
+            if self._store.lease_bytes(lease) + more_bytes > MAX_LEASE_BYTES:
+                detail = f"the keys of lease {lease} can have {MAX_LEASE_BYTES} bytes: grant another one"
+                raise TxnFailed(self._rejected(Reason.TOO_COSTLY, detail))
         for lease, more in joined.items():
             if lease and more > 0 and self._store.lease_size(lease) + more > MAX_LEASE_KEYS:
                 detail = f"lease {lease} can have {MAX_LEASE_KEYS} keys: grant another one for the rest"
@@ -131,6 +143,7 @@ class Txn:
                 return self._put(key, value, content_type, condition, lease=lease, ttl_ms=ttl_ms)
             case [Opcode.DELETE, bytes(key), condition]:
                 self._check_condition(key, condition)
+                self._work.spend(CHANGED)
                 there = self._row(key) is not None
                 if there:
                     self._remove(key)
@@ -181,7 +194,7 @@ class Txn:
         elif lease:
             self._require_lease(lease)
         self._joins_lease |= lease != 0 and not ttl_ms
-        self._work.spend(steps_of(len(value)))
+        self._work.spend(CHANGED + WRITTEN * steps_of(len(value)))
         old, revision = self._row(key), self._store.revision + 1
         create_revision, version = _next_version(old, revision)
         self._changes[key] = pack_row(value, create_revision, revision, version, content_type, lease)
@@ -195,6 +208,7 @@ class Txn:
 
     def _increment(self, key: bytes, by: int) -> IncrementResult:
         """Content type and lease don't change."""
+        self._work.spend(CHANGED)
         row, revision = self._read(key), self._store.revision + 1
         item = _NO_ITEM if row is None else item_of(row)
         digits = item.value if row is not None else b"0"
@@ -229,7 +243,12 @@ class Txn:
         return RangeResult(tuple(items), page.more, self.revision)
 
     def _delete_range(self, start: bytes, end: bytes | None, limit: int | None) -> DeleteResult:
-        """Delete the first ``limit`` keys of a range, or all."""
+        keys, more = self._keys_to_delete(start, end, limit)
+        self._remove_all(keys)
+        return DeleteResult(len(keys), self.revision, more)
+
+    def _keys_to_delete(self, start: bytes, end: bytes | None, limit: int | None) -> tuple[list[bytes], bool]:
+        """All keys of a range, or its first ``limit``, and whether it has more. Long keys shorten a page."""
         affordable = self._begin_range()
         wanted = affordable if limit is None else min(limit, affordable)
         rows = self._store.rows(start, end, overlay=self._changes)
@@ -237,13 +256,17 @@ class Txn:
         more = next(rows, None) is not None
         if more and wanted != limit:
             raise self._work.exhausted()
-        self._work.spend((VISITED + TAKEN) * len(keys))
+        while (steps := deletion_steps(keys)) > self._work.left and limit and len(keys) > 1:
+            keys, more = keys[: len(keys) // 2], True
+        self._work.spend(steps)
+        return keys, more
+
+    def _remove_all(self, keys: list[bytes]) -> None:
         if self._changes:
             for key in keys:
                 self._remove(key)
         else:  # all of them are in the store
             self._changes.update(dict.fromkeys(keys))
-        return DeleteResult(len(keys), self.revision, more)
 
     def _begin_range(self) -> int:
         """The number of rows in a range that the budget allows."""

@@ -10,20 +10,27 @@ A command that exceeds its budget changes nothing, and stops as soon as the budg
 
 from __future__ import annotations
 
-MAX_WORK = 12_500  # steps per command: up to 25 ms, even if the rows are spread over the whole store
+from collections.abc import Collection
+
+# Steps per command, unless ``--work-budget`` allows more: 5 to 15 ms. Other writes wait twice as long, as the
+# leader applies a command first, and then the followers.
+MAX_WORK = 8_000
 
 PLAIN = 4  # a put, get or delete of one key, without conditions
 OPERATION = 8  # any other operation or compare
+CHANGED = 16  # for the key of a put, delete or increment; added to its operation
 GRANT = 8  # of a lease, also for a TTL; added to its operation
 RANGE = 150  # per range, added to its rows: a part of the store may have to be sorted
 VISITED = 1  # per visited row
 TAKEN = 2  # per removed or returned row of a range, added to the visit
-_STEP_SHIFT = 10  # one step per KiB read or written
+WRITTEN = 3  # per KiB of a value, which also passes through the network and the disk
+_STEP_SHIFT = 10  # one step per KiB read
 _OVERLAY_SHIFT = 3  # each range of a transaction visits the keys that it has changed so far
 
 MAX_READ_BYTES = 8 << 20  # keys and values that a command returns; every node has them in memory for a while
-MAX_DELETED = 4_000  # keys per page of a range deletion
-MAX_LEASE_KEYS = 4_000  # they are deleted at one revision when the lease expires
+MAX_DELETED = 2_000  # keys per page of a range deletion
+MAX_LEASE_KEYS = 2_000  # they are deleted at one revision when the lease expires
+MAX_LEASE_BYTES = 2 << 20  # of its keys. Checked only for a long key: so many others always fit
 
 
 class BudgetExceeded(Exception):
@@ -51,9 +58,23 @@ class Work:
         return BudgetExceeded()
 
 
+def too_costly(limit: int) -> str:
+    """What a client is told about a command beyond ``limit``."""
+    return (
+        f"this takes more than {limit} steps of work (rows visited or changed, KiB read or written), the "
+        "limit of one request (--work-budget). Narrow its ranges, split it, or delete a large range in pages "
+        "(limit=)"
+    )
+
+
 def steps_of(size_bytes: int) -> int:
-    """The cost of reading or writing ``size_bytes``."""
+    """The cost of reading ``size_bytes``."""
     return size_bytes >> _STEP_SHIFT
+
+
+def deletion_steps(keys: Collection[bytes]) -> int:
+    """The cost of deleting ``keys`` of a range."""
+    return (VISITED + TAKEN) * len(keys) + steps_of(sum(map(len, keys)))
 
 
 def overlay_steps(changes: int) -> int:

@@ -26,7 +26,9 @@ from raftkv.storage.os_files import OsFiles
 
 logger = get_logger(__name__)
 
-_GC_THRESHOLDS = (10_000, 20, 20)  # there are many objects and few cycles, so collect rarely
+# There are many objects and few cycles, so collect rarely. But keep the middle generation small:
+# it takes up to 5 ms per 10,000 objects.
+_GC_THRESHOLDS = (10_000, 1, 150)
 _REPEAT_S = 0.5  # NB: `timeout` sends its signal twice, to its child and to the process group
 _SWITCH_INTERVAL_S = 0.0005  # otherwise the disk thread would wait up to 5 ms for the event loop
 

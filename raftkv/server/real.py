@@ -146,6 +146,7 @@ def limits_of(config: Config) -> ApiLimits:
         max_key_bytes=config.max_key_bytes,
         max_value_bytes=config.max_value_bytes,
         max_request_bytes=config.max_request_bytes,
+        work_budget=config.work_limit,
         request_timeout_ms=config.request_timeout_ms,
         max_request_timeout_ms=config.max_request_timeout_ms,
         max_watches=config.max_watches,

@@ -73,6 +73,7 @@ def read(
     for where in opened.set_aside:
         logger.error("Snapshot is damaged: renamed it, using an older one", where=where)
     machine = KvMachine() if machine is None else machine
+    machine.work_limit = config.work_limit
     applied = opened.snapshot or NO_SNAPSHOT
     membership, size_bytes = NO_MEMBERS, 0  # a log begins with who the members are
     if opened.snapshot is not None:

@@ -29,7 +29,7 @@ from raftkv.kv.results import (
     TxnResult,
 )
 from raftkv.kv.row import Item
-from raftkv.kv.work import GRANT, OPERATION, PLAIN, RANGE, VISITED
+from raftkv.kv.work import CHANGED, GRANT, OPERATION, PLAIN, RANGE, VISITED, WRITTEN
 from raftkv.sim.model_state import (
     ABSENT,
     RELEASED,
@@ -237,6 +237,7 @@ class StoreModel:
                 return self._put(key, value, condition, *rest)
             case [Opcode.DELETE, key, condition]:
                 self._check(key, condition)
+                self._budget.spend(CHANGED)
                 existed = self._current(key).value is not None
                 if existed:
                     self._remove(key)
@@ -283,13 +284,13 @@ class StoreModel:
             lease = self._grant(0, ttl_ms, own=True)
         elif lease and lease not in self._leases:
             raise self._undone(Reason.NO_SUCH_LEASE)
-        self._budget.spend(steps_to_write(value))
+        self._budget.spend(CHANGED + WRITTEN * steps_to_write(value))
         self._written.append(value)
         return PutResult(self.keys.revision + 1, self._set(key, value, lease), lease)
 
     def _increment(self, key: bytes, by: int) -> IncrementResult:
         current = self._current(key)
-        self._budget.spend(steps_to_read([current]))
+        self._budget.spend(CHANGED + steps_to_read([current]))
         digits = b"0" if current.value is None else current.value
         if len(digits) > 20 or not digits.removeprefix(b"-").isdigit():
             raise self._undone(Reason.NOT_A_NUMBER)

@@ -131,9 +131,10 @@ class SimServer:
         damage, names = self.files.damaged_names(), self.files.names(DIRECTORY)
         can_start = self.durable.can_start(names, damage)
         self.machine = CheckedMachine(self._applied)
-        self.machine.work_limit = self.sim.world.random.choice(self.sim.plan.features.work_limits)
+        work_limit = self.sim.world.random.choice(self.sim.plan.features.work_limits)
         try:
             begin = read(config, self.files, DIRECTORY, identity, self.machine)
+            self.machine.work_limit = work_limit  # less than the option allows
         except PowerCut:
             self.durable.start_interrupted(self.files.names(DIRECTORY), damage)
             raise

@@ -28,7 +28,7 @@ MEMBER_CHANGE = "change_members"
 TRIALS = (*GRAY_FAULTS, "disk_full")  # see ``trials.py``
 WORK_LIMITS = (  # steps; enough for all commands, for few ranges or none, for one range, and mixed
     (MAX_WORK,),
-    (30, RANGE + 60),
+    (50, RANGE + 60),
     (RANGE + 30, RANGE + 80, 2 * RANGE + 100),
     (RANGE + 60, MAX_WORK),
 )

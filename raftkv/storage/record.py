@@ -111,17 +111,20 @@ class Commit(NamedTuple):
 
 def encode(salt: int, record_type: RecordType, group: int, fixed: bytes, data: bytes = b"") -> bytes:
     """Encode a record. The payload, ``fixed`` and ``data``, must have 1 to ``MAX_PAYLOAD_BYTES`` bytes."""
+    return b"".join(_pieces(salt, record_type, group, fixed, data))
+
+
+def _pieces(salt: int, record_type: RecordType, group: int, fixed: bytes, data: bytes) -> tuple[bytes, ...]:
     length = len(fixed) + len(data)
     if not 0 < length <= MAX_PAYLOAD_BYTES:
         raise ValueError(f"a record's payload must be 1-{MAX_PAYLOAD_BYTES} bytes, got {length}")
     padding = _PADDING[-(HEADER_BYTES + length) % ALIGNMENT_BYTES]
     mask = 0
-    # NB: ``data`` may have megabytes, so it is copied only once.
     if length >= _LONG_RUN_BYTES and (_LONG_ZEROS in data or _LONG_ZEROS in fixed + data[:_LONG_RUN_BYTES]):
         mask = _mask_for(fixed + data)
         fixed, data = fixed.translate(_mask_table(mask)), data.translate(_mask_table(mask))
     header = _HEADER.pack(length, _extend(_extend(_crc(fixed), data), padding), group, record_type, mask)
-    return b"".join((header, _U32.pack(_extend(salt, header)), fixed, data, padding))
+    return header, _U32.pack(_extend(salt, header)), fixed, data, padding
 
 
 # A quarter of a sector. A sector without such a run has at least three nonzero bytes, even before padding.
@@ -140,9 +143,10 @@ def _mask_table(mask: int) -> bytes:
     return bytes(byte ^ mask for byte in range(256))
 
 
-def encode_entry(salt: int, group: GroupId, entry: Entry) -> bytes:
+def encode_entry(salt: int, group: GroupId, entry: Entry) -> tuple[bytes, ...]:
+    """The record in pieces: its data may have megabytes, and is copied only once, into its batch."""
     fixed = _ENTRY.pack(entry.index, entry.term, entry.kind, entry.time_ms)
-    return encode(salt, RecordType.ENTRY, group, fixed, entry.data)
+    return _pieces(salt, RecordType.ENTRY, group, fixed, entry.data)
 
 
 def encode_hard_state(salt: int, group: GroupId, hard_state: HardState) -> bytes:

@@ -234,7 +234,7 @@ class Wal:
 
     def _encode(self, writes: Sequence[Write]) -> bytes:
         salt = self._salt
-        records: list[bytes] = []
+        records: list[bytes | tuple[bytes, ...]] = []
         for write in writes:
             if write.hard_state is not None:
                 self._hard_states[write.group] = write.hard_state
@@ -256,13 +256,15 @@ class Wal:
         assert self._header is not None
         return self._header.salt
 
-    def _batch(self, records: list[bytes], offset: int) -> bytes:
+    def _batch(self, records: Sequence[bytes | tuple[bytes, ...]], offset: int) -> bytes:
         """``records`` with their COMMIT record, for position ``offset``. Takes the next batch number."""
-        body = b"".join(records)
-        # NB: a COMMIT is never in a sparse sector, so it needn't be counted.
-        commit = Commit(self._next_batch, len(records), sparse_sectors(body, offset))
+        pieces = [piece for each in records for piece in ((each,) if isinstance(each, bytes) else each)]
+        commit = Commit(self._next_batch, len(records), sparse_sectors=0)
         self._next_batch += 1
-        return body + encode_commit(self._salt, commit)
+        batch = b"".join([*pieces, encode_commit(self._salt, commit)])
+        if sparse := sparse_sectors(batch, offset):  # NB: a COMMIT is never in one, so the number stays
+            return b"".join([*pieces, encode_commit(self._salt, commit._replace(sparse_sectors=sparse))])
+        return batch
 
     def _append(self, batch: bytes) -> None:
         file = self._open_file()

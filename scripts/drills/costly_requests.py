@@ -12,18 +12,21 @@ import argparse
 import asyncio
 import gc
 import os
+import re
 import time
 from collections.abc import Sequence
 
-import orjson
 from harness import Cluster, DrillError, drill_parser, finish, run_drill, running_cluster, say
 from process_stats import load_average
 from snapshot_stall import Latencies, cancel_all, terms, write_data
 
+from raftkv.api.etcd import server  # noqa: F401 - declares the methods
+from raftkv.api.etcd.calls import JSON_METHODS
 from raftkv.consensus.types import Index, SnapshotMeta, Term
+from raftkv.etcd.json_format import Json
 from raftkv.kv.machine import KvMachine
 from tests.cluster.harness import Node
-from tests.costs.requests import Sizes, each, fill
+from tests.costs.requests import Costly, Sizes, each, fill, of_etcd
 
 GOAL_MS = 50.0
 PROBE_PAUSE_S = 0.005
@@ -32,14 +35,12 @@ SETTLE_S = 0.3
 REQUEST_TIMEOUT_S = 60
 
 
-def prepare(nodes: Sequence[Node], keys: int) -> int:
-    """Write the nodes' initial data. Return the oldest revision that can be read."""
+def prepare(nodes: Sequence[Node], sizes: Sizes) -> None:
+    """Write the nodes' initial data."""
     machine = KvMachine()
-    fill(machine, Sizes(keys))
+    fill(machine, sizes)
     applied = machine.store.revision
     write_data(nodes, machine, SnapshotMeta(Index(applied), Term(1), applied))
-    history = machine.store.history
-    return 1 if history is None else history.compacted + 1
 
 
 async def probe(cluster: Cluster, node: Node, latencies: Latencies) -> None:
@@ -56,43 +57,58 @@ async def probe(cluster: Cluster, node: Node, latencies: Latencies) -> None:
             await asyncio.sleep(PROBE_PAUSE_S)
 
 
-async def send(node: Node, method: str, path: str, body: bytes | None) -> str:
+def over_grpc(request: Costly) -> Costly:
+    """The same call of etcd's API. Its status is 0 if it succeeds."""
+    called = JSON_METHODS[request.path]
+    message = Json().decode(called.request, request.body or b"").SerializeToString()
+    return request._replace(path=called.grpc_path, body=len(message).to_bytes(5) + message, status=0)
+
+
+async def send(node: Node, request: Costly) -> int:
     """Send a request, and return the status. Uses curl, so that a large response doesn't delay the probes."""
-    command = ["curl", "--silent", "--output", os.devnull, "--write-out", "%{http_code}", "--globoff"]
-    command += ["--max-time", str(REQUEST_TIMEOUT_S), "--request", method, f"{node.url}{path}"]
-    if body is not None:
+    command = ["curl", "--silent", "--output", os.devnull, "--dump-header", "-", "--globoff"]
+    command += ["--max-time", str(REQUEST_TIMEOUT_S), "--request", request.method, node.url + request.path]
+    if not request.path.startswith("/v"):
+        command += [
+            "--http2-prior-knowledge",
+            "--header",
+            "Content-Type: application/grpc",
+            "--data-binary",
+            "@-",
+        ]
+    elif request.body is not None:
         command += ["--header", "Content-Type: application/json", "--data-binary", "@-"]
     process = await asyncio.create_subprocess_exec(
         *command, stdin=asyncio.subprocess.PIPE, stdout=asyncio.subprocess.PIPE
     )
-    output, _ = await process.communicate(body)
-    return output.decode()
+    head, _ = await process.communicate(request.body)
+    return int([-1, *re.findall(rb"(?:HTTP/1.1|grpc-status:) (\d+)", head)][-1])
 
 
-async def measure(cluster: Cluster, oldest: int, delays_ms: dict[str, list[float]]) -> list[str]:
+async def measure(cluster: Cluster, sizes: Sizes, delays_ms: dict[str, list[float]]) -> list[str]:
     """Send every kind of request, and add how long others were delayed. Return what else went wrong."""
-    # NB: pauses of this process would count as delays. Collecting its garbage takes 50 ms.
-    requests = [
-        (name, method, path, None if document is None else orjson.dumps(document))
-        for name, method, path, document in each(oldest)
-    ]
-    gc.disable()
-    latencies = Latencies()
     leader, before = await cluster.leader(), await terms(cluster)
+    async with cluster.session.put(f"{leader.url}/v1/kv/first") as response:
+        revision = (await response.json())["revision"]
+    requests = [*each(sizes, revision), *of_etcd(sizes, "json"), *map(over_grpc, of_etcd(sizes, "grpc"))]
+    gc.disable()  # NB: pauses of this process would count as delays. Collecting its garbage takes 50 ms.
+    latencies = Latencies()
     probes = [asyncio.create_task(probe(cluster, node, latencies)) for node in cluster.nodes]
     missed: list[str] = []
     try:
         started_s = time.perf_counter()
         await asyncio.sleep(IDLE_S)
         say(f"{max(latencies.between(started_s, time.perf_counter())):7.1f} ms  without other requests")
-        for name, method, path, body in requests:
+        for request in requests:
             started_s = time.perf_counter()
-            status = await send(leader, method, path, body)
+            status = await send(leader, request)
             took_ms = (time.perf_counter() - started_s) * 1000
             await asyncio.sleep(SETTLE_S)  # followers apply it after the response
             longest_ms = max(latencies.between(started_s, time.perf_counter()))
-            say(f"{longest_ms:7.1f} ms  {name} (status {status} after {took_ms:.1f} ms)")
-            delays_ms.setdefault(name, []).append(longest_ms)
+            say(f"{longest_ms:7.1f} ms  {request.name} (took {took_ms:.0f} ms)")
+            delays_ms.setdefault(request.name, []).append(longest_ms)
+            if status != request.status:
+                missed.append(f"{request.name}: status {status} instead of {request.status}")
         after = await terms(cluster)
     finally:
         gc.enable()
@@ -107,13 +123,11 @@ async def measure(cluster: Cluster, oldest: int, delays_ms: dict[str, list[float
 async def run(options: argparse.Namespace) -> int:
     delays_ms: dict[str, list[float]] = {}
     missed: list[str] = []
-    oldest: list[int] = []
+    sizes = Sizes(options.keys)
     for _ in range(options.rounds):
-        async with running_cluster(
-            options.directory, prepare=lambda nodes: oldest.append(prepare(nodes, options.keys))
-        ) as cluster:
+        async with running_cluster(options.directory, prepare=lambda nodes: prepare(nodes, sizes)) as cluster:
             say(f"Load average: {load_average():.1f}. Longest delay of small requests during:")
-            missed += await measure(cluster, oldest[-1], delays_ms)
+            missed += await measure(cluster, sizes, delays_ms)
     for name, each_ms in delays_ms.items():
         if (longest_ms := max(each_ms)) > GOAL_MS:
             missed.append(f"{name} delayed others by {longest_ms:.0f} ms, more than {GOAL_MS:.0f} ms")

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from dataclasses import replace
+from math import inf
 from typing import Any
 
 import orjson
@@ -16,7 +17,7 @@ from raftkv.kv.work import MAX_DELETED
 from tests.api.client import Connection, Reply
 from tests.api.node import LIMITS, LoopThread, RestNode
 
-KEYS = 30_000
+KEYS = 15_000
 
 
 @pytest.fixture
@@ -29,8 +30,8 @@ def node(loop_thread: LoopThread) -> Iterator[RestNode]:
 @pytest.fixture
 def full(node: RestNode, loop_thread: LoopThread) -> RestNode:
     loop_thread.run(node.service.require("transactions"))
-    for start in range(0, KEYS, 3_000):
-        puts = [(b"jobs/%06d" % number, b"x") for number in range(start, start + 3_000)]
+    for start in range(0, KEYS, 1_000):
+        puts = [(b"jobs/%06d" % number, b"x") for number in range(start, start + 1_000)]
         loop_thread.run(node.service.propose(encode_puts(puts)))
     return node
 
@@ -41,6 +42,8 @@ def post(client: Connection, path: str, document: dict[str, Any], key: str | Non
 
 
 ALL = {"key": "jobs/", "end": "jobs0", "target": "version", "op": ">", "value": 0}
+ONE = {"key": "a", "target": "exists"}
+PUT, RANGE = {"put": {"key": "a", "value": "b"}}, {"get": {"prefix": "a", "limit": 1}}
 
 
 def test_what_costs_too_much(full: RestNode, client: Connection) -> None:
@@ -48,6 +51,8 @@ def test_what_costs_too_much(full: RestNode, client: Connection) -> None:
     in_advance = [
         client.request("DELETE", "/v1/kv?prefix=jobs/"),
         post(client, "/v1/txn", {"then": [{"delete": {"prefix": "jobs/"}}]}),
+        post(client, "/v1/txn", {"then": [PUT] * 334}),
+        post(client, "/v1/txn", {"if": [ONE], "then": [RANGE] * 51, "else": [PUT] * 333}),
     ]
     assert full.service.seq == proposed, "the log never sees it"
     in_the_log = [
@@ -59,6 +64,22 @@ def test_what_costs_too_much(full: RestNode, client: Connection) -> None:
         assert reply.json["outcome"] == "not_applied"
         assert any(word in reply.json["detail"] for word in ("plit", "pages"))
     assert client.request("GET", "/v1/kv?prefix=&count=true&limit=0").json["count"] == KEYS
+
+
+def test_only_what_is_certain_is_rejected_in_advance(full: RestNode, client: Connection) -> None:
+    delete_all = {"delete": {"prefix": "jobs/"}}
+    for document in (
+        {"if": [ONE], "then": [delete_all, *[PUT] * 400]},
+        {"else": [delete_all, *[PUT] * 400]},
+        {"then": [PUT] * 333},
+    ):
+        assert post(client, "/v1/txn", document).status == 200
+
+
+def test_transactions_in_a_batch_do_not_share_a_budget(client: Connection) -> None:
+    txn = {"txn": {"if": [{**ONE, "key": "none", "value": False}], "then": [PUT] * 300}}
+    results = post(client, "/v1/batch", {"ops": [PUT, txn, txn, PUT]}).json["results"]
+    assert [next(iter(each)) for each in results] == ["put", "txn", "txn", "put"]
 
 
 def test_a_batch_may_be_larger_than_a_command(node: RestNode, client: Connection) -> None:
@@ -139,10 +160,10 @@ def test_results_that_are_too_large_to_keep(node: RestNode, client: Connection) 
 
 
 def test_all_items_that_may_be_asked_for_can_be_had(full: RestNode, client: Connection) -> None:
-    ranges = [{"get": {"prefix": "jobs/", "limit": 1_000}}] * 3
+    ranges = [{"get": {"prefix": "jobs/", "limit": 1_000}}] * 2
     for path, document in (("/v1/txn", {"then": ranges}), ("/v1/batch", {"ops": ranges})):
         reply = post(client, path, document)
-        assert [len(each["get"]["items"]) for each in reply.json["results"]] == [1_000] * 3
+        assert [len(each["get"]["items"]) for each in reply.json["results"]] == [1_000] * 2
 
 
 def test_all_parts_of_a_batch_together_return_no_more_than_one_request(
@@ -157,3 +178,20 @@ def test_all_parts_of_a_batch_together_return_no_more_than_one_request(
     outcome = post(client, "/v1/batch", {"ops": [*[get] * 600, {"txn": {"then": [put, get]}}]}).json
     assert outcome["results"] is None
     assert "was applied" in outcome["detail"]
+
+
+def test_accounts_are_deleted_although_that_exceeds_the_work_budget(node: RestNode) -> None:
+    known = node.service.database.accounts
+
+    async def check() -> None:
+        await known.put_role("reader", [], deadline=inf)
+        for number in range(300):
+            await known.put_user(f"u{number}", roles=["reader"], password=None, deadline=inf)
+        for _ in range(2_700):
+            await known.create_token("u0", ttl_s=None, description="", deadline=inf)
+        assert await known.delete_role("reader", deadline=inf)
+        assert await known.delete_user("u0", deadline=inf)
+
+    node.run(check())
+    assert not [user for user in known.users() if "reader" in user.roles]
+    assert not [token for token in known.tokens() if token.user == "u0"]

@@ -254,20 +254,20 @@ def test_an_end_that_no_key_is_before_is_a_mistake(client: Connection) -> None:
 
 
 def test_limits(loop_thread: LoopThread) -> None:
-    node = RestNode(loop_thread, replace(LIMITS, max_txn_operations=5, max_batch_operations=7))
+    node = RestNode(loop_thread, replace(LIMITS, work_budget=16 * 50, max_batch_operations=7))
     compare, get = {"key": "k", "value": ""}, {"get": {"key": "k"}}
     try:
         with Connection(node) as client:
             for path, document, status in (
-                ("/v1/txn", {"if": [compare] * 2, "then": [get] * 2, "else": [get]}, 200),
-                ("/v1/txn", {"if": [compare] * 2, "then": [get] * 2, "else": [get] * 2}, 413),
-                ("/v1/txn", {"then": [{"txn": {"then": [get] * 4}}]}, 200),
-                ("/v1/txn", {"then": [{"txn": {"then": [get] * 5}}]}, 413),
+                ("/v1/txn", {"if": [compare] * 20, "then": [get] * 20, "else": [get] * 10}, 200),
+                ("/v1/txn", {"if": [compare] * 20, "then": [get] * 20, "else": [get] * 11}, 413),
+                ("/v1/txn", {"then": [{"txn": {"then": [get] * 49}}]}, 200),
+                ("/v1/txn", {"then": [{"txn": {"then": [get] * 50}}]}, 413),
                 ("/v1/batch", {"ops": [get] * 7}, 200),
                 ("/v1/batch", {"ops": [get] * 8}, 413),
                 ("/v1/txn", {"then": [{"get": {"key": "k" * 65}}]}, 413),
                 ("/v1/txn", {"then": [{"put": {"key": "k", "value": "v" * 4097}}]}, 413),
-                ("/v1/batch", {"ops": [{"get": {"prefix": "", "limit": 400}}] * 7}, 200),
+                ("/v1/batch", {"ops": [{"get": {"prefix": "", "limit": 28}}] * 7}, 200),
             ):
                 assert post(client, path, document).status == status, document
     finally:
@@ -276,8 +276,8 @@ def test_limits(loop_thread: LoopThread) -> None:
 
 def test_items_that_are_asked_for_have_a_bound_in_all(client: Connection) -> None:
     ranges = [{"get": {"prefix": "", "limit": 1000}}]
-    assert post(client, "/v1/batch", {"ops": ranges * 3}).status == 200
-    assert post(client, "/v1/batch", {"ops": ranges * 4}).status == 413
+    assert post(client, "/v1/batch", {"ops": ranges * 2}).status == 200
+    assert post(client, "/v1/batch", {"ops": ranges * 3}).status == 413
 
 
 def test_a_cluster_that_does_not_understand_it_yet(node: RestNode, client: Connection) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from io import BytesIO
 from pathlib import Path
 from typing import Any
 
@@ -138,3 +139,24 @@ async def a_full_store(api: Api) -> None:
     assert refused["code"] == "quota_exceeded"
     await api("DELETE", "/v1/kv/big", 200)
     await api("PUT", "/v1/kv/more", 201, data=b"v" * (QUOTA_BYTES // 10))
+
+
+async def test_the_work_budget_is_that_of_the_node_that_is_asked(tmp_path: Path) -> None:
+    async with running(tmp_path) as cluster:
+        generous, usual, large = cluster.nodes
+        for node, options in (
+            (generous, ["--work-budget", "30000"]),
+            (large, ["--max-value-bytes", str(9 << 20)]),
+        ):
+            await node.terminate()
+            node.options = options
+            node.start()
+            await cluster.caught_up(node)
+        txn = {"then": [{"put": {"key": f"k{number}", "value": "v"}} for number in range(1_000)]}
+        assert (await cluster.request("POST", usual, "/v1/txn", json=txn)).status == 413
+        assert (await cluster.request("POST", generous, "/v1/txn", json=txn)).status == 200
+        assert len(await cluster.items(usual, "k")) == 1_000
+        put = await cluster.request(
+            "PUT", large, "/v1/kv/large?ttl=1m&timeout=30s", data=BytesIO(bytes(9 << 20))
+        )
+        assert put.status == 201

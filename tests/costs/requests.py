@@ -1,10 +1,13 @@
-"""Requests of every kind, for a node whose store is large in every way."""
+"""The largest request of every kind, for a node whose store is large in every way."""
 
 from __future__ import annotations
 
+from base64 import b64encode
 from collections.abc import Iterator
 from dataclasses import dataclass, replace
-from typing import Any
+from typing import Any, NamedTuple
+
+import orjson
 
 from raftkv.kv.commands import (
     BatchId,
@@ -18,15 +21,33 @@ from raftkv.kv.commands import (
 from raftkv.kv.levels import FEATURE_LEVEL
 from raftkv.kv.machine import KvMachine
 from raftkv.kv.places import SERVICE, Queue
-from raftkv.kv.work import MAX_DELETED, MAX_LEASE_KEYS
+from raftkv.kv.store import prefix_end
+from raftkv.kv.work import (
+    CHANGED,
+    GRANT,
+    MAX_DELETED,
+    MAX_LEASE_KEYS,
+    MAX_WORK,
+    OPERATION,
+    RANGE,
+    TAKEN,
+    VISITED,
+    WRITTEN,
+)
 from tests.api.node import LIMITS
 
 BATCH = 10_000
-COMMAND = 3_000  # puts in one command
+COMMAND = 1_000  # puts in one command
 VALUE = b"v" * 20
 LIMITS = replace(
     LIMITS, max_key_bytes=4096, max_value_bytes=1 << 20, max_request_bytes=3 << 19, request_timeout_ms=60_000
 )
+_PUT = OPERATION + CHANGED
+_PUTS, _LARGE_PUTS = (
+    (MAX_WORK - OPERATION) // _PUT,
+    (MAX_WORK - WRITTEN * 1_550) // _PUT,
+)  # that a transaction can have
+_FULL_LEASES = {7: b"old/", 8: b"json/", 9: b"grpc/", 10: b"long/" + b"k" * 1_035}  # and their keys' prefixes
 
 
 @dataclass(frozen=True)
@@ -34,51 +55,93 @@ class Sizes:
     """How much there is of what could cost something."""
 
     keys: int
-    changes: int = 100_000  # of the history
+    changes: int = 40_000  # since the oldest revision that is read
     folders: int = 2_000
     large_values: int = 64  # of 1 MiB
     leases: int = 50_000
     services: int = 20_000
 
+    def key(self, number: int) -> bytes:
+        """Keys with adjacent numbers are far apart."""
+        return b"k/%05d/%08d" % (number % self.folders, number)
+
+
+class Costly(NamedTuple):
+    """``status``: the expected one. A request that is rejected by mistake would cost nothing."""
+
+    name: str
+    method: str
+    path: str
+    body: bytes | None = None
+    status: int = 200
+
 
 def fill(machine: KvMachine, sizes: Sizes) -> None:
-    """``k/FOLDER/NUMBER``, ``big/NUMBER``, ``old/NUMBER`` of lease 7, services, and leases of a key each."""
+    """``k/FOLDER/NUMBER``, ``big/NUMBER``, full leases, services, and leases of a key each."""
     seq = 0
 
-    def do(command: bytes) -> Any:
+    def do(command: bytes) -> None:
         nonlocal seq
         seq += 1
-        applied = machine.apply(1_000, machine.encode_batch(BatchId("filler", 1, seq, seq), [command]))
-        assert applied is not None
-        assert applied.results is not None
-        return applied.results[0]
+        machine.apply(1_000, machine.encode_batch(BatchId("filler", 1, seq, seq), [command]))
 
     do(bytes([0x92, 3, FEATURE_LEVEL]))
-    keys = [b"k/%05d/%08d" % (number % sizes.folders, number) for number in range(sizes.keys)]
     for start in range(0, sizes.keys, COMMAND):
-        do(encode_puts([(key, VALUE) for key in keys[start : start + COMMAND]]))
-    do(encode_grant(10**9, 7))
-    for start in range(0, MAX_LEASE_KEYS, 1_000):
-        puts = [encode_put(b"old/%06d" % number, VALUE, lease=7) for number in range(start, start + 1_000)]
-        do(encode_txn([], puts, []))
-    for start in range(0, sizes.leases, 500):
-        do(
-            encode_batch_of(
-                [encode_put(b"ttl/%d" % number, b"", ttl_ms=10**9) for number in range(start, start + 500)]
-            )
-        )
+        do(encode_puts([(sizes.key(number), VALUE) for number in range(start, start + COMMAND)]))
+    for lease, prefix in _FULL_LEASES.items():
+        do(encode_grant(10**9, lease))
+        for start in range(0, MAX_LEASE_KEYS, 100):
+            keys = [b"%b%06d" % (prefix, number) for number in range(start, start + 100)]
+            do(encode_txn([], [encode_put(key, VALUE, lease=lease) for key in keys], []))
+        assert machine.store.lease_size(lease) == MAX_LEASE_KEYS
+    for start in range(0, sizes.leases, 100):
+        keys = [b"ttl/%d" % number for number in range(start, start + 100)]
+        do(encode_batch_of([encode_put(key, b"", ttl_ms=10**9) for key in keys]))
+    for start in range(0, MAX_DELETED, 100):
+        do(encode_puts([(b"longer/%4000d" % number, b"") for number in range(start, start + 100)]))
     for number in range(sizes.services):
-        key = Queue(SERVICE, b"s%d" % number).key(b"1")
-        do(encode_put(key, b'{"address": "a", "meta": null}', lease=7 if not number else 0))
+        do(encode_put(Queue(SERVICE, b"s%d" % number).key(b"1"), b'{"address": "a", "meta": null}'))
     for number in range(sizes.large_values):
         do(encode_put(b"big/%d" % number, b"v" * (1 << 20)))
-    for start in range(0, sizes.changes, COMMAND):
-        do(encode_puts([(key, VALUE) for key in keys[start : start + COMMAND]]))
     do(encode_delete_range(b"k/00000/", b"k/00000/00000100"))
+    assert len(machine.leases) == sizes.leases + len(_FULL_LEASES)
 
 
-def each(revision: int) -> Iterator[tuple[str, str, str, Any]]:
-    """(name, method, path, document); ``revision``: an old one that can still be read."""
+def each(sizes: Sizes, revision: int) -> Iterator[Costly]:
+    """Of the REST API, in the order in which they must be sent. ``revision``: the current one."""
+    for start in range(0, sizes.changes, BATCH):
+        keys = [sizes.key(number).decode() for number in range(start, start + BATCH)]
+        yield _post(
+            "batch of changes", "/v1/batch", ops=[{"put": {"key": key, "value": "v"}} for key in keys]
+        )
+    yield from _reads(revision)
+    for name, operations in _batches():
+        yield _post(f"batch of {name}", "/v1/batch", ops=operations)
+    yield from _transactions(sizes)
+    yield Costly("put a large value", "PUT", "/v1/kv/large", b"v" * LIMITS.max_value_bytes, 201)
+    yield Costly("delete all", "DELETE", "/v1/kv?prefix=k/", status=413)
+    yield Costly("delete a page", "DELETE", f"/v1/kv?prefix=k/&limit={MAX_DELETED}")
+    yield Costly("delete long keys", "DELETE", f"/v1/kv?prefix=longer/&limit={MAX_DELETED}")
+    yield Costly("revoke", "DELETE", "/v1/leases/7")
+    yield Costly("revoke with long keys", "DELETE", "/v1/leases/10")
+    yield _post("compact", "/v1/compact", revision=revision + sizes.changes)
+
+
+def _reads(revision: int) -> Iterator[Costly]:
+    paths = {
+        "list large values": "kv?prefix=big/&limit=1000",
+        "list keys of large values": "kv?prefix=big/&limit=1000&keys_only=true",
+        "list folders of large values": "kv?limit=1000&delimiter=/",
+        "list long keys": "kv?prefix=longer/&limit=1000",
+        "count all": "kv?limit=0&count=true",
+        "get then": f"kv/k/00001/00000001?revision={revision}",
+        "get a large value": "kv/big/0?format=json",
+        "leases": "leases",
+        "a lease": "leases/7",
+        "a lease with long keys": "leases/10",
+        "services": "services",
+        "status": "status",
+    }
     for query in (
         "",
         "reverse=true",
@@ -87,43 +150,85 @@ def each(revision: int) -> Iterator[tuple[str, str, str, Any]]:
         "delimiter=/&reverse=true",
         "count=true",
     ):
-        yield f"list {query}", "GET", f"/v1/kv?prefix=k/&limit=1000&{query}", None
-        yield f"list then {query}", "GET", f"/v1/kv?prefix=k/&limit=1000&revision={revision}&{query}", None
-    yield "list large values", "GET", "/v1/kv?prefix=big/&limit=1000", None
-    yield "list keys of large values", "GET", "/v1/kv?prefix=big/&limit=1000&keys_only=true", None
-    yield "list folders of large values", "GET", "/v1/kv?limit=1000&delimiter=/", None
-    yield "count all", "GET", "/v1/kv?limit=0&count=true", None
-    yield "get then", "GET", f"/v1/kv/k/00001/00000001?revision={revision}", None
-    yield "get a large value", "GET", "/v1/kv/big/0?format=json", None
-    yield "leases", "GET", "/v1/leases", None
-    yield "a lease", "GET", "/v1/leases/7", None
-    yield "services", "GET", "/v1/services", None
-    yield "status", "GET", "/v1/status", None
-    for name, operations in batches():
-        yield f"batch of {name}", "POST", "/v1/batch", {"ops": operations}
-    for name, txn in transactions():
-        yield f"txn of {name}", "POST", "/v1/txn", txn
-    yield "delete all", "DELETE", "/v1/kv?prefix=k/", None
-    yield "delete a page", "DELETE", f"/v1/kv?prefix=k/&limit={MAX_DELETED}", None
-    yield "revoke", "DELETE", "/v1/leases/7", None
-    yield "compact", "POST", "/v1/compact", {"revision": revision + 50_000}
+        paths[f"list {query}"] = f"kv?prefix=k/&limit=1000&{query}"
+        paths[f"list then {query}"] = f"kv?prefix=k/&limit=1000&revision={revision}&{query}"
+    return (Costly(name, "GET", f"/v1/{path}") for name, path in paths.items())
 
 
-def batches() -> Iterator[tuple[str, list[Any]]]:
-    """As large as they may be."""
+def _batches() -> Iterator[tuple[str, list[Any]]]:
     yield "puts", [{"put": {"key": f"p/{number}", "value": "v"}} for number in range(BATCH)]
     yield "gets", [{"get": {"key": f"p/{number}"}} for number in range(BATCH)]
     yield "deletes", [{"delete": {"key": f"p/{number}"}} for number in range(BATCH)]
     yield "increments", [{"increment": {"key": f"n/{number}"}} for number in range(BATCH)]
     yield "ttls", [{"put": {"key": f"m/{number}", "value": "", "ttl": "9m"}} for number in range(BATCH)]
+    puts = [{"put": {"key": f"x/{number}", "value": "v"}} for number in range(_PUTS - 1)]
+    yield "transactions", [{"txn": {"then": puts}}] * 10
+    yield "long values", [{"put": {"key": f"v/{number}", "value": "v" * 15_000}} for number in range(100)]
     small = [{"get": {"key": "none"}}] * 493
     yield "large reads", [*({"get": {"key": f"big/{number}"}} for number in range(7)), *small] * 20
-    yield "ranges", [{"get": {"prefix": "k/", "limit": 4}}] * 70
+    yield "ranges", [{"get": {"prefix": "k/", "limit": 4}}] * 500
 
 
-def transactions() -> Iterator[tuple[str, dict[str, Any]]]:
+def _transactions(sizes: Sizes) -> Iterator[Costly]:
+    def txn(name: str, then: list[Any]) -> Costly:
+        return _post(f"txn of {name}", "/v1/txn", then=then)
+
     compare = {"key": "k/", "end": "k0", "target": "version", "op": ">", "value": 0}
-    yield "compares", {"if": [compare] * 60}
-    yield "reads", {"then": [{"get": {"prefix": "k/", "limit": 300}}] * 10}
-    yield "large reads", {"then": [{"get": {"prefix": "big/", "limit": 7}}]}
-    yield "puts", {"then": [{"put": {"key": f"t/{number}", "value": "v" * 1_500}} for number in range(1_000)]}
+    yield Costly("txn of compares", "POST", "/v1/txn", orjson.dumps({"if": [compare] * 60}), 413)
+    yield txn("reads", [{"get": {"prefix": "k/", "limit": 1_000}}] * (LIMITS.max_read_items // 1_000))
+    yield txn("large reads", [{"get": {"prefix": "big/", "limit": 7}}])
+
+    def puts(count: int, size_bytes: int, **more: str) -> list[Any]:
+        keys = [f"{sizes.key(number).decode()}/{size_bytes}" for number in range(count)]
+        return [{"put": {"key": key, "value": "v" * size_bytes, **more}} for key in keys]
+
+    yield txn("puts", puts(_PUTS, 1))
+    yield txn("ttls", puts(_PUTS * _PUT // (_PUT + GRANT), 2, ttl="9m"))
+    yield txn("gets", [{"get": {"key": sizes.key(n).decode()}} for n in range(LIMITS.max_txn_operations)])
+    yield txn("large puts", puts(2, 780_000))
+    yield txn("many large puts", puts(_LARGE_PUTS, 1_550_000 // _LARGE_PUTS))
+    yield txn("puts and large reads", [*puts(_PUTS - 10, 3), {"get": {"prefix": "big/", "limit": 7}}])
+
+
+def of_etcd(sizes: Sizes, transport: str) -> Iterator[Costly]:
+    """Of etcd's API, as JSON. ``transport``: "json" or "grpc"; each changes other keys."""
+
+    def call(name: str, path: str, **fields: Any) -> Costly:
+        return _post(f"{transport}: {name}", f"/v3/{path}", **fields)
+
+    def put(key: bytes, size_bytes: int) -> dict[str, str]:
+        return {"key": _text(key + transport.encode()), "value": _text(b"v" * size_bytes)}
+
+    is_json = transport == "json"
+    yield call("range", "kv/range", **_prefix(b"k/000"))
+    yield call("sorted range", "kv/range", **_prefix(b"k/000"), sort_target="MOD", sort_order="DESCEND")
+    yield call("range of large values", "kv/range", **_prefix(b"big/"), limit=16)
+    yield call("count all", "kv/range", **_prefix(b"k/"), count_only=True)
+    yield call("put a large value", "kv/put", **put(b"large", 1_570_000))
+    gets = [{"request_range": {"key": _text(sizes.key(n))}} for n in range(LIMITS.max_txn_operations)]
+    yield call("txn of gets", "kv/txn", success=gets)
+    for name, most, size_bytes in (("puts", _PUTS, 1), ("large puts", _LARGE_PUTS, 1_550_000 // _LARGE_PUTS)):
+        puts = [{"request_put": put(b"%b/%d" % (sizes.key(n), size_bytes), size_bytes)} for n in range(most)]
+        yield call(f"txn of {name}", "kv/txn", success=puts)
+    rows = (MAX_WORK - 2 * RANGE - 4 * OPERATION) // (VISITED + TAKEN)
+    ranged = {"request_range": _prefix(b"ttl/") | {"limit": rows}}
+    yield call("txn that writes and reads", "kv/txn", success=[{"request_put": put(b"one", 1)}, ranged])
+    yield call("delete a prefix", "kv/deleterange", **_prefix(b"k/001%d" % is_json))
+    whole = {"key": _text(b"k/003%d" % is_json), "range_end": _text(b"k/003%d5" % is_json)}
+    yield call("delete in one revision", "kv/deleterange", **whole)
+    yield call("delete and return", "kv/deleterange", **_prefix(b"k/002%d" % is_json), prev_kv=True)
+    yield call("a lease", "lease/timetolive", ID=8 if is_json else 9, keys=True)
+    yield call("leases", "lease/leases")
+    yield call("revoke", "lease/revoke", ID=8 if is_json else 9)
+
+
+def _post(name: str, path: str, **document: Any) -> Costly:
+    return Costly(name, "POST", path, orjson.dumps(document))
+
+
+def _prefix(prefix: bytes) -> dict[str, Any]:
+    return {"key": _text(prefix), "range_end": _text(prefix_end(prefix) or b"\0")}
+
+
+def _text(data: bytes) -> str:
+    return b64encode(data).decode()

@@ -1,7 +1,7 @@
 """No request keeps a node's loop for long, whatever the store holds.
 
 Counted in function calls, so that it doesn't depend on the machine: each row that is walked over is one at
-least. ``python -m tests.costs`` measures the same requests in ms, with a million keys.
+least. ``scripts/costly-requests`` measures the same requests in ms, with a million keys.
 """
 
 from __future__ import annotations
@@ -11,16 +11,15 @@ import sys
 from collections.abc import Iterator
 from typing import Any
 
-import orjson
 import pytest
 
 from tests.api.client import Connection
 from tests.api.node import LoopThread, RestNode
-from tests.costs.requests import LIMITS, Sizes, each, fill
+from tests.costs.requests import LIMITS, Sizes, each, fill, of_etcd
 
 SIZES = Sizes(keys=40_000, changes=20_000, folders=400, large_values=8, leases=4_000, services=4_000)
 MAX_READ_CALLS = 35_000  # of one callback: fewer than there are keys
-MAX_WRITE_CALLS = 800_000  # of 10,000 operations, which are encoded at once, and applied at once
+MAX_WRITE_CALLS = 50_000  # about six for each step of the work budget
 
 
 class Most:
@@ -47,10 +46,6 @@ class Most:
         self._now += event in ("call", "c_call")
 
 
-def limit_of(method: str) -> int:
-    return MAX_READ_CALLS if method == "GET" else MAX_WRITE_CALLS
-
-
 @pytest.fixture
 def node() -> Iterator[RestNode]:
     thread = LoopThread()
@@ -65,15 +60,13 @@ def node() -> Iterator[RestNode]:
 def test_no_request_keeps_the_loop(node: RestNode, monkeypatch: pytest.MonkeyPatch) -> None:
     most = Most()
     most.install(monkeypatch)
-    history = node.store.history
-    assert history is not None
     found = {}
     with Connection(node) as client:
-        for name, method, path, document in each(history.compacted + 1):
+        for name, method, path, body, status in [*each(SIZES, node.store.revision), *of_etcd(SIZES, "json")]:
             most.calls = 0
-            reply = client.request(method, path, [], None if document is None else orjson.dumps(document))
-            assert reply.status in (200, 404, 410, 413), name
+            reply = client.request(method, path, [], body)
+            assert reply.status == status, name
             node.run(asyncio.sleep(0))  # the callback that answered is over
-            found[name] = most.calls, limit_of(method)
+            found[name] = most.calls, MAX_READ_CALLS if method == "GET" else MAX_WRITE_CALLS
     assert len(found) > 30
     assert {name: calls for name, (calls, limit) in found.items() if calls > limit} == {}, found

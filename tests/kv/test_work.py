@@ -11,6 +11,7 @@ from raftkv.kv.commands import (
     Target,
     encode_batch_of,
     encode_compact,
+    encode_delete,
     encode_delete_range,
     encode_get,
     encode_grant,
@@ -24,6 +25,8 @@ from raftkv.kv.commands import (
     encode_tick,
     encode_txn,
 )
+from raftkv.kv.etcd.commands import EtcdStep, encode
+from raftkv.kv.etcd.ranges import Query
 from raftkv.kv.machine import KvMachine
 from raftkv.kv.results import (
     BatchResult,
@@ -35,7 +38,7 @@ from raftkv.kv.results import (
     Rejected,
     TxnResult,
 )
-from raftkv.kv.work import MAX_DELETED, MAX_LEASE_KEYS, MAX_WORK, OPERATION, RANGE
+from raftkv.kv.work import MAX_DELETED, MAX_LEASE_BYTES, MAX_LEASE_KEYS, MAX_WORK, OPERATION, RANGE
 from tests.kv.driven import Driven, restored
 
 KEYS = 30_000
@@ -69,8 +72,8 @@ class Costed(Driven):
 
 
 def fill(driven: Driven, keys: int) -> None:
-    for start in range(0, keys, 3_000):
-        puts = [(b"k%06d" % number, b"x") for number in range(start, min(keys, start + 3_000))]
+    for start in range(0, keys, 1_000):
+        puts = [(b"k%06d" % number, b"x") for number in range(start, min(keys, start + 1_000))]
         assert isinstance(driven.do(encode_puts(puts)), BatchResult)
 
 
@@ -126,7 +129,7 @@ def test_a_compare_stops_at_the_first_row_that_decides_it(large: Costed) -> None
 
 
 def test_in_a_batch_only_what_costs_too_much_is_rejected(large: Costed) -> None:
-    commands = [encode_get(b"k000000"), encode_txn([ALL], [], []), *[encode_get(b"k000001")] * 2_000]
+    commands = [encode_get(b"k000000"), encode_txn([ALL], [], []), *[encode_get(b"k000001")] * 1_000]
     result = large.do(encode_batch_of(commands))
     assert isinstance(result, BatchResult)
     assert result.results is not None
@@ -150,12 +153,41 @@ def test_a_large_range_is_deleted_in_pages() -> None:
     assert driven.do(encode_delete_range(b"k", b"l", 5)) == DeleteResult(0, driven.machine.store.revision)
 
 
+def test_long_keys_shorten_a_page() -> None:
+    driven = Costed()
+    for start in (0, 1_000):
+        driven.do(encode_puts([(b"%4000d" % number, b"") for number in range(start, start + 1_000)]))
+    assert driven.is_too_costly(encode_delete_range(b"", None))
+    page = driven.do(encode_delete_range(b"", None, MAX_DELETED))
+    assert page == DeleteResult(1_000, driven.machine.store.revision, more=True)
+
+
+@pytest.mark.parametrize(
+    ("own", "of_etcd"),
+    [
+        (encode_put(b"k000001", b"v" * 3_000), [EtcdStep.PUT, b"k000001", b"v" * 3_000, 0, False]),
+        (encode_delete(b"k000001"), [EtcdStep.DELETE, b"k000001", b"k000001\0", False, 0]),
+        (encode_delete_range(b"k", b"l"), [EtcdStep.DELETE, b"k", b"l", False, 0]),
+        (encode_range(b"k", b"l", 1_000), [EtcdStep.RANGE, *Query(b"k", b"l")]),
+    ],
+    ids=["put", "delete", "delete a range", "read a range"],
+)
+def test_etcds_operations_cost_as_much(own: bytes, of_etcd: list[object]) -> None:
+    steps = []
+    for txn in (encode_txn([], [own], []), encode([EtcdStep.TXN, [], [of_etcd], []])):
+        driven = Costed()
+        fill(driven, 500)
+        assert isinstance(driven.do(txn), TxnResult)
+        steps.append(driven.work - OPERATION * (not steps))  # etcd's transaction itself is free
+    assert steps[0] <= steps[1] <= 1.1 * steps[0]
+
+
 def test_a_lease_has_no_more_keys_than_can_go_at_once() -> None:
     driven = Costed()
     granted = driven.do(encode_grant(1_000, 7))
     assert isinstance(granted, LeaseResult)
-    for start in range(0, MAX_LEASE_KEYS, 1_000):
-        puts = [encode_put(b"k%06d" % number, b"", lease=7) for number in range(start, start + 1_000)]
+    for start in range(0, MAX_LEASE_KEYS, 250):
+        puts = [encode_put(b"k%06d" % number, b"", lease=7) for number in range(start, start + 250)]
         assert isinstance(driven.do(encode_txn([], puts, [])), TxnResult)
     assert isinstance(driven.do(encode_put(b"k000000", b"again", lease=7)), PutResult)
     assert driven.is_too_costly(encode_put(b"one more", b"", lease=7))
@@ -164,6 +196,15 @@ def test_a_lease_has_no_more_keys_than_can_go_at_once() -> None:
     driven.do(encode_tick())
     assert len(driven.machine.store) == 1
     assert driven.work <= MAX_WORK
+
+
+def test_a_lease_has_fewer_long_keys() -> None:
+    driven = Costed()
+    driven.do(encode_grant(1_000, 7))
+    for number in range(MAX_LEASE_BYTES // 4_096):
+        assert isinstance(driven.do(encode_put(b"%4096d" % number, b"", lease=7)), PutResult)
+    assert isinstance(driven.do(encode_put(b"%4096d" % 0, b"again", lease=7)), PutResult)
+    assert driven.is_too_costly(encode_put(b"k" * 4_096, b"", lease=7))
 
 
 @pytest.mark.parametrize("ends_by", ["time", "revocation"])
@@ -188,8 +229,8 @@ def test_a_lease_of_an_older_backup_with_more_keys_ends_in_parts(
 def test_many_leases_that_end_at_once_take_several_entries() -> None:
     driven = Costed()
     leases = 10_000
-    for start in range(0, leases, 500):
-        puts = [encode_put(b"%d" % number, b"", ttl_ms=1_000) for number in range(start, start + 500)]
+    for start in range(0, leases, 200):
+        puts = [encode_put(b"%d" % number, b"", ttl_ms=1_000) for number in range(start, start + 200)]
         assert isinstance(driven.do(encode_batch_of(puts)), BatchResult)
     driven.time_ms = 1_000
     left = [leases]

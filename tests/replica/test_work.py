@@ -11,7 +11,7 @@ from raftkv.kv.work import PLAIN
 from raftkv.replica.waiting import Answer, ReplicaLimits
 from tests.replica.harness import Cluster, Server
 
-INCREMENTS = 600  # 7,200 steps: two of them are too many for one entry
+INCREMENTS = 200  # 5,600 steps: two of them are too many for one entry
 
 
 def upgraded(size: int = 3) -> Cluster:

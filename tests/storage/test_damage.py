@@ -261,7 +261,7 @@ def encoded(data: bytes, record: bytes, batch: int, salt: int, records: int = 1)
 
 
 def entry_record(salt: int, one: Entry) -> bytes:
-    return encode_entry(salt, G0, one)
+    return b"".join(encode_entry(salt, G0, one))
 
 
 def test_sound_records_that_make_no_sense_are_refused() -> None:

@@ -34,7 +34,7 @@ COMMITS = st.builds(r.Commit, st.integers(0, 2**48 - 1), st.integers(0, 2**24 - 
 def test_an_entry_byte_for_byte() -> None:
     """docs/wal.md's table. NB: a change here is a change of the format: it needs a new version."""
     one = Entry(Index(7), Term(3), EntryKind.BATCH, 1000, b"hello")
-    encoded = r.encode_entry(0xA1B2C3D4, GroupId(5), one)
+    encoded = b"".join(r.encode_entry(0xA1B2C3D4, GroupId(5), one))
     payload = (
         b"\x07\0\0\0\0\0\0\0"
         b"\x03\0\0\0\0\0\0\0"
@@ -62,7 +62,7 @@ def test_a_commit_is_one_unit_of_alignment() -> None:
 def test_round_trip(salt: int, group: int, one: Entry, hard_state: HardState, commit: r.Commit) -> None:
     incarnation = one.time_ms
     parts = [
-        r.encode_entry(salt, GroupId(group), one),
+        b"".join(r.encode_entry(salt, GroupId(group), one)),
         r.encode_hard_state(salt, GroupId(group), hard_state),
         r.encode_boot(salt, incarnation),
         r.encode_commit(salt, commit),
@@ -83,7 +83,7 @@ def test_round_trip(salt: int, group: int, one: Entry, hard_state: HardState, co
 
 @given(U32, ENTRIES, st.data())
 def test_one_damaged_byte_is_found(salt: int, one: Entry, data: st.DataObject) -> None:
-    encoded = bytearray(r.encode_entry(salt, GroupId(0), one))
+    encoded = bytearray(b"".join(r.encode_entry(salt, GroupId(0), one)))
     at = data.draw(st.integers(0, len(encoded) - 1))
     encoded[at] ^= data.draw(st.integers(1, 255))
     with pytest.raises(r.BadRecordError) as bad:
@@ -94,7 +94,7 @@ def test_one_damaged_byte_is_found(salt: int, one: Entry, data: st.DataObject) -
 
 @given(U32, ENTRIES, st.data())
 def test_a_cut_record_says_so(salt: int, one: Entry, data: st.DataObject) -> None:
-    encoded = r.encode_entry(salt, GroupId(0), one)
+    encoded = b"".join(r.encode_entry(salt, GroupId(0), one))
     at = data.draw(st.integers(0, len(encoded) - 1))
     with pytest.raises(r.BadRecordError) as bad:
         r.read_record(encoded[:at], 0, salt)

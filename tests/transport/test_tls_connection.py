@@ -5,9 +5,11 @@ and without a batch.
 from __future__ import annotations
 
 import asyncio
+import random
 import ssl
 from collections.abc import Iterable
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -60,6 +62,13 @@ class Above(asyncio.Protocol):
     def __init__(self) -> None:
         self.received = bytearray()
         self.has_ended = False
+        self.flow: list[str] = []
+
+    def pause_writing(self) -> None:
+        self.flow.append("pause")
+
+    def resume_writing(self) -> None:
+        self.flow.append("resume")
 
     def data_received(self, data: bytes) -> None:
         self.received += data
@@ -165,3 +174,24 @@ def test_damaged_data_ends_the_connection(place: int, change: int, within_handsh
     if not within_handshake:
         server.tls.eof_received()
         assert server.below.aborted or server.above.has_ended
+
+
+@pytest.mark.parametrize("closes_at_once", [False, True])
+async def test_a_large_write_is_encrypted_in_several_passes(closes_at_once: bool) -> None:
+    """Meanwhile its protocol is told to wait, and later writes stay behind it."""
+    client, server = connected()
+    data = [random.randbytes(size) for size in (3 << 20, 5, 1 << 20, 7)]
+    server.tls.writelines(data[:3])
+    server.tls.write(data[3])
+    assert len(server.below.sent) < 2 << 20
+    assert server.tls.get_write_buffer_size() == sum(map(len, data)) - (1 << 20)
+    server.tls.pause_writing()  # the socket is full for a moment
+    server.tls.resume_writing()
+    assert server.above.flow == ["pause"]
+    if closes_at_once:
+        server.tls.close()
+    for _ in range(5):
+        await asyncio.sleep(0)
+    assert server.above.flow == (["pause"] if closes_at_once else ["pause", "resume"])
+    deliver(server.taken(), client, ())
+    assert client.above.received == b"".join(data)

@@ -215,7 +215,9 @@ def _leave_unrecorded(http: web.BaseRequest) -> None:
 
 
 def _response(outcome: list[bytes] | Status | None) -> Response:
-    return _failure(outcome) if isinstance(outcome, Status) else Response(_JSON_LINE, b"".join(outcome or ()))
+    if isinstance(outcome, Status):
+        return _failure(outcome)
+    return Response(_JSON_LINE, outcome[0] if outcome and len(outcome) == 1 else outcome or b"")
 
 
 def _failure(error: Status) -> Response:

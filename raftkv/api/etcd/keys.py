@@ -21,7 +21,6 @@ from raftkv.kv.places import FIRST_KEY
 
 Span = tuple[bytes, bytes | None]
 
-MAX_OPERATIONS = 3_000  # in all branches. With etcd's 128, make-mirror fails when a prefix is deleted
 _STALE = Consistency("stale")
 _RELATIONS = dict(enumerate([Relation.EQUAL, Relation.GREATER, Relation.LESS, Relation.NOT_EQUAL]))
 _TARGETS = dict(
@@ -188,7 +187,7 @@ class _Parser:
 
     def txn(self, request: Message, depth: int = 0) -> Operation:
         self._operations += len(request.compare) + len(request.success) + len(request.failure)
-        if self._operations > MAX_OPERATIONS or depth == MAX_DEPTH:
+        if self._operations > self._call.server.limits.max_txn_operations or depth == MAX_DEPTH:
             raise invalid("too many operations in txn request")
         return (
             EtcdStep.TXN,
@@ -271,6 +270,6 @@ async def _response(call: EtcdCall, operation: Operation, result: Any, header: F
 
 
 async def _key_values(items: Sequence[Pair]) -> list[Fields]:
-    if len(items) < 1_000:
+    if len(items) < 100:
         return [key_value(*each) for each in items]
     return await TimeSlice().collect(key_value(*each) for each in items)

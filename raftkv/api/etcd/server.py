@@ -18,7 +18,7 @@ from raftkv.api.limits import ApiLimits
 from raftkv.api.logins import Logins, count
 from raftkv.api.response import Traffic
 from raftkv.database import Database
-from raftkv.database.large_requests import in_batches
+from raftkv.database.large_requests import LARGE_BYTES, in_batches, let_others_pass
 from raftkv.errors import Outcome, PermissionDenied, RaftkvError, TooManyRequests, Unauthenticated
 from raftkv.etcd.messages import Fields, Message
 from raftkv.kv.etcd.commands import encode
@@ -121,6 +121,8 @@ class EtcdServer:
         request = call.take() if call.requests else await self._receive(call)
         if call.request_bytes > self.limits.max_request_bytes:
             self._check_size(request.ByteSize())
+        if call.request_bytes > LARGE_BYTES:
+            await let_others_pass(call.request_bytes)
         if self._audit is not None and not method.is_open:
             call.query = urlencode(_audited(request))[:_MAX_AUDITED_CHARS]
         return await method.handler(call, request)
@@ -267,10 +269,8 @@ class EtcdServer:
             elif self.is_outdated(call):
                 call.abort(Status(Code.UNAVAILABLE, "raftkv: the cluster has changed: call again"))
 
-        if has_no_leader or is_cut_off:
-            in_batches(check, self._waiting)
-        else:
-            in_batches(check, filter(self.is_outdated, self._waiting))
+        is_alone = has_no_leader or is_cut_off
+        in_batches(check, self._waiting if is_alone else filter(self.is_outdated, self._waiting))
 
     def is_outdated(self, call: EtcdCall) -> bool:
         """Whether the cluster has begun to require credentials, or to shard its keys, since the call

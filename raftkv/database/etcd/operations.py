@@ -33,9 +33,9 @@ Hold = Callable[[int, int], None]
 """Is told how many more items and bytes a result has. Raises an error if there is no memory for them."""
 
 _LEVEL = FEATURES["etcd"]
-_PAGE_ROWS, _PAGE_BYTES = 1_000, 1 << 20
+_PAGE_ROWS, _PAGE_BYTES = 500, 1 << 20
 _MAX_SORTED = 20_000
-_MAX_PAGE_S = 5.0  # of a large deletion
+_MAX_PAGE_S, _MAX_PAUSE_S = 5.0, 0.02  # of a large deletion
 # Set in each lease id that a node chooses. CoreDNS takes the low 32 bits for the maximum TTL of a record.
 _LARGE_ID = 1 << 62 | 1 << 30
 
@@ -116,8 +116,9 @@ class EtcdOperations:
         """The result of a transaction without writes, from this node's state."""
         self._database.authorize(encode(txn))
         machine, now, pace = self._machine, self._all.revision, TimeSlice()
+        work = Work(machine.work_limit)
         try:
-            chosen = EtcdTxn(machine.store, machine.leases, machine.time_ms, Work()).choose(txn)
+            chosen = EtcdTxn(machine.store, machine.leases, machine.time_ms, work).choose(txn)
         except TxnFailed as failure:
             raise rejection(failure.result) from None
         except BudgetExceeded:
@@ -147,9 +148,10 @@ class EtcdOperations:
         count, limit, now = 0, MAX_DELETED, asyncio.get_running_loop().time
         try:
             while True:
+                began_s = now()
                 try:
-                    page: EtcdResult = await self.write([*operation[:-1], limit], now() + _MAX_PAGE_S)
-                except TooLarge:  # to return their values
+                    page: EtcdResult = await self.write([*operation[:-1], limit], began_s + _MAX_PAGE_S)
+                except (TooCostly, TooLarge):  # to return their values
                     if limit := limit // 2:
                         continue
                     raise
@@ -158,6 +160,7 @@ class EtcdOperations:
                 items += page.items
                 if not page.more:
                     return EtcdResult(page.revision, tuple(items), count)
+                await asyncio.sleep(min(now() - began_s, _MAX_PAUSE_S))  # or others wait for several pages
         except RaftkvError as error:
             if count:
                 detail = f"at least {count} keys were deleted, but perhaps not all: {error.detail}"

@@ -18,7 +18,7 @@ from raftkv.kv.results import EtcdResult, Reason, TxnResult
 from raftkv.kv.row import item_of, with_sub_revision
 from raftkv.kv.store import Overlay, Row
 from raftkv.kv.txn import Txn, TxnFailed, malformed
-from raftkv.kv.work import OPERATION, PLAIN, TAKEN, VISITED, overlay_steps, steps_of
+from raftkv.kv.work import CHANGED, OPERATION, TAKEN, VISITED, overlay_steps, steps_of
 
 MAX_DEPTH = 32
 _PAGE_ROWS = 16  # their values are copied before their cost is known
@@ -33,7 +33,7 @@ class EtcdTxn(Txn):
             case [EtcdStep.TXN, [*compares], [*then], [*otherwise]] if depth < MAX_DEPTH:
                 succeeded = self._holds(compares)
                 chosen = then if succeeded else otherwise
-                self._work.spend(PLAIN * len(chosen))
+                self._work.spend(OPERATION * len(chosen))
                 return EtcdStep.TXN, succeeded, [self.choose(each, depth + 1) for each in chosen]
             case [EtcdStep.PUT, bytes(key), None | bytes() as value, None | int() as lease, _]:
                 # Of several errors, the same one as in etcd.
@@ -64,10 +64,8 @@ class EtcdTxn(Txn):
                 raise malformed("unknown operation in a transaction")
 
     def _set(self, key: bytes, value: bytes | None, lease: int | None, with_previous: bool) -> EtcdResult:
-        previous: tuple[Pair, ...] = ()
+        previous = self._returned([key]) if with_previous else ()
         content_type = None
-        if with_previous and (row := self._row(key)) is not None:
-            previous = self._returned([(key, row)])
         if value is None or lease is None:
             if (row := self._read(key)) is None:
                 raise self._no_such_key()
@@ -86,23 +84,18 @@ class EtcdTxn(Txn):
 
     def _delete(self, start: bytes, end: bytes | None, with_previous: bool, limit: int) -> EtcdResult:
         if end == start + b"\0":
-            row = self._row(start)
-            rows = [] if row is None else [(start, row)]
+            self._work.spend(CHANGED)
+            keys, has_more = [start] if self._row(start) else [], False
         else:
-            self._begin_range()
-            most = min(limit or self._work.left, self._work.left) + 1
-            rows = list(islice(self._store.rows(start, end, overlay=self._changes), most))
-            self._work.spend(VISITED * len(rows))
-        has_more = 0 < limit < len(rows)
-        if has_more:
-            rows.pop()
-        previous = self._returned(rows) if with_previous else ()
-        for key, _ in rows:
-            self._remove(key)
-        return EtcdResult(self.revision, previous, len(rows), has_more)
+            keys, has_more = self._keys_to_delete(start, end, limit or None)
+        previous = self._returned(keys) if with_previous else ()
+        self._remove_all(keys)
+        return EtcdResult(self.revision, previous, len(keys), has_more)
 
-    def _returned(self, rows: list[tuple[bytes, bytes]]) -> tuple[Pair, ...]:
-        self._work.spend(TAKEN * len(rows))
+    def _returned(self, keys: list[bytes]) -> tuple[Pair, ...]:
+        """Those of ``keys`` that exist, with their items."""
+        self._work.spend((VISITED + TAKEN) * len(keys))
+        rows = [(key, row) for key in keys if (row := self._row(key)) is not None]
         self._take_room(sum([len(key) + len(row) for key, row in rows]))
         return tuple([(key, item_of(row)) for key, row in rows])
 
@@ -122,7 +115,7 @@ class EtcdTxn(Txn):
             )
             rows = store.rows(start, end, reverse=selection.is_reversed, overlay=overlay)
         while page := list(islice(rows, min(selection.wanted, _PAGE_ROWS))):
-            self._work.spend(VISITED * len(page) + steps_of(sum([len(row) for _, row in page])))
+            self._work.spend((VISITED + TAKEN) * len(page) + steps_of(sum([len(row) for _, row in page])))
             self._take_room(selection.add([(key, item_of(row)) for key, row in page])[1])
         return EtcdResult(self.revision, tuple(selection), count, selection.has_more)
 

@@ -9,11 +9,13 @@ from __future__ import annotations
 
 import asyncio
 import ssl
+from collections import deque
 from collections.abc import Iterable
 from contextlib import suppress
 from typing import Any, Protocol
 
 _MAX_RECORD_BYTES = 16_384
+_PASS_BYTES = 1 << 20  # are encrypted in one pass of the event loop, which takes a millisecond or two
 _HANDSHAKE = 0x16  # the first byte of every TLS connection
 
 
@@ -42,7 +44,7 @@ class HandshakeEvents(Protocol):
 
 
 class TlsConnection(asyncio.Transport, asyncio.Protocol):
-    """Encrypted data waits in the socket's transport, which alone controls the flow."""
+    """Encrypted data waits in the socket's transport. Only a large write waits here, for a few passes."""
 
     __slots__ = (
         "_certificate",
@@ -56,6 +58,8 @@ class TlsConnection(asyncio.Transport, asyncio.Protocol):
         "_is_open",
         "_is_refused",
         "_outgoing",
+        "_pauses",
+        "_plain",
         "_protocol",
         "_read",
         "_socket",
@@ -72,6 +76,8 @@ class TlsConnection(asyncio.Transport, asyncio.Protocol):
         self._tls = context.wrap_bio(self._incoming, self._outgoing, server is None, server)
         native = getattr(self._tls, "_sslobj", self._tls)  # saves two calls of Python code per request
         self._read, self._write = native.read, native.write
+        self._plain: deque[memoryview] | None = None  # of large writes, to be encrypted in the next passes
+        self._pauses = 0  # reasons why the protocol must not write: a full socket, and ``_plain``
         self._socket: Any = None  # the transport below
         self._protocol: Any = None  # that above, after the handshake
         self._is_open = False  # the handshake is complete, and nothing has closed the connection
@@ -185,16 +191,51 @@ class TlsConnection(asyncio.Transport, asyncio.Protocol):
             self._events.lost(self, within=self._has_begun and not self._is_refused)
 
     def pause_writing(self) -> None:
-        if self._protocol is not None:
+        self._pauses += 1
+        if self._pauses == 1 and self._protocol is not None:
             self._protocol.pause_writing()
 
     def resume_writing(self) -> None:
-        if self._protocol is not None:
+        self._pauses -= 1
+        if self._pauses == 0 and self._protocol is not None:
             self._protocol.resume_writing()
 
     # -- as the transport of the protocol above ------------------------------------------------------------
 
     def write(self, data: Any) -> None:
+        if self._plain is not None or len(data) > _PASS_BYTES:
+            self.writelines([data])
+        else:
+            self._encrypt(data)
+
+    def writelines(self, list_of_data: Iterable[Any]) -> None:
+        pieces = list(list_of_data)
+        if self._plain is not None:
+            self._plain += [memoryview(bytes(each)) for each in pieces]
+        elif sum(map(len, pieces)) <= _PASS_BYTES:
+            for each in pieces:
+                self._encrypt(each)
+        elif self._is_open and not self._has_finished:
+            self._plain = deque([memoryview(bytes(each)) for each in pieces])
+            self.pause_writing()
+            self._encrypt_some()
+
+    def _encrypt_some(self) -> None:
+        left_bytes = _PASS_BYTES
+        while self._plain and left_bytes > 0:
+            data = self._plain.popleft()
+            if len(data) > left_bytes:
+                self._plain.appendleft(data[left_bytes:])
+            self._encrypt(data[:left_bytes])
+            left_bytes -= len(data)
+        if self._plain and self._is_open:
+            asyncio.get_running_loop().call_soon(self._encrypt_some)
+            return
+        self._plain = None
+        if self._is_open:
+            self.resume_writing()
+
+    def _encrypt(self, data: Any) -> None:
         size = len(data)
         if not size or not self._is_open or self._has_finished:
             return
@@ -207,10 +248,6 @@ class TlsConnection(asyncio.Transport, asyncio.Protocol):
             sent += self._write(view[sent:])
             pieces.append(self._outgoing.read())
         self._socket.writelines(pieces)
-
-    def writelines(self, list_of_data: Iterable[Any]) -> None:
-        for data in list_of_data:
-            self.write(data)
 
     def flush(self) -> None:
         """Send what is encrypted."""
@@ -226,6 +263,8 @@ class TlsConnection(asyncio.Transport, asyncio.Protocol):
 
     def _finish(self) -> None:
         if self._is_open and not self._has_finished:
+            while self._plain:
+                self._encrypt(self._plain.popleft())
             self._has_finished = True
             with suppress(ssl.SSLError, OSError):  # NB: it would wait for the client's own end, as we don't
                 self._tls.unwrap()
@@ -268,7 +307,7 @@ class TlsConnection(asyncio.Transport, asyncio.Protocol):
         return limits
 
     def get_write_buffer_size(self) -> int:
-        return int(self._socket.get_write_buffer_size())
+        return int(self._socket.get_write_buffer_size()) + sum(map(len, self._plain or ()))
 
     def get_extra_info(self, name: str, default: Any = None) -> Any:
         """Also ``sslcontext``, ``ssl_object``, and ``peercert``: the other end's certificate, or None."""
