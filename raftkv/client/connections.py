@@ -213,8 +213,12 @@ class Connections:
             try:
                 async with asyncio.timeout_at(deadline):
                     await room
-            except TimeoutError:
-                raise too_many_connections() from None
+            except (TimeoutError, asyncio.CancelledError) as error:
+                if not room.cancelled():  # the offer came at the same moment
+                    self._offer_room()
+                if isinstance(error, TimeoutError):
+                    raise too_many_connections() from None
+                raise
 
     def _forget(self, connection: _Connection) -> None:
         self._open.discard(connection)

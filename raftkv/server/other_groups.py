@@ -32,7 +32,7 @@ _STALL_S = 60.0  # without a byte of the response; watches report their progress
 class HttpGroups:
     """``database.sharding.OtherGroups``."""
 
-    def __init__(self, tls: TlsSettings, root_token: str | None, max_connections: int = 64) -> None:
+    def __init__(self, tls: TlsSettings, root_token: str | None, max_connections: int) -> None:
         """``tls``: this node's certificate. ``max_connections``: to all groups together."""
         self._tls = tls
         self._credentials = Credentials(root_token or "")

@@ -43,7 +43,7 @@ class Groups:
 
     def _node(self, cluster_id: str, root_token: str | None) -> RestNode:
         async def connect() -> HttpGroups:
-            return HttpGroups(TlsSettings(), root_token)
+            return HttpGroups(TlsSettings(), root_token, 64)
 
         node = RestNode(
             self._thread,

@@ -29,7 +29,7 @@ async def test_errors_say_that_the_group_is_unavailable() -> None:
         writer.close()
 
     asked = 0
-    groups, deadline = HttpGroups(TlsSettings(), None), asyncio.get_running_loop().time() + 10
+    groups, deadline = HttpGroups(TlsSettings(), None, 64), asyncio.get_running_loop().time() + 10
     nobody = f"http://127.0.0.1:{free_ports(1)[0]}"
     with pytest.raises(NoQuorum) as refused:
         await groups.send(nobody, PUT, deadline)
@@ -49,7 +49,7 @@ async def test_errors_say_that_the_group_is_unavailable() -> None:
 
 
 async def test_a_new_cluster_may_have_the_urls_of_a_removed_one() -> None:
-    groups = HttpGroups(TlsSettings(), None)
+    groups = HttpGroups(TlsSettings(), None, 64)
     first = groups.connect(["http://a"], "")
     first.caller.cluster.hear("the removed one")  # type: ignore[attr-defined]
     assert groups.connect(["http://a"], "").caller.cluster.id == ""  # type: ignore[attr-defined]
@@ -58,7 +58,7 @@ async def test_a_new_cluster_may_have_the_urls_of_a_removed_one() -> None:
 
 async def test_a_node_without_a_user_is_no_administrator(monkeypatch: pytest.MonkeyPatch) -> None:
     """Clients may need no credentials in its group, but in the other one."""
-    groups, sent = HttpGroups(TlsSettings(cert="node.pem"), None), []
+    groups, sent = HttpGroups(TlsSettings(cert="node.pem"), None, 64), []
 
     async def note(request: Request, *_: object, **__: object) -> None:
         sent.append(request.headers)
@@ -94,10 +94,11 @@ async def test_connections_are_limited() -> None:
         with pytest.raises(Overloaded, match="ulimit -n"):
             await groups.send(url, get, now())
         assert await groups.connect([url], "").call("state", deadline=deadline) == 7
-        waiting = asyncio.create_task(groups.send(url, get, deadline))
+        leaving, waiting = (asyncio.create_task(groups.send(url, get, deadline)) for _ in range(2))
         await asyncio.sleep(0)
         assert [piece async for piece in unread.pieces] == [b"\x07"]
         unread.close()
+        leaving.cancel()  # just after it was offered the connection
         assert (await waiting).status == 200
         watches.pop().close()
         assert (await groups.send(url, watch, deadline)).status == 200
