@@ -153,8 +153,8 @@ async def list_queues(request: Request, kind: bytes, plural: str) -> Response:
             queues.setdefault(key[len(kind) :].partition(b"\0")[0], []).append(place)
         if (more := page.rest is not None) and queues:
             queues.popitem()  # its holder may be on the next page
-    elif places := database.queues.places(Queue(kind, only)):
-        queues[only], more = places[:_MAX_PLACES], len(places) > _MAX_PLACES
+    elif queued := database.queues.places(Queue(kind, only)):
+        queues[only], more = queued[:_MAX_PLACES], len(queued) > _MAX_PLACES
     listed = [
         {
             **fields("name", name),

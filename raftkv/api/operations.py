@@ -7,6 +7,7 @@ An operation is ``{"put": {...}}``, or flat, ``{"op": "put", ...}``. Unknown fie
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
+from math import inf
 from typing import Any, TypeVar
 
 from raftkv.api.form import bytes_of
@@ -76,10 +77,11 @@ _PART_STEPS, _PART_OPERATIONS = work.MAX_WORK // 4, 250
 class Encoder:
     """Encodes the operations of one request, counts them, and estimates their work (``kv/work.py``)."""
 
-    def __init__(self, limits: ApiLimits, max_operations: int) -> None:
+    def __init__(self, limits: ApiLimits) -> None:
         self._limits = limits
-        self._max_operations = max_operations
+        self._max_operations = limits.max_batch_operations
         self._operations = 0
+        self._txn_until = inf  # within a transaction: the number of the last operation that it may have
         self._items = 0
         self._least_steps = 0  # whatever the store holds
         self._most_steps = 0  # without the rows that ranges compare or delete
@@ -93,13 +95,15 @@ class Encoder:
         self._spend(work.OPERATION)
         command = self._txn(document, 0)
         if self._least_steps > self._limits.work_budget:
-            raise TooCostly(work.too_costly(self._limits.work_budget))
+            raise TooCostly(work.too_costly(self._limits.work_budget, self._least_steps))
         return command
 
     def _txn(self, document: Mapping[str, Any], depth: int) -> bytes:
         _check_fields("a transaction", document, _FIELDS["txn"])
         if depth == MAX_DEPTH:
             raise BadRequest(f"transactions are nested deeper than {MAX_DEPTH}")
+        if not depth:
+            self._txn_until = self._operations + self._limits.max_txn_operations
         compares = [self._compare(each) for each in _objects(document, "if")]
         least_steps, deletes = self._least_steps, len(self.deletes)
         then = [self.operation(each, depth) for each in _objects(document, "then")]
@@ -108,6 +112,8 @@ class Encoder:
         otherwise = [self.operation(each, depth) for each in _objects(document, "else")]
         self._least_steps = min(then_steps, self._least_steps) if compares else then_steps
         del self.deletes[deletes:]
+        if not depth:
+            self._txn_until = inf
         return encode_txn(compares, then, otherwise)
 
     def batch(self, documents: Sequence[Mapping[str, Any]]) -> Iterator[BatchPart]:
@@ -242,9 +248,14 @@ class Encoder:
 
     def _count(self) -> None:
         self._operations += 1
+        if self._operations > self._txn_until:
+            raise TooLarge(
+                f"a transaction can have {self._limits.max_txn_operations} conditions and operations, and "
+                f"fewer if they write. Nothing was changed. {work.ADVICE}"
+            )
         if self._operations > self._max_operations:
             raise TooLarge(
-                f"at most {self._max_operations} operations and compares are allowed in one request"
+                f"a batch can have {self._max_operations} operations. Nothing was changed. Split it"
             )
 
 

@@ -15,6 +15,7 @@ from raftkv.api.schema import DELETED, Schema, array, component, record, text
 from raftkv.api.users import account_name, deleted
 from raftkv.database import prefix_end
 from raftkv.database.accounts import Role
+from raftkv.database.large_requests import TimeSlice
 from raftkv.database.permissions import KEY_ACTIONS, Action, Permission
 from raftkv.errors import BadRequest, NotFound
 from raftkv.kv.places import FIRST_KEY
@@ -55,7 +56,8 @@ async def list_roles(request: Request) -> Response:
     """List the roles and their permissions."""
     await request.refresh()
     roles = request.database.accounts.roles()
-    return request.respond({"roles": [_role_fields(each, request.form.fields) for each in roles]})
+    listed = await TimeSlice().collect(_role_fields(each, request.form.fields) for each in roles)
+    return request.respond({"roles": listed})
 
 
 @routes.add(

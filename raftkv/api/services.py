@@ -26,6 +26,7 @@ from raftkv.api.schema import (
 )
 from raftkv.api.streams import States, open_watch, states, stream
 from raftkv.database import prefix_end
+from raftkv.database.large_requests import TimeSlice
 from raftkv.errors import BadRequest, DiskFull, NoSuchLease, QuotaExceeded, TooManyLeases
 from raftkv.kv.places import SERVICE, Place, Queue
 
@@ -72,7 +73,9 @@ async def list_services(request: Request) -> Response:
     view = request.database.view(SERVICE, prefix_end(SERVICE))
     # Instances are keys below their service's name, which ends with a NUL byte (``kv/places.py``).
     folders = (await view.page(None, prefix=SERVICE, delimiter=b"\0")).folders
-    names = [request.form.fields("name", folder[len(SERVICE) : -1]) for folder in folders]
+    names = await TimeSlice().collect(
+        request.form.fields("name", each[len(SERVICE) : -1]) for each in folders
+    )
     return request.respond({"services": names, "revision": view.revision}, view.revision)
 
 
@@ -93,7 +96,11 @@ async def list_instances(request: Request) -> web.StreamResponse:
         return {**form.fields("name", queue.name), "instances": found}
 
     if not request[_WATCH]:
-        return request.respond({**instances(), "revision": request.database.revision})
+        places, revision = request.database.queues.places(queue), request.database.revision
+        found = await TimeSlice().collect(_instance_fields(queue, place) for place in places)
+        return request.respond(
+            {**form.fields("name", queue.name), "instances": found, "revision": revision}, revision
+        )
     with open_watch(request, queue.prefix, queue.end) as watch:
         source = States(request, watch, "instances", instances, (queue.prefix, form.fields))
         return await stream(request, source)

@@ -11,6 +11,7 @@ from raftkv.api.routes import Routes, fields, structured
 from raftkv.api.schema import DELETED, TTL_FIELD, array, component, number, or_null, record, text
 from raftkv.api.users import NAME_FIELD, account_name, deleted
 from raftkv.database.accounts import TOKEN_ID, Token
+from raftkv.database.large_requests import TimeSlice
 from raftkv.errors import BadRequest, NotFound
 
 routes = Routes("accounts")
@@ -35,7 +36,8 @@ _TOKEN = component("Token", record(_TOKEN_FIELDS))
 async def list_tokens(request: Request) -> Response:
     """List the tokens, without their secrets."""
     await request.refresh()
-    return request.respond({"tokens": [_token_fields(each) for each in request.database.accounts.tokens()]})
+    tokens = await TimeSlice().collect(map(_token_fields, request.database.accounts.tokens()))
+    return request.respond({"tokens": tokens})
 
 
 @routes.add(

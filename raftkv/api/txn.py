@@ -54,7 +54,7 @@ async def transact(request: Request) -> Response:
     limits = request.limits
     document = await request.document(limits.max_request_bytes)
     await let_others_pass(request.http.content_length or 0)
-    encoder = Encoder(limits, limits.max_txn_operations)
+    encoder = Encoder(limits)
     command = encoder.txn(document)
     request.note(command)
     await let_others_pass(len(command))
@@ -90,7 +90,7 @@ async def batch(request: Request) -> Response:
     await let_others_pass(request.http.content_length or 0)
     if not isinstance(operations, list) or set(map(type, operations)) - {dict}:
         raise BadRequest('the body must be like {"ops": [{"put": {...}}, ...]}')
-    encoder = Encoder(limits, limits.max_batch_operations)
+    encoder = Encoder(limits)
     parts: list[BatchPart] = []
     for part in encoder.batch(operations):
         request.note(part.command)

@@ -23,6 +23,7 @@ from raftkv.api.schema import (
     text,
 )
 from raftkv.database.accounts import NAME, User
+from raftkv.database.large_requests import TimeSlice
 from raftkv.database.passwords import MAX_CHARS, hashed
 from raftkv.database.usage import UserLimits
 from raftkv.errors import BadRequest, NotFound
@@ -67,7 +68,8 @@ _USER = component(
 async def list_users(request: Request) -> Response:
     """List the users."""
     await request.refresh()
-    return request.respond({"users": [_user_fields(each) for each in request.database.accounts.users()]})
+    users = await TimeSlice().collect(map(_user_fields, request.database.accounts.users()))
+    return request.respond({"users": users})
 
 
 @routes.add(

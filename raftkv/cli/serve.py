@@ -158,7 +158,8 @@ def ms(value: str | float) -> float:
 @click.option(
     "--work-budget",
     default=8_000,
-    help="Maximum work of a write, in steps. More allows larger transactions, which delay other requests.",
+    help="Maximum work of a write, from 8000 to 100000 steps. More allows larger transactions, which "
+    "delay other requests.",
 )
 @click.option(
     "--quota-bytes",

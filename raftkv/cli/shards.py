@@ -139,7 +139,8 @@ def busiest(limit: int, cluster: Cluster, output: str) -> None:
 def add(name: str, urls: tuple[str, ...], cluster: Cluster, output: str) -> None:
     """Add the empty cluster at these URLs as the group NAME.
 
-    It gets shards when you run raftkv shards rebalance.
+    It gets shards when you run raftkv shards rebalance. The store stays sharded for good: etcd's API
+    stops working, leases need a key, and watches and deletions of a prefix need a tag.
     """
     body = json_bytes({"name": name, "urls": urls})
     _print(cluster.call(Request("POST", "/v1/groups", headers=JSON, body=body)), output)
@@ -206,7 +207,7 @@ def move(shard: int, group: str, no_wait: bool, cluster: Cluster, output: str) -
 @shard_argument
 @cluster_options
 def abort(shard: int, cluster: Cluster, output: str) -> None:
-    """Leave SHARD where it is, unless it has moved already."""
+    """Cancel the move of SHARD, unless it is complete."""
     changed = cluster.call(Request("DELETE", f"/v1/moves/{shard}"))
     _print(settled(cluster, changed, lambda table: moving(table, [shard]), output), output)
 

@@ -10,13 +10,15 @@ from __future__ import annotations
 import asyncio
 import re
 import time
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from hashlib import sha256
+from itertools import starmap
 from secrets import token_hex, token_urlsafe
 from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
 
 import msgpack
 
+from raftkv.database.large_requests import TimeSlice
 from raftkv.database.permissions import ADMINISTRATOR, NOTHING, Access, Action, Permission
 from raftkv.database.usage import Usage, UserLimits
 from raftkv.errors import BadRequest, NotFound
@@ -31,6 +33,7 @@ from raftkv.kv.commands import (
     encode_txn,
 )
 from raftkv.kv.results import TxnResult
+from raftkv.kv.row import item_of
 from raftkv.kv.store import Store, prefix_end
 from raftkv.kv.watch import Hub
 from raftkv.kv.work import MAX_DELETED
@@ -159,14 +162,15 @@ class Accounts:
         row = self._fields(TOKEN, token_id)
         return None if row is None else _token(token_id, row)
 
-    def users(self) -> list[User]:
-        return [_user(*each) for each in self._all(USER)]
+    def users(self) -> Iterator[User]:
+        """As they are now, however long the iteration takes. So are ``roles`` and ``tokens``."""
+        return starmap(_user, self._all(USER))
 
-    def roles(self) -> list[Role]:
-        return [_role(*each) for each in self._all(ROLE)]
+    def roles(self) -> Iterator[Role]:
+        return starmap(_role, self._all(ROLE))
 
-    def tokens(self) -> list[Token]:
-        return [_token(*each) for each in self._all(TOKEN)]
+    def tokens(self) -> Iterator[Token]:
+        return starmap(_token, self._all(TOKEN))
 
     def access(self, user: str) -> Access:
         """What the user's roles permit."""
@@ -197,9 +201,8 @@ class Accounts:
         return None if item is None else msgpack.unpackb(item.value)
 
     def _all(self, kind: bytes) -> Iterable[tuple[str, dict[str, Any]]]:
-        page = self._store.page(kind, prefix_end(kind), len(self._store) or 1)
-        for key, item in page.items:
-            yield key[len(kind) :].decode(), msgpack.unpackb(item.value)
+        rows = list(self._store.rows(kind, prefix_end(kind)))
+        return ((key[len(kind) :].decode(), msgpack.unpackb(item_of(row).value)) for key, row in rows)
 
     # -- writing -------------------------------------------------------------------------------------------
 
@@ -293,19 +296,24 @@ class Accounts:
         return await self._delete(USER, name, deadline, encode_delete_range(tokens, end))
 
     async def delete_role(self, name: str, *, deadline: float) -> bool:
-        """Also takes it from its users: a later one of this name isn't theirs. Returns whether it existed."""
+        """Also takes it from its users: a later one of this name isn't theirs. Returns whether it existed.
+        After an error, some of very many users may have lost it.
+        """
         await self._database.service.barrier(deadline)
         while self.role(name) is not None:
-            users = [(user, row) for user, row in self._all(USER) if name in row["roles"]]
+            unchanged = Compare(
+                CHANGED, Target.MOD_REVISION, Relation.EQUAL, self._store.mod_revision(CHANGED)
+            )
+            found = await TimeSlice().collect(self._all(USER))
+            users = [(user, row) for user, row in found if name in row["roles"]]
             users, others = users[:_USERS_AT_ONCE], users[_USERS_AT_ONCE:]
             without = [
                 _put(USER, user, {**row, "roles": [role for role in row["roles"] if role != name]})
                 for user, row in users
             ]
-            compares = [_exists(ROLE, name), *(self._unchanged(USER, user) for user, _ in users)]
             if others:
-                await self._change(without, deadline, compares)
-            elif await self._change([encode_delete(ROLE + name.encode()), *without], deadline, compares):
+                await self._change(without, deadline, [unchanged])
+            elif await self._change([encode_delete(ROLE + name.encode()), *without], deadline, [unchanged]):
                 return True
         return False
 

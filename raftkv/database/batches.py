@@ -41,9 +41,8 @@ async def apply_batch(
     Raises as ``Database.transact``. If earlier parts were applied, the error's outcome is "unknown", and its
     detail says how many operations that were.
     """
-    if database.sharding.shards is not None:
-        return await _apply_by_shard(database, parts, deadline, idempotency_key)
-    if len(parts) > 1:
+    is_sharded = database.sharding.shards is not None
+    if len(parts) > 1 or is_sharded:
         for part in parts:
             database.authorize(part.command)  # all of them before the first is applied
     results: list[Any] | None = []
@@ -51,20 +50,24 @@ async def apply_batch(
     for number, part in enumerate(parts):
         if number:
             await let_others_run()  # even if the result was there at once
+        key = _key_of(idempotency_key, number)
         try:
-            result: BatchResult = await database.transact(
-                part.command,
-                deadline=deadline,
-                adds_bytes=adds_bytes if number == 0 else 0,  # there was room for all
-                idempotency_key=_key_of(idempotency_key, number),
-            )
+            if is_sharded:
+                result = await _apply_by_shard(database, part.command, deadline, key)
+            else:
+                result = await database.transact(
+                    part.command,
+                    deadline=deadline,
+                    adds_bytes=adds_bytes if number == 0 else 0,  # there was room for all
+                    idempotency_key=key,
+                )
         except RaftkvError as error:
             if applied:
                 error.outcome = Outcome.UNKNOWN
                 error.detail += f" (the batch's first {applied} operations were applied)"
             raise
         applied += part.operations
-        revision = result.revision
+        revision = max(revision, result.revision)
         results = None if results is None or result.results is None else [*results, *result.results]
         total_bytes += (size_bytes := read_bytes(result))
         if results is not None and total_bytes > MAX_READ_BYTES:  # don't keep what can't be returned
@@ -74,7 +77,7 @@ async def apply_batch(
 
 
 async def _apply_by_shard(
-    database: Database, parts: Sequence[BatchPart], deadline: float, idempotency_key: str | None
+    database: Database, part: bytes, deadline: float, idempotency_key: str | None
 ) -> BatchResult:
     """Have each group apply the operations for its shards. Each shard has an idempotency key of its own,
     because the shard may move before the batch is repeated.
@@ -82,32 +85,26 @@ async def _apply_by_shard(
     sharding, loop = database.sharding, asyncio.get_running_loop()
     shards = sharding.shards
     assert shards is not None
-    for part in parts:
-        database.authorize(part.command)
     results: dict[int, Any] = {}  # by the operation's position
-    waiting: dict[tuple[int, int], dict[int, bytes]] = {}  # operations by part and shard
-    position = 0
-    for number, part in enumerate(parts):
-        for command in msgpack.unpackb(part.command, use_list=True)[1]:
-            try:
-                shard = shards.shard_of(command)
-            except SeveralShards as error:
-                results[position] = Rejected(Reason.CROSS_SHARD, str(error), database.revision)
-            else:
-                waiting.setdefault((number, shard or 0), {})[position] = msgpack.packb(command)
-            position += 1
+    waiting: dict[int, dict[int, bytes]] = {}  # operations by shard
+    commands = msgpack.unpackb(part, use_list=True)[1]
+    for position, command in enumerate(commands):
+        try:
+            waiting.setdefault(shards.shard_of(command) or 0, {})[position] = msgpack.packb(command)
+        except SeveralShards as error:
+            results[position] = Rejected(Reason.CROSS_SHARD, str(error), database.revision)
     revision = 0
     while waiting:
         table, groups = sharding.table, sharding.groups()
         if table is None or loop.time() >= deadline:
             raise ShardMoved("not all operations were applied: shards are moving", outcome=Outcome.UNKNOWN)
-        by_group: dict[str, list[tuple[int, int]]] = {}
-        for number, shard in waiting:
+        by_group: dict[str, list[int]] = {}
+        for shard in waiting:
             owner = table.owners[shard]
             is_here = shards.serving[shard]
-            by_group.setdefault(shards.group if is_here else owner.group, []).append((number, shard))
+            by_group.setdefault(shards.group if is_here else owner.group, []).append(shard)
         for name, chunks in by_group.items():
-            keys = [_key_in_shard(_key_of(idempotency_key, number), shard) for number, shard in chunks]
+            keys = [_key_in_shard(idempotency_key, shard) for shard in chunks]
             sent = [(list(waiting[chunk].values()), key) for chunk, key in zip(chunks, keys, strict=True)]
             try:
                 found = await groups[name].call("batch", sent, deadline=deadline)
@@ -125,7 +122,7 @@ async def _apply_by_shard(
         if waiting:
             await asyncio.sleep(_PAUSE_S)
             shards = sharding.shards or shards
-    ordered = [results[each] for each in range(position)]
+    ordered = [results[each] for each in range(len(commands))]
     return BatchResult(None if None in ordered else tuple(ordered), revision)
 
 

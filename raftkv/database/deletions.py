@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
+from operator import itemgetter
 from typing import TYPE_CHECKING
 
 from raftkv.errors import TooCostly
 from raftkv.kv.machine import KvMachine
 from raftkv.kv.store import Store
-from raftkv.kv.work import MAX_DELETED, TAKEN, VISITED
+from raftkv.kv.work import MAX_DELETED, OPERATION, RANGE, TAKEN, VISITED
 
 if TYPE_CHECKING:
     from raftkv.database.database import Database
@@ -25,18 +26,26 @@ async def check_deletion(
     idempotency_key: str | None,
 ) -> None:
     """Raises ``TooCostly`` if ``ranges`` hold more keys than one request can delete."""
-    store, most = machine.store, machine.work_limit // (VISITED + TAKEN)
+    store, most = machine.store, (machine.work_limit - OPERATION - RANGE) // (VISITED + TAKEN)
     if _count(store, ranges) <= most:
         return
     await database.service.barrier(deadline)  # keys may have been deleted that this node still has
     keys = _count(store, ranges)
     if keys > most and not database.has_applied(idempotency_key):
         raise TooCostly(
-            f"{keys} keys would be deleted at once. Delete them in pages: with limit={MAX_DELETED}, and "
-            'again while "more" is true, as raftkv delete --prefix and Client.delete_prefix do',
+            f"{keys} keys are too many to delete atomically; the limit is {most}. Nothing was deleted. To "
+            "delete them in pages, use raftkv delete --prefix or Client.delete_prefix, or repeat "
+            f'DELETE /v1/kv?prefix=...&limit={MAX_DELETED} until "more" is false',
             extra={"keys": keys},
         )
 
 
 def _count(store: Store, ranges: Iterable[Range]) -> int:
-    return sum(store.count(start, end) for start, end in ranges)
+    """Ranges may overlap."""
+    keys, counted_until = 0, b""
+    for start, end in sorted(ranges, key=itemgetter(0)):
+        keys += store.count(max(start, counted_until), end)
+        if end is None:
+            break
+        counted_until = max(counted_until, end)
+    return keys

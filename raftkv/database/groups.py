@@ -6,13 +6,14 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from functools import lru_cache
 from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
 
 import msgpack
 
 from raftkv.database.accounts import CHANGED
+from raftkv.database.large_requests import TimeSlice
 from raftkv.database.listing import RangeView
 from raftkv.database.shard_load import NO_LOAD, Load
 from raftkv.errors import BadRequest, Outcome, RaftkvError, ShardMoved, WrongStep
@@ -41,7 +42,7 @@ if TYPE_CHECKING:
     from raftkv.database.reads import LeaseState
 
 _ACCOUNTS = b"\x00auth/"
-_CHANGED_AT_ONCE = 100  # users, roles and tokens
+_CHANGED_AT_ONCE, _BYTES_AT_ONCE = 100, 256 << 10  # users, roles and tokens: within the work budget
 
 
 _decode_shards = lru_cache(maxsize=32)(Shards.decode)  # the mover asks every second, and they seldom change
@@ -139,7 +140,8 @@ class OwnGroup:
         return copying.read_rows(self._machine, frozenset(shards), after)
 
     async def pinned(self, shards: Sequence[int], *, deadline: float) -> list[int]:
-        return copying.pinned(self._machine, frozenset(shards))
+        found = await TimeSlice().collect(copying.pinned(self._machine))
+        return sorted(set(shards).intersection(found))
 
     async def changes(self, shards: Sequence[int], since: int, *, deadline: float) -> copying.Piece:
         return copying.read_changes(self._machine, frozenset(shards), since)
@@ -257,9 +259,7 @@ class OwnGroup:
             return False
         unchanged = Compare(TABLE_KEY, Target.MOD_REVISION, Relation.EQUAL, store.mod_revision(TABLE_KEY))
         if accounts is not None:
-            changes = _differences(store, accounts)
-            for start in range(0, len(changes), _CHANGED_AT_ONCE):
-                some = changes[start : start + _CHANGED_AT_ONCE]
+            for some in _pages(_differences(store, accounts)):
                 await propose(encode_txn([unchanged], [*some, encode_put(CHANGED, b"")], []), deadline)
         result = await propose(encode_txn([unchanged], [encode_put(TABLE_KEY, table)], []), deadline)
         return bool(result.succeeded)
@@ -281,6 +281,17 @@ def _differences(store: Store, accounts: Iterable[tuple[bytes, bytes]]) -> list[
     old = {key: item.value for key, item in rows if key != CHANGED}
     deleted = [encode_delete(key) for key in old if key not in new]
     return deleted + [encode_put(key, value) for key, value in new.items() if old.get(key) != value]
+
+
+def _pages(changes: Iterable[bytes]) -> Iterator[list[bytes]]:
+    page: list[bytes] = []
+    for change in changes:
+        page.append(change)
+        if len(page) == _CHANGED_AT_ONCE or sum(map(len, page)) >= _BYTES_AT_ONCE:
+            yield page
+            page = []
+    if page:
+        yield page
 
 
 def unpack_call(data: bytes) -> tuple[str, list[Any]]:

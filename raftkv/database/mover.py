@@ -12,7 +12,6 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Mapping, Sequence
-from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, NamedTuple
@@ -137,8 +136,10 @@ class Mover:
             if state.version >= table.version and state.accounts_version >= version:
                 continue
             rows = None if state.accounts_version == version else accounts
-            with suppress(RaftkvError):  # the next ones need it, too
+            try:
                 await groups[name].call("keep", copy, rows, deadline=deadline)
+            except RaftkvError as error:  # the next ones need it, too
+                logger.warning("Table and accounts not copied, retrying", group=name, reason=error.detail)
 
     async def _save(self, table: Table, owners: Mapping[int, Owner]) -> None:
         """Store ``owners``, unless the table has others by now than when they were decided."""

@@ -46,7 +46,7 @@ from raftkv.kv.commands import (
     encode_range,
     encode_txn,
 )
-from raftkv.kv.places import ELECTION, LOCK, Place, Queue, places
+from raftkv.kv.places import ELECTION, LOCK, Place, Places, Queue
 from raftkv.kv.results import DeleteResult, PutResult, TxnResult
 from raftkv.kv.store import Store
 from raftkv.kv.watch import Hub
@@ -87,10 +87,10 @@ class Queues:
         self._waiting = 0
         self._leaving: set[asyncio.Task[None]] = set()
 
-    def places(self, queue: Queue) -> list[Place]:
+    def places(self, queue: Queue) -> Places:
         """The places in a queue on this node, in order. See ``Database.refresh``. Raises ``ShardMoved``."""
         self._database.sharding.require_range(queue.prefix, queue.end)
-        return places(self._store, queue)
+        return Places(self._store, queue)
 
     async def acquire(
         self, queue: Queue, candidate: QueueRequest, *, wait_ms: float, timeout_ms: float
@@ -125,9 +125,8 @@ class Queues:
     ) -> DeleteResult:
         """Delete the place with this ``lease``, or with this fencing ``token``. It needn't be the first."""
         await self._database.service.barrier(deadline)
-        place = next(
-            (each for each in self.places(queue) if lease == each.lease or token == each.token), None
-        )
+        queued = self.places(queue)
+        place = None if (at := queued.position(lease=lease, token=token)) is None else queued[at]
         if place is None and idempotency_key is None:
             return DeleteResult(0, self._store.revision)
         left: TxnResult = await self._database.execute(
@@ -174,7 +173,7 @@ class Queues:
         free = Compare(queue.prefix, Target.CREATE_REVISION, Relation.EQUAL, 0, queue.end)
         command = encode_txn([free], [_encode_put(key, candidate)], [encode_get(key)])
         result: TxnResult = await self._request(queue, candidate, command, timeout_ms)
-        queued = places(self._store, queue)
+        queued = Places(self._store, queue)
         if queued and (queued[0].key == key or queued[0].lease == candidate.lease):
             return queued[0]
         if result.succeeded:
@@ -197,7 +196,7 @@ class Queues:
     ) -> Place:
         end_s = _after(wait_ms)
         result: PutResult = await self._request(queue, candidate, _encode_put(key, candidate), timeout_ms)
-        first = places(self._store, queue)[:1]
+        first = Places(self._store, queue)[:1]
         if first and first[0].lease == result.lease and first[0].key != key:
             # It was acquired with a ttl, whose lease comes back now: it must not wait for itself.
             await self._leave(key, result.revision, timeout_ms)
@@ -217,7 +216,7 @@ class Queues:
         if granted is not None:
             return granted
         await self._leave(key, result.revision, timeout_ms)
-        raise held(queue, places(self._store, queue), " and was not released in time")
+        raise held(queue, Places(self._store, queue), " and was not released in time")
 
     async def _leave(self, key: bytes, mod_revision: int, timeout_ms: float) -> None:
         """Delete the place, unless it was requested again since ``mod_revision``."""
@@ -302,11 +301,9 @@ class _Waiter:
 
     def _look(self) -> tuple[Place, Place | None]:
         """Our place, and the one before it, on this node."""
-        before = None
-        for place in self._queues.places(self._queue):
-            if place.key == self._key:
-                return place, before
-            before = place
+        queued = self._queues.places(self._queue)
+        if (at := queued.position(key=self._key)) is not None:
+            return queued[at], queued[at - 1] if at else None
         raise NoSuchLease("the place in the queue is gone: its lease has expired, or it was released")
 
     def _stands(self, own: Place, before: Place | None) -> bool:

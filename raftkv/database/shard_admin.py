@@ -14,9 +14,11 @@ from raftkv.database.groups import GroupApi, GroupState, OwnGroup
 from raftkv.database.shard_load import NO_LOAD, Load, total
 from raftkv.errors import BadRequest, ChangeRefused, NotFound, RaftkvError, WrongStep
 from raftkv.kv.commands import Compare, Relation, Target, encode_put, encode_txn
+from raftkv.kv.lease import MIN_ID
 from raftkv.kv.machine import KvMachine
 from raftkv.kv.owners import TABLE_KEY, Table, recovered
 from raftkv.kv.owners import Group as TableGroup
+from raftkv.kv.places import FIRST_KEY
 from raftkv.kv.ring import SHARDS, spread
 from raftkv.kv.shards import Shards, Stage, Step
 
@@ -89,46 +91,59 @@ class ShardAdmin:
 
     async def add(self, name: str, urls: Sequence[str], deadline: float) -> Table:
         """Add an empty cluster as the group ``name``. It owns nothing until ``rebalance``. Raises
-        ``ChangeRefused`` if it has keys, or belongs to another store.
+        ``ChangeRefused`` if it doesn't answer, has keys, or belongs to another store.
         """
         if _NAME.fullmatch(name) is None:
             raise BadRequest("the name of a group has 1 to 32 characters of A-Z a-z 0-9 . _ -")
-        table = await self._begin(deadline)
-        known = table.groups.get(name)
         group = self._connect(urls, "")
-        state = GroupState(*await group.call("state", deadline=deadline))
-        if known is not None and known.cluster_id != state.cluster_id:
-            raise ChangeRefused(f"there is another group {name} already: choose another name")
-        if any(state.cluster_id == each.cluster_id and name != other for other, each in table.groups.items()):
-            raise ChangeRefused("these nodes belong to a group of this store already")
-        joined, own = state.shards(), self._database.service
-        if joined is not None and joined.home not in (own.cluster_id, *own.previous_cluster_ids):
-            raise ChangeRefused(f"these nodes are group {joined.group} of another store")
-        if joined is not None and joined.group != name:
-            raise ChangeRefused(f"these nodes are group {joined.group} of this store: add them by this name")
-        if joined is None and (
-            why := (
-                await group.call(
-                    "steps",
-                    [(Step.JOIN, name, table.groups[table.home].cluster_id, table.first_lease)],
-                    deadline=deadline,
-                )
-            )[0]
-        ):
-            raise ChangeRefused(f"group {name} can't be added: {why}")
+        state = await self._check_new(name, urls, group, deadline)  # NB: ``_begin`` can't be undone
+        table = await self._begin(deadline)
+        if state.shards() is None:
+            join = (Step.JOIN, name, table.groups[table.home].cluster_id, table.first_lease)
+            if why := (await group.call("steps", [join], deadline=deadline))[0]:
+                raise ChangeRefused(f"group {name} can't be added: {why}")
         added = TableGroup(state.cluster_id, tuple(state.urls) or tuple(urls))
         return await self.change_table(
             lambda current: current._replace(groups={**current.groups, name: added}), deadline
         )
+
+    async def _check_new(
+        self, name: str, urls: Sequence[str], group: GroupApi, deadline: float
+    ) -> GroupState:
+        """The state of a cluster that can be added. Raises ``ChangeRefused``, and changes nothing."""
+        own, where = self._database.service, ", ".join(urls)
+        await own.barrier(deadline)
+        deadline = (asyncio.get_running_loop().time() + deadline) / 2  # the rest is for adding it
+        try:
+            state = GroupState(*await group.call("state", deadline=deadline))
+            is_used = not state.name and not await _is_empty(group, deadline)
+        except RaftkvError as error:
+            raise ChangeRefused(f"nothing was changed: can't use {where}: {error.detail}") from None
+        table, joined = self.table(), state.shards()
+        known = (
+            {HOME: own.cluster_id} if table is None else {n: g.cluster_id for n, g in table.groups.items()}
+        )
+        if known.get(name, state.cluster_id) != state.cluster_id:
+            raise ChangeRefused(f"there is another group {name} already: choose another name")
+        is_known = any(state.cluster_id == each and name != other for other, each in known.items())
+        if is_known or state.cluster_id == own.cluster_id:
+            raise ChangeRefused("these nodes belong to a group of this store already")
+        if joined is not None and joined.home not in (own.cluster_id, *own.previous_cluster_ids):
+            raise ChangeRefused(f"these nodes are group {joined.group} of another store")
+        if joined is not None and joined.group != name:
+            raise ChangeRefused(f"these nodes are group {joined.group} of this store: add them by this name")
+        if is_used:
+            raise ChangeRefused(f"the cluster at {where} has keys or leases: only an empty one can be added")
+        return state
 
     async def _begin(self, deadline: float) -> Table:
         """The table; a new one if this is the first group."""
         await self._database.service.barrier(deadline)
         while (table := self._database.sharding.table) is None:
             state = await self.own.call("state", deadline=deadline)
-            await self.own.call(
-                "steps", [(Step.BEGIN, HOME, state.cluster_id, list(state.urls))], deadline=deadline
-            )
+            begin = (Step.BEGIN, HOME, state.cluster_id, list(state.urls))
+            if why := (await self.own.call("steps", [begin], deadline=deadline))[0]:
+                raise ChangeRefused(f"no group can be added to this cluster: {why}")
         return table
 
     async def remove(self, name: str, deadline: float) -> Table:
@@ -224,6 +239,12 @@ class ShardAdmin:
                 copy = await self._connect(group.urls, group.cluster_id).call("table", deadline=deadline)
                 table = max(table, Table.decode(copy) if copy else table, key=lambda each: each.version)
         return table
+
+
+async def _is_empty(group: GroupApi, deadline: float) -> bool:
+    _, keys = await group.call("count", FIRST_KEY, None, deadline=deadline)
+    _, leases = await group.call("leases", MIN_ID, 1, deadline=deadline)
+    return not (keys or leases)
 
 
 def _spread(table: Table) -> Table:

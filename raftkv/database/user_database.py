@@ -28,7 +28,7 @@ from raftkv.database.shard_load import Load
 from raftkv.database.user_service import UserService
 from raftkv.database.watching import Pulled, Watch
 from raftkv.errors import LockHeld
-from raftkv.kv.places import Place, Queue
+from raftkv.kv.places import Place, Places, Queue
 from raftkv.kv.results import CompactResult, DeleteResult, LeaseResult, PutResult, RevokeResult
 from raftkv.kv.row import MAX_REVISION, Item
 from raftkv.kv.watch import Hub
@@ -235,7 +235,7 @@ class UserQueues(Queues):
         self._all = database
         self._session = session
 
-    def places(self, queue: Queue) -> list[Place]:
+    def places(self, queue: Queue) -> Places:
         self._session.require_key(READ, queue.name)
         return self._all.queues.places(queue)
 

@@ -6,7 +6,7 @@ left. Each row is sent as it is when it is read: a later piece has it again if i
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from itertools import islice
 from typing import Any, NamedTuple
 
@@ -57,11 +57,10 @@ def read_rows(state: State, shards: Collection[int], after: bytes) -> Piece:
     return _piece(state, found, key + b"\0")
 
 
-def pinned(state: State, shards: Collection[int]) -> list[int]:
-    """Those of ``shards`` that can't move yet: see ``Pinned``."""
-    first = _first(state)
-    keys = (key for lease in state.leases.rows() if lease < first for key in state.store.leased(lease))
-    return sorted({shard for key in keys if (shard := shard_of_row(key)) in shards and shard is not None})
+def pinned(state: State) -> Iterator[int | None]:
+    """The shards that can't move yet (see ``Pinned``), repeatedly. The state may change meanwhile."""
+    older = filter(_first(state).__gt__, state.leases.rows())
+    return (shard_of_row(key) for lease in older for key in state.store.leased(lease))
 
 
 def read_changes(state: State, shards: Collection[int], since: int) -> Piece:

@@ -6,7 +6,7 @@ This module only knows when leases expire; the store knows their keys.
 
 from __future__ import annotations
 
-from heapq import heapify, heappop, heappush, nsmallest
+from heapq import heapify, heappop, heappush, heapreplace, nsmallest
 from typing import NamedTuple
 
 from raftkv.kv.ring import SHARDS
@@ -67,7 +67,7 @@ class Leases:
         if known is None:
             return None
         renewed = self._leases[lease] = known._replace(expires_ms=time_ms + known.ttl_ms)
-        if renewed.expires_ms != known.expires_ms:
+        if renewed.expires_ms < known.expires_ms:  # a later time is noticed when the former one has come
             self._ends_at(renewed.expires_ms, lease)
         return renewed
 
@@ -84,7 +84,10 @@ class Leases:
             known = self._leases.get(lease)
             if known is not None and known.expires_ms == at_ms:
                 return lease
-            heappop(self._ends)
+            if known is not None and known.expires_ms > at_ms:
+                heapreplace(self._ends, (known.expires_ms, lease))
+            else:
+                heappop(self._ends)
             passed_over += 1
             if passed_over == _PASSED_OVER:  # NB: stopping here would make nodes differ that were restarted
                 self._drop_outdated()

@@ -11,9 +11,12 @@ are its instances.
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from dataclasses import dataclass
+from typing import overload
 
 from raftkv.kv.ring import shard_of
+from raftkv.kv.row import item_of, lease_of, unpack_header
 from raftkv.kv.store import Store, prefix_end
 
 FIRST_KEY = b"\x01"  # smaller ones are reserved
@@ -49,16 +52,39 @@ class Place:
     value: bytes
 
 
-def places(store: Store, queue: Queue) -> list[Place]:
-    """The current places in the order of their creation."""
-    page = store.page(queue.prefix, queue.end, len(store) or 1)
-    found = [
-        Place(key, item.lease, item.create_revision, item.mod_revision, item.value)
-        for key, item in page.items
-    ]
-    # NB: only a transaction can create several at one revision, and it can't access reserved keys.
-    found.sort(key=lambda place: (place.token, place.key))
-    return found
+class Places(Sequence[Place]):
+    """The places of a queue at one moment, in the order of their creation. There may be thousands, so each is
+    unpacked only when it is used.
+    """
+
+    def __init__(self, store: Store, queue: Queue) -> None:
+        # NB: only a transaction can create several at one revision, and it can't access reserved keys.
+        self._rows = sorted(store.rows(queue.prefix, queue.end), key=lambda each: unpack_header(each[1])[0])
+
+    def __len__(self) -> int:
+        return len(self._rows)
+
+    @overload
+    def __getitem__(self, at: int) -> Place: ...
+    @overload
+    def __getitem__(self, at: slice) -> list[Place]: ...
+    def __getitem__(self, at: int | slice) -> Place | list[Place]:
+        if isinstance(at, slice):
+            return [self[each] for each in range(len(self))[at]]
+        key, row = self._rows[at]
+        item = item_of(row)
+        return Place(key, item.lease, item.create_revision, item.mod_revision, item.value)
+
+    def position(self, *, key: bytes = b"", lease: int = 0, token: int = 0) -> int | None:
+        """Of the first place that has one of these; None: there is none."""
+        for at, (its_key, row) in enumerate(self._rows):
+            if (
+                its_key == key
+                or (lease and lease_of(row) == lease)
+                or (token and unpack_header(row)[0] == token)
+            ):
+                return at
+        return None
 
 
 def governing_keys(start: bytes, end: bytes | None) -> tuple[bytes, bytes | None] | None:

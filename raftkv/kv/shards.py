@@ -186,7 +186,7 @@ class Shards:
         match command:
             case [Opcode.GRANT, 0, int()]:
                 raise SeveralShards(
-                    "in a sharded store, a lease is for the keys of one shard: name one of them (key=)"
+                    "in a sharded store, a lease is for the keys of one shard: name one of them (--key)"
                 )
             case [Opcode.GRANT, 0, int(), bytes(key)]:
                 return shard_of(key)
@@ -246,6 +246,14 @@ def _cross_shard(one: bytes, other: bytes) -> SeveralShards:
     )
 
 
+def _spread(start: bytes) -> SeveralShards:
+    name = repr(start.removeprefix(FIRST_KEY).decode("utf-8", "backslashreplace"))[:100]
+    return SeveralShards(
+        f"the keys from {name} on are in different shards. Use a prefix with a tag, such as {{user:7}}/, or "
+        "list the keys and handle them one by one"
+    )
+
+
 def shard_of_range(start: bytes, end: bytes | None) -> int | None:
     """The shard of all keys from ``start`` to before ``end`` (None: to the last). None: they aren't clients'
     data. Raises ``SeveralShards`` if they may be in several shards.
@@ -255,7 +263,7 @@ def shard_of_range(start: bytes, end: bytes | None) -> int | None:
         is_local = start[:1] == b"\0" and not start.startswith((LOCK, ELECTION, SERVICE))
         if end == start + b"\0" or (is_local and end is not None and end <= FIRST_KEY):
             return None
-        raise _cross_shard(start, end or b"the last key")
+        raise _spread(start)
     start, end = governing
     if end == start + b"\0":
         return shard_of(start)
@@ -264,4 +272,4 @@ def shard_of_range(start: bytes, end: bytes | None) -> int | None:
         common = start[: start.index(b"{" + tag + b"}") + len(tag) + 2]
         if end is not None and end <= (prefix_end(common) or end):
             return shard_of(start)
-    raise _cross_shard(start, end or b"the last key")
+    raise _spread(start)

@@ -112,11 +112,11 @@ class Txn:
         for lease, more_bytes in long_bytes.items():
             self._work.spend(overlay_steps(self._store.lease_size(lease)))
             if self._store.lease_bytes(lease) + more_bytes > MAX_LEASE_BYTES:
-                detail = f"the keys of lease {lease} can have {MAX_LEASE_BYTES} bytes: grant another one"
+                detail = f"a lease can have {MAX_LEASE_BYTES} bytes of keys. Nothing was changed. Use another"
                 raise TxnFailed(self._rejected(Reason.TOO_COSTLY, detail))
         for lease, more in joined.items():
             if lease and more > 0 and self._store.lease_size(lease) + more > MAX_LEASE_KEYS:
-                detail = f"lease {lease} can have {MAX_LEASE_KEYS} keys: grant another one for the rest"
+                detail = f"a lease can have {MAX_LEASE_KEYS} keys. Nothing was changed. Use another"
                 raise TxnFailed(self._rejected(Reason.TOO_COSTLY, detail))
 
     # -- operations ----------------------------------------------------------------------------------------

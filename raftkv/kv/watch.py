@@ -15,6 +15,7 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
+from itertools import islice
 from typing import NamedTuple
 
 from raftkv.kv.history import Change, Compacted
@@ -225,36 +226,36 @@ class Hub:
         try:
             changes = self.since(after)
         except Compacted:  # it is no longer known which keys changed
-            self._touch_all(after + 1)
+            self._touch(self._watchers, after + 1, revision)
             return
         groups = 1 + len(self._prefixes) + len(self._ranges)  # to be compared with each change
         most = min(_LOOKED_AT, max(1, _COMPARED // groups))
-        for looked_at, (changed_at, key, _, _) in enumerate(changes):
-            if looked_at == most:  # for example after installing a snapshot
-                self._touch_all(changed_at)
-                return
-            self._look_at(changed_at, key)
+        # NB: each group is touched once. It may have thousands of watchers, and thousands of changes.
+        touched: dict[Watcher, tuple[int, int]] = {}  # a watcher of each: its first and last change
+        for changed_at, key, _, _ in islice(changes, most):
+            for group in filter(None, self._groups_of(key)):  # one is empty during ``_add``
+                known = touched.get(one := next(iter(group)))
+                touched[one] = changed_at if known is None else known[0], changed_at
+        for one, (first, last) in touched.items():
+            self._touch(one.group, first, last)
+        if (unseen := next(changes, None)) is not None:  # for example after installing a snapshot
+            self._touch(self._watchers, unseen[0], revision)
 
-    def _look_at(self, revision: int, key: bytes) -> None:
+    def _groups_of(self, key: bytes) -> Iterator[dict[Watcher, None]]:
         if (group := self._keys.get(key)) is not None:
-            self._touch(group, revision)
+            yield group
         for length, groups in self._prefixes.items():
             if (group := groups.get(key[:length])) is not None:
-                self._touch(group, revision)
+                yield group
         for (start, end), group in self._ranges.items():
             if key >= start and (end is None or key < end):
-                self._touch(group, revision)
+                yield group
 
-    def _touch_all(self, first: int) -> None:
-        """Any key may have changed at ``first`` or later."""
-        for watcher in self._watchers:
-            watcher.touch(first)
-            if watcher.touch(self.revision):
-                self._call(watcher)
-
-    def _touch(self, group: dict[Watcher, None], revision: int) -> None:
+    def _touch(self, group: dict[Watcher, None], first: int, last: int) -> None:
+        """Their keys may have changed from the revision ``first`` to ``last``."""
         for watcher in group:
-            if watcher.touch(revision):
+            watcher.touch(first)
+            if watcher.touch(last):
                 self._call(watcher)
 
     def beat(self) -> None:

@@ -32,6 +32,8 @@ MAX_DELETED = 2_000  # keys per page of a range deletion
 MAX_LEASE_KEYS = 2_000  # they are deleted at one revision when the lease expires
 MAX_LEASE_BYTES = 2 << 20  # of its keys. Checked only for a long key: so many others always fit
 
+ADVICE = "Split it, use a batch if it needn't be atomic, or start the nodes with a larger --work-budget"
+
 
 class BudgetExceeded(Exception):
     """The budget is used up."""
@@ -58,12 +60,12 @@ class Work:
         return BudgetExceeded()
 
 
-def too_costly(limit: int) -> str:
-    """What a client is told about a command beyond ``limit``."""
+def too_costly(limit: int, needed: int = 0) -> str:
+    """What a client is told about a command beyond ``limit``. ``needed``: 0 if it isn't known."""
+    needs = f"at least {needed} steps of work, and the limit is" if needed else "more work than the limit of"
     return (
-        f"this takes more than {limit} steps of work (rows visited or changed, KiB read or written), the "
-        "limit of one request (--work-budget). Narrow its ranges, split it, or delete a large range in pages "
-        "(limit=)"
+        f"this request needs {needs} {limit} steps: about {limit // (OPERATION + CHANGED)} small puts, or "
+        f"{(limit - RANGE) // (VISITED + TAKEN)} keys in ranges. Nothing was changed. {ADVICE}"
     )
 
 

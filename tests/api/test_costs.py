@@ -52,6 +52,7 @@ def test_what_costs_too_much(full: RestNode, client: Connection) -> None:
         client.request("DELETE", "/v1/kv?prefix=jobs/"),
         post(client, "/v1/txn", {"then": [{"delete": {"prefix": "jobs/"}}]}),
         post(client, "/v1/txn", {"then": [PUT] * 334}),
+        client.request("DELETE", "/v1/kv?start=jobs/&end=jobs/002650"),
         post(client, "/v1/txn", {"if": [ONE], "then": [RANGE] * 51, "else": [PUT] * 333}),
     ]
     assert full.service.seq == proposed, "the log never sees it"
@@ -72,6 +73,7 @@ def test_only_what_is_certain_is_rejected_in_advance(full: RestNode, client: Con
         {"if": [ONE], "then": [delete_all, *[PUT] * 400]},
         {"else": [delete_all, *[PUT] * 400]},
         {"then": [PUT] * 333},
+        {"then": [{"delete": {"start": "jobs/", "end": "jobs/001400"}}] * 2},
     ):
         assert post(client, "/v1/txn", document).status == 200
 
@@ -80,6 +82,11 @@ def test_transactions_in_a_batch_do_not_share_a_budget(client: Connection) -> No
     txn = {"txn": {"if": [{**ONE, "key": "none", "value": False}], "then": [PUT] * 300}}
     results = post(client, "/v1/batch", {"ops": [PUT, txn, txn, PUT]}).json["results"]
     assert [next(iter(each)) for each in results] == ["put", "txn", "txn", "put"]
+
+
+def test_a_transaction_in_a_batch_has_no_more_operations(client: Connection) -> None:
+    assert post(client, "/v1/batch", {"ops": [{"txn": {"else": [PUT] * 500}}, *[PUT] * 600]}).status == 200
+    assert post(client, "/v1/batch", {"ops": [PUT, {"txn": {"else": [PUT] * 501}}]}).status == 413
 
 
 def test_a_batch_may_be_larger_than_a_command(node: RestNode, client: Connection) -> None:

@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 
 from raftkv.errors import NoQuorum
-from raftkv.kv.places import ELECTION, LOCK, Queue, places
+from raftkv.kv.places import ELECTION, LOCK, Places, Queue
 from tests.api.client import Connection, Reply
 from tests.api.node import RestNode
 
@@ -33,11 +33,11 @@ def acquire(client: Connection, path: str, body: bytes = TTL) -> dict[str, Any]:
 @contextmanager
 def waiting(node: RestNode, queue: Queue, path: str, body: bytes = TTL) -> Iterator[Connection]:
     """A client whose request has its place in the queue."""
-    before = len(places(node.store, queue))
+    before = len(list(Places(node.store, queue)))
     with Connection(node) as client:
         head = f"POST {path}?wait=60s HTTP/1.1\r\nHost: x\r\nContent-Length: {len(body)}\r\n\r\n"
         client.send(head.encode() + body)
-        node.wait(lambda: len(places(node.store, queue)) == before + 1)
+        node.wait(lambda: len(list(Places(node.store, queue))) == before + 1)
         yield client
 
 
@@ -47,7 +47,7 @@ def test_a_life(node: RestNode, client: Connection, path: str, kind: bytes, hold
     nobody = client.request("GET", f"{path}/{name}")
     assert (nobody.status, nobody.json) == (200, {"name": "a/b", holder: None, "waiters": 0, "revision": 0})
     first = acquire(client, f"{path}/{name}", b'{"ttl": "10s", "value": "me"}')
-    (place,) = places(node.store, queue)
+    (place,) = list(Places(node.store, queue))
     assert first == {
         "name": "a/b",
         "lease": 1,
@@ -110,7 +110,7 @@ def test_a_client_that_goes_away_leaves_the_queue(node: RestNode, client: Connec
     queue = Queue(LOCK, b"x")
     with waiting(node, queue, "/v1/locks/x") as other, waiting(node, queue, "/v1/locks/x") as last:
         other.close()
-        node.wait(lambda: len(places(node.store, queue)) == 2)
+        node.wait(lambda: len(list(Places(node.store, queue))) == 2)
         assert client.request("DELETE", "/v1/locks/x?lease=1").json["deleted"] == 1
         assert last.reply().status == 200
 

@@ -16,7 +16,7 @@ from raftkv.database import passwords
 from raftkv.database.accounts import Accounts as Stored
 from raftkv.database.permissions import Action, Permission
 from raftkv.errors import TooManyLogins
-from raftkv.kv.places import LOCK, Queue, places
+from raftkv.kv.places import LOCK, Places, Queue
 from tests.api.accounts import HASHED, PASSWORD, ROOT_TOKEN, Accounts, basic, bearer, create_accounts
 from tests.api.client import Connection, Headers, request_bytes
 from tests.api.fast_path_spy import spy
@@ -148,10 +148,10 @@ def test_a_wait_for_a_lock_ends_with_the_permission(
     assert "me" not in refused.json["detail"]
     retried = [*writer, ("Idempotency-Key", "x")]  # its place would stay if the node stopped
     client.send(request_bytes("POST", "/v1/locks/k?wait=60s", retried, body))
-    secured.wait(lambda: len(places(secured.store, queue)) == 2)
+    secured.wait(lambda: len(list(Places(secured.store, queue))) == 2)
     secured.run(stored(secured).put_role("writer", [], deadline=inf))
     assert client.reply("POST").status == 403
-    secured.wait(lambda: len(places(secured.store, queue)) == 1)
+    secured.wait(lambda: len(list(Places(secured.store, queue))) == 1)
 
 
 def test_passwords(

@@ -33,7 +33,7 @@ def put(key: Any, value: Any, **more: Any) -> dict[str, Any]:
     ],
 )
 def test_what_can_be_done(documents: list[dict[str, Any]]) -> None:
-    whole, single = Encoder(SMALL, 3), Encoder(SMALL, 3)
+    whole, single = Encoder(SMALL), Encoder(SMALL)
     expected = encode_batch_of([single.operation(each) for each in documents])
     assert list(whole.batch(documents)) == [(expected, len(documents))]
     assert whole.adds_bytes == single.adds_bytes
@@ -58,12 +58,12 @@ def test_what_can_be_done(documents: list[dict[str, Any]]) -> None:
 )
 def test_what_cannot(document: dict[str, Any]) -> None:
     with pytest.raises(RaftkvError) as alone:
-        Encoder(SMALL, 3).operation(document)
+        Encoder(SMALL).operation(document)
     with pytest.raises(RaftkvError) as among_others:
-        list(Encoder(SMALL, 3).batch([put("a", "1"), document]))
+        list(Encoder(SMALL).batch([put("a", "1"), document]))
     assert (type(among_others.value), among_others.value.detail) == (type(alone.value), alone.value.detail)
 
 
 def test_more_than_may_be() -> None:
-    with pytest.raises(RaftkvError, match="at most 2 operations"):
-        list(Encoder(SMALL, 2).batch([put("a", "1")] * 3))
+    with pytest.raises(RaftkvError, match="can have 2 operations"):
+        list(Encoder(replace(SMALL, max_batch_operations=2)).batch([put("a", "1")] * 3))

@@ -254,7 +254,7 @@ def test_an_end_that_no_key_is_before_is_a_mistake(client: Connection) -> None:
 
 
 def test_limits(loop_thread: LoopThread) -> None:
-    node = RestNode(loop_thread, replace(LIMITS, work_budget=16 * 50, max_batch_operations=7))
+    node = RestNode(loop_thread, replace(LIMITS, work_budget=16 * 50, max_batch_operations=70))
     compare, get = {"key": "k", "value": ""}, {"get": {"key": "k"}}
     try:
         with Connection(node) as client:
@@ -263,8 +263,8 @@ def test_limits(loop_thread: LoopThread) -> None:
                 ("/v1/txn", {"if": [compare] * 20, "then": [get] * 20, "else": [get] * 11}, 413),
                 ("/v1/txn", {"then": [{"txn": {"then": [get] * 49}}]}, 200),
                 ("/v1/txn", {"then": [{"txn": {"then": [get] * 50}}]}, 413),
-                ("/v1/batch", {"ops": [get] * 7}, 200),
-                ("/v1/batch", {"ops": [get] * 8}, 413),
+                ("/v1/batch", {"ops": [get] * 70}, 200),
+                ("/v1/batch", {"ops": [get] * 71}, 413),
                 ("/v1/txn", {"then": [{"get": {"key": "k" * 65}}]}, 413),
                 ("/v1/txn", {"then": [{"put": {"key": "k", "value": "v" * 4097}}]}, 413),
                 ("/v1/batch", {"ops": [{"get": {"prefix": "", "limit": 28}}] * 7}, 200),

@@ -18,7 +18,7 @@ import pytest
 
 from raftkv.cli import watchdog
 from raftkv.kv.commands import encode_revoke
-from raftkv.kv.places import LOCK, Queue, places
+from raftkv.kv.places import LOCK, Places, Queue
 from tests.api.node import LoopThread, RestNode
 from tests.cli.run_commands import DEADLINE_S, says, started
 from tests.logs import capture_logs
@@ -123,7 +123,7 @@ def test_the_lock_is_released_when_all_processes_of_the_command_are_gone(
         process.send_signal(number)
         assert ended(process) == b""
         assert process.returncode == 128 + number
-    assert not places(node.store, Queue(LOCK, b"job"))
+    assert not list(Places(node.store, Queue(LOCK, b"job")))
 
 
 def test_what_a_command_leaves_running_when_it_exits_stays(node: RestNode) -> None:

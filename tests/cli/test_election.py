@@ -12,7 +12,7 @@ import pytest
 from raftkv.cli.queues import different
 from raftkv.database import QueueRequest
 from raftkv.errors import NoQuorum
-from raftkv.kv.places import ELECTION, Queue, places
+from raftkv.kv.places import ELECTION, Places, Queue
 from tests.api.node import LoopThread, RestNode
 from tests.cli.run_commands import DEADLINE_S, run, says, started
 from tests.logs import capture_logs
@@ -31,7 +31,7 @@ def node() -> Iterator[RestNode]:
 
 
 def queued(node: RestNode) -> int:
-    return len(places(node.store, CRON))
+    return len(list(Places(node.store, CRON)))
 
 
 def lead(node: RestNode, value: bytes) -> int:

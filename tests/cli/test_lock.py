@@ -18,7 +18,7 @@ from raftkv.cli import main
 from raftkv.database import QueueRequest
 from raftkv.errors import NoQuorum
 from raftkv.kv.commands import encode_keep_alive, encode_put, encode_tick
-from raftkv.kv.places import LOCK, Queue, places
+from raftkv.kv.places import LOCK, Places, Queue
 from tests.api.node import LoopThread, RestNode
 from tests.cli.run_commands import DEADLINE_S, run, says, url
 from tests.cli.run_commands import started as started_command
@@ -53,7 +53,7 @@ def hold(node: RestNode) -> int:
 
 
 def queued(node: RestNode) -> int:
-    return len(places(node.store, JOB))
+    return len(list(Places(node.store, JOB)))
 
 
 def test_the_command_runs_with_its_token_and_the_lock_is_released(node: RestNode, tmp_path: Path) -> None:
@@ -117,7 +117,7 @@ def test_it_waits_and_keeps_its_lease_alive_meanwhile(node: RestNode) -> None:
     lease = hold(node)
     with started(node, "true", options=("--ttl", "6s")) as process:
         node.wait(lambda: queued(node) == 2)
-        own = places(node.store, JOB)[1].lease
+        own = list(Places(node.store, JOB))[1].lease
         node.wait(lambda: node.service.commands.count(encode_keep_alive(own)) >= 2)
         node.run(node.service.database.queues.release(JOB, lease=lease, deadline=float("inf")))
         assert process.communicate(timeout=DEADLINE_S) == (b"", b"")

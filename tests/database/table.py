@@ -17,7 +17,7 @@ from raftkv.kv.commands import (
 )
 from raftkv.kv.levels import FEATURE_LEVEL
 from raftkv.kv.machine import KvMachine
-from raftkv.kv.places import LOCK, Place, Queue, places
+from raftkv.kv.places import LOCK, Place, Places, Queue
 from raftkv.kv.watch import Hub
 from tests.server.virtual_time import settle
 
@@ -94,7 +94,7 @@ class Table:
 
     def queued(self, queue: Queue = JOB) -> list[int]:
         """The leases in the queue, in order."""
-        return [place.lease for place in places(self.machine.store, queue)]
+        return [place.lease for place in list(Places(self.machine.store, queue))]
 
 
 async def waiting(*tasks: asyncio.Task[Place]) -> None:

@@ -193,7 +193,7 @@ async def test_a_group_may_be_asked_to_join_again() -> None:
 async def test_a_transaction_across_shards() -> None:
     store = ShardedStore()
     await store.begin()
-    with pytest.raises(CrossShard, match="same tag"):
+    with pytest.raises(CrossShard, match="with a tag"):
         await store.call("delete_range", b"a", b"b")
     await store.call("delete_range", b"{a}", b"{a}z")
 

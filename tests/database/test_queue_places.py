@@ -15,7 +15,7 @@ from raftkv.kv.commands import (
     encode_put,
     encode_tick,
 )
-from raftkv.kv.places import Place, Queue, places
+from raftkv.kv.places import Place, Places, Queue
 from raftkv.kv.store import Store
 from tests.database.table import JOB, Table, waiting
 from tests.server.virtual_time import advance, in_virtual_time, settle
@@ -158,7 +158,7 @@ def test_who_waits_does_not_count_the_queue_again_while_nobody_leaves_it(
 
     def counted(store: Store, queue: Queue) -> list[Place]:
         looks.append(queue)
-        return places(store, queue)
+        return list(Places(store, queue))
 
     @in_virtual_time
     async def wait() -> None:
@@ -173,7 +173,7 @@ def test_who_waits_does_not_count_the_queue_again_while_nobody_leaves_it(
         await table.release(held)
         await waiters[0]
 
-    monkeypatch.setattr(queues, "places", counted)
+    monkeypatch.setattr(queues, "Places", counted)
     wait()
 
 

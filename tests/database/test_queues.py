@@ -14,7 +14,7 @@ from raftkv.kv.commands import (
     encode_tick,
 )
 from raftkv.kv.machine import KvMachine
-from raftkv.kv.places import ELECTION, LOCK, Queue, places
+from raftkv.kv.places import ELECTION, LOCK, Places, Queue
 from tests.database.table import JOB, Table, waiting
 from tests.server.virtual_time import advance, in_virtual_time, settle
 
@@ -183,7 +183,7 @@ async def test_a_leader_proclaims_and_nobody_else() -> None:
     await waiting(waiter)
     proclaimed = await table.queues.proclaim(queue, leader.lease, b"uno", deadline=inf)
     assert (proclaimed.token, proclaimed.value) == (leader.token, b"uno")
-    assert [place.value for place in places(table.machine.store, queue)] == [b"uno", b"two"]
+    assert [place.value for place in list(Places(table.machine.store, queue))] == [b"uno", b"two"]
     for lease in (other, 99):
         with pytest.raises(NotHolder):
             await table.queues.proclaim(queue, lease, b"x", deadline=inf)

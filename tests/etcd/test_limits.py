@@ -259,3 +259,13 @@ def test_each_message_counts_as_a_request(
     for _ in range(110):  # beyond the limit, they wait instead of failing
         next(stream)
     assert len(admitted) == 110
+
+
+def test_a_transaction_that_cannot_fit_does_not_enter_the_log(node: RestNode, rpc: Grpc) -> None:
+    deletes = [{"request_delete_range": {"key": b"%d" % number}} for number in range(334)]
+    assert rpc("Txn", success=deletes[1:]).succeeded
+    assert not rpc("Txn", compare=[{"key": b"k", "version": 1}], success=deletes).succeeded
+    proposed = node.service.seq
+    with fails("INVALID_ARGUMENT", "8016 steps"):
+        rpc("Txn", success=deletes)
+    assert node.service.seq == proposed

@@ -204,9 +204,9 @@ class Counted(Hub):
 
     touched = 0
 
-    def _touch(self, group: dict[Watcher, None], revision: int) -> None:
+    def _touch(self, group: dict[Watcher, None], first: int, last: int) -> None:
         self.touched += len(group)
-        super()._touch(group, revision)
+        super()._touch(group, first, last)
 
 
 def test_a_write_costs_nothing_for_others() -> None:
@@ -223,6 +223,18 @@ def test_a_write_costs_nothing_for_others() -> None:
     make(store, {b"k7": b"v", b"p8": b"v"})
     hub.look()
     assert hub.touched == 2
+
+
+def test_a_watcher_costs_the_same_however_many_of_its_keys_change() -> None:
+    store = Store()
+    store.history = History(0)
+    hub = Counted(store, lambda work: None)
+    for _ in range(10):
+        hub.watch_prefix(b"p", b"q", None, lambda: None)
+    for number in range(3):
+        make(store, {b"p%d" % number: b"v"})
+    hub.look()
+    assert hub.touched == 10
 
 
 def test_closing_wakes_all_and_whoever_comes_later() -> None:

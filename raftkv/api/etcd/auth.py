@@ -13,6 +13,7 @@ from raftkv.api.etcd.calls import EtcdCall, method
 from raftkv.api.etcd.keys import span_of
 from raftkv.api.etcd.status import Code, Status, impossible, invalid
 from raftkv.database.accounts import ROOT, Accounts, Role, User
+from raftkv.database.large_requests import TimeSlice
 from raftkv.database.passwords import MAX_CHARS, hashed, is_bcrypt
 from raftkv.database.permissions import Action, Permission
 from raftkv.database.user_database import UserDatabase
@@ -115,7 +116,7 @@ async def get_user(call: EtcdCall, request: Message) -> Fields:
 
 @method(f"{_AUTH}.UserList", "auth/user/list", is_read=True)
 async def list_users(call: EtcdCall, request: Message) -> Fields:
-    names = [each.name for each in (await _current(call)).users()]
+    names = await TimeSlice().collect(each.name for each in (await _current(call)).users())
     return {"header": call.header(), "users": names}
 
 
@@ -206,7 +207,7 @@ async def get_role(call: EtcdCall, request: Message) -> Fields:
 
 @method(f"{_AUTH}.RoleList", "auth/role/list", is_read=True)
 async def list_roles(call: EtcdCall, request: Message) -> Fields:
-    names = [each.name for each in (await _current(call)).roles()]
+    names = await TimeSlice().collect(each.name for each in (await _current(call)).roles())
     return {"header": call.header(), "roles": names}
 
 

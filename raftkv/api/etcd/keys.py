@@ -11,8 +11,9 @@ from raftkv.api.etcd.maintenance import check_alarms, raise_no_space
 from raftkv.api.etcd.status import invalid
 from raftkv.database import Consistency
 from raftkv.database.large_requests import TimeSlice, let_others_pass
-from raftkv.errors import BadRequest, QuotaExceeded, RevisionCompacted
+from raftkv.errors import BadRequest, QuotaExceeded, RevisionCompacted, TooCostly
 from raftkv.etcd.messages import Fields, Message, key_value
+from raftkv.kv import work
 from raftkv.kv.commands import Relation, Target
 from raftkv.kv.etcd.commands import EtcdStep, Operation
 from raftkv.kv.etcd.ranges import Order, Pair, Query, SortBy
@@ -60,6 +61,8 @@ async def transact(call: EtcdCall, request: Message) -> Fields:
     operation = call.operation = parsed.txn(request)
     if parsed.writes:
         if parsed.writes > 1:
+            if (steps := _least_steps(operation)) > (budget := call.server.limits.work_budget):
+                raise TooCostly(work.too_costly(budget, steps))
             await _written([operation], TimeSlice())
         await let_others_pass(call.request_bytes)
         result = await write(call, operation, parsed.adds_bytes)
@@ -213,6 +216,20 @@ class _Parser:
                 return self.txn(request.request_txn, depth + 1)
             case _:
                 raise invalid("key not found")
+
+
+def _least_steps(operation: Operation) -> int:
+    """Its work, whatever the store holds: see ``kv/work.py``."""
+    step, first, second = operation[:3]
+    if step == EtcdStep.TXN:
+        branches = operation[2:] if first else [second]
+        least = min(sum([work.OPERATION + _least_steps(each) for each in branch]) for branch in branches)
+        return work.OPERATION * len(first) + least
+    if step == EtcdStep.PUT:
+        return work.CHANGED + work.WRITTEN * work.steps_of(len(second or b""))
+    if second != first + b"\0":
+        return work.RANGE
+    return work.CHANGED if step == EtcdStep.DELETE else work.OPERATION
 
 
 async def _written(branch: Sequence[Operation], pace: TimeSlice) -> tuple[set[bytes], list[Span]]:
