@@ -5,6 +5,8 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Sequence
 from hashlib import sha256
+from itertools import islice
+from operator import itemgetter
 from typing import Any, NamedTuple
 
 import msgpack
@@ -13,8 +15,9 @@ from raftkv.database.database import Database
 from raftkv.database.large_requests import let_others_pass, let_others_run, read_bytes, within_read_limit
 from raftkv.errors import Outcome, RaftkvError, ShardMoved
 from raftkv.kv.client_tokens import client_token, parse_token
+from raftkv.kv.commands import Opcode, encode_batch_of
 from raftkv.kv.results import BatchResult, Reason, Rejected, unpack_result
-from raftkv.kv.ring import SHARDS
+from raftkv.kv.ring import SHARDS, shard_of
 from raftkv.kv.shards import SeveralShards
 from raftkv.kv.work import MAX_READ_BYTES
 
@@ -45,6 +48,9 @@ async def apply_batch(
     if len(parts) > 1 or is_sharded:
         for part in parts:
             database.authorize(part.command)  # all of them before the first is applied
+    order = None
+    if len(parts) > 1 and is_sharded:
+        parts, order = await _sorted_by_shard(parts)
     results: list[Any] | None = []
     applied = revision = total_bytes = 0
     for number, part in enumerate(parts):
@@ -64,7 +70,8 @@ async def apply_batch(
         except RaftkvError as error:
             if applied:
                 error.outcome = Outcome.UNKNOWN
-                error.detail += f" (the batch's first {applied} operations were applied)"
+                which = "" if order else "the batch's first "
+                error.detail += f" ({which}{applied} operations were applied)"
             raise
         applied += part.operations
         revision = max(revision, result.revision)
@@ -73,7 +80,28 @@ async def apply_batch(
         if results is not None and total_bytes > MAX_READ_BYTES:  # don't keep what can't be returned
             results, total_bytes = within_read_limit(results)
         await let_others_pass(size_bytes)
+    if order and results is not None:
+        results = [result for _, result in sorted(zip(order, results, strict=True))]
     return BatchResult(None if results is None else tuple(results), revision)
+
+
+async def _sorted_by_shard(parts: Sequence[BatchPart]) -> tuple[Sequence[BatchPart], list[int] | None]:
+    """Parts of the same sizes, and the former position of each operation. Each shard in a part costs a
+    command, so there should be few. Unchanged unless all operations cost the same.
+    """
+    found: list[tuple[int, int, bytes]] = []
+    for part in parts:
+        for command in msgpack.unpackb(part.command)[1]:
+            match command:
+                case [Opcode.PUT, key, _, _, None] | [Opcode.DELETE, key, None] | [Opcode.GET, key]:
+                    found.append((shard_of(key), len(found), msgpack.packb(command)))
+                case _:
+                    return parts, None
+        await let_others_run()
+    found.sort(key=itemgetter(0))
+    commands = (command for _, _, command in found)
+    regrouped = [BatchPart(encode_batch_of(list(islice(commands, size))), size) for _, size in parts]
+    return regrouped, [position for _, position, _ in found]
 
 
 async def _apply_by_shard(

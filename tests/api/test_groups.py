@@ -47,7 +47,7 @@ class Groups:
 
         node = RestNode(
             self._thread,
-            replace(LIMITS, request_timeout_ms=20_000),
+            replace(LIMITS, request_timeout_ms=20_000, max_request_bytes=1 << 20),
             cluster_id=cluster_id,
             root_token=root_token,
             other_groups=self._thread.run(connect()),

@@ -1,4 +1,4 @@
-"""A group is added only after it was checked, and gets the accounts however large they are."""
+"""Adding a group: it is checked first, and then large accounts and batches reach it."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ import pytest
 
 from raftkv.database.permissions import Action, Permission
 from tests.api.node import LoopThread
-from tests.api.test_groups import Groups, url_of
+from tests.api.test_groups import KEY, Groups, url_of
 
 
 class Clusters(Groups):
@@ -55,3 +55,21 @@ def test_large_roles_are_copied(clusters: Clusters) -> None:
     assert clusters.ask(home, "POST", "/v1/groups", {"name": "g2", "urls": [url_of(other)]}).status == 200
     clusters.move("g2")
     assert len(list(other.service.database.accounts.roles())) == 10
+
+
+def test_a_large_batch_takes_few_commands(clusters: Clusters) -> None:
+    home, other = clusters.home, clusters.other
+    assert clusters.ask(home, "POST", "/v1/groups", {"name": "g2", "urls": [url_of(other)]}).status == 200
+    clusters.move("g2")
+    keys = [KEY, *map(str, range(999))]
+    puts = [{"put": {"key": key, "value": key}} for key in keys]
+    operations = [
+        *puts,
+        *({"get": {"key": key}} for key in keys),
+        *({"delete": {"key": key}} for key in keys),
+    ]
+    before = home.service.seq
+    results = clusters.ask(home, "POST", "/v1/batch", {"ops": operations}).json["results"]
+    assert [each["get"]["item"]["value"] for each in results[1_000:2_000]] == keys
+    assert results[2_000:] == [{"delete": {"deleted": 1}}] * 1_000
+    assert home.service.seq - before < 300

@@ -15,7 +15,7 @@ from raftkv.kv.commands import (
     encode_put,
     encode_tick,
 )
-from raftkv.kv.places import Place, Places, Queue
+from raftkv.kv.places import Places, Queue
 from raftkv.kv.store import Store
 from tests.database.table import JOB, Table, waiting
 from tests.server.virtual_time import advance, in_virtual_time, settle
@@ -156,9 +156,9 @@ def test_who_waits_does_not_count_the_queue_again_while_nobody_leaves_it(
     """A thousand who keep their leases alive would each look at a thousand, over and over."""
     looks: list[Queue] = []
 
-    def counted(store: Store, queue: Queue) -> list[Place]:
+    def counted(store: Store, queue: Queue) -> Places:
         looks.append(queue)
-        return list(Places(store, queue))
+        return Places(store, queue)
 
     @in_virtual_time
     async def wait() -> None:
