@@ -71,7 +71,7 @@ _RELATIONS = {
 }
 _MAX_ITEMS = 1_000
 # A part of a batch is followed by the next one at once. So it may do less than a single command.
-_PART_STEPS, _PART_OPERATIONS = work.MAX_WORK // 4, 250
+_PART_STEPS, _PART_OPERATIONS = work.MAX_WORK // 5, 200
 
 
 class Encoder:
@@ -134,8 +134,8 @@ class Encoder:
             yield BatchPart(encode_batch_of(commands), len(commands))
 
     def _plain_puts(self, documents: Sequence[Mapping[str, Any]]) -> Iterable[tuple[bytes, bytes]] | None:
-        """The keys and values, if all ``documents`` are valid puts of text without options, as usual; None:
-        they must be encoded one by one.
+        """The keys and values, if all ``documents`` are valid puts of short text without options, as usual;
+        None: they must be encoded one by one.
         """
         if self._operations + len(documents) > self._max_operations:
             return None
@@ -148,6 +148,8 @@ class Encoder:
             return None
         key_sizes, value_sizes = list(map(len, keys)), list(map(len, values))
         if max(key_sizes) > self._limits.max_key_bytes or max(value_sizes) > self._limits.max_value_bytes:
+            return None
+        if work.WRITTEN * work.steps_of(sum(value_sizes)) > _PART_STEPS // 2:
             return None
         self._operations += len(documents)
         self.adds_bytes += sum(key_sizes) + sum(value_sizes)

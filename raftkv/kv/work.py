@@ -30,7 +30,7 @@ _OVERLAY_SHIFT = 3  # each range of a transaction visits the keys that it has ch
 MAX_READ_BYTES = 8 << 20  # keys and values that a command returns; every node has them in memory for a while
 MAX_DELETED = 2_000  # keys per page of a range deletion
 MAX_LEASE_KEYS = 2_000  # they are deleted at one revision when the lease expires
-MAX_LEASE_BYTES = 2 << 20  # of its keys. Checked only for a long key: so many others always fit
+MAX_LEASE_BYTES = 1 << 20  # of its keys. Checked only for a long key: so many others always fit
 
 ADVICE = "Split it, use a batch if it needn't be atomic, or start the nodes with a larger --work-budget"
 

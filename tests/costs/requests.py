@@ -47,7 +47,7 @@ _PUTS, _LARGE_PUTS = (
     (MAX_WORK - OPERATION) // _PUT,
     (MAX_WORK - WRITTEN * 1_550) // _PUT,
 )  # that a transaction can have
-_FULL_LEASES = {7: b"old/", 8: b"json/", 9: b"grpc/", 10: b"long/" + b"k" * 1_035}  # and their keys' prefixes
+_FULL_LEASES = {7: b"old/", 8: b"json/", 9: b"grpc/", 10: b"long/" + b"k" * 510}  # and their keys' prefixes
 
 
 @dataclass(frozen=True)

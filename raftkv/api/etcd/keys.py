@@ -10,7 +10,7 @@ from raftkv.api.etcd.calls import EtcdCall, method
 from raftkv.api.etcd.maintenance import check_alarms, raise_no_space
 from raftkv.api.etcd.status import invalid
 from raftkv.database import Consistency
-from raftkv.database.large_requests import TimeSlice, let_others_pass
+from raftkv.database.large_requests import TimeSlice, let_others_pass, let_others_run
 from raftkv.errors import BadRequest, QuotaExceeded, RevisionCompacted, TooCostly
 from raftkv.etcd.messages import Fields, Message, key_value
 from raftkv.kv import work
@@ -289,4 +289,5 @@ async def _response(call: EtcdCall, operation: Operation, result: Any, header: F
 async def _key_values(items: Sequence[Pair]) -> list[Fields]:
     if len(items) < 100:
         return [key_value(*each) for each in items]
+    await let_others_run()  # they may have waited for the same command
     return await TimeSlice().collect(key_value(*each) for each in items)

@@ -145,7 +145,7 @@ class EtcdOperations:
             whole: EtcdResult = await self.write(operation, deadline)
             return whole
         items: list[Pair] = []
-        count, limit, now = 0, MAX_DELETED, asyncio.get_running_loop().time
+        count, limit, now = 0, MAX_DELETED // 2, asyncio.get_running_loop().time
         try:
             while True:
                 began_s = now()
