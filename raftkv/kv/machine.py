@@ -42,13 +42,13 @@ from raftkv.kv.state_machine import Applied
 from raftkv.kv.store import Put
 from raftkv.kv.txn import Txn, TxnFailed, check_condition, has_bool
 from raftkv.kv.work import (
-    MAX_LEASE_KEYS,
+    MAX_REVOKED,
     MAX_WORK,
     OPERATION,
     PLAIN,
     BudgetExceeded,
     Work,
-    deletion_steps,
+    costs_at,
     steps_of,
     too_costly,
 )
@@ -140,8 +140,8 @@ class KvMachine(State):
 
     def _remove_keys(self, lease: int) -> int:
         """Delete the keys of ``lease`` at one revision. NB: a lease from an old backup may have more."""
-        keys = self.store.leased(lease)[:MAX_LEASE_KEYS]
-        self._worked += deletion_steps(keys)
+        keys = self.store.leased(lease)[:MAX_REVOKED]
+        self._worked += costs_at(self.level).deletion_steps(keys)
         if keys:
             self.store.take(dict.fromkeys(keys))
             self.store.emptied_leases.clear()
@@ -237,7 +237,7 @@ class KvMachine(State):
         """Execute a command with its own budget, or postpone it if earlier ones have cost too much."""
         if self._worked > self._limit // 4:
             return Postponed(command)
-        work = Work(self._limit)
+        work = Work(self._limit, self.level)
         result = self._execute_other(command, work)
         self._worked += self._limit - work.left
         self._find_gate()
@@ -328,8 +328,8 @@ class KvMachine(State):
     def _revoke(self, lease: int) -> Result:
         if self.leases.get(lease) is None:
             return self._no_such_lease(lease)
-        if self.store.lease_size(lease) > MAX_LEASE_KEYS:
-            detail = f"lease {lease} has more than {MAX_LEASE_KEYS} keys: delete some of them first"
+        if self.store.lease_size(lease) > MAX_REVOKED:
+            detail = f"lease {lease} has more than {MAX_REVOKED} keys: delete some of them first"
             return Rejected(Reason.TOO_COSTLY, detail, self.store.revision)
         self.leases.remove(lease)
         return RevokeResult(self._remove_keys(lease), self.store.revision)

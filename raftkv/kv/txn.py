@@ -29,18 +29,13 @@ from raftkv.kv.results import (
 from raftkv.kv.row import Item, item_of, lease_of, mod_revision_of, pack_row, unpack_header
 from raftkv.kv.store import Row, Store
 from raftkv.kv.work import (
-    CHANGED,
     GRANT,
-    MAX_LEASE_BYTES,
-    MAX_LEASE_KEYS,
     MAX_READ_BYTES,
     OPERATION,
     RANGE,
     TAKEN,
     VISITED,
-    WRITTEN,
     Work,
-    deletion_steps,
     overlay_steps,
     steps_of,
 )
@@ -69,7 +64,7 @@ class Txn:
 
     def __init__(self, store: Store, leases: Leases, time_ms: int, work: Work) -> None:
         self._store = store
-        self._work = work
+        self._work, self._costs = work, work.costs
         self._leases = leases
         self._time_ms = time_ms
         self._changes: dict[bytes, Row] = {}
@@ -100,6 +95,7 @@ class Txn:
 
     def _check_leases(self) -> None:
         """No lease may get more keys than can be deleted at once when it expires."""
+        most, most_bytes = self._costs.max_lease_keys, self._costs.max_lease_bytes
         joined: dict[int, int] = {}
         long_bytes: dict[int, int] = {}
         for key, row in self._changes.items():
@@ -107,16 +103,16 @@ class Txn:
             before, after = (0 if each is None else lease_of(each) for each in (old, row))
             joined[before] = joined.get(before, 0) - 1
             joined[after] = joined.get(after, 0) + 1
-            if after and after != before and len(key) * MAX_LEASE_KEYS > MAX_LEASE_BYTES:
+            if after and after != before and len(key) * most > most_bytes:
                 long_bytes[after] = long_bytes.get(after, 0) + len(key)
         for lease, more_bytes in long_bytes.items():
             self._work.spend(overlay_steps(self._store.lease_size(lease)))
-            if self._store.lease_bytes(lease) + more_bytes > MAX_LEASE_BYTES:
-                detail = f"a lease can have {MAX_LEASE_BYTES} bytes of keys. Nothing was changed. Use another"
+            if self._store.lease_bytes(lease) + more_bytes > most_bytes:
+                detail = f"a lease can have {most_bytes} bytes of keys. Nothing was changed. Use another"
                 raise TxnFailed(self._rejected(Reason.TOO_COSTLY, detail))
         for lease, more in joined.items():
-            if lease and more > 0 and self._store.lease_size(lease) + more > MAX_LEASE_KEYS:
-                detail = f"a lease can have {MAX_LEASE_KEYS} keys. Nothing was changed. Use another"
+            if lease and more > 0 and self._store.lease_size(lease) + more > most:
+                detail = f"a lease can have {most} keys. Nothing was changed. Use another"
                 raise TxnFailed(self._rejected(Reason.TOO_COSTLY, detail))
 
     # -- operations ----------------------------------------------------------------------------------------
@@ -143,7 +139,7 @@ class Txn:
                 return self._put(key, value, content_type, condition, lease=lease, ttl_ms=ttl_ms)
             case [Opcode.DELETE, bytes(key), condition]:
                 self._check_condition(key, condition)
-                self._work.spend(CHANGED)
+                self._work.spend(self._costs.changed)
                 there = self._row(key) is not None
                 if there:
                     self._remove(key)
@@ -194,7 +190,7 @@ class Txn:
         elif lease:
             self._require_lease(lease)
         self._joins_lease |= lease != 0 and not ttl_ms
-        self._work.spend(CHANGED + WRITTEN * steps_of(len(value)))
+        self._work.spend(self._costs.changed + self._costs.written * steps_of(len(value)))
         old, revision = self._row(key), self._store.revision + 1
         create_revision, version = _next_version(old, revision)
         self._changes[key] = pack_row(value, create_revision, revision, version, content_type, lease)
@@ -208,7 +204,7 @@ class Txn:
 
     def _increment(self, key: bytes, by: int) -> IncrementResult:
         """Content type and lease don't change."""
-        self._work.spend(CHANGED)
+        self._work.spend(self._costs.changed)
         row, revision = self._read(key), self._store.revision + 1
         item = _NO_ITEM if row is None else item_of(row)
         digits = item.value if row is not None else b"0"
@@ -256,7 +252,7 @@ class Txn:
         more = next(rows, None) is not None
         if more and wanted != limit:
             raise self._work.exhausted()
-        while (steps := deletion_steps(keys)) > self._work.left and limit and len(keys) > 1:
+        while (steps := self._costs.deletion_steps(keys)) > self._work.left and limit and len(keys) > 1:
             keys, more = keys[: len(keys) // 2], True
         self._work.spend(steps)
         return keys, more

@@ -11,6 +11,9 @@ A command that exceeds its budget changes nothing, and stops as soon as the budg
 from __future__ import annotations
 
 from collections.abc import Collection
+from typing import NamedTuple
+
+from raftkv.kv.levels import FEATURE_LEVEL, FEATURES
 
 # Steps per command, unless ``--work-budget`` allows more: 5 to 15 ms. Other writes wait twice as long, as the
 # leader applies a command first, and then the followers.
@@ -32,7 +35,30 @@ MAX_DELETED = 2_000  # keys per page of a range deletion
 MAX_LEASE_KEYS = 2_000  # they are deleted at one revision when the lease expires
 MAX_LEASE_BYTES = 1 << 20  # of its keys. Checked only for a long key: so many others always fit
 
+MAX_REVOKED = 4_000  # keys of a lease at one revision: earlier feature levels allowed so many
 ADVICE = "Split it, use a batch if it needn't be atomic, or start the nodes with a larger --work-budget"
+
+
+class Costs(NamedTuple):
+    """What depends on the feature level."""
+
+    changed: int
+    written: int
+    deleted: int  # per KiB of the keys in a deleted range
+    max_lease_keys: int
+    max_lease_bytes: float
+
+    def deletion_steps(self, keys: Collection[bytes]) -> int:
+        """The cost of deleting ``keys`` of a range or lease."""
+        return (VISITED + TAKEN) * len(keys) + self.deleted * steps_of(sum(map(len, keys)))
+
+
+COSTS = Costs(CHANGED, WRITTEN, 1, MAX_LEASE_KEYS, MAX_LEASE_BYTES)
+_FORMER_COSTS = Costs(0, 1, 0, MAX_REVOKED, float("inf"))
+
+
+def costs_at(level: int) -> Costs:
+    return COSTS if level >= FEATURES["costs"] else _FORMER_COSTS
 
 
 class BudgetExceeded(Exception):
@@ -42,9 +68,10 @@ class BudgetExceeded(Exception):
 class Work:
     """The rest of a command's budget, which all parts of the command share."""
 
-    __slots__ = ("left", "left_bytes")
+    __slots__ = ("costs", "left", "left_bytes")
 
-    def __init__(self, limit: int = MAX_WORK) -> None:
+    def __init__(self, limit: int = MAX_WORK, level: int = FEATURE_LEVEL) -> None:
+        self.costs = costs_at(level)
         self.left = limit
         self.left_bytes = MAX_READ_BYTES  # how much may still be returned
 
@@ -72,11 +99,6 @@ def too_costly(limit: int, needed: int = 0) -> str:
 def steps_of(size_bytes: int) -> int:
     """The cost of reading ``size_bytes``."""
     return size_bytes >> _STEP_SHIFT
-
-
-def deletion_steps(keys: Collection[bytes]) -> int:
-    """The cost of deleting ``keys`` of a range."""
-    return (VISITED + TAKEN) * len(keys) + steps_of(sum(map(len, keys)))
 
 
 def overlay_steps(changes: int) -> int:

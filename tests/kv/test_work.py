@@ -17,6 +17,7 @@ from raftkv.kv.commands import (
     encode_grant,
     encode_increment,
     encode_keep_alive,
+    encode_level,
     encode_once,
     encode_put,
     encode_puts,
@@ -27,6 +28,7 @@ from raftkv.kv.commands import (
 )
 from raftkv.kv.etcd.commands import EtcdStep, encode
 from raftkv.kv.etcd.ranges import Query
+from raftkv.kv.levels import FEATURES
 from raftkv.kv.machine import KvMachine
 from raftkv.kv.results import (
     BatchResult,
@@ -36,6 +38,7 @@ from raftkv.kv.results import (
     PutResult,
     Reason,
     Rejected,
+    RevokeResult,
     TxnResult,
 )
 from raftkv.kv.work import MAX_DELETED, MAX_LEASE_BYTES, MAX_LEASE_KEYS, MAX_WORK, OPERATION, RANGE
@@ -59,7 +62,7 @@ class Costed(Driven):
         self.work = applied.work
         return applied.results[0]
 
-    def is_too_costly(self, command: bytes) -> bool:
+    def is_too_costly(self, command: bytes, limit: int = MAX_WORK) -> bool:
         """Then nothing has changed, and no more than the budget was spent."""
         before = self.machine.store.revision, self.machine.checksum, len(self.machine.store)
         result = self.do(command)
@@ -67,7 +70,7 @@ class Costed(Driven):
             return False
         assert result.reason is Reason.TOO_COSTLY
         assert before == (self.machine.store.revision, self.machine.checksum, len(self.machine.store))
-        assert self.work <= MAX_WORK
+        assert self.work <= limit
         return True
 
 
@@ -214,7 +217,7 @@ def test_a_lease_of_an_older_backup_with_more_keys_ends_in_parts(
     driven = Costed()
     driven.do(encode_grant(1_000, 7))
     driven.do(encode_txn([], [encode_put(b"%d" % number, b"", lease=7) for number in range(10)], []))
-    monkeypatch.setattr("raftkv.kv.machine.MAX_LEASE_KEYS", 4)
+    monkeypatch.setattr("raftkv.kv.machine.MAX_REVOKED", 4)
     if ends_by == "revocation":
         assert driven.is_too_costly(encode_revoke(7))
         return
@@ -280,6 +283,20 @@ def test_the_limit_comes_with_the_batch(large: Costed) -> None:
     large.machine.work_limit = MAX_WORK
     results = [applied.results for each in data if (applied := large.machine.apply(0, each))]
     assert [type(each[0]) for each in results if each] == [TxnResult, Rejected]
+
+
+def test_the_costs_are_those_of_the_feature_level() -> None:
+    """A release with other costs has applied the same entries, and may still be running."""
+    driven = Costed()
+    driven.machine.level, driven.machine.work_limit = FEATURES["costs"] - 1, 12_500
+    driven.do(encode_grant(1_000, 7))
+    for start in range(0, 4_000, 1_000):
+        puts = [encode_put(b"%1100d" % n, bytes(2_048), lease=7) for n in range(start, start + 1_000)]
+        assert isinstance(driven.do(encode_txn([], puts, [])), TxnResult)
+        assert driven.work == 10_008
+    driven.do(encode_level(FEATURES["costs"]))
+    assert driven.is_too_costly(encode_txn([], puts[:500], []), 12_500)
+    assert driven.do(encode_revoke(7)) == RevokeResult(4_000, driven.machine.store.revision)
 
 
 def test_a_compaction_gives_memory_back_in_small_steps() -> None:

@@ -18,7 +18,7 @@ from raftkv.kv.results import EtcdResult, Reason, TxnResult
 from raftkv.kv.row import item_of, with_sub_revision
 from raftkv.kv.store import Overlay, Row
 from raftkv.kv.txn import Txn, TxnFailed, malformed
-from raftkv.kv.work import CHANGED, OPERATION, TAKEN, VISITED, overlay_steps, steps_of
+from raftkv.kv.work import OPERATION, TAKEN, VISITED, overlay_steps, steps_of
 
 MAX_DEPTH = 32
 _PAGE_ROWS = 16  # their values are copied before their cost is known
@@ -84,7 +84,7 @@ class EtcdTxn(Txn):
 
     def _delete(self, start: bytes, end: bytes | None, with_previous: bool, limit: int) -> EtcdResult:
         if end == start + b"\0":
-            self._work.spend(CHANGED)
+            self._work.spend(self._costs.changed)
             keys, has_more = [start] if self._row(start) else [], False
         else:
             keys, has_more = self._keys_to_delete(start, end, limit or None)
