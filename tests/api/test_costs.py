@@ -192,7 +192,7 @@ def test_accounts_are_deleted_although_that_exceeds_the_work_budget(node: RestNo
 
     async def check() -> None:
         await known.put_role("reader", [], deadline=inf)
-        for number in range(300):
+        for number in range(350):
             await known.put_user(f"u{number}", roles=["reader"], password=None, deadline=inf)
         for _ in range(2_700):
             await known.create_token("u0", ttl_s=None, description="", deadline=inf)

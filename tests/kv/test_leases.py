@@ -17,3 +17,14 @@ def test_a_restarted_node_ends_the_same_leases() -> None:
         node.remove(last)
         assert node.first_ended(10) is None
         assert node.due_ms == 15
+
+
+def test_renewals_do_not_grow_the_heap() -> None:
+    """Rebuilding it would visit all leases at once."""
+    leases = Leases()
+    lease = leases.grant(100, 0)
+    for time_ms in range(1, 51):
+        leases.keep_alive(lease, time_ms)
+    assert len(leases._ends) == 1
+    assert leases.first_ended(149) is None
+    assert (leases.due_ms, leases.first_ended(150)) == (150, lease)
