@@ -71,7 +71,8 @@ def switch_over(process: subprocess.Popen[str]) -> None:
 @pytest.mark.deep
 def test_snapshot_there_and_back(tmp_path: Path, version: str) -> None:
     file, back = tmp_path / "etcd.db", tmp_path / "raftkv.db"
-    with etcd(tmp_path / "old", version) as old, raftkv(tmp_path / "new") as new:
+    budget = "--work-budget=64000"  # for the transactions of ``fill``
+    with etcd(tmp_path / "old", version) as old, raftkv(tmp_path / "new", budget) as new:
         fill(old, 1)
         old.call("kv/compaction", revision=revision_of(old) - 10, physical=True)
         fill(old, 2)

@@ -79,7 +79,7 @@ IN_DEPTH = {
     "epochs of moves aren't compared": 1,
     "a shard leaves its idempotency keys behind": 1,
     "a shard's new group keeps its revision": 1,
-    "frozen shards are read": 11,
+    "frozen shards are read": 88,
 }
 
 
