@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 
 from raftkv.database.groups import GroupApi, GroupState, OwnGroup
 from raftkv.database.shard_load import NO_LOAD, Load, total
-from raftkv.errors import BadRequest, ChangeRefused, NotFound, RaftkvError, WrongStep
+from raftkv.errors import BadRequest, ChangeRefused, NotFound, Outcome, RaftkvError, WrongStep
 from raftkv.kv.commands import Compare, Relation, Target, encode_put, encode_txn
 from raftkv.kv.lease import MIN_ID
 from raftkv.kv.machine import KvMachine
@@ -91,7 +91,7 @@ class ShardAdmin:
 
     async def add(self, name: str, urls: Sequence[str], deadline: float) -> Table:
         """Add an empty cluster as the group ``name``. It owns nothing until ``rebalance``. Raises
-        ``ChangeRefused`` if it doesn't answer, has keys, or belongs to another store.
+        ``ChangeRefused`` if it has keys, or belongs to another store.
         """
         if _NAME.fullmatch(name) is None:
             raise BadRequest("the name of a group has 1 to 32 characters of A-Z a-z 0-9 . _ -")
@@ -110,7 +110,7 @@ class ShardAdmin:
     async def _check_new(
         self, name: str, urls: Sequence[str], group: GroupApi, deadline: float
     ) -> GroupState:
-        """The state of a cluster that can be added. Raises ``ChangeRefused``, and changes nothing."""
+        """The state of a cluster that can be added. Raises as ``add``, and changes nothing."""
         own, where = self._database.service, ", ".join(urls)
         await own.barrier(deadline)
         deadline = (asyncio.get_running_loop().time() + deadline) / 2  # the rest is for adding it
@@ -118,7 +118,10 @@ class ShardAdmin:
             state = GroupState(*await group.call("state", deadline=deadline))
             is_used = not state.name and not await _is_empty(group, deadline)
         except RaftkvError as error:
-            raise ChangeRefused(f"nothing was changed: can't use {where}: {error.detail}") from None
+            # NB: it keeps its code, which tells whether to try again: the nodes may be starting.
+            error.detail = f"nothing was changed: can't use {where}: {error.detail}"
+            error.outcome = Outcome.NOT_APPLIED
+            raise
         table, joined = self.table(), state.shards()
         known = (
             {HOME: own.cluster_id} if table is None else {n: g.cluster_id for n, g in table.groups.items()}
