@@ -30,7 +30,7 @@ from raftkv.api.schema import (
     or_null,
     record,
 )
-from raftkv.database.large_requests import TimeSlice, let_others_pass
+from raftkv.database.large_requests import TimeSlice, pause_if_large
 from raftkv.database.reads import LeaseState
 from raftkv.errors import LeaseExists, NoSuchLease, TooManyLeases
 from raftkv.kv.lease import MAX_CHOSEN_ID, MAX_ID, MIN_ID
@@ -118,9 +118,9 @@ async def get_lease(request: Request) -> Response:
     if state is None:
         raise NoSuchLease(f"there is no lease {lease}; it may have ended")
     leased = database.leased_keys(lease)
-    await let_others_pass(size_bytes := sum(map(len, leased)))
+    await pause_if_large(size_bytes := sum(map(len, leased)))
     keys = await TimeSlice().collect(request.form.fields("key", key) for key in leased)
-    await let_others_pass(size_bytes)
+    await pause_if_large(size_bytes)
     return request.respond({**_fields(state), "keys": keys})
 
 

@@ -79,7 +79,6 @@ class Encoder:
 
     def __init__(self, limits: ApiLimits) -> None:
         self._limits = limits
-        self._max_operations = limits.max_batch_operations
         self._operations = 0
         self._txn_until = inf  # within a transaction: the number of the last operation that it may have
         self._items = 0
@@ -137,7 +136,7 @@ class Encoder:
         """The keys and values, if all ``documents`` are valid puts of short text without options, as usual;
         None: they must be encoded one by one.
         """
-        if self._operations + len(documents) > self._max_operations:
+        if self._operations + len(documents) > self._limits.max_batch_operations:
             return None
         try:
             puts = [document["put"] for document in documents]
@@ -255,10 +254,8 @@ class Encoder:
                 f"a transaction can have {self._limits.max_txn_operations} conditions and operations, and "
                 f"fewer if they write. Nothing was changed. {work.ADVICE}"
             )
-        if self._operations > self._max_operations:
-            raise TooLarge(
-                f"a batch can have {self._max_operations} operations. Nothing was changed. Split it"
-            )
+        if self._operations > (most := self._limits.max_batch_operations):
+            raise TooLarge(f"a batch can have {most} operations. Nothing was changed. Split it")
 
 
 def _steps_of(name: str, fields: Mapping[str, Any], *, in_batch: bool) -> int:

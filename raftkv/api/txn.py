@@ -12,7 +12,7 @@ from raftkv.api.response import Response
 from raftkv.api.routes import Routes, fields, structured
 from raftkv.api.schema import FLAG, Schema, array, component, number, or_null, record, text
 from raftkv.database.batches import BatchPart, apply_batch
-from raftkv.database.large_requests import let_others_pass, let_others_run, read_bytes, within_read_limit
+from raftkv.database.large_requests import let_others_run, pause_if_large, read_bytes, within_read_limit
 from raftkv.errors import (
     BadRequest,
     DiskFull,
@@ -53,11 +53,11 @@ async def transact(request: Request) -> Response:
     """Run a transaction: all operations take effect at once, or none does."""
     limits = request.limits
     document = await request.document(limits.max_request_bytes)
-    await let_others_pass(request.http.content_length or 0)
+    await pause_if_large(request.http.content_length or 0)
     encoder = Encoder(limits)
     command = encoder.txn(document)
     request.note(command)
-    await let_others_pass(len(command))
+    await pause_if_large(len(command))
     result = await request.database.transact(
         command,
         deadline=request.deadline,
@@ -67,9 +67,9 @@ async def transact(request: Request) -> Response:
     )
     if (size_bytes := read_bytes(result)) > _FEW_BYTES:
         await let_others_run()  # it may be thousands of small keys
-        await let_others_pass(size_bytes)
+    await pause_if_large(size_bytes)
     outcome = txn_outcome(document, result, request.form.fields)
-    await let_others_pass(size_bytes)
+    await pause_if_large(size_bytes)
     return _respond(request, {"revision": result.revision, **outcome})
 
 
@@ -87,7 +87,7 @@ async def batch(request: Request) -> Response:
     """Run many independent operations."""
     limits = request.limits
     operations = (await request.document(limits.max_request_bytes))["ops"]
-    await let_others_pass(request.http.content_length or 0)
+    await pause_if_large(request.http.content_length or 0)
     if not isinstance(operations, list) or set(map(type, operations)) - {dict}:
         raise BadRequest('the body must be like {"ops": [{"put": {...}}, ...]}')
     encoder = Encoder(limits)
@@ -113,7 +113,7 @@ async def batch(request: Request) -> Response:
             await let_others_run()
         some = slice(start, start + _OUTCOMES_AT_ONCE)
         results += outcomes(operations[some], kept[some], request.form.fields)
-    await let_others_pass(size_bytes)
+    await pause_if_large(size_bytes)
     return _respond(request, {"revision": result.revision, "results": results})
 
 

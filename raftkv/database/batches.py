@@ -12,7 +12,7 @@ from typing import Any, NamedTuple
 import msgpack
 
 from raftkv.database.database import Database
-from raftkv.database.large_requests import let_others_pass, let_others_run, read_bytes, within_read_limit
+from raftkv.database.large_requests import let_others_run, pause_if_large, read_bytes, within_read_limit
 from raftkv.errors import Outcome, RaftkvError, ShardMoved
 from raftkv.kv.client_tokens import client_token, parse_token
 from raftkv.kv.commands import Opcode, encode_batch_of
@@ -79,7 +79,7 @@ async def apply_batch(
         total_bytes += (size_bytes := read_bytes(result))
         if results is not None and total_bytes > MAX_READ_BYTES:  # don't keep what can't be returned
             results, total_bytes = within_read_limit(results)
-        await let_others_pass(size_bytes)
+        await pause_if_large(size_bytes)
     if order and results is not None:
         results = [result for _, result in sorted(zip(order, results, strict=True))]
     return BatchResult(None if results is None else tuple(results), revision)

@@ -95,7 +95,7 @@ class TimeSlice:
         return found
 
 
-async def let_others_pass(size_bytes: int) -> None:
+async def pause_if_large(size_bytes: int) -> None:
     """Pause between two steps of a large request, long enough for others to be replicated. Otherwise they
     would wait for all steps: parsing, writing, applying and responding.
     """

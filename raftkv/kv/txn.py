@@ -108,11 +108,11 @@ class Txn:
         for lease, more_bytes in long_bytes.items():
             self._work.spend(overlay_steps(self._store.lease_size(lease)))
             if self._store.lease_bytes(lease) + more_bytes > most_bytes:
-                detail = f"a lease can have {most_bytes} bytes of keys. Nothing was changed. Use another"
+                detail = f"not written: a lease can have {most_bytes} bytes of keys. Use another lease"
                 raise TxnFailed(self._rejected(Reason.TOO_COSTLY, detail))
         for lease, more in joined.items():
             if lease and more > 0 and self._store.lease_size(lease) + more > most:
-                detail = f"a lease can have {most} keys. Nothing was changed. Use another"
+                detail = f"not written: a lease can have {most} keys. Use another lease"
                 raise TxnFailed(self._rejected(Reason.TOO_COSTLY, detail))
 
     # -- operations ----------------------------------------------------------------------------------------

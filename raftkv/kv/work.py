@@ -88,11 +88,13 @@ class Work:
 
 
 def too_costly(limit: int, needed: int = 0) -> str:
-    """What a client is told about a command beyond ``limit``. ``needed``: 0 if it isn't known."""
+    """What a client is told about a command beyond ``limit``. ``needed``: 0 if it isn't known.
+    NB: other operations of its batch may have been applied.
+    """
     needs = f"at least {needed} steps of work, and the limit is" if needed else "more work than the limit of"
     return (
-        f"this request needs {needs} {limit} steps: about {limit // (OPERATION + CHANGED)} small puts, or "
-        f"{(limit - RANGE) // (VISITED + TAKEN)} keys in ranges. Nothing was changed. {ADVICE}"
+        f"the operation needs {needs} {limit} steps: about {limit // (OPERATION + CHANGED)} small puts, or "
+        f"{(limit - RANGE) // (VISITED + TAKEN)} keys in ranges. It was not applied. {ADVICE}"
     )
 
 

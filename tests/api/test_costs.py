@@ -89,6 +89,12 @@ def test_a_transaction_in_a_batch_has_no_more_operations(client: Connection) -> 
     assert post(client, "/v1/batch", {"ops": [PUT, {"txn": {"else": [PUT] * 501}}]}).status == 413
 
 
+def test_an_error_within_a_batch_is_only_about_its_operation(full: RestNode, client: Connection) -> None:
+    put, deletion = post(client, "/v1/batch", {"ops": [PUT, {"delete": {"prefix": "jobs/"}}]}).json["results"]
+    assert put["put"]["created"]
+    assert "Nothing was changed" not in deletion["error"]["detail"]
+
+
 def test_a_batch_may_be_larger_than_a_command(node: RestNode, client: Connection) -> None:
     """It is applied in parts, and retried in parts."""
     puts = [{"put": {"key": f"{number:05d}", "value": "x"}} for number in range(9_000)]

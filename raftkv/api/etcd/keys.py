@@ -10,7 +10,7 @@ from raftkv.api.etcd.calls import EtcdCall, method
 from raftkv.api.etcd.maintenance import check_alarms, raise_no_space
 from raftkv.api.etcd.status import invalid
 from raftkv.database import Consistency
-from raftkv.database.large_requests import TimeSlice, let_others_pass, let_others_run
+from raftkv.database.large_requests import TimeSlice, let_others_run, pause_if_large
 from raftkv.errors import BadRequest, QuotaExceeded, RevisionCompacted, TooCostly
 from raftkv.etcd.messages import Fields, Message, key_value
 from raftkv.kv import work
@@ -64,7 +64,7 @@ async def transact(call: EtcdCall, request: Message) -> Fields:
             if (steps := _least_steps(operation)) > (budget := call.server.limits.work_budget):
                 raise TooCostly(work.too_costly(budget, steps))
             await _written([operation], TimeSlice())
-        await let_others_pass(call.request_bytes)
+        await pause_if_large(call.request_bytes)
         result = await write(call, operation, parsed.adds_bytes)
     else:
         await _refresh(call, is_serializable=parsed.serializable == {True})

@@ -18,7 +18,7 @@ from raftkv.api.limits import ApiLimits
 from raftkv.api.logins import Logins, count
 from raftkv.api.response import Traffic
 from raftkv.database import Database
-from raftkv.database.large_requests import LARGE_BYTES, in_batches, let_others_pass
+from raftkv.database.large_requests import LARGE_BYTES, in_batches, pause_if_large
 from raftkv.errors import Outcome, PermissionDenied, RaftkvError, TooManyRequests, Unauthenticated
 from raftkv.etcd.messages import Fields, Message
 from raftkv.kv.etcd.commands import encode
@@ -122,7 +122,7 @@ class EtcdServer:
         if call.request_bytes > self.limits.max_request_bytes:
             self._check_size(request.ByteSize())
         if call.request_bytes > LARGE_BYTES:
-            await let_others_pass(call.request_bytes)
+            await pause_if_large(call.request_bytes)
         if self._audit is not None and not method.is_open:
             call.query = urlencode(_audited(request))[:_MAX_AUDITED_CHARS]
         return await method.handler(call, request)
