@@ -235,7 +235,7 @@ def test_anything_a_peer_may_say(prepare: Callable[[Player], None] | None, data:
     if prepare is not None:
         prepare(player)
     try:
-        for _ in range(data.draw(st.integers(1, 15), "steps")):
+        for _ in range(data.draw(st.integers(1, 15), label="steps")):
             one_step(player, data)
     except InvariantBroken as broken:
         if FATAL_WORDS.fullmatch(str(broken)) is None:

@@ -56,12 +56,12 @@ class StorageModel(RuleBasedStateMachine):
 
     def some_entries(self, data: st.DataObject, entries: list[Entry]) -> tuple[HardState, list[Entry], Write]:
         """A write and what it leads to. A suffix that is replaced is replaced in a later term."""
-        first = data.draw(st.integers(max(self.final, len(entries) - 3) + 1, len(entries) + 1), "first")
+        first = data.draw(st.integers(max(self.final, len(entries) - 3) + 1, len(entries) + 1), label="first")
         term = Term(self.hard_state.current_term + (first <= len(entries)))
-        sizes = data.draw(st.lists(SIZES, max_size=4), "sizes")
+        sizes = data.draw(st.lists(SIZES, max_size=4), label="sizes")
         new = [entry(first + n, bytes(size), max(1, term)) for n, size in enumerate(sizes)]
         after = [*entries[: first - 1], *new] if new else entries
-        vote = data.draw(st.sampled_from([None, None, NodeId("n2")]), "vote")
+        vote = data.draw(st.sampled_from([None, None, NodeId("n2")]), label="vote")
         hard_state = HardState(Term(max(1, term)), vote)
         return hard_state, after, Write(G0, hard_state, tuple(new))
 
@@ -76,7 +76,7 @@ class StorageModel(RuleBasedStateMachine):
 
     def snapshot_of(self, data: st.DataObject, entries: list[Entry]) -> None:
         """... as the node takes one: what it covers is committed."""
-        index = data.draw(st.integers(max(1, self.final), len(entries)), "index")
+        index = data.draw(st.integers(max(1, self.final), len(entries)), label="index")
         self.final = index
         take(self.opened.snapshots, self.meta(entries, index), entries[:index])
         self.opened.snapshots.keep_newest(2)
@@ -90,7 +90,7 @@ class StorageModel(RuleBasedStateMachine):
     def drop(self, data: st.DataObject, newest: bool) -> None:
         metas = self.opened.snapshots.metas()
         covered = 0 if not metas else metas[0].index if newest else metas[-1].index
-        self.wal.drop_before(Index(data.draw(st.integers(0, covered), "index")))
+        self.wal.drop_before(Index(data.draw(st.integers(0, covered), label="index")))
 
     @rule(data=st.data(), more=st.integers(0, 3), same=st.booleans())
     def install(self, data: st.DataObject, more: int, same: bool) -> None:
@@ -103,11 +103,11 @@ class StorageModel(RuleBasedStateMachine):
     ) -> tuple[HardState, list[Entry], Callable[[], None]]:
         """A leader's snapshot: of our own entries, or of others from some index on."""
         if same and len(self.entries) > self.final:
-            at = data.draw(st.integers(self.final + 1, len(self.entries)), "at")
+            at = data.draw(st.integers(self.final + 1, len(self.entries)), label="at")
             entries, covered, hard_state = self.entries, self.entries[:at], self.hard_state
         else:
             term = Term(self.hard_state.current_term + 1)
-            kept = data.draw(st.integers(self.final, len(self.entries)), "kept")
+            kept = data.draw(st.integers(self.final, len(self.entries)), label="kept")
             new = [entry(kept + 1 + n, b"leader's", term) for n in range(more + 1)]
             entries = covered = [*self.entries[:kept], *new]
             hard_state = HardState(term, None)
@@ -190,7 +190,7 @@ class StorageModel(RuleBasedStateMachine):
         self.files.kill()
         path, *older = self.opened.snapshots.paths()
         sound = self.files.read(path)
-        at = data.draw(st.integers(0, len(sound) - 1), "at")
+        at = data.draw(st.integers(0, len(sound) - 1), label="at")
         self.files.put(path, sound[:at] + bytes((sound[at] ^ 1,)) + sound[at + 1 :])
         begins = verify(DIRECTORY, self.files).groups[0].boundary.index
         covered = self.opened.snapshots.read(older[0]).meta.index if older else 0

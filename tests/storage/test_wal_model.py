@@ -49,20 +49,20 @@ class WalModel(RuleBasedStateMachine):
         self.incarnation = self.wal.incarnation
 
     def a_write(self, data: st.DataObject, model: Groups) -> Write:
-        group = GroupId(data.draw(st.sampled_from([0, 0, 0, 5]), "group"))
+        group = GroupId(data.draw(st.sampled_from([0, 0, 0, 5]), label="group"))
         last = len(model.get(group, RecoveredLog()).entries)
-        first = data.draw(st.integers(max(1, last - 2), last + 1), "first index")
-        values = data.draw(st.lists(VALUES, max_size=4), "values")
+        first = data.draw(st.integers(max(1, last - 2), last + 1), label="first index")
+        values = data.draw(st.lists(VALUES, max_size=4), label="values")
         entries = tuple(
             Entry(Index(first + n), Term(first + n), EntryKind(n % 2), n, value)
             for n, value in enumerate(values)
         )
-        return Write(group, data.draw(VOTES, "hard state"), entries)
+        return Write(group, data.draw(VOTES, label="hard state"), entries)
 
     def a_batch(self, data: st.DataObject) -> tuple[list[Write], Groups]:
         writes: list[Write] = []
         model = self.acknowledged
-        for _ in range(data.draw(st.integers(1, 3), "writes")):
+        for _ in range(data.draw(st.integers(1, 3), label="writes")):
             writes.append(self.a_write(data, model))
             model = apply(model, writes[-1:])
         return writes, model
