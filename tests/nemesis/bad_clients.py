@@ -26,7 +26,7 @@ CONNECT_TIMEOUT_S = 1.0
 TIMEOUT_MS = 1_000
 # With a dozen keys, comparing so many ranges exceeds the budget of a command. Only nodes that apply it can
 # notice.
-RANGES = 900
+RANGES = 400
 ALL_EXIST = {"key": "a", "end": "z", "target": "version", "op": ">", "value": 0}
 COSTLY_KEY = "costly"
 """The key that a costly command would write. It must never exist."""
