@@ -117,8 +117,8 @@ async def observe(request: Request) -> web.StreamResponse:
     queue, form = _queue(request), request.form
 
     def leader() -> dict[str, Any]:
-        places = request.database.queues.places(queue)
-        held = holder_fields(places[0], form.fields) if places else None
+        first = request.database.queues.places(queue).first
+        held = holder_fields(first, form.fields) if first else None
         return {**form.fields("name", queue.name), "leader": held}
 
     with open_watch(request, queue.prefix, queue.end) as watch:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from itertools import islice
 from operator import attrgetter
 from typing import Any
 
@@ -135,7 +136,7 @@ async def show_queue(request: Request, queue: Queue, holder: str) -> Response:
     return request.respond(
         {
             **form.fields("name", queue.name),
-            holder: holder_fields(places[0], form.fields) if places else None,
+            holder: holder_fields(first, form.fields) if (first := places.first) else None,
             "waiters": max(0, len(places) - 1),
             "revision": request.database.revision,
         }
@@ -154,7 +155,7 @@ async def list_queues(request: Request, kind: bytes, plural: str) -> Response:
         if (more := page.rest is not None) and queues:
             queues.popitem()  # its holder may be on the next page
     elif queued := database.queues.places(Queue(kind, only)):
-        queues[only], more = queued[:_MAX_PLACES], len(queued) > _MAX_PLACES
+        queues[only], more = list(islice(queued, _MAX_PLACES)), len(queued) > _MAX_PLACES
     listed = [
         {
             **fields("name", name),

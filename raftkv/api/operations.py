@@ -47,7 +47,8 @@ from raftkv.kv.commands import (
     encode_txn,
 )
 from raftkv.kv.lease import MAX_ID, MIN_ID
-from raftkv.kv.places import ELECTION, FIRST_KEY, LOCK
+from raftkv.kv.places import ELECTION, LOCK
+from raftkv.kv.store import FIRST_KEY
 from raftkv.kv.txn import MAX_DEPTH, MAX_NUMBER
 
 Choice = TypeVar("Choice")

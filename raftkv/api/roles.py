@@ -14,15 +14,15 @@ from raftkv.api.routes import Routes, fields, structured
 from raftkv.api.schema import DELETED, Schema, array, component, record, text
 from raftkv.api.users import account_name, deleted
 from raftkv.database import prefix_end
-from raftkv.database.accounts import Role
+from raftkv.database.account_rows import Role
+from raftkv.database.accounts import MAX_ROLE_PERMISSIONS
 from raftkv.database.large_requests import TimeSlice
 from raftkv.database.permissions import KEY_ACTIONS, Action, Permission
 from raftkv.errors import BadRequest, NotFound
-from raftkv.kv.places import FIRST_KEY
+from raftkv.kv.store import FIRST_KEY
 
 routes = Routes("accounts")
 
-_MAX_PERMISSIONS = 1_000  # of a role
 _MAX_DOCUMENT_BYTES = 256 << 10
 _RANGE_FIELDS = ("key", "prefix", "start", "end")
 _ROLE_NAME = account_name("name", "RoleName", "The role's name")
@@ -43,7 +43,7 @@ def _permission() -> Schema:
     return {"anyOf": [admin, *some]}
 
 
-_PERMISSIONS = array(component("Permission", _permission())) | {"maxItems": _MAX_PERMISSIONS}
+_PERMISSIONS = array(component("Permission", _permission())) | {"maxItems": MAX_ROLE_PERMISSIONS}
 _ROLE = component("Role", record({"name": text(), "permissions": _PERMISSIONS}))
 
 
@@ -88,8 +88,8 @@ async def put_role(request: Request) -> Response:
     """
     accounts, name = request.database.accounts, request[_ROLE_NAME]
     given = (await request.document(_MAX_DOCUMENT_BYTES))["permissions"]
-    if not isinstance(given, list) or len(given) > _MAX_PERMISSIONS:
-        raise BadRequest(f"permissions must be a list of at most {_MAX_PERMISSIONS}")
+    if not isinstance(given, list) or len(given) > MAX_ROLE_PERMISSIONS:
+        raise BadRequest(f"permissions must be a list of at most {MAX_ROLE_PERMISSIONS}")
     role = Role(name, tuple(_parse_permission(each) for each in given))
     is_new = await accounts.put_role(name, role.permissions, deadline=request.deadline)
     return request.respond(_role_fields(role, request.form.fields), status=201 if is_new else 200)

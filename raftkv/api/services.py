@@ -27,7 +27,7 @@ from raftkv.api.schema import (
 from raftkv.api.streams import States, open_watch, states, stream
 from raftkv.database import prefix_end
 from raftkv.database.large_requests import TimeSlice
-from raftkv.errors import BadRequest, DiskFull, NoSuchLease, QuotaExceeded, TooManyLeases
+from raftkv.errors import BadRequest, DiskFull, NoSuchLease, QuotaExceeded, TooCostly, TooManyLeases
 from raftkv.kv.places import SERVICE, Place, Queue
 
 routes = Routes("services")
@@ -96,7 +96,7 @@ async def list_instances(request: Request) -> web.StreamResponse:
         return {**form.fields("name", queue.name), "instances": found}
 
     if not request[_WATCH]:
-        places, revision = request.database.queues.places(queue), request.database.revision
+        places, revision = list(request.database.queues.places(queue)), request.database.revision
         found = await TimeSlice().collect(_instance_fields(queue, place) for place in places)
         return request.respond(
             {**form.fields("name", queue.name), "instances": found, "revision": revision}, revision
@@ -119,7 +119,7 @@ async def list_instances(request: Request) -> web.StreamResponse:
         ),
         status=201,
     ),
-    errors=(QuotaExceeded, DiskFull, NoSuchLease, TooManyLeases),
+    errors=(QuotaExceeded, DiskFull, NoSuchLease, TooManyLeases, TooCostly),
 )
 async def register_instance(request: Request) -> Response:
     """Register an instance, or replace the one with the same id."""
@@ -132,8 +132,10 @@ async def register_instance(request: Request) -> Response:
         value = orjson.dumps({"address": body["address"], "meta": body.get("meta")})
     except orjson.JSONEncodeError as error:  # msgpack has more types
         raise BadRequest(f"meta can't be encoded as JSON: {error}") from None
+    key = queue.key(parse_name(body["id"].encode(), request.limits))
+    request.database.queues.require_room(queue, key, value)
     result = await request.database.put(
-        queue.key(parse_name(body["id"].encode(), request.limits)),
+        key,
         value,
         lease=lease,
         ttl_ms=ttl_ms,

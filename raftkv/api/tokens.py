@@ -10,7 +10,7 @@ from raftkv.api.response import Response
 from raftkv.api.routes import Routes, fields, structured
 from raftkv.api.schema import DELETED, TTL_FIELD, array, component, number, or_null, record, text
 from raftkv.api.users import NAME_FIELD, account_name, deleted
-from raftkv.database.accounts import TOKEN_ID, Token
+from raftkv.database.account_rows import TOKEN_ID, Token
 from raftkv.database.large_requests import TimeSlice
 from raftkv.errors import BadRequest, NotFound
 

@@ -22,7 +22,7 @@ from raftkv.api.schema import (
     record,
     text,
 )
-from raftkv.database.accounts import NAME, User
+from raftkv.database.account_rows import NAME, User
 from raftkv.database.large_requests import TimeSlice
 from raftkv.database.passwords import MAX_CHARS, hashed
 from raftkv.database.usage import UserLimits

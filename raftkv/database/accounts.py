@@ -8,20 +8,20 @@ are still valid, on any node and after a restore.
 from __future__ import annotations
 
 import asyncio
-import re
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from hashlib import sha256
 from itertools import starmap
 from secrets import token_hex, token_urlsafe
-from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
+from typing import TYPE_CHECKING, Any
 
 import msgpack
 
+from raftkv.database.account_rows import Role, Token, User, check_name, role_of, token_of, user_of
 from raftkv.database.large_requests import TimeSlice
-from raftkv.database.permissions import ADMINISTRATOR, NOTHING, Access, Action, Permission
-from raftkv.database.usage import Usage, UserLimits
-from raftkv.errors import BadRequest, NotFound
+from raftkv.database.permissions import ADMINISTRATOR, NOTHING, Access, Permission
+from raftkv.database.usage import Usage
+from raftkv.errors import BadRequest, NotFound, TooCostly
 from raftkv.kv.commands import (
     Compare,
     Relation,
@@ -47,42 +47,13 @@ REQUIRED = _PREFIX + b"required"  # exists if all nodes must authenticate client
 CHANGED = _PREFIX + b"changed"
 CHANGES = _PREFIX + b"changes"  # their number
 
+MAX_ROLE_PERMISSIONS = 1_000
+MAX_USER_PERMISSIONS = 3_000  # in all roles. They are merged at the user's first request after any change
 _MAX_SPREAD_S = 2.0
 _USERS_AT_ONCE = 100  # are changed by one command, within the work budget
 _LOOK_S = 0.05  # nodes report four times a second what they have applied
 
 ROOT = "root"  # the user with the token of ``--root-token-file``; in etcd's API, also a password and a role
-NAME = r"[A-Za-z0-9._-]{1,64}"  # of a user or role
-TOKEN_ID = rf"{NAME}~[0-9a-f]{{12}}"
-_NAME = re.compile(NAME)
-
-Found = TypeVar("Found")
-
-
-class User(NamedTuple):
-    name: str
-    roles: tuple[str, ...] = ()
-    password: str = ""  # hashed; "": none
-    limits: UserLimits = UserLimits()
-
-
-class Role(NamedTuple):
-    name: str
-    permissions: tuple[Permission, ...] = ()
-
-
-class Token(NamedTuple):
-    """``id`` begins with the user's name, so that a user's tokens are deleted together with the user."""
-
-    id: str
-    digest: bytes  # SHA-256 of its secret, which has 256 random bits
-    description: str = ""
-    created_s: int = 0  # Unix time
-    expires_s: int = 0  # 0: never
-
-    @property
-    def user(self) -> str:
-        return self.id.partition("~")[0]
 
 
 class Accounts:
@@ -152,25 +123,25 @@ class Accounts:
 
     def user(self, name: str) -> User | None:
         row = self._fields(USER, name)
-        return None if row is None else _user(name, row)
+        return None if row is None else user_of(name, row)
 
     def role(self, name: str) -> Role | None:
         row = self._fields(ROLE, name)
-        return None if row is None else _role(name, row)
+        return None if row is None else role_of(name, row)
 
     def token(self, token_id: str) -> Token | None:
         row = self._fields(TOKEN, token_id)
-        return None if row is None else _token(token_id, row)
+        return None if row is None else token_of(token_id, row)
 
     def users(self) -> Iterator[User]:
         """As they are now, however long the iteration takes. So are ``roles`` and ``tokens``."""
-        return starmap(_user, self._all(USER))
+        return starmap(user_of, self._all(USER))
 
     def roles(self) -> Iterator[Role]:
-        return starmap(_role, self._all(ROLE))
+        return starmap(role_of, self._all(ROLE))
 
     def tokens(self) -> Iterator[Token]:
-        return starmap(_token, self._all(TOKEN))
+        return starmap(token_of, self._all(TOKEN))
 
     def access(self, user: str) -> Access:
         """What the user's roles permit."""
@@ -241,14 +212,18 @@ class Accounts:
     async def update_user(
         self, name: str, changed: Callable[[User | None], User], *, deadline: float
     ) -> bool:
-        """Atomically replace a user by what ``changed`` makes of it. Returns whether the user is new."""
+        """Atomically replace a user by what ``changed`` makes of it. Returns whether the user is new. Raises
+        ``TooCostly`` if the user would have too many permissions.
+        """
         check_name(name)
         await self._database.service.barrier(deadline)
         while True:
             before = self.user(name)
-            _, roles, password, limits = changed(before)
-            row = {"roles": sorted(set(roles)), "password": password, "limits": limits._asdict()}
+            _, roles, password, limits = user = changed(before)
             compares = [self._unchanged(USER, name), *(self._unchanged(ROLE, role) for role in roles)]
+            if not set(roles).issubset(before.roles if before else ()):
+                await self._limit_permissions([user], {})
+            row = {"roles": sorted(set(roles)), "password": password, "limits": limits._asdict()}
             if await self._change([_put(USER, name, row)], deadline, compares):
                 return before is None
 
@@ -266,10 +241,25 @@ class Accounts:
         while True:
             before = self.role(name)
             rows = [[sorted(map(str, actions)), start, end] for actions, start, end in changed(before)]
-            if await self._change(
-                [_put(ROLE, name, {"permissions": rows})], deadline, [self._unchanged(ROLE, name)]
-            ):
+            unchanged = self._unchanged(ROLE, name)
+            if len(rows) > len(before.permissions if before else ()):
+                if len(rows) > MAX_ROLE_PERMISSIONS:
+                    raise _too_many(f"role {name}", len(rows), MAX_ROLE_PERMISSIONS)
+                users = await TimeSlice().collect(self.users())
+                await self._limit_permissions([u for u in users if name in u.roles], {name: len(rows)})
+            if await self._change([_put(ROLE, name, {"permissions": rows})], deadline, [unchanged]):
                 return before is None
+
+    async def _limit_permissions(self, users: Iterable[User], counts: dict[str, int]) -> None:
+        """Raises ``TooCostly`` if one of them has too many. ``counts``: of roles that are being changed."""
+        pace = TimeSlice()
+        for user in users:
+            for role in set(user.roles).difference(counts):
+                counts[role] = len((self._fields(ROLE, role) or {}).get("permissions", ()))
+                await pace.step()
+            if (count := sum(counts[role] for role in set(user.roles))) > MAX_USER_PERMISSIONS:
+                raise _too_many(f"user {user.name}", count, MAX_USER_PERMISSIONS)
+            await pace.step()
 
     async def create_token(
         self, user: str, *, ttl_s: float | None, description: str, deadline: float
@@ -357,15 +347,11 @@ class Accounts:
             await asyncio.sleep(_LOOK_S)
 
 
-def is_name(name: str) -> bool:
-    """Whether a user or role can have this name."""
-    return _NAME.fullmatch(name) is not None
-
-
-def check_name(name: str) -> None:
-    """Raises ``BadRequest`` unless ``is_name``."""
-    if not is_name(name):
-        raise BadRequest("the name of a user or role has 1 to 64 characters of A-Z a-z 0-9 . _ -")
+def _too_many(whose: str, count: int, most: int) -> TooCostly:
+    return TooCostly(
+        f"{whose} would have {count} permissions, and at most {most} are allowed. Nothing was changed. "
+        "Grant a prefix instead of single keys"
+    )
 
 
 def _digest(secret: str) -> bytes:
@@ -378,23 +364,3 @@ def _exists(kind: bytes, name: str) -> Compare:
 
 def _put(kind: bytes, name: str, fields: dict[str, Any]) -> bytes:
     return encode_put(kind + name.encode(), bytes(msgpack.packb(fields)))
-
-
-def _user(name: str, row: dict[str, Any]) -> User:
-    return User(name, tuple(row["roles"]), row["password"], UserLimits(**row.get("limits", {})))
-
-
-def _role(name: str, row: dict[str, Any]) -> Role:
-    known = {str(action): action for action in Action}
-    return Role(
-        name,
-        tuple(
-            # A later release may know other actions: here, they permit nothing.
-            Permission(frozenset(known[each] for each in actions if each in known), start, end)
-            for actions, start, end in row["permissions"]
-        ),
-    )
-
-
-def _token(token_id: str, row: dict[str, Any]) -> Token:
-    return Token(token_id, row["digest"], row["description"], row["created_s"], row["expires_s"])

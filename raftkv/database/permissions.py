@@ -15,8 +15,8 @@ from collections.abc import Iterable, Iterator, Mapping
 from enum import StrEnum
 from typing import NamedTuple
 
-from raftkv.kv.places import FIRST_KEY, governing_keys
-from raftkv.kv.store import prefix_end
+from raftkv.kv.places import governing_keys
+from raftkv.kv.store import FIRST_KEY, prefix_end
 
 
 class Action(StrEnum):

@@ -17,7 +17,7 @@ from __future__ import annotations
 
 import asyncio
 import secrets
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from dataclasses import dataclass
 from hashlib import sha256
 from typing import TYPE_CHECKING, Any, NamedTuple
@@ -33,6 +33,7 @@ from raftkv.errors import (
     RaftkvError,
     ShuttingDown,
     TimedOut,
+    TooCostly,
     TooManyRequests,
     Unauthenticated,
 )
@@ -58,6 +59,8 @@ if TYPE_CHECKING:
 logger = get_logger(__name__)
 
 MAX_WAITING = 10_000  # on one node
+MAX_INSTANCES = 2_000  # of one service
+MAX_SERVICE_BYTES = 1 << 20
 _LEAVE_TIMEOUT_MS = 10_000.0
 _MAX_SHOWN_BYTES = 512  # of a holder's value, to others who want its place
 _RETRY_S = 0.2  # after a confirmation that found no majority
@@ -92,6 +95,24 @@ class Queues:
         self._database.sharding.require_range(queue.prefix, queue.end)
         return Places(self._store, queue)
 
+    def require_room(self, service: Queue, key: bytes, value: bytes) -> None:
+        """Raises ``TooCostly`` if a service would grow too large with this instance: each of its watchers
+        gets all instances after each change. Registrations that are in progress aren't counted.
+        """
+        instances = Places(self._store, service)
+        former = instances.at(key)
+        added_bytes = len(value) - len(former.value) if former else len(key) + len(value)
+        if former is None and len(instances) >= MAX_INSTANCES:
+            most = f"{MAX_INSTANCES} instances"
+        elif added_bytes > 0 and instances.size_bytes + added_bytes > MAX_SERVICE_BYTES:
+            most = f"{MAX_SERVICE_BYTES >> 20} MiB of ids, addresses and metadata"
+        else:
+            return
+        raise TooCostly(
+            f"the instance was not registered: a service can have at most {most}. "
+            "Divide the instances among several services, such as one for each zone"
+        )
+
     async def acquire(
         self, queue: Queue, candidate: QueueRequest, *, wait_ms: float, timeout_ms: float
     ) -> Place:
@@ -125,8 +146,7 @@ class Queues:
     ) -> DeleteResult:
         """Delete the place with this ``lease``, or with this fencing ``token``. It needn't be the first."""
         await self._database.service.barrier(deadline)
-        queued = self.places(queue)
-        place = None if (at := queued.position(lease=lease, token=token)) is None else queued[at]
+        place = self.places(queue).find(lease=lease, token=token)
         if place is None and idempotency_key is None:
             return DeleteResult(0, self._store.revision)
         left: TxnResult = await self._database.execute(
@@ -149,11 +169,11 @@ class Queues:
     ) -> Place:
         """Change the value of the first place, which must have this ``lease``. Raises ``NotHolder``."""
         await self._database.service.barrier(deadline)
-        first = self.places(queue)[:1]
-        leads = bool(first) and first[0].lease == lease
-        if leads or self._database.has_applied(idempotency_key):
+        first = self.places(queue).first
+        own = first if first and first.lease == lease else None
+        if own or self._database.has_applied(idempotency_key):
             result: TxnResult = await self._database.execute(
-                _encode_proclaim(first[0], value) if leads else _NOTHING,
+                _encode_proclaim(own, value) if own else _NOTHING,
                 deadline=deadline,
                 idempotency_key=idempotency_key,
                 feature="leases",
@@ -173,12 +193,12 @@ class Queues:
         free = Compare(queue.prefix, Target.CREATE_REVISION, Relation.EQUAL, 0, queue.end)
         command = encode_txn([free], [_encode_put(key, candidate)], [encode_get(key)])
         result: TxnResult = await self._request(queue, candidate, command, timeout_ms)
-        queued = Places(self._store, queue)
-        if queued and (queued[0].key == key or queued[0].lease == candidate.lease):
-            return queued[0]
+        first = Places(self._store, queue).first
+        if first and (first.key == key or first.lease == candidate.lease):
+            return first
         if result.succeeded:
             raise NoSuchLease("it was granted, and its lease has expired since")
-        raise held(queue, queued)
+        raise held(queue, first)
 
     async def _request(self, queue: Queue, candidate: QueueRequest, command: bytes, timeout_ms: float) -> Any:
         return await self._database.execute(
@@ -196,11 +216,11 @@ class Queues:
     ) -> Place:
         end_s = _after(wait_ms)
         result: PutResult = await self._request(queue, candidate, _encode_put(key, candidate), timeout_ms)
-        first = Places(self._store, queue)[:1]
-        if first and first[0].lease == result.lease and first[0].key != key:
+        first = Places(self._store, queue).first
+        if first and first.lease == result.lease and first.key != key:
             # It was acquired with a ttl, whose lease comes back now: it must not wait for itself.
             await self._leave(key, result.revision, timeout_ms)
-            return first[0]
+            return first
         waiter = _Waiter(
             self._database, self, _At(queue, key, result.lease, candidate.ttl_ms), candidate.check
         )
@@ -216,7 +236,7 @@ class Queues:
         if granted is not None:
             return granted
         await self._leave(key, result.revision, timeout_ms)
-        raise held(queue, Places(self._store, queue), " and was not released in time")
+        raise held(queue, Places(self._store, queue).first, " and was not released in time")
 
     async def _leave(self, key: bytes, mod_revision: int, timeout_ms: float) -> None:
         """Delete the place, unless it was requested again since ``mod_revision``."""
@@ -274,11 +294,9 @@ class _Waiter:
         loop = asyncio.get_running_loop()
         waited = False
         alive_due_s = loop.time() + self._alive_s
-        own, before = self._look()
         while True:
             self._check()  # NB: a change of permissions wakes it
-            if waited and not self._stands(own, before):
-                own, before = self._look()
+            own, before = self._look()
             if before is None and not waited:
                 return own  # as of the write that made it
             if before is None:
@@ -301,17 +319,10 @@ class _Waiter:
 
     def _look(self) -> tuple[Place, Place | None]:
         """Our place, and the one before it, on this node."""
-        queued = self._queues.places(self._queue)
-        if (at := queued.position(key=self._key)) is not None:
-            return queued[at], queued[at - 1] if at else None
+        places = self._queues.places(self._queue)
+        if (own := places.at(self._key)) is not None:
+            return own, places.before(own)
         raise NoSuchLease("the place in the queue is gone: its lease has expired, or it was released")
-
-    def _stands(self, own: Place, before: Place | None) -> bool:
-        """Whether both places still exist. No other can have come between them."""
-        if before is None:
-            return False
-        found = [self._database.item(place.key) for place in (own, before)]
-        return [item and item.create_revision for item in found] == [own.token, before.token]
 
     async def _confirm(self, timeout_ms: float) -> None:
         """Return when everything decided before now is applied here. Renews a lease that was made here."""
@@ -373,13 +384,12 @@ def _encode_proclaim(own: Place, value: bytes) -> bytes:
     return encode_txn([there], [put, encode_range(own.key, own.key + b"\0", 1, keys_only=True)], [])
 
 
-def held(queue: Queue, queued: Sequence[Place] = (), waited: str = "") -> LockHeld:
-    """Names what is held, and by whom. ``queued``: the places, if they may be shown."""
+def held(queue: Queue, first: Place | None = None, waited: str = "") -> LockHeld:
+    """Names what is held, and by whom. ``first``: the first place, if it may be shown."""
     what = "leadership of" if queue.kind == ELECTION else "lock"
     name = queue.name.decode("utf-8", "backslashreplace")
-    if not queued:  # it may be released since
+    if first is None:  # it may be released since
         return LockHeld(f"the {what} {name!r} was held by another{waited}", extra={"holder": None})
-    first = queued[0]
     holder: dict[str, object] = {"lease": first.lease, "fencing_token": first.token}
     who = f"lease {first.lease}"
     if 0 < len(first.value) <= _MAX_SHOWN_BYTES:

@@ -11,7 +11,8 @@ from hmac import compare_digest
 from secrets import token_bytes
 from time import time
 
-from raftkv.database.accounts import ROOT, TOKEN_ID, Accounts, is_name
+from raftkv.database.account_rows import TOKEN_ID, is_name
+from raftkv.database.accounts import ROOT, Accounts
 from raftkv.database.passwords import PasswordChecks, Source
 from raftkv.database.permissions import ADMINISTRATOR, NOTHING, Access, Action, permission_text
 from raftkv.database.usage import Usage

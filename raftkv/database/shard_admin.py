@@ -18,9 +18,9 @@ from raftkv.kv.lease import MIN_ID
 from raftkv.kv.machine import KvMachine
 from raftkv.kv.owners import TABLE_KEY, Table, recovered
 from raftkv.kv.owners import Group as TableGroup
-from raftkv.kv.places import FIRST_KEY
 from raftkv.kv.ring import SHARDS, spread
 from raftkv.kv.shards import Shards, Stage, Step
+from raftkv.kv.store import FIRST_KEY
 
 if TYPE_CHECKING:
     from raftkv.database.database import Database

@@ -12,9 +12,9 @@ from itertools import islice
 from typing import NamedTuple
 
 from raftkv.database.large_requests import let_others_run
-from raftkv.kv.places import FIRST_KEY, shard_of_row
+from raftkv.kv.places import shard_of_row
 from raftkv.kv.ring import SHARDS
-from raftkv.kv.store import Store
+from raftkv.kv.store import FIRST_KEY, Store
 
 _PIECE = 1_000  # rows: about a millisecond
 _KEPT_S = 60.0

@@ -239,6 +239,10 @@ class UserQueues(Queues):
         self._session.require_key(READ, queue.name)
         return self._all.queues.places(queue)
 
+    def require_room(self, service: Queue, key: bytes, value: bytes) -> None:
+        self._session.require_key(WRITE, service.name)
+        self._all.queues.require_room(service, key, value)
+
     async def acquire(self, queue: Queue, candidate: QueueRequest, **options: Any) -> Place:
         self._session.require_key(WRITE, queue.name)
         if candidate.lease:

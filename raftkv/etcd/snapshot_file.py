@@ -5,7 +5,8 @@ The bucket ``key`` has every version of every key since the last compaction, by 
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from bisect import bisect_left
+from collections.abc import Callable, Iterable, Iterator
 from hashlib import sha256
 from struct import Struct, pack
 from typing import Any
@@ -88,14 +89,15 @@ def entries(versions: Iterable[Version]) -> Iterator[bolt.Pair]:
 
 
 def writer(
-    versions: Callable[[], Iterable[Version]], compacted: int, leases: Mapping[int, int]
+    versions: Callable[[], Iterable[Version]], compacted: int, leases: list[tuple[int, int]]
 ) -> bolt.Writer:
-    """The database without its checksum. ``leases``: TTLs in seconds."""
+    """The database without its checksum. ``leases``: ids in order, with their TTLs in seconds."""
     meta = [(name, _REVISION.pack(compacted, b"_", 0)) for name in _COMPACTED if compacted]
-    ids = sorted(leases, key=lambda lease: lease % (1 << 64))
+    negative = bisect_left(leases, (0, 0))  # in the order of bytes, they come last
 
     def stored_leases() -> Iterator[bolt.Pair]:
-        return ((pack(">q", each), _Lease(ID=each, TTL=leases[each]).SerializeToString()) for each in ids)
+        for lease, ttl_s in leases[negative:] + leases[:negative]:
+            yield pack(">q", lease), _Lease(ID=lease, TTL=ttl_s).SerializeToString()
 
     buckets: dict[bytes, Any] = dict.fromkeys(_OTHERS, list)
     return bolt.Writer(

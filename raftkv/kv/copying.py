@@ -7,7 +7,7 @@ left. Each row is sent as it is when it is read: a later piece has it again if i
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Iterator, Mapping
-from itertools import islice
+from itertools import islice, takewhile
 from typing import Any, NamedTuple
 
 from raftkv.kv.client_tokens import pack_client
@@ -59,8 +59,10 @@ def read_rows(state: State, shards: Collection[int], after: bytes) -> Piece:
 
 def pinned(state: State) -> Iterator[int | None]:
     """The shards that can't move yet (see ``Pinned``), repeatedly. The state may change meanwhile."""
-    older = filter(_first(state).__gt__, state.leases.rows())
-    return (shard_of_row(key) for lease in older for key in state.store.leased(lease))
+    first = _first(state)
+    for lease, _ in takewhile(lambda each: each[0] < first, state.leases.rows()):
+        yield None  # the caller may pause, even if none of them has keys
+        yield from map(shard_of_row, state.store.leased(lease))
 
 
 def read_changes(state: State, shards: Collection[int], since: int) -> Piece:

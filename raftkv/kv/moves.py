@@ -11,14 +11,15 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Any
 
 from raftkv.kv.client_tokens import ClientRow, unpack_client
-from raftkv.kv.lease import HELD_MS, MAX_OWN_ID, MAX_TTL_MS, Lease
+from raftkv.kv.lease import HELD_MS, MAX_OWN_ID, MAX_TTL_MS, MIN_ID, Lease
 from raftkv.kv.owners import TABLE_KEY, Group, Owner, Table
-from raftkv.kv.places import FIRST_KEY, shard_of_row
+from raftkv.kv.places import shard_of_row
 from raftkv.kv.results import Done, Malformed, Reason, Rejected, Result
 from raftkv.kv.ring import SHARDS
 from raftkv.kv.row import check_row, lease_of
 from raftkv.kv.shards import STATE_KEY, Holding, Shards, Stage, Step, advance
 from raftkv.kv.state import State
+from raftkv.kv.store import FIRST_KEY
 from raftkv.kv.token import StoredResult
 
 MAX_SWEPT = 1_000  # keys in one SWEEP
@@ -70,7 +71,8 @@ def _begin(state: State, group: str, home: str, first_lease: int, held: Holding)
         return _wrong(state, f"this is group {state.shards.group} already")
     if not held.has_rows and next(state.store.rows(FIRST_KEY, None), None) is not None:
         return _wrong(state, "this cluster has keys: only an empty one can join")
-    if any(not 0 < lease < state.leases.next_id for lease in state.leases.rows()):
+    outermost = state.leases.page(MIN_ID - 1, 1) + state.leases.page(state.leases.next_id - 1, 1)
+    if any(not 0 < lease < state.leases.next_id for lease, _ in outermost):
         return _wrong(state, "clients of etcd's API have leases here, and can't use a sharded store")
     restored = state.store.restored_revision
     state.shards = Shards(group, home, [held] * SHARDS, first_lease=first_lease, restored_revision=restored)

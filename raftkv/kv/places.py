@@ -11,15 +11,14 @@ are its instances.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterator
 from dataclasses import dataclass
-from typing import overload
+from itertools import islice
 
 from raftkv.kv.ring import shard_of
-from raftkv.kv.row import item_of, lease_of, unpack_header
-from raftkv.kv.store import Store, prefix_end
+from raftkv.kv.row import MAX_REVISION
+from raftkv.kv.store import FIRST_KEY, Store, prefix_end
 
-FIRST_KEY = b"\x01"  # smaller ones are reserved
 LOCK, ELECTION, SERVICE = b"\x00lock/", b"\x00election/", b"\x00service/"
 
 
@@ -52,39 +51,47 @@ class Place:
     value: bytes
 
 
-class Places(Sequence[Place]):
-    """The places of a queue at one moment, in the order of their creation. There may be thousands, so each is
-    unpacked only when it is used.
+class Places:
+    """The places of a queue as they are now, in the order of their creation. There may be thousands, and
+    only iterating visits them all.
     """
 
     def __init__(self, store: Store, queue: Queue) -> None:
-        # NB: only a transaction can create several at one revision, and it can't access reserved keys.
-        self._rows = sorted(store.rows(queue.prefix, queue.end), key=lambda each: unpack_header(each[1])[0])
+        self._store = store
+        self._prefix = queue.prefix
 
     def __len__(self) -> int:
-        return len(self._rows)
+        return self._store.places.count(self._prefix)
 
-    @overload
-    def __getitem__(self, at: int) -> Place: ...
-    @overload
-    def __getitem__(self, at: slice) -> list[Place]: ...
-    def __getitem__(self, at: int | slice) -> Place | list[Place]:
-        if isinstance(at, slice):
-            return [self[each] for each in range(len(self))[at]]
-        key, row = self._rows[at]
-        item = item_of(row)
+    def __iter__(self) -> Iterator[Place]:
+        """The store must not change meanwhile."""
+        return filter(None, map(self.at, self._store.places.since(self._prefix, 0)))
+
+    @property
+    def size_bytes(self) -> int:
+        """Of their keys and rows."""
+        return self._store.places.size_bytes(self._prefix)
+
+    @property
+    def first(self) -> Place | None:
+        return next(iter(self), None)
+
+    def at(self, key: bytes | None) -> Place | None:
+        if key is None or (item := self._store.get(key)) is None:
+            return None
         return Place(key, item.lease, item.create_revision, item.mod_revision, item.value)
 
-    def position(self, *, key: bytes = b"", lease: int = 0, token: int = 0) -> int | None:
-        """Of the first place that has one of these; None: there is none."""
-        for at, (its_key, row) in enumerate(self._rows):
-            if (
-                its_key == key
-                or (lease and lease_of(row) == lease)
-                or (token and unpack_header(row)[0] == token)
-            ):
-                return at
-        return None
+    def before(self, place: Place) -> Place | None:
+        # NB: only a transaction can create several at one revision, and it can't access reserved keys.
+        return self.at(self._store.places.before(self._prefix, place.token))
+
+    def find(self, *, lease: int = 0, token: int = 0) -> Place | None:
+        """The first place that has one of these."""
+        keys = [key for key in self._store.leased(lease) if key.startswith(self._prefix)]
+        if 0 < token <= MAX_REVISION:
+            keys += islice(self._store.places.since(self._prefix, token), 1)
+        found = [each for each in map(self.at, keys) if each and (each.lease == lease or each.token == token)]
+        return min(found, key=lambda each: each.token, default=None)
 
 
 def governing_keys(start: bytes, end: bytes | None) -> tuple[bytes, bytes | None] | None:

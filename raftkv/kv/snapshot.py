@@ -139,13 +139,13 @@ def _beyond_rows(machine: State, history: History) -> tuple[list[int], Iterator[
         history.compacted,
         history.checksum,
         machine.leases.next_id,
-        len(leases),
+        len(machine.leases),
         len(tokens),
         len(history),
         machine.store.restored_revision,
         len(clients),
     ]
-    lease_rows = ((lease, *leases[lease]) for lease in sorted(leases))
+    lease_rows = ((lease, *row) for lease, row in leases)
     token_rows = ((token, *outcome) for token, outcome in tokens)
     client_rows = map(pack_client, clients)
     return head, chain(
@@ -270,7 +270,7 @@ class Restore(Generic[Machine]):
             if not all(type(each) is int for each in (lease, ttl_ms, expires_ms)) or type(own) is not bool:
                 raise ValueError("not a lease")
             is_possible = 0 != lease <= MAX_ID and not leases.next_id <= lease <= MAX_CHOSEN_ID
-            if not is_possible or ttl_ms <= 0 or leases.get(lease) is not None:
+            if not is_possible or ttl_ms <= 0 or expires_ms < 0 or leases.get(lease) is not None:
                 raise ValueError("a lease has invalid numbers")
             leases.add(lease, Lease(ttl_ms, expires_ms, own))
 

@@ -12,11 +12,13 @@ from types import MappingProxyType
 
 from raftkv.kv.history import Change, History
 from raftkv.kv.ordered import OrderedRows
+from raftkv.kv.place_order import PlaceOrder
 from raftkv.kv.row import Item, item_of, lease_of, mod_revision_of, pack_header, pack_row, unpack_header
 from raftkv.kv.store_snapshot import StoreSnapshot
 
-__all__ = ["Item", "Page", "Store", "prefix_end"]
+__all__ = ["FIRST_KEY", "Item", "Page", "Store", "prefix_end"]
 
+FIRST_KEY = b"\x01"  # smaller ones are reserved
 MAX_OPEN_SNAPSHOTS = 4  # at the same time: the node's own snapshot, and backups
 
 Row = bytes | None
@@ -54,6 +56,7 @@ class Store:
         self._open_snapshots: list[StoreSnapshot] = []
         self._leased: dict[int, set[bytes]] = {}  # keys by lease; sorted before their order matters
         self.emptied_leases: list[int] = []  # leases that have just lost their last key
+        self.places = PlaceOrder()
 
     def __len__(self) -> int:
         return len(self._rows)
@@ -254,6 +257,8 @@ class Store:
         for _, key, old, new in changes:
             before = 0 if old is None else lease_of(old)
             lease = 0 if new is None else lease_of(new)
+            if (before or lease) and key < FIRST_KEY:
+                self.places.note(key, old, new)
             if before and before != lease:
                 keys = self._leased[before]
                 keys.remove(key)
@@ -285,7 +290,7 @@ class Store:
         former = self._rows
         self.revision, self.history, self.size_bytes = other.revision, other.history, other.size_bytes
         self.restored_revision = other.restored_revision
-        self._rows, self._leased = other._rows, other._leased
+        self._rows, self._leased, self.places = other._rows, other._leased, other.places
         self._open_snapshots = []
         return former
 
@@ -295,6 +300,8 @@ class Store:
         self.size_bytes += len(key) + len(row)
         if lease := lease_of(row):
             self._leased.setdefault(lease, set()).add(key)
+            if key < FIRST_KEY:
+                self.places.note(key, None, row)
 
 
 def _overlaid(

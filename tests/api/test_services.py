@@ -5,8 +5,9 @@ from __future__ import annotations
 import msgpack
 import pytest
 
+from raftkv.database import queues
 from raftkv.kv.commands import encode_tick
-from tests.api.client import Connection
+from tests.api.client import Connection, Reply
 from tests.api.node import RestNode
 
 BODY = b'{"id": "i1", "address": "10.0.0.1:80", "ttl": "10s", "meta": {"zone": "a"}}'
@@ -105,3 +106,18 @@ def test_meta_that_json_can_not_say_is_refused(client: Connection) -> None:
 def test_a_wrong_method(client: Connection, method: str, path: str, allow: str) -> None:
     reply = client.request(method, f"/v1/services{path}")
     assert (reply.status, reply.headers["allow"]) == (405, allow)
+
+
+@pytest.mark.parametrize(("limit", "value"), [("MAX_INSTANCES", 2), ("MAX_SERVICE_BYTES", 250)])
+def test_a_full_service(client: Connection, monkeypatch: pytest.MonkeyPatch, limit: str, value: int) -> None:
+    def register(service: str, instance: bytes) -> Reply:
+        return client.request("POST", f"/v1/services/{service}", body=BODY.replace(b"i1", instance))
+
+    monkeypatch.setattr(queues, limit, value)
+    assert [register("web", each).status for each in (b"i1", b"i2")] == [201, 201]
+    rejected = register("web", b"i3")
+    assert (rejected.status, rejected.json["code"]) == (413, "too_costly")
+    assert len(client.request("GET", "/v1/services/web").json["instances"]) == 2
+    assert register("web", b"i2").status == register("api", b"i3").status == 201
+    assert client.request("DELETE", "/v1/services/web/i1").status == 200
+    assert register("web", b"i3").status == 201

@@ -9,6 +9,7 @@ from typing import Any, NamedTuple
 
 import orjson
 
+from raftkv.database.queues import MAX_INSTANCES
 from raftkv.kv.commands import (
     BatchId,
     encode_batch_of,
@@ -20,7 +21,7 @@ from raftkv.kv.commands import (
 )
 from raftkv.kv.levels import FEATURE_LEVEL
 from raftkv.kv.machine import KvMachine
-from raftkv.kv.places import SERVICE, Queue
+from raftkv.kv.places import LOCK, SERVICE, Queue
 from raftkv.kv.store import prefix_end
 from raftkv.kv.work import (
     CHANGED,
@@ -60,6 +61,7 @@ class Sizes:
     large_values: int = 64  # of 1 MiB
     leases: int = 50_000
     services: int = 20_000
+    waiters: int = 100_000  # for one lock, each with a lease
 
     def key(self, number: int) -> bytes:
         """Keys with adjacent numbers are far apart."""
@@ -77,7 +79,7 @@ class Costly(NamedTuple):
 
 
 def fill(machine: KvMachine, sizes: Sizes) -> None:
-    """``k/FOLDER/NUMBER``, ``big/NUMBER``, full leases, services, and leases of a key each."""
+    """``k/FOLDER/NUMBER``, ``big/NUMBER``, full leases, leases of a key each, a long queue, and services."""
     seq = 0
 
     def do(command: bytes) -> None:
@@ -94,9 +96,15 @@ def fill(machine: KvMachine, sizes: Sizes) -> None:
             keys = [b"%b%06d" % (prefix, number) for number in range(start, start + 100)]
             do(encode_txn([], [encode_put(key, VALUE, lease=lease) for key in keys], []))
         assert machine.store.lease_size(lease) == MAX_LEASE_KEYS
-    for start in range(0, sizes.leases, 100):
-        keys = [b"ttl/%d" % number for number in range(start, start + 100)]
-        do(encode_batch_of([encode_put(key, b"", ttl_ms=10**9) for key in keys]))
+    instance = orjson.dumps({"address": "a", "meta": [[]] * 140})
+    for prefix, count, value in (
+        (b"ttl/", sizes.leases, b""),
+        (Queue(LOCK, b"long").prefix, sizes.waiters, b""),
+        (Queue(SERVICE, b"full").prefix, MAX_INSTANCES, instance),
+    ):
+        for start in range(0, count, 100):
+            keys = [b"%b%d" % (prefix, number) for number in range(start, start + 100)]
+            do(encode_batch_of([encode_put(key, value, ttl_ms=10**9) for key in keys]))
     for start in range(0, MAX_DELETED, 100):
         do(encode_puts([(b"longer/%4000d" % number, b"") for number in range(start, start + 100)]))
     for number in range(sizes.services):
@@ -104,7 +112,7 @@ def fill(machine: KvMachine, sizes: Sizes) -> None:
     for number in range(sizes.large_values):
         do(encode_put(b"big/%d" % number, b"v" * (1 << 20)))
     do(encode_delete_range(b"k/00000/", b"k/00000/00000100"))
-    assert len(machine.leases) == sizes.leases + len(_FULL_LEASES)
+    assert len(machine.leases) == sizes.leases + sizes.waiters + MAX_INSTANCES + len(_FULL_LEASES)
 
 
 def each(sizes: Sizes, revision: int) -> Iterator[Costly]:
@@ -124,6 +132,10 @@ def each(sizes: Sizes, revision: int) -> Iterator[Costly]:
     yield Costly("delete long keys", "DELETE", f"/v1/kv?prefix=longer/&limit={MAX_DELETED}")
     yield Costly("revoke", "DELETE", "/v1/leases/7")
     yield Costly("revoke with long keys", "DELETE", "/v1/leases/10")
+    yield _post("try a lock", "/v1/locks/long", ttl="9m")._replace(status=409)
+    yield _post("wait for a lock", "/v1/locks/long?wait=1ms", ttl="9m")._replace(status=409)
+    yield Costly("leave a queue", "DELETE", f"/v1/locks/long?lease={sizes.leases + sizes.waiters}")
+    yield _post("register again", "/v1/services/full", id="1", address="a", ttl="9m")._replace(status=201)
     yield _post("compact", "/v1/compact", revision=revision + sizes.changes)
 
 
@@ -140,6 +152,10 @@ def _reads(revision: int) -> Iterator[Costly]:
         "a lease": "leases/7",
         "a lease with long keys": "leases/10",
         "services": "services",
+        "instances": "services/full",
+        "a lock": "locks/long",
+        "a queue": "locks?name=long",
+        "locks": "locks",
         "status": "status",
     }
     for query in (

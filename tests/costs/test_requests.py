@@ -17,7 +17,9 @@ from tests.api.client import Connection
 from tests.api.node import LoopThread, RestNode
 from tests.costs.requests import LIMITS, Sizes, each, fill, of_etcd
 
-SIZES = Sizes(keys=40_000, changes=20_000, folders=400, large_values=8, leases=4_000, services=4_000)
+SIZES = Sizes(
+    keys=40_000, changes=20_000, folders=400, large_values=8, leases=4_000, services=4_000, waiters=30_000
+)
 MAX_READ_CALLS = 35_000  # of one callback: fewer than there are keys
 MAX_WRITE_CALLS = 50_000  # about six for each step of the work budget
 

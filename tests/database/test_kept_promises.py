@@ -13,10 +13,10 @@ from raftkv.database.shard_admin import HOME
 from raftkv.errors import CrossShard, NoQuorum, NoSuchLease, ShardMoved
 from raftkv.kv.commands import encode_step, encode_tick
 from raftkv.kv.machine import KvMachine
-from raftkv.kv.places import FIRST_KEY
 from raftkv.kv.ring import shard_of
 from raftkv.kv.row import pack_row
 from raftkv.kv.shards import Step
+from raftkv.kv.store import FIRST_KEY
 from tests.database.sharded import ShardedStore
 from tests.server.virtual_time import in_virtual_time
 

@@ -63,6 +63,7 @@ QUEUES: dict[str, Any] = {
     "places": (JOB,),
     "proclaim": (JOB, 1, b"", SOON),
     "release": (JOB, {"lease": 1, **SOON}),
+    "require_room": (JOB, b"", b""),
 }
 SERVICE: dict[str, Any] = {
     "backup": (),

@@ -56,8 +56,8 @@ def test_what_the_old_cluster_granted_and_wrote_is_never_taken_for_something_els
     history = founded.store.history
     assert history is not None
     assert (history.compacted, len(history)) == (begins_at, 0)
-    lease = next(iter(old.leases.rows()))
-    assert founded.leases.rows() == old.leases.rows(), "keys go on with their leases"
+    lease = next(iter(dict(old.leases.rows())))
+    assert dict(founded.leases.rows()) == dict(old.leases.rows()), "keys go on with their leases"
     assert founded.store.leased(lease) == [b"leased"]
     assert founded.leases.next_id == old.leases.next_id + 1_000
     assert founded.tokens.rows() == old.tokens.rows(), "a retry is still done once"

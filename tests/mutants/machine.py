@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
+from copy import copy
 from typing import Any
 
 from raftkv.consensus.log import Log
@@ -35,8 +36,16 @@ def _no_tokens(self: Tokens) -> list[tuple[str, StoredResult]]:
     return []
 
 
-def _no_leases(self: Leases) -> dict[int, Lease]:
-    return {}
+def _leases_left_out() -> Patch:
+    original = snapshot_module._beyond_rows
+
+    def beyond_rows(machine: Any, history: History) -> tuple[list[int], Iterator[list[Any]]]:
+        without = copy(machine)
+        without.leases = Leases()
+        without.leases.next_id = machine.leases.next_id
+        return original(without, history)
+
+    return snapshot_module, "_beyond_rows", beyond_rows
 
 
 def _history_left_out() -> Patch:
@@ -76,14 +85,10 @@ def _time_before_it_led(self: Leader, now_ms: float) -> int:
     return self.clock.at(now_ms) + int(self.since_ms)
 
 
-def _end_by_any_end(self: Leases, time_ms: int) -> int | None:
+def _only_says_so(self: Leases, lease: int, time_ms: int) -> Lease | None:
     """A lease that was renewed ends when it would have ended without."""
-    for at_ms, lease in sorted(self._ends):
-        if at_ms <= time_ms and lease in self._leases:
-            return lease
-    self._ends = sorted(end for end in self._ends if end[0] > time_ms)
-    self._due_ms = self._ends[0][0] if self._ends else float("inf")
-    return None
+    known = self.get(lease)
+    return known and known._replace(expires_ms=time_ms + known.ttl_ms)
 
 
 def _nobody_lets_time_pass() -> Patch:
@@ -181,14 +186,14 @@ def _deleted_not_seen() -> Patch:
 
 ALL: dict[str, tuple[Patch, ...]] = {
     "idempotency tokens left out of snapshots": ((Tokens, "rows", _no_tokens),),
-    "leases left out of snapshots": ((Leases, "rows", _no_leases),),
+    "leases left out of snapshots": (_leases_left_out(),),
     "history left out of snapshots": (_history_left_out(),),
     "checksum begins anew with a snapshot": ((snapshot_module, "History", _new_checksum),),
     "leases end by a node's own clock": ((CheckedMachine, "apply", _apply_by_own_clock),),
     "cluster time begins anew with a leader": (_time_of_each_leader(),),
     "cluster time runs ahead of all clocks": ((Leader, "cluster_time_ms", _fast_time),),
     "time before it led counts": ((Leader, "cluster_time_ms", _time_before_it_led),),
-    "a renewed lease ends as if it were not": ((Leases, "first_ended", _end_by_any_end),),
+    "a renewed lease ends as if it were not": ((Leases, "keep_alive", _only_says_so),),
     "nobody lets time pass": (_nobody_lets_time_pass(),),
     "a revision for each part of a transaction": ((Store, "take", _take_one_by_one),),
     "what is undone stays": ((Txn, "roll_back", _commit_half),),

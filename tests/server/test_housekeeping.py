@@ -71,7 +71,7 @@ async def test_a_lease_that_is_due_is_ended_whatever_failed_before() -> None:
     table.failure = None
     await advance(150)
     assert table.commands[:1] == [encode_tick()]
-    assert table.machine.leases.rows() == {}
+    assert dict(table.machine.leases.rows()) == {}
     running.cancel()
     await asyncio.gather(running, return_exceptions=True)
 
@@ -84,7 +84,7 @@ async def test_leases_that_are_too_many_for_one_entry_end_without_a_pause() -> N
     await advance(6_000)
     running = asyncio.create_task(housekeeping(table).run(Intervals().housekeeping_s))
     await advance(1000 * Intervals().housekeeping_s + 1)
-    assert table.machine.leases.rows() == {}
+    assert dict(table.machine.leases.rows()) == {}
     assert len(table.commands) > 2
     running.cancel()
     await asyncio.gather(running, return_exceptions=True)

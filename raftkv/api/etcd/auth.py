@@ -12,14 +12,15 @@ from contextlib import suppress
 from raftkv.api.etcd.calls import EtcdCall, method
 from raftkv.api.etcd.keys import span_of
 from raftkv.api.etcd.status import Code, Status, impossible, invalid
-from raftkv.database.accounts import ROOT, Accounts, Role, User
+from raftkv.database.account_rows import Role, User
+from raftkv.database.accounts import ROOT, Accounts
 from raftkv.database.large_requests import TimeSlice
 from raftkv.database.passwords import MAX_CHARS, hashed, is_bcrypt
 from raftkv.database.permissions import Action, Permission
 from raftkv.database.user_database import UserDatabase
 from raftkv.errors import BadRequest, Unauthenticated
 from raftkv.etcd.messages import Fields, Message
-from raftkv.kv.places import FIRST_KEY
+from raftkv.kv.store import FIRST_KEY
 
 _AUTH = "etcdserverpb.Auth"
 _READ, _WRITE = frozenset({Action.READ, Action.WATCH}), frozenset({Action.WRITE})

@@ -18,7 +18,7 @@ from raftkv.kv.commands import Relation, Target
 from raftkv.kv.etcd.commands import EtcdStep, Operation
 from raftkv.kv.etcd.ranges import Order, Pair, Query, SortBy
 from raftkv.kv.etcd.txn import MAX_DEPTH
-from raftkv.kv.places import FIRST_KEY
+from raftkv.kv.store import FIRST_KEY
 
 Span = tuple[bytes, bytes | None]
 

@@ -76,7 +76,7 @@ async def time_to_live(call: EtcdCall, request: Message) -> Fields:
 @method("etcdserverpb.Lease.LeaseLeases", "lease/leases", "kv/lease/leases", is_read=True)
 async def list_leases(call: EtcdCall, request: Message) -> Fields:
     await call.database.service.barrier(call.deadline)
-    ids = call.database.etcd.lease_ids()
+    ids = await call.database.etcd.lease_ids()
     call.hold(len(ids), 0)
     return {"header": call.header(), "leases": await TimeSlice().collect({"ID": each} for each in ids)}
 

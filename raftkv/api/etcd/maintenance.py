@@ -136,7 +136,7 @@ async def snapshot(call: EtcdCall, request: Message) -> None:
     await call.database.service.barrier(call.deadline)
     async with call.server.whole_store:
         versions, pace = await call.database.etcd.versions(), TimeSlice()
-        leases = {lease: -(-each.ttl_ms // 1000) for lease, each in versions.leases.items()}
+        leases = await pace.collect((lease, -(-each.ttl_ms // 1000)) for lease, each in versions.leases)
         writer = snapshot_file.writer(lambda: versions.until(versions.revision), versions.compacted, leases)
         for _ in writer.plan():
             await pace.step()

@@ -34,7 +34,7 @@ Hold = Callable[[int, int], None]
 
 _LEVEL = FEATURES["etcd"]
 _PAGE_ROWS, _PAGE_BYTES = 500, 1 << 20
-_MAX_SORTED = 20_000
+_MAX_SORTED = 10_000
 _MAX_PAGE_S, _MAX_PAUSE_S = 5.0, 0.02  # of a large deletion
 # Set in each lease id that a node chooses. CoreDNS takes the low 32 bits for the maximum TTL of a record.
 _LARGE_ID = 1 << 62 | 1 << 30
@@ -186,16 +186,15 @@ class EtcdOperations:
         granted: LeaseResult = await self._all.execute(command, deadline=deadline)
         return granted
 
-    def lease_ids(self) -> list[int]:
+    async def lease_ids(self) -> list[int]:
         """Of all leases. As in etcd, the one that expires first comes first, unless there are very many."""
         if self._session is not None:
             self._session.require_any(Action.READ)
-        leases = self._machine.leases.rows()
-        return (
-            list(leases)
-            if len(leases) > _MAX_SORTED
-            else sorted(leases, key=lambda each: leases[each].expires_ms)
-        )
+        leases = self._machine.leases
+        if len(leases) > _MAX_SORTED:
+            return await TimeSlice().collect(lease for lease, _ in leases.rows())
+        ends = await TimeSlice().collect((each.expires_ms, lease) for lease, each in leases.rows())
+        return [lease for _, lease in sorted(ends)]
 
     # -- for administrators --------------------------------------------------------------------------------
 

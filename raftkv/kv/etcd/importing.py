@@ -12,17 +12,17 @@ from typing import Any
 
 from raftkv.kv.etcd.state import Import, Phase
 from raftkv.kv.history import Allowance, History
-from raftkv.kv.lease import MAX_ETCD_TTL_MS, MAX_ID, MAX_LEASES, MIN_ID, MIN_TTL_MS, Lease
-from raftkv.kv.places import FIRST_KEY
+from raftkv.kv.lease import IMPORTED_MS, MAX_ETCD_TTL_MS, MAX_ID, MAX_LEASES, MIN_ID, MIN_TTL_MS, Lease
 from raftkv.kv.results import EtcdResult, Reason, Rejected, Result
 from raftkv.kv.row import check_row, lease_of, mod_revision_of
 from raftkv.kv.state import State
+from raftkv.kv.store import FIRST_KEY
 from raftkv.kv.txn import TxnFailed, malformed
 from raftkv.kv.work import MAX_DELETED, VISITED, Work
 
 ANY_IMPORT = -1  # instead of an id, to finish an import whose process is gone
 _MAX_REVISION = 1 << 62
-_ENDED = Lease(MIN_TTL_MS, 0, own=False)  # of rows in the history whose lease etcd no longer has
+_ENDED = Lease(MIN_TTL_MS, IMPORTED_MS, own=False)  # of old rows whose lease etcd no longer has
 
 
 class Part(IntEnum):
@@ -64,9 +64,7 @@ def execute(state: State, import_id: int, number: int, part: list[Any], work: Wo
             current.phase = Phase.FOLLOWING
         case [Part.FINISH] if current.phase == Phase.FOLLOWING:
             current.phase = Phase.FINISHED
-            for lease in sorted(state.leases.rows()):
-                state.leases.keep_alive(lease, state.time_ms)
-            state.leases.is_paused = False
+            state.leases.begin_imported(state.time_ms)
         case _:
             raise malformed("not a part of an import")
     current.number, current.time_ms = number, state.time_ms
@@ -120,7 +118,7 @@ def _add_leases(state: State, ttls_ms: dict[int, int]) -> None:
     if len(leases) + sum(leases.get(lease) is None for lease in ttls_ms) > MAX_LEASES:
         raise _rejected(state, f"etcd has more than {MAX_LEASES} leases")
     for lease, ttl_ms in ttls_ms.items():
-        leases.add(lease, Lease(ttl_ms, 0, own=False))
+        leases.add(lease, Lease(ttl_ms, IMPORTED_MS, own=False))
         state.store.emptied_leases.append(lease)
     _forget_ended(state)
 

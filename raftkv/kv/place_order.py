@@ -1,0 +1,55 @@
+"""The places (``places``) of each name in the order of their creation. The store keeps it up to date, so that
+finding the holder of a lock, or the place before a waiter's, doesn't depend on the length of the queue.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from itertools import takewhile
+
+from raftkv.kv.ordered import OrderedRows
+from raftkv.kv.row import lease_of, unpack_header
+
+
+class PlaceOrder:
+    """``prefix`` is what the keys of a name's places begin with, up to the NUL after the name."""
+
+    def __init__(self) -> None:
+        self._keys = OrderedRows()  # by prefix, create revision and key
+        self._size_bytes: dict[bytes, int] = {}  # by prefix
+
+    def note(self, key: bytes, old: bytes | None, new: bytes | None) -> None:
+        """The row of a reserved key was replaced. Only one with a lease is a place."""
+        prefix = key[: key.find(b"\0", 1) + 1]
+        size_bytes = self._size_bytes.pop(prefix, 0)
+        if old is not None and lease_of(old):
+            self._keys.remove(_position(prefix, unpack_header(old)[0]) + key)
+            size_bytes -= len(key) + len(old)
+        if new is not None and lease_of(new):
+            self._keys.add(_position(prefix, unpack_header(new)[0]) + key, key)
+            size_bytes += len(key) + len(new)
+        if size_bytes:
+            self._size_bytes[prefix] = size_bytes
+
+    def count(self, prefix: bytes) -> int:
+        return self._keys.count(prefix, prefix + b"\xff")
+
+    def size_bytes(self, prefix: bytes) -> int:
+        """Of their keys and rows."""
+        return self._size_bytes.get(prefix, 0)
+
+    def since(self, prefix: bytes, revision: int) -> Iterator[bytes]:
+        """The keys that were created at ``revision`` or later, in order. Nothing may change meanwhile."""
+        return _within(prefix, self._keys.ascending(_position(prefix, revision)))
+
+    def before(self, prefix: bytes, revision: int) -> bytes | None:
+        """The last key that was created before ``revision``."""
+        return next(_within(prefix, self._keys.descending(_position(prefix, revision))), None)
+
+
+def _position(prefix: bytes, create_revision: int) -> bytes:
+    return prefix + create_revision.to_bytes(8)
+
+
+def _within(prefix: bytes, pairs: Iterator[tuple[bytes, bytes]]) -> Iterator[bytes]:
+    return takewhile(lambda key: key.startswith(prefix), (key for _, key in pairs))

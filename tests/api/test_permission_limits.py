@@ -1,0 +1,44 @@
+"""The number of permissions is limited: a user's first request merges them all."""
+
+from __future__ import annotations
+
+from math import inf
+
+import pytest
+
+from raftkv.database.accounts import MAX_ROLE_PERMISSIONS, MAX_USER_PERMISSIONS
+from raftkv.database.permissions import Action, Permission
+from raftkv.errors import TooCostly
+from tests.api.node import RestNode
+
+
+def _permissions(count: int) -> list[Permission]:
+    return [Permission(frozenset({Action.READ}), b"%d" % each, b"%d\0" % each) for each in range(count)]
+
+
+def test_no_change_gives_a_user_too_many_permissions(node: RestNode) -> None:
+    accounts = node.service.database.accounts
+
+    def put_role(name: str, count: int) -> None:
+        node.run(accounts.put_role(name, _permissions(count), deadline=inf))
+
+    def give(*roles: str) -> None:
+        node.run(accounts.put_user("ann", roles=roles, password=None, deadline=inf))
+
+    with pytest.raises(TooCostly, match="role large would have 1001 permissions"):
+        put_role("large", MAX_ROLE_PERMISSIONS + 1)
+    full = [f"full{number}" for number in range(MAX_USER_PERMISSIONS // MAX_ROLE_PERMISSIONS)]
+    for name in full:
+        put_role(name, MAX_ROLE_PERMISSIONS)
+    put_role("one", 1)
+    put_role("empty", 0)
+    give(*full, "empty")
+    changes = accounts.changes
+    with pytest.raises(TooCostly, match="user ann would have 3001 permissions"):
+        give(*full, "one")
+    with pytest.raises(TooCostly, match="user ann would have 3001 permissions"):
+        put_role("empty", 1)
+    assert accounts.changes == changes
+    put_role("one", 2)
+    put_role("full0", 1)
+    put_role("empty", 1)
