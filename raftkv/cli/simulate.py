@@ -60,8 +60,8 @@ def simulate(
     """Test simulated clusters under failures.
 
     The nodes are real; time, network and disks are simulated. A seed determines everything that happens, so
-    a failed run can be repeated: raftkv simulate --seeds 1 --from SEED. The same code and seeds always
-    print the same hash. Exits with 1 if a run failed.
+    a failed run can be repeated: raftkv simulate --seeds 1 --from SEED. The same code, seeds and Python
+    version always print the same hash. Exits with 1 if a run failed.
     """
     from raftkv.sim.probes import PROBES, missed  # noqa: PLC0415 - no other command needs the simulator
 
