@@ -33,6 +33,7 @@ from raftkv.api.response import Response
 from raftkv.api.routes import Routes, fields, structured
 from raftkv.api.schema import NAME_FIELD, component, or_null, record, text
 from raftkv.api.streams import States, open_watch, states, stream, streamed
+from raftkv.database.rejections import text_or_base64
 from raftkv.errors import BadRequest, NotHolder
 from raftkv.kv.places import ELECTION, Queue
 
@@ -114,15 +115,15 @@ async def resign(request: Request) -> Response:
 async def observe(request: Request) -> web.StreamResponse:
     """Watch the leader and its value."""
     await request.refresh()
-    queue, form = _queue(request), request.form
+    queue = _queue(request)
 
     def leader() -> dict[str, Any]:
         first = request.database.queues.places(queue).first
-        held = holder_fields(first, form.fields) if first else None
-        return {**form.fields("name", queue.name), "leader": held}
+        held = holder_fields(first, text_or_base64) if first else None
+        return {**text_or_base64("name", queue.name), "leader": held}
 
     with open_watch(request, queue.prefix, queue.end) as watch:
-        return await stream(request, States(request, watch, "leader", leader, (queue.prefix, form.fields)))
+        return await stream(request, States(request, watch, "leader", leader, queue.prefix))
 
 
 def _queue(request: Request) -> Queue:

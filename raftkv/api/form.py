@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import base64
 import binascii
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from typing import Any
 
@@ -14,12 +14,14 @@ from multidict import MultiMapping
 
 from raftkv.api.accept import accept_of, best_of
 from raftkv.api.guard import is_of_page
+from raftkv.database.large_requests import LARGE_BYTES
 from raftkv.database.rejections import text_or_base64
 from raftkv.errors import BadRequest, UnsupportedMediaType
 from raftkv.kv.row import Item
 
 JSON = "application/json"
 MSGPACK = "application/msgpack"
+_PIECE_BYTES = 32 << 10
 
 Fields = Callable[[str, bytes], dict[str, Any]]
 """Returns the fields that represent the bytes ``name`` in a document."""
@@ -32,19 +34,58 @@ class Form:
     content_type: str
     fields: Fields
     dump: Callable[[Any], bytes]
+    # As ``dump``, for a large document: each is quickly made. Fields may be bytes, also for JSON.
+    pieces: Callable[[Any], Iterable[bytes]]
     variant: str  # in an entity tag, after the revision
+
+    def fields_for(self, size_bytes: int) -> Fields:
+        """For a document with keys and values of this size. If it is large, ``pieces`` converts them."""
+        return self.fields if size_bytes <= LARGE_BYTES else IN_MSGPACK.fields
 
 
 def _dump_json(document: Any) -> bytes:
     return orjson.dumps(document, option=orjson.OPT_APPEND_NEWLINE)
 
 
+def _json_pieces(document: Any) -> Iterator[bytes]:
+    """NB: a MiB of characters that must be escaped takes 10 to 20 ms (orjson 3.13)."""
+    piece = bytearray()
+    for part in _json_parts(document):
+        piece += part
+        if len(piece) >= _PIECE_BYTES:
+            yield bytes(piece)
+            piece.clear()
+    yield bytes(piece) + b"\n"
+
+
+def _json_parts(value: Any) -> Iterator[bytes]:
+    if type(value) is dict and bytes in map(type, value.values()):
+        fields = [text_or_base64(*each) if type(each[1]) is bytes else dict([each]) for each in value.items()]
+        value = {name: each for field in fields for name, each in field.items()}
+    if type(value) is list and value:
+        for at, each in enumerate(value):
+            yield b"," if at else b"["
+            yield from _json_parts(each)
+        yield b"]"
+    elif type(value) is dict and not {list, dict}.isdisjoint(map(type, value.values())):
+        for at, (name, each) in enumerate(value.items()):
+            yield b"%b%b:" % (b"," if at else b"{", orjson.dumps(name))
+            yield from _json_parts(each)
+        yield b"}"
+    else:
+        yield orjson.dumps(value)
+
+
 def _dump_msgpack(document: Any) -> bytes:
     return bytes(msgpack.packb(document))
 
 
-IN_JSON = Form(JSON, text_or_base64, _dump_json, "-json")
-IN_MSGPACK = Form(MSGPACK, lambda name, data: {name: data}, _dump_msgpack, "-msgpack")
+def _msgpack_pieces(document: Any) -> list[bytes]:
+    return [_dump_msgpack(document)]  # it only copies
+
+
+IN_JSON = Form(JSON, text_or_base64, _dump_json, _json_pieces, "-json")
+IN_MSGPACK = Form(MSGPACK, lambda name, data: {name: data}, _dump_msgpack, _msgpack_pieces, "-msgpack")
 
 
 def envelope(key: bytes, item: Item, fields: Fields = text_or_base64) -> dict[str, Any]:

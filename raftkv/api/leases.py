@@ -120,8 +120,7 @@ async def get_lease(request: Request) -> Response:
     leased = database.leased_keys(lease)
     await pause_if_large(size_bytes := sum(map(len, leased)))
     keys = await TimeSlice().collect(request.form.fields("key", key) for key in leased)
-    await pause_if_large(size_bytes)
-    return request.respond({**_fields(state), "keys": keys})
+    return await request.respond_large({**_fields(state), "keys": keys}, database.revision, size_bytes)
 
 
 @routes.add(

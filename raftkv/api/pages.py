@@ -134,7 +134,7 @@ async def list_keys(request: Request) -> Response:
             max_bytes=None if keys_only else _MAX_PAGE_BYTES,
             keys_only=keys_only,
         )
-    fields = request.form.fields
+    fields = request.form.fields_for(found.size_bytes)
     next_cursor: str | None = None
     if found.rest is not None:
         next_cursor = Cursor(found.rest, reverse, view.revision if view.is_kept else 0).encode()
@@ -146,10 +146,10 @@ async def list_keys(request: Request) -> Response:
         "revision": view.revision,
     }
     if request[_DELIMITER] is not None:
-        page["prefixes"] = [_prefix(folder, fields) for folder in found.folders]
+        page["prefixes"] = [_prefix(folder, request.form.fields) for folder in found.folders]
     if request[_COUNT]:
         page["count"] = await view.count()
-    return request.respond(page)
+    return await request.respond_large(page, request.database.revision, found.size_bytes)
 
 
 @routes.add(

@@ -23,6 +23,7 @@ from raftkv.api.response import EXTRA_HEADERS, Headers, Response, common_headers
 from raftkv.api.routes import Route
 from raftkv.api.schema import check_fields
 from raftkv.database import Consistency, Database, Freshness
+from raftkv.database.large_requests import LARGE_BYTES, TimeSlice
 from raftkv.database.user_database import UserDatabase
 from raftkv.errors import BadRequest, TooLarge, Unauthenticated, UnsupportedMediaType
 from raftkv.known_cluster import HEADER
@@ -253,10 +254,17 @@ class Request:
 
     def respond(self, document: dict[str, Any], revision: int | None = None, status: int = 200) -> Response:
         """``revision``: the store's at a write. Default: the current one."""
-        form, database = self.form, self.database
-        revision = database.revision if revision is None else revision
-        headers = common_headers(database.service, revision, form.content_type, self.freshness)
-        return Response(headers, form.dump(document), status)
+        return Response(self._headers_at(revision), self.form.dump(document), status)
+
+    async def respond_large(self, document: dict[str, Any], revision: int, size_bytes: int) -> Response:
+        """As ``respond``, with keys and values of ``size_bytes``. Others run while it is encoded."""
+        if size_bytes <= LARGE_BYTES:
+            return self.respond(document, revision)
+        return Response(self._headers_at(revision), await TimeSlice().collect(self.form.pieces(document)))
+
+    def _headers_at(self, revision: int | None) -> Headers:
+        revision = self.database.revision if revision is None else revision
+        return common_headers(self.database.service, revision, self.form.content_type, self.freshness)
 
 
 def timeout_s(limits: ApiLimits, timeout_ms: float | None = None) -> float:

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from dataclasses import replace
 from typing import Any
 
 import orjson
 from aiohttp import web
 
+from raftkv.api.form import IN_JSON
 from raftkv.api.locks import LEASE_OR_TTL, lease_or_ttl
 from raftkv.api.parameters import IDEMPOTENCY_KEY, INSTANCE_ID, READ, SERVICE_NAME, WRITE, flag, parse_name
 from raftkv.api.request import Request
@@ -27,6 +29,7 @@ from raftkv.api.schema import (
 from raftkv.api.streams import States, open_watch, states, stream
 from raftkv.database import prefix_end
 from raftkv.database.large_requests import TimeSlice
+from raftkv.database.rejections import text_or_base64
 from raftkv.errors import BadRequest, DiskFull, NoSuchLease, QuotaExceeded, TooCostly, TooManyLeases
 from raftkv.kv.places import SERVICE, Place, Queue
 
@@ -92,17 +95,19 @@ async def list_instances(request: Request) -> web.StreamResponse:
     queue, form = Queue(SERVICE, request[SERVICE_NAME]), request.form
 
     def instances() -> dict[str, Any]:
-        found = [_instance_fields(queue, place) for place in request.database.queues.places(queue)]
-        return {**form.fields("name", queue.name), "instances": found}
+        places = request.database.queues.places(queue)
+        found = [_instance_fields(queue, place, orjson.Fragment) for place in places]  # it needn't be parsed
+        return {**text_or_base64("name", queue.name), "instances": found}
 
     if not request[_WATCH]:
         places, revision = list(request.database.queues.places(queue)), request.database.revision
-        found = await TimeSlice().collect(_instance_fields(queue, place) for place in places)
+        read = orjson.Fragment if form is IN_JSON else orjson.loads
+        found = await TimeSlice().collect(_instance_fields(queue, place, read) for place in places)
         return request.respond(
             {**form.fields("name", queue.name), "instances": found, "revision": revision}, revision
         )
     with open_watch(request, queue.prefix, queue.end) as watch:
-        source = States(request, watch, "instances", instances, (queue.prefix, form.fields))
+        source = States(request, watch, "instances", instances, queue.prefix)
         return await stream(request, source)
 
 
@@ -165,12 +170,13 @@ async def deregister_instance(request: Request) -> Response:
     return request.respond({"deleted": result.deleted, "revision": result.revision}, result.revision)
 
 
-def _instance_fields(queue: Queue, place: Place) -> dict[str, Any]:
-    known = orjson.loads(place.value)
+def _instance_fields(queue: Queue, place: Place, read: Callable[[bytes], Any]) -> dict[str, Any]:
+    """``read``: makes a field of JSON."""
+    address, _, meta = place.value[len(b'{"address":') : -1].partition(b',"meta":')  # strings escape quotes
     return {
         "id": place.key[len(queue.prefix) :].decode(),
-        "address": known["address"],
-        "meta": known["meta"],
+        "address": read(address),
+        "meta": read(meta),
         "lease": place.lease,
         "create_revision": place.token,
     }

@@ -11,7 +11,7 @@ Rules:
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Hashable, Sequence
+from collections.abc import Callable, Hashable, Iterable, Sequence
 from typing import Any, NamedTuple, Protocol
 
 from aiohttp import web
@@ -30,11 +30,12 @@ from raftkv.logs import get_logger
 logger = get_logger(__name__)
 
 _JOINED_BYTES = 16 << 10  # more isn't copied
+_EVENTS_AT_ONCE = 200
 _MOVED = "these keys have moved to another group of nodes: watch again"
 
 
 class TakenEvents(NamedTuple):
-    events: list[StreamEvent]
+    events: Iterable[StreamEvent]  # may be made while they are sent: a revision can have gigabytes
     more: bool = False  # there may be others already
 
 
@@ -78,18 +79,18 @@ class States:
         self._name = name
         self._read = read
         self._shared_by = shared_by
-        self._last: dict[str, Any] | None = None
+        self._last = b""
 
     def begin(self) -> list[StreamEvent]:
-        return self.take().events
+        return list(self.take().events)
 
     def take(self) -> TakenEvents:
         self.watch.skip()
         at = (self._shared_by, self.watch.position)
         event = self._events.get(at, lambda: StreamEvent(self._name, None, self._read()))
-        if event.data == self._last:
+        if (encoded := event.encoded(NDJSON)) == self._last:
             return TakenEvents([])
-        self._last = event.data
+        self._last = encoded
         return TakenEvents([event])
 
 
@@ -154,7 +155,7 @@ class _Sender:
                 end = "the next changes are compacted: read the current state, then watch again"
                 await self._write([StreamEvent("compacted", None, {"oldest": error.oldest + 1, "end": end})])
                 return
-            await self._write(taken.events)
+            has_sent = await self._write_all(taken.events)
             progress = {"revision": watch.position}
             if (why := self._why_it_ends(watch, more=taken.more)) is not None:
                 await self._write([StreamEvent("progress", source.id, {**progress, "end": why})])
@@ -162,7 +163,7 @@ class _Sender:
             if taken.more:
                 await asyncio.sleep(0)
                 continue
-            if watch.has_beaten() and not taken.events:
+            if watch.has_beaten() and not has_sent:
                 await self._write([StreamEvent("progress", source.id, progress)])
             await watch.wait()
 
@@ -178,6 +179,20 @@ class _Sender:
             if staleness_ms is None or staleness_ms > self._request.limits.max_watch_staleness_ms:
                 return "this node has no connection to a leader"
         return None
+
+    async def _write_all(self, events: Iterable[StreamEvent]) -> bool:
+        """In slices, between which other tasks run. Returns whether there were any."""
+        some: list[StreamEvent] = []
+        size_bytes = 0
+        for each in events:
+            if size_bytes > LARGE_BYTES or len(some) == _EVENTS_AT_ONCE:
+                await self._write(some)
+                await next_slice()
+                some, size_bytes = [], 0
+            some.append(each)
+            size_bytes += len(each.encoded(self._media_type))
+        await self._write(some)
+        return bool(some)
 
     async def _write(self, events: Sequence[StreamEvent]) -> None:
         """Returns when the client has read nearly all. Raises ConnectionError if it is gone."""

@@ -68,9 +68,8 @@ async def transact(request: Request) -> Response:
     if (size_bytes := read_bytes(result)) > _FEW_BYTES:
         await let_others_run()  # it may be thousands of small keys
     await pause_if_large(size_bytes)
-    outcome = txn_outcome(document, result, request.form.fields)
-    await pause_if_large(size_bytes)
-    return _respond(request, {"revision": result.revision, **outcome})
+    outcome = txn_outcome(document, result, request.form.fields_for(size_bytes))
+    return await _respond(request, {"revision": result.revision, **outcome}, size_bytes)
 
 
 @routes.add(
@@ -106,22 +105,22 @@ async def batch(request: Request) -> Response:
     )
     kept, size_bytes = (None, 0) if result.results is None else within_read_limit(result.results)
     if kept is None:
-        return _respond(request, {"revision": result.revision, "results": None})
+        return await _respond(request, {"revision": result.revision, "results": None}, 0)
     results: list[Any] = []
     for start in range(0, len(operations), _OUTCOMES_AT_ONCE):
         if start:
             await let_others_run()
         some = slice(start, start + _OUTCOMES_AT_ONCE)
-        results += outcomes(operations[some], kept[some], request.form.fields)
+        results += outcomes(operations[some], kept[some], request.form.fields_for(size_bytes))
     await pause_if_large(size_bytes)
-    return _respond(request, {"revision": result.revision, "results": results})
+    return await _respond(request, {"revision": result.revision, "results": results}, size_bytes)
 
 
-def _respond(request: Request, outcome: dict[str, Any]) -> Response:
+async def _respond(request: Request, outcome: dict[str, Any], size_bytes: int) -> Response:
     revision: int = outcome["revision"]
     if outcome["results"] is None:
         outcome["detail"] = _NOT_KEPT.format(revision)
-    return request.respond(outcome, revision)
+    return await request.respond_large(outcome, revision, size_bytes)
 
 
 @routes.add(

@@ -8,7 +8,7 @@ also if the connection broke within a revision.
 from __future__ import annotations
 
 import re
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from functools import partial
 from itertools import groupby
 from typing import Any, NamedTuple
@@ -169,10 +169,7 @@ class Changes:
         if came_at != self._came_at:  # the shard was away, and has returned before this stream could end
             raise Compacted(came_at)
         pulled = self.watch.pull()
-        events: list[StreamEvent] = []
-        for revision, changes in groupby(pulled.changes, key=lambda change: change[0]):
-            skipped = self._point.events if revision == self._point.revision + 1 else 0
-            events += self._events_of(revision, list(changes))[skipped:]
+        events = self._events_after(self._point, pulled.changes)
         position, left_at = self.watch.position, self._sharding.left_at(self.watch.start, self.watch.end)
         if left_at is not None and not pulled.more:
             position = left_at  # later revisions have other numbers where the shard is now
@@ -180,15 +177,18 @@ class Changes:
             self._point = Point(position)
         return TakenEvents(events, pulled.more)
 
-    def _events_of(self, revision: int, changes: Sequence[Change]) -> list[StreamEvent]:
-        events = []
-        for count, change in enumerate(changes, start=1):
+    def _events_after(self, point: Point, changes: Sequence[Change]) -> Iterator[StreamEvent]:
+        for revision, together in groupby(changes, key=lambda change: change[0]):
+            skipped = point.events if revision == point.revision + 1 else 0
+            yield from self._events_of(revision, list(together), skipped)
+
+    def _events_of(self, revision: int, changes: Sequence[Change], skipped: int) -> Iterator[StreamEvent]:
+        for count, change in enumerate(changes[skipped:], start=skipped + 1):
             point = Point(revision) if count == len(changes) else Point(revision - 1, count)
             _, key, old, new = change
             size_bytes = len(key) + len(new or b"") + (len(old or b"") if self._with_prev else 0)
             make = partial(_event, point.id, change, with_prev=self._with_prev)
-            events.append(self._events.get((point.id, key, self._with_prev), make, size_bytes))
-        return events
+            yield self._events.get((point.id, key, self._with_prev), make, size_bytes)
 
 
 def _event(event_id: str, change: Change, *, with_prev: bool) -> StreamEvent:

@@ -245,6 +245,7 @@ class Accounts:
             if len(rows) > len(before.permissions if before else ()):
                 if len(rows) > MAX_ROLE_PERMISSIONS:
                     raise _too_many(f"role {name}", len(rows), MAX_ROLE_PERMISSIONS)
+                unchanged = self._all_unchanged()  # another role of a user may grow, too
                 users = await TimeSlice().collect(self.users())
                 await self._limit_permissions([u for u in users if name in u.roles], {name: len(rows)})
             if await self._change([_put(ROLE, name, {"permissions": rows})], deadline, [unchanged]):
@@ -291,9 +292,7 @@ class Accounts:
         """
         await self._database.service.barrier(deadline)
         while self.role(name) is not None:
-            unchanged = Compare(
-                CHANGED, Target.MOD_REVISION, Relation.EQUAL, self._store.mod_revision(CHANGED)
-            )
+            unchanged = self._all_unchanged()
             found = await TimeSlice().collect(self._all(USER))
             users = [(user, row) for user, row in found if name in row["roles"]]
             users, others = users[:_USERS_AT_ONCE], users[_USERS_AT_ONCE:]
@@ -324,6 +323,9 @@ class Accounts:
     def _unchanged(self, kind: bytes, name: str) -> Compare:
         key = kind + name.encode()
         return Compare(key, Target.MOD_REVISION, Relation.EQUAL, self._store.mod_revision(key))
+
+    def _all_unchanged(self) -> Compare:
+        return self._unchanged(CHANGED, "")
 
     async def _change(self, then: Sequence[bytes], deadline: float, compares: Sequence[Compare] = ()) -> bool:
         """Whether ``compares`` held, and so ``then`` was done."""

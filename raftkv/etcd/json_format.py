@@ -17,7 +17,7 @@ from typing import Any
 import orjson
 from google.protobuf.descriptor import FieldDescriptor as Field
 
-from raftkv.etcd.messages import Descriptor, Fields, Message, class_of, is_nested, slices
+from raftkv.etcd.messages import Descriptor, Fields, Message, class_of, is_nested, joined, slices
 
 Convert = Callable[[Any], Any]
 
@@ -93,7 +93,8 @@ class Json:
     def with_elements(
         self, kind: Descriptor, fields: Fields, name: str, elements: list[bytes]
     ) -> list[bytes]:
-        return [b'%b,"%b":[' % (self.encode(kind, fields)[:-1], name.encode()), b",".join(elements), b"]}"]
+        head = b'%b,"%b":[' % (self.encode(kind, fields)[:-1], name.encode())
+        return [head, *joined(elements, b","), b"]}"]
 
 
 class Splitter:

@@ -5,7 +5,7 @@ A message that is read is a protobuf object. One that is written is a dict of it
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from functools import cache
 from pathlib import Path
 from typing import Any, Protocol
@@ -60,7 +60,9 @@ class Format(Protocol):
     def encode(self, kind: Descriptor, fields: Fields) -> bytes: ...
 
     def pieces(self, kind: Descriptor, fields: Fields) -> Iterator[bytes]:
-        """``encode`` for a large message: each piece takes about a millisecond, and may be empty."""
+        """``encode`` for a large message: each piece takes about a millisecond, and may be empty. A
+        repeated field may be an iterator.
+        """
         ...
 
     def element(self, kind: Descriptor, name: str, fields: Fields) -> bytes:
@@ -92,7 +94,7 @@ class Protobuf:
         for name, value in fields.items():
             field = kind.fields_by_name[name]
             if not is_nested(field, value):
-                for part in slices(value) if type(value) is list else [value]:
+                for part in slices(value or ()) if field.is_repeated else [value]:
                     yield self.encode(kind, {name: part})
                 continue
             for each in value if field.is_repeated else [value]:
@@ -110,7 +112,7 @@ class Protobuf:
     def with_elements(
         self, kind: Descriptor, fields: Fields, name: str, elements: list[bytes]
     ) -> list[bytes]:
-        return [self.encode(kind, fields), b"".join(elements)]
+        return [self.encode(kind, fields), *joined(elements, b"")]
 
 
 def is_nested(field: Descriptor, value: Any) -> bool:
@@ -118,14 +120,25 @@ def is_nested(field: Descriptor, value: Any) -> bool:
     return bool(value) and field.name.startswith("response")
 
 
-def slices(values: list[Any]) -> Iterator[list[Any]]:
+def joined(elements: list[bytes], separator: bytes) -> list[bytes]:
+    """As one piece, unless copying them would take long."""
+    if sum(map(len, elements)) <= _SLICE_BYTES:
+        return [separator.join(elements)]
+    return [piece for each in elements for piece in (separator, each) if piece][bool(separator) :]
+
+
+def slices(values: Iterable[Any]) -> Iterator[list[Any]]:
     """A repeated field in parts that are quickly encoded."""
-    start = size_bytes = 0
-    for end, value in enumerate(values, 1):
+    part: list[Any] = []
+    size_bytes = 0
+    for value in values:
+        part.append(value)
         size_bytes += size_of(value)
-        if end - start == _SLICE_ITEMS or size_bytes >= _SLICE_BYTES or end == len(values):
-            yield values[start:end]
-            start, size_bytes = end, 0
+        if len(part) == _SLICE_ITEMS or size_bytes >= _SLICE_BYTES:
+            yield part
+            part, size_bytes = [], 0
+    if part:
+        yield part
 
 
 def size_of(value: Any) -> int:

@@ -118,7 +118,8 @@ def read_rest(state: State, shards: Mapping[int, int]) -> dict[str, Any]:
             if not outcome.fingerprint[_FINGERPRINT_BYTES:] or outcome.fingerprint[-1] in shards
         )
         clients += pack_client(row._replace(outcomes=kept))
-    leases = {shard: _lease_rows(state, state.leases.of_shard(shard, _first(state))) for shard in shards}
+    keys = state.store.keys_by_lease
+    leases = {shard: _lease_rows(state, state.leases.without_keys(shard, keys)) for shard in shards}
     return {
         "tokens": tokens,
         "clients": clients,

@@ -236,7 +236,7 @@ class History:
                 if before <= revision:
                     return row
             row = self._old_row(before, key)
-        return self.rows_at(revision, key, key + b"\0")[key]
+        return next(old for _, changed, old, _ in self._from(revision + 1) if changed == key)
 
     def _old_row(self, revision: int, key: bytes) -> bytes | None:
         """The row that the change of ``key`` at ``revision`` replaced."""

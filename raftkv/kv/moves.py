@@ -8,10 +8,11 @@ begin anew in the target.
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
+from itertools import compress
 from typing import Any
 
 from raftkv.kv.client_tokens import ClientRow, unpack_client
-from raftkv.kv.lease import HELD_MS, MAX_OWN_ID, MAX_TTL_MS, MIN_ID, Lease
+from raftkv.kv.lease import HELD_MS, MAX_OWN_ID, MAX_TTL_MS, MIN_ID, NO_SHARD, Lease
 from raftkv.kv.owners import TABLE_KEY, Group, Owner, Table
 from raftkv.kv.places import shard_of_row
 from raftkv.kv.results import Done, Malformed, Reason, Rejected, Result
@@ -60,8 +61,10 @@ def load(state: State) -> None:
     """Read ``state.shards`` from the store, after a snapshot was installed."""
     item = state.store.get(STATE_KEY)
     state.shards = None if item is None else Shards.decode(item.value, state.store.restored_revision)
-    state.leases.tell_shards = state.shards is not None
-    state.leases.is_paused = state.shards is not None and not state.shards.is_confirmed
+    if state.shards is not None:
+        state.leases.first_sharded = state.shards.first_lease
+        if not state.shards.is_confirmed:
+            state.leases.hold_all()
 
 
 def _begin(state: State, group: str, home: str, first_lease: int, held: Holding) -> Result:
@@ -76,7 +79,7 @@ def _begin(state: State, group: str, home: str, first_lease: int, held: Holding)
         return _wrong(state, "clients of etcd's API have leases here, and can't use a sharded store")
     restored = state.store.restored_revision
     state.shards = Shards(group, home, [held] * SHARDS, first_lease=first_lease, restored_revision=restored)
-    state.leases.tell_shards = True
+    state.leases.first_sharded = first_lease
     state.leases.next_id = max(state.leases.next_id, first_lease)
     return Done(state.store.revision)
 
@@ -90,7 +93,8 @@ def _confirm(state: State, restored: int, epochs: Sequence[int], stages: bytes) 
         shards.put(shard, Holding(stage, epoch, restored, restored, has_rows=True))
     shards.restored_revision, shards.is_confirmed = restored, True
     shards.note_serving()
-    state.leases.restart(shards.serving, state.time_ms, shards.first_lease)
+    for shard in (NO_SHARD, *compress(range(SHARDS), shards.serving)):
+        state.leases.resume(shard, state.time_ms)
     return Done(state.store.revision)
 
 
@@ -121,9 +125,9 @@ def _advance(state: State, step: Step, shard: int, epoch: int, rest: Sequence[An
     elif step is Step.FREEZE:
         after = after._replace(left_at=state.store.revision)
     if after.stage is Stage.SERVING and held.stage is not Stage.SERVING:
-        state.leases.resume(shard, state.time_ms, shards.first_lease)
+        state.leases.resume(shard, state.time_ms)
     elif held.stage is Stage.SERVING and after.stage is not Stage.SERVING:
-        state.leases.hold(shard, shards.first_lease)
+        state.leases.hold(shard)
     shards.put(shard, after)
     return Done(state.store.revision)
 
@@ -131,7 +135,7 @@ def _advance(state: State, step: Step, shard: int, epoch: int, rest: Sequence[An
 def _import(state: State, shard: int, epoch: int, rest: Sequence[Any]) -> Result:
     """``rest``: the piece's number from 1 on, the source's revision, rows ``[key, row | nil ...]``, leases
     ``[id, ttl_ms, own ...]``, idempotency keys ``[token, fingerprint, result ...]``, and those of clients
-    (``pack_client``). The last piece has nil instead of rows, and all leases: others have ended meanwhile.
+    (``pack_client``). The last piece has nil instead of rows, and the leases without keys.
     """
     number, revision, flat, leases, tokens, clients = rest
     assert state.shards is not None
@@ -146,10 +150,7 @@ def _import(state: State, shard: int, epoch: int, rest: Sequence[Any]) -> Result
     if any([type(each) for each in result] != [str, bytes, bytes] for result in results):
         raise ValueError("not an idempotency key")
     if flat is None:
-        before = state.leases.of_shard(shard, state.shards.first_lease)
-        if any(state.store.lease_size(lease) for lease in before if lease not in leased):
-            raise ValueError("a key without its lease")
-        state.leases.remove_shard(shard, state.shards.first_lease)
+        _remove_leases_without_keys(state, shard)  # they may have ended meanwhile
     state.store.revision = max(state.store.revision, revision)
     for lease, lease_row in leased.items():
         state.leases.add(lease, lease_row)
@@ -195,10 +196,18 @@ def _sweep(state: State, shard: int, epoch: int, rest: Sequence[Any]) -> Result:
         raise ValueError("a key of another shard, or too many keys")
     if keys:
         state.store.adopt([(key, None) for key in keys])
+        for lease in state.store.emptied_leases:
+            if state.leases.shard_of(lease) == shard:
+                state.leases.remove(lease)
         return Done(state.store.revision)
-    state.leases.remove_shard(shard, state.shards.first_lease)
+    _remove_leases_without_keys(state, shard)
     state.shards.put(shard, held._replace(has_rows=False, pieces=0))
     return Done(state.store.revision)
+
+
+def _remove_leases_without_keys(state: State, shard: int) -> None:
+    for lease in state.leases.without_keys(shard, state.store.keys_by_lease):
+        state.leases.remove(lease)
 
 
 def _renewed(row: ClientRow, time_ms: int) -> ClientRow:

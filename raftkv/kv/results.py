@@ -9,9 +9,10 @@ them, too, must be equal on all nodes: a change needs a new feature level (``lev
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from dataclasses import dataclass, fields, replace
 from enum import StrEnum
-from typing import Any, NamedTuple, get_args
+from typing import Any, NamedTuple, Protocol, get_args
 
 import msgpack
 
@@ -155,12 +156,19 @@ class Postponed:
         return bytes(msgpack.packb(self.command))
 
 
+class Pairs(Protocol):
+    """Keys with their items."""
+
+    def __len__(self) -> int: ...
+    def __iter__(self) -> Iterator[tuple[bytes, Item]]: ...
+
+
 @dataclass(slots=True)
 class EtcdResult:
     """The result of one of etcd's operations on keys."""
 
     revision: int
-    items: tuple[tuple[bytes, Item], ...] = ()  # that were read, replaced or deleted
+    items: Pairs = ()  # that were read, replaced or deleted; a tuple, except for large reads
     count: int = 0  # keys in the range
     more: bool = False  # the limit has cut keys off
 

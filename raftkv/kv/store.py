@@ -54,7 +54,7 @@ class Store:
         self.size_bytes = 0  # keys and rows
         self._rows = OrderedRows()
         self._open_snapshots: list[StoreSnapshot] = []
-        self._leased: dict[int, set[bytes]] = {}  # keys by lease; sorted before their order matters
+        self.keys_by_lease: dict[int, set[bytes]] = {}  # sorted before their order matters
         self.emptied_leases: list[int] = []  # leases that have just lost their last key
         self.places = PlaceOrder()
 
@@ -130,15 +130,15 @@ class Store:
 
     def leased(self, lease: int) -> list[bytes]:
         """The keys attached to ``lease``, in order."""
-        return sorted(self._leased.get(lease, ()))
+        return sorted(self.keys_by_lease.get(lease, ()))
 
     def lease_size(self, lease: int) -> int:
         """The number of keys attached to ``lease``."""
-        return len(self._leased.get(lease, ()))
+        return len(self.keys_by_lease.get(lease, ()))
 
     def lease_bytes(self, lease: int) -> int:
         """The size of the keys attached to ``lease``, without their values."""
-        return sum(map(len, self._leased.get(lease, ())))
+        return sum(map(len, self.keys_by_lease.get(lease, ())))
 
     # -- writing -------------------------------------------------------------------------------------------
 
@@ -186,7 +186,7 @@ class Store:
         self.revision = revision
         self.size_bytes += added_bytes
         self._show(changes)
-        if self._leased:
+        if self.keys_by_lease:
             self._note_leases(changes)
         if self.history is not None:
             (self.history.extend if removes else self.history.extend_puts)(changes)
@@ -260,13 +260,13 @@ class Store:
             if (before or lease) and key < FIRST_KEY:
                 self.places.note(key, old, new)
             if before and before != lease:
-                keys = self._leased[before]
+                keys = self.keys_by_lease[before]
                 keys.remove(key)
                 if not keys:
-                    del self._leased[before]
+                    del self.keys_by_lease[before]
                     self.emptied_leases.append(before)
             if lease and before != lease:
-                self._leased.setdefault(lease, set()).add(key)
+                self.keys_by_lease.setdefault(lease, set()).add(key)
 
     # -- snapshots -----------------------------------------------------------------------------------------
 
@@ -290,7 +290,7 @@ class Store:
         former = self._rows
         self.revision, self.history, self.size_bytes = other.revision, other.history, other.size_bytes
         self.restored_revision = other.restored_revision
-        self._rows, self._leased, self.places = other._rows, other._leased, other.places
+        self._rows, self.keys_by_lease, self.places = other._rows, other.keys_by_lease, other.places
         self._open_snapshots = []
         return former
 
@@ -299,7 +299,7 @@ class Store:
         self._rows.append(key, row)
         self.size_bytes += len(key) + len(row)
         if lease := lease_of(row):
-            self._leased.setdefault(lease, set()).add(key)
+            self.keys_by_lease.setdefault(lease, set()).add(key)
             if key < FIRST_KEY:
                 self.places.note(key, None, row)
 

@@ -12,6 +12,7 @@ Pure: the caller decides when to check, and schedules the callbacks.
 
 from __future__ import annotations
 
+from bisect import bisect_left
 from collections import deque
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
@@ -25,7 +26,7 @@ from raftkv.kv.store import Store
 __all__ = ["Change", "Compacted", "Hub", "Pulled", "Watcher"]
 
 _LOOKED_AT = 2_000  # changes that a check examines one by one; about a millisecond
-_COMPARED = 100_000  # comparisons of changes with prefixes and ranges in a check; some milliseconds
+_COMPARED = 20_000  # comparisons of changes with the lengths of prefixes in a check; some milliseconds
 _SCANNED = 2_000  # changes per pull
 _PULLED_BYTES = 64 << 10  # keys and rows per pull, plus the rest of the last revision
 _WOKEN = 32  # at a time
@@ -61,11 +62,11 @@ class Watcher:
         """The revision up to which it has pulled all of its changes. It may be in the future."""
         return self._hub.revision if self._at is None else self._at
 
-    def touch(self, revision: int) -> bool:
-        """Its keys may have changed at ``revision``. Returns whether that is new for it."""
+    def touch(self, first: int, last: int) -> bool:
+        """Its keys may have changed at these revisions, and between. Returns whether it must be woken."""
         if self._at is None:
-            self._at = revision - 1
-        return revision > self._at
+            self._at = first - 1
+        return last > self._at and not (self.is_queued or self.is_called)
 
     def pull(self, until: int = MAX_REVISION) -> Pulled:
         """The next changes, up to the revision ``until``. Its position advances. Raises ``Compacted`` if some
@@ -155,7 +156,7 @@ class Hub:
     def watch_range(
         self, start: bytes, end: bytes | None, after: int | None, wake: Callable[[], None]
     ) -> Watcher:
-        """Like ``watch_key``, for a range. Each different range costs one comparison per change."""
+        """Like ``watch_key``, for a range. Each different range costs a bisection per check."""
         return self._add(self._ranges.setdefault((start, end), {}), start, end, after, wake)
 
     def _add(
@@ -228,34 +229,36 @@ class Hub:
         except Compacted:  # it is no longer known which keys changed
             self._touch(self._watchers, after + 1, revision)
             return
-        groups = 1 + len(self._prefixes) + len(self._ranges)  # to be compared with each change
-        most = min(_LOOKED_AT, max(1, _COMPARED // groups))
+        most = min(_LOOKED_AT, max(1, _COMPARED // (1 + len(self._prefixes))))
+        seen = list(islice(changes, most + 1))
+        if len(seen) > most:  # for example after installing a snapshot
+            self._touch(self._watchers, seen[0][0], revision)
+            return
         # NB: each group is touched once. It may have thousands of watchers, and thousands of changes.
         touched: dict[Watcher, tuple[int, int]] = {}  # a watcher of each: its first and last change
-        for changed_at, key, _, _ in islice(changes, most):
+        for changed_at, key, _, _ in seen:
             for group in filter(None, self._groups_of(key)):  # one is empty during ``_add``
                 known = touched.get(one := next(iter(group)))
                 touched[one] = changed_at if known is None else known[0], changed_at
         for one, (first, last) in touched.items():
             self._touch(one.group, first, last)
-        if (unseen := next(changes, None)) is not None:  # for example after installing a snapshot
-            self._touch(self._watchers, unseen[0], revision)
+        keys = sorted([key for _, key, _, _ in seen]) if self._ranges else []
+        for (start, end), group in self._ranges.items():
+            if (at := bisect_left(keys, start)) < len(keys) and (end is None or keys[at] < end):
+                self._touch(group, seen[0][0], revision)
 
     def _groups_of(self, key: bytes) -> Iterator[dict[Watcher, None]]:
+        """Except those of ranges."""
         if (group := self._keys.get(key)) is not None:
             yield group
         for length, groups in self._prefixes.items():
             if (group := groups.get(key[:length])) is not None:
                 yield group
-        for (start, end), group in self._ranges.items():
-            if key >= start and (end is None or key < end):
-                yield group
 
     def _touch(self, group: dict[Watcher, None], first: int, last: int) -> None:
         """Their keys may have changed from the revision ``first`` to ``last``."""
         for watcher in group:
-            watcher.touch(first)
-            if watcher.touch(last):
+            if watcher.touch(first, last):
                 self._call(watcher)
 
     def beat(self) -> None:

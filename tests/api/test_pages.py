@@ -215,3 +215,13 @@ def test_a_cursor_belongs_to_its_direction(node: RestNode, client: Connection) -
         cursor = client.request("GET", f"/v1/kv?limit=1&{query}").json["cursor"]
         reply = client.request("GET", f"/v1/kv?{other}&cursor={cursor}")
         assert (reply.status, reply.json["code"]) == (400, "bad_request")
+
+
+def test_a_large_page_with_prefixes_and_binary_values(client: Connection) -> None:
+    values = [bytes([number * 127]) * 900 for number in range(3)] * 100
+    for number, value in enumerate(values):
+        assert client.request("PUT", f"/v1/kv/k{number:03}", body=value).status == 201
+    assert client.request("PUT", "/v1/kv/a/b", body=b"").status == 201
+    page = client.request("GET", "/v1/kv?delimiter=/&limit=1000").json
+    assert page["prefixes"] == ["a/"]
+    assert [bytes_of(item, "value") for item in page["items"]] == values

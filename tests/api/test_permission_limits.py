@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import asyncio
 from math import inf
+from typing import Any
 
 import pytest
 
@@ -42,3 +44,23 @@ def test_no_change_gives_a_user_too_many_permissions(node: RestNode) -> None:
     put_role("one", 2)
     put_role("full0", 1)
     put_role("empty", 1)
+
+
+def test_roles_that_grow_at_the_same_time(node: RestNode, monkeypatch: pytest.MonkeyPatch) -> None:
+    accounts, execute = node.service.database.accounts, node.service.database.execute
+    roles = [f"role{number}" for number in range(5)]
+    for name in roles:
+        node.run(accounts.put_role(name, [], deadline=inf))
+    node.run(accounts.put_user("ann", roles=roles, password=None, deadline=inf))
+
+    async def later(*arguments: Any, **options: Any) -> Any:
+        await asyncio.sleep(0)
+        return await execute(*arguments, **options)
+
+    async def fill_all() -> list[Any]:
+        full = _permissions(MAX_ROLE_PERMISSIONS)
+        puts = [accounts.put_role(name, full, deadline=inf) for name in roles]
+        return await asyncio.gather(*puts, return_exceptions=True)
+
+    monkeypatch.setattr(node.service.database, "execute", later)
+    assert sum(isinstance(each, TooCostly) for each in node.run(fill_all())) == 2

@@ -110,7 +110,7 @@ def fill(machine: KvMachine, sizes: Sizes) -> None:
     for number in range(sizes.services):
         do(encode_put(Queue(SERVICE, b"s%d" % number).key(b"1"), b'{"address": "a", "meta": null}'))
     for number in range(sizes.large_values):
-        do(encode_put(b"big/%d" % number, b"v" * (1 << 20)))
+        do(encode_put(b"big/%d" % number, bytes(1 << 20)))  # in JSON, it has six times the size
     do(encode_delete_range(b"k/00000/", b"k/00000/00000100"))
     assert len(machine.leases) == sizes.leases + sizes.waiters + MAX_INSTANCES + len(_FULL_LEASES)
 
@@ -219,6 +219,10 @@ def of_etcd(sizes: Sizes, transport: str) -> Iterator[Costly]:
     yield call("range", "kv/range", **_prefix(b"k/000"))
     yield call("sorted range", "kv/range", **_prefix(b"k/000"), sort_target="MOD", sort_order="DESCEND")
     yield call("range of large values", "kv/range", **_prefix(b"big/"), limit=16)
+    yield call("range of all keys", "kv/range", **_prefix(b"k/"), limit=sizes.keys // 5, keys_only=True)
+    yield call(
+        "the newest of all", "kv/range", **_prefix(b"k/"), limit=9, sort_target="MOD", sort_order="DESCEND"
+    )
     yield call("count all", "kv/range", **_prefix(b"k/"), count_only=True)
     yield call("put a large value", "kv/put", **put(b"large", 1_570_000))
     gets = [{"request_range": {"key": _text(sizes.key(n))}} for n in range(LIMITS.max_txn_operations)]
@@ -234,6 +238,7 @@ def of_etcd(sizes: Sizes, transport: str) -> Iterator[Costly]:
     yield call("delete in one revision", "kv/deleterange", **whole)
     yield call("delete and return", "kv/deleterange", **_prefix(b"k/002%d" % is_json), prev_kv=True)
     yield call("a lease", "lease/timetolive", ID=8 if is_json else 9, keys=True)
+    yield call("hash", "maintenance/hashkv")
     yield call("leases", "lease/leases")
     yield call("revoke", "lease/revoke", ID=8 if is_json else 9)
 

@@ -5,11 +5,23 @@ from __future__ import annotations
 from cProfile import Profile
 from itertools import count
 
-from raftkv.kv.commands import encode_grant, encode_keep_alive, encode_revoke, encode_tick
+from raftkv.kv.commands import (
+    encode_grant,
+    encode_keep_alive,
+    encode_put,
+    encode_revoke,
+    encode_step,
+    encode_tick,
+)
+from raftkv.kv.copying import read_rest
 from raftkv.kv.etcd.commands import EtcdStep, encode
 from raftkv.kv.etcd.importing import Part
+from raftkv.kv.founding import founding_chunks
 from raftkv.kv.results import EtcdResult
+from raftkv.kv.ring import SHARDS, shard_of
+from raftkv.kv.shards import Step
 from tests.kv.driven import Driven
+from tests.kv.test_snapshot import chunks_of, restored
 
 LEASES = range(1, 2_001)
 TTL_MS = 1_000
@@ -22,8 +34,9 @@ def _calls(driven: Driven, command: bytes) -> int:
     return sum(each.callcount for each in profile.getstats())
 
 
-def test_the_end_of_an_import() -> None:
-    driven, numbers = Driven(), count(1)
+def _importing(driven: Driven) -> bytes:
+    """Import the leases. Returns the command that finishes it."""
+    numbers = count(1)
 
     def part(*content: object) -> bytes:
         return encode([EtcdStep.IMPORT, 7, next(numbers), *content])
@@ -31,8 +44,35 @@ def test_the_end_of_an_import() -> None:
     leases = [value for lease in LEASES for value in (lease, TTL_MS)]
     for command in (part(Part.BEGIN), part(Part.LEASES, leases), part(Part.FOLLOW)):
         assert isinstance(driven.do(command), EtcdResult)
-    assert _calls(driven, part(Part.FINISH)) < MAX_CALLS
+    return part(Part.FINISH)
+
+
+def test_the_end_of_an_import() -> None:
+    driven = Driven()
+    assert _calls(driven, _importing(driven)) < MAX_CALLS
     assert driven.machine.due_ms == driven.time_ms + TTL_MS
+
+
+def test_a_backup_of_an_import_gives_each_lease_its_ttl() -> None:
+    driven = Driven()
+    driven.time_ms += 10 * TTL_MS
+    _importing(driven)
+    assert restored(founding_chunks(chunks_of(driven.machine), 1)).due_ms == driven.time_ms + TTL_MS
+
+
+def test_the_steps_of_a_move() -> None:
+    driven, shard = Driven(), shard_of(b"{tag}")
+    driven.do(encode_step(Step.BEGIN, "g1", "home", []))
+    for number in LEASES:
+        driven.do(encode_put(b"{tag}%d" % number, b"", ttl_ms=TTL_MS))
+    most = MAX_CALLS + 5 * SHARDS  # the state of all shards is written
+    assert _calls(driven, encode_step(Step.FREEZE, shard, 2)) < most
+    assert read_rest(driven.machine, {shard: 2})["leases"] == {shard: []}, "they are copied with their keys"
+    driven.time_ms += TTL_MS // 2
+    assert _calls(driven, encode_step(Step.THAW, shard, 2)) < most
+    driven.time_ms += TTL_MS - 1
+    driven.do(encode_tick())
+    assert (len(driven.machine.leases), driven.machine.due_ms) == (len(LEASES), driven.time_ms + 1)
 
 
 def test_the_time_at_which_renewed_and_revoked_leases_would_have_expired() -> None:

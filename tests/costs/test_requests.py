@@ -9,12 +9,17 @@ from __future__ import annotations
 import asyncio
 import sys
 from collections.abc import Iterator
+from contextlib import closing
 from typing import Any
 
+import orjson
 import pytest
 
+from raftkv.kv.commands import encode_delete_range, encode_level, encode_put
+from raftkv.kv.levels import FEATURE_LEVEL
 from tests.api.client import Connection
 from tests.api.node import LoopThread, RestNode
+from tests.api.stream import Stream
 from tests.costs.requests import LIMITS, Sizes, each, fill, of_etcd
 
 SIZES = Sizes(
@@ -22,19 +27,21 @@ SIZES = Sizes(
 )
 MAX_READ_CALLS = 35_000  # of one callback: fewer than there are keys
 MAX_WRITE_CALLS = 50_000  # about six for each step of the work budget
+MAX_JSON_BYTES = 7 << 20  # one value, if all of it must be escaped
 
 
 class Most:
-    """``calls``: the most that one callback of an event loop made."""
+    """The most ``calls`` that one callback of an event loop made, and ``json_bytes`` that it encoded."""
 
     def __init__(self) -> None:
-        self.calls = 0
-        self._now = 0
+        self.calls = self.json_bytes = 0
+        self._now = self._json_bytes = 0
+        self._dumps = orjson.dumps
         self._run = asyncio.Handle._run
 
     def install(self, monkeypatch: pytest.MonkeyPatch) -> None:
         def counted(handle: Any) -> None:
-            self._now = 0
+            self._now = self._json_bytes = 0
             sys.setprofile(self._count)
             try:
                 self._run(handle)
@@ -42,7 +49,14 @@ class Most:
                 sys.setprofile(None)
                 self.calls = max(self.calls, self._now)
 
+        def dumps(*arguments: Any, **options: Any) -> bytes:
+            encoded = self._dumps(*arguments, **options)
+            self._json_bytes += len(encoded)
+            self.json_bytes = max(self.json_bytes, self._json_bytes)
+            return encoded
+
         monkeypatch.setattr(asyncio.Handle, "_run", counted)
+        monkeypatch.setattr(orjson, "dumps", dumps)
 
     def _count(self, frame: Any, event: str, arg: Any) -> None:
         self._now += event in ("call", "c_call")
@@ -52,7 +66,6 @@ class Most:
 def node() -> Iterator[RestNode]:
     thread = LoopThread()
     node = RestNode(thread, LIMITS)
-    fill(node.service.machine, SIZES)
     yield node
     node.close()
     thread.close()
@@ -60,15 +73,34 @@ def node() -> Iterator[RestNode]:
 
 @pytest.mark.deep
 def test_no_request_keeps_the_loop(node: RestNode, monkeypatch: pytest.MonkeyPatch) -> None:
+    fill(node.service.machine, SIZES)
     most = Most()
     most.install(monkeypatch)
     found = {}
     with Connection(node) as client:
         for name, method, path, body, status in [*each(SIZES, node.store.revision), *of_etcd(SIZES, "json")]:
-            most.calls = 0
+            most.calls = most.json_bytes = 0
             reply = client.request(method, path, [], body)
             assert reply.status == status, name
             node.run(asyncio.sleep(0))  # the callback that answered is over
+            assert most.json_bytes < MAX_JSON_BYTES, name
             found[name] = most.calls, MAX_READ_CALLS if method == "GET" else MAX_WRITE_CALLS
     assert len(found) > 30
     assert {name: calls for name, (calls, limit) in found.items() if calls > limit} == {}, found
+
+
+def test_a_revision_with_large_previous_values_is_sent_in_slices(
+    node: RestNode, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    node.run(node.service.propose(encode_level(FEATURE_LEVEL)))
+    keys = [b"big/%d" % number for number in range(5)]
+    for command in (*(encode_put(key, bytes(400_000)) for key in keys), encode_delete_range(b"a", b"z")):
+        node.run(node.service.propose(command))
+    most = Most()
+    most.install(monkeypatch)
+    with closing(Stream(node, "?prefix=big/&prev=true&from=6")) as stream:
+        stream.event()
+        events = [stream.event() for _ in keys]
+    assert [event["id"] for event in events] == ["6.1", "6.2", "6.3", "6.4", "6"]
+    assert {event["prev"]["value"] for event in events} == {"\0" * 400_000}
+    assert most.json_bytes < MAX_JSON_BYTES

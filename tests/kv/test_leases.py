@@ -5,52 +5,67 @@ from __future__ import annotations
 from hypothesis import given
 from hypothesis import strategies as st
 
-from raftkv.kv.lease import IMPORTED_MS, MAX_ID, MIN_ID, Lease, Leases
+from raftkv.kv.lease import HELD_MS, HELD_WITHOUT_SHARD_MS, MAX_ID, MIN_ID, NO_SHARD, Lease, Leases
 
-_IDS = st.sampled_from([MIN_ID, -1, 1, 2, 255, 256, MAX_ID])
-_TTLS = st.integers(1, 300)
+FIRST_SHARDED = 256
+SHARD_OF = {MIN_ID: NO_SHARD, -1: NO_SHARD, 1: NO_SHARD, 256: 0, 257: 1, 513: 1, 769: 1, MAX_ID: 255}
+_STEPS = ["grant", "grant", "renew", "remove", "hold", "resume", "resume", "restart", "restore", "wait"]
 
 
-def _restarted(leases: Leases) -> Leases:
+def _restarted(rows: dict[int, Lease]) -> Leases:
     restarted = Leases()
-    restarted.is_paused = leases.is_paused
-    for lease, row in leases.rows():
+    for lease, row in rows.items():
         restarted.add(lease, row)
+    restarted.first_sharded = FIRST_SHARDED
     return restarted
 
 
+def _held(lease: int, ttl_ms: int) -> Lease:
+    return Lease(ttl_ms, HELD_WITHOUT_SHARD_MS if SHARD_OF[lease] == NO_SHARD else HELD_MS, own=False)
+
+
 @given(
-    st.dictionaries(_IDS, _TTLS),
-    st.booleans(),
-    st.lists(st.tuples(st.sampled_from(["grant", "renew", "remove", "restart"]), _IDS, _TTLS)),
+    st.lists(
+        st.tuples(st.sampled_from(_STEPS), st.sampled_from(list(SHARD_OF)), st.integers(1, 300)), min_size=30
+    )
 )
-def test_leases_end_in_the_order_of_their_times(
-    imported: dict[int, int], restarts_meanwhile: bool, steps: list[tuple[str, int, int]]
-) -> None:
-    leases = Leases()
-    leases.is_paused = True
-    for lease, ttl_ms in imported.items():
-        leases.add(lease, Lease(ttl_ms, IMPORTED_MS, own=False))
-    if restarts_meanwhile:
-        leases = _restarted(leases)
-    leases.begin_imported(now_ms := 1_000)
-    expected = {lease: Lease(ttl_ms, now_ms + ttl_ms, own=False) for lease, ttl_ms in imported.items()}
+def test_leases_end_as_if_each_were_held_and_resumed(steps: list[tuple[str, int, int]]) -> None:
+    leases, now_ms = _restarted({}), 0
+    expected: dict[int, Lease] = {}
+    held: set[int] = set()
     for step, lease, ttl_ms in steps:
-        now_ms += ttl_ms // 4
-        if step == "grant" and lease not in expected:
+        now_ms += ttl_ms if step == "wait" else ttl_ms // 20
+        shard = SHARD_OF[lease]
+        of_shard = {each: row.ttl_ms for each, row in expected.items() if SHARD_OF[each] == shard}
+        if step == "grant" and shard in held:  # it is copied from elsewhere
+            leases.add(lease, _held(lease, ttl_ms))
+            expected[lease] = _held(lease, ttl_ms)
+        elif step == "grant" and lease not in expected:
             leases.grant(ttl_ms, now_ms, lease=lease)
             expected[lease] = Lease(ttl_ms, now_ms + ttl_ms, own=False)
-        elif step == "renew" and leases.keep_alive(lease, now_ms):
+        elif step == "renew" and shard not in held and leases.keep_alive(lease, now_ms):
             expected[lease] = expected[lease]._replace(expires_ms=now_ms + expected[lease].ttl_ms)
         elif step == "remove":
             leases.remove(lease)
             expected.pop(lease, None)
+        elif step == "hold":
+            leases.hold(shard)
+            held.add(shard)
+            expected |= {each: _held(each, its_ms) for each, its_ms in of_shard.items()}
+        elif step == "resume":
+            leases.resume(shard, now_ms)
+            held.discard(shard)
+            expected |= {each: Lease(its_ms, now_ms + its_ms, own=False) for each, its_ms in of_shard.items()}
         elif step == "restart":
-            leases = _restarted(leases)
+            leases = _restarted(dict(leases.rows()))
+        elif step == "restore":
+            leases.hold_all()
+            held |= {SHARD_OF[each] for each in expected}
+            expected = {each: _held(each, row.ttl_ms) for each, row in expected.items()}
         assert list(leases.rows()) == sorted(expected.items())
         assert leases.get(lease) == expected.get(lease)
         assert leases.page(lease, 2) == sorted(each for each in expected.items() if each[0] > lease)[:2]
-        ends = [(row.expires_ms, each) for each, row in expected.items()]
+        ends = [(row.expires_ms, each) for each, row in expected.items() if SHARD_OF[each] not in held]
         first_ms, first = min(ends, default=(float("inf"), 0))
         assert leases.due_ms <= first_ms
         assert leases.first_ended(now_ms) == (first if first_ms <= now_ms else None)
@@ -62,6 +77,7 @@ def test_rows_are_those_of_the_moment() -> None:
     rows = leases.rows()
     leases.remove(first)
     leases.keep_alive(second, 50)
+    leases.hold(NO_SHARD)
     assert dict(rows) == dict.fromkeys([first, second], Lease(100, 100, own=False))
 
 

@@ -22,9 +22,11 @@ from raftkv.api.etcd.server import EtcdServer
 from raftkv.api.etcd.status import Code, Status, status_of, too_large
 from raftkv.api.guard import Guard
 from raftkv.api.response import EXTRA_HEADERS, Response, lines_of
+from raftkv.database.large_requests import LARGE_BYTES
 from raftkv.errors import BadRequest, Outcome, RaftkvError
 from raftkv.etcd.json_format import Json, Splitter
 
+_LARGE_TEXT_FRAME = b"\x81\x7f"  # its length follows (RFC 6455 section 5.2)
 _JSON = {"Content-Type": "application/json"}
 _JSON_LINE = lines_of(_JSON)
 _TEXT = {"Content-Type": "text/plain; charset=utf-8", "X-Content-Type-Options": "nosniff"}
@@ -178,7 +180,21 @@ class _HttpCall(EtcdCall):
             headers = _JSON | {"X-Accel-Buffering": "no"} | self._http.get(EXTRA_HEADERS, {})
             self._stream = web.StreamResponse(headers=headers)
             await self._stream.prepare(self._http)
-        await self._stream.write(b"".join([b'{"result":', *pieces, b"}\n"]))
+        pieces = [b'{"result":', *pieces, b"}\n"]
+        if (size_bytes := sum(map(len, pieces))) <= LARGE_BYTES:
+            await self._stream.write(b"".join(pieces))
+        elif getattr(self._http.writer, "chunked", False):
+            await self._write_large([b"%x\r\n" % size_bytes, *pieces, b"\r\n"])
+        else:
+            await self._write_large(pieces)
+
+    async def _write_large(self, pieces: list[bytes]) -> None:
+        """aiohttp would need them joined, and a revision with previous values can have gigabytes."""
+        transport = self._http.transport
+        if transport is None or transport.is_closing():
+            raise ConnectionResetError("the client is gone")
+        transport.writelines(pieces)
+        await self._http.writer.drain()
 
     def finish(self, outcome: list[bytes] | Status | None) -> None:
         self._outcome = outcome
@@ -206,7 +222,11 @@ class _SocketCall(_HttpCall):
         raise Status(Code.CANCELED, "context canceled")
 
     async def write(self, pieces: list[bytes]) -> None:
-        await self._socket.send_frame(b"".join([b'{"result":', *pieces, b"}"]), WSMsgType.TEXT)
+        pieces = [b'{"result":', *pieces, b"}"]
+        if (size_bytes := sum(map(len, pieces))) <= LARGE_BYTES or self._socket.closed:
+            await self._socket.send_frame(b"".join(pieces), WSMsgType.TEXT)
+        else:
+            await self._write_large([_LARGE_TEXT_FRAME + size_bytes.to_bytes(8), *pieces])
 
 
 def _leave_unrecorded(http: web.BaseRequest) -> None:

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 from bisect import bisect_left
-from collections.abc import Awaitable, Sequence
+from collections.abc import Awaitable, Iterable, Sequence
+from itertools import starmap
 from typing import Any
 
 from raftkv.api.etcd.calls import EtcdCall, method
@@ -16,8 +17,9 @@ from raftkv.etcd.messages import Fields, Message, key_value
 from raftkv.kv import work
 from raftkv.kv.commands import Relation, Target
 from raftkv.kv.etcd.commands import EtcdStep, Operation
-from raftkv.kv.etcd.ranges import Order, Pair, Query, SortBy
+from raftkv.kv.etcd.ranges import Order, Query, SortBy
 from raftkv.kv.etcd.txn import MAX_DEPTH
+from raftkv.kv.results import Pairs
 from raftkv.kv.store import FIRST_KEY
 
 Span = tuple[bytes, bytes | None]
@@ -277,17 +279,21 @@ async def _response(call: EtcdCall, operation: Operation, result: Any, header: F
             inner = {} if each[0] == EtcdStep.TXN else {"revision": its.revision}
             responses.append({_RESPONSES[each[0]]: await _response(call, each, its, inner)})
         return {"header": header, "succeeded": result.succeeded, "responses": responses}
-    call.count(1 + len(result.items), sum([len(item.value) for _, item in result.items]))
+    is_held = not isinstance(result.items, tuple)  # as it was read
+    if not is_held:
+        call.count(1 + len(result.items), sum([len(item.value) for _, item in result.items]))
     kvs = await _key_values(result.items)
     if operation[0] == EtcdStep.PUT:
-        return {"header": header, "prev_kv": kvs[0] if kvs else None}
+        return {"header": header, "prev_kv": next(iter(kvs), None)}
     if operation[0] == EtcdStep.DELETE:
         return {"header": header, "deleted": result.count, "prev_kvs": kvs}
     return {"header": header, "kvs": kvs, "more": result.more, "count": result.count}
 
 
-async def _key_values(items: Sequence[Pair]) -> list[Fields]:
+async def _key_values(items: Pairs) -> Iterable[Fields]:
     if len(items) < 100:
         return [key_value(*each) for each in items]
+    if len(items) > 1_000:  # it is held, and so encoded in pieces (``EtcdCall.encode``)
+        return starmap(key_value, items)
     await let_others_run()  # they may have waited for the same command
     return await TimeSlice().collect(key_value(*each) for each in items)

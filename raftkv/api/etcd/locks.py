@@ -155,7 +155,7 @@ def _candidates(call: EtcdCall, name: bytes) -> Query:
 
 async def _first(call: EtcdCall, query: Query) -> Pair | None:
     found = await call.database.etcd.read(query, lambda *_: None)
-    return found.items[0] if found.items else None
+    return next(iter(found.items), None)
 
 
 def _watch(call: EtcdCall, start: bytes, end: bytes | None) -> Watch:

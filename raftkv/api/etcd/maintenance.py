@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
-from contextlib import suppress
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager, closing, suppress
 from hashlib import sha256
 
 import google_crc32c
 
 from raftkv.api.etcd.calls import EtcdCall, method, number_of
 from raftkv.api.etcd.status import Code, Status
+from raftkv.database.etcd.versions import Versions
 from raftkv.database.large_requests import TimeSlice
 from raftkv.errors import FutureRevision, QuotaExceeded, RaftkvError, RevisionCompacted
 from raftkv.etcd import bolt, snapshot_file
@@ -104,12 +106,19 @@ async def hash_keys(call: EtcdCall, request: Message) -> Fields:
     return await _hashed(call, request.revision)
 
 
-async def _hashed(call: EtcdCall, revision: int) -> Fields:
-    """The same number as etcd 3.4 and 3.5 have for the same history."""
+@asynccontextmanager
+async def _versions(call: EtcdCall) -> AsyncIterator[Versions]:
     call.database.etcd.require_admin()
     await call.database.service.barrier(call.deadline)
     async with call.server.whole_store:
-        versions, pace = await call.database.etcd.versions(), TimeSlice()
+        with closing(await call.database.etcd.versions()) as versions:
+            yield versions
+
+
+async def _hashed(call: EtcdCall, revision: int) -> Fields:
+    """The same number as etcd 3.4 and 3.5 have for the same history."""
+    async with _versions(call) as versions:
+        pace = TimeSlice()
         if 0 < revision <= versions.compacted:
             raise RevisionCompacted("it is compacted")
         if revision > versions.revision:
@@ -132,10 +141,8 @@ async def _hashed(call: EtcdCall, revision: int) -> Fields:
 @method("etcdserverpb.Maintenance.Snapshot", "maintenance/snapshot", is_read=True)
 async def snapshot(call: EtcdCall, request: Message) -> None:
     """Keys, history and leases, in etcd's own format."""
-    call.database.etcd.require_admin()
-    await call.database.service.barrier(call.deadline)
-    async with call.server.whole_store:
-        versions, pace = await call.database.etcd.versions(), TimeSlice()
+    async with _versions(call) as versions:
+        pace = TimeSlice()
         leases = await pace.collect((lease, -(-each.ttl_ms // 1000)) for lease, each in versions.leases)
         writer = snapshot_file.writer(lambda: versions.until(versions.revision), versions.compacted, leases)
         for _ in writer.plan():

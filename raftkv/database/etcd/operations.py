@@ -3,10 +3,13 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
+from io import BytesIO
 from secrets import randbits
 from typing import TYPE_CHECKING, Any
+
+import msgpack
 
 from raftkv.database.etcd.versions import Versions
 from raftkv.database.large_requests import TimeSlice
@@ -23,6 +26,7 @@ from raftkv.kv.history import Change
 from raftkv.kv.levels import FEATURES
 from raftkv.kv.machine import KvMachine
 from raftkv.kv.results import EtcdResult, LeaseResult, TxnResult
+from raftkv.kv.row import Item
 from raftkv.kv.txn import TxnFailed
 from raftkv.kv.work import MAX_DELETED, BudgetExceeded, Work
 
@@ -34,10 +38,25 @@ Hold = Callable[[int, int], None]
 
 _LEVEL = FEATURES["etcd"]
 _PAGE_ROWS, _PAGE_BYTES = 500, 1 << 20
+_MAX_UNPACKED = 20_000  # keys in a range
 _MAX_SORTED = 10_000
 _MAX_PAGE_S, _MAX_PAUSE_S = 5.0, 0.02  # of a large deletion
 # Set in each lease id that a node chooses. CoreDNS takes the low 32 bits for the maximum TTL of a record.
 _LARGE_ID = 1 << 62 | 1 << 30
+
+
+class _Packed:
+    """A page of a large range as one object. A million tuples would hold up each full garbage collection,
+    and take 100 ms to free.
+    """
+
+    def __init__(self, page: list[Pair]) -> None:
+        self._packed: bytes = msgpack.packb(page)
+
+    def __iter__(self) -> Iterator[Pair]:
+        pairs = msgpack.Unpacker(BytesIO(self._packed), read_size=4096)  # a merge reads all pages at once
+        pairs.read_array_header()
+        return ((key, Item(*item)) for key, item in pairs)
 
 
 class EtcdOperations:
@@ -102,15 +121,16 @@ class EtcdOperations:
             if not any(query[6:]):
                 hold(1, len(item.value))
                 return EtcdResult(now, ((start, item),), 1)
-        view, selection, pace = self._database.view(start, end, revision), Selection(query), TimeSlice()
+        view, pace = self._database.view(start, end, revision), TimeSlice()
         count, bound = await view.count(), None
+        selection = Selection(query, _Packed if count > _MAX_UNPACKED else list)
         while wanted := min(selection.wanted, _PAGE_ROWS):
             page = await view.page(wanted, bound=bound, reverse=selection.is_reversed, max_bytes=_PAGE_BYTES)
             hold(*selection.add(page.items))
             if (bound := page.rest) is None:
                 break
             await pace.step()
-        return EtcdResult(now, tuple(await pace.collect(selection)), count, selection.has_more)
+        return EtcdResult(now, selection, count, selection.has_more)
 
     async def read_txn(self, txn: Operation, hold: Hold) -> Any:
         """The result of a transaction without writes, from this node's state."""

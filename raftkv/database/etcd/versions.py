@@ -8,7 +8,7 @@ from collections.abc import Iterator
 from heapq import merge
 from itertools import chain
 
-from raftkv.database.large_requests import TimeSlice
+from raftkv.database.large_requests import TimeSlice, in_batches
 from raftkv.errors import TooManyRequests
 from raftkv.kv.machine import KvMachine
 from raftkv.kv.row import revisions_of
@@ -17,7 +17,7 @@ _RUN_ROWS = 4_000  # sorted at once
 
 
 class Versions:
-    """Of one moment. Create it with ``of``."""
+    """Of one moment. Create it with ``of``, and close it."""
 
     def __init__(self, machine: KvMachine) -> None:
         history = machine.store.history
@@ -53,6 +53,10 @@ class Versions:
             await pace.step()
         found._runs[-1].sort()
         return found
+
+    def close(self) -> None:
+        """Free it bit by bit: a million rows at once take 60 ms."""
+        in_batches(list.clear, self._runs)
 
     def _maybe_add(self, key: bytes, row: bytes) -> bool:
         revision, sub_revision = revisions_of(row)

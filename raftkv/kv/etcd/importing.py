@@ -12,7 +12,16 @@ from typing import Any
 
 from raftkv.kv.etcd.state import Import, Phase
 from raftkv.kv.history import Allowance, History
-from raftkv.kv.lease import IMPORTED_MS, MAX_ETCD_TTL_MS, MAX_ID, MAX_LEASES, MIN_ID, MIN_TTL_MS, Lease
+from raftkv.kv.lease import (
+    HELD_WITHOUT_SHARD_MS,
+    MAX_ETCD_TTL_MS,
+    MAX_ID,
+    MAX_LEASES,
+    MIN_ID,
+    MIN_TTL_MS,
+    NO_SHARD,
+    Lease,
+)
 from raftkv.kv.results import EtcdResult, Reason, Rejected, Result
 from raftkv.kv.row import check_row, lease_of, mod_revision_of
 from raftkv.kv.state import State
@@ -22,7 +31,7 @@ from raftkv.kv.work import MAX_DELETED, VISITED, Work
 
 ANY_IMPORT = -1  # instead of an id, to finish an import whose process is gone
 _MAX_REVISION = 1 << 62
-_ENDED = Lease(MIN_TTL_MS, IMPORTED_MS, own=False)  # of old rows whose lease etcd no longer has
+_ENDED = Lease(MIN_TTL_MS, HELD_WITHOUT_SHARD_MS, own=False)  # of old rows: etcd no longer has it
 
 
 class Part(IntEnum):
@@ -64,7 +73,6 @@ def execute(state: State, import_id: int, number: int, part: list[Any], work: Wo
             current.phase = Phase.FOLLOWING
         case [Part.FINISH] if current.phase == Phase.FOLLOWING:
             current.phase = Phase.FINISHED
-            state.leases.begin_imported(state.time_ms)
         case _:
             raise malformed("not a part of an import")
     current.number, current.time_ms = number, state.time_ms
@@ -76,7 +84,8 @@ def execute(state: State, import_id: int, number: int, part: list[Any], work: Wo
 def load(state: State) -> None:
     """Tell the history and the leases about the import, also after a snapshot was installed."""
     current = state.etcd.last_import
-    state.leases.is_paused |= current.is_running
+    if state.shards is None and not current.is_running and state.leases.is_held(NO_SHARD):
+        state.leases.resume(NO_SHARD, state.time_ms)  # it has finished, or a backup of it was restored
     if state.store.history is not None:
         state.store.history.allowance = Allowance(current.revision, current.changes, current.size_bytes)
 
@@ -118,7 +127,7 @@ def _add_leases(state: State, ttls_ms: dict[int, int]) -> None:
     if len(leases) + sum(leases.get(lease) is None for lease in ttls_ms) > MAX_LEASES:
         raise _rejected(state, f"etcd has more than {MAX_LEASES} leases")
     for lease, ttl_ms in ttls_ms.items():
-        leases.add(lease, Lease(ttl_ms, IMPORTED_MS, own=False))
+        leases.add(lease, Lease(ttl_ms, HELD_WITHOUT_SHARD_MS, own=False))
         state.store.emptied_leases.append(lease)
     _forget_ended(state)
 

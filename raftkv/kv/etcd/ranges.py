@@ -56,15 +56,16 @@ class Query(NamedTuple):
 
 class Selection:
     """The result of a query. While rows are ``wanted``, ``add`` the next ones: by key, backwards if
-    ``is_reversed``.
+    ``is_reversed``. ``keep``: returns how a page is stored.
     """
 
-    def __init__(self, query: Query) -> None:
+    def __init__(self, query: Query, keep: Callable[[list[Pair]], Iterable[Pair]] = list) -> None:
+        self._keep = keep
         self._query = query
         self._column = _COLUMNS.get(query.sort_by)
         self._descends = query.order == Order.DESCEND
         self._filters = any(query[-4:])
-        self._pages: list[list[Pair]] = []  # each is sorted
+        self._pages: list[Iterable[Pair]] = []  # each is sorted
         self._found = 0
         self.is_reversed = self._descends and self._column is None
 
@@ -96,13 +97,16 @@ class Selection:
             del page[query.limit :]
         if query.keys_only and query.sort_by != SortBy.VALUE:
             page = list(map(_without_value, page))
-        self._pages.append(page)
+        self._pages.append(self._keep(page))
         return len(page), sum([len(key) + len(item.value) for key, item in page])
 
     def _passes(self, pair: Pair) -> bool:
         query, item = self._query, pair[1]
         is_modified = query.min_mod <= item.mod_revision <= (query.max_mod or MAX_REVISION)
         return is_modified and query.min_create <= item.create_revision <= (query.max_create or MAX_REVISION)
+
+    def __len__(self) -> int:
+        return self._query.limit if self.has_more else self._found
 
     def __iter__(self) -> Iterator[Pair]:
         query = self._query
