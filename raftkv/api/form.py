@@ -67,13 +67,22 @@ def _json_parts(value: Any) -> Iterator[bytes]:
             yield b"," if at else b"["
             yield from _json_parts(each)
         yield b"]"
-    elif type(value) is dict and not {list, dict}.isdisjoint(map(type, value.values())):
+    elif type(value) is dict and any(map(_has_parts, value.values())):
         for at, (name, each) in enumerate(value.items()):
             yield b"%b%b:" % (b"," if at else b"{", orjson.dumps(name))
             yield from _json_parts(each)
         yield b"}"
+    elif type(value) is str and _has_parts(value):
+        yield b'"'
+        for start in range(0, len(value), _PIECE_BYTES):
+            yield orjson.dumps(value[start : start + _PIECE_BYTES])[1:-1]
+        yield b'"'
     else:
         yield orjson.dumps(value)
+
+
+def _has_parts(value: Any) -> bool:
+    return len(value) > _PIECE_BYTES if type(value) is str else type(value) in (list, dict)
 
 
 def _dump_msgpack(document: Any) -> bytes:

@@ -31,6 +31,9 @@ from raftkv.errors import (
 from raftkv.kv.commands import Condition, ConditionKind
 from raftkv.kv.results import ConditionNotMet, Malformed, Reason, Rejected
 
+_SURELY_TEXT_BYTES = 64 << 10  # if they are UTF-8
+_CONTROL = bytes(range(32)).translate(None, b"\t\n\r")
+
 REJECTIONS = (ConditionNotMet, Rejected, Malformed)
 """The results of commands that changed nothing."""
 
@@ -94,8 +97,14 @@ def _requirement(condition: Condition | None) -> str:
 
 
 def text_or_base64(name: str, data: bytes) -> dict[str, Any]:
-    """Bytes as a field of a JSON object: ``{name: text}``, or ``{name_base64: ...}`` if they aren't UTF-8."""
-    try:
-        return {name: data.decode()}
-    except UnicodeDecodeError:
-        return {f"{name}_base64": b64encode(data).decode()}
+    """Bytes as a field of a JSON object: ``{name: text}``, or ``{name_base64: ...}`` if they aren't UTF-8.
+
+    Large ones with many control characters, such as zeros, aren't text either: JSON needs six bytes for
+    each, and 40 ms for a MiB.
+    """
+    if len(data) <= _SURELY_TEXT_BYTES or len(data.translate(None, _CONTROL)) > len(data) * 3 // 4:
+        try:
+            return {name: data.decode()}
+        except UnicodeDecodeError:
+            pass
+    return {f"{name}_base64": b64encode(data).decode()}

@@ -110,7 +110,7 @@ def fill(machine: KvMachine, sizes: Sizes) -> None:
     for number in range(sizes.services):
         do(encode_put(Queue(SERVICE, b"s%d" % number).key(b"1"), b'{"address": "a", "meta": null}'))
     for number in range(sizes.large_values):
-        do(encode_put(b"big/%d" % number, bytes(1 << 20)))  # in JSON, it has six times the size
+        do(encode_put(b"big/%d" % number, b"\n" * (1 << 20)))  # JSON must escape each byte
     do(encode_delete_range(b"k/00000/", b"k/00000/00000100"))
     assert len(machine.leases) == sizes.leases + sizes.waiters + MAX_INSTANCES + len(_FULL_LEASES)
 
@@ -127,6 +127,8 @@ def each(sizes: Sizes, revision: int) -> Iterator[Costly]:
         yield _post(f"batch of {name}", "/v1/batch", ops=operations)
     yield from _transactions(sizes)
     yield Costly("put a large value", "PUT", "/v1/kv/large", b"v" * LIMITS.max_value_bytes, 201)
+    yield Costly("put zeros", "PUT", "/v1/kv/zeros", bytes(LIMITS.max_value_bytes), 201)
+    yield Costly("get zeros", "GET", "/v1/kv/zeros?format=json")
     yield Costly("delete all", "DELETE", "/v1/kv?prefix=k/", status=413)
     yield Costly("delete a page", "DELETE", f"/v1/kv?prefix=k/&limit={MAX_DELETED}")
     yield Costly("delete long keys", "DELETE", f"/v1/kv?prefix=longer/&limit={MAX_DELETED}")

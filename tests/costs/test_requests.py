@@ -27,7 +27,7 @@ SIZES = Sizes(
 )
 MAX_READ_CALLS = 35_000  # of one callback: fewer than there are keys
 MAX_WRITE_CALLS = 50_000  # about six for each step of the work budget
-MAX_JSON_BYTES = 7 << 20  # one value, if all of it must be escaped
+MAX_JSON_BYTES = 3 << 20  # more than one value, if all of it must be escaped
 
 
 class Most:
@@ -94,7 +94,7 @@ def test_a_revision_with_large_previous_values_is_sent_in_slices(
 ) -> None:
     node.run(node.service.propose(encode_level(FEATURE_LEVEL)))
     keys = [b"big/%d" % number for number in range(5)]
-    for command in (*(encode_put(key, bytes(400_000)) for key in keys), encode_delete_range(b"a", b"z")):
+    for command in (*(encode_put(key, b"\n" * 400_000) for key in keys), encode_delete_range(b"a", b"z")):
         node.run(node.service.propose(command))
     most = Most()
     most.install(monkeypatch)
@@ -102,5 +102,5 @@ def test_a_revision_with_large_previous_values_is_sent_in_slices(
         stream.event()
         events = [stream.event() for _ in keys]
     assert [event["id"] for event in events] == ["6.1", "6.2", "6.3", "6.4", "6"]
-    assert {event["prev"]["value"] for event in events} == {"\0" * 400_000}
+    assert {event["prev"]["value"] for event in events} == {"\n" * 400_000}
     assert most.json_bytes < MAX_JSON_BYTES

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager, closing, suppress
+from contextlib import aclosing, asynccontextmanager, suppress
 from hashlib import sha256
 
 import google_crc32c
@@ -110,9 +110,8 @@ async def hash_keys(call: EtcdCall, request: Message) -> Fields:
 async def _versions(call: EtcdCall) -> AsyncIterator[Versions]:
     call.database.etcd.require_admin()
     await call.database.service.barrier(call.deadline)
-    async with call.server.whole_store:
-        with closing(await call.database.etcd.versions()) as versions:
-            yield versions
+    async with call.server.whole_store, aclosing(await call.database.etcd.versions()) as versions:
+        yield versions
 
 
 async def _hashed(call: EtcdCall, revision: int) -> Fields:

@@ -51,12 +51,14 @@ class _Packed:
     """
 
     def __init__(self, page: list[Pair]) -> None:
-        self._packed: bytes = msgpack.packb(page)
+        self._first = page[:1]  # a merge begins with that of each page
+        self._rest: bytes = msgpack.packb(page[1:])
 
     def __iter__(self) -> Iterator[Pair]:
-        pairs = msgpack.Unpacker(BytesIO(self._packed), read_size=4096)  # a merge reads all pages at once
+        yield from self._first
+        pairs = msgpack.Unpacker(BytesIO(self._rest), read_size=4096)
         pairs.read_array_header()
-        return ((key, Item(*item)) for key, item in pairs)
+        yield from ((key, Item(*item)) for key, item in pairs)
 
 
 class EtcdOperations:

@@ -8,12 +8,12 @@ from collections.abc import Iterator
 from heapq import merge
 from itertools import chain
 
-from raftkv.database.large_requests import TimeSlice, in_batches
+from raftkv.database.large_requests import TimeSlice
 from raftkv.errors import TooManyRequests
 from raftkv.kv.machine import KvMachine
 from raftkv.kv.row import revisions_of
 
-_RUN_ROWS = 4_000  # sorted at once
+_RUN_ROWS = 1_500  # sorted at once
 
 
 class Versions:
@@ -43,7 +43,8 @@ class Versions:
                 piece = snapshot.step()
                 for key, row in zip(piece[::2], piece[1::2], strict=True):
                     found._maybe_add(key, row)
-                await pace.step()
+                    if pace.is_due:
+                        await pace.step()
         finally:
             machine.store.release(snapshot)
         for changes in found._blocks:
@@ -54,9 +55,12 @@ class Versions:
         found._runs[-1].sort()
         return found
 
-    def close(self) -> None:
-        """Free it bit by bit: a million rows at once take 60 ms."""
-        in_batches(list.clear, self._runs)
+    async def aclose(self) -> None:
+        """Free it bit by bit: a million rows at once take 300 ms."""
+        pace = TimeSlice()
+        for run in self._runs:
+            run.clear()
+            await pace.step()
 
     def _maybe_add(self, key: bytes, row: bytes) -> bool:
         revision, sub_revision = revisions_of(row)
