@@ -48,7 +48,7 @@ from raftkv.kv.commands import (
 )
 from raftkv.kv.lease import MAX_ID, MIN_ID
 from raftkv.kv.places import ELECTION, LOCK
-from raftkv.kv.store import FIRST_KEY
+from raftkv.kv.row import FIRST_KEY
 from raftkv.kv.txn import MAX_DEPTH, MAX_NUMBER
 
 Choice = TypeVar("Choice")

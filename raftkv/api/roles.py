@@ -19,7 +19,7 @@ from raftkv.database.accounts import MAX_ROLE_PERMISSIONS
 from raftkv.database.large_requests import TimeSlice
 from raftkv.database.permissions import KEY_ACTIONS, Action, Permission
 from raftkv.errors import BadRequest, NotFound
-from raftkv.kv.store import FIRST_KEY
+from raftkv.kv.row import FIRST_KEY
 
 routes = Routes("accounts")
 

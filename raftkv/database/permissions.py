@@ -16,7 +16,8 @@ from enum import StrEnum
 from typing import NamedTuple
 
 from raftkv.kv.places import governing_keys
-from raftkv.kv.store import FIRST_KEY, prefix_end
+from raftkv.kv.row import FIRST_KEY
+from raftkv.kv.store import prefix_end
 
 
 class Action(StrEnum):

@@ -19,8 +19,8 @@ from raftkv.kv.machine import KvMachine
 from raftkv.kv.owners import TABLE_KEY, Table, recovered
 from raftkv.kv.owners import Group as TableGroup
 from raftkv.kv.ring import SHARDS, spread
+from raftkv.kv.row import FIRST_KEY
 from raftkv.kv.shards import Shards, Stage, Step
-from raftkv.kv.store import FIRST_KEY
 
 if TYPE_CHECKING:
     from raftkv.database.database import Database

@@ -14,7 +14,8 @@ from typing import NamedTuple
 from raftkv.database.large_requests import let_others_run
 from raftkv.kv.places import shard_of_row
 from raftkv.kv.ring import SHARDS
-from raftkv.kv.store import FIRST_KEY, Store
+from raftkv.kv.row import FIRST_KEY
+from raftkv.kv.store import Store
 
 _PIECE = 1_000  # rows: about a millisecond
 _KEPT_S = 60.0

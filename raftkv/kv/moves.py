@@ -17,10 +17,9 @@ from raftkv.kv.owners import TABLE_KEY, Group, Owner, Table
 from raftkv.kv.places import shard_of_row
 from raftkv.kv.results import Done, Malformed, Reason, Rejected, Result
 from raftkv.kv.ring import SHARDS
-from raftkv.kv.row import check_row, lease_of
+from raftkv.kv.row import FIRST_KEY, check_row, lease_of
 from raftkv.kv.shards import STATE_KEY, Holding, Shards, Stage, Step, advance
 from raftkv.kv.state import State
-from raftkv.kv.store import FIRST_KEY
 from raftkv.kv.token import StoredResult
 
 MAX_SWEPT = 1_000  # keys in one SWEEP

@@ -16,8 +16,8 @@ from dataclasses import dataclass
 from itertools import islice
 
 from raftkv.kv.ring import shard_of
-from raftkv.kv.row import MAX_REVISION
-from raftkv.kv.store import FIRST_KEY, Store, prefix_end
+from raftkv.kv.row import FIRST_KEY, MAX_REVISION
+from raftkv.kv.store import Store, prefix_end
 
 LOCK, ELECTION, SERVICE = b"\x00lock/", b"\x00election/", b"\x00service/"
 

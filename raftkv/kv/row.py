@@ -24,6 +24,7 @@ from collections.abc import Callable
 from struct import Struct
 from typing import NamedTuple
 
+FIRST_KEY = b"\x01"  # smaller ones are reserved
 MAX_REVISION = (1 << 63) - 1  # never reached; snapshots with larger ones are rejected
 
 _HEADER = Struct("<QQQI")

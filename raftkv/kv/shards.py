@@ -25,8 +25,9 @@ from raftkv.kv.commands import Opcode
 from raftkv.kv.places import ELECTION, LOCK, SERVICE, governing_keys
 from raftkv.kv.results import Reason, Rejected
 from raftkv.kv.ring import SHARDS, shard_of, tag_of
+from raftkv.kv.row import FIRST_KEY
 from raftkv.kv.spans import Span, spans_of
-from raftkv.kv.store import FIRST_KEY, prefix_end
+from raftkv.kv.store import prefix_end
 
 STATE_KEY = b"\x00shards/held"  # a row of the store, so that it is part of snapshots and backups
 

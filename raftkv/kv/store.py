@@ -13,12 +13,20 @@ from types import MappingProxyType
 from raftkv.kv.history import Change, History
 from raftkv.kv.ordered import OrderedRows
 from raftkv.kv.place_order import PlaceOrder
-from raftkv.kv.row import Item, item_of, lease_of, mod_revision_of, pack_header, pack_row, unpack_header
+from raftkv.kv.row import (
+    FIRST_KEY,
+    Item,
+    item_of,
+    lease_of,
+    mod_revision_of,
+    pack_header,
+    pack_row,
+    unpack_header,
+)
 from raftkv.kv.store_snapshot import StoreSnapshot
 
-__all__ = ["FIRST_KEY", "Item", "Page", "Store", "prefix_end"]
+__all__ = ["Item", "Page", "Store", "prefix_end"]
 
-FIRST_KEY = b"\x01"  # smaller ones are reserved
 MAX_OPEN_SNAPSHOTS = 4  # at the same time: the node's own snapshot, and backups
 
 Row = bytes | None

@@ -14,9 +14,8 @@ from raftkv.errors import CrossShard, NoQuorum, NoSuchLease, ShardMoved
 from raftkv.kv.commands import encode_step, encode_tick
 from raftkv.kv.machine import KvMachine
 from raftkv.kv.ring import shard_of
-from raftkv.kv.row import pack_row
+from raftkv.kv.row import FIRST_KEY, pack_row
 from raftkv.kv.shards import Step
-from raftkv.kv.store import FIRST_KEY
 from tests.database.sharded import ShardedStore
 from tests.server.virtual_time import in_virtual_time
 

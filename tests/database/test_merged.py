@@ -6,7 +6,7 @@ from collections.abc import Mapping
 
 from raftkv.database.groups import GroupApi
 from raftkv.database.merged import MergedView
-from raftkv.kv.store import FIRST_KEY
+from raftkv.kv.row import FIRST_KEY
 from tests.database.sharded import Link, ShardedStore
 from tests.server.virtual_time import in_virtual_time
 

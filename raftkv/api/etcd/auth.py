@@ -20,7 +20,7 @@ from raftkv.database.permissions import Action, Permission
 from raftkv.database.user_database import UserDatabase
 from raftkv.errors import BadRequest, Unauthenticated
 from raftkv.etcd.messages import Fields, Message
-from raftkv.kv.store import FIRST_KEY
+from raftkv.kv.row import FIRST_KEY
 
 _AUTH = "etcdserverpb.Auth"
 _READ, _WRITE = frozenset({Action.READ, Action.WATCH}), frozenset({Action.WRITE})

@@ -20,7 +20,7 @@ from raftkv.kv.etcd.commands import EtcdStep, Operation
 from raftkv.kv.etcd.ranges import Order, Query, SortBy
 from raftkv.kv.etcd.txn import MAX_DEPTH
 from raftkv.kv.results import Pairs
-from raftkv.kv.store import FIRST_KEY
+from raftkv.kv.row import FIRST_KEY
 
 Span = tuple[bytes, bytes | None]
 

@@ -23,9 +23,8 @@ from raftkv.kv.lease import (
     Lease,
 )
 from raftkv.kv.results import EtcdResult, Reason, Rejected, Result
-from raftkv.kv.row import check_row, lease_of, mod_revision_of
+from raftkv.kv.row import FIRST_KEY, check_row, lease_of, mod_revision_of
 from raftkv.kv.state import State
-from raftkv.kv.store import FIRST_KEY
 from raftkv.kv.txn import TxnFailed, malformed
 from raftkv.kv.work import MAX_DELETED, VISITED, Work
 
