@@ -155,9 +155,10 @@ class _Sender:
                 end = "the next changes are compacted: read the current state, then watch again"
                 await self._write([StreamEvent("compacted", None, {"oldest": error.oldest + 1, "end": end})])
                 return
+            why = self._why_it_ends(watch, more=taken.more)  # NB: the shard may move during the write
             has_sent = await self._write_all(taken.events)
             progress = {"revision": watch.position}
-            if (why := self._why_it_ends(watch, more=taken.more)) is not None:
+            if why is not None:
                 await self._write([StreamEvent("progress", source.id, {**progress, "end": why})])
                 return
             if taken.more:

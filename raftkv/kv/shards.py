@@ -94,7 +94,7 @@ def advance(held: Holding, step: Step, epoch: int) -> Holding | None:
         case Step.THAW if (is_current and stage is Stage.FROZEN) or (is_newer and stage is Stage.SERVING):
             return held._replace(stage=Stage.SERVING, epoch=epoch)
         case Step.DROP if is_current and stage is Stage.FROZEN:
-            return Holding(Stage.NONE, epoch, has_rows=True)
+            return Holding(Stage.NONE, epoch, held.left_at, has_rows=True)
         case _:
             return None
 

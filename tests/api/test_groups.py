@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
 from dataclasses import replace
 from math import inf
 from typing import Any
@@ -13,6 +15,7 @@ from urllib.request import urlopen
 import pytest
 
 from raftkv import Client
+from raftkv.api import streams
 from raftkv.client.tls import TlsSettings
 from raftkv.database.mover import Mover
 from raftkv.kv.commands import encode_step
@@ -334,6 +337,38 @@ def test_a_watch_ends_after_the_last_change_before_the_move(
         seen += [event["value"] for event in stream.events() if event["event"] == "put"]
     stream.close()
     assert seen == [str(number) for number in range(20)]
+
+
+def test_a_slow_watcher_gets_all_changes_before_the_move(
+    groups: Groups, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    write, may_write = streams._Sender._write, asyncio.Event()
+    waiting: list[object] = []
+
+    async def slowly(sender: Any, events: Any) -> None:
+        if any(each.name == "put" for each in events):
+            waiting.append(events)
+            await may_write.wait()
+        await write(sender, events)
+
+    monkeypatch.setattr(streams._Sender, "_write", slowly)
+    stream = Stream(groups.home, f"?key={KEY}")
+    groups.ask(groups.home, "PUT", f"/v1/kv/{KEY}", b"1")
+    groups.home.wait(lambda: bool(waiting))
+    groups.ask(groups.home, "PUT", f"/v1/kv/{KEY}", b"2")
+    groups.move("g2")
+    groups.home.run(_set(may_write))
+    events = []
+    while not stream.is_closed():
+        events += stream.events()
+    stream.close()
+    assert [event["value"] for event in events if event["event"] == "put"] == ["1", "2"]
+    with closing(Stream(groups.other, f"?key={KEY}", [("Last-Event-ID", events[-1]["id"])])) as resumed:
+        assert resumed.status == 200
+
+
+async def _set(event: asyncio.Event) -> None:
+    event.set()
 
 
 def test_watches_of_elections_end_when_their_shard_moves(groups: Groups) -> None:
