@@ -12,6 +12,7 @@ from raftkv.api.limits import ApiLimits
 from raftkv.config import MAX_BODY_BYTES, Config
 from raftkv.consensus.membership import MAX_MEMBERS
 from raftkv.database import queues
+from raftkv.database.accounts import MAX_ROLE_PERMISSIONS, MAX_USER_PERMISSIONS
 from raftkv.kv.lease import MAX_LEASES
 from raftkv.kv.work import MAX_LEASE_KEYS
 from raftkv.server import real
@@ -42,6 +43,10 @@ LIMITS = {
     "keys in all ranges of a transaction or batch": f"{API.max_read_items:,}",
     "size of the store": "unlimited" if DEFAULTS["quota_bytes"] == 0 else "",
     "leases": f"{MAX_LEASES:,}",
+    "instances of a service": (
+        f"about {queues.MAX_INSTANCES:,}, with {queues.MAX_SERVICE_BYTES >> 20} MiB together"
+    ),
+    "permissions": f"{MAX_ROLE_PERMISSIONS:,} in a role, {MAX_USER_PERMISSIONS:,} in all roles of a user",
     "members": f"{MAX_MEMBERS}",
     "watches, for each node": f"{DEFAULTS['max_watches']:,}",
     "waiting requests for locks and elections, for each node": f"{queues.MAX_WAITING:,}",

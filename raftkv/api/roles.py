@@ -89,7 +89,9 @@ async def put_role(request: Request) -> Response:
     accounts, name = request.database.accounts, request[_ROLE_NAME]
     given = (await request.document(_MAX_DOCUMENT_BYTES))["permissions"]
     if not isinstance(given, list) or len(given) > MAX_ROLE_PERMISSIONS:
-        raise BadRequest(f"permissions must be a list of at most {MAX_ROLE_PERMISSIONS}")
+        raise BadRequest(
+            f"permissions must be a list of at most {MAX_ROLE_PERMISSIONS}: grant prefixes, not each key"
+        )
     role = Role(name, tuple(_parse_permission(each) for each in given))
     is_new = await accounts.put_role(name, role.permissions, deadline=request.deadline)
     return request.respond(_role_fields(role, request.form.fields), status=201 if is_new else 200)
