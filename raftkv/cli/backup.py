@@ -14,7 +14,7 @@ from typing import IO, Any
 
 import click
 
-from raftkv.cli.cluster import Cluster, Download
+from raftkv.cli.cluster import Cluster, DownloadReader
 from raftkv.cli.options import cluster_options
 from raftkv.cli.output import Failure, counted, reported, show
 from raftkv.cli.progress import Advance, bar
@@ -129,7 +129,7 @@ def _check_free(path: Path, *, force: bool) -> None:
         raise Failure(f"{path.parent} isn't a directory")
 
 
-def _to_file(download: Download, path: Path, output: str) -> dict[str, Any]:
+def _to_file(download: DownloadReader, path: Path, output: str) -> dict[str, Any]:
     from raftkv.storage.os_files import OsFiles  # noqa: PLC0415 - no other command needs the storage
 
     temporary = path.with_name(f"{path.name}.tmp")
@@ -148,7 +148,7 @@ def _to_file(download: Download, path: Path, output: str) -> dict[str, Any]:
     return done
 
 
-def _receive(download: Download, path: Path, sink: IO[bytes], output: str) -> dict[str, Any]:
+def _receive(download: DownloadReader, path: Path, sink: IO[bytes], output: str) -> dict[str, Any]:
     """Copy the backup to ``sink``, and check it on the way. Returns its description."""
     from raftkv.cli.restore import describe  # noqa: PLC0415 - no other command needs the storage
     from raftkv.kv.snapshot import SnapshotChecker  # noqa: PLC0415
@@ -180,7 +180,7 @@ def _counting(survey: Any, advance: Advance) -> Callable[[bytes], None]:
 class _Copied:
     """A download whose bytes go to ``sink`` as they are read (``storage.files.ReadFile``)."""
 
-    def __init__(self, download: Download, sink: IO[bytes]) -> None:
+    def __init__(self, download: DownloadReader, sink: IO[bytes]) -> None:
         self._download = download
         self._sink = sink
 

@@ -76,12 +76,12 @@ class Cluster:
                     own_id = {} if event.id is None else {"id": event.id}
                     yield {"event": event.name, **own_id, **event.data}
 
-    def download(self, request: Request, stall_s: float) -> Download:
+    def download(self, request: Request, stall_s: float) -> DownloadReader:
         """A large response, of the first node that begins one. Then each piece may take ``stall_s``."""
-        return Download(self, request, stall_s)
+        return DownloadReader(self, request, stall_s)
 
 
-class Download:
+class DownloadReader:
     """Close it."""
 
     def __init__(self, cluster: Cluster, request: Request, stall_s: float) -> None:

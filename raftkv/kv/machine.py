@@ -40,7 +40,7 @@ from raftkv.kv.snapshot import Export, Restore
 from raftkv.kv.state import State
 from raftkv.kv.state_machine import Applied
 from raftkv.kv.store import Put
-from raftkv.kv.txn import Txn, TxnFailed, check_condition, has_bool
+from raftkv.kv.txn import OpenTxn, TxnFailed, check_condition, has_bool
 from raftkv.kv.work import (
     MAX_REVOKED,
     MAX_WORK,
@@ -345,7 +345,7 @@ class KvMachine(State):
                 return Malformed("a level that this machine doesn't have")
 
     def _execute_txn(self, command: list[Any], work: Work) -> Result:
-        txn = Txn(self.store, self.leases, self.time_ms, work)
+        txn = OpenTxn(self.store, self.leases, self.time_ms, work)
         try:
             match command:
                 case [Opcode.GRANT, int(lease), int(ttl_ms), *key]:

@@ -59,7 +59,7 @@ def malformed(reason: str) -> TxnFailed:
     return TxnFailed(Malformed(reason))
 
 
-class Txn:
+class OpenTxn:
     """Commit it at most once. Methods raise ``TxnFailed`` and ``BudgetExceeded``; then call ``roll_back``."""
 
     def __init__(self, store: Store, leases: Leases, time_ms: int, work: Work) -> None:

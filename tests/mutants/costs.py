@@ -9,7 +9,7 @@ from raftkv.kv.client_tokens import ClientRow, ClientToken, ClientTokens
 from raftkv.kv.machine import KvMachine
 from raftkv.kv.results import Result
 from raftkv.kv.token import StoredResult, TokenRejected
-from raftkv.kv.txn import Txn
+from raftkv.kv.txn import OpenTxn
 from raftkv.kv.work import BudgetExceeded, Work
 from raftkv.replica.writes import PendingCommands
 
@@ -17,9 +17,9 @@ Patch = tuple[Any, str, Any]
 
 
 def _done_in_part() -> Patch:
-    original = Txn.execute
+    original = OpenTxn.execute
 
-    def execute(self: Txn, command: Any, depth: int = 0) -> Result:
+    def execute(self: OpenTxn, command: Any, depth: int = 0) -> Result:
         try:
             return original(self, command, depth)
         except BudgetExceeded:
@@ -27,7 +27,7 @@ def _done_in_part() -> Patch:
                 self.commit()
             raise
 
-    return Txn, "execute", execute
+    return OpenTxn, "execute", execute
 
 
 def _own_limit() -> Patch:

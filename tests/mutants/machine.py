@@ -20,7 +20,7 @@ from raftkv.kv.row import item_of
 from raftkv.kv.state_machine import Applied
 from raftkv.kv.store import Item, Overlay, Store
 from raftkv.kv.token import StoredResult, Tokens
-from raftkv.kv.txn import Txn
+from raftkv.kv.txn import OpenTxn
 from raftkv.server.housekeeping import Housekeeping
 from raftkv.sim.checked_node import CheckedMachine
 
@@ -112,11 +112,11 @@ def _take_one_by_one(self: Store, changes: Overlay) -> None:
 _take = Store.take
 
 
-def _commit_half(self: Txn) -> None:
+def _commit_half(self: OpenTxn) -> None:
     self.commit()
 
 
-def _leases_stay(self: Txn) -> None:
+def _leases_stay(self: OpenTxn) -> None:
     pass
 
 
@@ -196,8 +196,8 @@ ALL: dict[str, tuple[Patch, ...]] = {
     "a renewed lease ends as if it were not": ((Leases, "keep_alive", _only_says_so),),
     "nobody lets time pass": (_nobody_lets_time_pass(),),
     "a revision for each part of a transaction": ((Store, "take", _take_one_by_one),),
-    "what is undone stays": ((Txn, "roll_back", _commit_half),),
-    "leases of what is undone stay": ((Txn, "roll_back", _leases_stay),),
+    "what is undone stays": ((OpenTxn, "roll_back", _commit_half),),
+    "leases of what is undone stay": ((OpenTxn, "roll_back", _leases_stay),),
     "a token is applied each time": ((machine_module, "execute_once", _always_execute),),
     "a token's fingerprint is not compared": ((machine_module, "execute_once", _same_for_all),),
     "leases of their own outlive their key": ((KvMachine, "_forget_own", _own_leases_stay),),

@@ -17,14 +17,14 @@ from raftkv.kv.history import Compacted
 from raftkv.kv.results import EtcdResult, Reason, TxnResult
 from raftkv.kv.row import item_of, with_sub_revision
 from raftkv.kv.store import Overlay, Row
-from raftkv.kv.txn import Txn, TxnFailed, malformed
+from raftkv.kv.txn import OpenTxn, TxnFailed, malformed
 from raftkv.kv.work import OPERATION, TAKEN, VISITED, overlay_steps, steps_of
 
 MAX_DEPTH = 32
 _PAGE_ROWS = 16  # their values are copied before their cost is known
 
 
-class EtcdTxn(Txn):
+class EtcdTxn(OpenTxn):
     """``run(choose(operation))``, then ``commit``."""
 
     def choose(self, operation: Any, depth: int = 0) -> Operation:
