@@ -21,7 +21,7 @@ from raftkv.kv.row import Item
 
 JSON = "application/json"
 MSGPACK = "application/msgpack"
-_PIECE_BYTES = 32 << 10
+_PIECE_BYTES, _PIECE_PARTS = 32 << 10, 500  # about a millisecond of either
 
 Fields = Callable[[str, bytes], dict[str, Any]]
 """Returns the fields that represent the bytes ``name`` in a document."""
@@ -50,9 +50,9 @@ def _dump_json(document: Any) -> bytes:
 def _json_pieces(document: Any) -> Iterator[bytes]:
     """NB: a MiB of characters that must be escaped takes 10 to 20 ms (orjson 3.13)."""
     piece = bytearray()
-    for part in _json_parts(document):
+    for count, part in enumerate(_json_parts(document), 1):
         piece += part
-        if len(piece) >= _PIECE_BYTES:
+        if len(piece) >= _PIECE_BYTES or not count % _PIECE_PARTS:
             yield bytes(piece)
             piece.clear()
     yield bytes(piece) + b"\n"
