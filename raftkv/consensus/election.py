@@ -180,6 +180,8 @@ class RaftElection:
             return
         if not core.may_stand:
             core.role = Follower(None, self._timeout())
+        elif isinstance(role, Candidate) and core.now_ms < role.gives_up_ms:
+            self._ask_again(role)
         elif core.has_granted_lease:
             role.election_due_ms = core.vote_lease_expires_ms
         elif core.peers and self._should_defer():
@@ -327,8 +329,18 @@ class RaftElection:
         core.role.votes[core.node_id] = True
         # The requests leave only now, and the voters' disks may take as long as ours did.
         took_ms = core.now_ms - core.role.since_ms
-        core.role.election_due_ms = self._retry(5, 10) + 2 * took_ms
+        core.role.gives_up_ms = self._retry(5, 10) + 2 * took_ms
+        overdue_ms = max(0.0, took_ms - core.timing.disk_timeout_ms)
+        core.role.election_due_ms = core.role.gives_up_ms - 2 * overdue_ms  # see ``_ask_again``
         return self._count_votes()
+
+    def _ask_again(self, role: Candidate) -> None:
+        """After its disk hung, a candidate waits for long, and helps no other. Its requests may be lost."""
+        core = self._core
+        role.election_due_ms = min(role.gives_up_ms, core.now_ms + core.timing.disk_timeout_ms)
+        for peer in core.peers:
+            if peer not in role.votes:
+                core.promise(peer, self._request_vote(transfer=False))
 
     def _count_votes(self) -> bool:
         core = self._core

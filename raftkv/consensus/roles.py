@@ -35,6 +35,7 @@ class Candidate:
     election_due_ms: float
     votes: dict[NodeId, bool]  # its own is added only when it is durable
     since_ms: float  # when it became a candidate
+    gives_up_ms: float = float("-inf")  # until then, it asks again when ``election_due_ms`` has come
 
 
 @dataclass(slots=True)

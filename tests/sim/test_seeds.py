@@ -60,3 +60,8 @@ def test_the_command_reports_and_succeeds() -> None:
     done = CliRunner().invoke(main, ["simulate", "--seeds", "2", "--from", "5", "--jobs", "1"])
     assert done.exit_code == 0
     assert done.stdout.startswith("2 seeds, 0 failed; ")
+
+
+def test_a_candidate_whose_disk_hung_asks_for_votes_again() -> None:
+    """Its requests were lost, and it blocked all elections for twice as long as its disk had hung."""
+    assert play(505289, frozenset({1, 3, 7, 14, 18, 19})).failure is None
