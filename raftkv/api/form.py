@@ -34,7 +34,7 @@ class Form:
     content_type: str
     fields: Fields
     dump: Callable[[Any], bytes]
-    # As ``dump``, for a large document: each is quickly made. Fields may be bytes, also for JSON.
+    # ``dump`` in small pieces, for a large document. Fields may be bytes, also for JSON.
     pieces: Callable[[Any], Iterable[bytes]]
     variant: str  # in an entity tag, after the revision
 
@@ -60,8 +60,9 @@ def _json_pieces(document: Any) -> Iterator[bytes]:
 
 def _json_parts(value: Any) -> Iterator[bytes]:
     if type(value) is dict and bytes in map(type, value.values()):
-        fields = [text_or_base64(*each) if type(each[1]) is bytes else dict([each]) for each in value.items()]
-        value = {name: each for field in fields for name, each in field.items()}
+        fields, value = value, {}
+        for name, each in fields.items():
+            value |= text_or_base64(name, each) if type(each) is bytes else {name: each}
     if type(value) is list and value:
         for at, each in enumerate(value):
             yield b"," if at else b"["

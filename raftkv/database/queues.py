@@ -385,7 +385,7 @@ def _encode_proclaim(own: Place, value: bytes) -> bytes:
 
 
 def held(queue: Queue, first: Place | None = None, waited: str = "") -> LockHeld:
-    """Names what is held, and by whom. ``first``: the first place, if it may be shown."""
+    """The error for a lock or election that has another holder. ``first``: its place; None: don't name it."""
     what = "leadership of" if queue.kind == ELECTION else "lock"
     name = queue.name.decode("utf-8", "backslashreplace")
     if first is None:  # it may be released since

@@ -124,7 +124,10 @@ def joined(elements: list[bytes], separator: bytes) -> list[bytes]:
     """As one piece, unless copying them would take long."""
     if sum(map(len, elements)) <= _SLICE_BYTES:
         return [separator.join(elements)]
-    return [piece for each in elements for piece in (separator, each) if piece][bool(separator) :]
+    pieces = elements[:1]
+    for each in elements[1:]:
+        pieces += (separator, each) if separator else (each,)
+    return pieces
 
 
 def slices(values: Iterable[Any]) -> Iterator[list[Any]]:
