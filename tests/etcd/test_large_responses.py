@@ -4,12 +4,14 @@ from __future__ import annotations
 
 from base64 import b64decode
 from typing import Any
+from unittest.mock import Mock
 
 import aiohttp
 import orjson
 import pytest
 
 from raftkv.database.etcd import operations
+from raftkv.etcd.messages import joined
 from raftkv.kv.commands import encode_puts
 from tests.api.node import RestNode
 from tests.etcd.grpc_client import Grpc
@@ -36,7 +38,9 @@ def test_a_range_whose_pages_are_packed(
     expected = rpc("Range", **ALL, **query)
     assert len(expected.kvs) == query.get("limit", KEYS)
     monkeypatch.setattr(operations, "_MAX_UNPACKED", 0)
+    monkeypatch.setattr(operations, "_Packed", packed := Mock(wraps=operations._Packed))
     assert rpc("Range", **ALL, **query) == expected
+    assert packed.called
     (within,) = rpc("Txn", success=[{"request_range": ALL | query}]).responses
     assert within.response_range.kvs == expected.kvs
     in_json = gateway.call("kv/range", **ALL, **query)["kvs"]
@@ -65,3 +69,11 @@ async def test_a_revision_with_large_previous_values_is_one_message(
                     chunks[-1:] = [chunks[-1] + data, *[b""] * is_end]
                 message = orjson.loads(chunks[1])
     assert [b64decode(each["prev_kv"]["value"]) for each in message["result"]["events"]] == values
+
+
+@pytest.mark.parametrize("separator", [b"", b","])
+def test_large_events_are_not_copied(separator: bytes) -> None:
+    events = [bytes([number]) * 200_000 for number in range(3)]
+    pieces = joined(events, separator)
+    assert b"".join(pieces) == separator.join(events)
+    assert max(map(len, pieces)) == len(events[0])
