@@ -75,7 +75,8 @@ class History:
         self._len = self._bytes = 0  # of all blocks but the last
         self._last: list[Change] = self._blocks[0]
         self._room = BLOCK_BYTES  # free bytes in the last block
-        self._deleted: dict[bytes, list[int]] = {}  # the revisions at which keys were deleted
+        self._deleted: dict[bytes, int] = {}  # the last revision at which each key was deleted
+        self._deleted_before: dict[bytes, list[int]] = {}  # the others. NB: a list for each key is too slow
         self._gone: deque[list[Change]] = deque()  # compacted blocks that still use memory
 
     def __len__(self) -> int:
@@ -94,7 +95,7 @@ class History:
 
     def extend(self, changes: Iterable[Change]) -> None:
         """Append ``changes``, which must be in order, and not before the last change."""
-        last, room, checksum = self._last, self._room, self.checksum
+        last, room, checksum, deleted = self._last, self._room, self.checksum, self._deleted
         for change in changes:
             revision, key, _, new = change
             if room <= 0 and last[-1][0] != revision:
@@ -105,7 +106,9 @@ class History:
             if new is None:
                 room -= len(key) + _TUPLE_BYTES
                 checksum = crc32(key, checksum ^ revision & 0xFFFFFFFF)
-                self._deleted.setdefault(key, []).append(revision)
+                if key in deleted:
+                    self._deleted_before.setdefault(key, []).append(deleted[key])
+                deleted[key] = revision
             else:
                 room -= len(key) + len(new) + _TUPLE_BYTES
                 checksum = crc32(new, crc32(key, checksum))
@@ -194,12 +197,12 @@ class History:
         if not self._deleted:
             return
         # NB: not one by one, as a key may have been deleted tens of thousands of times.
-        for key, times in Counter(key for _, key, _, new in changes if new is None).items():
-            revisions = self._deleted[key]
-            if len(revisions) == times:
+        for key, times in Counter([key for _, key, _, new in changes if new is None]).items():
+            before = self._deleted_before.pop(key, ())
+            if times > len(before):
                 del self._deleted[key]
-            else:
-                del revisions[:times]
+            elif times < len(before):
+                self._deleted_before[key] = list(before[times:])
 
     # -- reading it ----------------------------------------------------------------------------------------
 
@@ -223,20 +226,26 @@ class History:
     def row_at(self, key: bytes, now: bytes | None, revision: int) -> bytes | None:
         """``key``'s row at ``revision``, given its current row ``now``. Raises ``Compacted``."""
         self.check(revision)
-        row, before = now, None
+        row, before = now, MAX_REVISION
         for _ in range(_MAX_STEPS):
             if row is None:
-                deleted = self._deleted.get(key, ())
-                at = len(deleted) if before is None else bisect_left(deleted, before)
-                if not at or deleted[at - 1] <= revision:
+                before = self._deleted_at(key, before)
+                if before <= revision:
                     return None
-                before = deleted[at - 1]
             else:
                 before = mod_revision_of(row)
                 if before <= revision:
                     return row
             row = self._old_row(before, key)
         return next(old for _, changed, old, _ in self._from(revision + 1) if changed == key)
+
+    def _deleted_at(self, key: bytes, before: int) -> int:
+        """The last revision below ``before`` at which ``key`` was deleted; 0 if there is none."""
+        if (last := self._deleted.get(key, 0)) < before:
+            return last
+        earlier = self._deleted_before.get(key, ())
+        at = bisect_left(earlier, before)
+        return earlier[at - 1] if at else 0
 
     def _old_row(self, revision: int, key: bytes) -> bytes | None:
         """The row that the change of ``key`` at ``revision`` replaced."""

@@ -10,7 +10,7 @@ This module only knows when leases expire; the store knows their keys.
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from itertools import islice
 from struct import Struct
 from typing import NamedTuple
@@ -95,6 +95,21 @@ class Leases:
         self._by_shard[lease % SHARDS].discard(lease)
         if (row := self._leases.remove(_key(lease))) is not None:
             self._remove_end(lease, row)
+
+    def remove_own(self, leases: Iterable[int]) -> None:
+        """Remove those of ``leases`` that were created for one key. A range may have had thousands."""
+        keys, ends = [], []
+        for lease in leases:
+            row = self._leases.bucket(key := _key(lease)).get(key)
+            _, expires_ms, own = (0, 0, False) if row is None else _ROW.unpack(row)
+            if own and expires_ms in (HELD_MS, HELD_WITHOUT_SHARD_MS):
+                self.remove(lease)
+            elif own:
+                self._by_shard[lease % SHARDS].discard(lease)
+                keys.append(key)
+                ends.append(_END.pack(expires_ms, lease - MIN_ID))
+        self._leases.remove_all(keys)
+        self._ends.remove_all(ends)
 
     def first_ended(self, time_ms: int) -> int | None:
         """The lease that expired first by ``time_ms``. It stays until it is removed. None: none has."""

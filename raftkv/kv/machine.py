@@ -277,11 +277,9 @@ class KvMachine(State):
 
     def _forget_own(self) -> None:
         """Remove leases that were created for a single key, if that key is gone."""
-        for lease in self.store.emptied_leases:
-            known = self.leases.get(lease)
-            if known is not None and known.own and not self.store.leased(lease):
-                self.leases.remove(lease)
-        self.store.emptied_leases.clear()
+        emptied, used = self.store.emptied_leases, self.store.keys_by_lease
+        self.leases.remove_own([lease for lease in emptied if lease not in used])
+        emptied.clear()
 
     def _execute_other(self, command: list[Any], work: Work) -> Result:
         if command[0] == Opcode.LEVEL:

@@ -13,8 +13,8 @@ a key is added. Why not one dict and a sorted list of keys?
 from __future__ import annotations
 
 from bisect import bisect_left, bisect_right
-from collections.abc import Iterator
-from itertools import islice
+from collections.abc import Iterable, Iterator, Sequence
+from itertools import chain, islice, repeat
 
 # A dict of 341 keys just fits into a table of 512 slots, and one of 682 keys into 1,024; one more key doubles
 # the table. NB: with a million keys, sorting such a bucket takes a fifth of a millisecond, and a command may
@@ -82,28 +82,47 @@ class OrderedRows:
                 self._maybe_merge(at - 1 if at else at)
         return row
 
+    def remove_all(self, keys: Sequence[bytes]) -> list[bytes | None]:
+        """``remove`` for each key. For thousands of keys, this takes a third of the time."""
+        ends = list(map(bisect_right, repeat(self._firsts), keys))
+        buckets = self._buckets
+        rows = [buckets[end - 1].pop(key, None) for end, key in zip(ends, keys, strict=True)]
+        self._len -= len(rows) - rows.count(None)
+        for end in sorted({end for end in ends if len(buckets[end - 1]) <= self._few_keys}, reverse=True):
+            if len(buckets) > 1:
+                self._maybe_merge(max(0, end - 2))
+        return rows
+
     def first(self) -> bytes | None:
         """The smallest key; None if there is none."""
         return next(iter(self._in_order(0)), None)
 
-    def ascending(self, start: bytes) -> Iterator[tuple[bytes, bytes]]:
-        """The keys from ``start`` on, with their rows. No key may be added or removed meanwhile."""
-        at = bisect_right(self._firsts, start) - 1
-        bucket = self._in_order(at)
-        keys = list(bucket)
-        for key in keys[bisect_left(keys, start) :]:
-            yield key, bucket[key]
-        for later in range(at + 1, len(self._buckets)):
-            yield from self._in_order(later).items()
+    def ascending(self, start: bytes, end: bytes | None = None) -> Iterator[tuple[bytes, bytes]]:
+        """The keys from ``start`` to before ``end`` (None: no end), with their rows. No key may be added or
+        removed meanwhile.
+        """
+        return chain.from_iterable(self._parts(start, end, reverse=False))
 
-    def descending(self, end: bytes | None) -> Iterator[tuple[bytes, bytes]]:
-        """The keys below ``end`` (None: all) in reverse order, like ``ascending``."""
-        at = len(self._firsts) - 1 if end is None else bisect_right(self._firsts, end) - 1
-        bucket = self._in_order(at)
-        beyond = 0 if end is None else len(bucket) - bisect_left(list(bucket), end)
-        yield from islice(reversed(bucket.items()), beyond, None)
-        for earlier in range(at - 1, -1, -1):
-            yield from reversed(self._in_order(earlier).items())
+    def descending(self, end: bytes | None, start: bytes = b"") -> Iterator[tuple[bytes, bytes]]:
+        """The same as ``ascending``, in reverse order."""
+        return chain.from_iterable(self._parts(start, end, reverse=True))
+
+    def _parts(
+        self, start: bytes, end: bytes | None, *, reverse: bool
+    ) -> Iterator[Iterable[tuple[bytes, bytes]]]:
+        """What each bucket has of a range. NB: no Python code runs for each row."""
+        first = bisect_right(self._firsts, start) - 1
+        last = len(self._firsts) - 1 if end is None else bisect_right(self._firsts, end) - 1
+        for at in range(last, first - 1, -1) if reverse else range(first, last + 1):
+            bucket = self._in_order(at)
+            low, high = 0, len(bucket)
+            if at in (first, last):
+                keys = list(bucket)
+                low, high = bisect_left(keys, start), high if end is None else bisect_left(keys, end)
+            if reverse:
+                yield islice(reversed(bucket.items()), len(bucket) - high, len(bucket) - low)
+            else:
+                yield islice(bucket.items(), low, high)
 
     def count(self, start: bytes, end: bytes | None) -> int:
         """The number of keys from ``start`` to before ``end`` (None: no end)."""

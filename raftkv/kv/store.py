@@ -7,7 +7,6 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from heapq import merge
-from itertools import filterfalse
 from types import MappingProxyType
 
 from raftkv.kv.history import Change, History
@@ -128,13 +127,9 @@ class Store:
         self, start: bytes, end: bytes | None, *, reverse: bool = False, overlay: Overlay = _NOTHING
     ) -> Iterator[tuple[bytes, bytes]]:
         """The rows of a range in order, with ``overlay`` applied. The store must not change meanwhile."""
-        pairs = self._rows.descending(end) if reverse else self._rows.ascending(start)
-        if overlay:
-            pairs = _overlaid(pairs, overlay, start, end, reverse=reverse)
-        for key, row in pairs:
-            if key < start if reverse else end is not None and key >= end:
-                return
-            yield key, row
+        pairs = self._rows.descending(end, start) if reverse else self._rows.ascending(start, end)
+        within = {key: row for key, row in overlay.items() if start <= key and (end is None or key < end)}
+        return _overlaid(pairs, within, reverse=reverse) if within else pairs
 
     def leased(self, lease: int) -> list[bytes]:
         """The keys attached to ``lease``, in order."""
@@ -209,12 +204,12 @@ class Store:
         revision = self.revision = self.revision + 1
         rows = self._rows
         made: list[Change] = []
-        removes, added_bytes = False, 0
+        deleted = [key for key, new in changes.items() if new is None]
+        removed, added_bytes = iter(rows.remove_all(deleted) if deleted else ()), 0
         for key, new in changes.items():
             if new is None:
-                if (old := rows.remove(key)) is None:
+                if (old := next(removed)) is None:
                     continue
-                removes = True
                 added_bytes -= len(key) + len(old)
             elif (old := (bucket := rows.bucket(key)).get(key)) is None:
                 rows.add(key, new)
@@ -227,7 +222,7 @@ class Store:
         self._show(made)
         self._note_leases(made)
         if self.history is not None:
-            (self.history.extend if removes else self.history.extend_puts)(made)
+            (self.history.extend if deleted else self.history.extend_puts)(made)
 
     def adopt(self, rows: Iterable[tuple[bytes, Row]]) -> list[Row]:
         """Set rows as they were in another store, or remove them (None). This takes no revision, and isn't
@@ -265,7 +260,9 @@ class Store:
         for _, key, old, new in changes:
             before = 0 if old is None else lease_of(old)
             lease = 0 if new is None else lease_of(new)
-            if (before or lease) and key < FIRST_KEY:
+            if not (before or lease):
+                continue
+            if key < FIRST_KEY:
                 self.places.note(key, old, new)
             if before and before != lease:
                 keys = self.keys_by_lease[before]
@@ -313,17 +310,11 @@ class Store:
 
 
 def _overlaid(
-    pairs: Iterator[tuple[bytes, bytes]], overlay: Overlay, start: bytes, end: bytes | None, *, reverse: bool
+    pairs: Iterator[tuple[bytes, bytes]], overlay: Overlay, *, reverse: bool
 ) -> Iterator[tuple[bytes, bytes]]:
-    """``pairs`` with the rows of ``overlay`` that are in the range."""
-    within = [
-        (key, row)
-        for key, row in overlay.items()
-        if row is not None and key >= start and (end is None or key < end)
-    ]
-    within.sort(reverse=reverse)
-    others = filterfalse(lambda pair: pair[0] in overlay, pairs)
-    return merge(others, within, key=lambda pair: pair[0], reverse=reverse)
+    """``pairs`` with the rows of ``overlay``."""
+    changed = sorted([(key, row) for key, row in overlay.items() if row is not None], reverse=reverse)
+    return iter(merge((pair for pair in pairs if pair[0] not in overlay), changed, reverse=reverse))
 
 
 def prefix_end(prefix: bytes) -> bytes | None:

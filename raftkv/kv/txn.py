@@ -26,7 +26,7 @@ from raftkv.kv.results import (
     Result,
     TxnResult,
 )
-from raftkv.kv.row import Item, item_of, lease_of, mod_revision_of, pack_row, unpack_header
+from raftkv.kv.row import Item, item_of, lease_of, mod_revision_of, pack_row, unpack_header, without_value
 from raftkv.kv.store import Row, Store
 from raftkv.kv.work import (
     GRANT,
@@ -142,7 +142,7 @@ class OpenTxn:
                 self._work.spend(self._costs.changed)
                 there = self._row(key) is not None
                 if there:
-                    self._remove(key)
+                    self._remove_all([key])
                 return DeleteResult(int(there), self.revision)
             case [Opcode.GET, bytes(key)]:
                 row = self._read(key)
@@ -234,8 +234,8 @@ class OpenTxn:
         if page.more and len(page.items) == affordable < limit:
             raise self._work.exhausted()
         self._work.spend((VISITED + TAKEN) * len(page.items))
-        self._take_room(sum(len(key) + len(item.value) for key, item in page.items))
-        items = [(key, item._replace(value=b"") if flags & KEYS_ONLY else item) for key, item in page.items]
+        self._take_room(sum([len(key) + len(item.value) for key, item in page.items]))
+        items = [(key, without_value(item)) for key, item in page.items] if flags & KEYS_ONLY else page.items
         return RangeResult(tuple(items), page.more, self.revision)
 
     def _delete_range(self, start: bytes, end: bytes | None, limit: int | None) -> DeleteResult:
@@ -258,11 +258,11 @@ class OpenTxn:
         return keys, more
 
     def _remove_all(self, keys: list[bytes]) -> None:
-        if self._changes:
-            for key in keys:
-                self._remove(key)
-        else:  # all of them are in the store
-            self._changes.update(dict.fromkeys(keys))
+        """NB: a key that this transaction has created never existed outside of it."""
+        created = [key for key in self._changes.keys() & keys if self._store.row(key) is None]
+        self._changes.update(dict.fromkeys(keys))
+        for key in created:
+            del self._changes[key]
 
     def _begin_range(self) -> int:
         """The number of rows in a range that the budget allows."""
@@ -297,12 +297,6 @@ class OpenTxn:
         if row is not None:
             self._work.spend(steps_of(len(row)))
         return row
-
-    def _remove(self, key: bytes) -> None:
-        if self._store.row(key) is None:  # created by this transaction, so it never existed outside
-            del self._changes[key]
-        else:
-            self._changes[key] = None
 
     def _take_room(self, size_bytes: int) -> None:
         self._work.left_bytes -= size_bytes

@@ -147,7 +147,7 @@ def derived(machine: KvMachine) -> Any:
         {lease: store.leased(lease) for lease in dict(machine.leases.rows())},
         (len(history), history.size_bytes, history.last_revision, history.checksum, history.time_ms),
         [history.compactable(keep, before_ms) for keep in (0, 5, 50) for before_ms in (0, 100, 1 << 40)],
-        history._deleted,
+        (history._deleted, history._deleted_before),
     )
 
 

@@ -10,7 +10,7 @@ from heapq import merge
 from itertools import chain, islice
 from typing import Any, NamedTuple
 
-from raftkv.kv.row import MAX_REVISION, Item
+from raftkv.kv.row import MAX_REVISION, Item, without_value
 
 Pair = tuple[bytes, Item]
 
@@ -96,7 +96,7 @@ class Selection:
         if query.limit > 0:
             del page[query.limit :]
         if query.keys_only and query.sort_by != SortBy.VALUE:
-            page = list(map(_without_value, page))
+            page = [(key, without_value(item)) for key, item in page]
         self._pages.append(self._keep(page))
         return len(page), sum([len(key) + len(item.value) for key, item in page])
 
@@ -114,9 +114,5 @@ class Selection:
         if self._column is not None:
             pairs = merge(*self._pages, key=self._column, reverse=self._descends)
         if query.keys_only and query.sort_by == SortBy.VALUE:
-            pairs = map(_without_value, pairs)
+            pairs = ((key, without_value(item)) for key, item in pairs)
         return islice(pairs, query.limit if self.has_more else None)
-
-
-def _without_value(pair: Pair) -> Pair:
-    return pair[0], Item(b"", *pair[1][1:])
