@@ -15,7 +15,7 @@ from raftkv.durations import Duration
 from raftkv.errors import BadRequest, Outcome
 
 JSON = {"Content-Type": "application/json"}
-DELETED_KEYS = 2_000  # in each request for a large range. Takes each node about 10 ms
+DELETED_KEYS = 1_000  # in each request for a large range. Takes each node about 10 ms
 
 Query = tuple[tuple[str, str | bytes], ...]
 

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 from raftkv.errors import TooCostly
 from raftkv.kv.machine import KvMachine
 from raftkv.kv.store import Store
-from raftkv.kv.work import MAX_DELETED, OPERATION, RANGE, TAKEN, VISITED
+from raftkv.kv.work import MAX_DELETED, most_deleted
 
 if TYPE_CHECKING:
     from raftkv.database.database import Database
@@ -26,7 +26,7 @@ async def check_deletion(
     idempotency_key: str | None,
 ) -> None:
     """Raises ``TooCostly`` if ``ranges`` hold more keys than one request can delete."""
-    store, most = machine.store, (machine.work_limit - OPERATION - RANGE) // (VISITED + TAKEN)
+    store, most = machine.store, most_deleted(machine.work_limit)
     if _count(store, ranges) <= most:
         return
     await database.service.barrier(deadline)  # keys may have been deleted that this node still has

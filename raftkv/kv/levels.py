@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 OLDEST_LEVEL = 1  # assumed for a release that reports none
-FEATURE_LEVEL = 6
+FEATURE_LEVEL = 7
 
 FEATURES: Mapping[str, int] = {
     "history": 2,
@@ -19,6 +19,7 @@ FEATURES: Mapping[str, int] = {
     "tokens": 2,
     "shards": 4,
     "etcd": 5,
-    "costs": 6,  # ``work.COSTS``
+    "costs of writes": 6,  # see ``work.costs_at``
+    "costs of deletions": 7,
 }
 """The level that introduced each feature. Features that aren't listed have existed since the first level."""

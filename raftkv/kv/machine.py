@@ -141,7 +141,7 @@ class KvMachine(State):
     def _remove_keys(self, lease: int) -> int:
         """Delete the keys of ``lease`` at one revision. NB: a lease from an old backup may have more."""
         keys = self.store.leased(lease)[:MAX_REVOKED]
-        self._worked += costs_at(self.level).deletion_steps(keys)
+        self._worked += costs_at(self.level).revocation_steps(keys)
         if keys:
             self.store.take(dict.fromkeys(keys))
             self.store.emptied_leases.clear()

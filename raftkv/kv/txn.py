@@ -222,7 +222,8 @@ class OpenTxn:
     def _range(self, start: bytes, end: bytes | None, limit: int, flags: int) -> RangeResult:
         if not 0 < limit <= MAX_RANGE or flags not in range(4):
             raise malformed("a range with a limit or flags that can't be")
-        affordable = self._begin_range()
+        self._begin_range()
+        affordable = self._work.left // (VISITED + TAKEN)
         page = self._store.page(
             start,
             end,
@@ -245,7 +246,8 @@ class OpenTxn:
 
     def _keys_to_delete(self, start: bytes, end: bytes | None, limit: int | None) -> tuple[list[bytes], bool]:
         """All keys of a range, or its first ``limit``, and whether it has more. Long keys shorten a page."""
-        affordable = self._begin_range()
+        self._begin_range()
+        affordable = self._work.left // (VISITED + TAKEN + self._costs.removed)
         wanted = affordable if limit is None else min(limit, affordable)
         rows = self._store.rows(start, end, overlay=self._changes)
         keys = [key for key, _ in islice(rows, wanted)]
@@ -264,10 +266,8 @@ class OpenTxn:
         for key in created:
             del self._changes[key]
 
-    def _begin_range(self) -> int:
-        """The number of rows in a range that the budget allows."""
+    def _begin_range(self) -> None:
         self._work.spend(RANGE + overlay_steps(len(self._changes)))
-        return self._work.left // (VISITED + TAKEN)
 
     def grant(self, ttl_ms: int, *, own: bool = False, lease: int = 0, key: bytes | None = None) -> int:
         if not MIN_TTL_MS <= ttl_ms <= MAX_TTL_MS:

@@ -25,13 +25,14 @@ CHANGED = 16  # for the key of a put, delete or increment; added to its operatio
 GRANT = 8  # of a lease, also for a TTL; added to its operation
 RANGE = 150  # per range, added to its rows: a part of the store may have to be sorted
 VISITED = 1  # per visited row
-TAKEN = 2  # per removed or returned row of a range, added to the visit
+TAKEN = 2  # per removed or returned row of a range or lease, added to the visit
+REMOVED = 3  # added for a removed row of a range, which may have a TTL to remove, too
 WRITTEN = 3  # per KiB of a value, which also passes through the network and the disk
 _STEP_SHIFT = 10  # one step per KiB read
 _OVERLAY_SHIFT = 3  # each range of a transaction visits the keys that it has changed so far
 
 MAX_READ_BYTES = 8 << 20  # keys and values that a command returns; every node has them in memory for a while
-MAX_DELETED = 2_000  # keys per page of a range deletion
+MAX_DELETED = 1_000  # keys per page of a range deletion
 MAX_LEASE_KEYS = 2_000  # they are deleted at one revision when the lease expires
 MAX_LEASE_BYTES = 1 << 20  # of its keys. Checked only for a long key: so many others always fit
 
@@ -44,21 +45,29 @@ class Costs(NamedTuple):
 
     changed: int
     written: int
-    deleted: int  # per KiB of the keys in a deleted range
+    removed: int
+    removed_kib: int  # per KiB of the keys in a deleted range
     max_lease_keys: int
     max_lease_bytes: float
 
     def deletion_steps(self, keys: Collection[bytes]) -> int:
-        """The cost of deleting ``keys`` of a range or lease."""
-        return (VISITED + TAKEN) * len(keys) + self.deleted * steps_of(sum(map(len, keys)))
+        """The cost of deleting ``keys`` of a range."""
+        return self.revocation_steps(keys) + self.removed * len(keys)
+
+    def revocation_steps(self, keys: Collection[bytes]) -> int:
+        """The cost of deleting ``keys`` of a lease."""
+        return (VISITED + TAKEN) * len(keys) + self.removed_kib * steps_of(sum(map(len, keys)))
 
 
-COSTS = Costs(CHANGED, WRITTEN, 1, MAX_LEASE_KEYS, MAX_LEASE_BYTES)
-_FORMER_COSTS = Costs(0, 1, 0, MAX_REVOKED, float("inf"))
+COSTS = Costs(CHANGED, WRITTEN, REMOVED, 1, MAX_LEASE_KEYS, MAX_LEASE_BYTES)
 
 
 def costs_at(level: int) -> Costs:
-    return COSTS if level >= FEATURES["costs"] else _FORMER_COSTS
+    if level >= FEATURES["costs of deletions"]:
+        return COSTS
+    if level >= FEATURES["costs of writes"]:
+        return COSTS._replace(removed=0)
+    return Costs(0, 1, 0, 0, MAX_REVOKED, float("inf"))
 
 
 class BudgetExceeded(Exception):
@@ -93,9 +102,15 @@ def too_costly(limit: int, needed: int = 0) -> str:
     """
     needs = f"at least {needed} steps of work, and the limit is" if needed else "more work than the limit of"
     return (
-        f"the operation needs {needs} {limit} steps: about {limit // (OPERATION + CHANGED)} small puts, or "
-        f"{(limit - RANGE) // (VISITED + TAKEN)} keys in ranges. It was not applied. {ADVICE}"
+        f"the operation needs {needs} {limit} steps: about {limit // (OPERATION + CHANGED)} small puts, "
+        f"{(limit - RANGE) // (VISITED + TAKEN)} keys read from ranges, or {most_deleted(limit)} deleted. It "
+        f"was not applied. {ADVICE}"
     )
+
+
+def most_deleted(limit: int) -> int:
+    """How many short keys a command can delete from a range."""
+    return (limit - OPERATION - RANGE) // (VISITED + TAKEN + REMOVED)
 
 
 def steps_of(size_bytes: int) -> int:

@@ -29,7 +29,7 @@ from raftkv.kv.results import (
     TxnResult,
 )
 from raftkv.kv.row import Item
-from raftkv.kv.work import CHANGED, GRANT, OPERATION, PLAIN, RANGE, VISITED, WRITTEN
+from raftkv.kv.work import CHANGED, GRANT, OPERATION, PLAIN, RANGE, REMOVED, VISITED, WRITTEN
 from raftkv.sim.model_state import (
     ABSENT,
     RELEASED,
@@ -257,7 +257,7 @@ class StoreModel:
             case [Opcode.DELETE_RANGE, start, end, *limit]:
                 keys = [key for key, _ in self._range(start, end)]
                 removed = keys[: limit[0]] if limit else keys
-                self._budget.spend_on_rows(ROW * len(removed))
+                self._budget.spend_on_rows((ROW + REMOVED) * len(removed))
                 for key in removed:
                     self._remove(key)
                 return DeleteResult(len(removed), self._revision_now, len(removed) < len(keys))

@@ -73,7 +73,7 @@ def test_only_what_is_certain_is_rejected_in_advance(full: RestNode, client: Con
         {"if": [ONE], "then": [delete_all, *[PUT] * 400]},
         {"else": [delete_all, *[PUT] * 400]},
         {"then": [PUT] * 333},
-        {"then": [{"delete": {"start": "jobs/", "end": "jobs/001400"}}] * 2},
+        {"then": [{"delete": {"start": "jobs/", "end": "jobs/000700"}}] * 2},
     ):
         assert post(client, "/v1/txn", document).status == 200
 
@@ -150,9 +150,7 @@ def test_a_range_is_deleted_in_pages(full: RestNode, client: Connection) -> None
     deleted = []
     while not deleted or deleted[-1]["more"]:
         deleted.append(client.request("DELETE", f"/v1/kv?prefix=jobs/&limit={MAX_DELETED}").json)
-    assert [each["deleted"] for each in deleted] == [MAX_DELETED] * (KEYS // MAX_DELETED) + [
-        KEYS % MAX_DELETED
-    ]
+    assert [each["deleted"] for each in deleted] == [MAX_DELETED] * (KEYS // MAX_DELETED)
     assert client.request("DELETE", "/v1/kv?prefix=jobs/").json["deleted"] == 0
     assert client.request("DELETE", f"/v1/kv?prefix=jobs/&limit={MAX_DELETED + 1}").status == 400
 

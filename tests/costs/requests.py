@@ -34,6 +34,7 @@ from raftkv.kv.work import (
     TAKEN,
     VISITED,
     WRITTEN,
+    most_deleted,
 )
 from tests.api.node import LIMITS
 
@@ -48,6 +49,7 @@ _PUTS, _LARGE_PUTS = (
     (MAX_WORK - OPERATION) // _PUT,
     (MAX_WORK - WRITTEN * 1_550) // _PUT,
 )  # that a transaction can have
+_DELETED = most_deleted(MAX_WORK) - 10  # of one range
 _FULL_LEASES = {7: b"old/", 8: b"json/", 9: b"grpc/", 10: b"long/" + b"k" * 510}  # and their keys' prefixes
 
 
@@ -131,6 +133,8 @@ def each(sizes: Sizes, revision: int) -> Iterator[Costly]:
     yield Costly("get zeros", "GET", "/v1/kv/zeros?format=json")
     yield Costly("delete all", "DELETE", "/v1/kv?prefix=k/", status=413)
     yield Costly("delete a page", "DELETE", f"/v1/kv?prefix=k/&limit={MAX_DELETED}")
+    first, *_, end = sorted(f"m/{number}" for number in range(BATCH))[: _DELETED + 1]
+    yield Costly("delete keys with ttls", "DELETE", f"/v1/kv?start={first}&end={end}")
     yield Costly("delete long keys", "DELETE", f"/v1/kv?prefix=longer/&limit={MAX_DELETED}")
     yield Costly("revoke", "DELETE", "/v1/leases/7")
     yield Costly("revoke with long keys", "DELETE", "/v1/leases/10")
@@ -236,7 +240,8 @@ def of_etcd(sizes: Sizes, transport: str) -> Iterator[Costly]:
     ranged = {"request_range": _prefix(b"ttl/") | {"limit": rows}}
     yield call("txn that writes and reads", "kv/txn", success=[{"request_put": put(b"one", 1)}, ranged])
     yield call("delete a prefix", "kv/deleterange", **_prefix(b"k/001%d" % is_json))
-    whole = {"key": _text(b"k/003%d" % is_json), "range_end": _text(b"k/003%d5" % is_json)}
+    first, *_, end = sorted(b"ttl/%d" % n for n in range(sizes.leases))[is_json * _DELETED :][: _DELETED + 1]
+    whole = {"key": _text(first), "range_end": _text(end)}
     yield call("delete in one revision", "kv/deleterange", **whole)
     yield call("delete and return", "kv/deleterange", **_prefix(b"k/002%d" % is_json), prev_kv=True)
     yield call("a lease", "lease/timetolive", ID=8 if is_json else 9, keys=True)

@@ -150,7 +150,7 @@ def test_fragments(node: RestNode, rpc: Grpc) -> None:
         ] == expected
 
 
-@pytest.mark.parametrize(("keys", "revisions"), [(2_500, 1), (3_500, 4)])
+@pytest.mark.parametrize(("keys", "revisions"), [(1_300, 1), (3_500, 7)])
 def test_large_ranges(node: RestNode, gateway: Server, rpc: Grpc, keys: int, revisions: int) -> None:
     fill(node, keys)
     newest_first = {"request_range": ALL | {"sort_target": "MOD", "sort_order": "DESCEND"}}

@@ -9,7 +9,8 @@ from raftkv.kv.lease import HELD_MS, HELD_WITHOUT_SHARD_MS, MAX_ID, MIN_ID, NO_S
 
 FIRST_SHARDED = 256
 SHARD_OF = {MIN_ID: NO_SHARD, -1: NO_SHARD, 1: NO_SHARD, 256: 0, 257: 1, 513: 1, 769: 1, MAX_ID: 255}
-_STEPS = ["grant", "grant", "renew", "remove", "hold", "resume", "resume", "restart", "restore", "wait"]
+OWN = {1, 257, 769}  # each was created for one key
+_STEPS = [*["grant", "resume"] * 2, "renew", "remove", "remove own", "hold", "restart", "restore", "wait"]
 
 
 def _restarted(rows: dict[int, Lease]) -> Leases:
@@ -21,7 +22,7 @@ def _restarted(rows: dict[int, Lease]) -> Leases:
 
 
 def _held(lease: int, ttl_ms: int) -> Lease:
-    return Lease(ttl_ms, HELD_WITHOUT_SHARD_MS if SHARD_OF[lease] == NO_SHARD else HELD_MS, own=False)
+    return Lease(ttl_ms, HELD_WITHOUT_SHARD_MS if SHARD_OF[lease] == NO_SHARD else HELD_MS, lease in OWN)
 
 
 @given(
@@ -41,13 +42,16 @@ def test_leases_end_as_if_each_were_held_and_resumed(steps: list[tuple[str, int,
             leases.add(lease, _held(lease, ttl_ms))
             expected[lease] = _held(lease, ttl_ms)
         elif step == "grant" and lease not in expected:
-            leases.grant(ttl_ms, now_ms, lease=lease)
-            expected[lease] = Lease(ttl_ms, now_ms + ttl_ms, own=False)
+            leases.grant(ttl_ms, now_ms, own=lease in OWN, lease=lease)
+            expected[lease] = Lease(ttl_ms, now_ms + ttl_ms, lease in OWN)
         elif step == "renew" and shard not in held and leases.keep_alive(lease, now_ms):
             expected[lease] = expected[lease]._replace(expires_ms=now_ms + expected[lease].ttl_ms)
         elif step == "remove":
             leases.remove(lease)
             expected.pop(lease, None)
+        elif step == "remove own":
+            leases.remove_own([each for each in SHARD_OF if each >= lease])
+            expected = {each: row for each, row in expected.items() if each < lease or not row.own}
         elif step == "hold":
             leases.hold(shard)
             held.add(shard)
@@ -55,7 +59,9 @@ def test_leases_end_as_if_each_were_held_and_resumed(steps: list[tuple[str, int,
         elif step == "resume":
             leases.resume(shard, now_ms)
             held.discard(shard)
-            expected |= {each: Lease(its_ms, now_ms + its_ms, own=False) for each, its_ms in of_shard.items()}
+            expected |= {
+                each: Lease(its_ms, now_ms + its_ms, each in OWN) for each, its_ms in of_shard.items()
+            }
         elif step == "restart":
             leases = _restarted(dict(leases.rows()))
         elif step == "restore":
@@ -64,6 +70,7 @@ def test_leases_end_as_if_each_were_held_and_resumed(steps: list[tuple[str, int,
             expected = {each: _held(each, row.ttl_ms) for each, row in expected.items()}
         assert list(leases.rows()) == sorted(expected.items())
         assert leases.get(lease) == expected.get(lease)
+        assert leases.without_keys(1, {}) == sorted(each for each in expected if SHARD_OF[each] == 1)
         assert leases.page(lease, 2) == sorted(each for each in expected.items() if each[0] > lease)[:2]
         ends = [(row.expires_ms, each) for each, row in expected.items() if SHARD_OF[each] not in held]
         first_ms, first = min(ends, default=(float("inf"), 0))

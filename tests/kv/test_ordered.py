@@ -49,15 +49,16 @@ class AgainstADict(RuleBasedStateMachine):
         for _ in range(7):
             self.remove(data)
 
-    @rule(start=KEYS)
-    def ascending(self, start: bytes) -> None:
-        expected = [pair for pair in sorted(self.known.items()) if pair[0] >= start]
-        assert list(self.rows.ascending(start)) == expected
+    @rule(start=KEYS, end=KEYS, others=st.lists(KEYS))
+    def remove_all(self, start: bytes, end: bytes, others: list[bytes]) -> None:
+        keys = [*others, *(key for key in self.known if start <= key < end)]
+        assert self.rows.remove_all(keys) == [self.known.pop(key, None) for key in keys]
 
-    @rule(end=st.none() | KEYS)
-    def descending(self, end: bytes | None) -> None:
-        expected = [pair for pair in sorted(self.known.items(), reverse=True) if end is None or pair[0] < end]
-        assert list(self.rows.descending(end)) == expected
+    @rule(start=KEYS, end=st.none() | KEYS, reverse=st.booleans())
+    def read(self, start: bytes, end: bytes | None, reverse: bool) -> None:
+        found = self.rows.descending(end, start) if reverse else self.rows.ascending(start, end)
+        expected = [pair for pair in self.known.items() if start <= pair[0] and (not end or pair[0] < end)]
+        assert list(found) == ([] if end == b"" else sorted(expected, reverse=reverse))
 
     @invariant()
     def agree(self) -> None:

@@ -162,7 +162,7 @@ def test_long_keys_shorten_a_page() -> None:
         driven.do(encode_puts([(b"%4000d" % number, b"") for number in range(start, start + 1_000)]))
     assert driven.is_too_costly(encode_delete_range(b"", None))
     page = driven.do(encode_delete_range(b"", None, MAX_DELETED))
-    assert page == DeleteResult(1_000, driven.machine.store.revision, more=True)
+    assert page == DeleteResult(MAX_DELETED // 2, driven.machine.store.revision, more=True)
 
 
 @pytest.mark.parametrize(
@@ -288,15 +288,25 @@ def test_the_limit_comes_with_the_batch(large: Costed) -> None:
 def test_the_costs_are_those_of_the_feature_level() -> None:
     """A release with other costs has applied the same entries, and may still be running."""
     driven = Costed()
-    driven.machine.level, driven.machine.work_limit = FEATURES["costs"] - 1, 12_500
+    driven.machine.level, driven.machine.work_limit = FEATURES["costs of writes"] - 1, 12_500
     driven.do(encode_grant(1_000, 7))
     for start in range(0, 4_000, 1_000):
         puts = [encode_put(b"%1100d" % n, bytes(2_048), lease=7) for n in range(start, start + 1_000)]
         assert isinstance(driven.do(encode_txn([], puts, [])), TxnResult)
         assert driven.work == 10_008
-    driven.do(encode_level(FEATURES["costs"]))
+    driven.do(encode_level(FEATURES["costs of writes"]))
     assert driven.is_too_costly(encode_txn([], puts[:500], []), 12_500)
     assert driven.do(encode_revoke(7)) == RevokeResult(4_000, driven.machine.store.revision)
+
+
+def test_deleted_keys_cost_more_from_level_7_on() -> None:
+    driven = Costed()
+    driven.machine.level = FEATURES["costs of deletions"] - 1
+    fill(driven, 4_000)
+    assert driven.do(encode_delete_range(b"k", b"k002000")).deleted == 2_000
+    driven.do(encode_level(FEATURES["costs of deletions"]))
+    assert driven.is_too_costly(encode_delete_range(b"k", b"l"))
+    assert driven.do(encode_delete_range(b"k", b"k003300")).deleted == 1_300
 
 
 def test_a_compaction_gives_memory_back_in_small_steps() -> None:

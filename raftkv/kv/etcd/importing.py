@@ -26,11 +26,12 @@ from raftkv.kv.results import EtcdResult, Reason, Rejected, Result
 from raftkv.kv.row import FIRST_KEY, check_row, lease_of, mod_revision_of
 from raftkv.kv.state import State
 from raftkv.kv.txn import TxnFailed, malformed
-from raftkv.kv.work import MAX_DELETED, VISITED, Work
+from raftkv.kv.work import VISITED, Work
 
 ANY_IMPORT = -1  # instead of an id, to finish an import whose process is gone
 _MAX_REVISION = 1 << 62
 _ENDED = Lease(MIN_TTL_MS, HELD_WITHOUT_SHARD_MS, own=False)  # of old rows: etcd no longer has it
+_CLEARED = 2_000  # keys or leases of an earlier attempt, in one step
 
 
 class Part(IntEnum):
@@ -99,12 +100,12 @@ def is_lease(lease: Any, ttl_ms: Any) -> bool:
 def _begin(state: State, import_id: int, number: int) -> Result:
     store, leases = state.store, state.leases
     assert store.history is not None
-    keys = [key for key, _ in islice(store.rows(FIRST_KEY, None), MAX_DELETED)]
+    keys = [key for key, _ in islice(store.rows(FIRST_KEY, None), _CLEARED)]
     has_more = bool(keys or len(leases))
     if (has_more and not state.etcd.last_import.is_running) or store.restored_revision:
         raise _rejected(state, "this cluster is in use: import into a new one, without keys and leases")
     store.adopt([(key, None) for key in keys])
-    for lease, _ in [] if keys else leases.page(MIN_ID - 1, MAX_DELETED):
+    for lease, _ in [] if keys else leases.page(MIN_ID - 1, _CLEARED):
         leases.remove(lease)
     store.revision = max(1, store.revision)
     store.history = History(store.revision if has_more else 0, store.history.checksum)
