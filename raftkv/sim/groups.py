@@ -9,8 +9,9 @@ shard must be served.
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Coroutine, Iterable
+from collections.abc import Awaitable, Callable, Iterable
 from dataclasses import dataclass, fields, replace
+from functools import partial
 from hashlib import blake2b
 from random import Random
 from typing import Any
@@ -46,6 +47,9 @@ _REQUEST_S = 2.0
 _KNOWING = 0.6  # share of the requests that are sent to the right group
 _STRUCK = 0.5  # share of the times when a shard is frozen
 _STRIKE_MS = 40.0  # at most so long after that
+
+_Order = tuple[str, Callable[[float], Awaitable[object]]]
+"""What an operator asks for: in words, and as a call that takes a deadline. The node may die before that."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -285,41 +289,42 @@ class SimStore:
         table = self.groups[0].table
         moving = [] if table is None else [shard for shard, owner in enumerate(table.owners) if owner.target]
         if moving:
-            self._ask(lambda admin, deadline: (f"abort {moving[0]}", admin.abort(moving[0], deadline)))
+            self._ask(lambda admin: (f"abort {moving[0]}", partial(admin.abort, moving[0])))
 
-    def _ask(self, draw: Callable[[ShardAdmin, float], tuple[str, Coroutine[Any, Any, object]]]) -> None:
+    def _ask(self, draw: Callable[[ShardAdmin], _Order]) -> None:
         """Ask any node of the home cluster for a change."""
         servers = [server for server in self.groups[0].servers.values() if server.takes_requests]
         if not servers:
             return
         server = self.world.random.choice(servers)
         assert server.node is not None
-        what, order = draw(server.node.database.shard_admin, server.loop.time() + _REQUEST_S)
+        what, order = draw(server.node.database.shard_admin)
+        deadline = server.loop.time() + _REQUEST_S
         self.world.note(f"{server.name} is asked to {what}")
 
         async def request() -> None:
             try:
-                await order
+                await order(deadline)
             except RaftkvError as error:
                 self.world.note(f"{what} refused: {error.detail}")
 
         server.loop.post(lambda: server.loop.create_task(request()))
 
-    def _draw_order(self, admin: ShardAdmin, deadline: float) -> tuple[str, Coroutine[Any, Any, object]]:
+    def _draw_order(self, admin: ShardAdmin) -> _Order:
         random, table = self.world.random, self.groups[0].table
         missing = [group for group in self.groups[1:] if table is None or group.name not in table.groups]
         if missing and random.random() < 0.7:
             name, first = missing[0].name, next(iter(missing[0].servers.values()))
-            return f"add {name}", admin.add(name, [_url(first)], deadline)
+            return f"add {name}", partial(admin.add, name, [_url(first)])
         shard, name = shard_of(b"k%d" % random.randrange(_KEYS)), random.choice(self.groups).name
         draw = random.random()
         if draw < 0.1:
-            return "rebalance", admin.rebalance(deadline)
+            return "rebalance", admin.rebalance
         if draw < 0.2:
-            return f"remove {name}", admin.remove(name, deadline)
+            return f"remove {name}", partial(admin.remove, name)
         if draw < 0.3:
-            return f"abort {shard}", admin.abort(shard, deadline)
-        return f"move {shard} to {name}", admin.move(shard, name, deadline)
+            return f"abort {shard}", partial(admin.abort, shard)
+        return f"move {shard} to {name}", partial(admin.move, shard, name)
 
 
 def _url(server: SimServer) -> str:
