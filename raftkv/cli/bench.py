@@ -114,7 +114,7 @@ async def _play(
         until_s = began_s + time_s
         await asyncio.gather(*(load.work(several[i % len(several)], until_s) for i in range(clients)))
         lasted_s = time.perf_counter() - began_s
-        await several[0].delete_range(prefix=load.prefix)
+        await several[0].delete_prefix(load.prefix)
         return lasted_s
     finally:
         for client in several:

@@ -144,7 +144,7 @@ class KvCalls(Calls):
     ) -> DeleteResult:
         """Delete the keys under ``prefix``, or from ``start`` to before ``end``, in one revision.
 
-        Raises ``TooCostly`` for more than about 1,300 keys: use ``delete_prefix``.
+        Raises ``TooCostly`` for more than about 1,300 keys, or 560 with leases: use ``delete_prefix``.
         """
         if prefix is None and start is None and end is None:
             raise BadRequest("give either prefix, or start and end")

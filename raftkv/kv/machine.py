@@ -363,7 +363,7 @@ class KvMachine(State):
         return result
 
     def _too_costly(self) -> Rejected:
-        return self._rejected(Reason.TOO_COSTLY, too_costly(self._limit))
+        return self._rejected(Reason.TOO_COSTLY, too_costly(self._limit, costs=costs_at(self.level)))
 
     def _compact(self, revision: int) -> Result:
         history, now = self.store.history, self.store.revision

@@ -130,9 +130,12 @@ class OrderedRows:
             return 0
         first = bisect_right(self._firsts, start) - 1
         last = len(self._firsts) - 1 if end is None else bisect_right(self._firsts, end) - 1
-        found = sum(map(len, self._buckets[first : last + 1]))
-        found -= sum(key < start for key in self._buckets[first])
-        return found if end is None else found - sum(key >= end for key in self._buckets[last])
+        found = sum(map(len, self._buckets[first:last])) - self._count_before(start, first)
+        return found + (len(self._buckets[last]) if end is None else self._count_before(end, last))
+
+    def _count_before(self, key: bytes, at: int) -> int:
+        bucket = self._buckets[at]
+        return bisect_left(list(bucket), key) if self._is_sorted[at] else sum(map(key.__gt__, bucket))
 
     def copy(self) -> OrderedRows:
         """Takes about 2 ms for 100,000 keys."""

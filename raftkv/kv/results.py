@@ -206,9 +206,10 @@ def pack_result(result: Any) -> bytes:
 
 def pack_for_retry(result: Any, revision: int) -> bytes:
     """What is stored of ``result`` for retries: all of it, or if it is large, only that it was applied."""
-    packed = pack_result(result)
-    if len(packed) <= MAX_KEPT_BYTES:
-        return packed
+    if type(result) is PutResult or not _is_surely_large(result):
+        packed = pack_result(result)
+        if len(packed) <= MAX_KEPT_BYTES:
+            return packed
     match result:
         case TxnResult() | BatchResult():
             return pack_result(replace(result, results=None))
@@ -216,6 +217,20 @@ def pack_for_retry(result: Any, revision: int) -> bytes:
             return pack_result(Malformed(result.reason[: MAX_KEPT_BYTES // 8]))
         case _:
             return pack_result(Done(revision))
+
+
+def _is_surely_large(result: Any) -> bool:
+    """Packing thousands of rows, only to find that they are too many, takes longer than reading them."""
+    left_bytes, parts = MAX_KEPT_BYTES, [result]
+    while parts and left_bytes >= 0:
+        part = parts.pop()
+        if isinstance(part, (bytes, tuple)):
+            left_bytes -= len(part)  # each element takes a byte at least
+        if isinstance(part, tuple):
+            parts += part
+        elif names := _NAMES.get(type(part)):
+            parts += [getattr(part, name) for name in names]
+    return left_bytes < 0
 
 
 def unpack_result(data: bytes) -> Any:

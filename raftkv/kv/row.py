@@ -90,6 +90,10 @@ def without_value(item: Item) -> Item:
     return _tuple(Item, (b"", *item[1:]))
 
 
+def has_lease(row: bytes) -> bool:
+    return row[_FLAGS_AT] >= _LEASED_FLAG
+
+
 def lease_of(row: bytes) -> int:
     """The lease that the key is attached to; 0: none."""
     return _unpack_lease(row, _HEADER_BYTES)[0] if row[_FLAGS_AT] & _LEASED_FLAG else 0

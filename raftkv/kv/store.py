@@ -116,9 +116,11 @@ class Store:
         items: list[tuple[bytes, Item]] = []
         size_bytes = 0
         for key, row in self.rows(start, end, reverse=reverse, overlay=overlay):
+            if len(items) == limit:  # NB: before its value is copied
+                return Page(items, more=True)
             item = item_of(row)
             size_bytes += len(key) + len(item.value)
-            if len(items) == limit or (max_bytes is not None and items and size_bytes > max_bytes):
+            if max_bytes is not None and items and size_bytes > max_bytes:
                 return Page(items, more=True)
             items.append((key, item))
         return Page(items, more=False)

@@ -245,19 +245,21 @@ class OpenTxn:
         return DeleteResult(len(keys), self.revision, more)
 
     def _keys_to_delete(self, start: bytes, end: bytes | None, limit: int | None) -> tuple[list[bytes], bool]:
-        """All keys of a range, or its first ``limit``, and whether it has more. Long keys shorten a page."""
+        """All keys of a range, or its first ``limit``, and whether it has more. Long keys and leases
+        shorten a page.
+        """
         self._begin_range()
         affordable = self._work.left // (VISITED + TAKEN + self._costs.removed)
         wanted = affordable if limit is None else min(limit, affordable)
         rows = self._store.rows(start, end, overlay=self._changes)
-        keys = [key for key, _ in islice(rows, wanted)]
+        page = dict(islice(rows, wanted))
         more = next(rows, None) is not None
         if more and wanted != limit:
             raise self._work.exhausted()
-        while (steps := self._costs.deletion_steps(keys)) > self._work.left and limit and len(keys) > 1:
-            keys, more = keys[: len(keys) // 2], True
+        while (steps := self._costs.deletion_steps(page)) > self._work.left and limit and len(page) > 1:
+            page, more = dict(islice(page.items(), len(page) // 2)), True
         self._work.spend(steps)
-        return keys, more
+        return list(page), more
 
     def _remove_all(self, keys: list[bytes]) -> None:
         """NB: a key that this transaction has created never existed outside of it."""

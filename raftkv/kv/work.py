@@ -10,10 +10,11 @@ A command that exceeds its budget changes nothing, and stops as soon as the budg
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections.abc import Collection, Mapping
 from typing import NamedTuple
 
 from raftkv.kv.levels import FEATURE_LEVEL, FEATURES
+from raftkv.kv.row import has_lease
 
 # Steps per command, unless ``--work-budget`` allows more: 5 to 15 ms. Other writes wait twice as long, as the
 # leader applies a command first, and then the followers.
@@ -26,7 +27,7 @@ GRANT = 8  # of a lease, also for a TTL; added to its operation
 RANGE = 150  # per range, added to its rows: a part of the store may have to be sorted
 VISITED = 1  # per visited row
 TAKEN = 2  # per removed or returned row of a range or lease, added to the visit
-REMOVED = 3  # added for a removed row of a range, which may have a TTL to remove, too
+REMOVED = 3  # added for a removed row of a range; and GRANT if it has a lease, which may be removed with it
 WRITTEN = 3  # per KiB of a value, which also passes through the network and the disk
 _STEP_SHIFT = 10  # one step per KiB read
 _OVERLAY_SHIFT = 3  # each range of a transaction visits the keys that it has changed so far
@@ -46,28 +47,30 @@ class Costs(NamedTuple):
     changed: int
     written: int
     removed: int
+    leased: int
     removed_kib: int  # per KiB of the keys in a deleted range
     max_lease_keys: int
     max_lease_bytes: float
 
-    def deletion_steps(self, keys: Collection[bytes]) -> int:
-        """The cost of deleting ``keys`` of a range."""
-        return self.revocation_steps(keys) + self.removed * len(keys)
+    def deletion_steps(self, rows: Mapping[bytes, bytes]) -> int:
+        """The cost of deleting ``rows`` of a range."""
+        leased = sum(map(has_lease, rows.values()))
+        return self.revocation_steps(rows) + self.removed * len(rows) + self.leased * leased
 
     def revocation_steps(self, keys: Collection[bytes]) -> int:
         """The cost of deleting ``keys`` of a lease."""
         return (VISITED + TAKEN) * len(keys) + self.removed_kib * steps_of(sum(map(len, keys)))
 
 
-COSTS = Costs(CHANGED, WRITTEN, REMOVED, 1, MAX_LEASE_KEYS, MAX_LEASE_BYTES)
+COSTS = Costs(CHANGED, WRITTEN, REMOVED, GRANT, 1, MAX_LEASE_KEYS, MAX_LEASE_BYTES)
 
 
 def costs_at(level: int) -> Costs:
     if level >= FEATURES["costs of deletions"]:
         return COSTS
     if level >= FEATURES["costs of writes"]:
-        return COSTS._replace(removed=0)
-    return Costs(0, 1, 0, 0, MAX_REVOKED, float("inf"))
+        return COSTS._replace(removed=0, leased=0)
+    return Costs(0, 1, 0, 0, 0, MAX_REVOKED, float("inf"))
 
 
 class BudgetExceeded(Exception):
@@ -96,20 +99,21 @@ class Work:
         return BudgetExceeded()
 
 
-def too_costly(limit: int, needed: int = 0) -> str:
+def too_costly(limit: int, needed: int = 0, costs: Costs = COSTS) -> str:
     """What a client is told about a command beyond ``limit``. ``needed``: 0 if it isn't known.
-    NB: other operations of its batch may have been applied.
+    NB: other operations of its batch may have been applied. The text is stored for retries: see ``results``.
     """
     needs = f"at least {needed} steps of work, and the limit is" if needed else "more work than the limit of"
+    deleted = f" ({most_deleted(limit)} if it deletes them, and fewer with leases: use pages for more)"
     return (
-        f"the operation needs {needs} {limit} steps: about {limit // (OPERATION + CHANGED)} small puts, "
-        f"{(limit - RANGE) // (VISITED + TAKEN)} keys read from ranges, or {most_deleted(limit)} deleted. It "
-        f"was not applied. {ADVICE}"
+        f"the operation needs {needs} {limit} steps: about {limit // (OPERATION + CHANGED)} small puts, or "
+        f"{(limit - RANGE) // (VISITED + TAKEN)} keys in ranges{deleted if costs.removed else ''}. It was "
+        f"not applied. {ADVICE}"
     )
 
 
 def most_deleted(limit: int) -> int:
-    """How many short keys a command can delete from a range."""
+    """How many short keys without leases a command can delete from a range."""
     return (limit - OPERATION - RANGE) // (VISITED + TAKEN + REMOVED)
 
 

@@ -29,7 +29,7 @@ from raftkv.kv.results import (
     TxnResult,
 )
 from raftkv.kv.row import Item
-from raftkv.kv.work import CHANGED, GRANT, OPERATION, PLAIN, RANGE, REMOVED, VISITED, WRITTEN
+from raftkv.kv.work import CHANGED, GRANT, OPERATION, PLAIN, RANGE, VISITED, WRITTEN
 from raftkv.sim.model_state import (
     ABSENT,
     RELEASED,
@@ -255,12 +255,12 @@ class StoreModel:
                     rows = [(key, item._replace(value=b"")) for key, item in rows]
                 return RangeResult(tuple(rows[:limit]), len(rows) > limit, self._revision_now)
             case [Opcode.DELETE_RANGE, start, end, *limit]:
-                keys = [key for key, _ in self._range(start, end)]
-                removed = keys[: limit[0]] if limit else keys
-                self._budget.spend_on_rows((ROW + REMOVED) * len(removed))
-                for key in removed:
+                doomed = self._range(start, end)
+                leases = [item.lease for _, item in (doomed[: limit[0]] if limit else doomed)]
+                removed = self._budget.spend_on_deletion(leases, is_page=bool(limit))
+                for key, _ in doomed[:removed]:
                     self._remove(key)
-                return DeleteResult(len(removed), self._revision_now, len(removed) < len(keys))
+                return DeleteResult(removed, self._revision_now, removed < len(doomed))
             case [Opcode.INCREMENT, key, by]:
                 return self._increment(key, by)
             case [Opcode.GRANT, lease, ttl_ms]:

@@ -11,7 +11,7 @@ from typing import Any, Final, NamedTuple
 from zlib import crc32
 
 from raftkv.kv.commands import Opcode
-from raftkv.kv.work import TAKEN, VISITED
+from raftkv.kv.work import GRANT, REMOVED, TAKEN, VISITED
 
 ROW = VISITED + TAKEN  # a row that is returned or removed
 _HEADER_BYTES, _LEASE_BYTES, _STEP_BYTES = 28, 8, 1024
@@ -150,6 +150,18 @@ class Budget:
         if steps > self.left:
             self.left = 0
         self.spend(steps)
+
+    def spend_on_deletion(self, leases: Sequence[int], *, is_page: bool) -> int:
+        """For the rows of a range, given their leases. Returns how many are deleted: a page is halved until
+        the budget is enough for its leases.
+        """
+        prices = [ROW + REMOVED + GRANT * bool(lease) for lease in leases]
+        if (ROW + REMOVED) * len(prices) > self.left:
+            self.left = 0
+        while is_page and len(prices) > 1 and sum(prices) > self.left:
+            prices = prices[: len(prices) // 2]
+        self.spend(sum(prices))
+        return len(prices)
 
 
 def steps_to_read(rows: Sequence[KeyVersion]) -> int:

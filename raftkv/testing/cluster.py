@@ -82,7 +82,7 @@ class LocalCluster:
         with self.client() as client:
             for lease in client.leases():
                 client.revoke(lease.lease)
-            client.delete_range(start=b"\x01")
+            client.delete_prefix("")
 
     def logs(self) -> str:
         """The ends of the nodes' logs."""

@@ -214,6 +214,12 @@ def test_a_key_with_a_time_to_live_goes(raftkv_client: Client) -> None:
     assert raftkv_client.leases() == ()
 
 
+def test_a_test_may_leave_many_keys_behind(raftkv_cluster: LocalCluster, raftkv_client: Client) -> None:
+    raftkv_client.batch([Put(str(number), "") for number in range(3_000)])
+    raftkv_cluster.clear()
+    assert list(raftkv_client.scan("")) == []
+
+
 def test_nodes_take_no_modules_from_where_they_are_started(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

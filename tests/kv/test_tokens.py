@@ -6,10 +6,11 @@ from typing import Any
 
 import pytest
 
-from raftkv.kv import client_tokens, token
+from raftkv.kv import client_tokens, results, token
 from raftkv.kv.client_tokens import client_token, parse_token
 from raftkv.kv.commands import encode_get, encode_increment, encode_once, encode_put, encode_txn
-from raftkv.kv.results import Reason, Rejected, TxnResult
+from raftkv.kv.results import Done, GetResult, RangeResult, Reason, Rejected, TxnResult
+from raftkv.kv.row import Item
 from tests.kv.driven import Driven, chunks_of, restored
 
 COUNT = encode_txn([], [encode_increment(b"n", 1)], [])
@@ -125,3 +126,21 @@ def test_what_only_looks_like_a_clients_key_is_a_users(key: str) -> None:
     once(driven, key)
     assert counted(driven) == 1
     assert len(driven.machine.tokens) == 1
+
+
+def test_a_result_is_stored_in_full_if_it_fits() -> None:
+    for size_bytes in range(results.MAX_KEPT_BYTES - 30, results.MAX_KEPT_BYTES + 2):
+        result = GetResult(Item(bytes(size_bytes), 1, 1, 1, None), 1)
+        fits = len(results.pack_result(result)) <= results.MAX_KEPT_BYTES
+        assert results.unpack_result(results.pack_for_retry(result, 1)) == (result if fits else Done(1))
+
+
+@pytest.mark.parametrize(("rows", "size_bytes"), [(2_000, 0), (1, 1 << 20)])
+def test_a_large_result_is_not_packed_in_vain(
+    monkeypatch: pytest.MonkeyPatch, rows: int, size_bytes: int
+) -> None:
+    found = RangeResult(((b"k", Item(bytes(size_bytes), 1, 1, 1, None)),) * rows, False, 1)
+    packed: list[Any] = []
+    monkeypatch.setattr(results, "pack_result", packed.append)
+    results.pack_for_retry(TxnResult(True, (found,), 1), 1)
+    assert packed == [TxnResult(True, None, 1)]

@@ -309,6 +309,27 @@ def test_deleted_keys_cost_more_from_level_7_on() -> None:
     assert driven.do(encode_delete_range(b"k", b"k003300")).deleted == 1_300
 
 
+def test_keys_with_leases_shorten_a_page() -> None:
+    driven = Costed()
+    for number in range(1_100):
+        driven.do(encode_put(b"k%06d" % number, b"", ttl_ms=1_000))
+    assert driven.is_too_costly(encode_delete_range(b"k", b"k000570"))
+    assert driven.do(encode_delete_range(b"k", b"l", MAX_DELETED)).deleted == MAX_DELETED // 2
+    assert driven.do(encode_delete_range(b"k", b"k001059")).deleted == 559
+    assert len(driven.machine.leases) == 1_100 - 1_059
+
+
+def test_the_text_of_a_stored_result_is_that_of_the_feature_level() -> None:
+    """Its size counts towards the limit of idempotency keys, also on nodes of the release before."""
+    driven = Costed()
+    driven.machine.level = FEATURES["costs of deletions"] - 1
+    assert driven.do(encode_txn([], [encode_get(b"a")] * 1_001, [])).detail == (
+        "the operation needs more work than the limit of 8000 steps: about 333 small puts, or 2616 keys in "
+        "ranges. It was not applied. Split it, use a batch if it needn't be atomic, or start the nodes with "
+        "a larger --work-budget"
+    )
+
+
 def test_a_compaction_gives_memory_back_in_small_steps() -> None:
     """... and until it has, the past that is left reads as it was."""
     driven = Costed()

@@ -108,8 +108,9 @@ class EtcdTxn(OpenTxn):
             count, rows = int(row is not None), iter([] if row is None else [(start, row)])
         else:
             self._begin_range()
+            is_now = query.revision <= 0  # then all hidden keys are in the store: there may be a thousand
             count = store.count(start, end) + sum(
-                (row is not None) - (store.row(key) is not None)
+                -1 if row is None and is_now else (row is not None) - (store.row(key) is not None)
                 for key, row in overlay.items()
                 if start <= key and (end is None or key < end)
             )
