@@ -97,7 +97,7 @@ class Leases:
             self._remove_end(lease, row)
 
     def remove_own(self, leases: Iterable[int]) -> None:
-        """Remove those of ``leases`` that were created for one key. A range may have had thousands."""
+        """Remove those of ``leases`` that were created for one key. Faster than ``remove`` for many."""
         keys, ends = [], []
         for lease in leases:
             row = self._leases.bucket(key := _key(lease)).get(key)

@@ -14,7 +14,7 @@ from __future__ import annotations
 
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterable, Iterator, Sequence
-from itertools import chain, islice, repeat
+from itertools import chain, islice
 
 # A dict of 341 keys just fits into a table of 512 slots, and one of 682 keys into 1,024; one more key doubles
 # the table. NB: with a million keys, sorting such a bucket takes a fifth of a millisecond, and a command may
@@ -83,14 +83,14 @@ class OrderedRows:
         return row
 
     def remove_all(self, keys: Sequence[bytes]) -> list[bytes | None]:
-        """``remove`` for each key. For thousands of keys, this takes a third of the time."""
-        ends = list(map(bisect_right, repeat(self._firsts), keys))
-        buckets = self._buckets
-        rows = [buckets[end - 1].pop(key, None) for end, key in zip(ends, keys, strict=True)]
+        """``remove`` for each key. Faster for many keys: each bucket is merged at most once."""
+        firsts, buckets = self._firsts, self._buckets
+        ats = [bisect_right(firsts, key) - 1 for key in keys]
+        rows = [buckets[at].pop(key, None) for at, key in zip(ats, keys, strict=True)]
         self._len -= len(rows) - rows.count(None)
-        for end in sorted({end for end in ends if len(buckets[end - 1]) <= self._few_keys}, reverse=True):
+        for at in sorted({at for at in ats if len(buckets[at]) <= self._few_keys}, reverse=True):
             if len(buckets) > 1:
-                self._maybe_merge(max(0, end - 2))
+                self._maybe_merge(at - 1 if at else at)
         return rows
 
     def first(self) -> bytes | None:
@@ -115,10 +115,8 @@ class OrderedRows:
         last = len(self._firsts) - 1 if end is None else bisect_right(self._firsts, end) - 1
         for at in range(last, first - 1, -1) if reverse else range(first, last + 1):
             bucket = self._in_order(at)
-            low, high = 0, len(bucket)
-            if at in (first, last):
-                keys = list(bucket)
-                low, high = bisect_left(keys, start), high if end is None else bisect_left(keys, end)
+            low = self._count_before(start, at) if at == first else 0
+            high = self._count_before(end, at) if at == last and end is not None else len(bucket)
             if reverse:
                 yield islice(reversed(bucket.items()), len(bucket) - high, len(bucket) - low)
             else:

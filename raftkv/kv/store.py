@@ -316,7 +316,7 @@ def _overlaid(
 ) -> Iterator[tuple[bytes, bytes]]:
     """``pairs`` with the rows of ``overlay``."""
     changed = sorted([(key, row) for key, row in overlay.items() if row is not None], reverse=reverse)
-    return iter(merge((pair for pair in pairs if pair[0] not in overlay), changed, reverse=reverse))
+    return merge((pair for pair in pairs if pair[0] not in overlay), changed, reverse=reverse)
 
 
 def prefix_end(prefix: bytes) -> bytes | None:

@@ -47,15 +47,15 @@ class Costs(NamedTuple):
     changed: int
     written: int
     removed: int
-    leased: int
-    removed_kib: int  # per KiB of the keys in a deleted range
+    removed_lease: int
+    removed_kib: int  # per KiB of the keys in a deleted range or lease
     max_lease_keys: int
     max_lease_bytes: float
 
     def deletion_steps(self, rows: Mapping[bytes, bytes]) -> int:
         """The cost of deleting ``rows`` of a range."""
         leased = sum(map(has_lease, rows.values()))
-        return self.revocation_steps(rows) + self.removed * len(rows) + self.leased * leased
+        return self.revocation_steps(rows) + self.removed * len(rows) + self.removed_lease * leased
 
     def revocation_steps(self, keys: Collection[bytes]) -> int:
         """The cost of deleting ``keys`` of a lease."""
@@ -63,14 +63,16 @@ class Costs(NamedTuple):
 
 
 COSTS = Costs(CHANGED, WRITTEN, REMOVED, GRANT, 1, MAX_LEASE_KEYS, MAX_LEASE_BYTES)
+_AT_LEVEL_6 = COSTS._replace(removed=0, removed_lease=0)
+_AT_FIRST = _AT_LEVEL_6._replace(
+    changed=0, written=1, removed_kib=0, max_lease_keys=MAX_REVOKED, max_lease_bytes=float("inf")
+)
 
 
 def costs_at(level: int) -> Costs:
     if level >= FEATURES["costs of deletions"]:
         return COSTS
-    if level >= FEATURES["costs of writes"]:
-        return COSTS._replace(removed=0, leased=0)
-    return Costs(0, 1, 0, 0, 0, MAX_REVOKED, float("inf"))
+    return _AT_LEVEL_6 if level >= FEATURES["costs of writes"] else _AT_FIRST
 
 
 class BudgetExceeded(Exception):
@@ -104,17 +106,19 @@ def too_costly(limit: int, needed: int = 0, costs: Costs = COSTS) -> str:
     NB: other operations of its batch may have been applied. The text is stored for retries: see ``results``.
     """
     needs = f"at least {needed} steps of work, and the limit is" if needed else "more work than the limit of"
-    deleted = f" ({most_deleted(limit)} if it deletes them, and fewer with leases: use pages for more)"
+    keys = f"{(limit - RANGE) // (VISITED + TAKEN)} keys in ranges"
+    if costs.removed:
+        leased = most_deleted(limit, with_leases=True)
+        keys = f"reading {keys}, or deleting {most_deleted(limit)} ({leased} if they have leases or TTLs)"
     return (
         f"the operation needs {needs} {limit} steps: about {limit // (OPERATION + CHANGED)} small puts, or "
-        f"{(limit - RANGE) // (VISITED + TAKEN)} keys in ranges{deleted if costs.removed else ''}. It was "
-        f"not applied. {ADVICE}"
+        f"{keys}. It was not applied. {ADVICE}"
     )
 
 
-def most_deleted(limit: int) -> int:
-    """How many short keys without leases a command can delete from a range."""
-    return (limit - OPERATION - RANGE) // (VISITED + TAKEN + REMOVED)
+def most_deleted(limit: int, *, with_leases: bool = False) -> int:
+    """How many short keys a command can delete from a range."""
+    return (limit - OPERATION - RANGE) // (VISITED + TAKEN + REMOVED + GRANT * with_leases)
 
 
 def steps_of(size_bytes: int) -> int:

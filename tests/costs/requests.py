@@ -31,10 +31,10 @@ from raftkv.kv.work import (
     MAX_WORK,
     OPERATION,
     RANGE,
-    REMOVED,
     TAKEN,
     VISITED,
     WRITTEN,
+    most_deleted,
 )
 from tests.api.node import LIMITS
 
@@ -49,7 +49,7 @@ _PUTS, _LARGE_PUTS = (
     (MAX_WORK - OPERATION) // _PUT,
     (MAX_WORK - WRITTEN * 1_550) // _PUT,
 )  # that a transaction can have
-_DELETED = (MAX_WORK - RANGE) // (VISITED + TAKEN + REMOVED + GRANT) - 10  # keys with leases, of one range
+_DELETED = most_deleted(MAX_WORK, with_leases=True) - 10
 _FULL_LEASES = {7: b"old/", 8: b"json/", 9: b"grpc/", 10: b"long/" + b"k" * 510}  # and their keys' prefixes
 
 
