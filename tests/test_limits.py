@@ -40,7 +40,7 @@ LIMITS = {
     "batch": f"{DEFAULTS['max_batch_operations']:,} operations",
     "keys attached to a lease": f"{MAX_LEASE_KEYS:,}",
     "keys in a page of a listing": f"{pages._MAX_PAGE_ITEMS:,}",
-    "keys in all ranges of a transaction or batch": f"{API.max_read_items:,}",
+    "keys that all ranges of a transaction or batch return": f"{API.max_read_items:,}",
     "size of the store": "unlimited" if DEFAULTS["quota_bytes"] == 0 else "",
     "leases": f"{MAX_LEASES:,}",
     "instances of a service": (

@@ -166,7 +166,8 @@ async def list_keys(request: Request) -> Response:
 async def delete_keys(request: Request) -> Response:
     """Delete a range of keys.
 
-    Requires `prefix`, `start` or `end`. To delete more than about 1,300 keys (560 with leases), use `limit`.
+    Requires `prefix`, `start` or `end`. To delete more than about 1,300 keys, or 550 with leases or TTLs,
+    use `limit`.
     """
     start, end = key_range(*(request[each] for each in RANGE))
     await request.body(request.limits.max_request_bytes, "the body")

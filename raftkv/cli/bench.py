@@ -35,12 +35,17 @@ class BenchLoad:
     errors: Counter[str] = field(default_factory=Counter)
     numbers: count[int] = field(default_factory=count)
 
+    async def fill(self, client: AsyncClient, numbers: range) -> None:
+        """Create keys, before the measurement."""
+        for number in numbers:
+            await client.put(f"{self.prefix}{number}", self.value)
+
     async def work(self, client: AsyncClient, until_s: float) -> None:
-        """One operation after the other. The first ones write all keys."""
+        """One operation after the other."""
         while (began_s := time.perf_counter()) < until_s:
             number = next(self.numbers)
             key = f"{self.prefix}{number % self.keys}"
-            kind = "get" if number >= self.keys and number % 100 < self.reads else "put"
+            kind = "get" if number % 100 < self.reads else "put"
             try:
                 if kind == "get":
                     await client.get(key, consistency=self.consistency)
@@ -83,7 +88,7 @@ def bench(
 ) -> None:
     """Measure throughput and latency of reads and writes.
 
-    The keys begin with raftkv-bench/, and are deleted at the end.
+    The keys begin with raftkv-bench/. They are created first, and deleted at the end.
     """
     load = BenchLoad(f"raftkv-bench/{secrets.token_hex(4)}/", reads, keys, b"x" * value_bytes, consistency)
     turned = [[*endpoints[i:], *endpoints[:i]] for i in range(len(endpoints))]
@@ -106,13 +111,15 @@ def bench(
 async def _play(
     load: BenchLoad, turned: Sequence[Sequence[str]], timeout_s: float, clients: int, time_s: float
 ) -> float:
-    """Returns the duration in seconds. Raises ``RaftkvError`` if the first write fails."""
+    """Returns the duration in seconds. Raises ``RaftkvError`` if the keys can't be created."""
     several = [AsyncClient(urls, timeout=timeout_s, learn=False) for urls in turned]
     try:
-        await several[0].put(f"{load.prefix}0", load.value)
+        await load.fill(several[0], range(1))  # if nobody answers, there is only one error
+        each = [several[i % len(several)] for i in range(clients)]
+        await asyncio.gather(*(load.fill(one, range(i, load.keys, clients)) for i, one in enumerate(each, 1)))
         began_s = time.perf_counter()
         until_s = began_s + time_s
-        await asyncio.gather(*(load.work(several[i % len(several)], until_s) for i in range(clients)))
+        await asyncio.gather(*(load.work(one, until_s) for one in each))
         lasted_s = time.perf_counter() - began_s
         await several[0].delete_prefix(load.prefix)
         return lasted_s

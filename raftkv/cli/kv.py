@@ -145,8 +145,8 @@ def delete(
 ) -> None:
     """Delete KEY, or a range of keys.
 
-    It isn't an error if the key doesn't exist. More than 1,000 keys are deleted in several steps. If a step
-    fails, run the command again.
+    It isn't an error if the key doesn't exist. Hundreds of keys or more may be deleted in several steps. If
+    a step fails, run the command again.
     """
     if prefix + (end is not None) + (if_revision is not None) > 1:
         raise click.UsageError("Use only one of --prefix, --end and --if-revision.")

@@ -144,7 +144,8 @@ class KvCalls(Calls):
     ) -> DeleteResult:
         """Delete the keys under ``prefix``, or from ``start`` to before ``end``, in one revision.
 
-        Raises ``TooCostly`` for more than about 1,300 keys, or 560 with leases: use ``delete_prefix``.
+        Raises ``TooCostly`` for more than about 1,300 keys, or 550 with leases or TTLs: use
+        ``delete_prefix``.
         """
         if prefix is None and start is None and end is None:
             raise BadRequest("give either prefix, or start and end")
@@ -159,7 +160,7 @@ class KvCalls(Calls):
         on_page: Callable[[int], object] | None = None,
         timeout: Duration | None = None,
     ) -> DeleteResult:
-        """Delete any number of keys under ``prefix``, in pages of 1,000.
+        """Delete any number of keys under ``prefix``, in pages of up to 1,000.
 
         NB: this isn't atomic. Other clients see the keys disappear page by page, and if it fails, some are
         deleted; call it again to continue. ``on_page`` is called with the number of keys deleted by each

@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
+from itertools import chain
 from operator import itemgetter
 from typing import TYPE_CHECKING
 
 from raftkv.errors import TooCostly
 from raftkv.kv.machine import KvMachine
-from raftkv.kv.store import Store
-from raftkv.kv.work import MAX_DELETED, most_deleted
+from raftkv.kv.work import MAX_DELETED, OPERATION, RANGE, TAKEN, VISITED, costs_at, deletion_limits
 
 if TYPE_CHECKING:
     from raftkv.database.database import Database
@@ -26,26 +26,32 @@ async def check_deletion(
     idempotency_key: str | None,
 ) -> None:
     """Raises ``TooCostly`` if ``ranges`` hold more keys than one request can delete."""
-    store, most = machine.store, most_deleted(machine.work_limit)
-    if _count(store, ranges) <= most:
+    if _can_delete(machine, ranges):
         return
     await database.service.barrier(deadline)  # keys may have been deleted that this node still has
-    keys = _count(store, ranges)
-    if keys > most and not database.has_applied(idempotency_key):
+    if not _can_delete(machine, ranges) and not database.has_applied(idempotency_key):
+        keys = sum(machine.store.count(*each) for each in _without_overlaps(ranges))
         raise TooCostly(
-            f"{keys} keys are too many to delete atomically; the limit is {most}. Nothing was deleted. To "
-            "delete them in pages, use raftkv delete --prefix or Client.delete_prefix, or repeat "
+            f"{keys} keys are too many to delete atomically: the limit is about "
+            f"{deletion_limits(machine.work_limit)}. Nothing was deleted. To delete them in pages, use "
+            "raftkv delete --prefix or Client.delete_prefix, or repeat "
             f'DELETE /v1/kv?prefix=...&limit={MAX_DELETED} until "more" is false',
             extra={"keys": keys},
         )
 
 
-def _count(store: Store, ranges: Iterable[Range]) -> int:
-    """Ranges may overlap."""
-    keys, counted_until = 0, b""
+def _can_delete(machine: KvMachine, ranges: Sequence[Range]) -> bool:
+    store, steps, apart = machine.store, machine.work_limit - OPERATION - RANGE, [*_without_overlaps(ranges)]
+    if sum(store.count(*each) for each in apart) > steps // (VISITED + TAKEN):
+        return False
+    rows = dict(chain.from_iterable(store.rows(*each) for each in apart))
+    return costs_at(machine.level).deletion_steps(rows) <= steps
+
+
+def _without_overlaps(ranges: Iterable[Range]) -> Iterator[Range]:
+    until = b""
     for start, end in sorted(ranges, key=itemgetter(0)):
-        keys += store.count(max(start, counted_until), end)
+        yield max(start, until), end
         if end is None:
-            break
-        counted_until = max(counted_until, end)
-    return keys
+            return
+        until = max(until, end)

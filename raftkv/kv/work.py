@@ -108,8 +108,7 @@ def too_costly(limit: int, needed: int = 0, costs: Costs = COSTS) -> str:
     needs = f"at least {needed} steps of work, and the limit is" if needed else "more work than the limit of"
     keys = f"{(limit - RANGE) // (VISITED + TAKEN)} keys in ranges"
     if costs.removed:
-        leased = most_deleted(limit, with_leases=True)
-        keys = f"reading {keys}, or deleting {most_deleted(limit)} ({leased} if they have leases or TTLs)"
+        keys = f"reading {keys}, or deleting {deletion_limits(limit)}; more can be deleted in pages"
     return (
         f"the operation needs {needs} {limit} steps: about {limit // (OPERATION + CHANGED)} small puts, or "
         f"{keys}. It was not applied. {ADVICE}"
@@ -117,8 +116,12 @@ def too_costly(limit: int, needed: int = 0, costs: Costs = COSTS) -> str:
 
 
 def most_deleted(limit: int, *, with_leases: bool = False) -> int:
-    """How many short keys a command can delete from a range."""
-    return (limit - OPERATION - RANGE) // (VISITED + TAKEN + REMOVED + GRANT * with_leases)
+    """How many short keys a command can delete from a range, rounded down."""
+    return (limit - OPERATION - RANGE) // (VISITED + TAKEN + REMOVED + GRANT * with_leases) // 50 * 50
+
+
+def deletion_limits(limit: int) -> str:
+    return f"{most_deleted(limit)} short keys ({most_deleted(limit, with_leases=True)} with leases or TTLs)"
 
 
 def steps_of(size_bytes: int) -> int:

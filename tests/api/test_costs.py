@@ -67,6 +67,17 @@ def test_what_costs_too_much(full: RestNode, client: Connection) -> None:
     assert client.request("GET", "/v1/kv?prefix=&count=true&limit=0").json["count"] == KEYS
 
 
+def test_fewer_keys_with_ttls_can_be_deleted_at_once(node: RestNode, client: Connection) -> None:
+    puts = [{"put": {"key": f"session/{number:03d}", "value": "", "ttl": "9m"}} for number in range(600)]
+    assert post(client, "/v1/batch", {"ops": puts}).status == 200
+    proposed = node.service.seq
+    detail = client.request("DELETE", "/v1/kv?prefix=session/").json["detail"]
+    assert detail.startswith("600 keys are too many to delete atomically: the limit is about 1300 short keys")
+    assert "(550 with leases or TTLs)" in detail
+    assert node.service.seq == proposed, "the log never sees it"
+    assert client.request("DELETE", "/v1/kv?start=session/&end=session/550").json["deleted"] == 550
+
+
 def test_only_what_is_certain_is_rejected_in_advance(full: RestNode, client: Connection) -> None:
     delete_all = {"delete": {"prefix": "jobs/"}}
     for document in (

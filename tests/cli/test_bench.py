@@ -3,20 +3,20 @@
 from __future__ import annotations
 
 import json
-from types import SimpleNamespace
 
 import pytest
 from click.testing import CliRunner
 
-from raftkv import Client, Put
+from raftkv import Client
 from raftkv.cli import main
 
 pytestmark = pytest.mark.cluster
 
 
 def test_it_puts_gets_and_leaves_nothing(raftkv_client: Client) -> None:
+    """With more keys than it could write in its time, and than one request can delete."""
     endpoints = ",".join(raftkv_client.endpoints)
-    arguments = ["bench", "--time", "500ms", "--clients", "4", "--keys", "5", "--endpoints", endpoints]
+    arguments = ["bench", "--time", "500ms", "--clients", "64", "--keys", "1400", "--endpoints", endpoints]
     result = CliRunner().invoke(main, [*arguments, "--output", "json"])
     assert (result.exit_code, result.stderr) == (0, "")
     told = json.loads(result.stdout)
@@ -41,16 +41,6 @@ def test_only_what_was_asked_for_is_shown(raftkv_client: Client) -> None:
     assert line.startswith("put  ")
     assert "/s  p50 " in line
     assert raftkv_client.read("nothing").revision > before + 2
-
-
-def test_more_keys_than_one_request_can_delete_are_deleted(
-    raftkv_client: Client, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    raftkv_client.batch([Put(f"raftkv-bench/known/{number}", "") for number in range(3_000)])
-    monkeypatch.setattr("raftkv.cli.bench.secrets", SimpleNamespace(token_hex=lambda _: "known"))
-    arguments = ["--time", "10ms", "--keys", "3000", "--endpoints", ",".join(raftkv_client.endpoints)]
-    assert CliRunner().invoke(main, ["bench", *arguments]).exit_code == 0
-    assert list(raftkv_client.scan("raftkv-bench/")) == []
 
 
 def test_nobody_there_is_one_line() -> None:

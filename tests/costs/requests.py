@@ -49,7 +49,7 @@ _PUTS, _LARGE_PUTS = (
     (MAX_WORK - OPERATION) // _PUT,
     (MAX_WORK - WRITTEN * 1_550) // _PUT,
 )  # that a transaction can have
-_DELETED = most_deleted(MAX_WORK, with_leases=True) - 10
+_DELETED = most_deleted(MAX_WORK, with_leases=True)
 _FULL_LEASES = {7: b"old/", 8: b"json/", 9: b"grpc/", 10: b"long/" + b"k" * 510}  # and their keys' prefixes
 
 
