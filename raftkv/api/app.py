@@ -179,7 +179,7 @@ class Dispatcher:
         changes_nothing = http.method in ("GET", "HEAD") or not http.content.is_eof()
         outcome = Outcome.NOT_APPLIED if changes_nothing else Outcome.UNKNOWN
         error: RaftkvError = ShuttingDown("this node is stopping; ask another", outcome=outcome)
-        if not self._service.stopping:
+        if not self.traffic.is_draining:
             detail = "the client closed its side of the connection, which cancels requests that wait"
             error = BadRequest(detail, outcome=outcome)
         response = self.traffic.failed(error, http.method, http.path)

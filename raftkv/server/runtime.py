@@ -130,9 +130,9 @@ class NodeRuntime:
 
     def _make_parts(self, core: NodeCore, begin: start.Start) -> None:
         store = core.machine.store
-        self._rejection = RejectionMonitor(core, self._on_fatal, self._on_removed)
+        self._rejection = RejectionMonitor(core, self._on_fatal, self._begin_to_stop)
         self._revisions = RevisionWaiters(lambda: store.revision)
-        self._members = MemberTracker(core, self._on_removed)
+        self._members = MemberTracker(core, self._begin_to_stop)
         self._hub = Hub(store, asyncio.get_running_loop().call_soon)
         self._snapshots = SnapshotJobs(core, begin, self._environment)
         self._space_worker = self._environment.worker("raftkv-disk-space")
@@ -259,10 +259,9 @@ class NodeRuntime:
             self._stop_now.set()
             return
         logger.info("Stopping", reason=reason)
-        self.service.stopping = True
-        self._stopping.set()
+        self._begin_to_stop()
 
-    def _on_removed(self) -> None:
+    def _begin_to_stop(self) -> None:
         self.service.stopping = True
         self._stopping.set()
 
@@ -312,7 +311,7 @@ class NodeRuntime:
                 self._failure = StartError(f"internal error: {error!r}", EXIT_BROKEN)
             logger.error("Node failed, stopping", reason=str(self._failure), exc_info=error)
         self._stop_now.set()
-        self._stopping.set()
+        self._begin_to_stop()
 
     # -- events --------------------------------------------------------------------------------------------
 

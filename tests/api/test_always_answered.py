@@ -44,10 +44,10 @@ def test_what_waits_for_long_ends_when_the_client_closes_its_side(node: RestNode
 
 
 def test_a_node_that_ends_answers_half_sent_bodies(stopping: RestNode) -> None:
+    """Also without notice, as when its disk fails: a 400 would keep clients from trying another node."""
     with Connection(stopping) as client:
         client.send(request_bytes("PUT", "/v1/kv/a", [("Content-Length", "1000")]) + b"half of it")
         stopping.wait(lambda: stopping.budget.used_bytes > 0)
-        stopping.service.stopping = True
         stopping.close()
         reply = client.reply()
         assert (reply.status, reply.json["code"], reply.json["outcome"]) == (
@@ -74,7 +74,6 @@ def test_a_node_that_ends_answers_what_hangs(
     with Connection(stopping) as client:
         client.send(request_bytes("POST" if "leases" in target else "PUT", target, body=b'{"ttl": "30s"}'))
         assert begun.wait(DEADLINE_S)
-        stopping.service.stopping = True
         stopping.close()
         reply = client.reply()
         assert (reply.status, reply.json["outcome"]) == (503, "unknown")
