@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from raftkv.consensus.types import Timing
+from raftkv.consensus.types import Limits, Timing
 from tests.consensus.harness import Cluster
 
 TIMING = Timing(pace_ms=5)
@@ -40,6 +40,20 @@ def test_one_message_has_several_entries(cluster: Cluster) -> None:
         cluster.advance(1)
     (sent,) = cluster.in_flight("n1", "n3")
     assert len(sent.message.entries) == 5
+
+
+def test_a_follower_that_is_several_windows_behind_does_not_wait() -> None:
+    """It would get one window per pause, and might never catch up (seed 611676)."""
+    limits = Limits(max_append_entries=1, max_inflight_messages=1)
+    cluster = Cluster(["n1", "n2", "n3"], timing=TIMING, limits=limits)
+    cluster.elect("n1")
+    cluster.advance(TIMING.pace_ms)
+    for _ in range(20):
+        assert write(cluster)
+    assert behind(cluster, "n3") > 10
+    cluster.advance(TIMING.pace_ms)
+    cluster.settle()
+    assert not behind(cluster, "n3")
 
 
 def test_after_a_pause_nothing_waits(cluster: Cluster) -> None:
