@@ -114,7 +114,7 @@ async def _play(
     """Returns the duration in seconds. Raises ``RaftkvError`` if the keys can't be created."""
     several = [AsyncClient(urls, timeout=timeout_s, learn=False) for urls in turned]
     try:
-        await load.fill(several[0], range(1))  # if nobody answers, there is only one error
+        await load.fill(several[0], range(1))  # an unreachable cluster causes only one error
         each = [several[i % len(several)] for i in range(clients)]
         await asyncio.gather(*(load.fill(one, range(i, load.keys, clients)) for i, one in enumerate(each, 1)))
         began_s = time.perf_counter()

@@ -251,7 +251,7 @@ class Replication:
             if progress.must_wait(entries, limits.max_urgent_bytes):
                 return
             self._send_append(peer, progress, entries)
-        if progress.next_index <= core.log.last_index:  # the window is full: the rest has waited long enough
+        if progress.next_index <= core.log.last_index:  # the window is full: don't also pace the rest
             progress.entry_pace.next_ms = float("-inf")
 
     def _send_append(self, peer: NodeId, progress: Progress, entries: tuple[Entry, ...]) -> None:

@@ -87,6 +87,7 @@ def item_of(row: bytes) -> Item:
 
 
 def without_value(item: Item) -> Item:
+    """``item`` with an empty value, for a range that returns only keys."""
     return _tuple(Item, (b"", *item[1:]))
 
 

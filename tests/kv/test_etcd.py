@@ -135,3 +135,28 @@ def test_watchers_learn_that_a_revision_came_in_parts() -> None:
     driven.do(encode(part(driven, Part.CHANGES, change(3, b"c"))))
     with pytest.raises(history.Compacted):
         watcher.pull()
+
+
+def test_a_range_counts_with_the_changes_of_its_transaction_or_at_its_revision() -> None:
+    driven = Driven()
+    for key in (b"a", b"b", b"c"):
+        driven.do(encode_put(key, b""))
+    then = driven.machine.store.revision
+    driven.do(encode_put(b"gone again", b""))
+    driven.do(encode([EtcdStep.DELETE, b"g", b"h", False, 0]))
+    ranges = [[EtcdStep.RANGE, *Query(b"a", b"z", revision=revision)] for revision in (0, then)]
+    done = driven.do(encode([EtcdStep.TXN, [], [[EtcdStep.DELETE, b"a", b"c", False, 0], *ranges], []]))
+    assert [each.count for each in done.results] == [2, 1, 3]
+
+
+@pytest.mark.parametrize(
+    ("keys", "ttl_ms", "with_previous"),
+    [(1_300, 0, False), (550, 1_000, False), (850, 0, True), (450, 1_000, True)],
+)
+def test_the_documented_numbers_of_keys_are_deleted_at_once(
+    keys: int, ttl_ms: int, with_previous: bool
+) -> None:
+    driven = Driven()
+    for number in range(keys):
+        driven.do(encode_put(b"session/%05d" % number, b"", ttl_ms=ttl_ms))
+    assert driven.do(encode([EtcdStep.DELETE, b"s", b"t", with_previous, 0])).count == keys
