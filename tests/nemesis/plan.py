@@ -10,7 +10,7 @@ The targets of a fault are *ranks*: 0 is the leader at that time, the others fol
 from __future__ import annotations
 
 import random
-from collections.abc import Collection, Iterator
+from collections.abc import Collection, Iterator, Set
 from dataclasses import dataclass
 from enum import StrEnum
 
@@ -82,6 +82,9 @@ ONE_GROUP = frozenset(Kind) - GROUP_FAULTS
 # How often a kind is in the deck; default: 1.
 COPIES = {Kind.KILL: 2, Kind.PAUSE: 2, Kind.ISOLATE: 2, Kind.MOVE_SHARD: 3}
 MIN_BRIDGE_NODES = 5  # with three nodes, it would be the same as CUT_PAIR
+# Not in the same window of three nodes. If one of two voters has a full disk, no majority has space, so the
+# cluster discards its history of changes. The checks need that history.
+NO_MAJORITY_WITH_SPACE = frozenset({Kind.FULL_DISK, Kind.REMOVE_MEMBER})
 
 WINDOW_S = (10.0, 18.0)
 GAP_S = (2.0, 5.0)
@@ -133,10 +136,15 @@ class Planner:
     def _faults(self, nodes: int, window_s: float, capabilities: Collection[Capability]) -> Iterator[Fault]:
         rng = self._rng
         start_s = rng.uniform(0.2, 1.0)
+        excluded = {kind for kind, needed in REQUIRED.items() if needed not in capabilities}
+        if nodes < MIN_BRIDGE_NODES:
+            excluded.add(Kind.BRIDGE)
         while start_s < window_s:
-            kind = self._draw_kind(nodes, capabilities)
+            kind = self._draw_kind(self._kinds - excluded)
             if kind is None:
                 return
+            if nodes <= 3 and kind in NO_MAJORITY_WITH_SPACE:
+                excluded |= NO_MAJORITY_WITH_SPACE - {kind}
             yield Fault(
                 kind,
                 start_s,
@@ -147,20 +155,14 @@ class Planner:
             )
             start_s += rng.uniform(*GAP_S)
 
-    def _draw_kind(self, nodes: int, capabilities: Collection[Capability]) -> Kind | None:
+    def _draw_kind(self, possible: Set[Kind]) -> Kind | None:
         """The first possible kind in the deck; the others keep their places. None if no kind is possible."""
-
-        def possible(kind: Kind) -> bool:
-            return (kind not in REQUIRED or REQUIRED[kind] in capabilities) and (
-                kind is not Kind.BRIDGE or nodes >= MIN_BRIDGE_NODES
-            )
-
-        if not any(possible(kind) for kind in self._kinds):
+        if not possible:
             return None
-        if not any(possible(kind) for kind in self._deck):
+        if possible.isdisjoint(self._deck):
             self._deck = [kind for kind in Kind if kind in self._kinds for _ in range(COPIES.get(kind, 1))]
             self._rng.shuffle(self._deck)
-        drawn = next(kind for kind in self._deck if possible(kind))
+        drawn = next(kind for kind in self._deck if kind in possible)
         self._deck.remove(drawn)
         return drawn
 

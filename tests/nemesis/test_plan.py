@@ -126,3 +126,14 @@ def test_the_length_of_a_round() -> None:
     windows = Planner(11).round(3, 60.0, ALL)
     whole = sum(window.duration_s + window.calm_s for window in windows)
     assert 60.0 <= whole < 60.0 + windows[-1].calm_s + 1e-6
+
+
+def test_no_disk_is_filled_while_two_voters_are_left() -> None:
+    def windows_with_both(nodes: int) -> int:
+        windows = [window for seed in range(30) for window in drawn(seed, nodes)]
+        kinds = [{fault.kind for fault in window.faults} for window in windows]
+        assert set().union(*kinds) >= {Kind.FULL_DISK, Kind.REMOVE_MEMBER}
+        return sum(each >= {Kind.FULL_DISK, Kind.REMOVE_MEMBER} for each in kinds)
+
+    assert windows_with_both(nodes=3) == 0
+    assert windows_with_both(nodes=5) > 0
