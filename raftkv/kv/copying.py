@@ -19,6 +19,7 @@ from raftkv.kv.state import State
 
 _VISITED = 2_000  # rows or changes per piece: about a millisecond
 _PIECE_BYTES = 256 << 10
+_SWEPT_BYTES = 16 << 20  # freeing them takes a millisecond or two
 
 
 class Piece(NamedTuple):
@@ -87,11 +88,13 @@ def read_left(
 ) -> tuple[dict[int, list[bytes]], bytes | None]:
     """Keys that are left in a group which their shards have left, by shard, and where to continue."""
     found: dict[int, list[bytes]] = {}
-    for visited, (key, _) in enumerate(state.store.rows(after, None), 1):
+    size_bytes = 0
+    for visited, (key, row) in enumerate(state.store.rows(after, None), 1):
         if (shard := shard_of_row(key)) in shards:
             assert shard is not None
             found.setdefault(shard, []).append(key)
-        if visited == MAX_SWEPT:
+            size_bytes += len(row)
+        if visited == MAX_SWEPT or size_bytes >= _SWEPT_BYTES:
             return found, key + b"\0"
     return found, None
 

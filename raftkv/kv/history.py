@@ -13,7 +13,7 @@ from __future__ import annotations
 from bisect import bisect_left, bisect_right
 from collections import Counter, deque
 from collections.abc import Iterable, Iterator, Sequence
-from itertools import islice, takewhile
+from itertools import chain, islice, takewhile
 from operator import itemgetter
 from typing import NamedTuple
 from zlib import crc32
@@ -27,7 +27,9 @@ BLOCK_BYTES = 256 << 10
 MAX_CHANGES = 100_000
 MAX_BYTES = 64 << 20  # of keys and new rows
 
-_REVISION = itemgetter(0)
+_REVISION, _OLD = itemgetter(0), itemgetter(2)
+_FREED_BYTES = 8 << 20  # at once, which takes about a millisecond
+_FREED_CHANGE_BYTES = 2 << 10  # freeing a change takes as long as freeing so many bytes
 _TUPLE_BYTES = 80
 _MANY = 8  # fewer changes may have large values, and are cheaper to add one by one
 _MAX_STEPS = 16  # back through a key's changes, before scanning all later changes instead
@@ -64,7 +66,8 @@ class History:
         self.checksum = checksum
         self.mark: tuple[int, int] | None = None  # (revision, checksum) where the last block ended
         self.allowance = Allowance()
-        # The changes at ``compacted``, where etcd's watches may start. None: unknown. Not in snapshots.
+        # The changes at ``compacted``, where etcd's watches may start; as in etcd, without the old rows.
+        # None: unknown. Not in snapshots.
         self.last_compacted: list[Change] | None = None
         self.time_ms = 0  # the current cluster time
         # NB: one entry per block. All changes of a revision are in one block. The first entry is never read.
@@ -77,7 +80,7 @@ class History:
         self._room = BLOCK_BYTES  # free bytes in the last block
         self._deleted: dict[bytes, int] = {}  # the last revision at which each key was deleted
         self._deleted_before: dict[bytes, list[int]] = {}  # the others. NB: a list for each key is too slow
-        self._gone: deque[list[Change]] = deque()  # compacted blocks that still use memory
+        self._gone: deque[list[Change]] = deque()  # compacted changes that still use memory
 
     def __len__(self) -> int:
         return self._len + len(self._last)
@@ -157,12 +160,13 @@ class History:
 
     def compact(self, revision: int) -> None:
         """Discard the changes up to ``revision``. Does nothing if they are already gone. ``free_some`` frees
-        the memory later: freeing 100,000 changes at once would take tens of milliseconds.
+        the memory later: freeing 100,000 changes or 1,000 large values at once takes up to 100 ms.
         """
         if revision <= self.compacted:
             return
         self.compacted = revision
-        self.last_compacted = list(takewhile(lambda change: change[0] == revision, self._from(revision)))
+        last = takewhile(lambda change: change[0] == revision, self._from(revision))
+        self.last_compacted = [(revision, key, None, new) for _, key, _, new in last]
         while len(self._blocks) > 1 and self._blocks[0][-1][0] <= revision:
             self._gone.append(self._blocks[0])
             self._bytes -= self._sizes[0]
@@ -172,9 +176,18 @@ class History:
         self._cut_first(revision)
 
     def free_some(self) -> None:
-        """Free the memory of one compacted block, if there is one."""
-        if self._gone:
-            self._forget(self._gone.popleft())
+        """Free some of the memory of compacted changes. Of the rows, only the old ones count: a new row is
+        still in the store, or is the old row of a later change.
+        """
+        room = _FREED_BYTES
+        while self._gone and room > 0:
+            block = self._gone.popleft()
+            size_bytes = sum(map(len, filter(None, map(_OLD, block)))) + _FREED_CHANGE_BYTES * len(block)
+            if size_bytes > _FREED_BYTES and (half := len(block) // 2):
+                self._gone.extendleft((block[half:], block[:half]))
+            else:
+                self._forget(block)
+                room -= size_bytes
 
     def _cut_first(self, revision: int) -> None:
         """Remove the compacted part of the first block. NB: an export may still use the old list."""
@@ -182,7 +195,7 @@ class History:
         at = bisect_right(block, revision, key=_REVISION)
         if not at:
             return
-        self._forget(block[:at])
+        self._gone.append(block[:at])
         gone_bytes = sum(_size_of(change) for change in block[:at])
         kept = self._blocks[0] = block[at:]
         if block is self._last:
@@ -219,9 +232,8 @@ class History:
     def _from(self, revision: int) -> Iterator[Change]:
         at = max(0, bisect_right(self._firsts, revision) - 1)
         block = self._blocks[at]
-        yield from islice(block, bisect_left(block, revision, key=_REVISION), None)
-        for later in range(at + 1, len(self._blocks)):
-            yield from self._blocks[later]
+        rest = islice(block, bisect_left(block, revision, key=_REVISION), None)
+        return chain(rest, chain.from_iterable(islice(self._blocks, at + 1, None)))
 
     def row_at(self, key: bytes, now: bytes | None, revision: int) -> bytes | None:
         """``key``'s row at ``revision``, given its current row ``now``. Raises ``Compacted``."""

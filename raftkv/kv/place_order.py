@@ -6,9 +6,12 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from itertools import takewhile
+from struct import Struct
 
 from raftkv.kv.ordered import OrderedRows
-from raftkv.kv.row import lease_of, unpack_header
+from raftkv.kv.row import unpack_header
+
+_pack = Struct(">Q").pack  # a revision, so that the order of the bytes is that of the numbers
 
 
 class PlaceOrder:
@@ -19,14 +22,14 @@ class PlaceOrder:
         self._size_bytes: dict[bytes, int] = {}  # by prefix
 
     def note(self, key: bytes, old: bytes | None, new: bytes | None) -> None:
-        """The row of a reserved key was replaced. Only one with a lease is a place."""
+        """The row of a reserved key was replaced. None: there is none, or it has no lease, so is no place."""
         prefix = key[: key.find(b"\0", 1) + 1]
         size_bytes = self._size_bytes.pop(prefix, 0)
-        if old is not None and lease_of(old):
-            self._keys.remove(_position(prefix, unpack_header(old)[0]) + key)
+        if old is not None:
+            self._keys.remove(prefix + _pack(unpack_header(old)[0]) + key)
             size_bytes -= len(key) + len(old)
-        if new is not None and lease_of(new):
-            self._keys.add(_position(prefix, unpack_header(new)[0]) + key, key)
+        if new is not None:
+            self._keys.add(prefix + _pack(unpack_header(new)[0]) + key, key)
             size_bytes += len(key) + len(new)
         if size_bytes:
             self._size_bytes[prefix] = size_bytes
@@ -40,15 +43,11 @@ class PlaceOrder:
 
     def since(self, prefix: bytes, revision: int) -> Iterator[bytes]:
         """The keys that were created at ``revision`` or later, in order. Nothing may change meanwhile."""
-        return _within(prefix, self._keys.ascending(_position(prefix, revision)))
+        return _within(prefix, self._keys.ascending(prefix + _pack(revision)))
 
     def before(self, prefix: bytes, revision: int) -> bytes | None:
         """The last key that was created before ``revision``."""
-        return next(_within(prefix, self._keys.descending(_position(prefix, revision))), None)
-
-
-def _position(prefix: bytes, create_revision: int) -> bytes:
-    return prefix + create_revision.to_bytes(8)
+        return next(_within(prefix, self._keys.descending(prefix + _pack(revision))), None)
 
 
 def _within(prefix: bytes, pairs: Iterator[tuple[bytes, bytes]]) -> Iterator[bytes]:

@@ -265,7 +265,7 @@ class Store:
             if not (before or lease):
                 continue
             if key < FIRST_KEY:
-                self.places.note(key, old, new)
+                self.places.note(key, old if before else None, new if lease else None)
             if before and before != lease:
                 keys = self.keys_by_lease[before]
                 keys.remove(key)

@@ -1,5 +1,5 @@
 """Periodic commands of the leader: raise the feature level when all members support the next one, advance the
-time so that leases expire, and compact the history.
+time so that leases expire, and compact the history. Every node also frees the memory of compacted history.
 """
 
 from __future__ import annotations
@@ -78,6 +78,8 @@ class Housekeeping:
         machine, loop = self._machine, asyncio.get_running_loop()
         while True:
             await asyncio.sleep(interval_s)
+            if machine.store.history is not None:
+                machine.store.history.free_some()  # each entry does, too, but there may be none
             try:
                 while (command := self._next_command()) is not None:
                     await self._core.driver.propose(command, loop.time() + _TIMEOUT_S)

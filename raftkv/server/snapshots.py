@@ -41,7 +41,7 @@ ENTRY_BYTES = 64  # size of an entry on disk, in addition to its data
 
 _SHARE = 0.2  # of the event loop's time
 _WRITE_BYTES = 512 << 10  # of chunks passed to the thread at once, because waking it is expensive
-_COMPACTED_ENTRIES = 4_000  # at once, which takes a millisecond or two
+_COMPACTED_ENTRIES, _COMPACTED_BYTES = 4_000, 16 << 20  # at once, which takes a millisecond or two
 # Between two snapshots, the log grows by the size of the last one: at least one ``bound_bytes``, at most this
 # many. Otherwise, a large store would be written many times for each byte that clients write.
 _MAX_INTERVAL_BOUNDS = 4
@@ -266,7 +266,8 @@ class Snapshots:
         )
         while (before := log.boundary.index) < unused:
             upto = Index(min(self._needed_after(unused), before + _COMPACTED_ENTRIES))
-            entries = log.slice(Index(before + 1), 1 << 62, upto)
+            entries = log.slice(Index(before + 1), _COMPACTED_BYTES, upto)
+            upto = Index(before + len(entries))
             node.compact(upto)
             self._applied_bytes -= _data_bytes(entries[: log.boundary.index - before])
             if log.boundary.index == before or log.boundary.index != upto:

@@ -26,7 +26,7 @@ from raftkv.consensus.types import Index, SnapshotMeta, Term
 from raftkv.etcd.json_format import Json
 from raftkv.kv.machine import KvMachine
 from tests.cluster.harness import Node
-from tests.costs.requests import Costly, Sizes, each, fill, of_etcd
+from tests.costs.requests import Costly, Sizes, at_the_end, each, fill, of_etcd
 
 GOAL_MS = 50.0
 PROBE_PAUSE_S = 0.005
@@ -90,7 +90,12 @@ async def measure(cluster: Cluster, sizes: Sizes, delays_ms: dict[str, list[floa
     leader, before = await cluster.leader(), await terms(cluster)
     async with cluster.session.put(f"{leader.url}/v1/kv/first") as response:
         revision = (await response.json())["revision"]
-    requests = [*each(sizes, revision), *of_etcd(sizes, "json"), *map(over_grpc, of_etcd(sizes, "grpc"))]
+    requests = [
+        *each(sizes, revision),
+        *of_etcd(sizes, "json"),
+        *map(over_grpc, of_etcd(sizes, "grpc")),
+        *at_the_end(),
+    ]
     gc.disable()  # NB: pauses of this process would count as delays. Collecting its garbage takes 50 ms.
     latencies = Latencies()
     probes = [asyncio.create_task(probe(cluster, node, latencies)) for node in cluster.nodes]
@@ -123,7 +128,7 @@ async def measure(cluster: Cluster, sizes: Sizes, delays_ms: dict[str, list[floa
 async def run(options: argparse.Namespace) -> int:
     delays_ms: dict[str, list[float]] = {}
     missed: list[str] = []
-    sizes = Sizes(options.keys)
+    sizes = Sizes(options.keys, large_values=options.large_values)
     for _ in range(options.rounds):
         async with running_cluster(options.directory, prepare=lambda nodes: prepare(nodes, sizes)) as cluster:
             say(f"Load average: {load_average():.1f}. Longest delay of small requests during:")
@@ -139,6 +144,7 @@ def main(arguments: Sequence[str] | None) -> int:
         "costly-requests", "Measure how much costly requests delay others in a large store."
     )
     parser.add_argument("--keys", type=int, default=1_000_000, help="number of keys")
+    parser.add_argument("--large-values", type=int, default=64, help="number of values of 1 MiB, up to 1000")
     parser.add_argument("--rounds", type=int, default=3, help="number of clusters, one after the other")
     options = parser.parse_args(arguments)
     if options.keys < 10_000:

@@ -19,6 +19,7 @@ from raftkv.kv.commands import (
     encode_puts,
     encode_txn,
 )
+from raftkv.kv.history import MAX_CHANGES
 from raftkv.kv.levels import FEATURE_LEVEL
 from raftkv.kv.machine import KvMachine
 from raftkv.kv.places import LOCK, SERVICE, Queue
@@ -49,8 +50,10 @@ _PUTS, _LARGE_PUTS = (
     (MAX_WORK - OPERATION) // _PUT,
     (MAX_WORK - WRITTEN * 1_550) // _PUT,
 )  # that a transaction can have
+_RANGES = (MAX_WORK - OPERATION) // (RANGE + 2 * OPERATION + VISITED + TAKEN)
 _DELETED = most_deleted(MAX_WORK, with_leases=True)
 _FULL_LEASES = {7: b"old/", 8: b"json/", 9: b"grpc/", 10: b"long/" + b"k" * 510}  # and their keys' prefixes
+_LEASE_OF_LOCKS = 11
 
 
 @dataclass(frozen=True)
@@ -98,6 +101,10 @@ def fill(machine: KvMachine, sizes: Sizes) -> None:
             keys = [b"%b%06d" % (prefix, number) for number in range(start, start + 100)]
             do(encode_txn([], [encode_put(key, VALUE, lease=lease) for key in keys], []))
         assert machine.store.lease_size(lease) == MAX_LEASE_KEYS
+    do(encode_grant(10**9, _LEASE_OF_LOCKS))
+    for start in range(0, MAX_LEASE_KEYS, 100):
+        keys = [Queue(LOCK, b"many/%d" % number).key(b"1") for number in range(start, start + 100)]
+        do(encode_txn([], [encode_put(key, b"", lease=_LEASE_OF_LOCKS) for key in keys], []))
     instance = orjson.dumps({"address": "a", "meta": [[]] * 140})
     for prefix, count, value in (
         (b"ttl/", sizes.leases, b""),
@@ -114,7 +121,7 @@ def fill(machine: KvMachine, sizes: Sizes) -> None:
     for number in range(sizes.large_values):
         do(encode_put(b"big/%d" % number, b"\n" * (1 << 20)))  # JSON must escape each byte
     do(encode_delete_range(b"k/00000/", b"k/00000/00000100"))
-    assert len(machine.leases) == sizes.leases + sizes.waiters + MAX_INSTANCES + len(_FULL_LEASES)
+    assert len(machine.leases) == sizes.leases + sizes.waiters + MAX_INSTANCES + len(_FULL_LEASES) + 1
 
 
 def each(sizes: Sizes, revision: int) -> Iterator[Costly]:
@@ -125,6 +132,9 @@ def each(sizes: Sizes, revision: int) -> Iterator[Costly]:
             "batch of changes", "/v1/batch", ops=[{"put": {"key": key, "value": "v"}} for key in keys]
         )
     yield from _reads(revision)
+    key = {"key": _text(b"then")}
+    both = [{"request_put": key}, {"request_range": key | {"revision": revision}}]
+    yield _post("etcd's txn that writes, and reads then", "/v3/kv/txn", success=both)
     for name, operations in _batches():
         yield _post(f"batch of {name}", "/v1/batch", ops=operations)
     yield from _transactions(sizes)
@@ -138,6 +148,7 @@ def each(sizes: Sizes, revision: int) -> Iterator[Costly]:
     yield Costly("delete long keys", "DELETE", f"/v1/kv?prefix=longer/&limit={MAX_DELETED}")
     yield Costly("revoke", "DELETE", "/v1/leases/7")
     yield Costly("revoke with long keys", "DELETE", "/v1/leases/10")
+    yield Costly("revoke with many locks", "DELETE", f"/v1/leases/{_LEASE_OF_LOCKS}")
     yield _post("try a lock", "/v1/locks/long", ttl="9m")._replace(status=409)
     yield _post("wait for a lock", "/v1/locks/long?wait=1ms", ttl="9m")._replace(status=409)
     yield Costly("leave a queue", "DELETE", f"/v1/locks/long?lease={sizes.leases + sizes.waiters}")
@@ -205,6 +216,9 @@ def _transactions(sizes: Sizes) -> Iterator[Costly]:
         return [{"put": {"key": key, "value": "v" * size_bytes, **more}} for key in keys]
 
     yield txn("puts", puts(_PUTS, 1))
+    # The new keys are far apart, so each of these has to sort a part of the store.
+    ranges = [{"get": {"prefix": f"k/{7 * number:05}/", "limit": 1}} for number in range(_RANGES)]
+    yield txn("ranges", ranges)
     yield txn("ttls", puts(_PUTS * _PUT // (_PUT + GRANT), 2, ttl="9m"))
     yield txn("gets", [{"get": {"key": sizes.key(n).decode()}} for n in range(LIMITS.max_txn_operations)])
     yield txn("large puts", puts(2, 780_000))
@@ -248,6 +262,14 @@ def of_etcd(sizes: Sizes, transport: str) -> Iterator[Costly]:
     yield call("hash", "maintenance/hashkv")
     yield call("leases", "lease/leases")
     yield call("revoke", "lease/revoke", ID=8 if is_json else 9)
+
+
+def at_the_end() -> Iterator[Costly]:
+    """These free much memory."""
+    yield Costly("delete large values", "DELETE", "/v1/kv?prefix=big/")
+    for start in range(0, MAX_CHANGES + 2 * BATCH, BATCH):  # they displace the deletion from the history
+        puts = [{"put": {"key": f"last/{number}", "value": ""}} for number in range(start, start + BATCH)]
+        yield _post("batch after deleting large values", "/v1/batch", ops=puts)
 
 
 def _post(name: str, path: str, **document: Any) -> Costly:

@@ -131,7 +131,7 @@ async def test_watch_over_websocket(both: Pair) -> None:
         (("", {"progress_request": {}}), 1),
         (create(**ALL, start_revision=1, prev_kv=True), 2),
         (("kv/compaction", {"revision": 3, "physical": True}), 0),
-        (create(**ALL, start_revision=3), 2),
+        (create(**ALL, start_revision=3, prev_kv=True), 2),
         (create(**ALL, start_revision=2), 2),
     ]
 

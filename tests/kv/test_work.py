@@ -341,12 +341,10 @@ def test_a_compaction_gives_memory_back_in_small_steps() -> None:
     driven.do(encode_put(b"k000000", b"again"))
     before = store.revision - 1
     driven.do(encode_compact(before))
-    blocks = len(history._gone)
-    assert blocks > 5
     assert store.get_at(b"k000000", before) is None
     assert store.get_at(b"k000001", before) is None
-    for left in range(blocks - 1, -1, -1):
+    while left := sum(map(len, history._gone)):
         driven.do(encode_tick())
-        assert len(history._gone) == left
+        assert 0 < left - sum(map(len, history._gone)) <= 8_192 < KEYS
     assert not history._deleted
     assert store.get_at(b"k000000", before) is None

@@ -77,6 +77,21 @@ async def test_a_lease_that_is_due_is_ended_whatever_failed_before() -> None:
 
 
 @in_virtual_time
+async def test_an_idle_follower_frees_compacted_history() -> None:
+    table = Table()
+    for command in (encode_put(b"key", b"old"), encode_put(b"key", b"new"), encode_compact(2)):
+        await table.propose(command, float("inf"))
+    history = table.machine.store.history
+    assert history is not None
+    assert history._gone
+    running = asyncio.create_task(housekeeping(table, leads=False).run(Intervals().housekeeping_s))
+    await advance(150)
+    assert not history._gone
+    running.cancel()
+    await asyncio.gather(running, return_exceptions=True)
+
+
+@in_virtual_time
 async def test_leases_that_are_too_many_for_one_entry_end_without_a_pause() -> None:
     table = Table()
     for _ in range(2_000):

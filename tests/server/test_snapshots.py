@@ -128,6 +128,25 @@ async def test_a_margin_stays_in_the_log(tmp_path: Path) -> None:
         assert 0 <= log.last_index - log.boundary.index - kept <= 2
 
 
+async def test_large_entries_are_freed_in_steps(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("raftkv.server.snapshots._COMPACTED_BYTES", 25_000)
+    async with lone(tmp_path) as node:
+        await node.fill(1, 20, value_bytes=10_000)
+        log, compact = node.replica.node.log, node.replica.node.compact
+        freed: list[int] = []
+
+        def counted(index: Index) -> None:
+            freed.append(
+                sum(len(each.data) for each in log.slice(Index(log.boundary.index + 1), 1 << 30, index))
+            )
+            compact(index)
+
+        monkeypatch.setattr(node.replica.node, "compact", counted)
+        taken = await node.snapshots.take()
+        assert log.boundary.index == taken.meta.index
+        assert max(freed) <= 25_000 < sum(freed)
+
+
 async def test_who_asks_while_one_is_taken_gets_that_one(tmp_path: Path) -> None:
     files = Reluctant()
     async with lone(tmp_path, files) as node:
