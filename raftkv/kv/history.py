@@ -268,16 +268,6 @@ class History:
                 break
         raise KeyError(f"no change of {key!r} at {revision}")
 
-    def rows_at(self, revision: int, start: bytes, end: bytes | None) -> dict[bytes, bytes | None]:
-        """The rows at ``revision`` of those keys from ``start`` to before ``end`` (None: no end) that were
-        changed after it. Raises ``Compacted``.
-        """
-        rows: dict[bytes, bytes | None] = {}
-        for _, key, old, _ in self.since(revision):
-            if key not in rows and key >= start and (end is None or key < end):
-                rows[key] = old
-        return rows
-
     def compactable(self, keep: int, before_ms: float) -> int:
         """The revision up to which whole blocks can be discarded, 0 if none. At least ``keep`` changes stay;
         beyond these, only those younger than ``before_ms`` (cluster time).

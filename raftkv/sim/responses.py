@@ -14,6 +14,7 @@ from raftkv.consensus.invariants import InvariantBroken
 from raftkv.kv.commands import Opcode
 from raftkv.kv.history import Compacted
 from raftkv.kv.machine import KvMachine
+from raftkv.kv.range_reader import RangeReader
 from raftkv.kv.results import (
     BatchResult,
     DeleteResult,
@@ -117,15 +118,17 @@ class Responses:
 
     def read_past(self, machine: KvMachine) -> None:
         """Read at a random revision, and compare with the reference."""
-        history, now = machine.store.history, machine.store.revision
-        if history is None or not now:
+        now = machine.store.revision
+        if machine.store.history is None or not now:
             return
         random, keys = self._world.random, self._reference.keys
         revision, key = random.randint(max(0, now - 30), now), self._commands.draw_key()
         try:
             item = machine.store.get_at(key, revision)
-            end = random.choice((None, b"l"))
-            page = machine.store.page(b"k", end, 1000, overlay=history.rows_at(revision, b"k", end))
+            reader = RangeReader(machine.store, revision, b"k", random.choice((None, b"l")))
+            while not reader.catch_up():
+                pass
+            page = reader.page(1000)
         except Compacted as compacted:
             if revision >= compacted.oldest:
                 raise InvariantBroken(f"{revision} is refused, but {compacted.oldest} is kept") from None

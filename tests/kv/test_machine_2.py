@@ -27,6 +27,7 @@ from raftkv.kv.commands import (
 from raftkv.kv.history import Compacted
 from raftkv.kv.lease import MAX_CHOSEN_ID, MAX_ID
 from raftkv.kv.machine import KvMachine
+from raftkv.kv.range_reader import RangeReader
 from raftkv.kv.results import (
     CompactResult,
     DeleteResult,
@@ -126,10 +127,12 @@ def compare(machine: KvMachine, model: Model, random: Random) -> None:
         for revision, key, old, new in store.history.since(after)
     ]
     assert sorted(found, key=lambda change: change[:2]) == model.events(after)
-    overlay = store.history.rows_at(after, b"", None)
-    past = {key: _row(item) for key, item in store.page(b"", None, 100, overlay=overlay).items}
+    everything, part = RangeReader(store, after, b"", None), RangeReader(store, after, b"a", b"b")
+    assert everything.catch_up()
+    assert part.catch_up()
+    past = {key: _row(item) for key, item in everything.page(100).items}
     assert past == model.past[after]
-    backwards = store.page(b"a", b"b", 100, reverse=True, overlay=overlay).items
+    backwards = part.page(100, reverse=True).items
     assert [key for key, _ in backwards] == sorted((k for k in past if b"a" <= k < b"b"), reverse=True)
     for key in KEYS:
         item = store.get_at(key, after)

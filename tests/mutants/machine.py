@@ -15,6 +15,7 @@ from raftkv.kv.history import Change, History
 from raftkv.kv.lease import Lease, Leases
 from raftkv.kv.machine import KvMachine
 from raftkv.kv.once import execute_once
+from raftkv.kv.range_reader import RangeReader
 from raftkv.kv.results import Result, unpack_result
 from raftkv.kv.row import item_of
 from raftkv.kv.state_machine import Applied
@@ -153,19 +154,19 @@ def _since_the_next(self: History, revision: int) -> Iterator[Change]:
     return self._from(revision + 2)
 
 
-def _rows_at_all_the_same() -> Patch:
+def _pages_all_the_same() -> Patch:
     """Pages of the past don't suffer from what is done to watches."""
-    original, since = History.rows_at, History.since
+    original, since = RangeReader.catch_up, History.since
 
-    def rows_at(self: History, *where: Any) -> dict[bytes, bytes | None]:
+    def catch_up(self: RangeReader) -> bool:
         broken = History.since
         History.since = since  # type: ignore[method-assign]
         try:
-            return original(self, *where)
+            return original(self)
         finally:
             History.since = broken  # type: ignore[method-assign]
 
-    return History, "rows_at", rows_at
+    return RangeReader, "catch_up", catch_up
 
 
 def _get_now(self: Store, key: bytes, revision: int) -> Item | None:
@@ -176,12 +177,14 @@ def _get_now(self: Store, key: bytes, revision: int) -> Item | None:
 
 def _deleted_not_seen() -> Patch:
     """A page of the past lacks what has been deleted since."""
-    original = History.rows_at
+    original = RangeReader.catch_up
 
-    def rows_at(self: History, *where: Any) -> dict[bytes, bytes | None]:
-        return {key: row for key, row in original(self, *where).items() if key not in self._deleted}
+    def catch_up(self: RangeReader) -> bool:
+        is_done = original(self)
+        self._former.remove_all(list(self._store._past._deleted))
+        return is_done
 
-    return History, "rows_at", rows_at
+    return RangeReader, "catch_up", catch_up
 
 
 ALL: dict[str, tuple[Patch, ...]] = {
@@ -203,9 +206,9 @@ ALL: dict[str, tuple[Patch, ...]] = {
     "leases of their own outlive their key": ((KvMachine, "_forget_own", _own_leases_stay),),
     "a resumed watch tells of a revision again": (
         (History, "since", _since_and_then),
-        _rows_at_all_the_same(),
+        _pages_all_the_same(),
     ),
-    "a resumed watch leaves one revision out": ((History, "since", _since_the_next), _rows_at_all_the_same()),
+    "a resumed watch leaves one revision out": ((History, "since", _since_the_next), _pages_all_the_same()),
     "the past is read as it is now": ((Store, "get_at", _get_now),),
     "the past lacks what was deleted": (_deleted_not_seen(),),
 }

@@ -61,7 +61,7 @@ IN_DEPTH = {
     "what is undone stays": 0,
     "a token is applied each time": 3,
     "a resumed watch tells of a revision again": 0,
-    "the past lacks what was deleted": 1,
+    "the past lacks what was deleted": 2,
     "every founder is let in later": 3,
     "starts of members are not compared": 16,
     "a learner votes before its start is registered": 2,
