@@ -111,6 +111,21 @@ def test_a_stopping_node_ends_streams_and_keeps_places(node: RestNode, gateway: 
     assert len(node.store) == 2
 
 
+def test_a_failing_node_ends_calls_so_that_clients_use_another(node: RestNode, rpc: Grpc) -> None:
+    """It closes without notice, as when its disk fails."""
+    rpc("Lock", name=b"job")
+    waiter, events = (
+        rpc.stream("Lock", {"name": b"job"}),
+        rpc.stream("Watch", {"create_request": {"key": b"k"}}),
+    )
+    next(events)
+    node.wait(lambda: len(node.store) == 2)
+    node.close()
+    for each in (waiter, events):
+        with fails("UNAVAILABLE", ""):
+            next(each)
+
+
 def test_waiting_for_a_lock(node: RestNode, rpc: Grpc) -> None:
     calls = []
     for lease in range(1, 5):
