@@ -128,7 +128,7 @@ class Groups:
         name, hosts = f"g{self._started}", self._hosts.pop(0)
         membership = self._make_members(hosts, f"{name}-n")
         cluster = Cluster(membership.members, self._session, Path())
-        nemesis = Nemesis(cluster, membership, self._network, None, self.log)
+        nemesis = Nemesis(cluster, membership, self._network, (), self.log)
         nemesis.injected, nemesis.skipped, nemesis.violations = self.injected, self.skipped, self.violations
         group = Group(name, list(hosts), cluster, nemesis)
         nemesis.other_hosts = lambda: [

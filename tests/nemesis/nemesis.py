@@ -50,10 +50,10 @@ class Nemesis:
         cluster: Cluster,
         membership: Membership,
         network: Network,
-        small_disk: Host | None,
+        small_disks: Sequence[Host],
         log: FaultLog,
     ) -> None:
-        """``cluster.nodes`` must be ``membership.members``. ``small_disk``: the host with a small
+        """``cluster.nodes`` must be ``membership.members``. ``small_disks``: the hosts with a small
         filesystem.
         """
         self._cluster = cluster
@@ -61,7 +61,7 @@ class Nemesis:
         self.membership = membership
         self.log = log
         self._network = network
-        self._small_disk = small_disk
+        self._small_disks = small_disks
         self._busy: set[str] = set()
         self.injected: Counter[str] = Counter()  # by kind
         self.skipped: Counter[str] = Counter()  # by kind: the targets were busy
@@ -212,7 +212,7 @@ class Nemesis:
         """Mark the targets as busy. If some are busy already, take others. Yields [] if too few are free."""
         candidates = select_nodes(ranked, fault.ranks, count=len(ranked))
         if fault.kind is Kind.FULL_DISK:
-            candidates = [node for node in candidates if self.membership.host_of(node) is self._small_disk]
+            candidates = [node for node in candidates if self.membership.host_of(node) in self._small_disks]
         count = len(ranked) if fault.kind in ALL_NODES else min(len(fault.ranks), len(ranked))
         # The members may have changed since they were ranked.
         members = self.membership.members

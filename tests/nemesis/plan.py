@@ -82,9 +82,9 @@ ONE_GROUP = frozenset(Kind) - GROUP_FAULTS
 # How often a kind is in the deck; default: 1.
 COPIES = {Kind.KILL: 2, Kind.PAUSE: 2, Kind.ISOLATE: 2, Kind.MOVE_SHARD: 3}
 MIN_BRIDGE_NODES = 5  # with three nodes, it would be the same as CUT_PAIR
-# Not in the same window of three nodes. If one of two voters has a full disk, no majority has space, so the
-# cluster discards its history of changes. The checks need that history.
-NO_MAJORITY_WITH_SPACE = frozenset({Kind.FULL_DISK, Kind.REMOVE_MEMBER})
+# With three nodes, a window has at most one such fault. After two, no majority would have disk space, and the
+# cluster would discard its history of changes. The checks need that history.
+LOSS_OF_SPACE = frozenset({Kind.FULL_DISK, Kind.REMOVE_MEMBER})
 
 WINDOW_S = (10.0, 18.0)
 GAP_S = (2.0, 5.0)
@@ -143,8 +143,8 @@ class Planner:
             kind = self._draw_kind(self._kinds - excluded)
             if kind is None:
                 return
-            if nodes <= 3 and kind in NO_MAJORITY_WITH_SPACE:
-                excluded |= NO_MAJORITY_WITH_SPACE - {kind}
+            if nodes <= 3 and kind in LOSS_OF_SPACE:
+                excluded |= LOSS_OF_SPACE
             yield Fault(
                 kind,
                 start_s,

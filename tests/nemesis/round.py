@@ -217,12 +217,12 @@ async def _cluster(settings: Settings) -> AsyncIterator[tuple[Cluster, Nemesis]]
     options = (*OPTIONS, "--lease-ms", str(settings.lease_ms))
     membership = Membership(directory, hosts, options, CONSENSUS[settings.consensus])
     async with AsyncExitStack() as stack:
-        small_disk = None
-        if Capability.MOUNT in settings.capabilities:
-            small_disk = hosts[settings.nodes - 1]
-            small_disk.disk = directory / "small"
-            assert mount_tmpfs(small_disk.disk, SMALL_DISK) is None
-            stack.callback(unmount, small_disk.disk)
+        # Two, because one host is usually unused, and members move from host to host.
+        small_disks = hosts[-2:] if Capability.MOUNT in settings.capabilities else []
+        for host in small_disks:
+            host.disk = directory / f"small-{host.name}"
+            assert mount_tmpfs(host.disk, SMALL_DISK) is None
+            stack.callback(unmount, host.disk)
         network: Network
         if settings.use_namespaces:
             network = await stack.enter_async_context(namespace_network(f"nm{os.getpid()}", hosts))
@@ -239,7 +239,7 @@ async def _cluster(settings: Settings) -> AsyncIterator[tuple[Cluster, Nemesis]]
         session = await stack.enter_async_context(aiohttp.ClientSession(connector=connector, timeout=timeout))
         stack.callback(kill_all, membership.all_nodes)
         cluster = Cluster(membership.members, session, directory)
-        yield cluster, Nemesis(cluster, membership, network, small_disk, FaultLog(directory / FAULT_LOG))
+        yield cluster, Nemesis(cluster, membership, network, small_disks, FaultLog(directory / FAULT_LOG))
 
 
 @dataclass(frozen=True, slots=True)
@@ -289,8 +289,10 @@ async def running_clients(
             options = {"--nodes": addresses(), "--history": str(client.history), **client.options}
             command = [sys.executable, "-m", client.module, *(p for o in options.items() for p in o)]
             log = stack.enter_context(client.log.open("wb"))
+            # NB: not a new session. Linux may share the cores equally among sessions, whatever the niceness
+            # of their processes ("autogroup" in sched(7)).
             process = await asyncio.create_subprocess_exec(
-                *command, stdin=subprocess.PIPE, stdout=log, stderr=log, start_new_session=True
+                *command, stdin=subprocess.PIPE, stdout=log, stderr=log, process_group=0
             )
             processes.append(process)
             stack.callback(_kill, process)

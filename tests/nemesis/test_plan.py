@@ -128,12 +128,12 @@ def test_the_length_of_a_round() -> None:
     assert 60.0 <= whole < 60.0 + windows[-1].calm_s + 1e-6
 
 
-def test_no_disk_is_filled_while_two_voters_are_left() -> None:
-    def windows_with_both(nodes: int) -> int:
+def test_a_majority_always_has_disk_space() -> None:
+    def most_in_a_window(nodes: int) -> int:
         windows = [window for seed in range(30) for window in drawn(seed, nodes)]
-        kinds = [{fault.kind for fault in window.faults} for window in windows]
+        kinds = [[fault.kind for fault in window.faults] for window in windows]
         assert set().union(*kinds) >= {Kind.FULL_DISK, Kind.REMOVE_MEMBER}
-        return sum(each >= {Kind.FULL_DISK, Kind.REMOVE_MEMBER} for each in kinds)
+        return max(each.count(Kind.FULL_DISK) + each.count(Kind.REMOVE_MEMBER) for each in kinds)
 
-    assert windows_with_both(nodes=3) == 0
-    assert windows_with_both(nodes=5) > 0
+    assert most_in_a_window(nodes=3) == 1
+    assert most_in_a_window(nodes=5) > 1
