@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import partial
@@ -26,6 +26,14 @@ class Mutant:
     patches: tuple[Patch, ...]
     consensus: str = "raft"  # how the nodes of its runs stand for election
     groups: int = 1  # of nodes, in its runs
+    scenario: Callable[[int], Report] | None = None  # played instead of random runs (``scenarios.py``)
+
+    def play(self, seed: int) -> Report:
+        """Run one seed. The safeguard is only missing within ``applied``."""
+        if self.scenario is not None:
+            return self.scenario(seed)
+        play_one = play if self.groups == 1 else partial(play_groups, groups=self.groups)
+        return play_one(seed, consensus=self.consensus)
 
     @contextmanager
     def applied(self) -> Iterator[None]:
@@ -53,10 +61,9 @@ class Catch:
 
 
 def find_seed(mutant: Mutant, max_seeds: int, first_seed: int = 0) -> Catch:
-    play_one = play if mutant.groups == 1 else partial(play_groups, groups=mutant.groups)
     with mutant.applied():
         for seed in range(first_seed, first_seed + max_seeds):
-            report = play_one(seed, consensus=mutant.consensus)
+            report = mutant.play(seed)
             if report.failure is not None:
                 return Catch(mutant.name, seed - first_seed + 1, report)
     return Catch(mutant.name, max_seeds, None)

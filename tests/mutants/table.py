@@ -50,6 +50,7 @@ from tests.mutants import machine as machine_mutants
 from tests.mutants import members as members_mutants
 from tests.mutants import paxos as paxos_mutants
 from tests.mutants import reads as reads_mutants
+from tests.mutants import scripted as scripted_mutants
 from tests.mutants import shards as shards_mutants
 from tests.mutants import snapshots as snapshots_mutants
 from tests.mutants import time as time_mutants
@@ -355,4 +356,5 @@ MUTANTS: tuple[Mutant, ...] = (
     *(Mutant(name, (patch,)) for name, patch in _ONE_PATCH.items()),
     *(Mutant(name, patches) for name, patches in _SEVERAL_PATCHES.items()),
     *(Mutant(name, (patch,), groups=3) for name, patch in shards_mutants.ALL.items()),
+    *scripted_mutants.ALL,
 )

@@ -19,6 +19,14 @@ QUICK = {
     "sessions left out of snapshots": 1,
     "history left out of snapshots": 1,
     "a resumed watch leaves one revision out": 0,
+    "no log is kept for a slow follower": 0,
+    "no log is kept while a snapshot is sent": 0,
+    "transfer to an unreachable member begins": 0,
+    "new idempotency keys evict old ones": 0,
+    "a lease may have any number of keys": 0,
+    "founders don't compare their restored data": 0,
+    "a second process on a copy is accepted": 0,
+    "revisions from before a restore are accepted": 0,
 }
 IN_DEPTH = {
     "each node goes by its own work limit": 3,
@@ -91,6 +99,13 @@ def mutant(name: str) -> Mutant:
 def test_a_missing_safeguard_is_noticed(name: str) -> None:
     catch = find_seed(mutant(name), WITHIN_SEEDS, {**QUICK, **IN_DEPTH}[name])
     assert catch.is_notice, f"{WITHIN_SEEDS} seeds saw {catch.report and catch.report.failure}"
+
+
+@pytest.mark.parametrize("name", [each.name for each in MUTANTS if each.scenario])
+@pytest.mark.parametrize("seed", range(3))
+def test_a_scenario_passes_with_its_safeguard(name: str, seed: int) -> None:
+    report = mutant(name).play(seed)
+    assert report.failure is None, report.trace
 
 
 def test_a_mutant_is_undone() -> None:

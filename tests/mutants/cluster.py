@@ -1,0 +1,116 @@
+"""A simulated cluster that follows a script instead of random faults and clients. See ``scenarios.py``.
+
+The simulator's checks are off: they know neither restored clusters nor limits that random runs never reach.
+A script judges the nodes by what clients and operators see.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import defaultdict
+from collections.abc import Awaitable, Callable
+from dataclasses import replace
+from typing import Any, TypeVar
+
+from raftkv.consensus.types import Limits, Timing
+from raftkv.database import Database
+from raftkv.replica.waiting import ReplicaLimits
+from raftkv.server.runtime import NodeRuntime
+from raftkv.sim.checked_node import CheckedNode
+from raftkv.sim.plan import NetworkPlan, Plan, SnapshotPlan
+from raftkv.sim.programs.cluster import _NoChecks, _NoReference
+from raftkv.sim.report import Report, report
+from raftkv.sim.run import Simulation
+from raftkv.sim.server import SimServer
+
+T = TypeVar("T")
+
+Request = Callable[[Database, float], Awaitable[T]]
+"""Called with the deadline."""
+
+Script = Callable[["ScriptedCluster"], None]
+Scenario = Callable[[int], Report]
+"""Plays a script with a seed."""
+
+PLAN = Plan(
+    size=3,
+    timing=Timing(),
+    limits=Limits(),
+    replica_limits=ReplicaLimits(),
+    network=NetworkPlan(0.2, 0.3, 0.0, 0.0, keeps_order=True, replay_ms=0.0, max_frames=1000),
+    snapshots=SnapshotPlan(log_bytes=0, margin=0, chunk_ms=0.1, stream_ms=0.1, patience_ms=5_000.0),
+    fsync_ms=1.0,
+    segment_bytes=1 << 20,
+    latest_start_ms=1.0,  # the nodes create the cluster themselves
+)
+
+
+def scenario(**changes: Any) -> Callable[[Script], Scenario]:
+    """Decorate a script. ``changes``: of ``PLAN``."""
+    return lambda script: lambda seed: report(ScriptedCluster(seed, replace(PLAN, **changes), script))
+
+
+class _UncheckedNode(CheckedNode):
+    _on_envelopes = NodeRuntime._on_envelopes
+    _on_fatal = NodeRuntime._on_fatal
+
+    def watch(self, server: SimServer) -> None:
+        self.replica = self._replica
+
+
+class ScriptedCluster(Simulation):
+    node_class = _UncheckedNode
+
+    def __init__(self, seed: int, plan: Plan, script: Script) -> None:
+        super().__init__(seed, plan=plan, reference=_NoReference())
+        self.checks = _NoChecks(self.world, {}, [], plan.membership)
+        self.checks.batches = defaultdict(int)  # type: ignore[assignment]
+        self.faults.stop()
+        self.nodes = list(self.servers.values())
+        self._script = script
+
+    def play(self) -> None:
+        self.start()
+        self._script(self)
+
+    def start(self) -> None:
+        """Start the nodes that are down, and wait until all have the same leader and data."""
+        self.heal(self.nodes)
+        self.wait_until(lambda: self.has_converged(self.nodes), "the nodes don't agree")
+
+    @property
+    def leader(self) -> SimServer:
+        return next(each for each in self.nodes if each.leads)
+
+    @property
+    def follower(self) -> SimServer:
+        return next(each for each in self.nodes if not each.leads)
+
+    def wait(self, duration_ms: float) -> None:
+        self.world.run(self.world.now_ms + duration_ms)
+
+    def wait_until(self, done: Callable[[], bool], error: str) -> None:
+        self.until(self.patience_ms, done, list(self.servers.values()), error)
+
+    def send(self, server: SimServer, request: Request[T]) -> asyncio.Future[T]:
+        """Send a request, without waiting for the response."""
+        assert server.node is not None
+        database, deadline = server.node.database, server.loop.time() + self.patience_ms / 2000
+
+        async def run() -> T:
+            return await request(database, deadline)
+
+        return server.loop.create_task(run())
+
+    def call(self, server: SimServer, request: Request[T]) -> T:
+        """Send a request, and return its result or raise its error."""
+        response = self.send(server, request)
+        self.wait_until(response.done, f"{server.name} doesn't respond")
+        return response.result()
+
+    def put(self, server: SimServer, value: bytes, idempotency_key: str | None = None) -> int:
+        """Write the key ``k``. Returns the revision."""
+        return self.call(
+            server,
+            lambda db, deadline: db.put(b"k", value, deadline=deadline, idempotency_key=idempotency_key),
+        ).revision

@@ -1,0 +1,111 @@
+"""Mutants that only a scenario detects, for ``table.py``."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from contextlib import nullcontext
+from dataclasses import replace
+
+from raftkv.consensus import membership as membership_module
+from raftkv.consensus.roles import Leader
+from raftkv.consensus.runs import run_conflict
+from raftkv.consensus.transfer import Transfers
+from raftkv.consensus.types import NodeId, Run
+from raftkv.database import consistency as consistency_module
+from raftkv.database import reads as reads_module
+from raftkv.kv.token import KEPT_MS, StoredResult, TokenRejected, Tokens
+from raftkv.kv.txn import OpenTxn
+from raftkv.server import founders as founders_module
+from raftkv.server.creation import Founder, missing
+from raftkv.server.retention import Retention
+from raftkv.transport import hello as hello_module
+from raftkv.transport import peers as peers_module
+from tests.mutants import scenarios
+from tests.mutants.mutant import Mutant, Patch
+
+
+def _nothing(*_: object) -> None:
+    pass
+
+
+def _unreachable_target_accepted() -> Patch:
+    original = Transfers._objection
+
+    def objection(self: Transfers, leader: Leader, target: NodeId) -> str:
+        reason = original(self, leader, target)
+        return "" if reason.endswith("not reachable") else reason
+
+    return Transfers, "_objection", objection
+
+
+def _oldest_evicted() -> Patch:
+    original = Tokens.look_up
+
+    def look_up(self: Tokens, token: str, time_ms: int) -> StoredResult | None:
+        while isinstance(known := original(self, token, time_ms), TokenRejected):
+            self._forget(self.rows()[0][1].time_ms + KEPT_MS)
+        return known
+
+    return Tokens, "look_up", look_up
+
+
+def _any_checksum(own: Founder, answers: Mapping[NodeId, Founder | str]) -> dict[NodeId, str]:
+    same = {
+        node: answer if isinstance(answer, str) else replace(answer, checksum=own.checksum)
+        for node, answer in answers.items()
+    }
+    return missing(own, same)
+
+
+def _by_number_alone(known: Run, claimed: Run, *earlier: Mapping[int, str]) -> str:
+    """Two starts of a directory with the same number count as one."""
+    if (known.directory, known.number) == (claimed.directory, claimed.number):
+        return ""
+    return run_conflict(known, claimed, *earlier)
+
+
+ALL = (
+    Mutant(
+        "no log is kept for a slow follower",
+        ((Retention, "needed_after", lambda self, role, begin: {}),),
+        scenario=scenarios.slow_follower,
+    ),
+    Mutant(
+        "no log is kept while a snapshot is sent",
+        ((Retention, "sending", lambda self, peer, index: nullcontext()),),
+        scenario=scenarios.slow_snapshot,
+    ),
+    Mutant(
+        "transfer to an unreachable member begins",
+        (_unreachable_target_accepted(),),
+        scenario=scenarios.transfer_to_unreachable_member,
+    ),
+    Mutant(
+        "new idempotency keys evict old ones",
+        (_oldest_evicted(),),
+        scenario=scenarios.too_many_idempotency_keys,
+    ),
+    Mutant(
+        "a lease may have any number of keys",
+        ((OpenTxn, "_check_leases", _nothing),),
+        scenario=scenarios.too_many_keys_of_a_lease,
+    ),
+    Mutant(
+        "founders don't compare their restored data",
+        ((founders_module, "missing", _any_checksum),),
+        scenario=scenarios.restore_of_different_backups,
+    ),
+    Mutant(
+        "a second process on a copy is accepted",
+        tuple(
+            (each, "run_conflict", _by_number_alone)
+            for each in (membership_module, hello_module, peers_module)
+        ),
+        scenario=scenarios.second_process_on_a_copy,
+    ),
+    Mutant(
+        "revisions from before a restore are accepted",
+        tuple((each, "check_same_history", _nothing) for each in (consistency_module, reads_module)),
+        scenario=scenarios.revision_from_before_a_restore,
+    ),
+)
