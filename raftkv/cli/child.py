@@ -9,6 +9,7 @@
 
 from __future__ import annotations
 
+import fcntl
 import os
 import signal
 import subprocess
@@ -35,11 +36,16 @@ def end_on_sigterm() -> None:
 
 
 class Watchdog:
-    """The process that stops a process group when its lease ends, or when this process dies."""
+    """The process that stops a process group when its lease ends, or when this process dies.
+
+    Both processes may be killed at once, as by ``pkill -9 -f raftkv``. So they are the only writers of a pipe
+    whose end kills the group.
+    """
 
     def __init__(self, ttl_s: float) -> None:
         self._ttl_s = ttl_s
         self._has_acted = False
+        self._pipe_reader, self._pipe_writer = os.pipe()
         self._start()
 
     def _start(self) -> None:
@@ -49,6 +55,7 @@ class Watchdog:
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
             bufsize=0,
+            pass_fds=(self._pipe_writer,),
             start_new_session=True,
         )
         assert self._process.stdin is not None
@@ -60,9 +67,9 @@ class Watchdog:
         self, command: tuple[str, ...], env: Mapping[str, str], until_s: float
     ) -> subprocess.Popen[bytes]:
         """Run ``command`` in its own process group, which is watched from the beginning."""
-        fd = self._input.fileno()
-        line = [*_WATCHDOG, "start", str(fd), repr(until_s), *command]
-        return subprocess.Popen(line, env=env, process_group=0, pass_fds=(fd,))
+        fds = self._input.fileno(), self._pipe_reader
+        line = [*_WATCHDOG, "start", *map(str, fds), repr(until_s), *command]
+        return subprocess.Popen(line, env=env, process_group=0, pass_fds=fds)
 
     def tell(self, group: int, until_s: float) -> None:
         line = f"{group} {until_s!r}\n".encode()
@@ -70,7 +77,7 @@ class Watchdog:
             self._input.write(line)
         except BrokenPipeError:  # it was killed, or it has killed the group
             self.has_acted()
-            self.close()
+            self._kill()
             self._start()
             self._input.write(line)
 
@@ -88,6 +95,13 @@ class Watchdog:
         self._process.wait()
 
     def close(self) -> None:
+        """Stop watching: what is left of the group keeps running."""
+        fcntl.fcntl(self._pipe_reader, fcntl.F_SETFL, 0)
+        self._kill()
+        os.close(self._pipe_reader)
+        os.close(self._pipe_writer)
+
+    def _kill(self) -> None:
         self._process.kill()
         self._process.wait()
         self._input.close()

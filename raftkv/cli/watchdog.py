@@ -10,10 +10,12 @@ certainly lives until ``UNTIL_S`` on the monotonic clock, which all processes sh
 must stop now: it gets a SIGTERM, and a SIGKILL at most ``GRACE_S`` later. Before the first SIGTERM, a line is
 written to standard output. The process exits when the group is gone.
 
-``watchdog.py start FD UNTIL_S COMMAND...`` runs in its own process group. It writes its line to the
-watchdog's input ``FD``, and then becomes COMMAND. So the command is watched from its first moment.
+``watchdog.py start FD PIPE UNTIL_S COMMAND...`` runs in its own process group. It writes its line to the
+watchdog's input ``FD``, and then becomes COMMAND. So the command is watched from its first moment. On Linux,
+the kernel kills the group when the file descriptor ``PIPE`` has no writer any more: see ``child.Watchdog``.
 """
 
+import fcntl
 import os
 import select
 import signal
@@ -23,6 +25,7 @@ import time
 POLL_S = 0.02  # how often to check whether a group is gone after its SIGTERM
 NOT_FOUND, NOT_EXECUTABLE = 127, 126  # exit codes, as in a shell
 KILLED_S = 1.0  # how long to wait after a SIGKILL
+UNUSED_FD = 100  # scripts don't reuse such a high number
 
 
 def watch(grace_s: float, margin_s: float) -> None:
@@ -70,6 +73,18 @@ def send(group: int, number: int) -> bool:
     return True
 
 
+def kill_group_when_closed(pipe: int) -> None:
+    """Let the kernel kill this process group when the last writer closes ``pipe``, as long as any process has
+    it open. See "Managing signals" in fcntl(2).
+    """
+    if sys.platform == "linux":
+        fcntl.fcntl(pipe, fcntl.F_SETSIG, signal.SIGKILL)
+        fcntl.fcntl(pipe, fcntl.F_SETOWN, -os.getpid())
+        fcntl.fcntl(pipe, fcntl.F_SETFL, os.O_ASYNC)
+        fcntl.fcntl(pipe, fcntl.F_DUPFD, UNUSED_FD)
+    os.close(pipe)
+
+
 def start(watched_by: int, until_s: str, command: list[str]) -> None:
     os.set_inheritable(watched_by, False)
     os.write(watched_by, f"{os.getpid()} {until_s}\n".encode())
@@ -84,7 +99,8 @@ def start(watched_by: int, until_s: str, command: list[str]) -> None:
 
 if __name__ == "__main__":
     if sys.argv[1] == "start":
-        start(int(sys.argv[2]), sys.argv[3], sys.argv[4:])
+        kill_group_when_closed(int(sys.argv[3]))
+        start(int(sys.argv[2]), sys.argv[4], sys.argv[5:])
     for ignored in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
         signal.signal(ignored, signal.SIG_IGN)
     watch(float(sys.argv[2]), float(sys.argv[3]))

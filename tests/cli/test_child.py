@@ -80,6 +80,17 @@ def test_all_processes_of_a_command_end_when_raftkv_is_killed(node: RestNode, ho
         assert ended(process) == b""
 
 
+@pytest.mark.skipif(sys.platform != "linux", reason="other systems can't do this")
+def test_all_processes_of_a_command_end_when_the_watchdog_is_killed_too(node: RestNode) -> None:
+    with started(node, "lock", "job", "--ttl", TTL, "--", *STUBBORN) as process:
+        assert says(process) == b"runs\n"
+        both = [process.pid, *children(process.pid, watchdogs=True)]
+        for number in (signal.SIGSTOP, signal.SIGKILL):  # neither may react to the other's death
+            for pid in both:
+                os.kill(pid, number)
+        assert ended(process) == b""
+
+
 def test_a_command_ends_in_time_when_raftkv_is_suspended(node: RestNode) -> None:
     """Its lock will be another's, and it can't do anything about it."""
     with started(node, "lock", "job", "--ttl", TTL, "--", *SCRIPT) as process:
