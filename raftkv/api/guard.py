@@ -158,7 +158,7 @@ def _is_cross_site(headers: MultiMapping[str], host: str) -> bool:
 
 
 def _cross_site(origin: str | None) -> CrossSite:
-    if origin is None:
+    if origin in (None, "null"):  # null: a local file or a sandboxed page
         return CrossSite(
             "web pages of other sites can't use this node. To open this address yourself, enter it in the "
             "browser's address bar"

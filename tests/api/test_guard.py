@@ -77,6 +77,18 @@ def test_pages_of_other_sites_are_rejected(
     assert node.service.commands == []
 
 
+def test_pages_must_declare_json_for_etcds_api_too(node: RestNode) -> None:
+    page, body = OWN["the node's own page"], b'{"key": "YQ=="}'
+    plain = ask(node, "POST", "/v3/kv/put", [*page, ("Content-Type", "text/plain")], body)
+    assert (plain.status, node.service.commands) == (400, [])
+    assert "Content-Type must be" in plain.json["message"]
+    assert ask(node, "POST", "/v3/kv/put", [*page, ("Content-Type", "application/json")], body).status == 200
+
+
+def test_a_page_without_an_origin_cant_be_allowed(node: RestNode) -> None:
+    assert "--allow-origin" not in ask(node, "GET", "/v1/kv/a", FOREIGN["a sandboxed frame"]).json["detail"]
+
+
 def test_a_rejection_names_the_option_to_set(node: RestNode) -> None:
     assert f"--allow-origin {APP}" in ask(node, "GET", "/v1/kv/a", [("Origin", APP)]).json["detail"]
     reply = ask(node, "GET", "/v1/kv/a", [], host="kv.example.com:8001")

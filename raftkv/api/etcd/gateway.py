@@ -20,6 +20,7 @@ from raftkv.api.etcd.calls import JSON_METHODS, EtcdCall, Method
 from raftkv.api.etcd.maintenance import ALARMS, VERSION
 from raftkv.api.etcd.server import EtcdServer
 from raftkv.api.etcd.status import Code, Status, status_of, too_large
+from raftkv.api.form import check_document_type
 from raftkv.api.guard import Guard
 from raftkv.api.response import EXTRA_HEADERS, Response, lines_of
 from raftkv.database.large_requests import LARGE_BYTES
@@ -58,6 +59,8 @@ class Gateway:
         path = http.rel_url.raw_path
         try:
             self._guard.check(http._message)
+            if http.method == "POST":
+                check_document_type(http.headers)
         except RaftkvError as error:
             return _failure(status_of(error))
         if http.method == "OPTIONS":
