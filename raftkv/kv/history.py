@@ -147,8 +147,8 @@ class History:
 
     def _next_block(self, revision: int) -> None:
         self.mark = max(self._last[-1][0], self.allowance.revision), self.checksum
-        self._sizes[-1] = BLOCK_BYTES - self._room
-        self._bytes += self._sizes[-1]
+        full_bytes = self._sizes[-1] = BLOCK_BYTES - self._room
+        self._bytes += full_bytes
         self._len += len(self._last)
         self._last, self._room = [], BLOCK_BYTES
         self._blocks.append(self._last)
@@ -157,6 +157,7 @@ class History:
         self._sizes.append(0)
         while self._is_too_long():
             self.compact(self._blocks[0][-1][0])
+        self.free_some(full_bytes)  # so that freeing keeps up, however large the entries are
 
     def compact(self, revision: int) -> None:
         """Discard the changes up to ``revision``. Does nothing if they are already gone. ``free_some`` frees
@@ -175,11 +176,10 @@ class History:
                 del each[0]
         self._cut_first(revision)
 
-    def free_some(self) -> None:
-        """Free some of the memory of compacted changes. Of the rows, only the old ones count: a new row is
+    def free_some(self, room: int = _FREED_BYTES) -> None:
+        """Free about ``room`` bytes of compacted changes. Of the rows, only the old ones count: a new row is
         still in the store, or is the old row of a later change.
         """
-        room = _FREED_BYTES
         while self._gone and room > 0:
             block = self._gone.popleft()
             size_bytes = sum(map(len, filter(None, map(_OLD, block)))) + _FREED_CHANGE_BYTES * len(block)
