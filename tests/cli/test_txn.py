@@ -5,7 +5,8 @@ node's own handlers.
 from __future__ import annotations
 
 import json
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
@@ -143,3 +144,18 @@ def test_many_keys_are_deleted_in_steps(node: RestNode, monkeypatch: pytest.Monk
         "deleted 5 keys"
     )
     assert node.store.revision == 8, "each step is done once"
+
+
+def test_a_deletion_shows_its_progress(node: RestNode, monkeypatch: pytest.MonkeyPatch) -> None:
+    shown: list[int | None] = []
+
+    @contextmanager
+    def bar(unit: str, total: int | None, output: str) -> Iterator[Callable[[int], None]]:
+        shown.append(total)
+        yield shown.append
+
+    monkeypatch.setattr("raftkv.cli.kv.bar", bar)
+    monkeypatch.setattr("raftkv.client.requests.DELETED_KEYS", 2)
+    node.store.put_all([(b"a/%d" % number, b"v", None) for number in range(5)])
+    run(node, "delete", "a/", "--prefix")
+    assert shown == [5, 2, 2, 1]

@@ -5,11 +5,13 @@ from __future__ import annotations
 import asyncio
 import random
 import signal
+from contextlib import AsyncExitStack
 from pathlib import Path
 
 import pytest
 
-from tests.cluster.harness import Cluster, running
+from raftkv import AsyncClient
+from tests.cluster.harness import DEADLINE_S, Cluster, running
 from tests.cluster.load import Load, Writes
 
 pytestmark = pytest.mark.cluster
@@ -99,3 +101,27 @@ async def test_a_minority_rejects_requests(tmp_path: Path, leads: bool) -> None:
         if written.body["outcome"] == "not_applied":
             assert later.status == 404
         assert (await cluster.request("GET", left, "/readyz")).status == 200
+
+
+async def test_a_low_limit_of_open_files(tmp_path: Path) -> None:
+    """The soft limit is raised. Leaked connections then leave enough files for new segments of the log."""
+    async with running(tmp_path, size=1, options=("--segment-bytes", "4096"), start=False) as cluster:
+        (node,) = cluster.nodes
+        node.start(("sh", "-c", 'ulimit -Sn 64 && ulimit -Hn 600 && exec "$@"', "sh"))
+        await cluster.leader()
+        async with AsyncExitStack() as stack:
+
+            async def connect() -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
+                reader, writer = await asyncio.open_connection(node.host, node.port)
+                stack.callback(writer.close)
+                return reader, writer
+
+            for reader, writer in [await connect() for _ in range(100)]:
+                writer.write(b"GET /livez HTTP/1.1\r\nHost: localhost\r\n\r\n")
+                assert b" 200 " in await asyncio.wait_for(reader.readline(), DEADLINE_S)
+            for _ in range(600):
+                await connect()
+            async with AsyncClient(node.url, timeout=DEADLINE_S) as client:
+                for _ in range(10):
+                    await client.put("key", bytes(4096))
+        assert node.alive
