@@ -9,7 +9,7 @@ import click
 
 from raftkv.cli.options import output_option
 from raftkv.cli.output import Failure, counted, print_json, start_errors_reported
-from raftkv.cli.restore import BUMP_REVISION, prepare
+from raftkv.cli.restore import bump_revision_option, first_revision, prepare
 from raftkv.config import Address, Config, parse_cluster
 from raftkv.consensus.types import NodeId
 
@@ -41,13 +41,7 @@ This gives up the cluster of {node}. Do it only if a majority of its members is 
 )
 @click.option("--id", "node_id", required=True, help="Id of the new cluster's only node.")
 @click.option("--cluster", required=True, help="Its id and peer address: ID=HOST:PORT.")
-@click.option(
-    "--bump-revision",
-    type=click.IntRange(min=0),
-    default=BUMP_REVISION,
-    metavar="N",
-    help="Skip this many revisions: more than may have been lost.",
-)
+@bump_revision_option
 @click.option(
     "--force-new-cluster",
     is_flag=True,
@@ -60,7 +54,7 @@ def recover(
     new_data_dir: Path,
     node_id: str,
     cluster: str,
-    bump_revision: int,
+    bump_revision: int | None,
     force_new_cluster: bool,
     output: str,
 ) -> None:
@@ -69,8 +63,7 @@ def recover(
     Acknowledged writes that this node lacks are lost. Afterwards, start the node with raftkv serve and the
     same --id and --cluster, and add the others as new members: raftkv serve --join, raftkv member add.
     """
-    from raftkv.kv.row import MAX_REVISION  # noqa: PLC0415 - no other command needs these
-    from raftkv.server.survivor import read_survivor  # noqa: PLC0415
+    from raftkv.server.survivor import read_survivor  # noqa: PLC0415 - no other command needs these
     from raftkv.storage.datadir import lock_data_dir  # noqa: PLC0415
     from raftkv.storage.os_files import OsFiles  # noqa: PLC0415
 
@@ -82,15 +75,12 @@ def recover(
         locked = lock_data_dir(files, data_dir)
         try:
             survivor = read_survivor(files, data_dir)
-            if survivor.machine.store.revision + bump_revision > MAX_REVISION:
-                raise Failure(
-                    f"revision {survivor.machine.store.revision} can't be raised by {bump_revision}"
-                )
+            revision = first_revision(survivor.machine.store.revision, bump_revision)
             if not survivor.last.index:
                 raise Failure(f"{data_dir}: the log of this node is empty, so there is nothing to recover")
             nowhere = Address("127.0.0.1", 1)  # not used here
             config = Config(NodeId(node_id), new_data_dir, nowhere, nowhere, members)
-            cluster_id = _found(files, config, survivor, bump_revision) if force_new_cluster else None
+            cluster_id = _found(files, config, survivor, revision) if force_new_cluster else None
         finally:
             locked.release()
     last = survivor.last
@@ -118,8 +108,8 @@ def recover(
         raise click.UsageError("Nothing was changed. To create the new cluster, add --force-new-cluster.")
 
 
-def _found(files: Files, config: Config, survivor: Survivor, bump_revision: int) -> str:
-    """Fill the new directory, and create the cluster there. Returns its id."""
+def _found(files: Files, config: Config, survivor: Survivor, revision: int) -> str:
+    """Fill the new directory, and create the cluster there, at ``revision``. Returns its id."""
     from raftkv.kv.founding import founding_chunks  # noqa: PLC0415
     from raftkv.server.creation import make_beginning, own_founder  # noqa: PLC0415
     from raftkv.storage.founding import begin_log  # noqa: PLC0415
@@ -131,6 +121,6 @@ def _found(files: Files, config: Config, survivor: Survivor, bump_revision: int)
         beginning = make_beginning([own_founder(config, identity)], cluster_id, survivor.cluster_ids)
         begin_log(files, config.data_dir, identity, beginning)
 
-    chunks = founding_chunks(survivor.machine.export(), bump_revision)
+    chunks = founding_chunks(survivor.machine.export(), 0, revision)
     prepare(files, config, last=survivor.last, cluster_ids=survivor.cluster_ids, chunks=chunks, then=create)
     return cluster_id

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import Callable, Iterable, Iterator
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -23,7 +24,12 @@ if TYPE_CHECKING:
     from raftkv.storage.files import Files
     from raftkv.storage.identity import NodeIdentity, StartingData
 
-BUMP_REVISION = 1_000_000_000
+bump_revision_option = click.option(
+    "--bump-revision",
+    type=click.IntRange(min=0),
+    metavar="N",
+    help="Skip this many revisions: more than were lost. Default: as many as the clock shows to be enough.",
+)
 
 _BACKUP = click.argument("file", type=click.Path(exists=True, dir_okay=False, readable=True, path_type=Path))
 
@@ -35,13 +41,7 @@ _BACKUP = click.argument("file", type=click.Path(exists=True, dir_okay=False, re
 )
 @click.option("--id", "node_id", required=True, help="Id of the node, as in --cluster.")
 @click.option("--cluster", required=True, help="Members of the new cluster, as for raftkv serve.")
-@click.option(
-    "--bump-revision",
-    type=click.IntRange(min=0),
-    default=BUMP_REVISION,
-    metavar="N",
-    help="Skip this many revisions: more than were written since the backup.",
-)
+@bump_revision_option
 @click.option("--dry-run", is_flag=True, help="Check everything without writing.")
 @output_option
 def restore(
@@ -50,7 +50,7 @@ def restore(
     data_dir: Path,
     node_id: str,
     cluster: str,
-    bump_revision: int,
+    bump_revision: int | None,
     dry_run: bool,
     output: str,
 ) -> None:
@@ -59,8 +59,7 @@ def restore(
     Run it once for each member in --cluster, with the same FILE. Only --id and --data-dir may differ. Then
     start all members with raftkv serve and the same --cluster.
     """
-    from raftkv.kv.row import MAX_REVISION  # noqa: PLC0415 - no other command needs these
-    from raftkv.storage.founding import check_empty  # noqa: PLC0415
+    from raftkv.storage.founding import check_empty  # noqa: PLC0415 - no other command needs these
     from raftkv.storage.os_files import OsFiles  # noqa: PLC0415
 
     with start_errors_reported():
@@ -69,28 +68,45 @@ def restore(
         if data_dir.is_dir():
             check_empty(OsFiles(), data_dir)
         summary, survey = _checked(file, output)
-        if survey.revision + bump_revision > MAX_REVISION:
-            raise Failure(f"revision {survey.revision} can't be raised by {bump_revision}")
-        checksum = None if dry_run else prepare_from_backup(config, file, summary, bump_revision, output)
+        revision = first_revision(survey.revision, bump_revision)
+        # NB: the time differs from member to member, so it isn't part of the checksum.
+        bump, least = (0, revision) if bump_revision is None else (bump_revision, 0)
+        checksum = None
+        if not dry_run:
+            checksum = prepare_from_backup(
+                config, file, summary, output, bump_revision=bump, min_revision=least
+            )
     shown = {
         "node": node_id,
         "data_dir": str(data_dir),
         "checksum": checksum,
-        "revision": survey.revision + bump_revision,
+        "revision": revision,
         "dry_run": dry_run,
         "backup": describe(file, summary, survey),
     }
     text = (
         f"{node_id} {'would start' if dry_run else 'starts'} with {counted(survey.keys, 'key')}, "
-        f"and continues after revision {shown['revision']} (the backup ends at {survey.revision})"
+        f"and continues {'near' if least else 'after'} revision {revision} "
+        f"(the backup ends at {survey.revision})"
     )
     if checksum is not None:
         text += f"\nchecksum {checksum}: it must be the same on all members"
     show(shown, output, text)
 
 
+def first_revision(known: int, bump_revision: int | None) -> int:
+    """Of a new cluster with the data of revision ``known``. Raises ``Failure``."""
+    from raftkv.kv.founding import unused_revision  # noqa: PLC0415
+    from raftkv.kv.row import MAX_REVISION  # noqa: PLC0415
+
+    revision = unused_revision(known, time.time()) if bump_revision is None else known + bump_revision
+    if revision > MAX_REVISION:
+        raise Failure(f"revision {known} can't be raised by {revision - known}")
+    return revision
+
+
 def prepare_from_backup(
-    config: Config, file: Path, summary: BackupSummary, bump_revision: int, output: str
+    config: Config, file: Path, summary: BackupSummary, output: str, *, bump_revision: int, min_revision: int
 ) -> str:
     """Fill the data directory. Returns the checksum of the data that the node starts with."""
     from raftkv.kv.founding import founding_chunks  # noqa: PLC0415
@@ -101,7 +117,12 @@ def prepare_from_backup(
     with bar("bytes written", summary.size_bytes, output) as advance:
         chunks = founding_chunks(_counted(backup_chunks(files, file, summary.digest), advance), bump_revision)
         return prepare(
-            files, config, last=summary.meta, cluster_ids=summary.cluster_ids, chunks=chunks
+            files,
+            config,
+            last=summary.meta,
+            cluster_ids=summary.cluster_ids,
+            chunks=chunks,
+            min_revision=min_revision,
         ).checksum
 
 
@@ -112,6 +133,7 @@ def prepare(
     last: SnapshotMeta,
     cluster_ids: tuple[str, ...],
     chunks: Iterable[bytes],
+    min_revision: int = 0,
     then: Callable[[NodeIdentity], None] = lambda identity: None,
 ) -> StartingData:
     """Fill ``config``'s data directory, which must be empty, with what a founder of a new cluster starts
@@ -125,7 +147,13 @@ def prepare(
     try:
         check_empty(files, config.data_dir)
         identity = write_starting_data(
-            files, config.data_dir, config.node_id, last=last, cluster_ids=cluster_ids, chunks=chunks
+            files,
+            config.data_dir,
+            config.node_id,
+            last=last,
+            cluster_ids=cluster_ids,
+            chunks=chunks,
+            min_revision=min_revision,
         )
         then(identity)
     finally:

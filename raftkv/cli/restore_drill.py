@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from raftkv.cli.output import Failure
-from raftkv.cli.restore import BUMP_REVISION, prepare_from_backup
+from raftkv.cli.restore import first_revision, prepare_from_backup
 from raftkv.config import Config
 from raftkv.kv.row import lease_of
 from raftkv.kv.snapshot import SnapshotChecker
@@ -38,12 +38,13 @@ def restore_to_temporary_cluster(file: Path, summary: BackupSummary, output: str
     """``file`` was checked, with the result ``summary``. Returns what was compared, as JSON. Raises
     ``Failure``, ``StartError`` and ``RaftkvError``.
     """
-    expected = _content(file)
+    expected, revision = _content(file), first_revision(0, None)
     try:
         with tempfile.TemporaryDirectory(prefix="raftkv-restore-") as directory:
             configs = _configs(Path(directory))
             checksums = {
-                prepare_from_backup(config, file, summary, BUMP_REVISION, output) for config in configs
+                prepare_from_backup(config, file, summary, output, bump_revision=0, min_revision=revision)
+                for config in configs
             }
             if len(checksums) > 1:
                 raise Failure(f"{file}: the members would start with different data")

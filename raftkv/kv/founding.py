@@ -3,7 +3,7 @@
 The new cluster lacks the writes that the old one made after the backup, but clients may have seen them. So
 nothing that clients remember may have another meaning in the new cluster:
 
-- Revisions continue ``bump_revision`` later, and all earlier ones count as compacted.
+- Revisions continue later (see ``unused_revision``), and all earlier ones count as compacted.
 - Lease ids continue as much later, so that no client renews or revokes another client's lease.
 - There are no alarms of etcd's API, and no import is running.
 - There are no sessions: the new nodes have no batches yet, and the old nodes may have had the same names.
@@ -21,14 +21,29 @@ from raftkv.kv.levels import FEATURE_LEVEL
 from raftkv.kv.row import MAX_REVISION
 from raftkv.kv.snapshot import HEAD_VALUES, PIECE_VALUES, PLAIN_VERSION, VERSION, read_head, unpack
 
+_EPOCH_S = 1_767_225_600  # 2026-01-01 UTC
+_BUMP_WITHOUT_CLOCK = 1_000_000_000
 
-def founding_chunks(chunks: Iterable[bytes], bump_revision: int) -> Iterator[bytes]:
-    """Convert the chunks of a state machine into the first chunks of a new cluster. Raises ValueError if the
-    revision would become too large or the first chunk is invalid. The other chunks aren't checked here
-    (``snapshot.SnapshotChecker`` does that).
+
+def unused_revision(known: int, now_s: float) -> int:
+    """A revision above all that a cluster at revision ``known`` may have reached by the Unix time ``now_s``.
+
+    That includes the clusters that were restored from it earlier, so a fixed distance wouldn't do. It is the
+    number of microseconds since 2026: no cluster writes so fast. Floats are exact for it until 2311.
+    """
+    by_clock = int((now_s - _EPOCH_S) * 1_000_000)
+    return by_clock if by_clock > known else known + _BUMP_WITHOUT_CLOCK
+
+
+def founding_chunks(chunks: Iterable[bytes], bump_revision: int, min_revision: int = 0) -> Iterator[bytes]:
+    """Convert the chunks of a state machine into the first chunks of a new cluster. Its revision is
+    ``bump_revision`` later, and at least ``min_revision``. Raises ValueError if the revision would become too
+    large or the first chunk is invalid. The other chunks aren't checked here (``snapshot.SnapshotChecker``
+    does that).
     """
     rest = filter(None, chunks)
     version, revision, keys, nodes, *more = read_head(next(rest, b""))
+    bump_revision = max(bump_revision, min_revision - revision)
     begins_at = revision + bump_revision
     if not revision <= begins_at <= MAX_REVISION:
         raise ValueError(f"revision {revision} can't be raised by {bump_revision}")

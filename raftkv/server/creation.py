@@ -2,7 +2,8 @@
 
 The founders are the nodes in ``--cluster``. The first of them by id is the *creator*. When all founders have
 told it that they are empty, or restored from the same data, it draws the cluster's id and creates the first
-log entries: the members with their data directories, and the feature level.
+log entries: the members with their data directories, and the feature level. It also sets the first revision
+of restored data, which depends on the time of the restore.
 
 Why the same data directories never form two clusters:
 
@@ -36,6 +37,7 @@ from raftkv.consensus.membership import (
 from raftkv.consensus.types import EntryKind, Index, Membership, NodeId, Run
 from raftkv.kv.commands import BatchId, encode_batch, encode_level
 from raftkv.kv.levels import FEATURE_LEVEL, OLDEST_LEVEL
+from raftkv.kv.row import MAX_REVISION
 from raftkv.storage.founding import NewCluster
 from raftkv.storage.identity import NodeIdentity
 
@@ -107,7 +109,9 @@ def missing(own: Founder, answers: Mapping[NodeId, Founder | str]) -> dict[NodeI
     return reasons
 
 
-def make_beginning(founders: Sequence[Founder], cluster_id: str, former_ids: Sequence[str]) -> NewCluster:
+def make_beginning(
+    founders: Sequence[Founder], cluster_id: str, former_ids: Sequence[str], min_revision: int = 0
+) -> NewCluster:
     """``founders``: all of them. ``former_ids``: of the clusters that their starting data comes from."""
     addresses = {str(each.node): each.address for each in founders}
     plain = Membership.of(*addresses, addresses=addresses)
@@ -123,7 +127,7 @@ def make_beginning(founders: Sequence[Founder], cluster_id: str, former_ids: Seq
         # NB: a batch of the creator's directory before its first start: no other will be taken for it.
         name = BatchId(min(founders, key=lambda each: each.node).directory, 0, 1, 1)
         entries.append((EntryKind.BATCH, encode_batch(name, [encode_level(level)])))
-    return NewCluster(cluster_id, dict(plain.addresses), tuple(entries))
+    return NewCluster(cluster_id, dict(plain.addresses), tuple(entries), min_revision)
 
 
 def lists(beginning: NewCluster, founder: Founder) -> bool:
@@ -219,6 +223,8 @@ def encode_answer(answer: Answer) -> bytes:
     document: dict[str, Any] = {"kind": _KINDS[type(answer)], **asdict(answer)}
     if isinstance(answer, NewCluster):
         document["entries"] = [[int(kind), b64encode(data).decode()] for kind, data in answer.entries]
+        if not answer.min_revision:
+            del document["min_revision"]  # earlier releases reject it
     return orjson.dumps(document)
 
 
@@ -252,7 +258,11 @@ def _rejected(*, cluster_id: str, reason: str, client_url: str, is_member: bool)
     return FounderRejected(check_name(cluster_id), _text(reason), _text(client_url), bool(is_member))
 
 
-def _beginning(*, cluster_id: str, contacts: dict[str, str], entries: list[list[Any]]) -> NewCluster:
+def _beginning(
+    *, cluster_id: str, contacts: dict[str, str], entries: list[list[Any]], min_revision: int = 0
+) -> NewCluster:
+    if type(min_revision) is not int or not 0 <= min_revision <= MAX_REVISION:
+        raise ValueError("not a revision")
     found = tuple((EntryKind(kind), b64decode(data, validate=True)) for kind, data in entries)
     if found and found[0][0] is not EntryKind.CONFIG:
         raise ValueError("a log begins with its members")
@@ -260,7 +270,7 @@ def _beginning(*, cluster_id: str, contacts: dict[str, str], entries: list[list[
         if kind is EntryKind.CONFIG:
             decode_membership(data)
     known = {check_name(node): check_address(address) for node, address in contacts.items()}
-    return NewCluster(check_name(cluster_id), known, found)
+    return NewCluster(check_name(cluster_id), known, found, min_revision)
 
 
 def _text(value: Any) -> str:

@@ -42,16 +42,18 @@ class Founders:
         addresses: Mapping[NodeId, str],
         *,
         former_ids: Sequence[str],
+        min_revision: int = 0,
         ask: Ask,
         begin: Callable[[NewCluster], Awaitable[None]],
         new_id: Callable[[], str],
     ) -> None:
-        """``addresses``: of the other founders. ``former_ids``: of the clusters that the starting data comes
-        from. ``begin`` makes this node's log begin; it is durable when that returns. ``new_id`` draws an id.
+        """``addresses``: of the other founders. ``former_ids``, ``min_revision``: see ``StartingData``.
+        ``begin`` makes this node's log begin; it is durable when that returns. ``new_id`` draws an id.
         """
         self._own = own
         self._addresses = addresses
         self._former_ids = former_ids
+        self._min_revision = min_revision
         self._ask = ask
         self._begin = begin
         self._new_id = new_id
@@ -153,7 +155,8 @@ class Founders:
             return " ".join(str(error).split()) or type(error).__name__
 
     async def _create(self) -> None:
-        beginning = make_beginning([self._own, *self._present], self._new_id(), self._former_ids)
+        founders = [self._own, *self._present]
+        beginning = make_beginning(founders, self._new_id(), self._former_ids, self._min_revision)
         await self._begin(beginning)
         # The cluster exists now. A founder that doesn't receive this will ask any member.
         logger.info("Cluster created", cluster_id=beginning.cluster_id, members=list(self._own.founders))

@@ -7,7 +7,7 @@ This happens once. Afterwards, the cluster is in the data directory, and the mem
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager
 from dataclasses import replace
 from pathlib import Path
@@ -18,6 +18,7 @@ import orjson
 from raftkv.config import Address, Config
 from raftkv.consensus.types import NodeId
 from raftkv.errors import StartError
+from raftkv.kv.founding import founding_chunks
 from raftkv.logs import get_logger
 from raftkv.server.creation import own_founder
 from raftkv.server.discovery import Discovery, http_discovery
@@ -86,14 +87,19 @@ async def _found(
 ) -> NodeIdentity:
     """Create the cluster of ``config.cluster`` with the other founders."""
     begun: list[NodeIdentity] = []
+    data = identity.starting_data
 
     async def begin(beginning: NewCluster) -> None:
-        begun.append(await to_its_end(lambda: begin_log(files, directory, identity, beginning)))
+        def raised(chunks: Iterable[bytes]) -> Iterable[bytes]:
+            return founding_chunks(chunks, 0, beginning.min_revision) if beginning.min_revision else chunks
+
+        begun.append(await to_its_end(lambda: begin_log(files, directory, identity, beginning, raised)))
 
     founders = Founders(
         own_founder(config, identity),
         {node: str(address) for node, address in config.cluster.items() if node != config.node_id},
-        former_ids=identity.starting_data.cluster_ids if identity.starting_data else (),
+        former_ids=data.cluster_ids if data else (),
+        min_revision=data.min_revision if data else 0,
         ask=others.ask_founder,
         begin=begin,
         new_id=lambda: random_id(files),

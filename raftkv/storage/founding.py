@@ -12,7 +12,7 @@ data*: a snapshot in ``restored/``. There is no log, because the node has promis
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass, replace
 from pathlib import Path
 
@@ -68,6 +68,7 @@ class NewCluster:
     contacts: Mapping[NodeId, str]  # the founding members' peer addresses
     entries: tuple[tuple[EntryKind, bytes], ...] = ()
     """The first entries of the log, after any starting data; empty if the other members will send them."""
+    min_revision: int = 0  # that the starting data is raised to
 
 
 def open_identity(files: Files, directory: Path, node_id: NodeId) -> NodeIdentity:
@@ -126,6 +127,7 @@ def write_starting_data(
     last: SnapshotMeta,
     cluster_ids: tuple[str, ...],
     chunks: Iterable[bytes],
+    min_revision: int = 0,
 ) -> NodeIdentity:
     """Write the starting data of a founding member to ``directory``, which must be empty and locked: the
     snapshot ``chunks``, which end at ``last``, of a cluster that had ``cluster_ids``. Everything is durable
@@ -144,16 +146,22 @@ def write_starting_data(
             yield chunk
 
     _write_snapshot(SnapshotFiles(files, inner, FileOwner(_NO_CLUSTER, node_id)), last, hashed())
-    data = StartingData(digest.hexdigest(), last, cluster_ids)
+    data = StartingData(digest.hexdigest(), last, cluster_ids, min_revision)
     identity = NodeIdentity(node_id, random_id(files), starting_data=data)
     write_identity(files, directory, identity)
     return identity
 
 
-def begin_log(files: Files, directory: Path, identity: NodeIdentity, beginning: NewCluster) -> NodeIdentity:
+def begin_log(
+    files: Files,
+    directory: Path,
+    identity: NodeIdentity,
+    beginning: NewCluster,
+    convert: Callable[[Iterable[bytes]], Iterable[bytes]] = iter,
+) -> NodeIdentity:
     """Make the node of this ``directory`` a member of the new cluster, and return its new identity.
-    Everything is durable on return. Starting data is copied, which may take long. Raises ``StartError`` (73,
-    74) if the disk fails.
+    Everything is durable on return. Starting data is copied through ``convert``, which may take long.
+    Raises ``StartError`` (73, 74) if the disk fails.
     """
     assert not identity.cluster_id, "a directory can't change its cluster"
     member = replace(
@@ -166,7 +174,7 @@ def begin_log(files: Files, directory: Path, identity: NodeIdentity, beginning: 
     if data is not None:
         restored = SnapshotFiles(files, directory / STARTING_DATA_NAME, None)
         with restored.open(last) as reader:
-            _write_snapshot(snapshots, last, reader)
+            _write_snapshot(snapshots, last, convert(reader))
     wal, _ = Wal.open(files, directory, member.cluster_id, member.node_id)
     try:
         if beginning.entries:

@@ -36,6 +36,7 @@ class StartingData:
     checksum: str  # SHA-256 of the data, hexadecimal
     last: SnapshotMeta  # the last entry that it covers
     cluster_ids: tuple[str, ...]  # the id of the cluster it came from, and those of earlier ones
+    min_revision: int = 0  # of the new cluster, if this node creates it. The one field that may differ
 
 
 @dataclass(frozen=True, slots=True)
@@ -148,7 +149,8 @@ def _decode(fields: Mapping[str, Any]) -> NodeIdentity:
     starting = fields["starting_data"]
     if starting is not None:
         last = SnapshotMeta(**starting["last"])
-        starting = StartingData(starting["checksum"], last, tuple(starting["cluster_ids"]))
+        cluster_ids, min_revision = tuple(starting["cluster_ids"]), starting.get("min_revision", 0)
+        starting = StartingData(starting["checksum"], last, cluster_ids, min_revision)
     return NodeIdentity(
         NodeId(fields["node_id"]),
         fields["directory"],

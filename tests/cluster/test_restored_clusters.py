@@ -54,3 +54,25 @@ async def test_clients_continue_with_the_new_cluster(
                     await client.get("k", min_revision=seen)
                 with pytest.raises(RevisionCompacted):
                     await client.poll("k", since=seen)
+
+
+async def test_a_second_restore_of_a_backup_uses_no_revision_or_lease_again(tmp_path: Path) -> None:
+    async with running(tmp_path, size=3) as cluster, asyncio.timeout(3 * DEADLINE_S):
+        path, seen, leases = tmp_path / "backup.snap", [], []
+        await backup(cluster, path)
+        for attempt in range(2):
+            for node in cluster.nodes:
+                node.kill()
+                node.data_dir = tmp_path / f"{node.name}-{attempt}"
+            await asyncio.gather(*(restore(path, node) for node in cluster.nodes))
+            for node in cluster.nodes:
+                node.start()
+            async with AsyncClient([node.url for node in cluster.nodes], timeout=DEADLINE_S) as client:
+                seen.append((await client.put("k", str(attempt))).revision)
+                leases.append((await client.grant(60)).lease)
+            for node in cluster.nodes:  # although each was restored at another time
+                async with AsyncClient(node.url, timeout=DEADLINE_S) as client:
+                    assert (await client.get("k")).mod_revision == seen[-1]
+        assert seen[0] < seen[1]
+        assert leases[0] < leases[1]
+        assert (await cluster.request("GET", cluster.nodes[0], f"/v1/kv/k?revision={seen[0]}")).status == 410

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from raftkv.kv.commands import BatchId, encode_delete, encode_grant, encode_level, encode_once, encode_put
-from raftkv.kv.founding import founding_chunks
+from raftkv.kv.founding import founding_chunks, unused_revision
 from raftkv.kv.levels import FEATURE_LEVEL
 from raftkv.kv.machine import KvMachine
 from raftkv.kv.results import PutResult
@@ -88,3 +88,11 @@ def test_a_revision_has_its_bound() -> None:
         list(founding_chunks(newer(chunks), 0))
     with pytest.raises(ValueError, match="can't be decoded"):
         list(founding_chunks([], 0))
+
+
+def test_an_unused_revision() -> None:
+    in_2027_s = 1_800_000_000
+    first = unused_revision(7, in_2027_s)
+    assert unused_revision(7, in_2027_s + 60) == unused_revision(first, in_2027_s + 60) == first + 60_000_000
+    assert unused_revision(first, 0.0) == first + 1_000_000_000, "the clock is wrong"
+    assert restored(founding_chunks(chunks_of(filled(10)), 0, first)).store.restored_revision == first
