@@ -221,8 +221,9 @@ class RaftElection:
     # -- PreVote -------------------------------------------------------------------------------------------
 
     def on_pre_vote(self, sender: NodeId, request: PreVote) -> None:
-        """Answer whether this node would vote for ``sender``. Changes no state and isn't binding."""
+        """Answer whether this node would vote for ``sender``. Changes no term or vote, and isn't binding."""
         core = self._core
+        self._shorten_wait(sender)
         granted = (
             request.next_term > core.current_term
             and (entries := self._accepted_after(sender, request)) is not None
@@ -341,6 +342,14 @@ class RaftElection:
         for peer in core.peers:
             if peer not in role.votes:
                 core.promise(peer, self._request_vote(transfer=False))
+
+    def _shorten_wait(self, sender: NodeId) -> None:
+        """``sender`` wants a new election. If it has voted against this candidate, the long wait after a hung
+        disk ends: the voters that haven't answered may be down, and then only a new term helps.
+        """
+        role = self._core.role
+        if isinstance(role, Candidate) and role.votes.get(sender) is False:
+            role.gives_up_ms = min(role.gives_up_ms, role.election_due_ms)
 
     def _count_votes(self) -> bool:
         core = self._core
