@@ -197,6 +197,8 @@ def _await_fitness(sim: Simulation, core: Sequence[SimServer]) -> None:
                 return stays and not any(progress.is_slow or progress.unfit for progress in others)
         return False
 
+    # A slow write may have begun before the faults ended.
+    sim.until(sim.patience_ms, lambda: not any(map(_is_writing, core)), core)
     within_disk_timeouts = _SLOW_DISK_TIMEOUTS / (1 - sim.plan.clock_drift) + 1
     sim.until(
         within_disk_timeouts * sim.plan.timing.disk_timeout_ms,
