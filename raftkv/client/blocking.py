@@ -71,6 +71,8 @@ class Steps(_Begun, Iterator[T]):
         """The next item, or None if there is none within ``timeout``. Raises the same errors as iteration."""
         try:
             return self._next(timeout)
+        except StopAsyncIteration:
+            raise RuntimeError("this has ended: it was closed, or has raised an error before") from None
         except concurrent.futures.TimeoutError:
             if self._step is None:  # the iterator itself has raised it
                 raise
@@ -107,6 +109,12 @@ class Watch(Steps[Event]):
     def __init__(self, thread: LoopThread, inner: watching.Watch) -> None:
         super().__init__(thread, aiter(inner))
         self._watch = inner
+
+    def __enter__(self) -> Self:
+        self._begin()
+        if self._step is None:
+            self._thread.run(self._watch.start())
+        return self
 
     @property
     def revision(self) -> int:

@@ -175,6 +175,9 @@ class KeptLease(Background):
                     self._lose(f"no renewal was answered within its TTL of {self.ttl_s:g} s ({error})")
                     return
                 pause_s = _LEAST_PAUSE_S
+            except RuntimeError as error:  # the client was closed
+                self._lose(f"it can't be renewed: {error}")
+                return
             else:
                 if self._calls.cluster_id != cluster:
                     self._lose("the cluster was restored from a backup or recovered")

@@ -20,14 +20,31 @@ PUT, DELETE = "put", "delete"
 class Watch:
     """``async for event in client.watch(prefix="a/")``. Endless: leave the loop, or call ``aclose``.
 
+    Without ``from_revision``, it starts with its ``async with`` block, or else with the first read.
+
     ``revision``: all changes up to it were delivered. A new watch from ``revision + 1`` misses nothing.
     """
 
     def __init__(self, caller: Caller, query: Query, from_revision: int | None) -> None:
         self.revision = 0 if from_revision is None else from_revision - 1
         begin: Query = () if from_revision is None else (("from", str(from_revision)),)
-        self._together = _read(self, follow(caller, "/v1/watch", query, start=begin))
+        self._has_start = from_revision is not None
+        self._received = _read(self, follow(caller, "/v1/watch", query, start=begin))
+        self._first: list[tuple[Event, ...]] = []  # received by ``start``
+        self._together = self._all()
         self._events = _one_by_one(self._together)
+
+    async def start(self) -> None:
+        """Return when a node watches, so that no later change is missed. Raises ``RaftkvError``."""
+        if not self._has_start:
+            self._first.append(await anext(self._received))
+
+    async def _all(self) -> AsyncGenerator[tuple[Event, ...]]:
+        if self._first:
+            yield self._first.pop()
+        async with aclosing(self._received):
+            async for events in self._received:
+                yield events
 
     def __aiter__(self) -> AsyncIterator[Event]:
         """The changes. Raises ``RevisionCompacted`` if some of them were compacted. Its ``extra`` has the
@@ -44,8 +61,10 @@ class Watch:
     async def aclose(self) -> None:
         await self._events.aclose()
         await self._together.aclose()
+        await self._received.aclose()
 
     async def __aenter__(self) -> Self:
+        await self.start()
         return self
 
     async def __aexit__(
@@ -66,7 +85,8 @@ class WatchCalls(Calls):
         previous: bool = False,
     ) -> Watch:
         """Changes of ``key``, of the keys under ``prefix``, or from ``start`` to before ``end``. They start
-        now, or with ``from_revision``. ``previous``: include the previous item of each key.
+        with ``from_revision``, or when the ``with`` block begins. ``previous``: include the previous item of
+        each key.
         """
         if (key is not None) + (prefix is not None) + (start is not None or end is not None) != 1:
             raise BadRequest("watch a key, a prefix, or from start to end; all keys: prefix=''")
@@ -77,6 +97,7 @@ class WatchCalls(Calls):
 async def _read(watch: Watch, groups: Any) -> AsyncGenerator[tuple[Event, ...]]:
     async with aclosing(groups):
         async for group in groups:
+            watch._has_start = True
             events = tuple(_event(sent) for sent in group.events if sent.name in (PUT, DELETE))
             last = group.events[-1].data.get("revision")
             if isinstance(last, int):

@@ -214,6 +214,24 @@ def test_a_key_with_a_time_to_live_goes(raftkv_client: Client) -> None:
     assert raftkv_client.leases() == ()
 
 
+def test_a_watch_starts_with_its_block(raftkv_client: Client) -> None:
+    with raftkv_client.watch("k") as watch:
+        revision = raftkv_client.put("k", "before the first read").revision
+        event = watch.poll(DEADLINE_S)
+        assert event is not None
+        assert event.revision == revision
+    with pytest.raises(RuntimeError, match="has ended"):
+        watch.poll(DEADLINE_S)
+
+
+async def test_a_lease_is_lost_when_its_client_is_closed(raftkv_cluster: LocalCluster) -> None:
+    async with AsyncClient(raftkv_cluster.endpoints) as client:
+        lease = client.kept_lease(ttl=3)
+        await lease.start()
+    await asyncio.wait_for(lease.wait_lost(), DEADLINE_S)
+    assert "this client is closed" in lease.why_lost
+
+
 def test_a_test_may_leave_many_keys_behind(raftkv_cluster: LocalCluster, raftkv_client: Client) -> None:
     raftkv_client.batch([Put(str(number), "") for number in range(3_000)])
     raftkv_cluster.clear()

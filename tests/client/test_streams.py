@@ -54,6 +54,13 @@ async def test_a_stream_that_ends_goes_on_at_the_next_node_behind_what_was_given
         assert two.requests[0].headers["Last-Event-ID"] == "5"
 
 
+async def test_a_watch_starts_with_its_block() -> None:
+    stream = Stream(progress(3) + sent("4", 4, "a"), ends=False)
+    async with Stub([stream]) as one, AsyncClient(one.url, learn=False) as client, client.watch("a") as watch:
+        assert (len(one.requests), watch.revision) == (1, 3)
+        assert [keys(list(await anext(watch.together()))) for _ in range(2)] == [[], [(4, "a")]]
+
+
 async def test_half_a_revision_is_not_given_and_is_asked_for_again() -> None:
     half = Stream(sent("4", 4, "a") + sent("4.1", 5, "b"))
     whole = Stream(sent("4.1", 5, "b") + sent("4.2", 5, "c") + sent("5", 5, "d", "delete"), ends=False)
