@@ -28,7 +28,7 @@ bump_revision_option = click.option(
     "--bump-revision",
     type=click.IntRange(min=0),
     metavar="N",
-    help="Skip this many revisions: more than were lost. Default: as many as the clock shows to be enough.",
+    help="Skip this many revisions: more than were lost. Default: continue at the microseconds since 2026.",
 )
 
 _BACKUP = click.argument("file", type=click.Path(exists=True, dir_okay=False, readable=True, path_type=Path))
@@ -84,9 +84,10 @@ def restore(
         "dry_run": dry_run,
         "backup": describe(file, summary, survey),
     }
+    starts, continues = ("would start", "continue") if dry_run else ("starts", "continues")
+    where = "at an unused revision, taken from the clock" if least else f"after revision {revision}"
     text = (
-        f"{node_id} {'would start' if dry_run else 'starts'} with {counted(survey.keys, 'key')}, "
-        f"and continues {'near' if least else 'after'} revision {revision} "
+        f"{node_id} {starts} with {counted(survey.keys, 'key')}, and {continues} {where} "
         f"(the backup ends at {survey.revision})"
     )
     if checksum is not None:

@@ -70,8 +70,9 @@ def watch(
             return
         except RevisionCompacted as error:
             oldest = error.extra.get("oldest")
+            why = "compacted, or from before the cluster was restored"
             raise Failure(
-                f"the changes before revision {oldest} are compacted: read the current state, and watch "
+                f"the changes before revision {oldest} are {why}: read the current state, and watch "
                 f"with --from {oldest} or later"
             ) from error
 

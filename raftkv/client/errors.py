@@ -83,7 +83,7 @@ def other_cluster(endpoint: str, known: str, error: RaftkvError) -> RaftkvError:
     theirs = error.extra.get("cluster_id", "another")
     return WrongCluster(
         f"{endpoint} belongs to cluster {theirs}, but this client works with cluster {known}. If that was "
-        "created anew on purpose, make a new client; otherwise correct the endpoints",
+        "created anew or restored again on purpose, make a new client; otherwise correct the endpoints",
         extra=error.extra,
     )
 

@@ -105,7 +105,7 @@ def compacted(store: Store, revision: int, oldest: int) -> RevisionCompacted:
     """The error for a read of ``revision``, when ``oldest`` is the first that can be read."""
     if revision <= store.restored_revision:
         detail = (
-            f"revision {revision} is from before this cluster was restored from a backup or recovered, and "
+            "the requested revision is from before this cluster was restored from a backup or recovered, and "
             f"may not be part of its data. Read again, and continue from revision {oldest}"
         )
     else:

@@ -3,7 +3,7 @@
 The founders are the nodes in ``--cluster``. The first of them by id is the *creator*. When all founders have
 told it that they are empty, or restored from the same data, it draws the cluster's id and creates the first
 log entries: the members with their data directories, and the feature level. It also sets the first revision
-of restored data, which depends on the time of the restore.
+of restored data, which depends on its clock.
 
 Why the same data directories never form two clusters:
 

@@ -42,13 +42,14 @@ class Founders:
         addresses: Mapping[NodeId, str],
         *,
         former_ids: Sequence[str],
-        min_revision: int = 0,
+        min_revision: Callable[[], int] = lambda: 0,
         ask: Ask,
         begin: Callable[[NewCluster], Awaitable[None]],
         new_id: Callable[[], str],
     ) -> None:
-        """``addresses``: of the other founders. ``former_ids``, ``min_revision``: see ``StartingData``.
-        ``begin`` makes this node's log begin; it is durable when that returns. ``new_id`` draws an id.
+        """``addresses``: of the other founders. ``former_ids``: of the clusters that the starting data comes
+        from. ``min_revision`` is called when this node creates the cluster. ``begin`` makes this node's log
+        begin; it is durable when that returns. ``new_id`` draws an id.
         """
         self._own = own
         self._addresses = addresses
@@ -156,7 +157,7 @@ class Founders:
 
     async def _create(self) -> None:
         founders = [self._own, *self._present]
-        beginning = make_beginning(founders, self._new_id(), self._former_ids, self._min_revision)
+        beginning = make_beginning(founders, self._new_id(), self._former_ids, self._min_revision())
         await self._begin(beginning)
         # The cluster exists now. A founder that doesn't receive this will ask any member.
         logger.info("Cluster created", cluster_id=beginning.cluster_id, members=list(self._own.founders))

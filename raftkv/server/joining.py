@@ -7,6 +7,7 @@ This happens once. Afterwards, the cluster is in the data directory, and the mem
 from __future__ import annotations
 
 import asyncio
+import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager
 from dataclasses import replace
@@ -18,7 +19,7 @@ import orjson
 from raftkv.config import Address, Config
 from raftkv.consensus.types import NodeId
 from raftkv.errors import StartError
-from raftkv.kv.founding import founding_chunks
+from raftkv.kv.founding import founding_chunks, unused_revision
 from raftkv.logs import get_logger
 from raftkv.server.creation import own_founder
 from raftkv.server.discovery import Discovery, http_discovery
@@ -89,6 +90,12 @@ async def _found(
     begun: list[NodeIdentity] = []
     data = identity.starting_data
 
+    def min_revision() -> int:
+        """NB: since this directory was restored, another restored cluster may have run."""
+        if data is None or not data.min_revision:
+            return 0
+        return max(data.min_revision, unused_revision(0, time.time()))
+
     async def begin(beginning: NewCluster) -> None:
         def raised(chunks: Iterable[bytes]) -> Iterable[bytes]:
             return founding_chunks(chunks, 0, beginning.min_revision) if beginning.min_revision else chunks
@@ -99,7 +106,7 @@ async def _found(
         own_founder(config, identity),
         {node: str(address) for node, address in config.cluster.items() if node != config.node_id},
         former_ids=data.cluster_ids if data else (),
-        min_revision=data.min_revision if data else 0,
+        min_revision=min_revision,
         ask=others.ask_founder,
         begin=begin,
         new_id=lambda: random_id(files),

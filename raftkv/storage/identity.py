@@ -36,7 +36,7 @@ class StartingData:
     checksum: str  # SHA-256 of the data, hexadecimal
     last: SnapshotMeta  # the last entry that it covers
     cluster_ids: tuple[str, ...]  # the id of the cluster it came from, and those of earlier ones
-    min_revision: int = 0  # of the new cluster, if this node creates it. The one field that may differ
+    min_revision: int = 0  # by the clock at the restore, so it may differ. 0: the data's revision stays
 
 
 @dataclass(frozen=True, slots=True)

@@ -226,8 +226,8 @@ def test_every_founding_member_starts_with_the_backup(file: Path, tmp_path: Path
         begin = started(tmp_path / node, node)
         assert begin.applied == BACKED_UP
         revision, items = seen(begin.machine)
-        assert (revision, items) == (json.loads(result.output)["revision"], seen(sample())[1])
-        assert revision > KEYS + 1_000_000_000
+        assert items == seen(sample())[1]
+        assert revision >= json.loads(result.output)["revision"] >= KEYS + 1_000_000_000
         entry = begin.log.slice(Index(begin.applied.index + 1), 1 << 20)[0]
         cluster_ids = decode_membership(entry.data).cluster_ids
         assert cluster_ids == (begin.identity.cluster_id, OWNER.cluster_id)

@@ -60,11 +60,15 @@ async def test_a_second_restore_of_a_backup_uses_no_revision_or_lease_again(tmp_
     async with running(tmp_path, size=3) as cluster, asyncio.timeout(3 * DEADLINE_S):
         path, seen, leases = tmp_path / "backup.snap", [], []
         await backup(cluster, path)
-        for attempt in range(2):
+        for attempt in (1, 0):  # it is the time of the start that counts
             for node in cluster.nodes:
                 node.kill()
                 node.data_dir = tmp_path / f"{node.name}-{attempt}"
             await asyncio.gather(*(restore(path, node) for node in cluster.nodes))
+        for attempt in (0, 1):
+            for node in cluster.nodes:
+                node.kill()
+                node.data_dir = tmp_path / f"{node.name}-{attempt}"
             for node in cluster.nodes:
                 node.start()
             async with AsyncClient([node.url for node in cluster.nodes], timeout=DEADLINE_S) as client:
