@@ -85,8 +85,9 @@ def read(
     if begin > log.boundary.index:
         log.compact(begin)
     registered = Configurations(membership, applied.index, durable.entries).current.run(owner.node_id)
+    # NB: until a new member has caught up, its log may have a former member with the same id.
+    number = registered.number if registered and registered.directory == identity.directory else 0
     try:
-        number = 0 if registered is None else registered.number
         identity = started(files, directory, identity, opened.wal.incarnation, number)
     except StartError:
         opened.wal.close()
