@@ -22,6 +22,8 @@ from raftkv.kv.work import OPERATION, TAKEN, VISITED, overlay_steps, steps_of
 
 MAX_DEPTH = 32
 _PAGE_ROWS = 16  # their values are copied before their cost is known
+_PAGE_CHANGES = 512
+_ROUNDED_CHANGES = 16  # they are paid for in multiples of this
 
 
 class EtcdTxn(OpenTxn):
@@ -129,12 +131,17 @@ class EtcdTxn(OpenTxn):
         except Compacted as error:
             raise TxnFailed(self._rejected(Reason.COMPACTED, str(error))) from None
         rows: dict[bytes, Row] = {}
-        while page := list(islice(changes, _PAGE_ROWS)):
-            self._work.spend(overlay_steps(_PAGE_ROWS))
-            for _, key, old, _ in page:
-                if key not in rows and query.start <= key and (query.end is None or key < query.end):
-                    self._work.spend(VISITED)
-                    rows[key] = old
+        start, end = query.start, query.end
+        while page := list(islice(changes, _PAGE_CHANGES)):
+            known = len(rows)
+            for _, key, old, _ in [
+                each for each in page if start <= each[1] and (end is None or each[1] < end)
+            ]:
+                rows.setdefault(key, old)
+            steps = overlay_steps(len(page) + -len(page) % _ROUNDED_CHANGES) + VISITED * (len(rows) - known)
+            if steps > self._work.left:
+                raise self._work.exhausted()
+            self._work.spend(steps)
         return rows
 
 
