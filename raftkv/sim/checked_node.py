@@ -10,6 +10,7 @@ from raftkv.consensus.invariants import InvariantBroken
 from raftkv.consensus.messages import Envelope, LeaseGrant, LeaseRead, RequestVote, TimeoutNow
 from raftkv.consensus.ready import Ready
 from raftkv.consensus.roles import Follower
+from raftkv.consensus.types import Mark
 from raftkv.errors import RaftkvError, StartError
 from raftkv.kv.machine import KvMachine
 from raftkv.kv.state_machine import Applied
@@ -51,6 +52,8 @@ class CheckedNode(NodeRuntime):
         self._take_ready, self._apply = self.replica.take_ready, self.replica.apply
         self.replica.take_ready = self._checked_take_ready  # type: ignore[method-assign]
         self.replica.apply = self._checked_apply  # type: ignore[method-assign]
+        self._persisted = self.replica.node.persisted
+        self.replica.node.persisted = self._checked_persisted  # type: ignore[method-assign]
 
     def _on_fatal(self, error: BaseException) -> None:
         """A node may only fail because of a bad disk, its removal, or a majority that rejects it."""
@@ -102,6 +105,12 @@ class CheckedNode(NodeRuntime):
         if ready.installed is not None:
             self._server.has_installed(ready.installed)
         return ready
+
+    def _checked_persisted(self, mark: Mark) -> bool:
+        """NB: it may commit, and be paused before its next turn."""
+        has_news = self._persisted(mark)
+        self._check_time()
+        return has_news
 
     def _checked_apply(self, ready: Ready) -> list[Answer]:
         if (path := self._server.files.written_twice) is not None:
