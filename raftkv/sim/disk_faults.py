@@ -62,9 +62,8 @@ class DiskFaults(Injector):
 
     def _flip(self, server: SimServer, what: str | None = None) -> bool:
         """Flip a synced bit. The node must then refuse to start, or use an older snapshot."""
-        damaged = sum(each.is_damaged for each in self._servers)
         changes_members = self._plan.spares or self._plan.replaces_members
-        if changes_members or server.is_damaged or damaged >= (self._plan.size - 1) // 2:
+        if changes_members or server.is_damaged or self._lost_disks() >= (self._plan.size - 1) // 2:
             return False
         if server.durable.is_blank:
             return False

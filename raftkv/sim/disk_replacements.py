@@ -61,8 +61,10 @@ class DiskReplacements(Injector):
             most = 1  # there are fewer members until it is replaced
         if not self._cluster_exists():
             return self._plan.size == 1 or len(self._just_emptied()) < most
-        damaged = sum(each.is_damaged for each in self._servers) + len(self._just_emptied())
-        return self.operator.replacing is None and not server.is_damaged and damaged < most
+        return self.operator.replacing is None and not server.is_damaged and self._lost_disks() < most
+
+    def _lost_disks(self) -> int:
+        return super()._lost_disks() + len(self._just_emptied())
 
     def _maybe_stop_all(self) -> None:
         if self._random.random() < 0.5:

@@ -44,6 +44,10 @@ class Injector:
     def _after_outage(self, call: Callable[[], object]) -> None:
         self._after(self._random.expovariate(1 / self._plan.outage_ms), call)
 
+    def _lost_disks(self) -> int:
+        """How many members can't take part any more. A majority must keep its disks."""
+        return sum(each.is_damaged for each in self._servers)
+
     def _pick(self) -> SimServer:
         """A running server. Leaders are picked as often as all others together."""
         running = [server for server in self._servers if server.is_up]
