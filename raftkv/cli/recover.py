@@ -104,7 +104,7 @@ def recover(
         click.echo(f"{survivor.owner.node_id} has {counted(len(survivor.machine.store), 'key')}")
         if cluster_id is not None:
             click.echo(f"{node_id} of the new cluster {cluster_id} starts with this data from {new_data_dir}")
-            click.echo(f"It continues after revision {revision}, so that no revision is used twice")
+            click.echo(f"It continues after revision {revision}")
     if cluster_id is None:
         raise click.UsageError("Nothing was changed. To create the new cluster, add --force-new-cluster.")
 
