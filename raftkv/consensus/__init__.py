@@ -13,7 +13,7 @@ lacks entries that they have. So every node can apply committed entries in log o
 - ``election.py``     leader election: first a PreVote that changes no terms, then the vote. ``paxos.py`` does
   the same with Paxos: voters send the candidate the entries that its log lacks.
 - ``replication.py``  how the leader sends entries (it probes where the logs match, then pipelines) and when
-  they are committed. ``follower.py`` is the other side.
+  they are committed. ``follower.py`` is the other side. ``backlog.py``: batches that wait for room.
 - ``changes.py``      membership changes by joint consensus. ``membership.py`` has the values: their encoding,
   their history in the log, and the effect of each change.
 - ``transfer.py``     leadership transfer, on request and before a node stops.

@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from math import inf
 
+from raftkv.consensus.backlog import Backlog
 from raftkv.consensus.changes import MembershipChanges
 from raftkv.consensus.core import Core
 from raftkv.consensus.election import Election, RaftElection
@@ -98,6 +99,7 @@ class ConsensusNode(NodeMessages):
         self._election = election(self._core)
         self._following = Following(self._core)
         self._replication = Replication(self._core)
+        self._backlog = Backlog(self._core, self._replication)
         self._heartbeats = Heartbeats(self._core, self._replication)
         self._reads = Reads(self._core, self._replication, self._heartbeats)
         self._transfers = Transfers(self._core)
@@ -225,6 +227,7 @@ class ConsensusNode(NodeMessages):
         if isinstance(core.role, Leader):  # still
             core.role.paced_due_ms = inf
             self._reads.pump(core.role)
+            self._backlog.pump(core.role)
             self._replication.pump(core.role)
             self._transfers.pump(core.role)
         write, mark = core.take_write()
@@ -278,6 +281,8 @@ class ConsensusNode(NodeMessages):
         """
         core = self._core
         if isinstance(core.role, Leader):
+            if core.role.backlog:
+                return self._backlog.add_own(core.role, batches)
             if not self._replication.accepts_entries(core.role):
                 return False
             for batch in batches:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import assert_never
 
+from raftkv.consensus.backlog import Backlog
 from raftkv.consensus.changes import MembershipChanges
 from raftkv.consensus.election import Election
 from raftkv.consensus.follower import Following
@@ -50,6 +51,7 @@ FROM_ANY_SENDER = AppendEntries | Heartbeat | InstallSnapshot | TimeoutNow | Pre
 class NodeMessages(NodeState):
     """The part of ``ConsensusNode`` that handles messages."""
 
+    _backlog: Backlog
     _changes: MembershipChanges
     _election: Election
     _following: Following
@@ -182,7 +184,7 @@ class NodeMessages(NodeState):
                 by_lease = isinstance(message, LeaseRead)
                 self._reads.register(leader, ReadRequest(sender, message.context, by_lease))
             case Propose():
-                self._replication.append_forwarded(leader, sender, message)
+                self._backlog.add_forwarded(leader, sender, message.batches)
             case TransferLeadership():
                 if reason := self._transfers.begin(leader, message.target):
                     self._core.send(sender, TransferRejected(message.context, reason))

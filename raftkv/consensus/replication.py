@@ -20,7 +20,6 @@ from raftkv.consensus.messages import (
     AppendEntriesRefusal,
     AppendEntriesReply,
     Heartbeat,
-    Propose,
 )
 from raftkv.consensus.quorum import Ordered, joint_value
 from raftkv.consensus.roles import Leader
@@ -201,22 +200,6 @@ class Replication:
     def accepts_entries(self, leader: Leader) -> bool:
         """Whether more can be appended now: not during a transfer, nor with too many unsettled bytes."""
         return leader.transfer is None and leader.unsettled_bytes <= self._core.limits.max_unsettled_bytes
-
-    def append_forwarded(self, leader: Leader, sender: NodeId, message: Propose) -> None:
-        """Append the batches that ``sender`` forwards. If we accept nothing now, it will retry.
-
-        It also retries after a long wait. A batch that is in our log, but hasn't reached it yet, isn't
-        appended again: on a slow link it waits behind other entries, and copies would only add to them.
-        """
-        if not self.accepts_entries(leader):
-            return
-        log, progress = self._core.log, leader.progress[sender]
-        progress.forget_asked(log.boundary.index)
-        for batch in message.batches:
-            if not any(log.slice(index, 0, index)[0].data == batch for index in progress.asked):
-                index = self.append(leader, EntryKind.BATCH, batch)
-                progress.asked.append(index)
-                leader.forwarded.append((index, sender))
 
     def pump(self, leader: Leader) -> None:
         """Called at the end of each turn: send each follower the entries that its window allows."""

@@ -99,6 +99,7 @@ class Leader:
     confirmed_ms: float = float("-inf")  # when the latest confirmed round began
     reads_waiting: list[ReadRequest] = field(default_factory=list)
     reads_open: ReadRound | None = None
+    backlog: deque[tuple[NodeId, bytes]] = field(default_factory=deque)  # (sender, batch), not yet appended
     forwarded: deque[tuple[Index, NodeId]] = field(default_factory=deque)  # (entry, who waits for its commit)
     transfer: Transfer | None = None  # nothing is appended during a transfer
     sent_timeout_now: bool = False  # a ``TimeoutNow`` was sent: no lease from then on

@@ -299,6 +299,7 @@ class Limits:
     # (``Envelope.bulk``)
     max_urgent_bytes: int = 64 << 10
     max_unsettled_bytes: int = 64 << 20  # entry data of a leader that isn't committed and on its own disk yet
+    max_backlog_batches: int = 16  # per member, waiting at the leader: as many as a member has in flight
     max_waiting_reads: int = 100_000  # read requests waiting for a confirmation round
     max_apply_bytes: int = 512 << 10  # entry data returned to be applied in one turn
     max_promise_bytes: int = 4 << 20  # entry data in one Promise (a single larger entry is still sent)

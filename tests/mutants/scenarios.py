@@ -55,6 +55,19 @@ def slow_snapshot(cluster: ScriptedCluster) -> None:
     raise AssertionError(f"{follower.name} never catches up")
 
 
+@scenario(limits=Limits(max_unsettled_bytes=1_000))
+def large_values_for_a_full_leader(cluster: ScriptedCluster) -> None:
+    """All nodes get a large value at once, and the leader has room for one. None may wait for seconds."""
+    value, began_ms = bytes(1 << 20), cluster.world.now_ms
+    puts = [
+        cluster.send(each, lambda db, until: db.put(b"k", value, deadline=until)) for each in cluster.nodes
+    ]
+    cluster.wait_until(lambda: all(each.done() for each in puts), "a put doesn't end")
+    took_ms = cluster.world.now_ms - began_ms
+    assert took_ms < 1_000, f"three puts took {took_ms:.0f} ms"
+    assert [each.exception() for each in puts] == [None] * 3
+
+
 @scenario()
 def transfer_to_unreachable_member(cluster: ScriptedCluster) -> None:
     """The transfer must be rejected, and must not delay writes."""

@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from contextlib import nullcontext
 from dataclasses import replace
 
 from raftkv.consensus import membership as membership_module
+from raftkv.consensus.backlog import Backlog
 from raftkv.consensus.roles import Leader
 from raftkv.consensus.runs import run_conflict
 from raftkv.consensus.transfer import Transfers
@@ -36,6 +37,16 @@ def _unreachable_target_accepted() -> Patch:
         return "" if reason.endswith("not reachable") else reason
 
     return Transfers, "_objection", objection
+
+
+def _forwarded_dropped() -> Patch:
+    original = Backlog.add_forwarded
+
+    def add_forwarded(self: Backlog, leader: Leader, sender: NodeId, batches: Sequence[bytes]) -> None:
+        original(self, leader, sender, batches)
+        leader.backlog.clear()
+
+    return Backlog, "add_forwarded", add_forwarded
 
 
 def _oldest_evicted() -> Patch:
@@ -74,6 +85,11 @@ ALL = (
         "no log is kept while a snapshot is sent",
         ((Retention, "sending", lambda self, peer, index: nullcontext()),),
         scenario=scenarios.slow_snapshot,
+    ),
+    Mutant(
+        "a full leader drops forwarded batches",
+        (_forwarded_dropped(),),
+        scenario=scenarios.large_values_for_a_full_leader,
     ),
     Mutant(
         "transfer to an unreachable member begins",

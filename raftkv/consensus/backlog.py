@@ -1,0 +1,56 @@
+"""The batches that wait at the leader for room in its log.
+
+During a leadership transfer, or with too many unsettled bytes, the leader appends nothing. If it dropped the
+batches that followers forward meanwhile, they would have to send them again, after a wait that allows for a
+slow link. A large batch would stall for seconds, and be overtaken again and again.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from raftkv.consensus.core import Core
+from raftkv.consensus.replication import Replication
+from raftkv.consensus.roles import Leader
+from raftkv.consensus.types import EntryKind, NodeId
+
+
+class Backlog:
+    def __init__(self, core: Core, replication: Replication) -> None:
+        self._core = core
+        self._replication = replication
+
+    def add_forwarded(self, leader: Leader, sender: NodeId, batches: Sequence[bytes]) -> None:
+        """Append the batches, now or later. Those beyond the sender's share of the backlog are dropped.
+
+        The sender retries after a long wait. A batch that waits here, or is in our log but not yet in the
+        sender's, is ignored: on a slow link it waits behind other entries, and copies would only add to them.
+        """
+        log, progress = self._core.log, leader.progress[sender]
+        progress.forget_asked(log.boundary.index)
+        for batch in batches:
+            is_appended = any(log.slice(index, 0, index)[0].data == batch for index in progress.asked)
+            if not is_appended and (sender, batch) not in leader.backlog and self._room(leader, sender) > 0:
+                leader.backlog.append((sender, batch))
+                self.pump(leader)
+
+    def add_own(self, leader: Leader, batches: Sequence[bytes]) -> bool:
+        """Line up behind the others, which take all room that becomes free. Returns whether that was done."""
+        own = self._core.node_id
+        if leader.transfer is not None or len(batches) > self._room(leader, own):
+            return False
+        leader.backlog += [(own, batch) for batch in batches]
+        return True
+
+    def pump(self, leader: Leader) -> None:
+        """Append the batches for which there is room, in the order of their arrival."""
+        while leader.backlog and self._replication.accepts_entries(leader):
+            sender, batch = leader.backlog.popleft()
+            index = self._replication.append(leader, EntryKind.BATCH, batch)
+            if (progress := leader.progress.get(sender)) is not None:
+                progress.asked.append(index)
+                leader.forwarded.append((index, sender))
+
+    def _room(self, leader: Leader, sender: NodeId) -> int:
+        """How many more batches of ``sender`` may wait."""
+        return self._core.limits.max_backlog_batches - sum(each == sender for each, _ in leader.backlog)
