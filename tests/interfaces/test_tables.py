@@ -205,7 +205,7 @@ def test_a_row(bench: Bench, row: Row, way: str) -> None:
     DO[way](bench, row)
 
 
-@pytest.fixture(scope="module")
+@pytest.fixture(scope="class")  # NB: a worker of pytest-xdist may get other tests of this module afterwards
 def survivor(raftkv_cluster: LocalCluster, client: Client) -> Iterator[NodeProcess]:
     """The one node that lives; the others are killed, and in the end started again."""
     alive, *dead = raftkv_cluster.nodes
@@ -220,7 +220,8 @@ def survivor(raftkv_cluster: LocalCluster, client: Client) -> Iterator[NodeProce
     raftkv_cluster.wait_ready()
 
 
-@pytest.mark.parametrize(("row", "way"), cases(WITHOUT_A_MAJORITY))
-def test_a_row_without_a_majority(bench: Bench, survivor: NodeProcess, row: Row, way: str) -> None:
-    bench.names |= {"alive": survivor.url, "survivor": survivor.name}
-    DO[way](bench, row)
+class TestWithoutAMajority:
+    @pytest.mark.parametrize(("row", "way"), cases(WITHOUT_A_MAJORITY))
+    def test_a_row(self, bench: Bench, survivor: NodeProcess, row: Row, way: str) -> None:
+        bench.names |= {"alive": survivor.url, "survivor": survivor.name}
+        DO[way](bench, row)
