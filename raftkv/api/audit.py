@@ -26,7 +26,6 @@ from aiohttp import web
 from raftkv.database import Database
 from raftkv.database.needs import Need, needs_of
 from raftkv.database.permissions import permission_text
-from raftkv.database.user_database import UserDatabase
 from raftkv.errors import RaftkvError
 from raftkv.logs import get_logger
 
@@ -89,7 +88,7 @@ class AuditLog:
             if not self._admits_stranger():
                 self._lost += 1
                 return
-        session = record.database.session if isinstance(record.database, UserDatabase) else None
+        session = None if record.database is None else record.database.session
         fields: dict[str, Any] = {
             "time": datetime.fromtimestamp(time.time(), UTC).isoformat(timespec="milliseconds"),
             "node": self._node,

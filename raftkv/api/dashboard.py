@@ -15,10 +15,9 @@ from raftkv.api.request import Request
 from raftkv.api.response import Response
 from raftkv.api.routes import Returns, Routes, json_only
 from raftkv.api.schema import text
-from raftkv.database import Database
 from raftkv.database.permissions import ADMINISTRATOR, KEY_ACTIONS
 from raftkv.database.rejections import text_or_base64
-from raftkv.database.user_database import UserDatabase
+from raftkv.database.sessions import Session
 from raftkv.errors import NotFound
 
 routes = Routes("nodes")
@@ -95,7 +94,7 @@ async def get_overview(request: Request) -> Response:
         "group": database.sharding.shards and database.sharding.shards.group,
         "shards_version": 0 if table is None else table.version,
         **histograms.timeline.recent(float("inf") if request[_ALL_EVENTS] else _RECENT_S),
-        "user": _user_fields(database),
+        "user": _user_fields(database.session),
     }
     if request[_GROUPS]:
         deadline = asyncio.get_running_loop().time() + _GROUPS_TIMEOUT_S
@@ -105,8 +104,7 @@ async def get_overview(request: Request) -> Response:
     return Response({"Content-Type": "application/json", "Cache-Control": "no-store"}, orjson.dumps(overview))
 
 
-def _user_fields(database: Database) -> dict[str, Any]:
-    session = database.session if isinstance(database, UserDatabase) else None
+def _user_fields(session: Session | None) -> dict[str, Any]:
     access = ADMINISTRATOR if session is None else session.access
     permissions = {
         action.value: [

@@ -22,7 +22,6 @@ from raftkv.api.request import Request
 from raftkv.api.response import EXTRA_HEADERS, MOVED, Response, Traffic
 from raftkv.database import Database
 from raftkv.database.sharding import Answer, Forwarded
-from raftkv.database.user_database import UserDatabase
 from raftkv.errors import NoQuorum, Outcome, Overloaded, RaftkvError, ShardMoved, WrongCluster
 from raftkv.known_cluster import FORWARDED, HEADER, REFUSED
 from raftkv.kv.owners import Group
@@ -219,7 +218,7 @@ async def _forwarded(request: Request) -> Forwarded:
 
 def user_of(database: Database) -> str:
     """The user whose database it is; "": authentication is off."""
-    return database.session.user if isinstance(database, UserDatabase) else ""
+    return "" if database.session is None else database.session.user
 
 
 def _headers(answer: Answer) -> dict[str, str]:
@@ -248,7 +247,7 @@ async def _returned(request: Request, answer: Answer) -> web.StreamResponse:
     async def pass_on() -> None:
         await response.prepare(request.http)
         async for piece in answer.pieces:
-            if length is None and isinstance(database, UserDatabase) and not database.session.is_valid:
+            if length is None and database.session is not None and not database.session.is_valid:
                 return  # NB: the other node knows the user, but not by which token
             await response.write(piece)
 

@@ -24,7 +24,6 @@ from raftkv.api.routes import Route
 from raftkv.api.schema import check_fields
 from raftkv.database import Consistency, Database, Freshness
 from raftkv.database.large_requests import LARGE_BYTES, TimeSlice
-from raftkv.database.user_database import UserDatabase
 from raftkv.errors import BadRequest, TooLarge, Unauthenticated, UnsupportedMediaType
 from raftkv.known_cluster import HEADER
 
@@ -214,7 +213,7 @@ class Request:
             else:
                 async with asyncio.timeout_at(self.deadline):
                     body = await self._read(max_bytes)
-                if not isinstance(self.database, UserDatabase) and self.database.accounts.required:
+                if self.database.session is None and self.database.accounts.required:
                     raise Unauthenticated("this cluster has begun to require credentials meanwhile")
         except TimeoutError:
             raise BadRequest("the body did not arrive within the request's timeout") from None

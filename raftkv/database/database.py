@@ -23,6 +23,7 @@ from raftkv.database.queues import Queues
 from raftkv.database.reads import DatabaseReads
 from raftkv.database.rejections import condition_failed
 from raftkv.database.service import Service
+from raftkv.database.sessions import Session
 from raftkv.database.shard_admin import ShardAdmin
 from raftkv.database.shard_load import Load
 from raftkv.database.sharding import OtherGroups
@@ -73,6 +74,7 @@ class Database(DatabaseReads):
         None: this node can't reach any.
         """
         super().__init__(service, machine, hub)
+        self.session: Session | None = None  # only a ``UserDatabase`` has one
         self.other_groups = other_groups
         self._shard_admin = None
         if other_groups is not None:
@@ -81,7 +83,7 @@ class Database(DatabaseReads):
         self._accounts = Accounts(self, machine.store, hub, root_token)
         self.write_space = WriteSpace()
         self.queues = Queues(self, machine.store, hub)
-        self.etcd = EtcdOperations(self, machine)
+        self.etcd = EtcdOperations(self, self, machine)
         self.etcd_logins = EtcdLogins(self, machine)
         self._admission = Admission(service, machine, self.write_space, quota_bytes)
 

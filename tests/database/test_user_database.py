@@ -133,6 +133,12 @@ async def test_every_operation_checks(part: str, name: str, is_valid: bool) -> N
     assert not service.machine.store.revision
 
 
+def test_a_service_has_only_what_is_listed() -> None:
+    service = FakeService()
+    known = UserDatabase(service.database, Session(service.database.accounts, "a", "", lambda: True)).service
+    assert {name for name in dir(service) if name[0] != "_" and hasattr(known, name)} == set(SERVICE)
+
+
 def database_of(service: FakeService, *permissions: Permission) -> UserDatabase:
     """That of a user with ``permissions``."""
     session = Session(service.database.accounts, "ada", "", lambda: True)

@@ -17,7 +17,6 @@ from raftkv.database.accounts import ROOT, Accounts
 from raftkv.database.large_requests import TimeSlice
 from raftkv.database.passwords import MAX_CHARS, hashed, is_bcrypt
 from raftkv.database.permissions import Action, Permission
-from raftkv.database.user_database import UserDatabase
 from raftkv.errors import BadRequest, Unauthenticated
 from raftkv.etcd.messages import Fields, Message
 from raftkv.kv.row import FIRST_KEY
@@ -75,12 +74,8 @@ async def _current(call: EtcdCall) -> Accounts:
 
 def _own(call: EtcdCall) -> User | None:
     """Who calls. Users may see their own roles."""
-    database = call.database
-    return (
-        call.server.database.accounts.user(database.session.user)
-        if isinstance(database, UserDatabase)
-        else None
-    )
+    session = call.database.session
+    return None if session is None else call.server.database.accounts.user(session.user)
 
 
 def _protect_root(call: EtcdCall, *names: str) -> None:

@@ -47,7 +47,7 @@ async def keep_alive(call: EtcdCall) -> None:
         try:
             for lease in dict.fromkeys(leases):
                 renewals[lease] = asyncio.create_task(renew(lease))
-                if call.database is not call.server.database:  # each checks the permissions for all its keys
+                if call.database.session is not None:  # each checks the permissions for all its keys
                     await asyncio.sleep(0)
         finally:
             await asyncio.gather(*renewals.values())

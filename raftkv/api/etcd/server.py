@@ -276,7 +276,7 @@ class EtcdServer:
         """Whether the cluster has begun to require credentials, or to shard its keys, since the call
         began.
         """
-        is_anonymous = call.database is self.database
+        is_anonymous = call.database.session is None
         return (is_anonymous and self._accounts.required) or self.database.sharding.shards is not None
 
     def drain(self) -> None:

@@ -15,7 +15,6 @@ from raftkv.database.etcd.versions import Versions
 from raftkv.database.large_requests import TimeSlice
 from raftkv.database.permissions import Action
 from raftkv.database.rejections import rejection
-from raftkv.database.sessions import Session
 from raftkv.errors import CrossShard, Outcome, RaftkvError, TooCostly, TooLarge
 from raftkv.kv.etcd.commands import EtcdStep, Operation, encode
 from raftkv.kv.etcd.execution import SHARDED
@@ -62,18 +61,13 @@ class _Packed:
 
 
 class EtcdOperations:
-    """``database``: the node's."""
+    """``database``: as its user may use it. ``unrestricted``: the node's own."""
 
-    def __init__(self, database: Database, machine: KvMachine) -> None:
-        self._all = self._database = database
+    def __init__(self, database: Database, unrestricted: Database, machine: KvMachine) -> None:
+        self._database = database
+        self._session = database.session
+        self._all = unrestricted
         self._machine = machine
-        self._session: Session | None = None
-
-    def of_user(self, database: Database, session: Session) -> EtcdOperations:
-        """The same, with the permissions of the user whose ``database`` it is."""
-        own = EtcdOperations(self._all, self._machine)
-        own._database, own._session = database, session
-        return own
 
     def require_admin(self) -> None:
         if self._session is not None:
