@@ -85,12 +85,12 @@ class Database(DatabaseReads):
         self.queues = Queues(self, machine.store, hub)
         self.etcd = EtcdOperations(self, self, machine)
         self.etcd_logins = EtcdLogins(self, machine)
-        self._admission = Admission(service, machine, self.write_space, quota_bytes)
+        self._quota_bytes = quota_bytes or float("inf")
 
     @property
     def quota_bytes(self) -> float:
         """How large the store may become; infinite without a limit."""
-        return self._admission.quota_bytes
+        return self._quota_bytes
 
     @property
     def accounts(self) -> Accounts:
@@ -132,7 +132,7 @@ class Database(DatabaseReads):
             if_revision is None
             and idempotency_key is None
             and not (lease or ttl_ms)
-            and self._admission.admits(adds_bytes)
+            and self._admits(adds_bytes)
         ):
             if self._machine.shards is not None:
                 self.sharding.take(key)
@@ -204,15 +204,12 @@ class Database(DatabaseReads):
             adds_bytes=adds_bytes,
         )
 
-    async def compact(
+    def compact(
         self, revision: int, *, deadline: float, idempotency_key: str | None = None
-    ) -> CompactResult:
+    ) -> Awaitable[CompactResult]:
         """Forget what was before ``revision``, which can still be read itself."""
         command = encode_compact(revision)
-        compacted: CompactResult = await self.execute(
-            command, deadline=deadline, idempotency_key=idempotency_key, feature="history"
-        )
-        return compacted
+        return self.execute(command, deadline=deadline, idempotency_key=idempotency_key, feature="history")
 
     async def execute(
         self,
@@ -237,8 +234,8 @@ class Database(DatabaseReads):
         if idempotency_key is not None:
             command = applied_once(command, idempotency_key, request)
             feature = feature or "tokens"
-        if adds_bytes and not self._admission.admits(adds_bytes):
-            await self._admission.wait(adds_bytes, deadline, idempotency_key)
+        if adds_bytes and not self._admits(adds_bytes):
+            await self._wait_for_room(adds_bytes, deadline, idempotency_key)
         if feature is not None:
             await self.service.require(feature, deadline)
         return await self.service.propose(command, deadline)
@@ -263,9 +260,47 @@ class Database(DatabaseReads):
         """Whether this node has applied a write with this key, and remembers it."""
         return idempotency_key is not None and self._machine.knows(idempotency_key)
 
+    # -- the quota, and disk space ---------------------------------------------------------------------------
+
+    def _admits(self, adds_bytes: int) -> bool:
+        """Whether so many bytes of keys and values may be written now, regardless of what they replace.
+
+        NB: writes under way aren't counted in the quota yet: the store may exceed it by their size.
+        """
+        return self._store.size_bytes + adds_bytes <= self._quota_bytes and self.write_space.take(adds_bytes)
+
+    async def _wait_for_room(self, adds_bytes: int, deadline: float, idempotency_key: str | None) -> None:
+        """Return once a write that ``_admits`` denied may be done after all: this node may not have known yet
+        that keys were deleted, or that the write is applied already; and space may be being freed.
+
+        Raises ``DiskFull``, ``QuotaExceeded``, or what ``Service.barrier`` raises.
+        """
+        loop = asyncio.get_running_loop()
+        give_up_at = deadline - (deadline - loop.time()) * _WRITING_SHARE
+        await self.service.barrier(deadline)
+        if self.has_applied(idempotency_key):
+            return
+        size_bytes = self._store.size_bytes
+        if size_bytes + adds_bytes > self._quota_bytes:
+            raise QuotaExceeded(
+                f"the store holds {size_bytes} bytes of at most {self._quota_bytes}: delete keys, or restart "
+                "the nodes with a larger --quota-bytes",
+                extra={"size_bytes": size_bytes, "quota_bytes": self._quota_bytes},
+            )
+        space = self.write_space
+        looks = space.looks  # NB: the last look may not know of deletes
+        while not space.take(adds_bytes):
+            if (space.looks > looks and not space.may_grow) or loop.time() >= give_up_at:
+                raise DiskFull(
+                    "no majority of the members has free disk space for this write: delete keys, free disk "
+                    "space, or enlarge the disks",
+                    retry_after_ms=5000,
+                )
+            await asyncio.sleep(_LOOK_S)
+
     # -- leases --------------------------------------------------------------------------------------------
 
-    async def grant_lease(
+    def grant_lease(
         self,
         ttl_ms: int,
         *,
@@ -273,31 +308,23 @@ class Database(DatabaseReads):
         lease: int = 0,
         key: bytes | None = None,
         idempotency_key: str | None = None,
-    ) -> LeaseResult:
+    ) -> Awaitable[LeaseResult]:
         """A new lease. ``lease``: its id; 0: the next free one. ``key``: in a sharded store, one of the keys
         that it is for. Raises ``LeaseExists``, ``TooManyLeases``.
         """
         command = encode_grant(ttl_ms, lease, key if self._machine.shards is not None else None)
-        granted: LeaseResult = await self.execute(
-            command, deadline=deadline, idempotency_key=idempotency_key, feature="leases"
-        )
-        return granted
+        return self.execute(command, deadline=deadline, idempotency_key=idempotency_key, feature="leases")
 
-    async def renew_lease(self, lease: int, *, deadline: float) -> LeaseResult:
+    def renew_lease(self, lease: int, *, deadline: float) -> Awaitable[LeaseResult]:
         """Restart the lease's time to live. Raises ``NoSuchLease``."""
-        renewed: LeaseResult = await self.execute(
-            encode_keep_alive(lease), deadline=deadline, feature="leases"
-        )
-        return renewed
+        return self.execute(encode_keep_alive(lease), deadline=deadline, feature="leases")
 
-    async def revoke_lease(
+    def revoke_lease(
         self, lease: int, *, deadline: float, idempotency_key: str | None = None
-    ) -> RevokeResult:
+    ) -> Awaitable[RevokeResult]:
         """End the lease now, and delete its keys. Raises ``NoSuchLease``."""
-        revoked: RevokeResult = await self.execute(
-            encode_revoke(lease), deadline=deadline, idempotency_key=idempotency_key, feature="leases"
-        )
-        return revoked
+        command = encode_revoke(lease)
+        return self.execute(command, deadline=deadline, idempotency_key=idempotency_key, feature="leases")
 
 
 def _condition(if_revision: int | Condition | None) -> Condition | None:
@@ -342,50 +369,3 @@ class WriteSpace:
             self._paused_looks = _LOOKS - 1
             return True
         return False
-
-
-class Admission:
-    """Admits writes, or has them wait."""
-
-    def __init__(self, service: Service, machine: KvMachine, space: WriteSpace, quota_bytes: int) -> None:
-        """``quota_bytes``: how large the store may become; 0: no limit."""
-        self._service = service
-        self._machine = machine
-        self._store = machine.store
-        self._space = space
-        self.quota_bytes = quota_bytes or float("inf")
-
-    def admits(self, adds_bytes: int) -> bool:
-        """Whether so many bytes of keys and values may be written now, regardless of what they replace.
-
-        NB: writes under way aren't counted in the quota yet: the store may exceed it by their size.
-        """
-        return self._store.size_bytes + adds_bytes <= self.quota_bytes and self._space.take(adds_bytes)
-
-    async def wait(self, adds_bytes: int, deadline: float, idempotency_key: str | None = None) -> None:
-        """Return once a write that ``admits`` denied may be done after all: this node may not have known yet
-        that keys were deleted, or that the write is applied already; and space may be being freed.
-
-        Raises ``DiskFull``, ``QuotaExceeded``, or what ``Service.barrier`` raises.
-        """
-        loop = asyncio.get_running_loop()
-        give_up_at = deadline - (deadline - loop.time()) * _WRITING_SHARE
-        await self._service.barrier(deadline)
-        if idempotency_key is not None and self._machine.knows(idempotency_key):
-            return
-        size_bytes = self._store.size_bytes
-        if size_bytes + adds_bytes > self.quota_bytes:
-            raise QuotaExceeded(
-                f"the store holds {size_bytes} bytes of at most {self.quota_bytes}: delete keys, or restart "
-                "the nodes with a larger --quota-bytes",
-                extra={"size_bytes": size_bytes, "quota_bytes": self.quota_bytes},
-            )
-        space, looks = self._space, self._space.looks  # NB: the last look may not know of deletes
-        while not space.take(adds_bytes):
-            if (space.looks > looks and not space.may_grow) or loop.time() >= give_up_at:
-                raise DiskFull(
-                    "no majority of the members has free disk space for this write: delete keys, free disk "
-                    "space, or enlarge the disks",
-                    retry_after_ms=5000,
-                )
-            await asyncio.sleep(_LOOK_S)

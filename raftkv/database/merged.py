@@ -82,9 +82,11 @@ class MergedView:
     ) -> Listing:
         options = (limit, bound, reverse, delimiter, prefix, max_bytes, keys_only)
         parts = await ask_all(self._groups, "page", self._start, self._end, *options)
+        # A part that has more ends the page where it ended.
+        end = (max if reverse else min)((rest for _, _, rest in parts if rest is not None), default=None)
         found: list[_Element] = []
         size_bytes = 0
-        for element in _merged(parts, reverse=reverse):
+        for element in _merged(parts, end, reverse=reverse):
             if found and element.name == found[-1].name:
                 continue  # a folder with keys in several groups
             more_bytes = len(element.name) + (0 if element.item is None else len(element.item.value))
@@ -93,15 +95,11 @@ class MergedView:
                 return _listing(found, found[-1].after(reverse=reverse), size_bytes)
             found.append(element)
             size_bytes += more_bytes
-        # A part that has more ends the page where it ended.
-        ends = [rest for _, _, rest in parts if rest is not None]
-        return _listing(found, (max if reverse else min)(ends, default=None), size_bytes)
+        return _listing(found, end, size_bytes)
 
 
-def _merged(parts: Iterable[Sequence[Any]], *, reverse: bool) -> Iterable[_Element]:
-    """The elements of all parts in order, up to where the first part has ended early."""
-    ends = [rest for _, _, rest in parts if rest is not None]
-    end = (max if reverse else min)(ends, default=None)
+def _merged(parts: Iterable[Sequence[Any]], end: bytes | None, *, reverse: bool) -> Iterable[_Element]:
+    """The elements of all parts in order, up to ``end`` (None: all)."""
     lists = []
     for items, folders, _ in parts:
         elements = [_Element(key, Item(*item)) for key, item in items]

@@ -218,10 +218,8 @@ class Mover:
         for name, (state, shards) in states.items():
             if shards.is_confirmed or name == table.home:
                 continue
-            held = shards.held
-            stages = bytes(
-                confirmation(*each)[0] for each in zip(table.owners, [name] * len(held), held, strict=True)
-            )
+            pairs = zip(table.owners, shards.held, strict=True)
+            stages = bytes(confirmation(owner, name, held)[0] for owner, held in pairs)
             step = (Step.CONFIRM, state.restored_revision, [owner.epoch for owner in table.owners], stages)
             logger.warning("Group was restored: its shards are confirmed", group=name)
             await groups[name].call("steps", [step], deadline=deadline)
@@ -248,6 +246,8 @@ class _Lot:
         self._groups = groups
         self._states = states
         self._owners = owners
+        first = next(iter(owners.values()))
+        self._source, self._target = first.group, first.target
         self._deadline = _deadline()
 
     def _held(self, name: str, shard: int) -> Holding:
@@ -310,22 +310,20 @@ class _Lot:
 
     async def _pinned(self, lot: Sequence[int]) -> dict[int, Owner]:
         """The owners of shards that must stay, because of leases that are older than the shards."""
-        source = self._groups[self._owners[lot[0]].group]
-        if pinned := await source.call("pinned", lot, deadline=self._deadline):
+        if pinned := await self._groups[self._source].call("pinned", lot, deadline=self._deadline):
             logger.warning("Shards stay: keys are attached to leases from before", shards=pinned)
         return {shard: self._owners[shard]._replace(gives_up=True, wanted="") for shard in pinned}
 
     async def _copy_all(self, lot: Sequence[int]) -> None:
         """Copy all rows, and then what changes meanwhile, until that is little."""
-        target = self._owners[lot[0]].target
-        if any(self._held(target, shard).pieces for shard in lot):
+        if any(self._held(self._target, shard).pieces for shard in lot):
             raise WrongStep("another mover has copied a part of it")
         after: Any = b""
         copy: _Copy | None = None
         while after is not None:
             piece = await self._read("rows", lot, after)
             copy = copy or _Copy(piece.revision, dict.fromkeys(lot, 0))
-            await self._import(copy, lot, piece)
+            await self._import(self._steps_of(copy, piece))
             after = piece.then
         assert copy is not None
         self._copies.update(dict.fromkeys(lot, copy))
@@ -338,7 +336,7 @@ class _Lot:
         changed = 0
         while True:
             piece = await self._read("changes", lot, copy.since)
-            await self._import(copy, lot, piece)
+            await self._import(self._steps_of(copy, piece))
             changed += sum(map(len, piece.rows.values())) // 2
             copy.since = piece.revision if piece.then is None else piece.then
             if piece.then is None:
@@ -351,14 +349,14 @@ class _Lot:
         copy = self._copies.get(lot[0])
         if copy is None or any(self._copies.get(shard) is not copy for shard in lot):
             raise WrongStep("another mover has copied it")
-        source, target = self._owners[lot[0]].group, self._owners[lot[0]].target
+        source, target = self._source, self._target
         epochs = [(shard, self._owners[shard].epoch) for shard in lot]
         began = asyncio.get_running_loop().time()
         found, rest = await self._groups[source].call("freeze", epochs, copy.since, deadline=_deadline())
         piece = Piece(*found)
-        steps = self._imports(copy, piece)
+        steps = self._steps_of(copy, piece)
         if piece.then is not None:
-            await self._take_steps(target, steps)
+            await self._import(steps)
             copy.since, steps = piece.then, []
             await self._catch_up(copy, lot)
         for shard, epoch in epochs:
@@ -369,18 +367,14 @@ class _Lot:
         for shard, epoch in epochs:
             left_at = rest["left_at"][shard]
             steps.append((Step.ACTIVATE, shard, epoch, copy.pieces[shard], left_at, rest["next_lease"]))
-        await self._take_steps(target, steps)
+        await self._import(steps)
         stopped_ms = round((asyncio.get_running_loop().time() - began) * 1000)
         logger.info("Shards moved", shards=len(lot), source=source, target=target, stopped_ms=stopped_ms)
 
     async def _read(self, method: str, lot: Sequence[int], begin: Any) -> Piece:
-        source = self._owners[lot[0]].group
-        return Piece(*await self._groups[source].call(method, list(lot), begin, deadline=_deadline()))
+        return Piece(*await self._groups[self._source].call(method, list(lot), begin, deadline=_deadline()))
 
-    async def _import(self, copy: _Copy, lot: Sequence[int], piece: Piece) -> None:
-        await self._take_steps(self._owners[lot[0]].target, self._imports(copy, piece))
-
-    def _imports(self, copy: _Copy, piece: Piece) -> list[tuple[Any, ...]]:
+    def _steps_of(self, copy: _Copy, piece: Piece) -> list[tuple[Any, ...]]:
         """The steps that import ``piece``."""
         steps: list[tuple[Any, ...]] = []
         for shard, rows in piece.rows.items():
@@ -389,9 +383,9 @@ class _Lot:
             steps.append((Step.IMPORT, *at, piece.revision, rows, piece.leases.get(shard, []), [], []))
         return steps
 
-    async def _take_steps(self, name: str, steps: Sequence[Any]) -> None:
-        """Raises ``WrongStep`` unless all are applied."""
-        failed = await self._groups[name].call("steps", steps, deadline=_deadline()) if steps else ()
+    async def _import(self, steps: Sequence[Any]) -> None:
+        """Apply ``steps`` in the target. Raises ``WrongStep`` unless all are applied."""
+        failed = await self._groups[self._target].call("steps", steps, deadline=_deadline()) if steps else ()
         if any(failed):
             raise WrongStep(next(filter(None, failed)))
 

@@ -20,7 +20,7 @@ import secrets
 from collections.abc import Callable
 from dataclasses import dataclass
 from hashlib import sha256
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import TYPE_CHECKING, Any
 
 from raftkv.database.rejections import text_or_base64
 from raftkv.errors import (
@@ -84,7 +84,7 @@ class Queues:
     """The locks and elections of a ``Database``. All methods raise as ``Database.execute`` does."""
 
     def __init__(self, database: Database, store: Store, hub: Hub) -> None:
-        self.hub = hub
+        self._hub = hub
         self._database = database
         self._store = store
         self._waiting = 0
@@ -221,9 +221,7 @@ class Queues:
             # It was acquired with a ttl, whose lease comes back now: it must not wait for itself.
             await self._leave(key, result.revision, timeout_ms)
             return first
-        waiter = _Waiter(
-            self._database, self, _At(queue, key, result.lease, candidate.ttl_ms), candidate.check
-        )
+        waiter = _Waiter(self._database, self._hub, queue, key, result.lease, candidate=candidate)
         try:
             granted = await waiter.turn(end_s, timeout_ms)
         except (RaftkvError, asyncio.CancelledError) as error:  # cancelled: the client is gone
@@ -266,25 +264,17 @@ class Queues:
             )
 
 
-class _At(NamedTuple):
-    """A place that was made, or found."""
-
-    queue: Queue
-    key: bytes
-    lease: int
-    ttl_ms: int  # of a lease that was made for it; 0: it existed before
-
-
 class _Waiter:
-    """One request that waits for its turn."""
+    """One request that waits for its turn. ``key`` and ``lease``: of its place."""
 
-    def __init__(self, database: Database, queues: Queues, at: _At, check: Callable[[], None]) -> None:
-        self._database = database
-        self._check = check
-        self._queues = queues
-        self._queue, self._key, self._lease = at.queue, at.key, at.lease
+    def __init__(
+        self, database: Database, hub: Hub, queue: Queue, key: bytes, lease: int, *, candidate: QueueRequest
+    ) -> None:
+        self._database, self._hub = database, hub
+        self._queue, self._key, self._lease = queue, key, lease
+        self._check = candidate.check
         # A lease that was made here is renewed here: its client doesn't know it yet.
-        self._alive_s = at.ttl_ms / 3000 if at.ttl_ms else float("inf")
+        self._alive_s = candidate.ttl_ms / 3000 if candidate.ttl_ms else float("inf")
 
     async def turn(self, end_s: float, timeout_ms: float) -> Place | None:
         """The place, confirmed, when it is the first; None if it isn't by ``end_s``.
@@ -319,7 +309,7 @@ class _Waiter:
 
     def _look(self) -> tuple[Place, Place | None]:
         """Our place, and the one before it, on this node."""
-        places = self._queues.places(self._queue)
+        places = self._database.queues.places(self._queue)
         if (own := places.at(self._key)) is not None:
             return own, places.before(own)
         raise NoSuchLease("the place in the queue is gone: its lease has expired, or it was released")
@@ -340,7 +330,7 @@ class _Waiter:
             logger.debug("Lease of a waiting client not renewed", lease=self._lease, reason=error.detail)
 
     async def _changed(self, keys: list[bytes], until_s: float) -> None:
-        event, hub = asyncio.Event(), self._queues.hub
+        event, hub = asyncio.Event(), self._hub
         watchers = [hub.watch_key(key, None, event.set) for key in keys]
         try:
             async with asyncio.timeout_at(until_s):

@@ -5,29 +5,8 @@ from __future__ import annotations
 from base64 import b64encode
 from typing import Any
 
-from raftkv.errors import (
-    BadRequest,
-    ConditionFailed,
-    CrossShard,
-    FutureRevision,
-    Importing,
-    KeyNotFound,
-    KeyReleased,
-    LeaseExists,
-    NoSuchLease,
-    NotANumber,
-    NumberTooLarge,
-    RaftkvError,
-    RevisionCompacted,
-    ShardMoved,
-    TokenReused,
-    TooCostly,
-    TooLarge,
-    TooManyKeys,
-    TooManyLeases,
-    TooManyRequests,
-    WrongStep,
-)
+from raftkv import errors
+from raftkv.errors import BadRequest, ConditionFailed, RaftkvError
 from raftkv.kv.commands import Condition, ConditionKind
 from raftkv.kv.results import ConditionNotMet, Malformed, Reason, Rejected
 
@@ -38,24 +17,24 @@ REJECTIONS = (ConditionNotMet, Rejected, Malformed)
 """The results of commands that changed nothing."""
 
 _REASONS: dict[Reason, type[RaftkvError]] = {
-    Reason.NO_SUCH_LEASE: NoSuchLease,
-    Reason.LEASE_EXISTS: LeaseExists,
-    Reason.TOO_MANY_LEASES: TooManyLeases,
-    Reason.NOT_A_NUMBER: NotANumber,
-    Reason.NUMBER_TOO_LARGE: NumberTooLarge,
-    Reason.TOKEN_REUSED: TokenReused,
-    Reason.FUTURE_REVISION: FutureRevision,
-    Reason.COMPACTED: RevisionCompacted,
-    Reason.ANSWER_TOO_LARGE: TooLarge,
-    Reason.TOO_COSTLY: TooCostly,
-    Reason.TOO_MANY_KEYS: TooManyKeys,
-    Reason.TOO_MANY_CLIENTS: TooManyRequests,
-    Reason.KEY_RELEASED: KeyReleased,
-    Reason.MOVED: ShardMoved,
-    Reason.CROSS_SHARD: CrossShard,
-    Reason.WRONG_STEP: WrongStep,
-    Reason.NO_SUCH_KEY: KeyNotFound,
-    Reason.IMPORTING: Importing,
+    Reason.NO_SUCH_LEASE: errors.NoSuchLease,
+    Reason.LEASE_EXISTS: errors.LeaseExists,
+    Reason.TOO_MANY_LEASES: errors.TooManyLeases,
+    Reason.NOT_A_NUMBER: errors.NotANumber,
+    Reason.NUMBER_TOO_LARGE: errors.NumberTooLarge,
+    Reason.TOKEN_REUSED: errors.TokenReused,
+    Reason.FUTURE_REVISION: errors.FutureRevision,
+    Reason.COMPACTED: errors.RevisionCompacted,
+    Reason.ANSWER_TOO_LARGE: errors.TooLarge,
+    Reason.TOO_COSTLY: errors.TooCostly,
+    Reason.TOO_MANY_KEYS: errors.TooManyKeys,
+    Reason.TOO_MANY_CLIENTS: errors.TooManyRequests,
+    Reason.KEY_RELEASED: errors.KeyReleased,
+    Reason.MOVED: errors.ShardMoved,
+    Reason.CROSS_SHARD: errors.CrossShard,
+    Reason.WRONG_STEP: errors.WrongStep,
+    Reason.NO_SUCH_KEY: errors.KeyNotFound,
+    Reason.IMPORTING: errors.Importing,
 }
 
 

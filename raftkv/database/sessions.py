@@ -135,9 +135,7 @@ class Authentication:
             return Session(accounts, ROOT, "the root token", lambda: True, is_root=True)
         match = _TOKEN.fullmatch(text)
         token = None if match is None else accounts.token(match[1])
-        if match is None or token is None:
-            raise Unauthenticated("the token isn't valid: it is misspelled, or was deleted")
-        if not compare_digest(sha256(match[2].encode()).digest(), token.digest):
+        if not (match and token and compare_digest(sha256(match[2].encode()).digest(), token.digest)):
             raise Unauthenticated("the token isn't valid: it is misspelled, or was deleted")
         session = Session(
             accounts,
@@ -176,25 +174,20 @@ class Authentication:
 
     def by_node(self, user: str) -> Session:
         """``user``: whom another node has authenticated, and acts for."""
-        accounts = self._accounts
         if user == ROOT:
-            return Session(accounts, ROOT, "the certificate or token of a node", lambda: True, is_root=True)
-        session = Session(
-            accounts, user, f"the node that acts for {user}", lambda: accounts.user(user) is not None
-        )
+            credential = "the certificate or token of a node"
+            return Session(self._accounts, ROOT, credential, lambda: True, is_root=True)
+        session = self._while_it_exists(user, f"the node that acts for {user}")
         if not session.is_valid:
             raise Unauthenticated(f"user {user[:64]!r} doesn't exist in this group yet")
         return session
 
     def by_certificate(self, common_name: str) -> Session:
         """``common_name``: of a client certificate that TLS has verified."""
-        accounts = self._accounts
-        session = Session(
-            accounts,
-            common_name,
-            f"the certificate of {common_name}",
-            lambda: accounts.user(common_name) is not None,
-        )
+        session = self._while_it_exists(common_name, f"the certificate of {common_name}")
         if not session.is_valid:
             raise Unauthenticated(f"the certificate names user {common_name[:64]!r}, who doesn't exist")
         return session
+
+    def _while_it_exists(self, user: str, credential: str) -> Session:
+        return Session(self._accounts, user, credential, lambda: self._accounts.user(user) is not None)

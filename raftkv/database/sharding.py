@@ -14,13 +14,12 @@ import msgpack
 
 from raftkv.database.shard_load import ShardLoad
 from raftkv.errors import CrossShard, RevisionCompacted, ShardMoved
-from raftkv.kv import shards as rules
 from raftkv.kv.commands import Opcode
 from raftkv.kv.machine import KvMachine
 from raftkv.kv.owners import TABLE_KEY, Table
 from raftkv.kv.places import shard_of_row
 from raftkv.kv.ring import shard_of
-from raftkv.kv.shards import Shards, shard_of_range
+from raftkv.kv.shards import SeveralShards, Shards, shard_of_range
 
 if TYPE_CHECKING:
     from raftkv.database.groups import GroupApi
@@ -130,7 +129,7 @@ class Sharding:
             return False
         try:
             self.require(shard_of_range(start, end))
-        except rules.SeveralShards:
+        except SeveralShards:
             return True
         return False
 
@@ -151,7 +150,7 @@ class Sharding:
             return
         try:
             shard = shards.shard_of(decoded)
-        except rules.SeveralShards as error:
+        except SeveralShards as error:
             raise CrossShard(str(error)) from None
         self.require(shard)
         if shard is not None:
@@ -159,7 +158,7 @@ class Sharding:
 
     def _count_batch(self, shards: Shards, commands: Sequence[Any]) -> None:
         """Its commands are for one shard."""
-        with suppress(rules.SeveralShards, IndexError):
+        with suppress(SeveralShards, IndexError):
             shard = shards.shard_of(commands[0])
             self.load.requests[shard or 0] += len(commands)
 
@@ -223,5 +222,5 @@ def _one_shard(start: bytes, end: bytes | None) -> int | None:
     """As ``shard_of_range``, but raises the error for clients."""
     try:
         return shard_of_range(start, end)
-    except rules.SeveralShards as error:
+    except SeveralShards as error:
         raise CrossShard(str(error)) from None

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
-from types import TracebackType
 
 from raftkv.kv.history import Change, Compacted
 from raftkv.kv.store import prefix_end
@@ -36,9 +35,7 @@ class Watch:
     def __enter__(self) -> Watch:
         return self
 
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
+    def __exit__(self, *_: object) -> None:
         self.close()
 
     def close(self) -> None:
@@ -70,7 +67,7 @@ class Watch:
 
 
 async def wait_for_change(
-    hub: Hub, key: bytes, since: int, until_s: float, check: Callable[[], object] = lambda: None
+    hub: Hub, key: bytes, since: int, until_s: float, check: Callable[[], object]
 ) -> bool:
     """Whether ``key`` is put or deleted after the revision ``since``, and before ``until_s`` by the event
     loop's clock. False, too, if the node stops meanwhile. ``check``: raises an error once it is in vain.

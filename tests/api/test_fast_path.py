@@ -222,7 +222,7 @@ def test_a_body_that_comes_later_takes_the_general(node: RestNode, taken: list[b
 
 
 def test_a_node_over_its_quota_refuses(node: RestNode, taken: list[bool]) -> None:
-    node.service.database._admission.quota_bytes = 10
+    node.service.database._quota_bytes = 10
     with Connection(node) as client:
         assert client.request("PUT", "/v1/kv/a", (), b"x" * 100).status == 507
     assert taken == [True]
