@@ -16,7 +16,6 @@ from aiohttp import web
 from raftkv.api import (
     cluster,
     dashboard,
-    elections,
     groups,
     imports,
     kv,
@@ -86,10 +85,14 @@ def _encoded_document() -> bytes:
 
 
 _MODULES = (
-    *(kv, pages, watch, txn, leases, locks, elections, services, terraform, imports),
+    *(kv, pages, watch, txn, leases, locks, services, terraform, imports),
     *(cluster, members, metrics, snapshot, users, roles, tokens, shards, groups, dashboard),
 )
-ROUTES = [*routes.all, *(route for module in _MODULES for route in module.routes.all)]
+ROUTES = [
+    *routes.all,
+    *locks.election_routes.all,
+    *(route for module in _MODULES for route in module.routes.all),
+]
 
 
 class Dispatcher:

@@ -10,7 +10,7 @@ import orjson
 from raftkv import dashboard
 from raftkv.api.audit import RECORD
 from raftkv.api.guard import member_origins
-from raftkv.api.parameters import Parameter, decoded, flag
+from raftkv.api.parameters import flag, string
 from raftkv.api.request import Request
 from raftkv.api.response import Response
 from raftkv.api.routes import Returns, Routes, json_only
@@ -23,14 +23,7 @@ from raftkv.errors import NotFound
 routes = Routes("nodes")
 
 _RECENT_S = 5.0
-_FILE = Parameter(
-    "file",
-    "The file's name",
-    text(pattern=r"^[a-z]+\.(js|css|svg)$"),
-    lambda data, _: decoded(data),
-    "",
-    "path",
-)
+_FILE = string("file", "The file's name", text(pattern=r"^[a-z]+\.(js|css|svg)$"), location="path")
 _ALL_EVENTS = flag("all_events", f"Also return events that are older than {_RECENT_S:g} seconds")
 _GROUPS = flag("groups", "Also ask all groups, and return those that don't answer")
 _GROUPS_TIMEOUT_S = 1.0

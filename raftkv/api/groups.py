@@ -4,22 +4,22 @@ does that, whichever node is asked.
 
 from __future__ import annotations
 
-from raftkv.api.parameters import TIMEOUT, WRITE_ERRORS, Parameter, decoded, flag, integer
+from raftkv.api.parameters import TIMEOUT, WRITE_ERRORS, flag, integer, string
 from raftkv.api.request import Request
 from raftkv.api.response import Response, json_response
 from raftkv.api.routes import Routes, fields, json_only
 from raftkv.api.schema import array, component, record, text
 from raftkv.api.shards import TABLE, table_fields
 from raftkv.errors import BadRequest, ChangeRefused, NotFound
+from raftkv.kv.owners import Table
 from raftkv.kv.ring import SHARDS
 
 routes = Routes("groups")
 
-_NAME = Parameter(
-    "name", "The group's name", text(), lambda data, _: decoded(data), "", "path", component="GroupName"
-)
+_NAME = string("name", "The group's name", text(), location="path", component="GroupName")
 _SHARD = integer("shard", 0, SHARDS - 1, 0, "The shard", location="path", component="Shard")
 _DRY_RUN = flag("dry_run", "Only return the table with the moves")
+_ERRORS = (NotFound, ChangeRefused, *WRITE_ERRORS)
 _CHANGED = json_only("The table after the change", TABLE)
 
 
@@ -39,21 +39,13 @@ async def add_group(request: Request) -> Response:
     if not body["urls"]:
         raise BadRequest("urls is empty: name at least one node of the group")
     table = await request.database.shard_admin.add(body["name"], body["urls"], request.deadline)
-    return json_response(table_fields(table))
+    return _changed(table)
 
 
-@routes.add(
-    "DELETE /v1/groups/{name}",
-    _NAME,
-    TIMEOUT,
-    returns=_CHANGED,
-    errors=(NotFound, ChangeRefused, *WRITE_ERRORS),
-)
+@routes.add("DELETE /v1/groups/{name}", _NAME, TIMEOUT, returns=_CHANGED, errors=_ERRORS)
 async def remove_group(request: Request) -> Response:
     """Move all shards away from a group, and remove it when that is done."""
-    return json_response(
-        table_fields(await request.database.shard_admin.remove(request[_NAME], request.deadline))
-    )
+    return _changed(await request.database.shard_admin.remove(request[_NAME], request.deadline))
 
 
 @routes.add("POST /v1/moves", _DRY_RUN, TIMEOUT, returns=_CHANGED, errors=(NotFound, *WRITE_ERRORS))
@@ -63,7 +55,7 @@ async def rebalance(request: Request) -> Response:
     In the response, the shards that move have the new group as `wanted`.
     """
     table = await request.database.shard_admin.rebalance(request.deadline, dry_run=request[_DRY_RUN])
-    return json_response(table_fields(table))
+    return _changed(table)
 
 
 @routes.add(
@@ -77,28 +69,20 @@ async def rebalance(request: Request) -> Response:
 async def move_shard(request: Request) -> Response:
     """Move a shard to another group."""
     to = (await request.document())["to"]
-    return json_response(
-        table_fields(await request.database.shard_admin.move(request[_SHARD], to, request.deadline))
-    )
+    return _changed(await request.database.shard_admin.move(request[_SHARD], to, request.deadline))
 
 
-@routes.add(
-    "DELETE /v1/moves/{shard}",
-    _SHARD,
-    TIMEOUT,
-    returns=_CHANGED,
-    errors=(NotFound, ChangeRefused, *WRITE_ERRORS),
-)
+@routes.add("DELETE /v1/moves/{shard}", _SHARD, TIMEOUT, returns=_CHANGED, errors=_ERRORS)
 async def abort_move(request: Request) -> Response:
     """Leave a shard where it is, unless it has moved already."""
-    return json_response(
-        table_fields(await request.database.shard_admin.abort(request[_SHARD], request.deadline))
-    )
+    return _changed(await request.database.shard_admin.abort(request[_SHARD], request.deadline))
 
 
-@routes.add(
-    "POST /v1/shards/confirm", TIMEOUT, returns=_CHANGED, errors=(NotFound, ChangeRefused, *WRITE_ERRORS)
-)
+@routes.add("POST /v1/shards/confirm", TIMEOUT, returns=_CHANGED, errors=_ERRORS)
 async def confirm_groups(request: Request) -> Response:
     """After a restore of the home cluster: find out what the other groups have, and serve the rest."""
-    return json_response(table_fields(await request.database.shard_admin.confirm(request.deadline)))
+    return _changed(await request.database.shard_admin.confirm(request.deadline))
+
+
+def _changed(table: Table) -> Response:
+    return json_response(table_fields(table))

@@ -10,7 +10,6 @@ from raftkv.api.accept import accept_of, favourites
 from raftkv.api.conditions import READ_CONDITIONS, WRITE_CONDITIONS, read_condition, write_condition
 from raftkv.api.form import IN_JSON, IN_MSGPACK, JSON, MSGPACK, Form, envelope
 from raftkv.api.parameters import (
-    IDEMPOTENCY_KEY,
     KEY,
     LEASE,
     MAX_REVISION,
@@ -90,12 +89,11 @@ async def put_key(request: Request) -> Response:
     result = await request.database.put(
         request[KEY],
         await request.body(request.limits.max_value_bytes, "the value"),
-        deadline=request.deadline,
         content_type=content_type,
         if_revision=condition,
         lease=request[LEASE] or 0,
         ttl_ms=request[TTL] or 0,
-        idempotency_key=request[IDEMPOTENCY_KEY],
+        **request.write_options,
     )
     return put_response(request.database.service, text_or_base64("key", request[KEY]), result)
 
@@ -111,12 +109,7 @@ async def delete_key(request: Request) -> Response:
     """Delete a key."""
     condition = write_condition(request)
     await request.body(request.limits.max_value_bytes, "the body")
-    result = await request.database.delete(
-        request[KEY],
-        deadline=request.deadline,
-        if_revision=condition,
-        idempotency_key=request[IDEMPOTENCY_KEY],
-    )
+    result = await request.database.delete(request[KEY], if_revision=condition, **request.write_options)
     return request.respond({"deleted": result.deleted, "revision": result.revision}, result.revision)
 
 

@@ -6,7 +6,6 @@ from typing import Any
 
 from raftkv.api.form import bytes_of
 from raftkv.api.parameters import (
-    IDEMPOTENCY_KEY,
     LEASE_ID,
     READ,
     TIMEOUT,
@@ -91,11 +90,7 @@ async def grant_lease(request: Request) -> Response:
     """
     body = await request.document()
     result = await request.database.grant_lease(
-        ttl_ms(body["ttl"]),
-        lease=body.get("id") or 0,
-        key=bytes_of(body, "key"),
-        deadline=request.deadline,
-        idempotency_key=request[IDEMPOTENCY_KEY],
+        ttl_ms(body["ttl"]), lease=body.get("id") or 0, key=bytes_of(body, "key"), **request.write_options
     )
     granted = {"lease": result.lease, "ttl_ms": result.ttl_ms, "revision": request.database.revision}
     return request.respond(granted, status=201)
@@ -128,9 +123,7 @@ async def get_lease(request: Request) -> Response:
 )
 async def revoke_lease(request: Request) -> Response:
     """Revoke a lease, and delete its keys."""
-    result = await request.database.revoke_lease(
-        request[LEASE_ID], deadline=request.deadline, idempotency_key=request[IDEMPOTENCY_KEY]
-    )
+    result = await request.database.revoke_lease(request[LEASE_ID], **request.write_options)
     return request.respond({"deleted": result.deleted, "revision": result.revision})
 
 

@@ -1,4 +1,6 @@
-"""``/v1/locks/{name}``: acquire, show and release a lock. How locks work is in ``database/queues.py``."""
+"""``/v1/locks`` and ``/v1/elections``. An election is a lock whose holder is the leader, and publishes a
+value. How both work is in ``database/queues.py``.
+"""
 
 from __future__ import annotations
 
@@ -6,8 +8,11 @@ from itertools import islice
 from operator import attrgetter
 from typing import Any
 
+from aiohttp import web
+
 from raftkv.api.form import Fields, bytes_of
 from raftkv.api.parameters import (
+    ELECTION_NAME,
     IDEMPOTENCY_KEY,
     LOCK_NAME,
     MAX_REVISION,
@@ -37,22 +42,25 @@ from raftkv.api.schema import (
     record,
     text,
 )
+from raftkv.api.streams import States, open_watch, states, stream, streamed
 from raftkv.database import QueueRequest, prefix_end
-from raftkv.errors import BadRequest, LockHeld, NoSuchLease, TooManyLeases
-from raftkv.kv.places import LOCK, Place, Queue
+from raftkv.database.rejections import text_or_base64
+from raftkv.errors import BadRequest, LockHeld, NoSuchLease, NotHolder, TooManyLeases
+from raftkv.kv.places import ELECTION, LOCK, Place, Queue
 
 routes = Routes("locks")
+election_routes = Routes("elections")
 
-WAIT = duration(
+_WAIT = duration(
     "wait",
     0,
     3_600_000,
     "How long to wait in the queue, up to an hour. Default: don't wait",
     component="QueueWait",
 )
-HOLDER_LEASE = lease_id("lease", None, "The holder's lease", component="HolderLease")
-FENCING_TOKEN = integer("fencing_token", 1, MAX_REVISION, None, "The holder's fencing token")
-ONLY: Parameter[bytes | None] = Parameter(
+_HOLDER_LEASE = lease_id("lease", None, "The holder's lease", component="HolderLease")
+_FENCING_TOKEN = integer("fencing_token", 1, MAX_REVISION, None, "The holder's fencing token")
+_ONLY: Parameter[bytes | None] = Parameter(
     "name",
     "List only this one",
     LOCK_NAME.schema,
@@ -65,89 +73,179 @@ _MAX_PLACES = 1_000
 _TOKEN = attrgetter("token")
 
 LEASE_OR_TTL: Schema = {"oneOf": [{"required": ["lease"]}, {"required": ["ttl"]}]}
-_CANDIDATE = record(optional={"ttl": TTL_FIELD, "lease": LEASE_FIELD}, optional_data={"value": text()})
-CANDIDATE = component("Candidate", _CANDIDATE | LEASE_OR_TTL)
-_HOLDER = {"lease": LEASE_FIELD, "fencing_token": number()}
-HOLDER = component("Holder", record(_HOLDER, data={"value": text()}))
-PLACE = component("Place", record(_HOLDER, data={"name": NAME_FIELD, "value": text(), "key": NAME_FIELD}))
-ACQUIRED = structured("Acquired. Renew the lease to keep it. Later holders have larger fencing tokens", PLACE)
-ACQUIRE_ERRORS = (LockHeld, NoSuchLease, TooManyLeases)
-RELEASED = structured("1, or 0 if it wasn't held", DELETED)
+_FIELDS = record(optional={"ttl": TTL_FIELD, "lease": LEASE_FIELD}, optional_data={"value": text()})
+_CANDIDATE = fields(component("Candidate", _FIELDS | LEASE_OR_TTL))
+_HOLDER_FIELDS = {"lease": LEASE_FIELD, "fencing_token": number()}
+_HOLDER = component("Holder", record(_HOLDER_FIELDS, data={"value": text()}))
+_PLACE = component(
+    "Place", record(_HOLDER_FIELDS, data={"name": NAME_FIELD, "value": text(), "key": NAME_FIELD})
+)
+_ACQUIRED = structured(
+    "Acquired. Renew the lease to keep it. Later holders have larger fencing tokens", _PLACE
+)
+_ERRORS = (LockHeld, NoSuchLease, TooManyLeases)
+_RELEASED = structured("1, or 0 if it wasn't held", DELETED)
 
 
-def queue_schema(holder: str) -> Schema:
+def _queue_schema(holder: str) -> Schema:
     return record(
-        {holder: or_null(HOLDER), "waiters": number(), "revision": number()}, data={"name": NAME_FIELD}
+        {holder: or_null(_HOLDER), "waiters": number(), "revision": number()}, data={"name": NAME_FIELD}
     )
 
 
-def queues_schema(plural: str) -> Schema:
-    each = record({"queue": array(HOLDER)}, data={"name": NAME_FIELD})
+def _queues_schema(plural: str) -> Schema:
+    each = record({"queue": array(_HOLDER)}, data={"name": NAME_FIELD})
     return record({plural: array(each), "more": FLAG, "revision": number()})
 
 
-@routes.add("GET /v1/locks", ONLY, *READ, returns=structured("The locks", queues_schema("locks")))
+# -- locks ---------------------------------------------------------------------------------------------------
+
+
+@routes.add("GET /v1/locks", _ONLY, *READ, returns=structured("The locks", _queues_schema("locks")))
 async def list_locks(request: Request) -> Response:
     """List the locks that are held, each with its holder and its waiters in order.
 
     `more`: there are too many for one response. Ask for the others by `name`.
     """
-    return await list_queues(request, LOCK, "locks")
+    return await _list_queues(request, LOCK, "locks")
 
 
 @routes.add(
     "GET /v1/locks/{name}",
     LOCK_NAME,
     *READ,
-    returns=structured("The holder", component("Lock", queue_schema("holder"))),
+    returns=structured("The holder", component("Lock", _queue_schema("holder"))),
 )
 async def get_lock(request: Request) -> Response:
     """Show the current holder, and how many wait."""
-    return await show_queue(request, Queue(LOCK, request[LOCK_NAME]), "holder")
+    return await _show_queue(request, Queue(LOCK, request[LOCK_NAME]), "holder")
 
 
 @routes.add(
-    "POST /v1/locks/{name}",
-    LOCK_NAME,
-    WAIT,
-    *WRITE,
-    body=fields(CANDIDATE),
-    returns=ACQUIRED,
-    errors=ACQUIRE_ERRORS,
+    "POST /v1/locks/{name}", LOCK_NAME, _WAIT, *WRITE, body=_CANDIDATE, returns=_ACQUIRED, errors=_ERRORS
 )
 async def acquire_lock(request: Request) -> Response:
     """Acquire the lock, or wait for it in the queue."""
-    return await acquire(request, Queue(LOCK, request[LOCK_NAME]))
+    return await _acquire(request, Queue(LOCK, request[LOCK_NAME]))
 
 
-@routes.add("DELETE /v1/locks/{name}", LOCK_NAME, HOLDER_LEASE, FENCING_TOKEN, *WRITE, returns=RELEASED)
+@routes.add("DELETE /v1/locks/{name}", LOCK_NAME, _HOLDER_LEASE, _FENCING_TOKEN, *WRITE, returns=_RELEASED)
 async def release_lock(request: Request) -> Response:
     """Release the lock, or leave the queue. Requires `lease` or `fencing_token`."""
-    return await release(request, Queue(LOCK, request[LOCK_NAME]))
+    return await _release(request, Queue(LOCK, request[LOCK_NAME]))
 
 
-# -- also for elections ------------------------------------------------------------------------------------
+# -- elections -----------------------------------------------------------------------------------------------
 
 
-async def show_queue(request: Request, queue: Queue, holder: str) -> Response:
+@election_routes.add(
+    "GET /v1/elections", _ONLY, *READ, returns=structured("The elections", _queues_schema("elections"))
+)
+async def list_elections(request: Request) -> Response:
+    """List the elections, each with its leader and the other candidates in order."""
+    return await _list_queues(request, ELECTION, "elections")
+
+
+@election_routes.add(
+    "GET /v1/elections/{name}",
+    ELECTION_NAME,
+    *READ,
+    returns=structured("The leader", component("Election", _queue_schema("leader"))),
+)
+async def get_election(request: Request) -> Response:
+    """Show the current leader, and how many wait."""
+    return await _show_queue(request, Queue(ELECTION, request[ELECTION_NAME]), "leader")
+
+
+@election_routes.add(
+    "POST /v1/elections/{name}",
+    ELECTION_NAME,
+    _WAIT,
+    *WRITE,
+    body=_CANDIDATE,
+    returns=_ACQUIRED,
+    errors=_ERRORS,
+)
+async def campaign(request: Request) -> Response:
+    """Become the leader, or wait for it in the queue."""
+    return await _acquire(request, Queue(ELECTION, request[ELECTION_NAME]))
+
+
+@election_routes.add(
+    "PUT /v1/elections/{name}",
+    ELECTION_NAME,
+    _HOLDER_LEASE,
+    *WRITE,
+    body=fields(component("Proclamation", record(optional_data={"value": text()})), required=False),
+    returns=structured("Changed", _PLACE),
+    errors=(NotHolder,),
+)
+async def proclaim(request: Request) -> Response:
+    """Change the leader's value.
+
+    Requires `lease`, the leader's lease.
+    """
+    lease = request[_HOLDER_LEASE]
+    if lease is None:
+        raise BadRequest("give ?lease=, the leader's lease")
+    queue, value = Queue(ELECTION, request[ELECTION_NAME]), bytes_of(await request.document(), "value") or b""
+    place = await request.database.queues.proclaim(queue, lease, value, **request.write_options)
+    return _respond_with_place(request, queue, place)
+
+
+@election_routes.add(
+    "DELETE /v1/elections/{name}", ELECTION_NAME, _HOLDER_LEASE, _FENCING_TOKEN, *WRITE, returns=_RELEASED
+)
+async def resign(request: Request) -> Response:
+    """Resign, or leave the queue. Requires `lease` or `fencing_token`."""
+    return await _release(request, Queue(ELECTION, request[ELECTION_NAME]))
+
+
+@election_routes.add(
+    "GET /v1/elections/{name}/observe",
+    ELECTION_NAME,
+    *READ,
+    returns=streamed(
+        "A stream of events",
+        states("LeaderEvent", "leader", record({"leader": or_null(_HOLDER)}, data={"name": NAME_FIELD})),
+    ),
+)
+async def observe(request: Request) -> web.StreamResponse:
+    """Watch the leader and its value."""
+    await request.refresh()
+    queue = Queue(ELECTION, request[ELECTION_NAME])
+
+    def leader() -> dict[str, Any]:
+        first = request.database.queues.places(queue).first
+        held = _holder_fields(first, text_or_base64) if first else None
+        return {**text_or_base64("name", queue.name), "leader": held}
+
+    with open_watch(request, queue.prefix, queue.end) as watch:
+        return await stream(request, States(request, watch, "leader", leader, queue.prefix))
+
+
+# -- both ----------------------------------------------------------------------------------------------------
+
+
+async def _show_queue(request: Request, queue: Queue, holder: str) -> Response:
     """``holder``: the name of the field that shows the first place."""
     await request.refresh()
     places, form = request.database.queues.places(queue), request.form
     return request.respond(
         {
             **form.fields("name", queue.name),
-            holder: holder_fields(first, form.fields) if (first := places.first) else None,
+            holder: _holder_fields(first, form.fields) if (first := places.first) else None,
             "waiters": max(0, len(places) - 1),
             "revision": request.database.revision,
         }
     )
 
 
-async def list_queues(request: Request, kind: bytes, plural: str) -> Response:
+async def _list_queues(request: Request, kind: bytes, plural: str) -> Response:
     await request.refresh()
     database, fields, more = request.database, request.form.fields, False
     queues: dict[bytes, list[Place]] = {}
-    if (only := request[ONLY]) is None:
+    if (only := request[_ONLY]) is None:
         page = await database.view(kind, prefix_end(kind)).page(_MAX_PLACES)
         for key, item in page.items:
             place = Place(key, item.lease, item.create_revision, item.mod_revision, item.value)
@@ -159,46 +257,42 @@ async def list_queues(request: Request, kind: bytes, plural: str) -> Response:
     listed = [
         {
             **fields("name", name),
-            "queue": [holder_fields(each, fields) for each in sorted(places, key=_TOKEN)],
+            "queue": [_holder_fields(each, fields) for each in sorted(places, key=_TOKEN)],
         }
         for name, places in queues.items()
     ]
     return request.respond({plural: listed, "more": more, "revision": database.revision})
 
 
-async def acquire(request: Request, queue: Queue) -> Response:
+async def _acquire(request: Request, queue: Queue) -> Response:
     body = await request.document()
     lease, lasts_ms = lease_or_ttl(body)
     value = bytes_of(body, "value") or b""
     candidate = QueueRequest(value, lease, lasts_ms, request[IDEMPOTENCY_KEY])
     acquired = request.database.queues.acquire(
-        queue, candidate, wait_ms=request[WAIT] or 0, timeout_ms=request.timeout_s * 1000
+        queue, candidate, wait_ms=request[_WAIT] or 0, timeout_ms=request.timeout_s * 1000
     )
-    return respond_with_place(request, queue, await request.while_connected(acquired))
+    return _respond_with_place(request, queue, await request.while_connected(acquired))
 
 
-async def release(request: Request, queue: Queue) -> Response:
-    lease, token = request[HOLDER_LEASE], request[FENCING_TOKEN]
+async def _release(request: Request, queue: Queue) -> Response:
+    lease, token = request[_HOLDER_LEASE], request[_FENCING_TOKEN]
     if (lease is None) == (token is None):
         raise BadRequest("give either ?lease= or ?fencing_token=")
     result = await request.database.queues.release(
-        queue,
-        lease=lease or 0,
-        token=token or 0,
-        deadline=request.deadline,
-        idempotency_key=request[IDEMPOTENCY_KEY],
+        queue, lease=lease or 0, token=token or 0, **request.write_options
     )
     return request.respond({"deleted": result.deleted, "revision": result.revision})
 
 
-def respond_with_place(request: Request, queue: Queue, place: Place) -> Response:
+def _respond_with_place(request: Request, queue: Queue, place: Place) -> Response:
     fields = request.form.fields
     return request.respond(
-        {**fields("name", queue.name), **holder_fields(place, fields), **fields("key", place.key)}
+        {**fields("name", queue.name), **_holder_fields(place, fields), **fields("key", place.key)}
     )
 
 
-def holder_fields(place: Place, fields: Fields) -> dict[str, Any]:
+def _holder_fields(place: Place, fields: Fields) -> dict[str, Any]:
     return {"lease": place.lease, "fencing_token": place.token, **fields("value", place.value)}
 
 

@@ -12,28 +12,13 @@ from collections import defaultdict
 from collections.abc import Iterable, Set
 from typing import Any
 
-from raftkv import __version__
+from raftkv import __version__, errors
 from raftkv.api.parameters import CONSISTENCY, REDIRECT, Parameter
 from raftkv.api.response import PROBLEM_JSON
 from raftkv.api.routes import Returns, Route
 from raftkv.api.schema import COMPONENTS, LEASE_FIELD, Schema, number, ref, text
 from raftkv.database.consistency import LEVELS
-from raftkv.errors import (
-    BadRequest,
-    CrossSite,
-    Overloaded,
-    PermissionDenied,
-    RaftkvError,
-    RequestTimeout,
-    TooLarge,
-    TooManyLogins,
-    Unauthenticated,
-    UnknownHost,
-    UnsupportedMediaType,
-    UriTooLong,
-    UserLimit,
-    WrongCluster,
-)
+from raftkv.errors import RaftkvError
 
 _DESCRIPTION = """\
 A replicated key-value store. Any node accepts any request.
@@ -83,22 +68,18 @@ _HEADERS: dict[str, tuple[Schema, str]] = {
     "Retry-After": (number(), "Repeat the request after this many seconds. It wasn't applied"),
     "WWW-Authenticate": (text(), "How to authenticate"),
 }
-_ERRORS = {
-    BadRequest,
-    CrossSite,
-    UnknownHost,
-    RequestTimeout,
-    UriTooLong,
-    WrongCluster,
-    Overloaded,
+_ERRORS = {  # of all routes
+    errors.BadRequest,
+    errors.CrossSite,
+    errors.UnknownHost,
+    errors.RequestTimeout,
+    errors.UriTooLong,
+    errors.WrongCluster,
+    errors.Overloaded,
     RaftkvError,
 }
-_LOGIN_ERRORS = {
-    Unauthenticated,
-    PermissionDenied,
-    TooManyLogins,
-    UserLimit,
-}  # of routes that need credentials
+_LOGIN_ERRORS = {errors.Unauthenticated, errors.PermissionDenied, errors.TooManyLogins, errors.UserLimit}
+_BODY_ERRORS = {errors.TooLarge, errors.UnsupportedMediaType}
 _SCHEMES = {
     "token": {"type": "http", "scheme": "bearer"},
     "password": {"type": "http", "scheme": "basic"},
@@ -182,31 +163,31 @@ class _Document:
         return {"$ref": f"#/components/parameters/{component}"}
 
     def _responses_of(self, route: Route) -> dict[str, Any]:
-        errors = _ERRORS.union(route.errors, *(parameter.errors for parameter in route.parameters))
+        possible = _ERRORS.union(route.errors, *(parameter.errors for parameter in route.parameters))
         if not route.is_open:
-            errors |= _LOGIN_ERRORS
+            possible |= _LOGIN_ERRORS
         if route.body is not None:
-            errors |= {TooLarge, UnsupportedMediaType}
+            possible |= _BODY_ERRORS
         freshness = ("Raftkv-Consistency", "Raftkv-Staleness-Ms") if CONSISTENCY in route.parameters else ()
         responses = {each.status: _success(each, freshness) for each in route.returns}
         if REDIRECT in route.parameters:
             responses[_REDIRECTED.status] = _success(_REDIRECTED)
-        for status in {error.status for error in errors}:
-            problem = self._problem(status, {error for error in errors if error.status == status})
+        for status in {error.status for error in possible}:
+            problem = self._problem(status, {error for error in possible if error.status == status})
             if status in responses:  # it is one or the other
                 responses[status]["content"] |= self._responses[problem]["content"]
             else:
                 responses[status] = {"$ref": f"#/components/responses/{problem}"}
         return {str(status): response for status, response in sorted(responses.items())}
 
-    def _problem(self, status: int, errors: Set[type[RaftkvError]]) -> str:
-        """The name of the response that is one of ``errors``, which all have this ``status``."""
-        by_code = {error.code: error for error in sorted(errors, key=lambda error: error.code)}
+    def _problem(self, status: int, possible: Set[type[RaftkvError]]) -> str:
+        """The name of the response that is one of the ``possible`` errors, which all have ``status``."""
+        by_code = {error.code: error for error in sorted(possible, key=lambda error: error.code)}
         name = f"{status}-{'-'.join(by_code)}"
         only: Schema = {"properties": {"status": {"const": status}, "code": {"enum": list(by_code)}}}
         self._responses[name] = {
             "description": "; ".join(f"{error.title} (`{code}`)" for code, error in by_code.items()),
-            "headers": _headers("WWW-Authenticate" if status == Unauthenticated.status else "Retry-After"),
+            "headers": _headers("WWW-Authenticate" if status == 401 else "Retry-After"),
             "content": {PROBLEM_JSON: {"schema": {"allOf": [ref("Problem"), only]}}},
         }
         return name

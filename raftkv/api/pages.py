@@ -10,7 +10,6 @@ from raftkv.api.form import Fields, envelope
 from raftkv.api.limits import ApiLimits
 from raftkv.api.operations import key_range
 from raftkv.api.parameters import (
-    IDEMPOTENCY_KEY,
     PREFIX,
     RANGE,
     READ,
@@ -172,11 +171,7 @@ async def delete_keys(request: Request) -> Response:
     start, end = key_range(*(request[each] for each in RANGE))
     await request.body(request.limits.max_request_bytes, "the body")
     result = await request.database.delete_range(
-        start,
-        end,
-        limit=request[_DELETED_LIMIT] or 0,
-        deadline=request.deadline,
-        idempotency_key=request[IDEMPOTENCY_KEY],
+        start, end, limit=request[_DELETED_LIMIT] or 0, **request.write_options
     )
     deleted: dict[str, Any] = {"deleted": result.deleted, "revision": result.revision}
     if request[_DELETED_LIMIT]:

@@ -149,6 +149,11 @@ def raw(name: str, description: str, schema: Schema | None = None, **options: An
     return Parameter(name, description, schema or text(), lambda data, _: data, None, **options)
 
 
+def string(name: str, description: str, schema: Schema, **options: Any) -> Parameter[str]:
+    """Any text. Default: an empty one."""
+    return Parameter(name, description, schema, lambda data, _: decoded(data), "", **options)
+
+
 def header(name: str, description: str, schema: Schema, errors: Errors = ()) -> Parameter[str | None]:
     return Parameter(name, description, schema, lambda data, _: decoded(data), None, "header", errors)
 

@@ -8,7 +8,7 @@ from collections.abc import Coroutine, Sequence
 from dataclasses import dataclass, field
 from http import HTTPStatus
 from secrets import token_hex
-from typing import Any, TypeVar
+from typing import Any, TypedDict, TypeVar
 from urllib.parse import unquote_to_bytes
 
 from aiohttp import web
@@ -42,6 +42,11 @@ class Context:
     audit: AuditLog | None = None
     events: SharedEvents[StreamEvent] = field(default_factory=SharedEvents)
     backups: int = 0  # being sent
+
+
+class WriteOptions(TypedDict):
+    deadline: float
+    idempotency_key: str | None
 
 
 class Request:
@@ -125,6 +130,11 @@ class Request:
     def answer_by(self) -> float:
         """The deadline of its response: the client may allow it to wait for something."""
         return self.deadline + (self._values.get("wait") or 0) / 1000
+
+    @property
+    def write_options(self) -> WriteOptions:
+        """The parameters ``WRITE``, as the writes of a ``Database`` take them."""
+        return {"deadline": self.deadline, "idempotency_key": self[IDEMPOTENCY_KEY]}
 
     def identify(self) -> None:
         """Give it an idempotency key, if it accepts one and the client hasn't sent any."""

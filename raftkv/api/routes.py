@@ -83,22 +83,17 @@ class Routes:
         returns: Returns | tuple[Returns, ...],
         body: Body | None = None,
         errors: Errors = (),
-        ignores_query: bool = False,
-        is_open: bool = False,
-        shows_state: bool = False,
+        **options: bool,
     ) -> Callable[[Handler], Handler]:
         """Declare the route of a handler. ``name``: method and path. A GET also answers HEAD. ``errors``: in
-        addition to those of all requests, of the parameters and of the body. ``is_open``: it needs no
-        credentials. ``shows_state``: of the node or its cluster, also without a quorum.
+        addition to those of all requests, of the parameters and of the body. ``options``: see ``Route``.
         """
         if " /v1/" in name:
             parameters = (*parameters, REDIRECT)
         responses = returns if isinstance(returns, tuple) else (returns,)
 
         def declare(handler: Handler) -> Handler:
-            route = Route(name, self, handler, parameters, responses, body, errors)
-            route.ignores_query, route.is_open, route.shows_state = ignores_query, is_open, shows_state
-            self.all.append(route)
+            self.all.append(Route(name, self, handler, parameters, responses, body, errors, **options))
             return handler
 
         return declare
@@ -116,8 +111,8 @@ class Route:
     body: Body | None
     errors: Errors
     ignores_query: bool = False
-    is_open: bool = False
-    shows_state: bool = False
+    is_open: bool = False  # it needs no credentials
+    shows_state: bool = False  # of the node or its cluster, also without a quorum
     defaults: dict[str, Any] = field(init=False)
     in_path: list[Parameter[Any]] = field(init=False)
     in_query: dict[str, Parameter[Any]] = field(init=False)

@@ -143,18 +143,13 @@ component(
         contentEncoding="base64", pattern="^(?:[A-Za-z0-9+/]{4})*(?:[A-Za-z0-9+/]{2}==|[A-Za-z0-9+/]{3}=)?$"
     ),
 )
-ENVELOPE = component(
-    "Envelope",
-    record(
-        {
-            "create_revision": number(),
-            "mod_revision": number(),
-            "version": number(1),
-            "lease": or_null(LEASE_FIELD),
-            "content_type": or_null(text()),
-        },
-        data={"key": KEY_FIELD, "value": text()},
-    ),
-)
+ITEM_FIELDS = {
+    "create_revision": number(),
+    "mod_revision": number(),
+    "version": number(1),
+    "lease": or_null(LEASE_FIELD),
+    "content_type": or_null(text()),
+}
+ENVELOPE = component("Envelope", record(ITEM_FIELDS, data={"key": KEY_FIELD, "value": text()}))
 KEY_ONLY = component("KeyOnly", record(data={"key": KEY_FIELD}))
 DELETED = component("Deleted", record({"deleted": number(), "revision": number()}))

@@ -11,7 +11,7 @@ from aiohttp import web
 
 from raftkv.api.form import IN_JSON
 from raftkv.api.locks import LEASE_OR_TTL, lease_or_ttl
-from raftkv.api.parameters import IDEMPOTENCY_KEY, INSTANCE_ID, READ, SERVICE_NAME, WRITE, flag, parse_name
+from raftkv.api.parameters import INSTANCE_ID, READ, SERVICE_NAME, WRITE, flag, parse_name
 from raftkv.api.request import Request
 from raftkv.api.response import Response
 from raftkv.api.routes import Routes, fields, structured
@@ -139,14 +139,7 @@ async def register_instance(request: Request) -> Response:
         raise BadRequest(f"meta can't be encoded as JSON: {error}") from None
     key = queue.key(parse_name(body["id"].encode(), request.limits))
     request.database.queues.require_room(queue, key, value)
-    result = await request.database.put(
-        key,
-        value,
-        lease=lease,
-        ttl_ms=ttl_ms,
-        deadline=request.deadline,
-        idempotency_key=request[IDEMPOTENCY_KEY],
-    )
+    result = await request.database.put(key, value, lease=lease, ttl_ms=ttl_ms, **request.write_options)
     registered = {"id": body["id"], "lease": result.lease, "revision": result.revision}
     return request.respond(
         {**request.form.fields("name", queue.name), **registered}, result.revision, status=201
@@ -163,9 +156,7 @@ async def register_instance(request: Request) -> Response:
 async def deregister_instance(request: Request) -> Response:
     """Remove an instance."""
     result = await request.database.delete(
-        Queue(SERVICE, request[SERVICE_NAME]).key(request[INSTANCE_ID]),
-        deadline=request.deadline,
-        idempotency_key=request[IDEMPOTENCY_KEY],
+        Queue(SERVICE, request[SERVICE_NAME]).key(request[INSTANCE_ID]), **request.write_options
     )
     return request.respond({"deleted": result.deleted, "revision": result.revision}, result.revision)
 

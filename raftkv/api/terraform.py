@@ -12,7 +12,7 @@ from collections.abc import Awaitable
 from hashlib import md5
 
 from raftkv.api.form import JSON
-from raftkv.api.parameters import STATE_NAME, TIMEOUT, WRITE_ERRORS, Parameter, decoded
+from raftkv.api.parameters import STATE_NAME, TIMEOUT, WRITE_ERRORS, string
 from raftkv.api.request import Request, check_encoding
 from raftkv.api.response import Response, content_lines, lines_of
 from raftkv.api.routes import Body, Returns, Routes
@@ -25,7 +25,7 @@ routes = Routes("terraform", are_large=True)
 MAX_STATE_BYTES = 32 << 20
 _MAX_LOCK_BYTES = 16 << 10
 _PATH = "/v1/terraform/{name}"
-_ID = Parameter("ID", "The id of the lock that the client holds", text(), lambda data, _: decoded(data), "")
+_ID = string("ID", "The id of the lock that the client holds", text())
 _ANY: dict[str, Schema] = {JSON: {}}
 _DONE = (Returns("Done", {}), Returns("Another client holds the lock: what it sent", _ANY, status=423))
 _ERRORS = (*WRITE_ERRORS, NotHolder, DiskFull, QuotaExceeded)

@@ -6,7 +6,7 @@ from typing import Any
 
 from raftkv.api.operations import OPERATION, TRANSACTION, Encoder
 from raftkv.api.outcomes import RESULT, outcomes, txn_outcome
-from raftkv.api.parameters import IDEMPOTENCY_KEY, WRITE
+from raftkv.api.parameters import WRITE
 from raftkv.api.request import Request
 from raftkv.api.response import Response
 from raftkv.api.routes import Routes, fields, structured
@@ -59,11 +59,7 @@ async def transact(request: Request) -> Response:
     request.note(command)
     await pause_if_large(len(command))
     result = await request.database.transact(
-        command,
-        deadline=request.deadline,
-        adds_bytes=encoder.adds_bytes,
-        deletes=encoder.deletes,
-        idempotency_key=request[IDEMPOTENCY_KEY],
+        command, adds_bytes=encoder.adds_bytes, deletes=encoder.deletes, **request.write_options
     )
     if (size_bytes := read_bytes(result)) > _FEW_BYTES:
         await let_others_run()  # it may be thousands of small keys
@@ -97,11 +93,7 @@ async def batch(request: Request) -> Response:
         if len(parts) > 1:
             await let_others_run()
     result = await apply_batch(
-        request.database,
-        parts,
-        deadline=request.deadline,
-        adds_bytes=encoder.adds_bytes,
-        idempotency_key=request[IDEMPOTENCY_KEY],
+        request.database, parts, adds_bytes=encoder.adds_bytes, **request.write_options
     )
     kept, size_bytes = (None, 0) if result.results is None else within_read_limit(result.results)
     if kept is None:
@@ -138,9 +130,5 @@ async def compact(request: Request) -> Response:
 
     `revision` is the oldest one that can still be read afterwards.
     """
-    result = await request.database.compact(
-        (await request.document())["revision"],
-        deadline=request.deadline,
-        idempotency_key=request[IDEMPOTENCY_KEY],
-    )
+    result = await request.database.compact((await request.document())["revision"], **request.write_options)
     return request.respond({"compacted": result.compacted, "revision": result.revision}, result.revision)

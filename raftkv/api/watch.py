@@ -24,8 +24,8 @@ from raftkv.api.request import Request
 from raftkv.api.routes import Routes
 from raftkv.api.schema import (
     ENVELOPE,
+    ITEM_FIELDS,
     KEY_FIELD,
-    LEASE_FIELD,
     NAME_FIELD,
     component,
     number,
@@ -77,14 +77,7 @@ _LAST_EVENT_ID: Parameter[Point | None] = Parameter(
     None,
     "header",
 )
-_PUT_FIELDS = {
-    "revision": number(),
-    "create_revision": number(),
-    "mod_revision": number(),
-    "version": number(1),
-    "lease": or_null(LEASE_FIELD),
-    "content_type": or_null(text()),
-}
+_PUT_FIELDS = {"revision": number(), **ITEM_FIELDS}
 _PREV_FIELD = {"prev": or_null(ENVELOPE)}
 _EVENT = component(
     "WatchEvent",
