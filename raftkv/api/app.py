@@ -41,7 +41,7 @@ from raftkv.api.fast_path import FastPath
 from raftkv.api.forwarding import Forwarding
 from raftkv.api.guard import Guard
 from raftkv.api.limits import ApiLimits
-from raftkv.api.logins import Logins, count
+from raftkv.api.logins import STATE_TIMEOUT_S, Logins, count
 from raftkv.api.parameters import REDIRECT
 from raftkv.api.request import Context, Request, timeout_s
 from raftkv.api.response import EXTRA_HEADERS, Response, Traffic
@@ -66,7 +66,6 @@ if TYPE_CHECKING:
 
 _METHODS = frozenset({"GET", "HEAD", "PUT", "POST", "PATCH", "DELETE"})
 _ETCD_PATH = re.compile(r"/+v3(beta)?(/|$)|/(version|health)$")
-_STATE_TIMEOUT_S = 0.5  # for the users and tokens that a node may not know yet
 
 routes = Routes("nodes")
 
@@ -153,8 +152,7 @@ class Dispatcher:
         began_s, path = perf_counter(), http.rel_url.raw_path
         connection.handling = asyncio.current_task()
         match = self._router.find(path)
-        if self._audit is not None:
-            http[RECORD] = AuditRecord(connection.client, http.method, path)
+        http[RECORD] = AuditRecord(connection.client, http.method, path)
         response: web.StreamResponse | None = None
         try:
             response = await self._respond(http, match)
@@ -205,9 +203,8 @@ class Dispatcher:
             return response
         except RaftkvError as error:
             if isinstance(error, Unauthenticated) and "X-Requested-With" in http.headers:
-                error.headers["WWW-Authenticate"] = (
-                    'Bearer realm="raftkv"'  # for Basic, browsers open a dialog
-                )
+                # For Basic, browsers open a dialog.
+                error.headers["WWW-Authenticate"] = 'Bearer realm="raftkv"'
             return _closed_if_body_may_follow(http, self.traffic.failed(error, http.method, http.path))
         except (asyncio.CancelledError, ConnectionError):
             raise  # the client is gone
@@ -245,21 +242,18 @@ class Dispatcher:
         """
         accounts = self._database.accounts
         if route is not None and route.is_open:
-            if self._audit is not None:
-                http[RECORD].is_written = True  # it would only say that someone looks after the node
+            http[RECORD].is_written = True  # it would only say that someone looks after the node
             return self._database
         shows_state = route is not None and route.shows_state
-        timeout_s = _STATE_TIMEOUT_S if shows_state else self.fast_path.timeout_s
+        timeout_s = STATE_TIMEOUT_S if shows_state else self.fast_path.timeout_s
         deadline = asyncio.get_running_loop().time() + timeout_s
         if not (accounts.required or accounts.is_open or shows_state):
             await accounts.settle(deadline)
         if not accounts.required:
-            if self._audit is not None:
-                http[RECORD].database = self._database
+            http[RECORD].database = self._database
             return self._database
         database = await self._logins.check(http, deadline, shows_state=shows_state)
-        if self._audit is not None:
-            http[RECORD].database = database
+        http[RECORD].database = database
         database.session.require_role()
         if database.session.usage is not None:
             count(database.session.usage, cast(Connection, http.protocol))
@@ -279,7 +273,7 @@ class Dispatcher:
         if route.group.are_large:
             self._budget.check()
         request = Request(self._context, database, http, route, match.arguments)
-        if self._audit is not None and not route.ignores_query:
+        if not route.ignores_query:
             http[RECORD].query = http.rel_url.raw_query_string
         leader = self._service.leader
         if REDIRECT in route.parameters and request[REDIRECT] and leader != self._service.node_id:

@@ -55,7 +55,7 @@ class AuditRecord:
 
 
 RECORD = web.RequestKey("record", AuditRecord)
-"""In a request, if there is an audit log."""
+"""In each request of the general path. It is only written if there is an audit log."""
 
 
 class AuditLog:

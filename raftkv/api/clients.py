@@ -18,6 +18,7 @@ from heapq import nsmallest
 from typing import Any, NamedTuple, Protocol
 
 from raftkv.api.budget import ByteBudget
+from raftkv.api.limits import ApiLimits
 from raftkv.api.response import problem
 from raftkv.errors import Overloaded
 from raftkv.logs import get_logger
@@ -66,14 +67,13 @@ class _Stall(NamedTuple):
 
 
 class Clients:
-    def __init__(self, most: int, budget: ByteBudget, *, stall_s: float, watcher_stall_s: float) -> None:
-        self.budget = budget
-        self._most = most
-        self._stall_s = {False: stall_s, True: watcher_stall_s}  # by whether it is a watcher
+    def __init__(self, limits: ApiLimits) -> None:
+        self.budget = ByteBudget(limits.max_buffer_bytes)
+        self.refusals = 0  # connections above the limit: see ``Refusal``
+        self._limits = limits
         self._transports: dict[ClientConnection, asyncio.WriteTransport] = {}
         self._stalls: dict[ClientConnection, _Stall] = {}
         self._timer: asyncio.TimerHandle | None = None
-        self._refusals = 0
 
     def __len__(self) -> int:
         return len(self._transports)
@@ -95,7 +95,7 @@ class Clients:
 
     def has_room(self) -> bool:
         """Whether one more client may connect, after closing idle connections if necessary."""
-        return len(self._transports) < self._most or self.make_room()
+        return len(self._transports) < self._limits.max_connections or self.make_room()
 
     def make_room(self) -> bool:
         """Close the connections that were idle for longest. Returns whether there were any."""
@@ -115,18 +115,6 @@ class Clients:
         for connection in closed:
             self.closed(connection)
         return bool(closed)
-
-    def refuse(self, common_lines: str) -> Refusal:
-        """The protocol of a connection above the limit. ``common_lines``: see ``Response.send``."""
-        return Refusal(self, common_lines)
-
-    def refusal_began(self) -> bool:
-        """Count a ``Refusal``. Returns whether it may explain itself."""
-        self._refusals += 1
-        return self._refusals <= _MAX_REFUSALS
-
-    def refusal_ended(self) -> None:
-        self._refusals -= 1
 
     # -- unread responses ----------------------------------------------------------------------------------
 
@@ -154,8 +142,9 @@ class Clients:
     def _disconnect_stalled(self, now_s: float) -> None:
         """Disconnect clients that read nothing for too long, watching ones first."""
         stalls = sorted(self._stalls.items(), key=lambda item: (not item[0].is_watcher, item[1].since_s))
+        limits = self._limits
         for connection, stall in stalls:
-            max_s = self._stall_s[connection.is_watcher]
+            max_s = (limits.max_watch_stall_ms if connection.is_watcher else limits.max_stall_ms) / 1000
             if self.budget.is_used_up:
                 max_s = min(max_s, _MIN_STALL_S)
             if now_s - stall.since_s >= max_s:
@@ -178,7 +167,7 @@ def disconnect(transport: Any) -> None:
 
 class Refusal(asyncio.Protocol):
     """Answers the first request with 503, and continues to read for a moment. Otherwise the client would see
-    a reset instead of the response.
+    a reset instead of the response. ``common_lines``: see ``Response.send``.
     """
 
     def __init__(self, clients: Clients, common_lines: str) -> None:
@@ -190,7 +179,8 @@ class Refusal(asyncio.Protocol):
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = transport
-        if self._clients.refusal_began():
+        self._clients.refusals += 1
+        if self._clients.refusals <= _MAX_REFUSALS:
             self._timer = asyncio.get_running_loop().call_later(_REFUSAL_S, self._transport.abort)
         else:
             self._transport.abort()
@@ -211,6 +201,6 @@ class Refusal(asyncio.Protocol):
         self._transport.write_eof()
 
     def connection_lost(self, exc: BaseException | None) -> None:
-        self._clients.refusal_ended()
+        self._clients.refusals -= 1
         if self._timer is not None:
             self._timer.cancel()

@@ -92,7 +92,7 @@ async def get_overview(request: Request) -> Response:
     if request[_GROUPS]:
         deadline = asyncio.get_running_loop().time() + _GROUPS_TIMEOUT_S
         overview["silent_groups"] = await database.sharding.silent_groups(deadline)
-    if request.context.audit is not None and not request[_ALL_EVENTS]:
+    if not request[_ALL_EVENTS]:
         request.http[RECORD].is_written = True  # a page's first request is enough
     return Response({"Content-Type": "application/json", "Cache-Control": "no-store"}, orjson.dumps(overview))
 

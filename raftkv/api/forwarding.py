@@ -31,34 +31,10 @@ _NAMES = (KEY, LOCK_NAME, ELECTION_NAME, SERVICE_NAME)
 _HOME = frozenset({"accounts", "groups"})  # what the home cluster manages, by tag
 _PAUSE_S = 0.005  # while a shard is served by no group; doubled each time
 _MAX_PAUSE_S = 0.08
-_NOT_SENT = frozenset(  # request headers that are for one connection, or that this node has checked
-    [
-        "host",
-        "connection",
-        "keep-alive",
-        "content-length",
-        "transfer-encoding",
-        "expect",
-        "upgrade",
-        "te",
-        "trailer",
-        "origin",
-        "raftkv-cluster",
-        "raftkv-user",
-    ]
-)
-_NOT_RETURNED = frozenset(
-    [
-        "connection",
-        "keep-alive",
-        "content-length",
-        "transfer-encoding",
-        "date",
-        "raftkv-cluster",
-        "access-control-allow-origin",
-        "access-control-expose-headers",
-    ]
-)
+_OF_ONE_HOP = frozenset({"connection", "keep-alive", "content-length", "transfer-encoding", "raftkv-cluster"})
+# Request headers that are for one connection, too, or that this node has checked.
+_NOT_SENT = _OF_ONE_HOP | {"host", "expect", "upgrade", "te", "trailer", "origin", "raftkv-user"}
+_NOT_RETURNED = _OF_ONE_HOP | {"date", "access-control-allow-origin", "access-control-expose-headers"}
 
 
 class Forwarding:

@@ -9,7 +9,8 @@ from __future__ import annotations
 import asyncio
 import binascii
 from base64 import b64decode
-from contextlib import suppress
+from collections.abc import Callable
+from contextlib import nullcontext, suppress
 from typing import Any
 
 from aiohttp import web
@@ -30,6 +31,7 @@ HEADER = "Authorization"
 ACTING_USER = "Raftkv-User"
 """Of a request that a node of another group forwards: who has sent it to that node; "": it doesn't know."""
 
+STATE_TIMEOUT_S = 0.5  # how long a request that shows the state waits for the latest users and tokens
 _MAX_KNOWN = 10_000
 _OF_ETCD = "\n"  # before a token that only etcd's API accepts: no header can have it
 
@@ -38,9 +40,8 @@ class Logins:
     def __init__(self, database: Database) -> None:
         self._database = database
         self._authentication = Authentication(database.accounts)
-        self._known: dict[
-            str, UserDatabase
-        ] = {}  # by what is in the header; a certificate's name after a NUL
+        # By what is in the header; a certificate's name after a NUL; a user that a node acts for after two.
+        self._known: dict[str, UserDatabase] = {}
 
     def known(self, headers: MultiMapping[str]) -> UserDatabase | None:
         """The database of the user in a header that was accepted before; None: ``find`` must check it."""
@@ -54,34 +55,31 @@ class Logins:
         ``Unauthenticated``.
         """
         name = common_name(transport.get_extra_info("peercert"))
-        if not name:
-            return None
-        known = self._known.get(f"\0{name}")
-        if known is not None and known.session.is_valid:
-            return known
-        return self._remember(f"\0{name}", self._authentication.by_certificate(name))
+        return self._find_or_check(f"\0{name}", self._authentication.by_certificate, name) if name else None
 
     async def check(self, http: web.BaseRequest, deadline: float, *, shows_state: bool) -> UserDatabase:
         """As ``find``, but before, this node catches up with the changes of users and tokens if necessary.
-        ``shows_state``: without a quorum, what it knows is enough. Else raises as ``Service.barrier``, too.
+        Raises as ``catch_up``, too.
         """
-        accounts = self._database.accounts
-        is_known = accounts.are_known(for_write=http.method not in ("GET", "HEAD", "OPTIONS"))
-        if not is_known and self._depends_on_accounts(http):
-            try:
-                await accounts.catch_up(deadline)
-            except RaftkvError:
-                if not shows_state:
-                    raise
+        is_write = http.method not in ("GET", "HEAD", "OPTIONS")
+        if not self._database.accounts.are_known(for_write=is_write) and self._depends_on_accounts(http):
+            await self.catch_up(deadline, shows_state=shows_state)
         return await self.find(http)
+
+    async def catch_up(self, deadline: float, *, shows_state: bool) -> None:
+        """``Accounts.catch_up``. ``shows_state``: without a quorum, what this node knows is enough."""
+        with suppress(RaftkvError) if shows_state else nullcontext():
+            await self._database.accounts.catch_up(deadline)
 
     def _depends_on_accounts(self, http: web.BaseRequest) -> bool:
         """False for the root token, and without credentials."""
-        given = http.headers.get(HEADER)
-        if given is None:
+        if HEADER not in http.headers:
             return http.transport is not None and bool(http.transport.get_extra_info("peercert"))
-        scheme, _, token = given.partition(" ")
-        return scheme.lower() != "bearer" or not self._authentication.is_root(token.strip())
+        return not self._has_root_token(http)
+
+    def _has_root_token(self, http: web.BaseRequest) -> bool:
+        scheme, _, token = http.headers.get(HEADER, "").partition(" ")
+        return scheme.lower() == "bearer" and self._authentication.is_root(token.strip())
 
     async def find(self, http: web.BaseRequest) -> UserDatabase:
         """The database of the user that sends ``http``. Raises ``Unauthenticated`` and ``TooManyLogins``."""
@@ -146,17 +144,18 @@ class Logins:
 
     def _of_node(self, http: web.BaseRequest, *, is_sent_by_node: bool) -> UserDatabase:
         """The database of the user that another node acts for; without one, an administrator's."""
-        scheme, _, token = http.headers.get(HEADER, "").partition(" ")
-        is_root = scheme.lower() == "bearer" and self._authentication.is_root(token.strip())
-        if not (is_sent_by_node or is_root):
+        if not (is_sent_by_node or self._has_root_token(http)):
             raise Unauthenticated(
                 f"only nodes may send {ACTING_USER}: with their certificate, or the root token"
             )
         user = http.headers.get(ACTING_USER, ROOT)
-        known = self._known.get(f"\0\0{user}")
+        return self._find_or_check(f"\0\0{user}", self._authentication.by_node, user)
+
+    def _find_or_check(self, credentials: str, check: Callable[[str], Session], user: str) -> UserDatabase:
+        known = self._known.get(credentials)
         if known is not None and known.session.is_valid:
             return known
-        return self._remember(f"\0\0{user}", self._authentication.by_node(user))
+        return self._remember(credentials, check(user))
 
     def _remember(self, credentials: str, session: Session) -> UserDatabase:
         if len(self._known) >= _MAX_KNOWN:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
+from functools import partial
 from itertools import accumulate
 from typing import Any
 
@@ -76,7 +77,7 @@ def _of_histograms(histograms: NodeHistograms) -> Iterator[Metric]:
     for (method, route), histogram in sorted(histograms.requests.items()):
         requests.add_metric((method, route), _buckets(histogram), histogram.sum)
     yield requests
-    yield _labeled(CounterMetricFamily, "request_errors", "Errors by code.", "code", histograms.errors)
+    yield _counter("request_errors", "Errors by code.", histograms.errors, by="code")
     for name, description, histogram in (
         ("batch_commands", "Commands in a log entry of this node.", histograms.batch),
         ("commit_seconds", "Time until a batch is replicated and applied.", histograms.commit),
@@ -88,10 +89,8 @@ def _of_histograms(histograms: NodeHistograms) -> Iterator[Metric]:
     ):
         buckets = _buckets(histogram)
         yield HistogramMetricFamily(PREFIX + name, description, buckets=buckets, sum_value=histogram.sum)
-    yield CounterMetricFamily(PREFIX + "elections", "Elections that this node started.", histograms.elections)
-    yield CounterMetricFamily(
-        PREFIX + "leader_changes", "Changes of the leader that this node saw.", histograms.leader_changes
-    )
+    yield _counter("elections", "Elections that this node started.", histograms.elections)
+    yield _counter("leader_changes", "Changes of the leader that this node saw.", histograms.leader_changes)
 
 
 def _buckets(histogram: Histogram) -> list[tuple[str, float]]:
@@ -100,7 +99,7 @@ def _buckets(histogram: Histogram) -> list[tuple[str, float]]:
 
 def _of_status(status: Mapping[str, Any]) -> Iterator[Metric]:
     roles = {role: role == status["role"] for role in ROLES}
-    yield _labeled(GaugeMetricFamily, "role", "1 for the current role of this node.", "role", roles)
+    yield _gauge("role", "1 for the current role of this node.", roles, by="role")
     yield _gauge("has_leader", "1 if this node knows a leader.", status["leader"] is not None)
     yield _gauge("term", "Current term.", status["term"])
     yield _gauge("last_index", "Index of the last log entry.", status["last_index"])
@@ -118,29 +117,22 @@ def _of_status(status: Mapping[str, Any]) -> Iterator[Metric]:
             expires_s,
         )
     waiting = {**status["waiting"], "disk": status["disk"]["waiting"]}
-    yield _labeled(GaugeMetricFamily, "waiting", "Pending requests and changes, by kind.", "kind", waiting)
+    yield _gauge("waiting", "Pending requests and changes, by kind.", waiting, by="kind")
     yield _gauge("log_entries", "Log entries in memory.", status["log"]["entries"])
     connected = {peer: link["connected"] for peer, link in status["links"].items()}
-    yield _labeled(
-        GaugeMetricFamily, "peer_connected", "1 if the connection to the peer is up.", "peer", connected
-    )
-    yield _labeled(
-        CounterMetricFamily,
+    yield _gauge("peer_connected", "1 if the connection to the peer is up.", connected, by="peer")
+    yield _counter(
         "peer_dropped_messages",
         "Messages to the peer that couldn't be sent.",
-        "peer",
         status["dropped_messages"],
+        by="peer",
     )
     lag = {
         peer: status["last_index"] - progress["match_index"]
         for peer, progress in status.get("peers", {}).items()
     }
-    yield _labeled(
-        GaugeMetricFamily,
-        "peer_lag_entries",
-        "On the leader: entries that the peer hasn't acknowledged.",
-        "peer",
-        lag,
+    yield _gauge(
+        "peer_lag_entries", "On the leader: entries that the peer hasn't acknowledged.", lag, by="peer"
     )
 
 
@@ -159,25 +151,28 @@ def _of_shards(loads: Sequence[Load]) -> Iterator[Metric]:
     requests = {shard: load.requests for shard, load in by_shard.items()}
     keys = {shard: load.keys for shard, load in by_shard.items()}
     sizes = {shard: load.bytes for shard, load in by_shard.items()}
-    what = "Reads and writes of keys, by shard, without lists."
-    yield _labeled(CounterMetricFamily, "shard_requests", what, "shard", requests)
-    yield _labeled(GaugeMetricFamily, "shard_keys", "Number of keys, by shard.", "shard", keys)
-    yield _labeled(GaugeMetricFamily, "shard_bytes", "Size of keys and values, by shard.", "shard", sizes)
+    yield _counter(
+        "shard_requests", "Reads and writes of keys, by shard, without lists.", requests, by="shard"
+    )
+    yield _gauge("shard_keys", "Number of keys, by shard.", keys, by="shard")
+    yield _gauge("shard_bytes", "Size of keys and values, by shard.", sizes, by="shard")
 
 
-def _gauge(name: str, description: str, value: float) -> GaugeMetricFamily:
-    return GaugeMetricFamily(PREFIX + name, description, value)
-
-
-def _labeled(
+def _metric(
     family: type[GaugeMetricFamily | CounterMetricFamily],
     name: str,
     description: str,
-    label: str,
-    values: Mapping[str, float],
+    value: float | Mapping[str, float],
+    *,
+    by: str = "",
 ) -> Metric:
-    """``values``: by the value of ``label``."""
-    metric = family(PREFIX + name, description, labels=(label,))
-    for value, number in sorted(values.items()):
-        metric.add_metric((value,), number)
+    """``value``: one number, or one for each value of the label ``by``."""
+    if not isinstance(value, Mapping):
+        return family(PREFIX + name, description, value)
+    metric = family(PREFIX + name, description, labels=(by,))
+    for label, number in sorted(value.items()):
+        metric.add_metric((label,), number)
     return metric
+
+
+_gauge, _counter = partial(_metric, GaugeMetricFamily), partial(_metric, CounterMetricFamily)

@@ -12,12 +12,10 @@ from importlib.util import find_spec
 from typing import Any
 
 from aiohttp import web
-from aiohttp.abc import AbstractStreamWriter
 
 from raftkv.api.app import Dispatcher
 from raftkv.api.audit import AuditLog
-from raftkv.api.budget import ByteBudget
-from raftkv.api.clients import Clients
+from raftkv.api.clients import Clients, Refusal
 from raftkv.api.connection import Connection
 from raftkv.api.limits import ApiLimits
 from raftkv.database import Database
@@ -43,7 +41,6 @@ class RestServer(web.Server):
     """Called for each new connection, it returns the protocol; see ``transport.acceptor``."""
 
     def __init__(self, database: Database, limits: ApiLimits, audit: AuditLog | None = None) -> None:
-        self._limits = limits
         self._settings: dict[str, Any] = {
             "access_log": None,
             "auto_decompress": False,  # values are stored as they were sent
@@ -51,20 +48,14 @@ class RestServer(web.Server):
             "keepalive_timeout": limits.keep_alive_s,
         }
         self._database = database
-        budget = ByteBudget(limits.max_buffer_bytes)
-        self.clients = Clients(
-            limits.max_connections,
-            budget,
-            stall_s=limits.max_stall_ms / 1000,
-            watcher_stall_s=limits.max_watch_stall_ms / 1000,
-        )
-        self._dispatcher = Dispatcher(database, limits, budget, audit)
-        super().__init__(self._dispatcher.handle, request_factory=self._make_request)
+        self.clients = Clients(limits)
+        self._dispatcher = Dispatcher(database, limits, self.clients.budget, audit)
+        super().__init__(self._dispatcher.handle)
 
     def __call__(self) -> Any:
         """The protocol of a new connection."""
         if not self.clients.has_room():
-            return self.clients.refuse(self._dispatcher.fast_path.common_lines)
+            return Refusal(self.clients, self._dispatcher.fast_path.common_lines)
         return Connection(self, self._loop, self._dispatcher.fast_path, self.clients, **self._settings)
 
     def load_grpc(self) -> asyncio.Future[None]:
@@ -123,14 +114,3 @@ class RestServer(web.Server):
                 connection.close_idle()
             await asyncio.sleep(_POLL_S)
         await self.shutdown(_POLL_S)
-
-    def _make_request(
-        self,
-        message: Any,
-        payload: Any,
-        protocol: Any,
-        writer: AbstractStreamWriter,
-        task: asyncio.Task[None],
-    ) -> web.BaseRequest:
-        limit = self._limits.max_request_bytes
-        return web.BaseRequest(message, payload, protocol, writer, task, self._loop, client_max_size=limit)

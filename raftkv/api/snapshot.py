@@ -9,6 +9,7 @@ the size of the old rows that are kept for it.
 from __future__ import annotations
 
 import asyncio
+from contextlib import closing
 
 from aiohttp import web
 
@@ -72,11 +73,8 @@ async def download_snapshot(request: Request) -> web.StreamResponse:
         )
     context.backups += 1
     try:
-        backup = request.database.service.backup()
-        try:
+        with closing(request.database.service.backup()) as backup:
             return await _send(request, backup)
-        finally:
-            backup.close()
     finally:
         context.backups -= 1
 

@@ -66,7 +66,7 @@ class Gateway:
         if http.method == "OPTIONS":
             return self._guard.preflight(http.headers)
         if path in ("/version", "/health"):
-            _leave_unrecorded(http)
+            http[RECORD].is_written = True
             return await self._probe(http) if http.method in ("GET", "HEAD") else _plain(405, Allow="GET")
         if "//" in path or path.count("/") == 1:
             return Response({"Location": re.sub("/+", "/", path) if "//" in path else f"{path}/"}, status=301)
@@ -75,7 +75,7 @@ class Gateway:
         is_socket = method.returns_stream and http.headers.get("Upgrade", "").lower() == "websocket"
         if http.method != ("GET" if is_socket else "POST"):
             return _plain(405, Allow="POST")
-        _leave_unrecorded(http)  # the call has a record of its own
+        http[RECORD].is_written = True  # the call has a record of its own
         return await (_SocketCall if is_socket else _HttpCall)(
             self.server, method, http, self._timeout_s
         ).serve()
@@ -230,11 +230,6 @@ class _SocketCall(_HttpCall):
             await self._socket.send_frame(b"".join(pieces), WSMsgType.TEXT)
         else:
             await self._write_large([_LARGE_TEXT_FRAME + size_bytes.to_bytes(8), *pieces])
-
-
-def _leave_unrecorded(http: web.BaseRequest) -> None:
-    if RECORD in http:
-        http[RECORD].is_written = True
 
 
 def _response(outcome: list[bytes] | Status | None) -> Response:

@@ -15,7 +15,7 @@ from raftkv.api.etcd.calls import EtcdCall, number_of
 from raftkv.api.etcd.status import NO_LEADER, STOPPED, Code, Status, invalid, status_of, too_large
 from raftkv.api.events import SharedEvents
 from raftkv.api.limits import ApiLimits
-from raftkv.api.logins import Logins, count
+from raftkv.api.logins import STATE_TIMEOUT_S, Logins, count
 from raftkv.api.response import Traffic
 from raftkv.database import Database
 from raftkv.database.large_requests import LARGE_BYTES, in_batches, pause_if_large
@@ -40,7 +40,6 @@ _MAX_AUDITED_CHARS = 4 << 10
 _WAITING_BYTES = 1 << 10  # for each request per second that a user may send
 _CHECK_S = 0.5
 _NO_LEADER_MS = 3_000  # as in etcd
-_STATE_TIMEOUT_S = 0.5  # for the users and tokens that a node may not know yet
 
 
 class EtcdServer:
@@ -204,13 +203,9 @@ class EtcdServer:
         accounts, method, transport = self._accounts, call.method, call.connection.transport
         if transport is None:
             raise ConnectionResetError("the client is gone")
-        deadline = self.time() + _STATE_TIMEOUT_S if method.shows_state else call.deadline
+        deadline = self.time() + STATE_TIMEOUT_S if method.shows_state else call.deadline
         if not accounts.are_known(for_write=not method.is_read):
-            try:
-                await accounts.catch_up(deadline)
-            except RaftkvError:
-                if not method.shows_state:
-                    raise
+            await self.logins.catch_up(deadline, shows_state=method.shows_state)
         if not accounts.required:
             return self.database
         if call.token:
