@@ -198,9 +198,8 @@ async def get_readiness(request: Request) -> Response:
         has_quorum = True
     except NoQuorum:
         has_quorum = False
-    ready = (
-        has_quorum and not service.stopping
-    )  # it still serves while it stops, but should get no new requests
+    # It still serves while it stops, but should get no new requests.
+    ready = has_quorum and not service.stopping
     status = "ready" if ready else "stopping" if service.stopping else "no quorum"
     body: dict[str, Any] = {"status": status, "node": service.node_id}
     if request[_VERBOSE]:

@@ -250,8 +250,8 @@ class EtcdCall:
         """One encoded message of a stream. Raises ConnectionError if the client is gone."""
         raise NotImplementedError
 
-    def finish(self, outcome: list[bytes] | Status | None) -> None:
-        """End it with its encoded response, or with an error. None: a stream is complete."""
+    def finish(self, response: list[bytes], error: Status | None) -> None:
+        """End it. ``response``: encoded; [] after an ``error``, and at the end of a stream."""
         raise NotImplementedError
 
 

@@ -76,9 +76,8 @@ class Gateway:
         if http.method != ("GET" if is_socket else "POST"):
             return _plain(405, Allow="POST")
         http[RECORD].is_written = True  # the call has a record of its own
-        return await (_SocketCall if is_socket else _HttpCall)(
-            self.server, method, http, self._timeout_s
-        ).serve()
+        kind = _SocketCall if is_socket else _HttpCall
+        return await kind(self.server, method, http, self._timeout_s).serve()
 
     async def _probe(self, http: web.BaseRequest) -> Response:
         if http.path == "/version":
@@ -99,12 +98,12 @@ class Gateway:
 class _SimpleCall(EtcdCall):
     format = Json()
 
-    def finish(self, outcome: list[bytes] | Status | None) -> None:
-        response = _response(outcome)
+    def finish(self, response: list[bytes], error: Status | None) -> None:
+        answer = _answer(response, error)
         if self.server.traffic.is_draining:
-            response.force_close()
+            answer.force_close()
         self.connection.handling = None
-        self.connection.answer(response)
+        self.connection.answer(answer)
 
 
 class _HttpCall(EtcdCall):
@@ -116,19 +115,20 @@ class _HttpCall(EtcdCall):
         self.needs_leader = http.headers.get("Grpc-Metadata-Hasleader") == "true"
         self._http = http
         self._stream: web.StreamResponse | None = None
-        self._outcome: list[bytes] | Status | None = None
+        self._response: list[bytes] = []
+        self._error: Status | None = None
 
     async def serve(self) -> web.StreamResponse:
         await self._run()
         if self._stream is None:
-            response = _response(self._outcome)
+            response = _answer(self._response, self._error)
             if not self.has_ended:
                 response.force_close()
             return response
-        if isinstance(self._outcome, Status):
+        if self._error is not None:
             self._stream.force_close()
             with suppress(ConnectionError):
-                await self._stream.write(_last_message(self._outcome) + b"\n")
+                await self._stream.write(_last_message(self._error) + b"\n")
         return self._stream
 
     async def _run(self) -> None:
@@ -199,8 +199,8 @@ class _HttpCall(EtcdCall):
         transport.writelines(pieces)
         await self._http.writer.drain()
 
-    def finish(self, outcome: list[bytes] | Status | None) -> None:
-        self._outcome = outcome
+    def finish(self, response: list[bytes], error: Status | None) -> None:
+        self._response, self._error = response, error
 
 
 class _SocketCall(_HttpCall):
@@ -213,8 +213,8 @@ class _SocketCall(_HttpCall):
         self.connection.is_watcher = True
         await self._run()
         with suppress(ConnectionError):
-            if isinstance(self._outcome, Status):
-                await self._socket.send_frame(_last_message(self._outcome), WSMsgType.TEXT)
+            if self._error is not None:
+                await self._socket.send_frame(_last_message(self._error), WSMsgType.TEXT)
         return self._socket
 
     async def _read(self) -> None:
@@ -232,10 +232,10 @@ class _SocketCall(_HttpCall):
             await self._write_large([_LARGE_TEXT_FRAME + size_bytes.to_bytes(8), *pieces])
 
 
-def _response(outcome: list[bytes] | Status | None) -> Response:
-    if isinstance(outcome, Status):
-        return _failure(outcome)
-    return Response(_JSON_LINE, outcome[0] if outcome and len(outcome) == 1 else outcome or b"")
+def _answer(response: list[bytes], error: Status | None) -> Response:
+    if error is not None:
+        return _failure(error)
+    return Response(_JSON_LINE, response[0] if len(response) == 1 else response or b"")
 
 
 def _failure(error: Status) -> Response:

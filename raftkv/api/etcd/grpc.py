@@ -305,14 +305,14 @@ class _GrpcCall(EtcdCall):
             self.connection.flush_soon()
             raise ConnectionResetError("the client doesn't read") from None
 
-    def finish(self, outcome: list[bytes] | Status | None) -> None:
+    def finish(self, response: list[bytes], error: Status | None) -> None:
         connection, http2 = self.connection, self.connection.http2
         del connection.calls[self.stream]
         self.count_requests(0)
-        trailers = _trailers(self._for_retry(outcome)) if isinstance(outcome, Status) else _OK
+        trailers = _OK if error is None else _trailers(self._for_retry(error))
         try:
-            if type(outcome) is list:
-                self._queue(outcome)
+            if response:
+                self._queue(response)
             if self._has_head:
                 http2.send_trailers(self.stream, trailers)
             else:
@@ -325,11 +325,9 @@ class _GrpcCall(EtcdCall):
         """A write that this node can't take is repeated on another one."""
         is_write = not (self.method.is_read or self.method.returns_stream)
         can_repeat = error.number == Code.UNAVAILABLE and error.outcome is Outcome.NOT_APPLIED
-        return (
-            Status(error.number, TRY_ANOTHER)
-            if is_write and can_repeat and error.detail != NO_LEADER
-            else error
-        )
+        if is_write and can_repeat and error.detail != NO_LEADER:
+            return Status(error.number, TRY_ANOTHER)
+        return error
 
 
 def _trailers(error: Status) -> tuple[tuple[bytes, bytes], ...]:

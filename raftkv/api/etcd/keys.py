@@ -168,16 +168,10 @@ def _delete(request: Message) -> Operation:
 def _compare(compare: Message) -> Sequence[Any]:
     start, end = span_of(compare.key, compare.range_end)
     target, relation = _TARGETS.get(compare.target), _RELATIONS.get(compare.result)
-    if (
-        target is None or relation is None
-    ):  # for etcd, an unknown target is equal, and an unknown result holds
-        return (
-            start,
-            None,
-            Target.VERSION,
-            Relation.LESS if compare.result in (1, 2, 3) else Relation.GREATER,
-            -1,
-        )
+    if target is None or relation is None:
+        # For etcd, an unknown target is equal, and an unknown result holds. No version is below -1.
+        relation = Relation.LESS if compare.result in (1, 2, 3) else Relation.GREATER
+        return start, None, Target.VERSION, relation, -1
     end = None if end == start + b"\0" else end or b""
     return start, end, target, relation, getattr(compare, target.name.lower())
 

@@ -93,18 +93,10 @@ async def _acquire(call: EtcdCall, name: bytes, lease: int, value: bytes | None)
     has_lease = bool(lease)
     lease = lease or (await call.database.etcd.grant_lease(_TTL_MS, 0, call.deadline)).lease
     key = check_key(call, b"%b%x" % (query.start, lease))
-    is_there = [
-        (key, None, Target.VALUE, Relation.EQUAL, value)
-        if value is not None
-        else (key, None, Target.EXISTS, Relation.EQUAL, 1)
-    ]
-    joining = asyncio.ensure_future(
-        write(
-            call,
-            (EtcdStep.TXN, is_there, [], [(EtcdStep.PUT, key, value or b"", lease, False)]),
-            len(key) + len(value or b""),
-        )
-    )
+    target, operand = (Target.EXISTS, 1) if value is None else (Target.VALUE, value)
+    is_there = key, None, target, Relation.EQUAL, operand
+    join = EtcdStep.TXN, [is_there], [], [(EtcdStep.PUT, key, value or b"", lease, False)]
+    joining = asyncio.ensure_future(write(call, join, len(key) + len(value or b"")))
     try:
         await asyncio.shield(joining)
         return await _wait_for_turn(call, query, key)

@@ -77,7 +77,8 @@ class EtcdServer:
         """Until it is finished. Cancelling this finishes it, too."""
         method, began_s = call.method, perf_counter()
         self.traffic.begun += 1
-        outcome: list[bytes] | Status | None
+        encoded: list[bytes] = []
+        status: Status | None = None
         try:
             if call.failure is not None:
                 raise call.failure
@@ -85,9 +86,9 @@ class EtcdServer:
             response = await self._handle(call)
             if not method.is_read:
                 call.check_written()
-            outcome = None if response is None else await call.encode(response)
+            encoded = [] if response is None else await call.encode(response)
         except (Exception, asyncio.CancelledError) as error:
-            outcome = self._failed(call, error)
+            status = self._failed(call, error)
             error.__traceback__ = None  # NB: a cycle, which would keep a large response until a collection
         call.task = None
         call.release()
@@ -98,8 +99,8 @@ class EtcdServer:
             self._forget_waiting(call)
         self._strangers.pop(call, None)
         if self._audit is not None:
-            self.record(call, outcome if isinstance(outcome, Status) else None)
-        call.finish(outcome)
+            self.record(call, status)
+        call.finish(encoded, status)
 
     async def _handle(self, call: EtcdCall) -> Fields | None:
         method, database = call.method, self.database

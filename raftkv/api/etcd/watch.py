@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Sequence
-from contextlib import suppress
+from contextlib import closing, suppress
 from dataclasses import dataclass
 from functools import partial
 
@@ -38,11 +38,8 @@ _PAUSE_S = 0.05
 
 @method("etcdserverpb.Watch.Watch", "watch", is_read=True, waits=True)
 async def watch(call: EtcdCall) -> None:
-    stream = _Stream(call)
-    try:
+    with closing(_Stream(call)) as stream:
         await stream.run()
-    finally:
-        stream.close()
 
 
 async def reject(call: EtcdCall, error: Status) -> None:
@@ -143,13 +140,10 @@ class _Stream:
             call.server.record(call, status_of(error))
             return await call.send(_rejection(call, status_of(error).as_reason))
         call.server.record(call)
-        options = (
-            {_PUT, _DELETE}.intersection(request.filters),
-            request.prev_kv,
-            request.progress_notify,
-            request.fragment,
+        watch_id, filters = request.watch_id or self._free_id(), {_PUT, _DELETE}.intersection(request.filters)
+        watched = _Watched(
+            watch_id, opened, filters, request.prev_kv, request.progress_notify, request.fragment
         )
-        watched = _Watched(request.watch_id or self._free_id(), opened, *options)
         self._watches[watched.id] = watched
         opened.call_back(partial(self._wake, watched.id))
         await call.send({"header": call.header(), "watch_id": watched.id, "created": True})
