@@ -38,8 +38,7 @@ async def add_group(request: Request) -> Response:
     body = await request.document()
     if not body["urls"]:
         raise BadRequest("urls is empty: name at least one node of the group")
-    table = await request.database.shard_admin.add(body["name"], body["urls"], request.deadline)
-    return _changed(table)
+    return _changed(await request.database.shard_admin.add(body["name"], body["urls"], request.deadline))
 
 
 @routes.add("DELETE /v1/groups/{name}", _NAME, TIMEOUT, returns=_CHANGED, errors=_ERRORS)

@@ -188,7 +188,8 @@ async def proclaim(request: Request) -> Response:
     lease = request[_HOLDER_LEASE]
     if lease is None:
         raise BadRequest("give ?lease=, the leader's lease")
-    queue, value = Queue(ELECTION, request[ELECTION_NAME]), bytes_of(await request.document(), "value") or b""
+    queue = Queue(ELECTION, request[ELECTION_NAME])
+    value = bytes_of(await request.document(), "value") or b""
     place = await request.database.queues.proclaim(queue, lease, value, **request.write_options)
     return _respond_with_place(request, queue, place)
 

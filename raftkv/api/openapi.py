@@ -185,9 +185,10 @@ class _Document:
         by_code = {error.code: error for error in sorted(possible, key=lambda error: error.code)}
         name = f"{status}-{'-'.join(by_code)}"
         only: Schema = {"properties": {"status": {"const": status}, "code": {"enum": list(by_code)}}}
+        header = "WWW-Authenticate" if status == errors.Unauthenticated.status else "Retry-After"
         self._responses[name] = {
             "description": "; ".join(f"{error.title} (`{code}`)" for code, error in by_code.items()),
-            "headers": _headers("WWW-Authenticate" if status == 401 else "Retry-After"),
+            "headers": _headers(header),
             "content": {PROBLEM_JSON: {"schema": {"allOf": [ref("Problem"), only]}}},
         }
         return name

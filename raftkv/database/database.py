@@ -12,13 +12,13 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Sequence
+from hashlib import sha256
 from typing import Any
 
 from raftkv.database.accounts import Accounts
 from raftkv.database.deletions import Range, check_deletion
 from raftkv.database.etcd.logins import EtcdLogins
 from raftkv.database.etcd.operations import EtcdOperations
-from raftkv.database.idempotency import applied_once
 from raftkv.database.queues import Queues
 from raftkv.database.reads import DatabaseReads
 from raftkv.database.rejections import condition_failed
@@ -36,6 +36,7 @@ from raftkv.kv.commands import (
     encode_delete_range,
     encode_grant,
     encode_keep_alive,
+    encode_once,
     encode_put,
     encode_revoke,
 )
@@ -50,6 +51,8 @@ from raftkv.kv.results import (
 )
 from raftkv.kv.watch import Hub
 
+_MAX_KEY_CHARS = 256  # of an idempotency key
+_FINGERPRINT_BYTES = 16
 _LOOK_S = 0.1  # how often a write that waits for space checks whether there is some
 _WRITING_SHARE = 0.25  # of its time that is left for the write itself then
 _COPIES = 3  # of what is written: in the log, and in the next snapshot twice, as the past is in it
@@ -232,7 +235,7 @@ class Database(DatabaseReads):
         if self._machine.shards is not None:
             self.sharding.take_command(command)
         if idempotency_key is not None:
-            command = applied_once(command, idempotency_key, request)
+            command = _applied_once(command, idempotency_key, request)
             feature = feature or "tokens"
         if adds_bytes and not self._admits(adds_bytes):
             await self._wait_for_room(adds_bytes, deadline, idempotency_key)
@@ -325,6 +328,17 @@ class Database(DatabaseReads):
         """End the lease now, and delete its keys. Raises ``NoSuchLease``."""
         command = encode_revoke(lease)
         return self.execute(command, deadline=deadline, idempotency_key=idempotency_key, feature="leases")
+
+
+def _applied_once(command: bytes, key: str, request: bytes | None) -> bytes:
+    """See ``kv/once.py``. ``request``: what identifies a repetition, if not the command itself. Raises
+    ``BadRequest``.
+    """
+    if not key or len(key) > _MAX_KEY_CHARS or not (key.isascii() and key.isprintable()):
+        raise BadRequest(
+            f"Idempotency-Key must be 1 to {_MAX_KEY_CHARS} printable ASCII characters, such as a UUID"
+        )
+    return encode_once(key, sha256(request or command).digest()[:_FINGERPRINT_BYTES], command)
 
 
 def _condition(if_revision: int | Condition | None) -> Condition | None:

@@ -48,7 +48,7 @@ class UserDatabase(Database):
         self._all = database
         self.sharding = database.sharding
         self.service = cast(Service, UserService(database.service, session))
-        self.queues = UserQueues(database, session)
+        self.queues = UserQueues(database.queues, self)
         self.etcd = EtcdOperations(self, database, database._machine)
 
     # -- keys ----------------------------------------------------------------------------------------------
@@ -144,7 +144,19 @@ class UserDatabase(Database):
         return self._all.leased_keys(lease)
 
     def _require_lease(self, action: Action, lease: int) -> None:
-        _require_lease(self._all, self.session, action, lease)
+        """``action`` on all keys of ``lease``, of which there are some thousands at most."""
+        database, session = self._all, self.session
+        session.require_any(action)
+        access, sharding = session.access, database.sharding
+        if access.is_admin:
+            return
+        sharding.require_lease(lease)  # NB: only its group knows its keys
+        shards = sharding.shards
+        is_elsewhere = shards is not None and shards.shard_of_lease(lease) is None and not sharding.is_home
+        keys = database.leased_keys(lease)
+        is_covered = keys and keys[0][0] and access.permits(action, keys[0], keys[-1] + b"\0")
+        if is_elsewhere or not (is_covered or all(access.permits_key(action, key) for key in keys)):
+            raise session.denied(f"{action} on all keys of lease {lease}")  # NB: without their names
 
     # -- administration ------------------------------------------------------------------------------------
 
@@ -260,28 +272,29 @@ class UserWatch(Watch):
 class UserQueues(Queues):
     """Locks and elections. For one called NAME, the permissions for the key NAME count."""
 
-    def __init__(self, database: Database, session: Session) -> None:
-        self._all = database
-        self._session = session
+    def __init__(self, queues: Queues, database: UserDatabase) -> None:
+        self._all = queues
+        self._session = database.session
+        self._require_lease = database._require_lease
 
     def places(self, queue: Queue) -> Places:
         self._session.require_key(READ, queue.name)
-        return self._all.queues.places(queue)
+        return self._all.places(queue)
 
     def require_room(self, service: Queue, key: bytes, value: bytes) -> None:
         self._session.require_key(WRITE, service.name)
-        self._all.queues.require_room(service, key, value)
+        self._all.require_room(service, key, value)
 
     async def acquire(self, queue: Queue, candidate: QueueRequest, **options: Any) -> Place:
         self._session.require_key(WRITE, queue.name)
         if candidate.lease:
-            _require_lease(self._all, self._session, WRITE, candidate.lease)
+            self._require_lease(WRITE, candidate.lease)
 
         def check() -> None:
             self._session.require_key(WRITE, queue.name)
 
         try:
-            return await self._all.queues.acquire(queue, replace(candidate, check=check), **options)
+            return await self._all.acquire(queue, replace(candidate, check=check), **options)
         except LockHeld:
             if self._session.access.permits_key(READ, queue.name):
                 raise
@@ -289,23 +302,8 @@ class UserQueues(Queues):
 
     async def release(self, queue: Queue, **options: Any) -> DeleteResult:
         self._session.require_key(WRITE, queue.name)
-        return await self._all.queues.release(queue, **options)
+        return await self._all.release(queue, **options)
 
     async def proclaim(self, queue: Queue, lease: int, value: bytes, **options: Any) -> Place:
         self._session.require_key(WRITE, queue.name)
-        return await self._all.queues.proclaim(queue, lease, value, **options)
-
-
-def _require_lease(database: Database, session: Session, action: Action, lease: int) -> None:
-    """``action`` on all keys of ``lease``, of which there are some thousands at most."""
-    session.require_any(action)
-    access, sharding = session.access, database.sharding
-    if access.is_admin:
-        return
-    sharding.require_lease(lease)  # NB: only its group knows its keys
-    shards = sharding.shards
-    is_elsewhere = shards is not None and shards.shard_of_lease(lease) is None and not sharding.is_home
-    keys = database.leased_keys(lease)
-    is_covered = keys and keys[0][0] and access.permits(action, keys[0], keys[-1] + b"\0")
-    if is_elsewhere or not (is_covered or all(access.permits_key(action, key) for key in keys)):
-        raise session.denied(f"{action} on all keys of lease {lease}")  # NB: without their names
+        return await self._all.proclaim(queue, lease, value, **options)
