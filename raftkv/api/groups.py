@@ -4,7 +4,7 @@ does that, whichever node is asked.
 
 from __future__ import annotations
 
-from raftkv.api.parameters import TIMEOUT, WRITE_ERRORS, flag, integer, string
+from raftkv.api.parameters import TIMEOUT, WRITE_ERRORS, Errors, flag, integer, string
 from raftkv.api.request import Request
 from raftkv.api.response import Response, json_response
 from raftkv.api.routes import Routes, fields, json_only
@@ -19,7 +19,7 @@ routes = Routes("groups")
 _NAME = string("name", "The group's name", text(), location="path", component="GroupName")
 _SHARD = integer("shard", 0, SHARDS - 1, 0, "The shard", location="path", component="Shard")
 _DRY_RUN = flag("dry_run", "Only return the table with the moves")
-_ERRORS = (NotFound, ChangeRefused, *WRITE_ERRORS)
+_ERRORS: Errors = (NotFound, ChangeRefused, *WRITE_ERRORS)
 _CHANGED = json_only("The table after the change", TABLE)
 
 

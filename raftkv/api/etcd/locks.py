@@ -95,7 +95,7 @@ async def _acquire(call: EtcdCall, name: bytes, lease: int, value: bytes | None)
     key = check_key(call, b"%b%x" % (query.start, lease))
     target, operand = (Target.EXISTS, 1) if value is None else (Target.VALUE, value)
     is_there = key, None, target, Relation.EQUAL, operand
-    join = EtcdStep.TXN, [is_there], [], [(EtcdStep.PUT, key, value or b"", lease, False)]
+    join: Operation = EtcdStep.TXN, [is_there], [], [(EtcdStep.PUT, key, value or b"", lease, False)]
     joining = asyncio.ensure_future(write(call, join, len(key) + len(value or b"")))
     try:
         await asyncio.shield(joining)
