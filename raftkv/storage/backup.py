@@ -14,7 +14,7 @@ from raftkv.consensus.types import SnapshotMeta
 from raftkv.errors import StartError
 from raftkv.kv.snapshot import UnknownVersion
 from raftkv.storage.files import Files, ReadFile
-from raftkv.storage.segment import EXIT_DAMAGED, FileOwner, disk_failed, newer
+from raftkv.storage.segment import EXIT_DAMAGED, FileOwner, disk_errors, newer
 from raftkv.storage.snapshot import MAGIC, DamagedSnapshotError, SnapshotReader
 
 _COMPRESSED = (b"\x1f\x8b", b"\x28\xb5\x2f\xfd", b"\xfd7zXZ", b"BZh")  # gzip, zstd, xz, bzip2
@@ -73,7 +73,7 @@ def check_backup(path: Path, file: ReadFile, feed: Callable[[bytes], None]) -> B
                 offset = reader.offset
             ids = decode_membership(reader.extra).cluster_ids if reader.extra else ()
             cluster_ids = ids or (reader.owner.cluster_id,)
-            return BackupSummary(reader.owner, cluster_ids, reader.meta, hashed.size_bytes, hashed.digest)
+            return BackupSummary(reader.owner, cluster_ids, reader.meta, reader.offset, hashed.digest)
     except DamagedSnapshotError as error:
         if sum(one != other for one, other in zip(hashed.head, MAGIC, strict=False)) > 1:  # not a flipped bit
             raise NotABackup(path, hashed.head) from error
@@ -94,10 +94,8 @@ def backup_chunks(files: Files, path: Path, digest: str) -> Iterator[bytes]:
 
 def open_backup(files: Files, path: Path) -> ReadFile:
     """Raises ``StartError`` (73, 74)."""
-    try:
+    with disk_errors(path, "reading a backup"):
         return files.open(path)
-    except OSError as error:
-        raise disk_failed(path, "reading a backup", error) from error
 
 
 class _Hashed:
@@ -106,7 +104,6 @@ class _Hashed:
     def __init__(self, file: ReadFile) -> None:
         self._file = file
         self._hash = hashlib.sha256()
-        self.size_bytes = 0
         self.head = b""  # what the first read returned
 
     @property
@@ -117,7 +114,6 @@ class _Hashed:
         data = self._file.read(size_bytes)
         self._hash.update(data)
         self.head = self.head or data
-        self.size_bytes += len(data)
         return data
 
     def close(self) -> None:

@@ -47,7 +47,7 @@ from raftkv.storage.segment import (
     EXIT_DAMAGED,
     EXIT_UNUSABLE,
     FileOwner,
-    disk_failed,
+    disk_errors,
     segment_paths,
 )
 from raftkv.storage.snapshot_files import SnapshotFiles
@@ -77,16 +77,16 @@ def open_identity(files: Files, directory: Path, node_id: NodeId) -> NodeIdentit
     the directory belongs to another node or was written by a release without this file.
     """
     identity = read_identity(files, directory)
-    if identity is not None and (identity.node_id == node_id or identity.cluster_id):
-        if identity.node_id != node_id:
-            raise StartError(
-                f"{directory}: this data directory belongs to node {identity.node_id!r}, and this is node "
-                f"{node_id!r}; give each node its own --data-dir",
-                EXIT_CONFIG,
-            )
-        return identity
     if identity is None:
         _check_unused(files, directory)
+    elif identity.node_id == node_id:
+        return identity
+    elif identity.cluster_id:
+        raise StartError(
+            f"{directory}: this data directory belongs to node {identity.node_id!r}, and this is node "
+            f"{node_id!r}; give each node its own --data-dir",
+            EXIT_CONFIG,
+        )
     data = None if identity is None else identity.starting_data
     identity = NodeIdentity(node_id, random_id(files), starting_data=data)
     write_identity(files, directory, identity)
@@ -134,10 +134,8 @@ def write_starting_data(
     on return. Raises ``StartError`` (73, 74) if the disk fails, and any error of ``chunks``.
     """
     inner = directory / STARTING_DATA_NAME
-    try:
+    with disk_errors(inner, "creating the directory"):
         files.make_directory(inner)
-    except OSError as error:
-        raise disk_failed(inner, "creating the directory", error) from error
     digest = hashlib.sha256(f"{last.index} {last.term} {last.time_ms}\n".encode())
 
     def hashed() -> Iterator[bytes]:
@@ -218,16 +216,12 @@ def _write_snapshot(snapshots: SnapshotFiles, last: SnapshotMeta, chunks: Iterab
 
 
 def _names(files: Files, directory: Path) -> list[str]:
-    try:
+    with disk_errors(directory, "listing the directory"):
         return files.names(directory)
-    except OSError as error:
-        raise disk_failed(directory, "listing the directory", error) from error
 
 
 def _remove(files: Files, paths: list[Path]) -> None:
-    try:
-        for path in paths:
+    for path in paths:
+        with disk_errors(path, "removing the file"):
             files.unlink(path)
             files.sync_directory(path.parent)
-    except OSError as error:
-        raise disk_failed(paths[0], "removing the file", error) from error

@@ -31,7 +31,7 @@ from raftkv.storage.segment import (
     check_owner,
     damaged,
     decode_header,
-    disk_failed,
+    disk_errors,
     newer,
     segment_paths,
 )
@@ -296,10 +296,9 @@ def recover(files: Files, directory: Path, owner: FileOwner) -> Recovery:
     collects_garbage = gc.isenabled()
     gc.disable()  # there are no reference cycles, and looking for them takes a fifth of the time
     try:
-        for scan in scans(files, directory, owner):
-            recovery.read(scan)
-    except OSError as error:
-        raise disk_failed(directory, "reading the log", error) from error
+        with disk_errors(directory, "reading the log"):
+            for scan in scans(files, directory, owner):
+                recovery.read(scan)
     finally:
         if collects_garbage:
             gc.enable()

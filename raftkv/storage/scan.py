@@ -23,7 +23,6 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import NamedTuple
 
-from raftkv.errors import StartError
 from raftkv.storage.record import (
     SECTOR_BYTES,
     BadRecordError,
@@ -89,19 +88,16 @@ class SegmentScan:
             self.next_batch += 1
 
     def _check_commit(self, record: Record, records: int) -> None:
-        commit = self._commit_of(record)
+        try:
+            commit = decode_commit(record)
+        except UnknownFormatError as unknown:
+            raise newer(self.path, record.offset, str(unknown)) from None
         if commit.batch != self.next_batch:
             what = f"batch {self.next_batch} expected, found {commit.batch}"
             raise damaged(self.path, record.offset, what)
         if commit.records != records:
             what = f"a batch has {records} records, but its commit record says {commit.records}"
             raise damaged(self.path, record.offset, what)
-
-    def _commit_of(self, record: Record) -> Commit:
-        try:
-            return decode_commit(record)
-        except UnknownFormatError as unknown:
-            raise newer(self.path, record.offset, str(unknown)) from None
 
     def _is_end(self, bad: BadRecordError) -> bool:
         """Whether there are only zeros after the last complete batch."""
@@ -119,7 +115,8 @@ class SegmentScan:
         own: tuple[Record, Commit] | None = None
         for record, commit in find_commits(self.data, bad.offset, self.header.salt):
             if commit.batch > batch:
-                raise self._refuted(bad, record, commit)
+                later = f"batch {commit.batch} was committed later, at byte {record.offset}"
+                raise damaged(self.path, bad.offset, f"{bad.problem.value}, but {later}")
             if commit.batch == batch:
                 own = record, commit
             # An earlier one is part of a value: a client stores a copy of this segment.
@@ -140,7 +137,3 @@ class SegmentScan:
         """Whether the part of ``offset``'s sector after ``start``, where the batch begins, is all zeros."""
         sector = offset - offset % SECTOR_BYTES
         return not any(self.data[max(sector, start) : sector + SECTOR_BYTES])
-
-    def _refuted(self, bad: BadRecordError, record: Record, commit: Commit) -> StartError:
-        what = f"{bad.problem.value}, but batch {commit.batch} was committed later, at byte {record.offset}"
-        return damaged(self.path, bad.offset, what)

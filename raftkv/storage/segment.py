@@ -12,7 +12,8 @@ from __future__ import annotations
 
 import re
 import struct
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -166,3 +167,12 @@ def disk_failed(path: Path, doing: str, error: OSError, then: str = _STOPS) -> S
         f"{path}: {doing} failed: {error.strerror or error}; {then}",
         EXIT_UNUSABLE if isinstance(error, PermissionError) else EXIT_DISK,
     )
+
+
+@contextmanager
+def disk_errors(path: Path, doing: str) -> Iterator[None]:
+    """Within the block, an ``OSError`` becomes a ``StartError`` (73, 74)."""
+    try:
+        yield
+    except OSError as error:
+        raise disk_failed(path, doing, error) from error

@@ -18,11 +18,9 @@ from __future__ import annotations
 
 import struct
 from collections.abc import Iterator
-from contextlib import suppress
+from contextlib import AbstractContextManager, contextmanager, suppress
 from enum import IntEnum
 from pathlib import Path
-from types import TracebackType
-from typing import Self
 
 import google_crc32c
 
@@ -37,6 +35,7 @@ from raftkv.storage.segment import (
     check_owner,
     damaged,
     decode_file_header,
+    disk_errors,
     disk_failed,
     encode_file_header,
     newer,
@@ -73,14 +72,14 @@ class SnapshotEncoder:
         self._meta = meta
         self._chain = 0
         self._chunks = 0
-        self._size_bytes = 0  # encoded so far
+        self.size_bytes = 0  # encoded so far
 
     def begin(self, extra: bytes) -> bytes:
         """The header and ``extra``. Raises ValueError if ``extra`` is too large."""
         meta = self._meta
         header = encode_file_header(_FIELDS, MAGIC, self._owner, (meta.index, meta.term, meta.time_ms))
         self._chain = _U32.unpack_from(header, CRC_AT)[0]
-        self._size_bytes = len(header)
+        self.size_bytes = len(header)
         return header + self._record(SnapshotRecordType.EXTRA, extra)
 
     def chunk(self, chunk: bytes) -> bytes:
@@ -90,7 +89,7 @@ class SnapshotEncoder:
         return record
 
     def end(self) -> bytes:
-        return self._record(SnapshotRecordType.END, _END.pack(self._chunks, self._size_bytes))
+        return self._record(SnapshotRecordType.END, _END.pack(self._chunks, self.size_bytes))
 
     def _record(self, kind: SnapshotRecordType, payload: bytes) -> bytes:
         if len(payload) > MAX_CHUNK_BYTES:
@@ -98,7 +97,7 @@ class SnapshotEncoder:
         head = _RECORD.pack(len(payload), kind)
         self._chain = _extend(_extend(self._chain, head), payload)
         record = b"".join((head, _U32.pack(self._chain), payload))
-        self._size_bytes += len(record)
+        self.size_bytes += len(record)
         return record
 
 
@@ -123,21 +122,17 @@ class SnapshotWriter:
         self, files: Files, owner: FileOwner, temporary: Path, meta: SnapshotMeta, extra: bytes
     ) -> None:
         """``temporary`` is the path until ``finish``. Raises ``StartError`` (73, 74) if the disk fails."""
-        self.meta = meta
         self._files = files
         self._path = temporary.with_name(snapshot_name(meta))
         self._temporary = temporary
         self._encoder = SnapshotEncoder(owner, meta)
-        self._unsynced_bytes = 0
-        self._size_bytes = 0
+        self._synced_bytes = 0
         self._file: AppendFile | None = None  # None when finished, aborted or failed
         try:
             beginning = self._encoder.begin(extra)
-            try:
+            with self._disk_errors():
                 self._file = files.create(temporary)
-            except OSError as error:
-                raise self._failed(error) from error
-            self._write(beginning)
+                self._file.append(beginning)
         except Exception:
             self.abort()
             raise
@@ -145,26 +140,26 @@ class SnapshotWriter:
     @property
     def size_bytes(self) -> int:
         """The size of the file so far."""
-        return self._size_bytes
+        return self._encoder.size_bytes
 
     def append(self, chunk: bytes) -> None:
         """Add a chunk. Waits for the disk after every few MiB. Raises ``StartError`` (73, 74)."""
-        self._open_file()
-        self._write(self._encoder.chunk(chunk))
-        if self._unsynced_bytes >= SYNC_BYTES:
-            self._sync()
+        file = self._open_file()
+        with self._disk_errors():
+            file.append(self._encoder.chunk(chunk))
+            if self.size_bytes - self._synced_bytes >= SYNC_BYTES:
+                file.sync()
+                self._synced_bytes = self.size_bytes
 
     def finish(self) -> Path:
         """Make the file durable, and rename it. Raises ``StartError`` (73, 74) if the disk fails."""
-        self._open_file()
-        self._write(self._encoder.end())
-        self._sync()
-        try:
+        file = self._open_file()
+        with self._disk_errors():
+            file.append(self._encoder.end())
+            file.sync()
             self._close()
             self._files.rename(self._temporary, self._path)
             self._files.sync_directory(self._path.parent)
-        except OSError as error:
-            raise self._failed(error) from error
         return self._path
 
     def abort(self) -> None:
@@ -174,29 +169,20 @@ class SnapshotWriter:
             if self._temporary.name in self._files.names(self._temporary.parent):
                 self._files.unlink(self._temporary)
 
-    def _write(self, data: bytes) -> None:
-        try:
-            self._open_file().append(data)
-        except OSError as error:
-            raise self._failed(error) from error
-        self._size_bytes += len(data)
-        self._unsynced_bytes += len(data)
-
-    def _sync(self) -> None:
-        try:
-            self._open_file().sync()
-        except OSError as error:
-            raise self._failed(error) from error
-        self._unsynced_bytes = 0
-
     def _open_file(self) -> AppendFile:
         if self._file is None:
             raise ValueError(f"{self._temporary}: the snapshot is finished, aborted or failed")
         return self._file
 
-    def _failed(self, error: OSError) -> StartError:
-        self._close()
-        return disk_failed(self._temporary, "writing a snapshot", error, "the snapshot is aborted")
+    @contextmanager
+    def _disk_errors(self) -> Iterator[None]:
+        try:
+            yield
+        except OSError as error:
+            self._close()
+            raise disk_failed(
+                self._temporary, "writing a snapshot", error, "the snapshot is aborted"
+            ) from error
 
     def _close(self) -> None:
         file, self._file = self._file, None
@@ -204,7 +190,7 @@ class SnapshotWriter:
             file.close()
 
 
-class SnapshotReader:
+class SnapshotReader(AbstractContextManager["SnapshotReader"]):
     """Reads a snapshot file: ``meta``, ``extra``, and its chunks by a single iteration.
 
     The iteration only ends normally if the whole file is intact. It raises ``DamagedSnapshotError`` at the
@@ -220,7 +206,7 @@ class SnapshotReader:
         """
         self.path = path
         self._file = file
-        self._offset = 0
+        self.offset = 0  # the number of bytes that were read and are intact
         self._chunks = 0
         self._is_done = False
         try:
@@ -229,7 +215,7 @@ class SnapshotReader:
             self.meta = SnapshotMeta(Index(position[0]), Term(position[1]), position[2])
             if checks_name and (name := snapshot_name(self.meta)) != path.name:
                 raise DamagedSnapshotError(path, 0, f"according to its header, the file's name is {name}")
-            self._offset = HEADER_BYTES
+            self.offset = HEADER_BYTES
             if owner is not None:
                 check_owner(path, self.owner, owner)
             self._chain: int = _U32.unpack_from(header, CRC_AT)[0]
@@ -240,11 +226,6 @@ class SnapshotReader:
             self.close()
             raise
 
-    @property
-    def offset(self) -> int:
-        """The number of bytes that were read and are intact."""
-        return self._offset
-
     def __iter__(self) -> Iterator[bytes]:
         return self
 
@@ -252,7 +233,7 @@ class SnapshotReader:
         """The next chunk."""
         if self._is_done:
             raise StopIteration
-        start = self._offset
+        start = self.offset
         kind, payload = self._record()
         if kind == SnapshotRecordType.CHUNK:
             self._chunks += 1
@@ -262,12 +243,12 @@ class SnapshotReader:
         if payload != _END.pack(self._chunks, start):
             raise DamagedSnapshotError(self.path, start, f"{self._chunks} chunks don't match the end record")
         if self._read(1):
-            raise DamagedSnapshotError(self.path, self._offset, "the file continues after its end record")
+            raise DamagedSnapshotError(self.path, self.offset, "the file continues after its end record")
         self._is_done = True
         raise StopIteration
 
     def _record(self) -> tuple[int, bytes]:
-        start = self._offset
+        start = self.offset
         head = self._read(_CHECKED_RECORD.size)
         if len(head) < _CHECKED_RECORD.size:
             raise DamagedSnapshotError(self.path, start, "the file ends without its end record")
@@ -283,24 +264,17 @@ class SnapshotReader:
             raise DamagedSnapshotError(self.path, start, "a record doesn't match its checksum")
         if kind not in _TYPES:
             raise newer(self.path, start, f"a record of type {kind}")
-        self._offset = start + len(head) + length
+        self.offset = start + len(head) + length
         return kind, payload
 
     def _read(self, size_bytes: int) -> bytes:
-        try:
+        with disk_errors(self.path, "reading a snapshot"):
             return self._file.read(size_bytes)
-        except OSError as error:
-            raise disk_failed(self.path, "reading a snapshot", error) from error
 
     def close(self) -> None:
         self._file.close()
 
-    def __enter__(self) -> Self:
-        return self
-
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
+    def __exit__(self, *error: object) -> None:
         self.close()
 
 

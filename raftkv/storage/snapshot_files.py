@@ -12,7 +12,7 @@ from pathlib import Path
 from raftkv.consensus.types import SnapshotMeta
 from raftkv.storage.datadir import Reserve
 from raftkv.storage.files import Files, Space
-from raftkv.storage.segment import TEMPORARY_SUFFIX, FileOwner, disk_failed
+from raftkv.storage.segment import TEMPORARY_SUFFIX, FileOwner, disk_errors
 from raftkv.storage.snapshot import DamagedSnapshotError, SnapshotReader, SnapshotWriter, snapshot_name
 
 SET_ASIDE_SUFFIX = ".damaged"
@@ -34,10 +34,8 @@ class SnapshotFiles:
 
     def space(self) -> Space:
         """The space on their disk."""
-        try:
+        with disk_errors(self._directory, "asking for free space"):
             return self._files.space(self._directory)
-        except OSError as error:
-            raise disk_failed(self._directory, "asking for free space", error) from error
 
     @property
     def reserve(self) -> Reserve:
@@ -73,10 +71,8 @@ class SnapshotFiles:
 
     def read(self, path: Path) -> SnapshotReader:
         """Open one of ``paths``. Raises like ``SnapshotReader``."""
-        try:
+        with disk_errors(path, "reading a snapshot"):
             file = self._files.open(path)
-        except OSError as error:
-            raise disk_failed(path, "reading a snapshot", error) from error
         return SnapshotReader(file, path, self._owner, checks_name=True)
 
     def check(self, meta: SnapshotMeta) -> None:
@@ -105,30 +101,24 @@ class SnapshotFiles:
     def set_aside(self, path: Path) -> Path:
         """Rename a damaged snapshot, so that it is no longer used or counted. Returns the new path."""
         aside = path.with_name(path.name + SET_ASIDE_SUFFIX)
-        try:
+        with disk_errors(path, "renaming a damaged snapshot"):
             self._files.rename(path, aside)
             self._files.sync_directory(self._directory)
-        except OSError as error:
-            raise disk_failed(path, "renaming a damaged snapshot", error) from error
         return aside
 
     def _path(self, meta: SnapshotMeta) -> Path:
         return self._directory / snapshot_name(meta)
 
     def _names(self) -> list[str]:
-        try:
+        with disk_errors(self._directory, "looking for snapshots"):
             return self._files.names(self._directory)
-        except OSError as error:
-            raise disk_failed(self._directory, "looking for snapshots", error) from error
 
     def _remove(self, names: list[str]) -> int:
-        try:
+        with disk_errors(self._directory, "removing a snapshot"):
             for name in names:
                 self._files.unlink(self._directory / name)
             if names:
                 self._files.sync_directory(self._directory)
-        except OSError as error:
-            raise disk_failed(self._directory, "removing a snapshot", error) from error
         return len(names)
 
 
