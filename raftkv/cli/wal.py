@@ -64,46 +64,14 @@ def verify(directory: Path, output: str) -> None:
 
     with start_errors_reported():
         report = inspect.verify(directory)
-    if report.segments == 0 and report.damage is None:
+    if report["segments"] == 0 and report["damage"] is None:
         raise _no_log(directory)
-    document = _report(report)
     if output == "json":
-        print_json(document)
+        print_json(report)
     else:
-        _print_report(document)
-    if report.damage is not None:
-        raise Failure(f"the node would not start. {report.damage}")
-
-
-def _report(report: Any) -> dict[str, Any]:
-    def fields(part: Any, *names: str) -> dict[str, Any]:
-        return {name: getattr(part, name, None) for name in names}
-
-    return {
-        "node": report.owner.node_id if report.owner else None,
-        "cluster_id": report.owner.cluster_id if report.owner else None,
-        **fields(report, "incarnation", "segments", "batches", "records", "total_bytes"),
-        "groups": [
-            {
-                "group": group.group,
-                "term": group.hard_state.current_term,
-                "voted_for": group.hard_state.voted_for,
-                "begins_after_index": group.boundary.index,
-                "begins_after_term": group.boundary.term,
-                **fields(group, "entries", "first_index", "last_index", "last_term"),
-            }
-            for group in report.groups
-        ],
-        "snapshots": [
-            {
-                **fields(snapshot.meta, "index", "term", "time_ms"),
-                **fields(snapshot, "file", "chunks", "size_bytes", "damage"),
-                "used": report.used_snapshot is not None and snapshot.meta == report.used_snapshot,
-            }
-            for snapshot in report.snapshots
-        ],
-        **fields(report, "torn_tail_bytes", "torn_tail", "damage"),
-    }
+        _print_report(report)
+    if report["damage"] is not None:
+        raise Failure(f"the node would not start. {report['damage']}")
 
 
 def _print_report(document: Mapping[str, Any]) -> None:

@@ -10,8 +10,9 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 from dataclasses import asdict, dataclass
 from pathlib import Path
+from typing import Any
 
-from raftkv.consensus.types import NO_SNAPSHOT, GroupId, HardState, Index, SnapshotMeta, Term
+from raftkv.consensus.types import NO_SNAPSHOT, GroupId, SnapshotMeta
 from raftkv.errors import StartError
 from raftkv.storage.files import Files
 from raftkv.storage.os_files import OsFiles
@@ -25,10 +26,10 @@ from raftkv.storage.record import (
     decode_hard_state,
     decode_position,
 )
-from raftkv.storage.recovery import Recovery, scans
-from raftkv.storage.segment import FileOwner, disk_failed, newer
+from raftkv.storage.recovery import RecoveredLog, Recovery, scans
+from raftkv.storage.segment import FileOwner, disk_errors, newer
 from raftkv.storage.snapshot_files import SnapshotFiles
-from raftkv.storage.start import SnapshotChoice, choose_snapshot
+from raftkv.storage.start import choose_snapshot
 
 _TYPES = frozenset(RecordType)
 
@@ -48,58 +49,13 @@ class RecordLine:
     POSITION, BOUNDARY: index, term, time_ms. COMMIT: records, sparse_sectors."""
 
 
-@dataclass(frozen=True, slots=True)
-class GroupReport:
-    group: GroupId
-    hard_state: HardState
-    boundary: SnapshotMeta  # the log begins after this entry
-    entries: int
-    first_index: Index  # 0 without entries
-    last_index: Index
-    last_term: Term
-
-
-@dataclass(frozen=True, slots=True)
-class SnapshotReport:
-    file: str
-    meta: SnapshotMeta | None  # None if it can't be read; see ``damage``
-    chunks: int  # number of intact chunks
-    size_bytes: int  # up to any damage
-    damage: str | None  # file, offset and problem
-
-
-@dataclass(frozen=True, slots=True)
-class WalReport:
-    """The content of the log, up to any damage."""
-
-    owner: FileOwner | None  # None if there is no segment with a readable header
-    incarnation: int
-    segments: int  # with an intact header
-    batches: int
-    records: int  # without the COMMITs
-    total_bytes: int  # complete batches and headers
-    groups: tuple[GroupReport, ...]
-    snapshots: tuple[SnapshotReport, ...]  # newest first
-    # the one that a start would use; None if none is needed, or see ``damage``
-    used_snapshot: SnapshotMeta | None
-    torn_tail_bytes: int  # an incomplete batch that was never acknowledged; the next start drops it
-    torn_tail: str | None  # its position, and why it counts as torn
-    damage: str | None
-    """The first problem that prevents a start: file, offset, problem, and what to do. A damaged snapshot
-    isn't one if an older snapshot can be used.
-    """
-
-
 def dump(directory: Path, files: Files | None = None) -> Iterator[RecordLine]:
     """Every record of every committed batch, in order. Raises ``StartError`` at the first damage."""
-    try:
+    with disk_errors(directory, "reading the log"):
         for scan in scans(files or OsFiles(), directory, None):
             for batch in scan.batches():
-                for record in batch.records:
+                for record in (*batch.records, batch.commit):
                     yield _line(scan.path, batch.number, record)
-                yield _line(scan.path, batch.number, batch.commit)
-    except OSError as error:
-        raise disk_failed(directory, "reading the log", error) from error
 
 
 def _line(path: Path, batch: int, record: Record) -> RecordLine:
@@ -137,52 +93,68 @@ def _detail(kind: RecordType, record: Record) -> Mapping[str, int | str | bytes 
             return {"records": commit.records, "sparse_sectors": commit.sparse_sectors}
 
 
-def verify(directory: Path, files: Files | None = None) -> WalReport:
-    """Read everything like a start. Damage is reported, not raised."""
+def verify(directory: Path, files: Files | None = None) -> dict[str, Any]:
+    """Read everything like a start. Returns the content up to any damage, as JSON types.
+
+    ``damage`` is the first problem that prevents a start: file, offset, problem, and what to do. A damaged
+    snapshot isn't one if an older snapshot can be used.
+    """
     files = files or OsFiles()
     recovery = Recovery()
-    owner: FileOwner | None = None
-    choice: SnapshotChoice | None = None
+    owner: FileOwner | None = None  # stays so if there is no segment with a readable header
+    used: SnapshotMeta | None = None
     damage: str | None = None
     try:
-        for scan in scans(files, directory, None):
-            owner = scan.header.owner
-            recovery.read(scan)
-        choice = choose_snapshot(SnapshotFiles(files, directory, owner), recovery)
+        with disk_errors(directory, "reading the log"):
+            for scan in scans(files, directory, None):
+                owner = scan.header.owner
+                recovery.read(scan)
+            used = choose_snapshot(SnapshotFiles(files, directory, owner), recovery).snapshot
     except StartError as error:
         damage = str(error)
-    except OSError as error:
-        damage = str(disk_failed(directory, "reading the log", error))
-    return WalReport(
-        owner=owner,
-        incarnation=recovery.incarnation,
-        segments=len(recovery.segments),
-        batches=recovery.batches,
-        records=recovery.records,
-        total_bytes=recovery.total_bytes,
-        groups=_groups(recovery),
-        snapshots=_snapshots(files, directory, owner),
-        used_snapshot=choice.snapshot if choice else None,
-        torn_tail_bytes=recovery.torn_tail_bytes,
-        torn_tail=recovery.torn_tail or None,
-        damage=damage,
-    )
-
-
-def _snapshots(files: Files, directory: Path, owner: FileOwner | None) -> tuple[SnapshotReport, ...]:
-    found = SnapshotFiles(files, directory, owner)
+    snapshots = SnapshotFiles(files, directory, owner)
     try:
-        return tuple(_snapshot(found, path) for path in found.paths())
+        paths = snapshots.paths()
     except StartError:  # the directory can't be read, which is already in the report
-        return ()
+        paths = []
+    return {
+        "node": owner.node_id if owner else None,
+        "cluster_id": owner.cluster_id if owner else None,
+        "incarnation": recovery.incarnation,
+        "segments": len(recovery.segments),  # with an intact header
+        "batches": recovery.batches,
+        "records": recovery.records,
+        "total_bytes": recovery.total_bytes,
+        "groups": [_group(group, log) for group, log in sorted(recovery.groups.items())],
+        "snapshots": [_snapshot(snapshots, path, used) for path in paths],
+        "torn_tail_bytes": recovery.torn_tail_bytes,
+        "torn_tail": recovery.torn_tail or None,
+        "damage": damage,
+    }
 
 
-def _snapshot(found: SnapshotFiles, path: Path) -> SnapshotReport:
+def _group(group: GroupId, log: RecoveredLog) -> dict[str, Any]:
+    first, last = (log.entries[0], log.entries[-1]) if log.entries else (NO_SNAPSHOT, NO_SNAPSHOT)
+    return {
+        "group": group,
+        "term": log.hard_state.current_term,
+        "voted_for": log.hard_state.voted_for,
+        "begins_after_index": log.boundary.index,
+        "begins_after_term": log.boundary.term,
+        "entries": len(log.entries),
+        "first_index": first.index,
+        "last_index": last.index,
+        "last_term": last.term,
+    }
+
+
+def _snapshot(snapshots: SnapshotFiles, path: Path, used: SnapshotMeta | None) -> dict[str, Any]:
+    """``used``: the one that a start would use. Chunks and bytes are counted up to any damage."""
     meta: SnapshotMeta | None = None
     chunks = size_bytes = 0
     damage: str | None = None
     try:
-        with found.read(path) as reader:
+        with snapshots.read(path) as reader:
             meta = reader.meta
             try:
                 for _ in reader:
@@ -191,15 +163,11 @@ def _snapshot(found: SnapshotFiles, path: Path) -> SnapshotReport:
                 size_bytes = reader.offset
     except StartError as error:
         damage = str(error)
-    return SnapshotReport(path.name, meta, chunks, size_bytes, damage)
-
-
-def _groups(recovery: Recovery) -> tuple[GroupReport, ...]:
-    reports = []
-    for group, one in sorted(recovery.groups.items()):
-        first, last = (one.entries[0], one.entries[-1]) if one.entries else (NO_SNAPSHOT, NO_SNAPSHOT)
-        size = len(one.entries)
-        reports.append(
-            GroupReport(group, one.hard_state, one.boundary, size, first.index, last.index, last.term)
-        )
-    return tuple(reports)
+    return {
+        **(dict.fromkeys(("index", "term", "time_ms")) if meta is None else asdict(meta)),
+        "file": path.name,
+        "chunks": chunks,
+        "size_bytes": size_bytes,
+        "damage": damage,
+        "used": used is not None and meta == used,
+    }

@@ -63,7 +63,7 @@ def check(files: FaultyFiles) -> bool:
     except StartError as refused:
         told = refused
     else:
-        assert report.damage is None
+        assert report["damage"] is None
         assert dumped is not None
         for state in recovered.groups.values():
             Log(state.entries, state.boundary)  # the core takes it as it is
@@ -77,7 +77,7 @@ def check(files: FaultyFiles) -> bool:
     assert str(DIRECTORY) in str(told)
     assert len(str(told)) < 1000
     assert {path: files.read(path) for path in files.paths} == before, "a refused start changes nothing"
-    assert report.damage == str(told) or "belongs to" in str(told), "verify has no owner to compare with"
+    assert report["damage"] == str(told) or "belongs to" in str(told), "verify has no owner to compare with"
     assert refusal is None or refusal.exit_code in EXITS
     return False
 

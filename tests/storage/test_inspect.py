@@ -7,9 +7,9 @@ from pathlib import Path
 
 import pytest
 
-from raftkv.consensus.types import NO_SNAPSHOT, GroupId, HardState, NodeId, Term
+from raftkv.consensus.types import GroupId
 from raftkv.errors import StartError
-from raftkv.storage.inspect import GroupReport, dump, verify
+from raftkv.storage.inspect import dump, verify
 from raftkv.storage.os_files import OsFiles
 from raftkv.storage.record import RecordType
 from tests.storage.samples import CLUSTER, NODE, entry, open_wal, write
@@ -59,25 +59,25 @@ def test_verify_a_sound_log(directory: Path) -> None:
     before = contents(directory)
     report = verify(directory)
     assert contents(directory) == before
-    assert report.owner is not None
-    assert (report.owner.cluster_id, report.owner.node_id) == (CLUSTER, NODE)
-    assert (report.incarnation, report.segments, report.batches, report.records) == (1, 2, 6, 9)
-    assert report.total_bytes == sum(len(data) for data, _ in before.values())
-    assert report.groups == (
-        GroupReport(GroupId(0), HardState(Term(2), NodeId("n3")), NO_SNAPSHOT, 2, *(1, 2, 2)),  # type: ignore[arg-type]
-        GroupReport(GroupId(4), HardState(Term(0), None), NO_SNAPSHOT, 1, *(1, 1, 2)),  # type: ignore[arg-type]
-    )
-    assert (report.torn_tail_bytes, report.torn_tail, report.damage) == (0, None, None)
+    assert (report["cluster_id"], report["node"]) == (CLUSTER, NODE)
+    assert (report["incarnation"], report["segments"], report["batches"], report["records"]) == (1, 2, 6, 9)
+    assert report["total_bytes"] == sum(len(data) for data, _ in before.values())
+    both = {"begins_after_index": 0, "begins_after_term": 0, "first_index": 1, "last_term": 2}
+    assert report["groups"] == [
+        {"group": 0, "term": 2, "voted_for": "n3", "entries": 2, "last_index": 2, **both},
+        {"group": 4, "term": 0, "voted_for": None, "entries": 1, "last_index": 1, **both},
+    ]
+    assert (report["torn_tail_bytes"], report["torn_tail"], report["damage"]) == (0, None, None)
 
 
 def test_verify_a_torn_tail(directory: Path) -> None:
     last = max(directory.iterdir())
     last.write_bytes(last.read_bytes()[:-1])
     report = verify(directory)
-    assert (report.damage, report.batches) == (None, 5)
-    assert report.torn_tail_bytes == 95
-    assert report.torn_tail is not None
-    assert report.torn_tail.startswith(f"{last}: byte ")
+    assert (report["damage"], report["batches"]) == (None, 5)
+    assert report["torn_tail_bytes"] == 95
+    assert report["torn_tail"] is not None
+    assert report["torn_tail"].startswith(f"{last}: byte ")
     assert len(list(dump(directory))) == 13
 
 
@@ -89,8 +89,8 @@ def test_verify_reports_the_first_damage_in_the_words_of_a_refused_start(directo
     with pytest.raises(StartError) as refused:
         open_wal(OsFiles(), directory)
     report = verify(directory)
-    assert report.damage == str(refused.value)
-    assert (report.segments, report.batches, report.total_bytes) == (1, 1, 576)
+    assert report["damage"] == str(refused.value)
+    assert (report["segments"], report["batches"], report["total_bytes"]) == (1, 1, 576)
     lines = dump(directory)
     assert [next(lines).type, next(lines).type] == [RecordType.BOOT, RecordType.COMMIT]
     with pytest.raises(StartError, match="damaged at byte 576"):
@@ -99,10 +99,10 @@ def test_verify_reports_the_first_damage_in_the_words_of_a_refused_start(directo
 
 def test_a_directory_that_holds_no_log(tmp_path: Path) -> None:
     report = verify(tmp_path)
-    assert (report.owner, report.segments, report.damage) == (None, 0, None)
+    assert (report["node"], report["segments"], report["damage"]) == (None, 0, None)
     assert list(dump(tmp_path)) == []
     missing = verify(tmp_path / "missing")
-    assert missing.damage is not None
-    assert "No such file or directory" in missing.damage
+    assert missing["damage"] is not None
+    assert "No such file or directory" in missing["damage"]
     with pytest.raises(StartError):
         list(dump(tmp_path / "missing"))

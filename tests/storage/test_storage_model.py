@@ -41,7 +41,7 @@ class StorageModel(RuleBasedStateMachine):
     def start(self, under_way: list[tuple[HardState, list[Entry]]]) -> None:
         """... to exactly what was acknowledged, or to one of ``under_way``."""
         report = verify(DIRECTORY, self.files)
-        assert report.damage is None, report.damage
+        assert report["damage"] is None, report["damage"]
         self.opened = start(self.files, self.segment_bytes)
         self.wal = self.opened.wal
         found = self.opened.recovery.log.hard_state, all_of(self.opened)
@@ -192,7 +192,7 @@ class StorageModel(RuleBasedStateMachine):
         sound = self.files.read(path)
         at = data.draw(st.integers(0, len(sound) - 1), label="at")
         self.files.put(path, sound[:at] + bytes((sound[at] ^ 1,)) + sound[at + 1 :])
-        begins = verify(DIRECTORY, self.files).groups[0].boundary.index
+        begins = verify(DIRECTORY, self.files)["groups"][0]["begins_after_index"]
         covered = self.opened.snapshots.read(older[0]).meta.index if older else 0
         if begins <= covered:
             self.start([])

@@ -39,12 +39,12 @@ class WalModel(RuleBasedStateMachine):
 
     def start(self) -> None:
         report = verify(DIRECTORY, self.files)
-        assert report.damage is None
+        assert report["damage"] is None
         self.wal: Wal | None
         self.wal, recovered = open_wal(self.files, segment_bytes=self.segment_bytes)
         assert recovered.groups in ([self.acknowledged] + [self.under_way] * (self.under_way is not None))
         assert self.wal.incarnation == self.incarnation + 1
-        assert recovered.torn_tail_bytes == report.torn_tail_bytes
+        assert recovered.torn_tail_bytes == report["torn_tail_bytes"]
         self.acknowledged, self.under_way = recovered.groups, None
         self.incarnation = self.wal.incarnation
 
