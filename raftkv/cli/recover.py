@@ -122,6 +122,6 @@ def _found(files: Files, config: Config, survivor: Survivor, revision: int) -> s
         beginning = make_beginning([own_founder(config, identity)], cluster_id, survivor.cluster_ids)
         begin_log(files, config.data_dir, identity, beginning)
 
-    chunks = founding_chunks(survivor.machine.export(), 0, revision)
+    chunks = founding_chunks(survivor.machine.export(), revision)
     prepare(files, config, last=survivor.last, cluster_ids=survivor.cluster_ids, chunks=chunks, then=create)
     return cluster_id

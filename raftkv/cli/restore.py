@@ -69,12 +69,11 @@ def restore(
             check_empty(OsFiles(), data_dir)
         summary, survey = _checked(file, output)
         revision = first_revision(survey.revision, bump_revision)
-        # NB: the time differs from member to member, so it isn't part of the checksum.
-        bump, least = (0, revision) if bump_revision is None else (bump_revision, 0)
+        by_clock = bump_revision is None
         checksum = None
         if not dry_run:
             checksum = prepare_from_backup(
-                config, file, summary, output, bump_revision=bump, min_revision=least
+                config, file, summary, output, revision=revision, by_clock=by_clock
             )
     shown = {
         "node": node_id,
@@ -85,7 +84,7 @@ def restore(
         "backup": describe(file, summary, survey),
     }
     starts, continues = ("would start", "continue") if dry_run else ("starts", "continues")
-    where = "at an unused revision, taken from the clock" if least else f"after revision {revision}"
+    where = "at an unused revision, taken from the clock" if by_clock else f"after revision {revision}"
     text = (
         f"{node_id} {starts} with {counted(survey.keys, 'key')}, and {continues} {where} "
         f"(the backup ends at {survey.revision})"
@@ -107,23 +106,27 @@ def first_revision(known: int, bump_revision: int | None) -> int:
 
 
 def prepare_from_backup(
-    config: Config, file: Path, summary: BackupSummary, output: str, *, bump_revision: int, min_revision: int
+    config: Config, file: Path, summary: BackupSummary, output: str, *, revision: int, by_clock: bool
 ) -> str:
-    """Fill the data directory. Returns the checksum of the data that the node starts with."""
+    """Fill the data directory. Returns the checksum of the data that the node starts with.
+
+    NB: a first ``revision`` that was taken ``by_clock`` differs from member to member, so it isn't part of
+    that data. The founders agree on one when they create the cluster.
+    """
     from raftkv.kv.founding import founding_chunks  # noqa: PLC0415
     from raftkv.storage.backup import backup_chunks  # noqa: PLC0415
     from raftkv.storage.os_files import OsFiles  # noqa: PLC0415
 
     files = OsFiles()
     with bar("bytes written", summary.size_bytes, output) as advance:
-        chunks = founding_chunks(_counted(backup_chunks(files, file, summary.digest), advance), bump_revision)
+        chunks = _counted(backup_chunks(files, file, summary.digest), advance)
         return prepare(
             files,
             config,
             last=summary.meta,
             cluster_ids=summary.cluster_ids,
-            chunks=chunks,
-            min_revision=min_revision,
+            chunks=founding_chunks(chunks, 0 if by_clock else revision),
+            min_revision=revision if by_clock else 0,
         ).checksum
 
 

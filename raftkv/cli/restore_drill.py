@@ -43,7 +43,7 @@ def restore_to_temporary_cluster(file: Path, summary: BackupSummary, output: str
         with tempfile.TemporaryDirectory(prefix="raftkv-restore-") as directory:
             configs = _configs(Path(directory))
             checksums = {
-                prepare_from_backup(config, file, summary, output, bump_revision=0, min_revision=revision)
+                prepare_from_backup(config, file, summary, output, revision=revision, by_clock=True)
                 for config in configs
             }
             if len(checksums) > 1:

@@ -19,7 +19,7 @@ import msgpack
 from raftkv.kv.lease import MAX_CHOSEN_ID
 from raftkv.kv.levels import FEATURE_LEVEL
 from raftkv.kv.row import MAX_REVISION
-from raftkv.kv.snapshot import HEAD_VALUES, PIECE_VALUES, PLAIN_VERSION, VERSION, read_head, unpack
+from raftkv.kv.snapshot import PIECE_VALUES, PLAIN_VERSION, VERSION, read_head, unpack
 
 _EPOCH_S = 1_767_225_600  # 2026-01-01 UTC
 _BUMP_WITHOUT_CLOCK = 1_000_000_000
@@ -35,28 +35,33 @@ def unused_revision(known: int, now_s: float) -> int:
     return by_clock if by_clock > known else known + _BUMP_WITHOUT_CLOCK
 
 
-def founding_chunks(chunks: Iterable[bytes], bump_revision: int, min_revision: int = 0) -> Iterator[bytes]:
-    """Convert the chunks of a state machine into the first chunks of a new cluster. Its revision is
-    ``bump_revision`` later, and at least ``min_revision``. Raises ValueError if the revision would become too
-    large or the first chunk is invalid. The other chunks aren't checked here (``snapshot.SnapshotChecker``
-    does that).
+def founding_chunks(chunks: Iterable[bytes], min_revision: int) -> Iterator[bytes]:
+    """Convert the chunks of a state machine into the first chunks of a new cluster, whose revision is raised
+    to ``min_revision``. Raises ValueError if that is too large or the first chunk is invalid. The other
+    chunks aren't checked here (``snapshot.SnapshotChecker`` does that).
     """
     rest = filter(None, chunks)
-    version, revision, keys, nodes, *more = read_head(next(rest, b""))
-    bump_revision = max(bump_revision, min_revision - revision)
-    begins_at = revision + bump_revision
-    if not revision <= begins_at <= MAX_REVISION:
-        raise ValueError(f"revision {revision} can't be raised by {bump_revision}")
-    more = more or [0] * (HEAD_VALUES[PLAIN_VERSION] - 4)
-    _, time_ms, _, _, next_lease, leases, tokens, changes, _, clients = more
-    next_lease = max(1, next_lease, min(next_lease + bump_revision, MAX_CHOSEN_ID))
-    head = [PLAIN_VERSION, begins_at, keys, 0]
-    head += [FEATURE_LEVEL, time_ms, begins_at, 0, next_lease, leases, tokens, 0, begins_at, clients]
-    yield bytes(msgpack.packb(head))
-    for _ in islice(rest, (version == VERSION) + nodes):
+    old = read_head(next(rest, b""))
+    revision = max(old.revision, min_revision)
+    skipped = revision - old.revision
+    if revision > MAX_REVISION:
+        raise ValueError(f"revision {old.revision} can't be raised by {skipped}")
+    new = old._replace(
+        version=PLAIN_VERSION,
+        level=FEATURE_LEVEL,
+        revision=revision,
+        compacted=revision,
+        restored_revision=revision,
+        next_lease=max(1, old.next_lease, min(old.next_lease + skipped, MAX_CHOSEN_ID)),
+        sessions=0,
+        changes=0,
+        checksum=0,
+    )
+    yield bytes(msgpack.packb(new))
+    for _ in islice(rest, (old.version == VERSION) + old.sessions):
         pass
-    yield from _rows(rest, leases + tokens + clients)
-    for _ in _rows(rest, changes, beginning=1):
+    yield from _rows(rest, old.leases + old.tokens + old.clients)
+    for _ in _rows(rest, old.changes, beginning=1):
         pass
     yield from rest
 

@@ -2,14 +2,13 @@
 
 Every chunk is a flat msgpack array. A state machine of level 1 is written in version 1:
 
-1. ``[version, revision, keys, nodes]``; the last two are the numbers of keys and sessions that follow;
+1. the first four values of ``Head``;
 2. for each node with a session, ordered by name: ``[node, incarnation, low, applied]``, where ``applied`` has
    8 little-endian bytes per number, in order;
 3. the keys, in order: ``[key, row, key, row ...]``, with at most ``store_snapshot.MAX_PIECE_ROWS`` rows in
    the layout of ``row``.
 
-Later levels are written in version 3: the first chunk continues with ``[..., level, time_ms, compacted,
-checksum, next_lease, leases, tokens, changes, restored_revision, clients]``, and between 2 and 3 there are
+Later levels are written in version 3: the first chunk has all of ``Head``, and between 2 and 3 there are
 
 - leases, ordered by id: ``[id, ttl_ms, expires_ms, own ...]``,
 - idempotency keys, oldest first: ``[token, time_ms, fingerprint, result ...]``,
@@ -31,7 +30,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator
 from itertools import chain
-from typing import Any, Generic, TypeVar
+from typing import Any, Generic, NamedTuple, TypeVar
 
 import msgpack
 
@@ -47,22 +46,33 @@ from raftkv.kv.token import StoredResult
 VERSION = 4
 PLAIN_VERSION = 3  # without a state of etcd's API
 OLDEST_VERSION = 1
-HEAD_VALUES = {1: 4, 3: 14, 4: 14}  # number of values in each version's first chunk
 
+_HEAD_VALUES = {1: 4, 3: 14, 4: 14}  # number of values in each version's first chunk
 _MAX_HEAD_VALUES = 64  # to distinguish the head of a later version from garbage
-_KINDS = (
-    "states of etcd's API",
-    "sessions",
-    "leases",
-    "tokens",
-    "clients",
-    "changes",
-    "keys",
-)  # in this order
+_ETCD = "states of etcd's API"
 PIECE_VALUES = 1_024
 _PIECE_BYTES = 64 << 10
 
 Machine = TypeVar("Machine")
+
+
+class Head(NamedTuple):
+    """The first chunk. The fields in the plural are the numbers of rows that follow."""
+
+    version: int
+    revision: int
+    keys: int
+    sessions: int
+    level: int = OLDEST_LEVEL
+    time_ms: int = 0
+    compacted: int = 0
+    checksum: int = 0
+    next_lease: int = 0
+    leases: int = 0
+    tokens: int = 0
+    changes: int = 0
+    restored_revision: int = 0
+    clients: int = 0
 
 
 class UnknownVersion(ValueError):
@@ -85,14 +95,13 @@ class Export(Iterator[bytes]):
         self._store = machine.store
         self._snapshot = machine.store.snapshot()
         self._pack: Callable[[list[Any]], bytes] = msgpack.Packer().pack
-        sessions = machine.sessions.rows()
-        head: list[Any] = [OLDEST_VERSION, self._snapshot.revision, self._snapshot.keys, len(sessions)]
+        self.revision, self.keys = self._snapshot.revision, self._snapshot.keys  # of the exported store
+        sessions, etcd = machine.sessions.rows(), machine.etcd.values()
+        head = [OLDEST_VERSION, self.revision, self.keys, len(sessions)]
         rest: Iterator[list[Any]] = iter(())
-        etcd = machine.etcd.values()
         if machine.store.history is not None:
-            head[0] = VERSION if etcd else PLAIN_VERSION
             more, rest = _beyond_rows(machine, machine.store.history)
-            head += more
+            head = list(Head(VERSION if etcd else PLAIN_VERSION, *head[1:], **more))
         self._first = chain([head, etcd] if etcd else [head], sessions, rest)
         self._is_closed = False
 
@@ -108,16 +117,6 @@ class Export(Iterator[bytes]):
         return self._pack(piece) if piece else b""
 
     @property
-    def revision(self) -> int:
-        """The revision of the exported store."""
-        return self._snapshot.revision
-
-    @property
-    def keys(self) -> int:
-        """The number of exported keys."""
-        return self._snapshot.keys
-
-    @property
     def kept_bytes(self) -> int:
         """The size of rows that were changed or removed since, and haven't been exported yet."""
         return self._snapshot.kept_bytes
@@ -129,22 +128,22 @@ class Export(Iterator[bytes]):
         self._store.release(self._snapshot)
 
 
-def _beyond_rows(machine: State, history: History) -> tuple[list[int], Iterator[list[Any]]]:
+def _beyond_rows(machine: State, history: History) -> tuple[dict[str, int], Iterator[list[Any]]]:
     """The additions of later versions to the first: the rest of the head, and more chunks."""
     leases, tokens, blocks = machine.leases.rows(), machine.tokens.rows(), history.blocks()
     clients = machine.client_tokens.rows()
-    head = [
-        machine.level,
-        machine.time_ms,
-        history.compacted,
-        history.checksum,
-        machine.leases.next_id,
-        len(machine.leases),
-        len(tokens),
-        len(history),
-        machine.store.restored_revision,
-        len(clients),
-    ]
+    head = {
+        "level": machine.level,
+        "time_ms": machine.time_ms,
+        "compacted": history.compacted,
+        "checksum": history.checksum,
+        "next_lease": machine.leases.next_id,
+        "leases": len(machine.leases),
+        "tokens": len(tokens),
+        "changes": len(history),
+        "restored_revision": machine.store.restored_revision,
+        "clients": len(clients),
+    }
     lease_rows = ((lease, *row) for lease, row in leases)
     token_rows = ((token, *outcome) for token, outcome in tokens)
     client_rows = map(pack_client, clients)
@@ -193,12 +192,10 @@ class Restore(Generic[Machine]):
     def __init__(self, install: Callable[[State], Machine]) -> None:
         self._machine = State()
         self._install = install
-        self._head: list[int] = []
         self._last_key: bytes | None = None
-        self._keys = 0
         self._last: dict[bytes, bytes | None] = {}  # the latest row of each key in the history so far
-        self._wanted = [0] * len(_KINDS)  # the numbers of rows according to the first chunk
-        self._left = [0] * len(_KINDS)  # how many of them are still missing
+        self._wanted: dict[str, int] = {}  # the number of rows of each kind, in the order of their chunks
+        self._left: dict[str, int] = {}  # how many of them are still missing
         self._take: Callable[[bytes], None] = self._take_head
 
     def feed(self, chunk: bytes) -> None:
@@ -207,9 +204,7 @@ class Restore(Generic[Machine]):
             return
         take, self._take = self._take, _take_nothing  # stays so if this chunk is invalid
         take(chunk)
-        self._take = next(
-            (how for left, how in zip(self._left, self._takers, strict=True) if left), self._take_rows
-        )
+        self._take = self._taker(next((kind for kind, left in self._left.items() if left), "keys"))
 
     def finish(self) -> Machine:
         """Install the state and return the result. This is quick. No chunk can be fed afterwards."""
@@ -218,55 +213,52 @@ class Restore(Generic[Machine]):
             raise ValueError("no chunk was fed")
         if take == _take_nothing:
             take(b"")
-        for left, wanted, what in zip(self._left, self._wanted, _KINDS, strict=True):
-            if left:
-                raise ValueError(f"only {wanted - left} of {wanted} {what} were found")
+        for kind, wanted in self._wanted.items():
+            if self._left[kind]:
+                raise ValueError(f"only {wanted - self._left[kind]} of {wanted} {kind} were found")
         self._last.clear()
         return self._install(self._machine)
 
-    @property
-    def _takers(self) -> list[Callable[[bytes], None]]:
-        return [
-            self._take_etcd,
-            self._take_session,
-            self._take_leases,
-            self._take_tokens,
-            self._take_clients,
-            self._take_changes,
-            self._take_rows,
-        ]
+    def _taker(self, kind: str) -> Callable[[bytes], None]:
+        return {
+            _ETCD: self._take_etcd,
+            "sessions": self._take_session,
+            "leases": self._take_leases,
+            "tokens": self._take_tokens,
+            "clients": self._take_clients,
+            "changes": self._take_changes,
+            "keys": self._take_rows,
+        }[kind]
 
     def _take_head(self, chunk: bytes) -> None:
-        values, machine = read_head(chunk), self._machine
-        version, revision, keys, nodes, *more = values
-        machine.store.revision = revision
-        leases = tokens = changes = clients = 0
-        if more:
-            level, time_ms, compacted, checksum, next_lease, leases, tokens, changes, restored, clients = more
-            if level > FEATURE_LEVEL:
-                raise UnknownVersion(f"feature level {level} (this release supports {FEATURE_LEVEL})")
-            if level == OLDEST_LEVEL or max(compacted, restored) > revision:
+        head, machine = read_head(chunk), self._machine
+        machine.store.revision = head.revision
+        if head.version != OLDEST_VERSION:
+            if head.level > FEATURE_LEVEL:
+                raise UnknownVersion(f"feature level {head.level} (this release supports {FEATURE_LEVEL})")
+            if head.level == OLDEST_LEVEL or max(head.compacted, head.restored_revision) > head.revision:
                 raise ValueError("the first chunk has invalid numbers")
-            machine.level, machine.time_ms = level, time_ms
-            machine.leases.next_id = next_lease
-            machine.store.history = History(compacted, checksum)
-            machine.store.restored_revision = restored
-        elif keys > revision:
+            machine.level, machine.time_ms = head.level, head.time_ms
+            machine.leases.next_id = head.next_lease
+            machine.store.history = History(head.compacted, head.checksum)
+            machine.store.restored_revision = head.restored_revision
+        elif head.keys > head.revision:
             raise ValueError("the first chunk has invalid numbers")
-        self._wanted = [int(version == VERSION), nodes, leases, tokens, clients, changes, keys]
+        counted = ("sessions", "leases", "tokens", "clients", "changes", "keys")
+        self._wanted = {_ETCD: int(head.version == VERSION)} | {kind: getattr(head, kind) for kind in counted}
         self._left = self._wanted.copy()
 
     def _take_etcd(self, chunk: bytes) -> None:
         self._machine.etcd.load(unpack(chunk, PIECE_VALUES))
-        self._left[0] -= 1
+        self._left[_ETCD] -= 1
 
     def _take_session(self, chunk: bytes) -> None:
         self._machine.sessions.add_row(unpack(chunk, 4))
-        self._left[1] -= 1
+        self._left["sessions"] -= 1
 
     def _take_leases(self, chunk: bytes) -> None:
         leases = self._machine.leases
-        for lease, ttl_ms, expires_ms, own in self._rows_of(chunk, 4, 2):
+        for lease, ttl_ms, expires_ms, own in self._rows_of(chunk, "leases"):
             if not all(type(each) is int for each in (lease, ttl_ms, expires_ms)) or type(own) is not bool:
                 raise ValueError("not a lease")
             is_possible = 0 != lease <= MAX_ID and not leases.next_id <= lease <= MAX_CHOSEN_ID
@@ -276,7 +268,7 @@ class Restore(Generic[Machine]):
 
     def _take_tokens(self, chunk: bytes) -> None:
         tokens = self._machine.tokens
-        for token, time_ms, fingerprint, result in self._rows_of(chunk, 4, 3):
+        for token, time_ms, fingerprint, result in self._rows_of(chunk, "tokens"):
             sound = type(token) is str and type(time_ms) is int
             if not sound or type(fingerprint) is not bytes or type(result) is not bytes:
                 raise ValueError("not an idempotency key")
@@ -285,7 +277,7 @@ class Restore(Generic[Machine]):
             tokens.add(token, StoredResult(time_ms, fingerprint, result))
 
     def _take_clients(self, chunk: bytes) -> None:
-        for row in self._rows_of(chunk, 4, 4):
+        for row in self._rows_of(chunk, "clients"):
             self._machine.client_tokens.add_row(unpack_client(row))
 
     def _take_changes(self, chunk: bytes) -> None:
@@ -297,7 +289,7 @@ class Restore(Generic[Machine]):
         changes = []
         if type(begun_ms) is not int and (begun_ms is not None or not last):
             raise ValueError("a piece of the history without a beginning")
-        for revision, key, new, old in self._rows_in(rows, 4, 5):
+        for revision, key, new, old in self._rows_in(rows, 4, "changes"):
             if type(revision) is not int or not before <= revision <= self._machine.store.revision:
                 raise ValueError("the history's revisions are out of order")
             if type(key) is not bytes or (old is False and key not in last):
@@ -317,7 +309,7 @@ class Restore(Generic[Machine]):
         values = unpack(chunk, 2 * MAX_PIECE_ROWS)
         store, leases, last_key = self._machine.store, self._machine.leases, self._last_key
         append, revision = self._append, store.revision
-        for key, row in self._rows_in(values, 2, 6):
+        for key, row in self._rows_in(values, 2, "keys"):
             if type(key) is not bytes or type(row) is not bytes:
                 raise ValueError("a key or row is not bytes")
             if last_key is not None and key <= last_key:
@@ -331,19 +323,18 @@ class Restore(Generic[Machine]):
         self._last_key = last_key
 
     def _append(self, key: bytes, row: bytes) -> None:
-        self._keys += 1
         self._machine.store.append(key, row)
 
-    def _rows_of(self, chunk: bytes, width: int, kind: int) -> Iterator[tuple[Any, ...]]:
-        return self._rows_in(unpack(chunk, PIECE_VALUES + width), width, kind)
+    def _rows_of(self, chunk: bytes, kind: str) -> Iterator[tuple[Any, ...]]:
+        return self._rows_in(unpack(chunk, PIECE_VALUES + 4), 4, kind)
 
-    def _rows_in(self, values: list[Any], width: int, kind: int) -> Iterator[tuple[Any, ...]]:
+    def _rows_in(self, values: list[Any], width: int, kind: str) -> Iterator[tuple[Any, ...]]:
         """Divide ``values`` into rows of ``width``, and count them."""
         if not values or len(values) % width:
             raise ValueError("a chunk has no rows, or an incomplete one")
         self._left[kind] -= len(values) // width
         if self._left[kind] < 0:
-            raise ValueError(f"more than {self._wanted[kind]} {_KINDS[kind]}")
+            raise ValueError(f"more than {self._wanted[kind]} {kind}")
         each = iter(values)
         return zip(*[each] * width, strict=True)
 
@@ -353,11 +344,7 @@ class SnapshotChecker(Restore[None]):
 
     def __init__(self) -> None:
         super().__init__(lambda machine: None)
-
-    @property
-    def keys(self) -> int:
-        """The number of keys fed so far."""
-        return self._keys
+        self.keys = 0  # fed so far
 
     @property
     def revision(self) -> int:
@@ -365,22 +352,22 @@ class SnapshotChecker(Restore[None]):
         return self._machine.store.revision
 
     def _append(self, key: bytes, row: bytes) -> None:
-        self._keys += 1
+        self.keys += 1
 
 
-def read_head(chunk: bytes) -> list[int]:
-    """The numbers of the first chunk. Raises ``UnknownVersion``, or ValueError if it is invalid."""
+def read_head(chunk: bytes) -> Head:
+    """Decode the first chunk. Raises ``UnknownVersion``, or ValueError if it is invalid."""
     values = unpack(chunk, _MAX_HEAD_VALUES)
     if not values or not all(type(value) is int for value in values):
         raise ValueError("the first chunk has other values than numbers")
     version = values[0]
-    if version not in HEAD_VALUES:
+    if version not in _HEAD_VALUES:
         raise UnknownVersion(f"snapshot version {version} (this release reads {VERSION})")
-    if len(values) != HEAD_VALUES[version]:
-        raise ValueError(f"the first chunk has {len(values)} numbers instead of {HEAD_VALUES[version]}")
+    if len(values) != _HEAD_VALUES[version]:
+        raise ValueError(f"the first chunk has {len(values)} numbers instead of {_HEAD_VALUES[version]}")
     if not all(0 <= value <= MAX_REVISION for value in values):
         raise ValueError("the first chunk has invalid numbers")
-    return values
+    return Head(*values)
 
 
 def _take_nothing(chunk: bytes) -> None:

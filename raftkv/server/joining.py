@@ -98,7 +98,7 @@ async def _found(
 
     async def begin(beginning: NewCluster) -> None:
         def raised(chunks: Iterable[bytes]) -> Iterable[bytes]:
-            return founding_chunks(chunks, 0, beginning.min_revision) if beginning.min_revision else chunks
+            return founding_chunks(chunks, beginning.min_revision) if beginning.min_revision else chunks
 
         begun.append(await to_its_end(lambda: begin_log(files, directory, identity, beginning, raised)))
 

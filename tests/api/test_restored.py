@@ -22,7 +22,7 @@ def _restored(node: RestNode, loop_thread: LoopThread, client: Connection) -> No
     async def restore() -> None:
         machine = node.service.machine
         restoring = machine.restorer()
-        for chunk in list(founding_chunks(machine.export(), BUMP)):
+        for chunk in list(founding_chunks(machine.export(), machine.store.revision + BUMP)):
             restoring.feed(chunk)
         restoring.finish()
         node.service.hub.look()

@@ -41,7 +41,7 @@ def restore(node: RestNode, *, bump: int) -> None:
     """It starts again, in a cluster that a backup of its own was restored to."""
     restored = KvMachine()
     restoring = restored.restorer()
-    for chunk in founding_chunks(node.service.machine.export(), bump):
+    for chunk in founding_chunks(node.service.machine.export(), node.service.machine.store.revision + bump):
         restoring.feed(chunk)
     restoring.finish()
     node.restart(FakeService(restored, cluster_id="new", previous_cluster_ids=("old",)))

@@ -57,7 +57,8 @@ def test_a_backup_of_an_import_gives_each_lease_its_ttl() -> None:
     driven = Driven()
     driven.time_ms += 10 * TTL_MS
     _importing(driven)
-    assert restored(founding_chunks(chunks_of(driven.machine), 1)).due_ms == driven.time_ms + TTL_MS
+    chunks = founding_chunks(chunks_of(driven.machine), driven.machine.store.revision + 1)
+    assert restored(chunks).due_ms == driven.time_ms + TTL_MS
 
 
 def test_the_steps_of_a_move() -> None:

@@ -13,6 +13,7 @@ from raftkv.errors import NoQuorum, ShardMoved
 from raftkv.kv.founding import founding_chunks
 from raftkv.kv.machine import KvMachine
 from raftkv.kv.owners import Table
+from raftkv.kv.snapshot import read_head
 from tests.api.node import FakeService
 
 _MAX_ROUNDS = 2_000
@@ -48,7 +49,7 @@ class ShardedStore:
         """Replace a group by a new cluster with this snapshot of it."""
         machine = KvMachine()
         restoring = machine.restorer()
-        for chunk in founding_chunks(backup, bump_revision=1_000):
+        for chunk in founding_chunks(backup, read_head(backup[0]).revision + 1_000):
             restoring.feed(chunk)
         restoring.finish()
         former = self.services[name].cluster_id

@@ -121,7 +121,7 @@ def test_an_imported_history_may_be_longer_for_a_while(monkeypatch: pytest.Monke
         lengths.append(len(driven.machine.store.history))
     assert (lengths[15], max(lengths) < 230, lengths[-1] < 30) == (216, True, True)
     founded = KvMachine().restorer()
-    for chunk in founding_chunks(chunks_of(driven.machine), 10):
+    for chunk in founding_chunks(chunks_of(driven.machine), driven.machine.store.revision + 10):
         founded.feed(chunk)
     assert not founded.finish().etcd.values()
 

@@ -40,7 +40,7 @@ def _no_tokens(self: Tokens) -> list[tuple[str, StoredResult]]:
 def _leases_left_out() -> Patch:
     original = snapshot_module._beyond_rows
 
-    def beyond_rows(machine: Any, history: History) -> tuple[list[int], Iterator[list[Any]]]:
+    def beyond_rows(machine: Any, history: History) -> tuple[dict[str, int], Iterator[list[Any]]]:
         without = copy(machine)
         without.leases = Leases()
         without.leases.next_id = machine.leases.next_id
@@ -53,7 +53,7 @@ def _history_left_out() -> Patch:
     """As if all of it had been compacted."""
     original = snapshot_module._beyond_rows
 
-    def beyond_rows(machine: Any, history: History) -> tuple[list[int], Iterator[list[Any]]]:
+    def beyond_rows(machine: Any, history: History) -> tuple[dict[str, int], Iterator[list[Any]]]:
         return original(machine, History(machine.store.revision, history.checksum))
 
     return snapshot_module, "_beyond_rows", beyond_rows

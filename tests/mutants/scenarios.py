@@ -153,7 +153,7 @@ def _back_up(cluster: ScriptedCluster) -> Callable[[SimServer], None]:
     leader = cluster.leader
     assert leader.node is not None
     last = leader.node.replica.node.log.meta_at(leader.node.replica.last_applied)
-    chunks = list(founding_chunks(leader.machine.export(), 1_000))
+    chunks = list(founding_chunks(leader.machine.export(), leader.machine.store.revision + 1_000))
     write = partial(write_starting_data, last=last, cluster_ids=(leader.node.service.cluster_id,))
 
     def restore(server: SimServer) -> None:
