@@ -15,7 +15,7 @@ from raftkv.consensus.types import NodeId, Run
 from raftkv.transport.wire.reports import Hello
 
 LINK_PATH = "/raft/v1/link"
-BULK_PATH = "/raft/v1/bulk"  # for large messages (``bulk.py``)
+BULK_PATH = "/raft/v1/bulk"  # for large messages (``link.py``)
 
 # A WebSocket close frame has 125 bytes, of which the code takes two.
 _MAX_REASON_BYTES = 123

@@ -1,9 +1,16 @@
 """The outgoing connection to one peer: connects, sends a hello, sends queued messages, and reconnects.
 
 - The peer sends only control frames on it, because it has its own connection to us for messages.
-- Large messages use a separate connection (``bulk.py``), which exists only while this one does.
 - It retries forever, and only logs when the result changes. The name is resolved for each attempt, because a
   restarted container may have another address.
+
+Large messages use a second connection, the *bulk* one. A value of 1 MiB takes a second at 10 Mbit/s, and
+heartbeats, votes and acknowledgements must not wait behind it.
+
+- It exists as long as the main connection, which alone decides whether the peer is reachable.
+- There are no pings: they would wait behind the data, and a slow connection would look dead.
+- Messages that a broken connection had accepted may be lost. ``on_bulk_up`` is called for every new one.
+- The kernel's send buffer is small, because messages in it can't be withdrawn.
 """
 
 from __future__ import annotations
@@ -12,13 +19,13 @@ import asyncio
 import contextlib
 import random
 from collections.abc import Callable
+from socket import SO_SNDBUF, SOL_SOCKET
 
 import aiohttp
 
 from raftkv.consensus.types import NodeId
 from raftkv.logs import get_logger
-from raftkv.transport.bulk import BulkLink
-from raftkv.transport.hello import LINK_PATH, STOPPING, CloseCode, LinkRejected, Rejection
+from raftkv.transport.hello import BULK_PATH, LINK_PATH, STOPPING, CloseCode, LinkRejected, Rejection
 from raftkv.transport.limits import Backoff, LinkLimits
 from raftkv.transport.peers import Direction, PeerRegister
 from raftkv.transport.queue import SendQueue
@@ -43,6 +50,7 @@ _BROKEN = Rejection(CloseCode.STOPPING, "connection given up")
 # with a slow connection could end each other's attempts again and again.
 _FRESH_ATTEMPT_S = 0.25
 _MAX_REMEMBERED_FAILURES = 16
+_FAILURES = (aiohttp.ClientError, OSError, TimeoutError, WireError, ValueError, LinkRejected)
 # these apply to the node, not only to this connection
 REJECTIONS = (CloseCode.WRONG_CLUSTER, CloseCode.WRONG_DATA)
 
@@ -58,11 +66,11 @@ class OutgoingLink:
         on_bulk_up: Callable[[NodeId], None],
         certificates: Certificates | None = None,
     ) -> None:
-        """``on_bulk_up`` is called for each new connection for large messages; see ``PeerNetwork``."""
         self.peer = peer
         self.queue = SendQueue(peer, limits)
-        self._bulk = BulkLink(peer, limits=limits, rng=rng, on_up=on_bulk_up, certificates=certificates)
-        self.bulk_queue = self._bulk.queue
+        self.bulk_queue = SendQueue(peer, limits)
+        self._on_bulk_up = on_bulk_up
+        self._rng = rng
         self._register = register
         self._certificates = certificates
         self._session: PeerSession | None = None
@@ -117,7 +125,7 @@ class OutgoingLink:
                 socket, hello = await self._connect(session)
                 up_at_s = loop.time()
                 await self._serve(socket, hello)
-            except (aiohttp.ClientError, OSError, TimeoutError, WireError, ValueError, LinkRejected) as exc:
+            except _FAILURES as exc:
                 self._log_failure(exc)
             except Exception as exc:  # a bug must not end the attempts to connect
                 loop.call_exception_handler({"message": f"link to {self.peer} failed", "exception": exc})
@@ -183,7 +191,7 @@ class OutgoingLink:
         self._register.found(self.peer, self._address)
         watcher = asyncio.create_task(self._watch(socket))
         writer = asyncio.create_task(write_all(self.queue, socket))
-        bulk = asyncio.create_task(self._bulk.run(self._address, self._greet))
+        bulk = asyncio.create_task(self._run_bulk(self._address))
         why = STOPPING
         reason = STOPPING.reason
         try:
@@ -206,6 +214,46 @@ class OutgoingLink:
         if message.type is aiohttp.WSMsgType.BINARY:
             return "the peer sent an unexpected frame"
         return ending(message, socket)
+
+    async def _run_bulk(self, address: str) -> None:
+        """Keep a bulk connection to ``address`` open until cancelled."""
+        backoff = Backoff(self._limits, self._rng)
+        while True:
+            session = PeerSession()
+            try:
+                await self._serve_bulk(session, address)
+                logger.debug("Bulk connection to peer lost", peer=self.peer)
+            except _FAILURES as error:
+                logger.info("Bulk connection to peer failed", peer=self.peer, reason=failure_of(error))
+            finally:
+                self.bulk_queue.close()
+                session.abort()
+                await session.close()
+            await asyncio.sleep(backoff.next_s())
+
+    async def _serve_bulk(self, session: PeerSession, address: str) -> None:
+        limits = self._limits
+        async with asyncio.timeout(limits.connect_timeout_ms / 1000):
+            socket = await session.http.ws_connect(
+                **target(address, BULK_PATH, self._certificates),
+                autoclose=False,
+                max_msg_size=limits.max_frame_bytes + 1,
+            )
+            await self._greet(socket)
+        bound_retransmission(socket, limits)
+        handle = socket.get_extra_info("socket")
+        if handle is not None:
+            handle.setsockopt(SOL_SOCKET, SO_SNDBUF, limits.bulk_send_buffer_bytes)
+        self.bulk_queue.open()
+        self._on_bulk_up(self.peer)
+        reader = asyncio.create_task(next_message(socket))  # ends with the connection
+        writer = asyncio.create_task(write_all(self.bulk_queue, socket))
+        try:
+            await asyncio.wait((reader, writer), return_when=asyncio.FIRST_COMPLETED)
+        finally:
+            reader.cancel()
+            writer.cancel()
+            await asyncio.gather(reader, writer, return_exceptions=True)
 
     def _log_failure(self, exc: Exception) -> None:
         if isinstance(exc, TimeoutError):

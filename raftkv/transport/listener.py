@@ -55,7 +55,7 @@ class Listener:
     ) -> None:
         """``on_link``: for each new link. ``on_link_end``: when the last one from a node has ended."""
         self._port = PeerPort(events.on_question, certificates)
-        self._snapshot_server = SnapshotServer(register, limits, events.on_offer, self._port.is_peer)
+        self._snapshot_server = SnapshotServer(register, limits, events.on_offer, self._port.note_peer)
         self._register = register
         self._on_envelopes = events.on_envelopes
         self._on_link = on_link
@@ -124,7 +124,10 @@ class Listener:
         except WireError as exc:
             no = Rejection(CloseCode.MALFORMED, str(exc))
         if no is not None:
-            self._log_rejection(request.remote, no)
+            if self._rejection_log.is_due(request.remote, no.code):
+                logger.warning(
+                    "Rejected connection", remote=request.remote, code=int(no.code), reason=no.reason
+                )
             await close_politely(socket, self._limits, no)
             return None
         try:
@@ -138,7 +141,7 @@ class Listener:
         """Run until the link breaks or is replaced."""
         bound_retransmission(link.socket, self._limits)
         node = link.hello.node_id
-        self._port.is_peer(link.request)
+        self._port.note_peer(link.request)
         self._establish(link)
         why = STOPPING
         try:
@@ -157,7 +160,7 @@ class Listener:
         node = link.hello.node_id
         why = Rejection(CloseCode.STOPPING, "no link yet")
         if node in self._links:
-            self._port.is_peer(link.request)
+            self._port.note_peer(link.request)
             _abort(self._bulk_links.get(node))
             self._bulk_links[node] = link
             try:
@@ -171,9 +174,7 @@ class Listener:
         """Receive until the connection ends. Returns why."""
         try:
             # NB: without a task of its own, each frame would resume all of aiohttp's coroutines above this.
-            return Rejection(CloseCode.STOPPING, await asyncio.create_task(self._receive(link)))
-        except _InvalidData as exc:
-            return exc.why
+            return await asyncio.create_task(self._receive(link))
         except Exception as exc:  # from ``on_envelopes``: the exception handler decides what that means
             asyncio.get_running_loop().call_exception_handler(
                 {"message": f"handling a frame of {link.hello.node_id} failed", "exception": exc}
@@ -193,13 +194,13 @@ class Listener:
             self._register.link_up(Direction.IN, link.hello)
         self._on_link(node)
 
-    async def _receive(self, link: _IncomingLink) -> str:
-        """Returns why the link ended. Raises ``_InvalidData`` for unexpected data."""
+    async def _receive(self, link: _IncomingLink) -> Rejection:
+        """Returns why the link ended, or why it must be closed."""
         node, me = link.hello.node_id, self._register.own.node_id
         while True:
             message = await next_message(link.socket)
             if message.type is not aiohttp.WSMsgType.BINARY:
-                return ending(message, link.socket)
+                return Rejection(CloseCode.STOPPING, ending(message, link.socket))
             try:
                 kind, items = open_frame(message.data)
                 if kind is FrameKind.ENVELOPES:
@@ -210,26 +211,16 @@ class Listener:
                 else:
                     raise WireError("a second hello")
             except WireError as exc:
-                raise _InvalidData(CloseCode.MALFORMED, f"malformed frame: {exc}") from None
+                return Rejection(CloseCode.MALFORMED, f"malformed frame: {exc}")
             for envelope in envelopes:
                 if envelope.sender != node or envelope.receiver != me:
-                    raise _InvalidData(
+                    return Rejection(
                         CloseCode.FOREIGN_ENVELOPE,
                         f"{node} sent {me} a message from {envelope.sender} to {envelope.receiver}",
                     )
             self._on_envelopes(envelopes)
 
-    def _log_rejection(self, remote: str | None, no: Rejection) -> None:
-        if self._rejection_log.is_due(remote, no.code):
-            logger.warning("Rejected connection", remote=remote, code=int(no.code), reason=no.reason)
-
 
 def _abort(link: _IncomingLink | None) -> None:
     if link is not None and link.request.transport is not None:
         link.request.transport.abort()
-
-
-class _InvalidData(Exception):
-    def __init__(self, code: CloseCode, reason: str) -> None:
-        super().__init__(reason)
-        self.why = Rejection(code, reason)

@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable
+from functools import partial
 from typing import Any
 
 import aiohttp
@@ -30,31 +31,6 @@ MAX_QUESTION_BYTES = 256 << 10
 MAX_UNIDENTIFIED = 64
 
 Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
-
-
-class UnidentifiedConnections:
-    """Creates the same protocols as ``protocol``, aiohttp's factory, and keeps track of them."""
-
-    def __init__(self, protocol: Callable[[], Any], most: int = MAX_UNIDENTIFIED) -> None:
-        self._protocol = protocol
-        self._most = most
-        self._unknown: dict[Any, None] = {}  # oldest first
-
-    def __call__(self) -> asyncio.BaseProtocol:
-        if len(self._unknown) >= self._most:
-            # NB: closed connections have no transport any more.
-            self._unknown = {each: None for each in self._unknown if each.transport is not None}
-        if len(self._unknown) >= self._most:
-            oldest = next(iter(self._unknown))
-            del self._unknown[oldest]
-            oldest.transport.abort()
-        made: asyncio.BaseProtocol = self._protocol()
-        self._unknown[made] = None
-        return made
-
-    def is_peer(self, protocol: Any) -> None:
-        """This connection belongs to a peer, so it isn't closed."""
-        self._unknown.pop(protocol, None)
 
 
 class _NotAPeer(logging.Handler):
@@ -103,14 +79,11 @@ class PeerPort:
         self._app = web.Application(
             middlewares=[_reject_users, _reject_others], client_max_size=MAX_QUESTION_BYTES
         )
-        self._app.router.add_post(FOUNDER_PATH, self._answer)
+        self.router = self._app.router
+        self.router.add_post(FOUNDER_PATH, self._answer)
         self._runner: web.AppRunner | None = None
         self._acceptor: TcpAcceptor | None = None
-        self._unidentified: UnidentifiedConnections | None = None
-
-    @property
-    def router(self) -> web.UrlDispatcher:
-        return self._app.router
+        self._unidentified: dict[Any, None] = {}  # aiohttp's protocols of these connections, oldest first
 
     async def open(self, host: str, port: int, *, shutdown_timeout_s: float) -> int:
         """Bind and serve. Returns the port, which the kernel chooses for 0. Raises ``StartError`` (73)."""
@@ -125,10 +98,9 @@ class PeerPort:
         )
         await runner.setup()
         assert runner.server is not None
-        self._unidentified = UnidentifiedConnections(runner.server)
         certificates = self._certificates
         context = None if certificates is None else lambda: certificates.current.peers
-        self._acceptor = TcpAcceptor(self._unidentified, tls=context)
+        self._acceptor = TcpAcceptor(partial(self._new_protocol, runner.server), tls=context)
         try:
             await self._acceptor.open(host, port)
         except OSError as exc:
@@ -138,10 +110,21 @@ class PeerPort:
         self._runner = runner
         return self._acceptor.port
 
-    def is_peer(self, request: web.Request) -> None:
+    def _new_protocol(self, server: web.Server) -> asyncio.BaseProtocol:
+        if len(self._unidentified) >= MAX_UNIDENTIFIED:
+            # NB: closed connections have no transport any more.
+            self._unidentified = {each: None for each in self._unidentified if each.transport is not None}
+        if len(self._unidentified) >= MAX_UNIDENTIFIED:
+            oldest = next(iter(self._unidentified))
+            del self._unidentified[oldest]
+            oldest.transport.abort()
+        made = server()
+        self._unidentified[made] = None
+        return made
+
+    def note_peer(self, request: web.Request) -> None:
         """The connection of ``request`` belongs to a peer, so it isn't closed if there are too many."""
-        assert self._unidentified is not None
-        self._unidentified.is_peer(request.protocol)
+        self._unidentified.pop(request.protocol, None)
 
     async def stop_accepting(self) -> None:
         if self._acceptor is not None:

@@ -1,3 +1,3 @@
-"""TLS for a node: its certificates (``certificates``), which of them belong to nodes (``identity``), and
-incoming connections (``listener``, ``connection``). Outgoing ones are aiohttp's.
+"""TLS for a node: its certificates (``certificates``, ``reloading``), and connections (``connection``) that
+are incoming (``listener``) or outgoing (``connector``).
 """

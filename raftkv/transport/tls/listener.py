@@ -43,14 +43,10 @@ class TlsListener:
     """
 
     def __init__(
-        self,
-        protocol: Callable[[], asyncio.BaseProtocol],
-        context: Callable[[], ssl.SSLContext],
-        most: int = MAX_HANDSHAKES,
+        self, protocol: Callable[[], asyncio.BaseProtocol], context: Callable[[], ssl.SSLContext]
     ) -> None:
         self._protocol = protocol
         self._context = context
-        self._most = most
         self._handshakes: dict[TlsConnection, asyncio.TimerHandle] = {}  # and their deadlines
         self._silent: dict[TlsConnection, float] = {}  # those that wait for the client, and since when
         self._ready: deque[TlsConnection] = deque()  # those that can continue
@@ -65,7 +61,7 @@ class TlsListener:
 
     def has_room(self) -> bool:
         """Whether another client may connect now."""
-        if len(self._handshakes) < self._most:
+        if len(self._handshakes) < MAX_HANDSHAKES:
             return True
         oldest, since_s = next(iter(self._silent.items()), (None, 0.0))
         if oldest is None or asyncio.get_running_loop().time() - since_s < _PATIENCE_S:
