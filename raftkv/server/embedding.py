@@ -8,7 +8,6 @@ in the same log (``kv/hosted.py``).
 from __future__ import annotations
 
 import asyncio
-from functools import partial
 from pathlib import Path
 from types import TracebackType
 from typing import Any, Self
@@ -186,14 +185,11 @@ class Node:
 
         files, config = OsFiles(), self._config
         certificates = certificates_of(config)
-        discovery = partial(http_discovery, certificates=certificates)
         lock = lock_data_dir(files, config.data_dir)
         try:
-            identity = await joining.enter(config, files, config.data_dir, on_waiting, discovery)
+            identity = await joining.enter(config, files, http_discovery(config, certificates), on_waiting)
             machine = KvMachine() if self._guest is None else HostMachine(self._guest)
-            begin = await joining.to_its_end(
-                lambda: start.read(config, files, config.data_dir, identity, machine)
-            )
+            begin = await joining.to_its_end(lambda: start.read(config, files, identity, machine))
             self._process = NodeRuntime(config, begin, RealEnvironment(config, certificates))
             await self._process.run(on_open)
         finally:

@@ -6,10 +6,13 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+import time
+from collections.abc import Awaitable, Callable
 
+from raftkv.config import Config
 from raftkv.consensus.types import NodeId
 from raftkv.errors import StartError
+from raftkv.kv.founding import unused_revision
 from raftkv.logs import get_logger
 from raftkv.server.creation import (
     Founder,
@@ -21,8 +24,10 @@ from raftkv.server.creation import (
     lists,
     make_beginning,
     missing,
+    own_founder,
 )
 from raftkv.storage.founding import NewCluster
+from raftkv.storage.identity import NodeIdentity
 from raftkv.storage.segment import EXIT_DAMAGED
 
 logger = get_logger(__name__)
@@ -38,23 +43,21 @@ MIN_PAUSE_S, MAX_PAUSE_S = 0.05, 1.0
 class Founders:
     def __init__(
         self,
-        own: Founder,
-        addresses: Mapping[NodeId, str],
+        config: Config,
+        identity: NodeIdentity,
         *,
-        former_ids: Sequence[str],
-        min_revision: Callable[[], int] = lambda: 0,
         ask: Ask,
-        begin: Callable[[NewCluster], Awaitable[None]],
+        begin: Callable[[NewCluster], Awaitable[NodeIdentity]],
         new_id: Callable[[], str],
     ) -> None:
-        """``addresses``: of the other founders. ``former_ids``: of the clusters that the starting data comes
-        from. ``min_revision`` is called when this node creates the cluster. ``begin`` makes this node's log
-        begin; it is durable when that returns. ``new_id`` draws an id.
+        """``begin`` makes this node's log begin, durably, and returns its identity in the new cluster.
+        ``new_id`` draws an id.
         """
-        self._own = own
-        self._addresses = addresses
-        self._former_ids = former_ids
-        self._min_revision = min_revision
+        self._own = own_founder(config, identity)
+        self._addresses = {node: str(at) for node, at in config.cluster.items() if node != config.node_id}
+        data = identity.starting_data
+        self._former_ids = data.cluster_ids if data else ()  # of the clusters that the data comes from
+        self._min_revision = data.min_revision if data else 0
         self._ask = ask
         self._begin = begin
         self._new_id = new_id
@@ -63,24 +66,23 @@ class Founders:
         self._woken = asyncio.Event()
         self._told: NewCluster | None = None  # the new cluster, once this node knows it
         self._asking: asyncio.Future[NewCluster | None] | None = None
-        self.waiting_for: dict[NodeId, str] = dict.fromkeys(addresses, "not asked yet")
+        self.waiting_for: dict[NodeId, str] = dict.fromkeys(self._addresses, "not asked yet")
         """For each founder that delays the creation of the cluster, the reason."""
 
-    async def run(self) -> None:
-        """Return when the cluster is created, and this node's log exists. Raises ``StartError`` (65) if the
-        cluster exists already and rejects this node.
+    async def run(self) -> NodeIdentity:
+        """Return this node's identity when the cluster is created, and its log exists. Raises ``StartError``
+        (65) if the cluster exists already and rejects this node.
         """
         pause_s = MIN_PAUSE_S
         while True:
             self._woken.clear()
             beginning = await self._next_beginning()
             if beginning is not None:
-                await self._begin(beginning)
+                identity = await self._begin(beginning)
                 logger.info("Joined the new cluster", cluster_id=beginning.cluster_id)
-                return
+                return identity
             if not self.waiting_for and creator_of(self._own) == self._own.node:
-                await self._create()
-                return
+                return await self._create()
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(pause_s):
                     await self._woken.wait()
@@ -155,11 +157,15 @@ class Founders:
         except (OSError, ValueError) as error:
             return " ".join(str(error).split()) or type(error).__name__
 
-    async def _create(self) -> None:
+    async def _create(self) -> NodeIdentity:
+        min_revision = self._min_revision
+        if min_revision:  # NB: since this directory was restored, another restored cluster may have run
+            min_revision = max(min_revision, unused_revision(0, time.time()))
         founders = [self._own, *self._present]
-        beginning = make_beginning(founders, self._new_id(), self._former_ids, self._min_revision())
-        await self._begin(beginning)
+        beginning = make_beginning(founders, self._new_id(), self._former_ids, min_revision)
+        identity = await self._begin(beginning)
         # The cluster exists now. A founder that doesn't receive this will ask any member.
         logger.info("Cluster created", cluster_id=beginning.cluster_id, members=list(self._own.founders))
         told = encode_answer(beginning)
         await asyncio.gather(*(self._ask_one(node, told) for node in self._addresses))
+        return identity

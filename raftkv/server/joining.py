@@ -7,11 +7,9 @@ This happens once. Afterwards, the cluster is in the data directory, and the mem
 from __future__ import annotations
 
 import asyncio
-import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager
 from dataclasses import replace
-from pathlib import Path
 from typing import TypeVar
 
 import orjson
@@ -19,10 +17,9 @@ import orjson
 from raftkv.config import Address, Config
 from raftkv.consensus.types import NodeId
 from raftkv.errors import StartError
-from raftkv.kv.founding import founding_chunks, unused_revision
+from raftkv.kv.founding import founding_chunks
 from raftkv.logs import get_logger
-from raftkv.server.creation import own_founder
-from raftkv.server.discovery import Discovery, http_discovery
+from raftkv.server.discovery import Discovery
 from raftkv.server.founders import Founders
 from raftkv.storage.files import Files
 from raftkv.storage.founding import NewCluster, begin_log, has_empty_log, open_identity
@@ -39,25 +36,22 @@ _Result = TypeVar("_Result")
 async def enter(
     config: Config,
     files: Files,
-    directory: Path,
+    discovery: AbstractAsyncContextManager[Discovery],
     on_waiting: Callable[[Founders], None] = lambda founders: None,
-    discovery: Callable[[Config], AbstractAsyncContextManager[Discovery]] = http_discovery,
 ) -> NodeIdentity:
-    """Return the identity of ``directory`` (locked by the caller) once it belongs to a cluster.
+    """Return the identity of the data directory (locked by the caller) once it belongs to a cluster.
     ``on_waiting`` is called when the node waits for other founding members. Raises ``StartError``.
     """
-    identity = open_identity(files, directory, config.node_id)
-    if identity.cluster_id and not (config.join and has_empty_log(files, directory, identity)):
+    identity = open_identity(files, config.data_dir, config.node_id)
+    if identity.cluster_id and not (config.join and has_empty_log(files, config.data_dir, identity)):
         return identity
-    async with discovery(config) as others:
+    async with discovery as others:
         if config.join:
-            return await _join(config, files, directory, identity, others)
-        return await _found(config, files, directory, identity, others, on_waiting=on_waiting)
+            return await _join(config, files, identity, others)
+        return await _found(config, files, identity, others, on_waiting)
 
 
-async def _join(
-    config: Config, files: Files, directory: Path, identity: NodeIdentity, others: Discovery
-) -> NodeIdentity:
+async def _join(config: Config, files: Files, identity: NodeIdentity, others: Discovery) -> NodeIdentity:
     """Ask the nodes in ``config.join`` for their cluster and its members. A node that was told already, but
     was never added, asks them once: the option may have been corrected.
     """
@@ -70,54 +64,36 @@ async def _join(
     contacts.pop(config.node_id, None)
     if cluster_id == identity.cluster_id:
         identity = replace(identity, contacts=contacts)
-        write_identity(files, directory, identity)
+        write_identity(files, config.data_dir, identity)
         return identity
     if identity.cluster_id:
         identity = NodeIdentity(config.node_id, random_id(files))
-    return begin_log(files, directory, identity, NewCluster(cluster_id, contacts))
+    return begin_log(files, config.data_dir, identity, NewCluster(cluster_id, contacts))
 
 
 async def _found(
     config: Config,
     files: Files,
-    directory: Path,
     identity: NodeIdentity,
     others: Discovery,
-    *,
     on_waiting: Callable[[Founders], None],
 ) -> NodeIdentity:
     """Create the cluster of ``config.cluster`` with the other founders."""
-    begun: list[NodeIdentity] = []
-    data = identity.starting_data
 
-    def min_revision() -> int:
-        """NB: since this directory was restored, another restored cluster may have run."""
-        if data is None or not data.min_revision:
-            return 0
-        return max(data.min_revision, unused_revision(0, time.time()))
-
-    async def begin(beginning: NewCluster) -> None:
+    async def begin(beginning: NewCluster) -> NodeIdentity:
         def raised(chunks: Iterable[bytes]) -> Iterable[bytes]:
             return founding_chunks(chunks, beginning.min_revision) if beginning.min_revision else chunks
 
-        begun.append(await to_its_end(lambda: begin_log(files, directory, identity, beginning, raised)))
+        return await to_its_end(lambda: begin_log(files, config.data_dir, identity, beginning, raised))
 
     founders = Founders(
-        own_founder(config, identity),
-        {node: str(address) for node, address in config.cluster.items() if node != config.node_id},
-        former_ids=data.cluster_ids if data else (),
-        min_revision=min_revision,
-        ask=others.ask_founder,
-        begin=begin,
-        new_id=lambda: random_id(files),
+        config, identity, ask=others.ask_founder, begin=begin, new_id=lambda: random_id(files)
     )
     if len(config.cluster) == 1:
-        await founders.run()
-    else:
-        async with others.open_to(founders):
-            on_waiting(founders)
-            await founders.run()
-    return begun[0]
+        return await founders.run()
+    async with others.open_to(founders):
+        on_waiting(founders)
+        return await founders.run()
 
 
 async def to_its_end(work: Callable[[], _Result]) -> _Result:

@@ -8,7 +8,6 @@ import signal
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
-from functools import partial
 from time import perf_counter
 from typing import Any
 
@@ -53,15 +52,14 @@ async def _serve(config: Config) -> None:
         asyncio.get_running_loop().add_signal_handler(signal.SIGHUP, certificates.reload)
     lock = lock_data_dir(files, config.data_dir)
     try:
-        discovery = partial(http_discovery, certificates=certificates)
-        entering = asyncio.ensure_future(joining.enter(config, files, config.data_dir, discovery=discovery))
+        entering = asyncio.ensure_future(joining.enter(config, files, http_discovery(config, certificates)))
         signals = StopSignals(lambda _: entering.cancel())
         with suppress(asyncio.CancelledError):
             identity = await entering
         if signals.received:  # NB: perhaps too late to cancel anything
             return
         gc.disable()  # the loaded data isn't garbage: searching it would double the time
-        begin = start.read(config, files, config.data_dir, identity)
+        begin = start.read(config, files, identity)
         process = NodeRuntime(config, begin, RealEnvironment(config, certificates))
         signals.stop = process.stop
         # The loaded data lives as long as the process, so exclude it from garbage collection.

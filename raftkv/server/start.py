@@ -5,7 +5,6 @@ snapshot holds.
 from __future__ import annotations
 
 from dataclasses import dataclass
-from pathlib import Path
 
 from raftkv import __version__
 from raftkv.config import Config
@@ -54,13 +53,11 @@ class Start:
     snapshot_bytes: int  # the size of that snapshot's file; 0 for none
 
 
-def read(
-    config: Config, files: Files, directory: Path, identity: NodeIdentity, machine: KvMachine | None = None
-) -> Start:
-    """Recover the data in ``directory``, which the caller has locked, into ``machine``, an empty one. Takes
-    seconds for a million keys, so don't block an event loop. Raises ``StartError``.
+def read(config: Config, files: Files, identity: NodeIdentity, machine: KvMachine | None = None) -> Start:
+    """Recover the data directory, which the caller has locked, into ``machine``, an empty one. Takes seconds
+    for a million keys, so don't block an event loop. Raises ``StartError``.
     """
-    owner = identity.owner
+    directory, owner = config.data_dir, identity.owner
     if not segment_paths(directory, files.names(directory)):
         raise StartError(
             f"{directory}: the log is missing, and with it what {owner.node_id} has promised. "

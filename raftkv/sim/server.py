@@ -98,8 +98,7 @@ class SimServer:
         plan = self.sim.plan
         config = config_of(plan, self.name, self.sim.draw_consensus(), joins=self.joins)
         try:
-            discovery = nullcontext(SimDiscovery(self))
-            identity = await enter(config, self.files, DIRECTORY, discovery=lambda _: discovery)
+            identity = await enter(config, self.files, nullcontext(SimDiscovery(self)))
         except StartError as error:
             self._check_not_admitted(error)
             raise
@@ -133,7 +132,7 @@ class SimServer:
         self.machine = CheckedMachine(self._applied)
         work_limit = self.sim.world.random.choice(self.sim.plan.features.work_limits)
         try:
-            begin = read(config, self.files, DIRECTORY, identity, self.machine)
+            begin = read(config, self.files, identity, self.machine)
             self.machine.work_limit = work_limit  # less than the option allows
         except PowerCut:
             self.durable.start_interrupted(self.files.names(DIRECTORY), damage)

@@ -20,6 +20,7 @@ from raftkv.consensus.types import Index, NodeId
 from raftkv.kv.machine import KvMachine
 from raftkv.kv.snapshot import VERSION as MACHINE_VERSION
 from raftkv.server import joining, start
+from raftkv.server.discovery import http_discovery
 from raftkv.storage.os_files import OsFiles
 from raftkv.storage.snapshot import SnapshotEncoder
 from tests.api.node import BACKED_UP, OWNER, LoopThread, RestNode
@@ -211,8 +212,8 @@ def started(directory: Path, node: str = "n1") -> start.Start:
     """What a server would start with, if this were its cluster's only founder; the log is closed."""
     nowhere, files = Address("127.0.0.1", 1), OsFiles()
     config = Config(NodeId(node), directory, nowhere, nowhere, {NodeId(node): nowhere})
-    identity = asyncio.run(joining.enter(config, files, directory))
-    begin = start.read(config, files, directory, identity)
+    identity = asyncio.run(joining.enter(config, files, http_discovery(config)))
+    begin = start.read(config, files, identity)
     begin.wal.close()
     return begin
 

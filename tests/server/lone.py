@@ -83,7 +83,7 @@ class Lone:
         identity = open_identity(files, directory, config.node_id)
         if not identity.cluster_id:
             identity = begin_log(files, directory, identity, NewCluster("0" * 16, {}))
-        begin = start.read(config, files, directory, identity)
+        begin = start.read(config, files, identity)
         self.sent: list[Message] = []
         self.machine = begin.machine
         self.files = begin.snapshots

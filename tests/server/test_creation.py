@@ -23,7 +23,6 @@ from raftkv.server.creation import (
     admission,
     decode_answer,
     encode_answer,
-    own_founder,
 )
 from raftkv.server.founders import Founders
 from raftkv.sim.files import SimFiles
@@ -56,7 +55,7 @@ class Machine:
         self.config = Config(self.name, DIRECTORY, Address("h", 1), Address("h", 2), cluster)
         self.seed = Random(name)
         self.founders: Founders | None = None
-        self.task: asyncio.Task[None] | None = None
+        self.task: asyncio.Task[NodeIdentity] | None = None
         self.begins: Callable[[], None] = lambda: None  # called before its log begins
         self.lose_disk()
 
@@ -73,15 +72,13 @@ class Machine:
         if identity.cluster_id:
             return
 
-        async def begin(beginning: NewCluster) -> None:
+        async def begin(beginning: NewCluster) -> NodeIdentity:
             self.begins()
-            begin_log(self.files, DIRECTORY, identity, beginning)
+            return begin_log(self.files, DIRECTORY, identity, beginning)
 
-        data = identity.starting_data
         self.founders = Founders(
-            own_founder(self.config, identity),
-            {node: f"{node}:1" for node in self.config.cluster if node != self.name},
-            former_ids=data.cluster_ids if data else (),
+            self.config,
+            identity,
             ask=self.ask,
             begin=begin,
             new_id=lambda: random_id(self.files),

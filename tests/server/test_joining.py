@@ -17,7 +17,8 @@ from raftkv.config import Address, Config, parse_cluster
 from raftkv.consensus.types import GroupId, HardState, NodeId, Term, Write
 from raftkv.errors import StartError
 from raftkv.server import joining
-from raftkv.server.joining import enter, read_cluster
+from raftkv.server.discovery import http_discovery
+from raftkv.server.joining import read_cluster
 from raftkv.storage.identity import NodeIdentity
 from raftkv.storage.os_files import OsFiles
 from raftkv.storage.wal import Wal
@@ -43,6 +44,10 @@ def config(directory: Path, **fields: Any) -> Config:
         "cluster": parse_cluster(CLUSTER),
     }
     return Config(**{**sound, **fields})
+
+
+async def enter(config: Config) -> NodeIdentity:
+    return await joining.enter(config, OsFiles(), http_discovery(config))
 
 
 def joiner(directory: Path, *urls: str) -> Config:
@@ -72,8 +77,8 @@ async def member(*answers: Any) -> AsyncIterator[tuple[str, list[str]]]:
 
 
 async def test_a_lone_founder_creates_its_cluster_once(tmp_path: Path) -> None:
-    files, lone = OsFiles(), parse_cluster("n1=127.0.0.1:9001")
-    identity = await enter(config(tmp_path, cluster=lone), files, tmp_path)
+    lone = parse_cluster("n1=127.0.0.1:9001")
+    identity = await enter(config(tmp_path, cluster=lone))
     assert len(identity.cluster_id) == 16
     assert (identity.node_id, identity.contacts) == ("n1", {"n1": "127.0.0.1:9001"})
     for options in (
@@ -81,9 +86,9 @@ async def test_a_lone_founder_creates_its_cluster_once(tmp_path: Path) -> None:
         {"cluster": parse_cluster(CLUSTER)},
         {"cluster": {}, "join": (NOWHERE,)},
     ):
-        assert await enter(config(tmp_path, **options), files, tmp_path) == identity
+        assert await enter(config(tmp_path, **options)) == identity
     with pytest.raises(StartError, match="this data directory belongs to node 'n1'") as refused:
-        await enter(config(tmp_path, node_id=NodeId("n2")), files, tmp_path)
+        await enter(config(tmp_path, node_id=NodeId("n2")))
     assert refused.value.exit_code == 78
 
 
@@ -102,7 +107,7 @@ async def test_founders_create_a_cluster_over_their_ports_and_say_what_they_wait
             listen=Address("127.0.0.1", ports[2 + number]),
             peer_listen=cluster[NodeId(node)],
         )
-        return asyncio.create_task(enter(own, files, directory, lambda _: waiting.set()))
+        return asyncio.create_task(joining.enter(own, files, http_discovery(own), lambda _: waiting.set()))
 
     first = founder("n1", 0)
     await waiting.wait()
@@ -126,10 +131,9 @@ async def test_founders_create_a_cluster_over_their_ports_and_say_what_they_wait
 
 async def test_a_joiner_asks_until_it_is_told(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(joining, "_PAUSE_S", 0.0)
-    files = OsFiles()
     with capture_logs() as lines:
         async with member(503, 503, "<html>", {**ANSWER, "members": []}, ANSWER) as (url, asked):
-            identity = await enter(joiner(tmp_path, NOWHERE, url), files, tmp_path)
+            identity = await enter(joiner(tmp_path, NOWHERE, url))
     assert (identity.cluster_id, identity.node_id, identity.contacts) == (CLUSTER_ID, "n4", {"n1": "a:1"})
     assert asked == ["GET /v1/cluster"] * 5
     reasons = [
@@ -137,27 +141,27 @@ async def test_a_joiner_asks_until_it_is_told(tmp_path: Path, monkeypatch: pytes
     ]
     assert len(reasons) == 4  # nobody there; 503, once; no JSON; nobody
     assert reasons[1] == "answered HTTP 503"
-    assert await enter(joiner(tmp_path, NOWHERE), files, tmp_path) == identity
+    assert await enter(joiner(tmp_path, NOWHERE)) == identity
 
 
 async def test_a_node_that_was_never_added_follows_a_corrected_list(tmp_path: Path) -> None:
     files = OsFiles()
     async with member(ANSWER) as (url, _):
-        first = await enter(joiner(tmp_path, url), files, tmp_path)
-    assert await enter(joiner(tmp_path, NOWHERE), files, tmp_path) == first
+        first = await enter(joiner(tmp_path, url))
+    assert await enter(joiner(tmp_path, NOWHERE)) == first
     moved = {**ANSWER, "members": [{"node": "n1", "peer_address": "b:2"}]}
     async with member(moved) as (url, _):
-        again = await enter(joiner(tmp_path, url), files, tmp_path)
+        again = await enter(joiner(tmp_path, url))
     assert again == replace(first, contacts={"n1": "b:2"})
     async with member({**ANSWER, "cluster_id": "f" * 16}) as (url, _):
-        other = await enter(joiner(tmp_path, url), files, tmp_path)
+        other = await enter(joiner(tmp_path, url))
         assert (other.cluster_id, other.contacts) == ("f" * 16, {"n1": "a:1"})
         assert other.directory != first.directory
         wal, _ = Wal.open(files, tmp_path, other.cluster_id, other.node_id)
         wal.commit([Write(GroupId(0), HardState(Term(1), None), ())])
         wal.close()
     async with member(ANSWER) as (url, asked):
-        assert await enter(joiner(tmp_path, url), files, tmp_path) == other
+        assert await enter(joiner(tmp_path, url)) == other
         assert asked == [], "it has voted, or could have"
 
 

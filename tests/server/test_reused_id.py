@@ -21,7 +21,7 @@ def test_it_remembers_its_own_starts(tmp_path: Path) -> None:
     identity = begin_log(files, tmp_path, open_identity(files, tmp_path, config.node_id), cluster)
     numbers = []
     for _ in range(2):
-        begin = start.read(config, files, tmp_path, identity)
+        begin = start.read(config, files, identity)
         begin.wal.close()
         identity = begin.identity
         numbers.append(begin.incarnation)
