@@ -291,11 +291,6 @@ class Sessions:
             row.applied = {seq for seq in row.applied if seq >= batch.low}
         return True
 
-    def incarnation(self, node: str) -> int:
-        """The latest run of ``node`` from which a batch was applied; 0 if there is none."""
-        row = self._rows.get(node)
-        return 0 if row is None else row.incarnation
-
     def rows(self) -> list[list[Any]]:
         """``[node, incarnation, low, applied]`` for each node, in order. ``applied``: 8 bytes per number."""
         return [

@@ -26,10 +26,6 @@ class State:
         self.level = OLDEST_LEVEL
         self.time_ms = 0  # cluster time of the last batch
 
-    def incarnation(self, node: str) -> int:
-        """The latest run of ``node`` from which a batch was applied; 0 if there is none."""
-        return self.sessions.incarnation(node)
-
     def knows(self, token: str) -> bool:
         """Whether a command with this idempotency key was applied, and its result is still stored."""
         by_client = parse_token(token)

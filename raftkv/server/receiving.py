@@ -46,7 +46,10 @@ class SnapshotReceiver:
         if offer.group != node.group:
             raise SnapshotRejected(_BAD, f"{node.node_id} has no group {offer.group}")
         self.check_term(offer)
-        membership = self._membership(offer)
+        try:
+            membership = decode_membership(offer.extra)  # in force at the snapshot's end
+        except ValueError as error:
+            raise SnapshotRejected(_BAD, f"its membership can't be read: {error}") from error
         meta = offer.meta
         if meta.index <= node.commit_index or node.log.matches(meta.index, meta.term):
             # The leader doesn't know how long this log is. This tells it.
@@ -69,15 +72,6 @@ class SnapshotReceiver:
             pace=Throttle(_SHARE, self._core.clock),
         )
         return self._current
-
-    def _membership(self, offer: SnapshotOffer) -> Membership:
-        """The one in force at the snapshot's end. Raises ``SnapshotRejected`` where it can't be read."""
-        if not offer.extra:  # from a release without membership changes
-            return self._replica.node.membership
-        try:
-            return decode_membership(offer.extra)
-        except ValueError as error:
-            raise SnapshotRejected(_BAD, f"its membership can't be read: {error}") from error
 
     def check_term(self, offer: SnapshotOffer) -> None:
         """Raises ``SnapshotRejected`` if there is a later term: the sender is no longer the leader."""
