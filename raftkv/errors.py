@@ -282,3 +282,8 @@ class StartError(Exception):
     def __init__(self, message: str, exit_code: int) -> None:
         super().__init__(message)
         self.exit_code = exit_code
+
+
+def one_line(error: object, max_chars: int | None = None) -> str:
+    """The text of ``error`` without line breaks, or the name of its class if it has none."""
+    return " ".join(str(error).split())[:max_chars] or type(error).__name__

@@ -40,7 +40,7 @@ from raftkv.kv.snapshot import Export, Restore
 from raftkv.kv.state import State
 from raftkv.kv.state_machine import Applied
 from raftkv.kv.store import Put
-from raftkv.kv.txn import OpenTxn, TxnFailed, check_condition, has_bool
+from raftkv.kv.txn import OpenTxn, TxnFailed, check_condition, has_bool, no_such_lease
 from raftkv.kv.work import (
     MAX_REVOKED,
     MAX_WORK,
@@ -307,7 +307,7 @@ class KvMachine(State):
             case [Opcode.KEEP_ALIVE, int(lease)]:
                 renewed = self.leases.keep_alive(lease, self.time_ms)
                 known = renewed and LeaseResult(lease, renewed.ttl_ms, renewed.expires_ms)
-                return known or self._no_such_lease(lease)
+                return known or no_such_lease(lease, self.store.revision)
             case [Opcode.REVOKE, int(lease)]:
                 return self._revoke(lease)
             case [Opcode.SHARDS, int(step), *arguments]:
@@ -325,7 +325,7 @@ class KvMachine(State):
 
     def _revoke(self, lease: int) -> Result:
         if self.leases.get(lease) is None:
-            return self._no_such_lease(lease)
+            return no_such_lease(lease, self.store.revision)
         if self.store.lease_size(lease) > MAX_REVOKED:
             detail = f"lease {lease} has more than {MAX_REVOKED} keys: delete some of them first"
             return Rejected(Reason.TOO_COSTLY, detail, self.store.revision)
@@ -372,9 +372,6 @@ class KvMachine(State):
             return self._rejected(Reason.FUTURE_REVISION, f"the store is at revision {now} only")
         history.compact(revision)
         return CompactResult(history.compacted, now)
-
-    def _no_such_lease(self, lease: int) -> Rejected:
-        return self._rejected(Reason.NO_SUCH_LEASE, f"there is no lease {lease}; it may have ended")
 
     def _rejected(self, reason: Reason, detail: str) -> Rejected:
         return Rejected(reason, detail, self.store.revision)

@@ -58,9 +58,7 @@ class Step(IntEnum):
     THAW = 8  # [shard, epoch]
     DROP = 9  # [shard, epoch]
     SWEEP = 10  # [shard, epoch, [key ...]]: delete rows that are left of it; without keys: there are none
-    CONFIRM = (
-        11  # [restored_revision, [epoch ...], owned]: after a restore. ``owned``: a byte per shard, 0 or 1
-    )
+    CONFIRM = 11  # [restored_revision, [epoch ...], stages]: after a restore; a byte per shard, its ``Stage``
 
 
 class Holding(NamedTuple):

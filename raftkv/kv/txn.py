@@ -59,6 +59,10 @@ def malformed(reason: str) -> TxnFailed:
     return TxnFailed(Malformed(reason))
 
 
+def no_such_lease(lease: int, revision: int) -> Rejected:
+    return Rejected(Reason.NO_SUCH_LEASE, f"there is no lease {lease}; it may have ended", revision)
+
+
 class OpenTxn:
     """Commit it at most once. Methods raise ``TxnFailed`` and ``BudgetExceeded``; then call ``roll_back``."""
 
@@ -198,9 +202,7 @@ class OpenTxn:
 
     def _require_lease(self, lease: int) -> None:
         if self._leases.get(lease) is None:
-            raise TxnFailed(
-                self._rejected(Reason.NO_SUCH_LEASE, f"there is no lease {lease}; it may have ended")
-            )
+            raise TxnFailed(no_such_lease(lease, self._store.revision))
 
     def _increment(self, key: bytes, by: int) -> IncrementResult:
         """Content type and lease don't change."""

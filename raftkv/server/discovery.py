@@ -93,14 +93,17 @@ class _HttpDiscovery:
     @asynccontextmanager
     async def open_to(self, founders: Founders) -> AsyncIterator[None]:
         port = PeerPort(founders.answer, self._certificates)
-        api = WaitingApi(self._config, founders, self._certificates)
-        listen = self._config.peer_listen
-        await port.open(listen.host, listen.port, shutdown_timeout_s=_GOODBYE_S)
+        server = web.Server(_WaitingApi(self._config, founders).answer, access_log=None)
+        clients = client_acceptor(server, self._certificates)
+        address = self._config.peer_listen
+        await port.open(address.host, address.port, shutdown_timeout_s=_GOODBYE_S)
         try:
-            await api.open()
+            await listen(clients, self._config.listen)
             yield
         finally:
-            await api.close()
+            await clients.close()
+            server.pre_shutdown()
+            await server.shutdown(_GOODBYE_S)
             await port.close()
 
 
@@ -114,25 +117,14 @@ def _as_os_errors(certificate_advice: str = "") -> Iterator[None]:
         raise ConnectionError(f"{failure_of(error)}{advice}") from error
 
 
-class WaitingApi:
-    """Uses the client port of ``config`` until the node starts."""
+class _WaitingApi:
+    """Answers at the client port until the node starts."""
 
-    def __init__(self, config: Config, founders: Founders, certificates: Certificates | None = None) -> None:
+    def __init__(self, config: Config, founders: Founders) -> None:
         self._config = config
         self._founders = founders
-        self._server = web.Server(self._answer, access_log=None)
-        self._acceptor = client_acceptor(self._server, certificates)
 
-    async def open(self) -> None:
-        """Raises ``StartError`` (73) if the port can't be used."""
-        await listen(self._acceptor, self._config.listen)
-
-    async def close(self) -> None:
-        await self._acceptor.close()
-        self._server.pre_shutdown()
-        await self._server.shutdown(_GOODBYE_S)
-
-    async def _answer(self, request: web.BaseRequest) -> web.StreamResponse:
+    async def answer(self, request: web.BaseRequest) -> web.StreamResponse:
         path = request.rel_url.raw_path
         if path == "/livez":
             return _json({"status": "ok", "node": self._config.node_id})

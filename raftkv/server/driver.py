@@ -74,29 +74,25 @@ class Driver:
     # -- requests (database.service.Service) ---------------------------------------------------------------
 
     def propose(self, command: bytes, deadline: float) -> asyncio.Future[Any]:
-        ticket: asyncio.Future[Any] = self._loop.create_future()
-        self._admit()
+        ticket = self._new_ticket()
         self._replica.writes.propose(command, ticket, deadline * 1000)
         self._wake()
         return ticket
 
     def barrier(self, deadline: float, *, by_lease: bool = False) -> asyncio.Future[None]:
-        ticket: asyncio.Future[None] = self._loop.create_future()
-        self._admit()
+        ticket = self._new_ticket()
         self._replica.barrier(ticket, deadline * 1000, by_lease=by_lease)
         self._wake()
         return ticket
 
     def transfer(self, target: NodeId | None, deadline: float) -> asyncio.Future[tuple[NodeId, Term]]:
-        ticket: asyncio.Future[tuple[NodeId, Term]] = self._loop.create_future()
-        self._admit()
+        ticket = self._new_ticket()
         self._replica.transfer(target, ticket, deadline * 1000)
         self._wake()
         return ticket
 
     def change_members(self, change: Change, *, force: bool, deadline: float) -> asyncio.Future[Index]:
-        ticket: asyncio.Future[Index] = self._loop.create_future()
-        self._admit()
+        ticket = self._new_ticket()
         self._replica.change_members(change, force, ticket, deadline * 1000)
         self._wake()
         return ticket
@@ -114,9 +110,10 @@ class Driver:
     def _age_ms(self, at_ms: float) -> float | None:
         return None if at_ms == -inf else max(0.0, self._now_ms() - at_ms)
 
-    def _admit(self) -> None:
+    def _new_ticket(self) -> asyncio.Future[Any]:
         if self._refuse_detail is not None:
             raise ShuttingDown(self._refuse_detail, retry_after_ms=1000)
+        return self._loop.create_future()
 
     # -- events --------------------------------------------------------------------------------------------
 

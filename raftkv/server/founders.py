@@ -11,7 +11,7 @@ from collections.abc import Awaitable, Callable
 
 from raftkv.config import Config
 from raftkv.consensus.types import NodeId
-from raftkv.errors import StartError
+from raftkv.errors import StartError, one_line
 from raftkv.kv.founding import unused_revision
 from raftkv.logs import get_logger
 from raftkv.server.creation import (
@@ -155,7 +155,7 @@ class Founders:
         try:
             return decode_answer(await self._ask(self._addresses[node], question))
         except (OSError, ValueError) as error:
-            return " ".join(str(error).split()) or type(error).__name__
+            return one_line(error)
 
     async def _create(self) -> NodeIdentity:
         min_revision = self._min_revision

@@ -16,7 +16,7 @@ import orjson
 
 from raftkv.config import Address, Config
 from raftkv.consensus.types import NodeId
-from raftkv.errors import StartError
+from raftkv.errors import StartError, one_line
 from raftkv.kv.founding import founding_chunks
 from raftkv.logs import get_logger
 from raftkv.server.discovery import Discovery
@@ -114,7 +114,7 @@ async def _ask_each(
         try:
             cluster_id, members = read_cluster(await others.ask_cluster(url))
         except (OSError, ValueError) as error:
-            reason = " ".join(str(error).split()) or type(error).__name__
+            reason = one_line(error)
             if logged.get(url) != reason:
                 logger.warning("Can't reach the cluster to join, retrying", url=url, reason=reason)
             logged[url] = reason

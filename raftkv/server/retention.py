@@ -31,9 +31,7 @@ class Retention:
         """``clock``: in seconds."""
         self._clock = clock
         self._sent: list[_Sent] = []
-        self._moved: dict[
-            NodeId, tuple[Index, float]
-        ] = {}  # what each member has acknowledged, and since when
+        self._moved: dict[NodeId, tuple[Index, float]] = {}  # what each has acknowledged, and since when
 
     @contextmanager
     def sending(self, peer: NodeId, index: Index) -> Iterator[None]:

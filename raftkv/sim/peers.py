@@ -103,8 +103,7 @@ class SimPeers:
         return dict(self.register.rejections)
 
     def has_connected(self, node: NodeId, directory: str) -> bool:
-        heard = self.register.known(node).heard
-        return heard is not None and heard.directory == directory
+        return self.register.has_connected(node, directory)
 
     def set_peers(
         self, peers: Mapping[NodeId, str], own_address: str = "", runs: Mapping[NodeId, Run] | None = None

@@ -67,6 +67,7 @@ class PeerNetwork:
         self._snapshot_client = SnapshotClient(self._register, self._limits, certificates)
         self._closing = False
         self.send_snapshot = self._snapshot_client.send
+        self.has_connected = self._register.has_connected
         self.views = self._register.views
         self.client_url = self._register.client_url
 
@@ -125,11 +126,6 @@ class PeerNetwork:
     def rejections(self) -> dict[NodeId, tuple[CloseCode, str]]:
         """The nodes that currently reject this one, and why."""
         return dict(self._register.rejections)
-
-    def has_connected(self, node: NodeId, directory: str) -> bool:
-        """Whether ``node`` has connected to this process from that data directory."""
-        heard = self._register.known(node).heard
-        return heard is not None and heard.directory == directory
 
     def set_peers(
         self, peers: Mapping[NodeId, str], own_address: str = "", runs: Mapping[NodeId, Run] | None = None

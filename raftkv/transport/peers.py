@@ -169,6 +169,11 @@ class PeerRegister:
         heard, copy = (self._heard.get(node), None) if peer is None else (peer.heard, peer.copy)
         return KnownPeer(self._registered.get(node), heard, self._events.acknowledged(node), copy)
 
+    def has_connected(self, node: NodeId, directory: str) -> bool:
+        """Whether ``node`` has connected to this process from that data directory."""
+        heard = self.known(node).heard
+        return heard is not None and heard.directory == directory
+
     def hello_to(self, node: NodeId) -> Hello:
         """The current hello of this node to ``node``."""
         own, listed = self.own, self._own_address

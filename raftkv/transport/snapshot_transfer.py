@@ -10,11 +10,13 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections.abc import AsyncIterator, Callable, Sequence
+from functools import partial
 
 import aiohttp
 from aiohttp import web
 
 from raftkv.consensus.types import NodeId
+from raftkv.errors import one_line
 from raftkv.logs import get_logger
 from raftkv.transport.events import IncomingSnapshot, OnOffer
 from raftkv.transport.limits import LinkLimits
@@ -32,6 +34,7 @@ SNAPSHOT_PATH = "/raft/v1/snapshot"
 _OK, _BAD, _FORBIDDEN, _TIMEOUT, _TOO_MANY = 200, 400, 403, 408, 429
 _MAX_REQUESTS = 16  # at the same time, including unknown nodes; a peer needs one
 _MAX_REASON_CHARS = 500
+_one_line = partial(one_line, max_chars=_MAX_REASON_CHARS)
 
 
 class SnapshotRejected(Exception):
@@ -201,7 +204,3 @@ class SnapshotClient:
 def _extend(patience: asyncio.Timeout, when_s: float) -> None:
     with contextlib.suppress(RuntimeError):  # it has already expired
         patience.reschedule(when_s)
-
-
-def _one_line(what: object) -> str:
-    return " ".join(str(what).split())[:_MAX_REASON_CHARS] or type(what).__name__

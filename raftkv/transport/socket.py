@@ -15,6 +15,7 @@ from typing import Any
 import aiohttp
 from aiohttp import web
 
+from raftkv.errors import one_line
 from raftkv.transport.hello import Rejection
 from raftkv.transport.limits import LinkLimits
 from raftkv.transport.tls.certificates import reason_of
@@ -84,7 +85,7 @@ def failure_of(error: BaseException) -> str:
         return os.strerror(number) if number > 0 else cause.strerror or str(cause)
     if isinstance(error.__cause__, ssl.SSLError):  # aiohttp's own text has OpenSSL's codes
         return reason_of(error.__cause__)
-    return " ".join(str(error).split()) or type(error).__name__
+    return one_line(error)
 
 
 def new_session(*traces: aiohttp.TraceConfig) -> aiohttp.ClientSession:

@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import Any
 
 from raftkv.certificate_names import NODE_URI, Certificate, common_name, is_node
+from raftkv.errors import one_line
 
 _STEPS = 8  # of a handshake; it takes three
 
@@ -130,4 +131,4 @@ def reason_of(error: BaseException) -> str:
         _, is_alert, reason = error.reason.rpartition("_ALERT_")
         reason = reason.lower().replace("_", " ")
         return f"the other end rejects our certificate: {reason}" if is_alert else reason
-    return " ".join(str(error).split()) or type(error).__name__
+    return one_line(error)

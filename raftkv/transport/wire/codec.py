@@ -315,9 +315,7 @@ class _Codec(NamedTuple):
     message: type[messages.Message]
     fields: int
     write: Callable[[Any], Iterable[Any]]  # message -> its fields, in the order of docs/protocol.md
-    read: Callable[
-        [list[Any]], messages.Message
-    ]  # exactly ``fields`` unchecked values -> message, or WireError
+    read: Callable[[list[Any]], messages.Message]  # ``fields`` unchecked values -> message, or WireError
 
 
 def _plain(message: type[Any]) -> _Codec:

@@ -16,6 +16,8 @@ from typing import Any
 
 import msgpack
 
+from raftkv.errors import one_line
+
 PROTOCOL_VERSION = 4  # the newest supported version
 OLDEST_VERSION = 4  # the oldest supported version
 
@@ -85,7 +87,7 @@ def open_frame(data: bytes) -> tuple[FrameKind, list[Any]]:
             max_ext_len=0,
         )
     except Exception as exc:  # the data is untrusted, so msgpack may raise anything
-        raise WireError(f"not msgpack: {_one_line(exc)}") from exc
+        raise WireError(f"not msgpack: {one_line(exc, 120)}") from exc
     if type(values) is not list or not values:
         raise WireError("not a frame: not a non-empty array")
     number = values[0]
@@ -143,7 +145,3 @@ def show(value: Any) -> str:
     if isinstance(value, str | bytes):
         return repr(value[:40])
     return f"a {type(value).__name__}"
-
-
-def _one_line(exc: Exception) -> str:
-    return " ".join(str(exc).split())[:120] or type(exc).__name__
