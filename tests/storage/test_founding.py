@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+from pathlib import Path
 from random import Random
 
 import pytest
@@ -20,6 +22,7 @@ from raftkv.storage.founding import (
     write_starting_data,
 )
 from raftkv.storage.identity import IDENTITY_NAME, NodeIdentity, read_identity
+from raftkv.storage.snapshot import snapshot_name
 from raftkv.storage.start import OpenedStorage, open_storage
 from tests.kv.dump import seen
 from tests.storage.samples import DIRECTORY, G0, open_wal
@@ -179,3 +182,19 @@ def test_only_an_empty_directory_is_taken() -> None:
     with pytest.raises(StartError, match=r"isn't empty \(it has 'notes.txt'\)") as refused:
         check_empty(files, DIRECTORY)
     assert refused.value.exit_code == 73
+
+
+def test_a_leftover_that_cannot_be_removed_is_named(monkeypatch: pytest.MonkeyPatch) -> None:
+    files = new_files()
+    identity = restored(files)
+    first, second = (DIRECTORY / snapshot_name(replace(META, index=Index(index))) for index in (2, 1))
+    for path in (first, second):
+        files.create(path).close()
+
+    def unlink(self: SimFiles, path: Path) -> None:
+        if path == second:
+            raise PermissionError(13, "Permission denied")
+
+    monkeypatch.setattr(SimFiles, "unlink", unlink)
+    with pytest.raises(StartError, match=f"{second}: removing the file failed"):
+        begin_log(files, DIRECTORY, identity, BEGINNING)
