@@ -6,6 +6,8 @@ What programs use is named here and imported when it is first asked for: ``impor
 import importlib
 from typing import Any
 
+from raftkv import errors
+
 __version__ = "0.1.0"
 
 # name -> module. NB: __init__.pyi says the same to type checkers; tests/client/test_names.py compares them.
@@ -35,55 +37,10 @@ _NAMES = {
         "raftkv.config": ("Address", "Config"),
         "raftkv.client.errors": ("LeaseLost", "LockLost", "ResultsNotKept", "Unreachable"),
         "raftkv.errors": (
-            "BadRequest",
-            "ChangeRefused",
-            "ConditionFailed",
-            "CrossSite",
-            "DiskFull",
-            "FutureRevision",
-            "Importing",
-            "KeyNotFound",
-            "CrossShard",
-            "KeyReleased",
-            "LeaseExists",
-            "LockHeld",
-            "MethodNotAllowed",
-            "NoQuorum",
-            "NoSuccessor",
-            "NoSuchLease",
-            "NotANumber",
-            "NotFound",
-            "NotHolder",
-            "NotReached",
-            "NumberTooLarge",
             "Outcome",
-            "Overloaded",
-            "PermissionDenied",
-            "QuotaExceeded",
             "RaftkvError",
-            "RequestTimeout",
-            "RevisionCompacted",
-            "ShuttingDown",
-            "SnapshotFailed",
             "StartError",
-            "TimedOut",
-            "ShardMoved",
-            "TokenReused",
-            "TooCostly",
-            "TooLarge",
-            "TooManyKeys",
-            "TooManyLeases",
-            "TooManyLogins",
-            "TooManyRequests",
-            "TooStale",
-            "Unauthenticated",
-            "UnknownHost",
-            "UnsupportedMediaType",
-            "UpgradeUnfinished",
-            "UriTooLong",
-            "UserLimit",
-            "WrongCluster",
-            "WrongStep",
+            *(each.__name__ for each in errors.RaftkvError.__subclasses__()),
         ),
     }.items()
     for name in names

@@ -15,6 +15,7 @@ from typing import Any
 import click
 
 from raftkv.cli.settings import config_option, option_word
+from raftkv.errors import NotInstalled
 
 # What other stores call these commands.
 _OTHER_NAMES = {"set": "put", "del": "delete", "rm": "delete", "ls": "list", "elect": "election"}
@@ -49,12 +50,8 @@ class CommandGroup(click.Group):
                 raise
             hint = f'{error.message} Write "--" before a value that begins with a dash.'
             raise click.NoSuchOption(error.option_name, hint, ctx=error.ctx) from None
-        except ImportError as error:
-            from raftkv.errors import NotInstalled  # noqa: PLC0415 - commands start faster without it
-
-            if isinstance(error, NotInstalled):
-                raise click.ClickException(str(error)) from None
-            raise
+        except NotInstalled as error:
+            raise click.ClickException(str(error)) from None
 
     def resolve_command(
         self, ctx: click.Context, args: list[str]
