@@ -1,6 +1,6 @@
 """Addresses, host names and origins of web pages, as options give them.
 
-Whatever is wrong raises ``StartError`` (exit code 78) with one line that names the option.
+Whatever is wrong raises ``BadConfig`` with one line that names the option.
 """
 
 from __future__ import annotations
@@ -18,6 +18,13 @@ _URL = re.compile(r"https?://[^\s/,]+")
 _NAME = re.compile(r"\*|(\*\.)?[^\s:/*\[\]]+")
 _ORIGIN = re.compile(r"\*|[a-z][a-z0-9+.-]*://(\[[0-9a-f:.]+\]|[^\s:/*\[\]]+)(:[0-9]{1,5})?")
 _HOST_PORT = re.compile(r"(\[[0-9A-Fa-f:.]+\]|[^\s:/\[\]]+):([0-9]{1,5})")
+
+
+class BadConfig(StartError):
+    """An option has an invalid value."""
+
+    def __init__(self, message: str) -> None:
+        super().__init__(message, EXIT_CONFIG)
 
 
 @dataclass(frozen=True, slots=True)
@@ -42,7 +49,7 @@ class Address:
     def parse(text: str, what: str) -> Address:
         match = _HOST_PORT.fullmatch(text)
         if match is None or not 0 < int(match[2]) < 65536:
-            raise StartError(f"{what} must be HOST:PORT, got {text!r}", EXIT_CONFIG)
+            raise BadConfig(f"{what} must be HOST:PORT, got {text!r}")
         return Address(match[1].strip("[]"), int(match[2]))
 
     def __str__(self) -> str:
@@ -57,31 +64,35 @@ def _is_ip(host: str) -> bool:
     return True
 
 
+def _parts(texts: Sequence[str]) -> list[str]:
+    return [part.strip() for text in texts for part in text.split(",") if part.strip()]
+
+
 def parse_cluster(text: str) -> dict[NodeId, Address]:
     """``n1=host:port,n2=host:port`` as a mapping, sorted by id."""
     members: dict[NodeId, Address] = {}
-    for part in filter(None, (part.strip() for part in text.split(","))):
+    for part in _parts([text]):
         name, equals, address = part.partition("=")
         if not equals:
-            raise StartError(f"--cluster wants ID=HOST:PORT, separated by commas; got {part!r}", EXIT_CONFIG)
+            raise BadConfig(f"--cluster wants ID=HOST:PORT, separated by commas; got {part!r}")
         if name in members:
-            raise StartError(f"--cluster names {name!r} twice", EXIT_CONFIG)
+            raise BadConfig(f"--cluster names {name!r} twice")
         members[NodeId(name)] = Address.parse(address, f"the address of {name!r} in --cluster")
     return dict(sorted(members.items()))
 
 
 def parse_join(texts: Sequence[str]) -> tuple[str, ...]:
     """URLs of nodes, each text one or several separated by commas, without a slash at the end."""
-    urls = [part.strip().rstrip("/") for text in texts for part in text.split(",") if part.strip()]
+    urls = [part.rstrip("/") for part in _parts(texts)]
     for url in urls:
         if not _URL.fullmatch(url):
-            raise StartError(f"--join wants URLs like http://host:8001, got {url!r}", EXIT_CONFIG)
+            raise BadConfig(f"--join wants URLs like http://host:8001, got {url!r}")
     return tuple(dict.fromkeys(urls))
 
 
 def parse_allowed(texts: Sequence[str]) -> tuple[str, ...]:
     """Hosts or origins as browsers send them, each text one or several separated by commas."""
-    parts = [part.strip().lower().rstrip("/") for text in texts for part in text.split(",") if part.strip()]
+    parts = [part.lower().rstrip("/") for part in _parts(texts)]
     return tuple(
         dict.fromkeys(re.sub(r"^(http://.*):80$|^(https://.*):443$", r"\1\2", part) for part in parts)
     )
@@ -91,9 +102,7 @@ def check_allowed(hosts: Sequence[str], origins: Sequence[str]) -> None:
     """``hosts`` and ``origins`` as ``parse_allowed`` gives them."""
     for host in hosts:
         if _NAME.fullmatch(host) is None:
-            raise StartError(f"--allow-host wants a name like kv.example.com, got {host!r}", EXIT_CONFIG)
+            raise BadConfig(f"--allow-host wants a name like kv.example.com, got {host!r}")
     for origin in origins:
         if _ORIGIN.fullmatch(origin) is None:
-            raise StartError(
-                f"--allow-origin wants a site like https://app.example.com, got {origin!r}", EXIT_CONFIG
-            )
+            raise BadConfig(f"--allow-origin wants a site like https://app.example.com, got {origin!r}")

@@ -14,13 +14,13 @@ from urllib.parse import urlsplit
 from raftkv.addresses import (
     EXIT_CONFIG,
     Address,
+    BadConfig,
     check_allowed,
     parse_allowed,
     parse_cluster,
     parse_join,
 )
 from raftkv.consensus.types import NodeId, Timing
-from raftkv.errors import StartError
 from raftkv.kv.work import MAX_WORK, WRITTEN, steps_of
 from raftkv.tokens import read_token
 
@@ -59,6 +59,11 @@ _DURATIONS = (
     "history_ms",
     "keep_alive_s",
 )
+_CHOICES = {
+    "consensus": ("raft", "paxos"),
+    "log_level": ("debug", "info", "warning", "error"),
+    "log_format": ("auto", "json", "console"),
+}
 
 
 @dataclass(frozen=True, slots=True)
@@ -225,39 +230,29 @@ class Config:
     def __post_init__(self) -> None:
         for name in (self.node_id, *self.cluster):
             if _NODE_ID.fullmatch(name) is None:
-                raise StartError(f"node id {name!r} must be 1-64 of A-Z a-z 0-9 . _ -", EXIT_CONFIG)
+                raise BadConfig(f"node id {name!r} must be 1-64 of A-Z a-z 0-9 . _ -")
         if not self.cluster and not self.join:
-            raise StartError("missing --cluster, to create a cluster, or --join, to join one", EXIT_CONFIG)
+            raise BadConfig("missing --cluster, to create a cluster, or --join, to join one")
         if self.join and not self.peer_address:
-            raise StartError(
-                f"other nodes can't connect to {self.peer_listen}: set --advertise-peer to its address",
-                EXIT_CONFIG,
+            raise BadConfig(
+                f"other nodes can't connect to {self.peer_listen}: set --advertise-peer to its address"
             )
         if self.cluster and self.node_id not in self.cluster:
             members = ", ".join(self.cluster)
-            raise StartError(f"--cluster lists {members}, but not --id {self.node_id}: add it", EXIT_CONFIG)
+            raise BadConfig(f"--cluster lists {members}, but not --id {self.node_id}: add it")
         at: dict[str, NodeId] = {}
         for name, address in self.cluster.items():
             other = at.setdefault(str(address), name)
             if other != name:
-                raise StartError(
-                    f"--cluster gives {other} and {name} the same address {address}", EXIT_CONFIG
-                )
+                raise BadConfig(f"--cluster gives {other} and {name} the same address {address}")
         self._check_advertised()
         self._check_tls()
         self._read_root_token()
         check_allowed(self.allow_host, self.allow_origin)
         self._check_limits()
-        if self.consensus not in ("raft", "paxos"):
-            raise StartError(f"consensus must be raft or paxos, got {self.consensus!r}", EXIT_CONFIG)
-        if self.log_level not in ("debug", "info", "warning", "error"):
-            raise StartError(
-                f"log_level must be debug, info, warning or error, got {self.log_level!r}", EXIT_CONFIG
-            )
-        if self.log_format not in ("auto", "json", "console"):
-            raise StartError(
-                f"log_format must be auto, json or console, got {self.log_format!r}", EXIT_CONFIG
-            )
+        for option, choices in _CHOICES.items():
+            if (value := getattr(self, option)) not in choices:
+                raise BadConfig(f"{option} must be {', '.join(choices[:-1])} or {choices[-1]}, got {value!r}")
         try:
             timing = Timing(
                 self.heartbeat_ms,
@@ -269,40 +264,38 @@ class Config:
                 disk_timeout_ms=self.disk_timeout_ms,
             )
         except ValueError as error:
-            raise StartError(str(error), EXIT_CONFIG) from None
+            raise BadConfig(str(error)) from None
         object.__setattr__(self, "timing", timing)
 
     def _read_root_token(self) -> None:
         try:
             token = None if self.root_token_file is None else read_token(self.root_token_file)
         except ValueError as error:
-            raise StartError(f"--root-token-file: {error}", EXIT_CONFIG) from None
+            raise BadConfig(f"--root-token-file: {error}") from None
         object.__setattr__(self, "root_token", token)
 
     def _check_limits(self) -> None:
         for limit in _SIZES:
             if getattr(self, limit) <= 0:
-                raise StartError(f"{limit} must be positive", EXIT_CONFIG)
+                raise BadConfig(f"{limit} must be positive")
         for duration in _DURATIONS:
             if not 0 < getattr(self, duration) < float("inf"):  # a NaN is neither
-                raise StartError(f"{duration} must be positive and finite", EXIT_CONFIG)
+                raise BadConfig(f"{duration} must be positive and finite")
         if max(self.max_value_bytes, self.max_request_bytes) > MAX_BODY_BYTES:
-            raise StartError(
-                f"max_value_bytes and max_request_bytes must be at most {MAX_BODY_BYTES}", EXIT_CONFIG
-            )
+            raise BadConfig(f"max_value_bytes and max_request_bytes must be at most {MAX_BODY_BYTES}")
         if self.max_key_bytes > MAX_KEY_BYTES:
-            raise StartError(f"max_key_bytes must be at most {MAX_KEY_BYTES}", EXIT_CONFIG)
+            raise BadConfig(f"max_key_bytes must be at most {MAX_KEY_BYTES}")
         if not MAX_WORK <= self.work_budget <= MAX_WORK_BUDGET:
-            raise StartError(f"work_budget must be from {MAX_WORK} to {MAX_WORK_BUDGET}", EXIT_CONFIG)
+            raise BadConfig(f"work_budget must be from {MAX_WORK} to {MAX_WORK_BUDGET}")
         if self.history_changes > MAX_HISTORY_CHANGES:
-            raise StartError(f"history_changes must be at most {MAX_HISTORY_CHANGES}", EXIT_CONFIG)
+            raise BadConfig(f"history_changes must be at most {MAX_HISTORY_CHANGES}")
         if self.request_timeout_ms > self.max_request_timeout_ms:
-            raise StartError("request_timeout_ms must not be above max_request_timeout_ms", EXIT_CONFIG)
+            raise BadConfig("request_timeout_ms must not be above max_request_timeout_ms")
         for limit in ("snapshot_margin_bytes", "max_connections", "min_free_disk", "quota_bytes"):
             if getattr(self, limit) < 0:
-                raise StartError(f"{limit} must not be negative", EXIT_CONFIG)
+                raise BadConfig(f"{limit} must not be negative")
         if self.segment_bytes < 4096:
-            raise StartError("segment_bytes must be at least 4096", EXIT_CONFIG)
+            raise BadConfig("segment_bytes must be at least 4096")
 
     @property
     def work_limit(self) -> int:
@@ -314,9 +307,7 @@ class Config:
     def _check_advertised(self) -> None:
         """Raise ``StartError`` if an address for others is a wildcard address."""
         if self.advertise and _ADVERTISED.fullmatch(self.advertise) is None:
-            raise StartError(
-                f"--advertise must be a URL like http://host:8001, got {self.advertise!r}", EXIT_CONFIG
-            )
+            raise BadConfig(f"--advertise must be a URL like http://host:8001, got {self.advertise!r}")
         told = {f"--cluster gives {name}": address for name, address in self.cluster.items()}
         if self.advertise_peer is not None:
             told["--advertise-peer is"] = self.advertise_peer
@@ -324,20 +315,17 @@ class Config:
             told["--advertise is"] = Address(urlsplit(self.advertise).hostname or "", 0)
         for what, address in told.items():
             if address.is_anywhere:
-                raise StartError(
+                raise BadConfig(
                     f"{what} {address.host}, a wildcard address that other machines can't connect to: "
-                    "give this machine's name or IP address",
-                    EXIT_CONFIG,
+                    "give this machine's name or IP address"
                 )
 
     def _check_tls(self) -> None:
         if len({self.tls_cert is None, self.tls_key is None, self.tls_ca is None}) > 1:
-            raise StartError("TLS needs all of --tls-cert, --tls-key and --tls-ca", EXIT_CONFIG)
+            raise BadConfig("TLS needs all of --tls-cert, --tls-key and --tls-ca")
         for url in (*self.join, *filter(None, [self.advertise])):
             if self.has_tls and url.startswith("http://"):
-                raise StartError(
-                    f"with --tls-cert, the nodes' URLs begin with https://, got {url}", EXIT_CONFIG
-                )
+                raise BadConfig(f"with --tls-cert, the nodes' URLs begin with https://, got {url}")
 
     @property
     def has_tls(self) -> bool:
