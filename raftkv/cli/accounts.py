@@ -16,7 +16,7 @@ from raftkv.cli.cluster import Cluster
 from raftkv.cli.options import Command, cluster_options, duration_text
 from raftkv.cli.output import Failure, print_json, print_rows, printable, show
 from raftkv.client.encoding import field, name_path, read_field
-from raftkv.client.requests import JSON, Request, json_bytes
+from raftkv.client.requests import Request, json_request
 
 _ACTIONS = ("read", "write", "watch")
 
@@ -39,7 +39,7 @@ def user() -> None:
 @cluster_options
 def list_users(cluster: Cluster, output: str) -> None:
     """List the users and their roles."""
-    found = cluster.call(Request("GET", "/v1/users"))["users"]
+    found = cluster.get("/v1/users")["users"]
     if output == "json":
         print_json(found)
         return
@@ -89,7 +89,7 @@ def set_user(
         body["password"] = click.prompt("Password", hide_input=True, confirmation_prompt=True, err=True)
     if changed := {limit: value for limit, value in limits.items() if value is not None}:
         body["limits"] = changed
-    done = cluster.call(_put(name_path("/v1/users", name), body))
+    done = cluster.call(json_request("PUT", name_path("/v1/users", name), body))
     limited = f"; limits: {text}" if (text := _limits_text(done)) else ""
     show(done, output, f"{name} has {_listed(done['roles'], 'the roles')}{limited}")
 
@@ -110,7 +110,7 @@ def set_rule(rule: str, cluster: Cluster, output: str) -> None:
 
     Nodes that are started with --root-token-file always require them.
     """
-    done = cluster.call(_put("/v1/credentials", {"required": rule == "required"}))
+    done = cluster.call(json_request("PUT", "/v1/credentials", {"required": rule == "required"}))
     text = f"credentials are {rule}"
     if done["required"] and rule == "optional":
         text += ", but not at nodes with --root-token-file, such as the one that answered"
@@ -129,7 +129,7 @@ def role() -> None:
 @cluster_options
 def list_roles(cluster: Cluster, output: str) -> None:
     """List the roles and their permissions."""
-    found = cluster.call(Request("GET", "/v1/roles"))["roles"]
+    found = cluster.get("/v1/roles")["roles"]
     if output == "json":
         print_json(found)
         return
@@ -155,7 +155,7 @@ def set_role(name: str, permissions: Sequence[str], cluster: Cluster, output: st
     users with this role can see the state of the cluster, but no keys: this is enough for monitoring.
     """
     body = {"permissions": [_parse_permission(each) for each in permissions]}
-    done = cluster.call(_put(name_path("/v1/roles", name), body))
+    done = cluster.call(json_request("PUT", name_path("/v1/roles", name), body))
     texts = [_permission_text(each) for each in done["permissions"]]
     show(done, output, f"{name} has {_listed(texts, 'the permissions')}")
 
@@ -213,7 +213,7 @@ def token() -> None:
 @cluster_options
 def list_tokens(cluster: Cluster, output: str) -> None:
     """List the tokens, without their secrets."""
-    found = cluster.call(Request("GET", "/v1/tokens"))["tokens"]
+    found = cluster.get("/v1/tokens")["tokens"]
     if output == "json":
         print_json(found)
         return
@@ -231,7 +231,7 @@ def list_tokens(cluster: Cluster, output: str) -> None:
 def create_token(name: str, ttl: str | None, description: str, cluster: Cluster, output: str) -> None:
     """Create a token for USER, and print it. It can't be shown again."""
     body = {"user": name, "description": description} | ({} if ttl is None else {"ttl": ttl})
-    made = cluster.call(Request("POST", "/v1/tokens", (), JSON, json_bytes(body), repeatable=False))
+    made = cluster.call(json_request("POST", "/v1/tokens", body, repeatable=False))
     show(made, output, made["token"])
 
 
@@ -248,10 +248,6 @@ def _date(unix_s: int | None) -> str:
 
 
 # -- common --------------------------------------------------------------------------------------------------
-
-
-def _put(path: str, body: Mapping[str, Any]) -> Request:
-    return Request("PUT", path, (), JSON, json_bytes(body))
 
 
 def _delete(cluster: Cluster, output: str, path: str, what: str) -> None:

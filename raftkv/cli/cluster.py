@@ -15,7 +15,7 @@ from raftkv.client.credentials import Credentials
 from raftkv.client.endpoints import Endpoints
 from raftkv.client.errors import BadAnswer
 from raftkv.client.loop_thread import LoopThread
-from raftkv.client.requests import Query, Reply, Request
+from raftkv.client.requests import Query, Reply, Request, query_of
 from raftkv.errors import NoQuorum, Outcome
 
 if TYPE_CHECKING:
@@ -59,6 +59,9 @@ class Cluster:
             if request.method != "GET" and error.outcome == Outcome.NOT_APPLIED:
                 error.detail += ". Nothing was changed"
             raise
+
+    def get(self, path: str, **parameters: str | int | None) -> dict[str, Any]:
+        return self.call(Request("GET", path, query_of(**parameters)))
 
     def steps(self, items: AsyncIterator[T]) -> Steps[T]:
         """``items``, which use the ``caller``, as a blocking iterator. Close it."""

@@ -10,9 +10,8 @@ from raftkv.cli.cluster import Cluster
 from raftkv.cli.options import cluster_options, limit_option, raw_bytes, raw_key
 from raftkv.cli.output import Failure, on_terminal, print_json, printable, show
 from raftkv.cli.queues import QueueTarget, holder_cells, holding_options, run_while_held, show_holder, states
-from raftkv.client.encoding import field
-from raftkv.client.locks import acquired
-from raftkv.client.requests import JSON, Request, json_bytes
+from raftkv.client.locks import acquired, proclamation
+from raftkv.client.requests import Request, query_of
 
 name_argument = click.argument("name", callback=raw_key)
 lease_option = click.option(
@@ -96,8 +95,8 @@ def observe(name: bytes, limit: int | None, cluster: Cluster, output: str) -> No
 @cluster_options
 def proclaim(name: bytes, value: bytes, lease: int, cluster: Cluster, output: str) -> None:
     """Change the value that the leader of NAME publishes."""
-    queue, query, body = _queue(name), (("lease", str(lease)),), json_bytes(field("value", value))
-    done = cluster.call(Request("PUT", queue.path, query, JSON, body, is_write=True))
+    queue = _queue(name)
+    done = cluster.call(proclamation(queue.path, lease, value))
     show(done, output, f"lease {lease} holds {queue} with the value {printable(value)}")
 
 
@@ -112,7 +111,7 @@ def resign(name: bytes, lease: int, cluster: Cluster, output: str) -> None:
     use raftkv lease revoke for that.
     """
     queue = _queue(name)
-    done = cluster.call(Request("DELETE", queue.path, (("lease", str(lease)),), is_write=True))
+    done = cluster.call(Request("DELETE", queue.path, query_of(lease=lease), is_write=True))
     left = f"lease {lease} has left {queue} (revision {done.get('revision')})"
     show(done, output, left if done.get("deleted") else "")
     if not done.get("deleted"):

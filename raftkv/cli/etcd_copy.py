@@ -57,13 +57,8 @@ def finish_any(cluster: Cluster) -> int:
 
 
 def _request(part: list[Any]) -> Request:
-    return Request(
-        "POST",
-        "/v1/import",
-        (),
-        {"Content-Type": "application/msgpack", "Accept": "application/json"},
-        msgpack.packb(part),
-    )
+    headers = {"Content-Type": "application/msgpack", "Accept": "application/json"}
+    return Request("POST", "/v1/import", headers=headers, body=msgpack.packb(part))
 
 
 class Copy:

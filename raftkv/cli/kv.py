@@ -185,7 +185,7 @@ def _delete_range(cluster: Cluster, keys: Query, token: str | None, output: str)
 
 
 def _count(cluster: Cluster, keys: Query, freshness: Query = ()) -> dict[str, Any]:
-    found = cluster.call(requests.page(keys, limit=0, count=True, freshness=freshness))
+    found = cluster.call(requests.page(keys, freshness, limit=0, count=True))
     return {"count": found.get("count"), "revision": found.get("revision")}
 
 

@@ -10,7 +10,7 @@ from raftkv.cli.cluster import Cluster
 from raftkv.cli.options import cluster_options, duration_text, raw_bytes
 from raftkv.cli.output import counted, print_json, print_rows, printable, show
 from raftkv.client.encoding import field, read_field
-from raftkv.client.requests import Request, post_json
+from raftkv.client.requests import Request, json_request
 
 PATH = "/v1/leases"
 PAGE = 1_000
@@ -37,7 +37,7 @@ def lease() -> None:
 def grant(ttl: str, wanted: int | None, key: bytes | None, cluster: Cluster, output: str) -> None:
     """Create a lease, and print its id. Without renewal, it expires after TTL (30s, 5m)."""
     chosen = ({} if wanted is None else {"id": wanted}) | ({} if key is None else field("key", key))
-    done = cluster.call(post_json(PATH, {"ttl": ttl, **chosen}))
+    done = cluster.call(json_request("POST", PATH, {"ttl": ttl, **chosen}, is_write=True))
     show(done, output, str(done.get("lease")))
 
 
@@ -64,7 +64,7 @@ def revoke(lease_id: int, cluster: Cluster, output: str) -> None:
 @cluster_options
 def get(lease_id: int, cluster: Cluster, output: str) -> None:
     """Show the remaining time of LEASE, and its keys."""
-    found = cluster.call(Request("GET", f"{PATH}/{lease_id}"))
+    found = cluster.get(f"{PATH}/{lease_id}")
     keys = (printable(read_field(key, "key")) for key in found.get("keys", ()))
     lines = (f"lease {lease_id}: {_left(found)} of {found.get('ttl_ms')} ms left", *keys)
     show(found, output, "\n".join(lines))
@@ -77,7 +77,7 @@ def list_leases(cluster: Cluster, output: str) -> None:
     found: list[dict[str, Any]] = []
     after: int | None = 0
     while after is not None:
-        page = cluster.call(Request("GET", PATH, (("limit", str(PAGE)), ("after", str(after)))))
+        page = cluster.get(PATH, limit=PAGE, after=after)
         found += page.get("leases", ())
         after = page.get("after")
     if output == "json":

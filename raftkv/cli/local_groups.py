@@ -9,7 +9,7 @@ from pathlib import Path
 from raftkv.cli.cluster import Cluster
 from raftkv.cli.output import Failure, reported
 from raftkv.cli.shards import moving, settled
-from raftkv.client.requests import JSON, Request, json_bytes
+from raftkv.client.requests import Request, json_request
 
 MAX_GROUPS = 16
 PORTS = 10  # from the first port of a group to that of the next one
@@ -57,14 +57,13 @@ def join(groups: Mapping[str, Sequence[str]], stopping: threading.Event) -> None
     first, *others = groups
     cluster = Cluster(groups[first], CALL_S)
     with reported(groups[first]):
-        table = cluster.call(Request("GET", "/v1/shards"))
+        table = cluster.get("/v1/shards")
         known = {group["name"] for group in table["groups"]}
         for name in others:
             if stopping.is_set():
                 return
             if name not in known:
-                body = json_bytes({"name": name, "urls": groups[name]})
-                table = cluster.call(Request("POST", "/v1/groups", headers=JSON, body=body))
+                table = cluster.call(json_request("POST", "/v1/groups", {"name": name, "urls": groups[name]}))
         if not all(group["shards"] for group in table["groups"]):
             table = cluster.call(Request("POST", "/v1/moves"))
             settled(cluster, table, lambda table: 0 if stopping.is_set() else moving(table), "table")

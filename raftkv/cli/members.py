@@ -4,14 +4,14 @@ from __future__ import annotations
 
 import time
 from typing import Any
-from urllib.parse import quote
 
 import click
 
 from raftkv.cli.cluster import Cluster
 from raftkv.cli.options import cluster_options
 from raftkv.cli.output import Failure, print_json, print_rows, reported, show
-from raftkv.client.requests import JSON, Request, json_bytes
+from raftkv.client.encoding import name_path
+from raftkv.client.requests import Request, json_request, query_of
 
 PATH = "/v1/cluster/members"
 CONTACT_S = 2.0  # how long the other members may take to connect to a new one
@@ -28,7 +28,7 @@ def members(cluster: Cluster, output: str) -> None:
     MATCH is the last log entry that the member has acknowledged, and LAG the number of committed entries that
     it lacks.
     """
-    _show(cluster.call(Request("GET", PATH)), output, "")
+    _show(cluster.get(PATH), output, "")
 
 
 @click.group()
@@ -50,7 +50,7 @@ def add(node: str, address: str, learner: bool, force: bool, **rest: Any) -> Non
     """
     body = {"id": node, "address": address, "promote": not learner, "force": force}
     what = f"{node} is a member; it {'learns' if learner else 'votes once it has caught up'}"
-    _change(Request("POST", PATH, (), JSON, json_bytes(body)), what, added=node, **rest)
+    _change(json_request("POST", PATH, body), what, added=node, **rest)
 
 
 @member.command()
@@ -59,7 +59,8 @@ def add(node: str, address: str, learner: bool, force: bool, **rest: Any) -> Non
 @cluster_options
 def promote(node: str, force: bool, **rest: Any) -> None:
     """Let NODE vote. It must have caught up, unless you use --force."""
-    _change(Request("POST", f"{_path(node)}/promote", _forced(force)), f"{node} votes", **rest)
+    request = Request("POST", name_path(PATH, node, "promote"), query_of(force=force))
+    _change(request, f"{node} votes", **rest)
 
 
 @member.command()
@@ -68,10 +69,11 @@ def promote(node: str, force: bool, **rest: Any) -> None:
 @cluster_options
 def remove(node: str, force: bool, cluster: Cluster, output: str) -> None:
     """Remove NODE. Its process exits."""
-    members = [row[0] for row in _rows(cluster.call(Request("GET", PATH)))]
+    members = [row[0] for row in _rows(cluster.get(PATH))]
     if node not in members:  # NB: nodes accept this, so that a retry succeeds
         raise Failure(f"{node} is not a member. The members are {', '.join(members)}")
-    _change(Request("DELETE", _path(node), _forced(force)), f"{node} is no longer a member", cluster, output)
+    request = Request("DELETE", name_path(PATH, node), query_of(force=force))
+    _change(request, f"{node} is no longer a member", cluster, output)
 
 
 @member.command()
@@ -87,7 +89,7 @@ def replace(node: str, new: str, address: str, force: bool, **rest: Any) -> None
     """
     body = {"id": new, "address": address, "promote": True, "replaces": node, "force": force}
     what = f"{new} is a member; once it has caught up it votes in the place of {node}"
-    _change(Request("POST", PATH, (), JSON, json_bytes(body)), what, added=new, **rest)
+    _change(json_request("POST", PATH, body), what, added=new, **rest)
 
 
 @member.command()
@@ -96,8 +98,8 @@ def replace(node: str, new: str, address: str, force: bool, **rest: Any) -> None
 @cluster_options
 def move(node: str, address: str, **rest: Any) -> None:
     """Change the peer address of NODE to HOST:PORT."""
-    body = json_bytes({"address": address})
-    _change(Request("PUT", _path(node), (), JSON, body), f"the address of {node} is {address}", **rest)
+    request = json_request("PUT", name_path(PATH, node), {"address": address})
+    _change(request, f"the address of {node} is {address}", **rest)
 
 
 @click.command()
@@ -108,19 +110,12 @@ def transfer(node: str | None, cluster: Cluster, output: str) -> None:
 
     Requests wait during the transfer, and don't fail.
     """
-    body = json_bytes({} if node is None else {"id": node})
-    request = Request("POST", "/v1/cluster/leader", (), JSON, body, repeatable=False)
+    request = json_request(
+        "POST", "/v1/cluster/leader", {} if node is None else {"id": node}, repeatable=False
+    )
     with reported(cluster.endpoints, "It may still happen: see raftkv status"):
         done = cluster.call(request)
     show(done, output, f"{done.get('leader')} leads (term {done.get('term')})")
-
-
-def _path(node: str) -> str:
-    return f"{PATH}/{quote(node, safe='')}"
-
-
-def _forced(force: bool) -> tuple[tuple[str, str], ...]:
-    return (("force", "true"),) if force else ()
 
 
 def _change(request: Request, what: str, cluster: Cluster, output: str, *, added: str = "") -> None:
@@ -149,7 +144,7 @@ def _rejection(node: str, document: dict[str, Any], cluster: Cluster) -> str:
         if time.monotonic() > deadline:
             return ""
         time.sleep(0.1)
-        document = cluster.call(Request("GET", PATH))
+        document = cluster.get(PATH)
 
 
 def _rows(document: dict[str, Any]) -> list[list[str]]:

@@ -20,7 +20,7 @@ from raftkv.cli.watch import PATIENCE_S, say_that_it_moved
 from raftkv.client.encoding import name_path, read_field
 from raftkv.client.leases import KeptLease, LeaseCalls
 from raftkv.client.locks import acquired
-from raftkv.client.requests import Query, Request
+from raftkv.client.requests import Query
 from raftkv.errors import RaftkvError
 
 MIN_TTL_S = 0.1  # of a lease
@@ -45,7 +45,7 @@ class QueueTarget:
 
 def show_holder(cluster: Cluster, queue: QueueTarget, field: str, output: str) -> None:
     """``field``: of the response, with the holder. Raises ``Failure`` if there is none."""
-    found = cluster.call(Request("GET", queue.path))
+    found = cluster.get(queue.path)
     holder = found.get(field)
     if output == "json":
         print_json(found)

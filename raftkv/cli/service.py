@@ -147,7 +147,7 @@ async def _registered(cluster: Cluster, name: bytes, entry: Mapping[str, Any], t
 @cluster_options
 def list_services(name: bytes | None, cluster: Cluster, output: str) -> None:
     """List the instances of NAME. Without NAME, list all services."""
-    found = cluster.call(Request("GET", name_path(SERVICES, name) if name else SERVICES))
+    found = cluster.get(name_path(SERVICES, name) if name else SERVICES)
     if output == "json":
         print_json(found)
     elif not name:

@@ -11,7 +11,6 @@ from collections import Counter, defaultdict
 from collections.abc import Callable, Collection, Iterator
 from itertools import islice, pairwise
 from typing import TYPE_CHECKING, Any
-from urllib.parse import quote
 
 import click
 
@@ -28,7 +27,8 @@ from raftkv.cli.output import (
     rich_table,
 )
 from raftkv.cli.progress import bar
-from raftkv.client.requests import JSON, Request, json_bytes
+from raftkv.client.encoding import name_path
+from raftkv.client.requests import Request, json_request, query_of
 from raftkv.kv.ring import SHARDS, shard_of
 
 if TYPE_CHECKING:
@@ -118,7 +118,7 @@ def busiest(limit: int, cluster: Cluster, output: str) -> None:
 
     Nodes count the keys and bytes about once a minute.
     """
-    table = cluster.call(Request("GET", "/v1/shards", (("load", "true"),)))
+    table = cluster.get("/v1/shards", load=True)
     if len(table["groups"]) < 2:
         raise Failure("this store has a single group")
     found = sorted(table["shards"], key=lambda shard: -shard["requests"])[:limit]
@@ -142,8 +142,7 @@ def add(name: str, urls: tuple[str, ...], cluster: Cluster, output: str) -> None
     It gets shards when you run raftkv shards rebalance. The store stays sharded for good: etcd's API
     stops working, leases need a key, and watches and deletions of a prefix need a tag.
     """
-    body = json_bytes({"name": name, "urls": urls})
-    _print(cluster.call(Request("POST", "/v1/groups", headers=JSON, body=body)), output)
+    _print(cluster.call(json_request("POST", "/v1/groups", {"name": name, "urls": urls})), output)
 
 
 @shards.command()
@@ -152,7 +151,7 @@ def add(name: str, urls: tuple[str, ...], cluster: Cluster, output: str) -> None
 @cluster_options
 def remove(group: str, no_wait: bool, cluster: Cluster, output: str) -> None:
     """Move all shards away from GROUP, and remove it from the store."""
-    changed = cluster.call(Request("DELETE", f"/v1/groups/{quote(group, safe='')}"))
+    changed = cluster.call(Request("DELETE", name_path("/v1/groups", group)))
 
     def left(table: Table) -> int:
         is_there = any(each["name"] == group for each in table["groups"])
@@ -180,7 +179,7 @@ def confirm(cluster: Cluster, output: str) -> None:
 @cluster_options
 def rebalance(dry_run: bool, no_wait: bool, cluster: Cluster, output: str) -> None:
     """Give all groups equally many shards, by the fewest moves."""
-    changed = cluster.call(Request("POST", "/v1/moves", (("dry_run", "true"),) if dry_run else ()))
+    changed = cluster.call(Request("POST", "/v1/moves", query_of(dry_run=dry_run)))
     if dry_run and output == "table":
         _print_moves(changed)
     else:
@@ -194,8 +193,7 @@ def rebalance(dry_run: bool, no_wait: bool, cluster: Cluster, output: str) -> No
 @cluster_options
 def move(shard: int, group: str, no_wait: bool, cluster: Cluster, output: str) -> None:
     """Move SHARD, a number from 0 to 255, to GROUP."""
-    request = Request("PUT", f"/v1/moves/{shard}", headers=JSON, body=json_bytes({"to": group}))
-    changed = cluster.call(request)
+    changed = cluster.call(json_request("PUT", f"/v1/moves/{shard}", {"to": group}))
     if not no_wait:
         changed = settled(cluster, changed, lambda table: moving(table, [shard]), output)
         if (owner := changed["shards"][shard]["group"]) != group:
@@ -234,7 +232,7 @@ def settled(cluster: Cluster, table: Table, left: Callable[[Table], int], output
 def _table(cluster: Cluster, version: int = 0) -> Table:
     """A table that has at least this version: other groups get it a moment after it has changed."""
     while True:
-        table = cluster.call(Request("GET", "/v1/shards"))
+        table = cluster.get("/v1/shards")
         if not {"home", "version", "groups", "shards"} <= table.keys():
             raise Failure("the response does not list the shards: is this a raftkv node?")
         if table["version"] >= version:

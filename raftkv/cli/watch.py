@@ -11,9 +11,8 @@ import click
 from raftkv.cli.cluster import Cluster
 from raftkv.cli.options import cluster_options, limit_option, raw_bytes
 from raftkv.cli.output import Failure, on_terminal, print_json, printable
-from raftkv.client import requests
 from raftkv.client.encoding import read_field
-from raftkv.client.requests import Query
+from raftkv.client.requests import query_of
 from raftkv.errors import RevisionCompacted
 
 PATIENCE_S = 60.0  # how long to look for another node
@@ -50,10 +49,8 @@ def watch(
     """
     if key is not None and prefix:
         raise click.UsageError("Use either PREFIX or --key.")
-    query = requests.key_range(prefix) if key is None else (("key", key),)
-    if prev:
-        query += (("prev", "true"),)
-    start: Query = () if first is None else (("from", str(first)),)
+    keys = query_of(prefix=prefix) if key is None else query_of(key=key)
+    query, start = (*keys, *query_of(prev=prev)), query_of(**{"from": first})
     printed = count(1)
     events = cluster.events(
         "/v1/watch", query, start=start, patience_s=PATIENCE_S, on_moved=say_that_it_moved

@@ -25,7 +25,7 @@ from raftkv.client.credentials import Credentials
 from raftkv.client.discovery import EndpointDiscovery
 from raftkv.client.endpoints import Endpoints
 from raftkv.client.errors import MAYBE_DONE, Unreachable, other_cluster, read_error
-from raftkv.client.requests import Query, Reply, Request, post_json
+from raftkv.client.requests import Query, Reply, Request
 from raftkv.client.tls import TlsSettings
 from raftkv.durations import Duration, seconds
 from raftkv.errors import (
@@ -314,15 +314,13 @@ class Calls:
         """
         return self._caller.cluster.id
 
-    async def _post(
-        self, path: str, document: Any, *, key: str | None = None, timeout: Duration | None = None
-    ) -> dict[str, Any]:
-        """A write with a JSON body, and its response."""
-        return (await self._caller.call(post_json(path, document, key=key), timeout)).json()
+    async def _json(self, request: Request, timeout: Duration | None = None) -> dict[str, Any]:
+        """The JSON object in the response."""
+        return (await self._caller.call(request, timeout)).json()
 
     async def _look(self, path: str, query: Query = (), timeout: Duration | None = None) -> dict[str, Any]:
-        """A read with a JSON response."""
-        return (await self._caller.call(Request("GET", path, query), timeout)).json()
+        """The same for a GET."""
+        return await self._json(Request("GET", path, query), timeout)
 
 
 def _server_timeout(request: Request, share_s: float) -> Query:

@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator, Mapping
+from collections.abc import AsyncGenerator
 from contextlib import closing
 from dataclasses import dataclass
 from typing import Any, TypedDict, cast
-from urllib.parse import quote
 
 from raftkv.client.caller import Calls
-from raftkv.client.requests import JSON, Query, Request, json_bytes
+from raftkv.client.encoding import name_path
+from raftkv.client.requests import Request, json_request, query_of
 from raftkv.client.results import read
 from raftkv.durations import Duration
 from raftkv.errors import NoQuorum, RaftkvError
@@ -92,39 +92,36 @@ class SnapshotTaken:
 class ClusterCalls(Calls):
     async def status(self, *, timeout: Duration | None = None) -> NodeStatus:
         """Status of the node that responds, as in ``GET /v1/status``."""
-        reply = await self._caller.call(Request("GET", "/v1/status", timed=False), timeout)
-        return cast(NodeStatus, reply.json())
+        return cast(NodeStatus, await self._json(Request("GET", "/v1/status", timed=False), timeout))
 
     async def cluster(self, *, timeout: Duration | None = None) -> ClusterView:
         """All members as one node sees them, as in ``GET /v1/cluster``."""
-        reply = await self._caller.call(Request("GET", "/v1/cluster", timed=False), timeout)
-        return cast(ClusterView, reply.json())
+        return cast(ClusterView, await self._json(Request("GET", "/v1/cluster", timed=False), timeout))
 
     async def ready(self, *, timeout: Duration | None = None) -> str:
         """A node that can serve requests now. Waits for a cluster that is still starting. Raises ``NoQuorum``
         or ``Unreachable`` if no node is ready in time.
         """
         try:
-            reply = await self._caller.call(
-                Request("GET", "/readyz", timed=False, waits_for_start=True), timeout
-            )
+            ready = await self._json(Request("GET", "/readyz", timed=False, waits_for_start=True), timeout)
         except RaftkvError as error:
             if error.status != NoQuorum.status:
                 raise
             raise NoQuorum("no node is ready to serve requests") from error
-        return str(reply.json()["node"])
+        return str(ready["node"])
 
     async def transfer(self, to: str | None = None, *, timeout: Duration | None = None) -> str:
         """Transfer leadership to ``to``, or to the most up-to-date follower. Returns the new leader."""
-        body = json_bytes({} if to is None else {"id": to})
-        request = Request("POST", "/v1/cluster/leader", body=body, repeatable=False)
-        return str((await self._caller.call(request, timeout)).json()["leader"])
+        request = json_request(
+            "POST", "/v1/cluster/leader", {} if to is None else {"id": to}, repeatable=False
+        )
+        return str((await self._json(request, timeout))["leader"])
 
     # -- members ---------------------------------------------------------------------------------------------
 
     async def members(self, *, timeout: Duration | None = None) -> Members:
         """The members, as the node that responds sees them."""
-        return _read_members(await self._look(_MEMBERS, timeout=timeout))
+        return await self._members(Request("GET", _MEMBERS), timeout)
 
     async def add_member(
         self,
@@ -142,7 +139,7 @@ class ClusterCalls(Calls):
         afterwards. ``force`` skips this check.
         """
         document = {"id": node, "address": address, "promote": promote, "force": force}
-        return await self._change("POST", _MEMBERS, document, timeout=timeout)
+        return await self._members(json_request("POST", _MEMBERS, document), timeout)
 
     async def replace_member(
         self, node: str, new: str, address: str, *, force: bool = False, timeout: Duration | None = None
@@ -151,39 +148,34 @@ class ClusterCalls(Calls):
         becomes a voter and ``node`` is removed.
         """
         document = {"id": new, "address": address, "promote": True, "replaces": node, "force": force}
-        return await self._change("POST", _MEMBERS, document, timeout=timeout)
+        return await self._members(json_request("POST", _MEMBERS, document), timeout)
 
     async def promote_member(
         self, node: str, *, force: bool = False, timeout: Duration | None = None
     ) -> Members:
         """Make ``node``, a learner that has caught up, a voter."""
-        path = f"{_member_path(node)}/promote"
-        return await self._change("POST", path, force=force, timeout=timeout)
+        path = name_path(_MEMBERS, node, "promote")
+        return await self._members(Request("POST", path, query_of(force=bool(force))), timeout)
 
     async def remove_member(
         self, node: str, *, force: bool = False, timeout: Duration | None = None
     ) -> Members:
         """Remove ``node``. Its process exits when it learns of this."""
-        return await self._change("DELETE", _member_path(node), force=force, timeout=timeout)
+        return await self._members(
+            Request("DELETE", name_path(_MEMBERS, node), query_of(force=bool(force))), timeout
+        )
 
     async def move_member(self, node: str, address: str, *, timeout: Duration | None = None) -> Members:
         """Change the address of ``node``'s peer port."""
-        return await self._change("PUT", _member_path(node), {"address": address}, timeout=timeout)
+        return await self._members(
+            json_request("PUT", name_path(_MEMBERS, node), {"address": address}), timeout
+        )
 
-    async def _change(
-        self,
-        method: str,
-        path: str,
-        document: Mapping[str, Any] | None = None,
-        *,
-        force: bool = False,
-        timeout: Duration | None,
-    ) -> Members:
-        # NB: without an idempotency key: repeating a change that is already made succeeds.
-        query: Query = (("force", "true"),) if force else ()
-        body = None if document is None else json_bytes(document)
-        request = Request(method, path, query, {} if document is None else JSON, body)
-        return _read_members((await self._caller.call(request, timeout)).json())
+    async def _members(self, request: Request, timeout: Duration | None) -> Members:
+        # NB: changes have no idempotency key: repeating one that is already made succeeds.
+        document = await self._json(request, timeout)
+        members = tuple(read(Member, each) for each in document["members"])
+        return read(Members, {**document, "members": members})
 
     # -- snapshots -------------------------------------------------------------------------------------------
 
@@ -191,7 +183,7 @@ class ClusterCalls(Calls):
         """Write a snapshot to the disk of the node that responds. Raises ``SnapshotFailed``, or ``TimedOut``
         if it isn't durable in time. In that case, the node continues.
         """
-        document = (await self._caller.call(Request("POST", "/v1/snapshot"), timeout)).json()
+        document = await self._json(Request("POST", "/v1/snapshot"), timeout)
         return SnapshotTaken(int(document["index"]), int(document["term"]), int(document["bytes"]))
 
     async def backup(self, *, timeout: Duration | None = None) -> AsyncGenerator[bytes]:
@@ -203,12 +195,3 @@ class ClusterCalls(Calls):
             yield download.first
             async for piece in download.response.pieces:
                 yield piece
-
-
-def _member_path(node: str) -> str:
-    return f"{_MEMBERS}/{quote(node, safe='')}"
-
-
-def _read_members(document: Mapping[str, Any]) -> Members:
-    members = tuple(read(Member, each) for each in document["members"])
-    return read(Members, {**document, "members": members})

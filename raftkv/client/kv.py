@@ -15,7 +15,7 @@ from raftkv.client.caller import Calls
 from raftkv.client.encoding import Data, Key, data_bytes, duration_text
 from raftkv.client.errors import read_error
 from raftkv.client.operations import Increment, Operation, Txn, TxnParts, checked
-from raftkv.client.requests import ReadOptions, Request
+from raftkv.client.requests import ReadOptions, Request, json_request, query_of
 from raftkv.client.results import (
     BatchResult,
     DeleteResult,
@@ -73,8 +73,7 @@ class KvCalls(Calls):
         deadline = loop.time() + seconds(wait)
         while True:
             left_s = min(_LONGEST_POLL_S, max(0.001, deadline - loop.time()))
-            after = () if since is None else (("since", str(since)),)
-            polled = requests.get(key, (("wait", duration_text(left_s)), *after))
+            polled = requests.get(key, query_of(wait=duration_text(left_s), since=since))
             found = await self._read(polled._replace(wait_s=left_s), timeout)
             # NB: a node that stops reports too early that nothing has changed.
             if found is not None or loop.time() >= deadline:
@@ -119,7 +118,7 @@ class KvCalls(Calls):
             lease=lease,
             idempotency_key=idempotency_key,
         )
-        return read(PutResult, (await self._caller.call(request, timeout)).json())
+        return read(PutResult, await self._json(request, timeout))
 
     async def delete(
         self,
@@ -131,7 +130,7 @@ class KvCalls(Calls):
     ) -> DeleteResult:
         """Delete a key. ``deleted`` is 0 if it didn't exist. Raises ``ConditionFailed``."""
         request = requests.delete(key, if_revision=if_revision, idempotency_key=idempotency_key)
-        return read(DeleteResult, (await self._caller.call(request, timeout)).json())
+        return read(DeleteResult, await self._json(request, timeout))
 
     async def delete_range(
         self,
@@ -151,7 +150,7 @@ class KvCalls(Calls):
             raise BadRequest("give either prefix, or start and end")
         keys = requests.key_range(prefix, start, end)
         request = requests.delete_range(keys, idempotency_key=idempotency_key)
-        return read(DeleteResult, (await self._caller.call(request, timeout)).json())
+        return read(DeleteResult, await self._json(request, timeout))
 
     async def delete_prefix(
         self,
@@ -169,7 +168,7 @@ class KvCalls(Calls):
         request = requests.delete_range(requests.key_range(prefix), limit=requests.DELETED_KEYS)
         deleted = 0
         while True:
-            document = (await self._caller.call(request, timeout)).json()
+            document = await self._json(request, timeout)
             deleted += int(document["deleted"])
             if on_page is not None:
                 on_page(int(document["deleted"]))
@@ -196,15 +195,15 @@ class KvCalls(Calls):
         """
         request = requests.page(
             requests.key_range(prefix, start, end),
+            requests.freshness(**freshness),
             limit=limit,
             cursor=cursor,
-            reverse=reverse,
-            keys_only=keys_only,
+            reverse=bool(reverse),
+            keys_only=bool(keys_only),
+            count=bool(count),
             delimiter=delimiter,
-            count=count,
-            freshness=requests.freshness(**freshness),
         )
-        return read_page((await self._caller.call(request, timeout)).json())
+        return read_page(await self._json(request, timeout))
 
     async def scan(
         self,
@@ -256,8 +255,8 @@ class KvCalls(Calls):
         self, txn: Txn, *, idempotency_key: str | None = None, timeout: Duration | None = None
     ) -> TxnResult:
         """Apply one branch of ``txn`` completely, in one revision, or nothing."""
-        request = requests.post_json("/v1/txn", txn.fields(), key=idempotency_key)
-        return read_txn((await self._caller.call(request._replace(about=txn.first_key), timeout)).json())
+        request = json_request("POST", "/v1/txn", txn.fields(), is_write=True, key=idempotency_key)
+        return read_txn(await self._json(request._replace(about=txn.first_key), timeout))
 
     async def batch(
         self,
@@ -268,12 +267,13 @@ class KvCalls(Calls):
     ) -> BatchResult:
         """Apply independent operations, in order, with one request."""
         ops = [each.document() for each in checked(operations)]
-        return read_batch(await self._post("/v1/batch", {"ops": ops}, key=idempotency_key, timeout=timeout))
+        request = json_request("POST", "/v1/batch", {"ops": ops}, is_write=True, key=idempotency_key)
+        return read_batch(await self._json(request, timeout))
 
     async def compact(self, revision: int, *, timeout: Duration | None = None) -> int:
         """Forget the state before ``revision``. Returns the oldest revision that can still be read."""
-        document = await self._post("/v1/compact", {"revision": revision}, timeout=timeout)
-        return int(document["compacted"])
+        request = json_request("POST", "/v1/compact", {"revision": revision}, is_write=True)
+        return int((await self._json(request, timeout))["compacted"])
 
 
 class TxnBuilder(TxnParts):

@@ -7,12 +7,11 @@ import time
 from contextlib import suppress
 from datetime import UTC, datetime
 from types import TracebackType
-from typing import Any
 
 from raftkv.client.caller import Calls
 from raftkv.client.encoding import Key, duration_text, field, key_bytes
 from raftkv.client.errors import LeaseLost, Unreachable
-from raftkv.client.requests import JSON, Query, Request, json_bytes
+from raftkv.client.requests import Request, json_request, query_of
 from raftkv.client.results import DeleteResult, LeaseInfo, read, read_lease
 from raftkv.client.tasks import Background, is_ours
 from raftkv.durations import Duration, seconds
@@ -31,21 +30,21 @@ class LeaseCalls(Calls):
         """
         about = None if key is None else key_bytes(key)
         named = {} if about is None else field("key", about)
-        body = json_bytes({"ttl": duration_text(ttl)} | ({} if id is None else {"id": id}) | named)
+        document = {"ttl": duration_text(ttl)} | ({} if id is None else {"id": id}) | named
         # NB: without an idempotency key, if the cluster chooses the id: a lost lease ends by itself.
-        request = Request("POST", "/v1/leases", (), JSON, body, is_write=id is not None, about=about)
-        return read_lease((await self._caller.call(request, timeout)).json())
+        request = json_request("POST", "/v1/leases", document, is_write=id is not None, about=about)
+        return read_lease(await self._json(request, timeout))
 
     async def keep_alive(self, lease: int, *, timeout: Duration | None = None) -> LeaseInfo:
         """Renew the lease for its whole TTL. Raises ``NoSuchLease`` if it has ended."""
         request = Request("POST", f"/v1/leases/{lease}/keepalive")
-        return read_lease((await self._caller.call(request, timeout)).json())
+        return read_lease(await self._json(request, timeout))
 
     async def revoke(self, lease: int, *, timeout: Duration | None = None) -> DeleteResult:
         """End the lease now, and delete the keys attached to it. Raises ``NoSuchLease``."""
         # NB: repeated without an idempotency key, it raises ``NoSuchLease`` where the first attempt ended it.
         request = Request("DELETE", f"/v1/leases/{lease}", is_write=self._caller.idempotent)
-        return read(DeleteResult, (await self._caller.call(request, timeout)).json())
+        return read(DeleteResult, await self._json(request, timeout))
 
     async def lease(self, lease: int, *, timeout: Duration | None = None) -> LeaseInfo:
         """TTL, remaining time and keys of a lease. Raises ``NoSuchLease``."""
@@ -54,10 +53,9 @@ class LeaseCalls(Calls):
     async def leases(self, *, timeout: Duration | None = None) -> tuple[LeaseInfo, ...]:
         """All leases, ordered by id."""
         found: list[LeaseInfo] = []
-        after: Any = None
+        after: int | None = None
         while True:
-            query: Query = () if after is None else (("after", str(after)),)
-            document = await self._look("/v1/leases", query, timeout)
+            document = await self._look("/v1/leases", query_of(after=after), timeout)
             found += map(read_lease, document["leases"])
             after = document.get("after")
             if after is None:

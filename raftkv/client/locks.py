@@ -21,7 +21,7 @@ from raftkv.client.encoding import Data, data_bytes, duration_text, field, name_
 from raftkv.client.errors import LockLost
 from raftkv.client.leases import KeptLease, LeaseCalls
 from raftkv.client.operations import Compare, CreateRevision
-from raftkv.client.requests import JSON, Request, json_bytes
+from raftkv.client.requests import Request, json_request, query_of
 from raftkv.client.results import Holder, LockInfo, read_holder
 from raftkv.client.streams import follow
 from raftkv.durations import Duration, limit
@@ -172,16 +172,23 @@ async def acquired(
     """
     loop = asyncio.get_running_loop()
     deadline = float("inf") if wait_s is None else loop.time() + wait_s
-    body = json_bytes({"lease": lease, **(field("value", value) if value else {})})
+    document = {"lease": lease, **(field("value", value) if value else {})}
     while True:
         left_s = min(_LONG_S, max(0.0, deadline - loop.time()))
         query = (("wait", duration_text(left_s)),) if left_s >= 0.001 else ()
         # NB: without an idempotency key: a repeated request keeps the place of its lease.
         try:
-            return (await caller.call(Request("POST", path, query, JSON, body, wait_s=left_s))).json()
+            return (
+                await caller.call(json_request("POST", path, document, query=query, wait_s=left_s))
+            ).json()
         except LockHeld:
             if left_s < _LONG_S:
                 raise
+
+
+def proclamation(path: str, lease: int, value: bytes) -> Request:
+    """Changes the value of ``lease``, the leader of the election at ``path``."""
+    return json_request("PUT", path, field("value", value), query=query_of(lease=lease), is_write=True)
 
 
 def this_process() -> bytes:
@@ -205,10 +212,7 @@ class Leadership(Held):
     async def proclaim(self, value: Data) -> None:
         """Change the value that other clients see. Raises ``NoSuchLease`` or ``LockLost``."""
         self.check()
-        body = json_bytes(field("value", data_bytes(value)))
-        query = (("lease", str(self.lease)),)
-        path = name_path(self._path, self.name)
-        await self._caller.call(Request("PUT", path, query, JSON, body, is_write=True))
+        await self._caller.call(proclamation(name_path(self._path, self.name), self.lease, data_bytes(value)))
 
 
 class LockCalls(Calls):

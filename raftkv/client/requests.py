@@ -67,9 +67,18 @@ class Reply(NamedTuple):
         return document
 
 
-def post_json(path: str, document: Any, *, key: str | None = None) -> Request:
-    """A write with a JSON body."""
-    return Request("POST", path, headers=JSON, body=json_bytes(document), is_write=True, key=key)
+def json_request(method: str, path: str, document: Any, **fields: Any) -> Request:
+    """A request with a JSON body. ``fields``: others of ``Request``."""
+    return Request(method, path, headers=JSON, body=json_bytes(document), **fields)
+
+
+def query_of(**values: str | bytes | int | None) -> Query:
+    """The parameters that are given: all but None and False."""
+    return tuple(
+        (name, "true" if value is True else value if isinstance(value, bytes) else str(value))
+        for name, value in values.items()
+        if value is not None and value is not False
+    )
 
 
 def json_bytes(document: Any) -> bytes:
@@ -90,24 +99,20 @@ def put(
     lease: int | None = None,
     idempotency_key: str | None = None,
 ) -> Request:
-    query = _given(
-        if_revision=if_revision,
-        if_absent="true" if if_absent else None,
-        ttl=None if ttl is None else duration_text(ttl),
-        lease=lease,
-    )
+    lifetime = None if ttl is None else duration_text(ttl)
+    query = query_of(if_revision=if_revision, if_absent=bool(if_absent), ttl=lifetime, lease=lease)
     headers = {} if content_type is None else {"Content-Type": content_type}
     return Request("PUT", key_path(key), query, headers, value, is_write=True, key=idempotency_key)
 
 
 def delete(key: Key, *, if_revision: int | None = None, idempotency_key: str | None = None) -> Request:
-    query = _given(if_revision=if_revision)
+    query = query_of(if_revision=if_revision)
     return Request("DELETE", key_path(key), query, is_write=True, key=idempotency_key)
 
 
 def delete_range(keys: Query, *, limit: int | None = None, idempotency_key: str | None = None) -> Request:
     """``keys``: see ``key_range``."""
-    return Request("DELETE", "/v1/kv", (*keys, *_given(limit=limit)), is_write=True, key=idempotency_key)
+    return Request("DELETE", "/v1/kv", (*keys, *query_of(limit=limit)), is_write=True, key=idempotency_key)
 
 
 def get(key: Key, freshness: Query = ()) -> Request:
@@ -115,26 +120,9 @@ def get(key: Key, freshness: Query = ()) -> Request:
     return Request("GET", key_path(key), (("format", "json"), *freshness))
 
 
-def page(
-    keys: Query,
-    *,
-    limit: int,
-    cursor: str | None = None,
-    reverse: bool = False,
-    keys_only: bool = False,
-    delimiter: str | bytes | None = None,
-    count: bool = False,
-    freshness: Query = (),
-) -> Request:
-    flags = (("reverse", reverse), ("keys_only", keys_only), ("count", count))
-    query = (
-        *keys,
-        *_given(limit=limit, cursor=cursor),
-        *((name, "true") for name, wanted in flags if wanted),
-        *(() if delimiter is None else (("delimiter", delimiter),)),
-        *freshness,
-    )
-    return Request("GET", "/v1/kv", query)
+def page(keys: Query, freshness: Query = (), **options: str | bytes | int | None) -> Request:
+    """``keys``: see ``key_range``. ``options``: ``limit``, ``cursor`` and so on, as in ``KvCalls.page``."""
+    return Request("GET", "/v1/kv", (*keys, *query_of(**options), *freshness))
 
 
 def key_range(prefix: Key | None = None, start: Key | None = None, end: Key | None = None) -> Query:
@@ -154,10 +142,6 @@ def freshness(
 ) -> Query:
     """See ``ReadOptions``."""
     staleness = None if max_staleness is None else duration_text(max_staleness)
-    return _given(
+    return query_of(
         revision=revision, consistency=consistency, max_staleness=staleness, min_revision=min_revision
     )
-
-
-def _given(**values: str | int | None) -> tuple[tuple[str, str], ...]:
-    return tuple((name, str(value)) for name, value in values.items() if value is not None)

@@ -11,7 +11,7 @@ from typing import Any
 from raftkv.client.caller import Caller, Calls
 from raftkv.client.encoding import Key, key_text, name_path, read_field
 from raftkv.client.leases import KeptLease, LeaseCalls
-from raftkv.client.requests import JSON, Request, json_bytes
+from raftkv.client.requests import Request, json_request
 from raftkv.client.results import Instance, read
 from raftkv.client.streams import follow
 from raftkv.client.tasks import Background
@@ -60,7 +60,7 @@ class ServiceCalls(Calls):
     async def deregister(self, service: str, id: str, *, timeout: Duration | None = None) -> bool:
         """Returns whether the instance existed."""
         request = Request("DELETE", name_path(_PATH, service, id), is_write=True)
-        return bool((await self._caller.call(request, timeout)).json()["deleted"])
+        return bool((await self._json(request, timeout))["deleted"])
 
 
 def _instance(service: str, document: Mapping[str, Any]) -> Instance:
@@ -69,7 +69,7 @@ def _instance(service: str, document: Mapping[str, Any]) -> Instance:
 
 def registration(service: Key, document: Mapping[str, Any]) -> Request:
     """NB: without an idempotency key: registering an id again replaces it."""
-    return Request("POST", name_path(_PATH, service), (), JSON, json_bytes(document))
+    return json_request("POST", name_path(_PATH, service), document)
 
 
 class Registration(Background):
