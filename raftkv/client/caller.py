@@ -115,17 +115,13 @@ class Caller:
     async def call(self, request: Request, timeout: Duration | None = None) -> Reply:
         """The first successful response (2xx, 304; 404 if the request allows it). Raises ``RaftkvError``."""
         timeout_s = self.timeout_s if timeout is None else _above_zero(timeout)
-        if not request.is_write:
-            return await self._call(request, timeout_s, float("inf"))
-        if request.key is not None:
-            return await self._call(_with_key(request, request.key), timeout_s, float("inf"))
-        if self._keys is None:
-            return await self._call(request._replace(repeatable=False), timeout_s, float("inf"))
-        with self._keys.one() as key:
-            return await self._call(_with_key(request, key), timeout_s, self._keys.max_retry_s)
-
-    async def _call(self, request: Request, timeout_s: float, retry_s: float) -> Reply:
-        return await self.first_success(request, timeout_s, self._try, retry_s=retry_s)
+        if request.is_write and request.key is None and self._keys is not None:
+            with self._keys.one() as key:
+                keyed = request._replace(key=key)
+                return await self.first_success(keyed, timeout_s, self._try, retry_s=self._keys.max_retry_s)
+        if request.is_write and request.key is None:
+            request = request._replace(repeatable=False)
+        return await self.first_success(request, timeout_s, self._try)
 
     async def first_success(
         self,
@@ -148,10 +144,11 @@ class Caller:
             endpoints, asked_for = self.discovery.endpoints_for(request), self.cluster.id
             endpoint = endpoints.current
             share_s = _share_s(request, deadline - loop.time(), tried, len(endpoints))
-            error = await attempt(request, endpoint, share_s)
-            if not isinstance(error, RaftkvError):
+            result = await attempt(request, endpoint, share_s)
+            if not isinstance(result, RaftkvError):
                 self.discovery.begin()
-                return error
+                return result
+            error = result
             if error.outcome == Outcome.UNKNOWN and request.method != "GET":
                 unknown = error
             if error.status == REFUSED:
@@ -179,14 +176,8 @@ class Caller:
             is_over = loop.time() + pause_s >= deadline
             is_hopeless = tried >= _WRONG_ROUNDS * len(endpoints) and endpoints.are_wrong
             if is_over or (is_hopeless and not request.waits_for_start):
-                raise (
-                    unknown
-                    or answered
-                    or Unreachable(
-                        f"no node answered: {endpoints.failures}. "
-                        "Check the endpoints, and whether the cluster is running"
-                    )
-                )
+                advice = "Check the endpoints, and whether the cluster is running"
+                raise unknown or answered or Unreachable(f"no node answered: {endpoints.failures}. {advice}")
             await asyncio.sleep(pause_s)
 
     async def _try(self, request: Request, endpoint: str, share_s: float) -> Reply | RaftkvError:
@@ -222,7 +213,8 @@ class Caller:
 
     def _addressed(self, request: Request, more: Query = ()) -> Request:
         cluster = {HEADER: self.cluster.id} if self.cluster.id else {}
-        headers = {**request.headers, **self.credentials.headers(), **cluster}
+        once = {} if request.key is None else {IDEMPOTENCY_KEY: request.key}
+        headers = {**request.headers, **once, **self.credentials.headers(), **cluster}
         return request._replace(query=(*request.query, *more), headers=headers)
 
     def _connected(self) -> Connections:
@@ -347,10 +339,6 @@ def _above_zero(timeout: Duration) -> float:
     if timeout_s == 0:
         raise ValueError("the timeout must be above zero")
     return timeout_s
-
-
-def _with_key(request: Request, key: str) -> Request:
-    return request._replace(headers={**request.headers, IDEMPOTENCY_KEY: key})
 
 
 def _write_keys() -> WriteKeys:

@@ -208,15 +208,13 @@ def read_page(document: Document) -> Page:
         items=tuple(map(read_item, document.get("items", ()))),
         revision=int(document["revision"]),
         cursor=document.get("cursor"),
-        prefixes=tuple(_prefix(each) for each in document.get("prefixes", ())),
+        prefixes=tuple(map(_prefix, document.get("prefixes", ()))),
         count=None if count is None else int(count),
     )
 
 
 def _prefix(document: Any) -> str:
-    if isinstance(document, str):
-        return document
-    return key_text(read_field(document, "prefix" if "prefix_base64" in document else "key"))
+    return document if isinstance(document, str) else key_text(read_field(document, "prefix"))
 
 
 def read_txn(document: Document, revision: int | None = None) -> TxnResult:
@@ -270,10 +268,7 @@ def read_lease(document: Document) -> LeaseInfo:
         lease=int(document["lease"]),
         ttl_s=int(document.get("ttl_ms", 0)) / 1000,
         remaining_s=None if remaining_ms is None else int(remaining_ms) / 1000,
-        keys=tuple(
-            each if isinstance(each, str) else key_text(read_field(each, "key"))
-            for each in document.get("keys", ())
-        ),
+        keys=tuple(key_text(read_field(each, "key")) for each in document.get("keys", ())),
     )
 
 

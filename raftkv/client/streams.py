@@ -110,13 +110,11 @@ async def follow(
 def _raise_if_compacted(group: EventGroup) -> None:
     for event in group.events:
         if event.name == "compacted":
-            oldest = event.data.get("oldest", event.data.get("revision"))
+            oldest = event.data.get("oldest")
             document = {
                 "code": "compacted",
                 "detail": f"the changes were compacted: revision {oldest} is the oldest that can be read",
-                "outcome": "not_applied",
                 **event.data,
-                "oldest": oldest,
             }
             raise error_from(document, 410, "a node")
 

@@ -18,9 +18,11 @@ class Background:
         raise NotImplementedError
 
     async def stop(self) -> None:
-        if self._task is not None:
-            task, self._task = self._task, None
-            await cancel(task)
+        """Cancel the task, and wait until it has ended."""
+        task, self._task = self._task, None
+        if task is not None and is_ours(task):
+            task.cancel()
+            await asyncio.gather(task, return_exceptions=True)
 
     async def __aenter__(self) -> Self:
         await self.start()
@@ -35,10 +37,3 @@ class Background:
 def is_ours(task: asyncio.Task[Any]) -> bool:
     """Whether it belongs to the event loop that runs now. Other loops have ended, and their tasks, too."""
     return task.get_loop() is asyncio.get_running_loop()
-
-
-async def cancel(task: asyncio.Task[Any]) -> None:
-    """Cancel it, and wait until it has ended."""
-    if is_ours(task):
-        task.cancel()
-        await asyncio.gather(task, return_exceptions=True)

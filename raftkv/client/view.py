@@ -8,14 +8,13 @@ from collections.abc import AsyncGenerator, Iterator, Mapping
 from raftkv.client.caller import Caller
 from raftkv.client.encoding import Key, key_text
 from raftkv.client.kv import KvCalls
-from raftkv.client.results import Event, Item
+from raftkv.client.results import Item
 from raftkv.client.tasks import Background, is_ours
-from raftkv.client.watching import PUT, Watch, WatchCalls
+from raftkv.client.watching import Watch, WatchCalls
 from raftkv.durations import Duration, limit
-from raftkv.errors import RaftkvError
+from raftkv.errors import RaftkvError, RevisionCompacted
 
 _PAUSE_S = 0.2
-_COMPACTED = "compacted"
 TEMPORARY_STATUS = 429  # and above: retry later
 
 
@@ -106,8 +105,8 @@ class View(Background, Mapping[str, Item]):
         while True:
             try:
                 page = await calls.page(prefix=self._prefix, limit=500, cursor=cursor)
-            except RaftkvError as error:
-                if error.code != _COMPACTED or cursor is None:
+            except RevisionCompacted:
+                if cursor is None:
                     raise
                 items, cursor = {}, None  # the revision of the first page was compacted in the meantime
                 continue
@@ -126,33 +125,28 @@ class View(Background, Mapping[str, Item]):
                 async with watch:
                     await self._apply(watch)
             except RaftkvError as error:
-                if error.code != _COMPACTED and error.status < TEMPORARY_STATUS:
+                if not isinstance(error, RevisionCompacted) and error.status < TEMPORARY_STATUS:
                     raise
             await self._load_anew()
 
     async def _load_anew(self) -> None:
         while True:
             try:
-                await self._load()
+                return await self._load()
             except RaftkvError as error:
                 if error.status < TEMPORARY_STATUS:
                     raise
                 await asyncio.sleep(_PAUSE_S)
-            else:
-                return
 
     async def _apply(self, watch: Watch) -> None:
         async for events in watch.together():
             for event in events:
-                self._update(event)
+                if event.item is None:  # deleted
+                    self._items.pop(event.key, None)
+                else:
+                    self._items[event.key] = event.item
             self._changes += bool(events)
             self._move(watch.revision)
-
-    def _update(self, event: Event) -> None:
-        if event.kind == PUT and event.item is not None:
-            self._items[event.key] = event.item
-        else:
-            self._items.pop(event.key, None)
 
     def _move(self, revision: int) -> None:
         if revision != self.revision:  # NB: a restored cluster may go on from a smaller one

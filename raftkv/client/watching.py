@@ -11,7 +11,7 @@ from raftkv.client.caller import Caller, Calls
 from raftkv.client.encoding import Key, key_bytes, key_text, read_field
 from raftkv.client.requests import Query, key_range, query_of
 from raftkv.client.results import Event, read_item
-from raftkv.client.streams import ServerEvent, follow
+from raftkv.client.streams import EventGroup, ServerEvent, follow
 from raftkv.errors import BadRequest
 
 PUT, DELETE = "put", "delete"
@@ -27,9 +27,9 @@ class Watch:
 
     def __init__(self, caller: Caller, query: Query, from_revision: int | None) -> None:
         self.revision = 0 if from_revision is None else from_revision - 1
-        begin: Query = () if from_revision is None else (("from", str(from_revision)),)
+        begin = query_of(**{"from": from_revision})
         self._has_start = from_revision is not None
-        self._received = _read(self, follow(caller, "/v1/watch", query, start=begin))
+        self._received = self._read(follow(caller, "/v1/watch", query, start=begin))
         self._first: list[tuple[Event, ...]] = []  # received by ``start``
         self._together = self._all()
         self._events = _one_by_one(self._together)
@@ -38,6 +38,16 @@ class Watch:
         """Return when a node watches, so that no later change is missed. Raises ``RaftkvError``."""
         if not self._has_start:
             self._first.append(await anext(self._received))
+
+    async def _read(self, groups: AsyncGenerator[EventGroup]) -> AsyncGenerator[tuple[Event, ...]]:
+        async with aclosing(groups):
+            async for group in groups:
+                self._has_start = True
+                events = tuple(_event(sent) for sent in group.events if sent.name in (PUT, DELETE))
+                last = group.events[-1].data.get("revision")
+                if isinstance(last, int):
+                    self.revision = max(self.revision, last)
+                yield events
 
     async def _all(self) -> AsyncGenerator[tuple[Event, ...]]:
         if self._first:
@@ -92,17 +102,6 @@ class WatchCalls(Calls):
             raise BadRequest("watch a key, a prefix, or from start to end; all keys: prefix=''")
         keys = key_range(prefix, start, end) if key is None else (("key", key_bytes(key)),)
         return Watch(self._caller, (*keys, *query_of(prev=bool(previous))), from_revision)
-
-
-async def _read(watch: Watch, groups: Any) -> AsyncGenerator[tuple[Event, ...]]:
-    async with aclosing(groups):
-        async for group in groups:
-            watch._has_start = True
-            events = tuple(_event(sent) for sent in group.events if sent.name in (PUT, DELETE))
-            last = group.events[-1].data.get("revision")
-            if isinstance(last, int):
-                watch.revision = max(watch.revision, last)
-            yield events
 
 
 async def _one_by_one(groups: AsyncGenerator[tuple[Event, ...]]) -> AsyncGenerator[Event]:
