@@ -14,7 +14,12 @@ import click
 
 from raftkv.cli.cluster import Cluster
 from raftkv.cli.options import Command, cluster_options, duration_text
-from raftkv.cli.output import Failure, print_json, print_rows, printable, show
+from raftkv.cli.output import (
+    Failure,
+    printable,
+    show,
+    show_rows,
+)
 from raftkv.client.encoding import field, name_path, read_field
 from raftkv.client.requests import Request, json_request
 
@@ -40,14 +45,11 @@ def user() -> None:
 def list_users(cluster: Cluster, output: str) -> None:
     """List the users and their roles."""
     found = cluster.get("/v1/users")["users"]
-    if output == "json":
-        print_json(found)
-        return
     rows = [
         (each["name"], ", ".join(each["roles"]), "yes" if each["has_password"] else "no", _limits_text(each))
         for each in found
     ]
-    print_rows(("user", "roles", "password", "limits"), rows, empty="no users")
+    show_rows(found, output, ("user", "roles", "password", "limits"), rows, empty="no users")
 
 
 def _limits_text(user: Mapping[str, Any]) -> str:
@@ -130,11 +132,8 @@ def role() -> None:
 def list_roles(cluster: Cluster, output: str) -> None:
     """List the roles and their permissions."""
     found = cluster.get("/v1/roles")["roles"]
-    if output == "json":
-        print_json(found)
-        return
     rows = [(each["name"], " ".join(map(_permission_text, each["permissions"]))) for each in found]
-    print_rows(("role", "permissions"), rows, empty="no roles")
+    show_rows(found, output, ("role", "permissions"), rows, empty="no roles")
 
 
 @role.command("set")
@@ -194,11 +193,9 @@ def _permission_text(permission: Mapping[str, Any]) -> str:
         return "admin"
     if "key" in shown:
         return f"{actions}:{shown['key']}"
-    return (
-        f"{actions}:{shown['prefix']}*"
-        if "prefix" in shown
-        else f"{actions}:{shown['start']}..{shown.get('end', '')}"
-    )
+    if "prefix" in shown:
+        return f"{actions}:{shown['prefix']}*"
+    return f"{actions}:{shown['start']}..{shown.get('end', '')}"
 
 
 # -- tokens --------------------------------------------------------------------------------------------------
@@ -214,11 +211,8 @@ def token() -> None:
 def list_tokens(cluster: Cluster, output: str) -> None:
     """List the tokens, without their secrets."""
     found = cluster.get("/v1/tokens")["tokens"]
-    if output == "json":
-        print_json(found)
-        return
     rows = [(each["id"], each["user"], _date(each["expires_s"]), each["description"]) for each in found]
-    print_rows(("id", "user", "expires", "description"), rows, empty="no tokens")
+    show_rows(found, output, ("id", "user", "expires", "description"), rows, empty="no tokens")
 
 
 @token.command("create")

@@ -8,7 +8,11 @@ from pathlib import Path
 import click
 
 from raftkv.cli.options import output_option
-from raftkv.cli.output import print_json, print_rows
+from raftkv.cli.output import (
+    console,
+    print_json,
+    show_rows,
+)
 from raftkv.cli.trace import record_option, write_trace
 
 
@@ -33,10 +37,7 @@ def compare(name: str | None, output: str, record: Path | None) -> None:
         raise click.UsageError(f"--record needs a scenario: choose one of {', '.join(SCENARIOS)}")
     if name is None:
         rows = [(scenario.name, scenario.summary) for scenario in SCENARIOS.values()]
-        if output == "json":
-            print_json(dict(rows))
-        else:
-            print_rows(("scenario", "what happens"), rows, empty="", styles={"scenario": "bold"})
+        show_rows(dict(rows), output, ("scenario", "what happens"), rows, styles={"scenario": "bold"})
         return
     if name not in SCENARIOS:
         raise click.BadParameter(f"there is no scenario {name!r}: choose one of {', '.join(SCENARIOS)}")
@@ -46,11 +47,9 @@ def compare(name: str | None, output: str, record: Path | None) -> None:
     if output == "json":
         print_json({algorithm: asdict(each) for algorithm, each in recordings.items()})
         return
-    from rich.console import Console  # noqa: PLC0415 - it is slow to import
+    from raftkv.cli.side_by_side import page  # noqa: PLC0415 - rich is slow to import
 
-    from raftkv.cli.side_by_side import page  # noqa: PLC0415
-
-    console = Console(highlight=False)
-    with console.capture() as capture:
-        console.print(page(SCENARIOS[name], recordings, console.width))
+    screen = console()
+    with screen.capture() as capture:
+        screen.print(page(SCENARIOS[name], recordings, screen.width))
     click.echo("\n".join(line.rstrip() for line in capture.get().rstrip().splitlines()))

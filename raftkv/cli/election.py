@@ -8,7 +8,7 @@ import click
 
 from raftkv.cli.cluster import Cluster
 from raftkv.cli.options import cluster_options, limit_option, raw_bytes, raw_key
-from raftkv.cli.output import Failure, on_terminal, print_json, printable, show
+from raftkv.cli.output import Failure, print_json, printable, show
 from raftkv.cli.queues import QueueTarget, holder_cells, holding_options, run_while_held, show_holder, states
 from raftkv.client.locks import acquired, proclamation
 from raftkv.client.requests import Request, query_of
@@ -85,7 +85,7 @@ def observe(name: bytes, limit: int | None, cluster: Cluster, output: str) -> No
         holder = event.get("leader")
         word, colour = ("leads", "green") if holder else ("no leader", "yellow")
         cells = holder_cells(holder) if holder else ()
-        click.echo("\t".join((click.style(word, fg=colour) if on_terminal() else word, *cells)))
+        click.echo("\t".join((click.style(word, fg=colour), *cells)))
 
 
 @election.command()

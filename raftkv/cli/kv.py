@@ -16,7 +16,15 @@ import click
 
 from raftkv.cli.cluster import Cluster
 from raftkv.cli.options import Command, cluster_options, duration_text, once_option, raw_bytes, raw_key
-from raftkv.cli.output import Failure, counted, draw_table, on_terminal, print_json, printable, show
+from raftkv.cli.output import (
+    Failure,
+    counted,
+    on_terminal,
+    print_json,
+    print_rows,
+    printable,
+    show,
+)
 from raftkv.cli.progress import bar
 from raftkv.client import requests
 from raftkv.client.encoding import read_field
@@ -300,7 +308,7 @@ def _print_table(items: Iterator[dict[str, Any]], keys_only: bool, limit: int | 
         )[: len(columns)]
         for item in (items if limit is not None else islice(items, TERMINAL_ITEMS))
     ]
-    draw_table(columns, rows, empty="no keys", styles={"key": "cyan"}, numbers=("revision", "version"))
+    print_rows(columns, rows, empty="no keys", styles={"key": "cyan"}, numbers=("revision", "version"))
     if next(items, None) is not None:
         click.echo(f"... and more: give --limit N, or pipe it (first {TERMINAL_ITEMS:,} shown)", err=True)
 

@@ -8,7 +8,12 @@ import click
 
 from raftkv.cli.cluster import Cluster
 from raftkv.cli.options import cluster_options, duration_text, raw_bytes
-from raftkv.cli.output import counted, print_json, print_rows, printable, show
+from raftkv.cli.output import (
+    counted,
+    printable,
+    show,
+    show_rows,
+)
 from raftkv.client.encoding import field, read_field
 from raftkv.client.requests import Request, json_request
 
@@ -80,11 +85,8 @@ def list_leases(cluster: Cluster, output: str) -> None:
         page = cluster.get(PATH, limit=PAGE, after=after)
         found += page.get("leases", ())
         after = page.get("after")
-    if output == "json":
-        print_json(found)
-        return
     rows = [(str(each.get("lease")), f"{each.get('ttl_ms')} ms", _left(each)) for each in found]
-    print_rows(("lease", "ttl", "remaining"), rows, empty="no leases")
+    show_rows(found, output, ("lease", "ttl", "remaining"), rows, empty="no leases")
 
 
 def _left(lease: dict[str, Any]) -> str:

@@ -21,9 +21,14 @@ from raftkv.client.errors import MAYBE_DONE
 from raftkv.errors import BadRequest, NoQuorum, Outcome, RaftkvError, StartError, Unauthenticated
 
 if TYPE_CHECKING:
+    from rich.console import Console
     from rich.table import Table
 
 ESCAPES = {"\\": "\\\\", "\n": "\\n", "\r": "\\r", "\t": "\\t"}
+
+Rows = Sequence[Sequence[str]]
+Styles = Mapping[str, str]
+"""rich's styles, by column."""
 
 
 class ExitCode(IntEnum):
@@ -59,6 +64,15 @@ def start_errors_reported() -> Iterator[None]:
         yield
     except StartError as error:
         raise Failure(str(error)) from error
+
+
+@contextmanager
+def os_errors_reported(subject: object) -> Iterator[None]:
+    """The same for errors of files. The message is ``subject``, a colon and the reason."""
+    try:
+        yield
+    except OSError as error:
+        raise Failure(f"{subject}: {error.strerror or error}") from error
 
 
 def _failure_of(error: RaftkvError, endpoints: Sequence[str], unknown: str) -> Failure:
@@ -102,6 +116,14 @@ def show(document: Any, output: str, text: str) -> None:
         click.echo(text)
 
 
+def show_rows(document: Any, output: str, columns: Sequence[str], rows: Rows, **options: Any) -> None:
+    """Print ``document`` for ``--output json``, or else ``rows``. ``options``: see ``print_rows``."""
+    if output == "json":
+        print_json(document)
+    else:
+        print_rows(columns, rows, **options)
+
+
 def counted(number: int, noun: str, plural: str = "") -> str:
     """Such as "1 key" or "2,000 keys". ``plural``: if it isn't the noun with an s."""
     return f"{number:,} {noun if number == 1 else plural or noun + 's'}"
@@ -137,7 +159,7 @@ def printable(raw: bytes) -> str:
     return "".join(shown)
 
 
-def plain_columns(rows: Sequence[Sequence[str]]) -> str:
+def plain_columns(rows: Rows) -> str:
     """Rows as left-aligned columns two spaces apart, one line each; an empty cell is shown as "-"."""
     cells = [[cell or "-" for cell in row] for row in rows]
     widths = [max(map(len, column)) for column in zip(*cells, strict=True)]
@@ -147,44 +169,34 @@ def plain_columns(rows: Sequence[Sequence[str]]) -> str:
 
 def print_rows(
     columns: Sequence[str],
-    rows: Sequence[Sequence[str]],
+    rows: Rows,
     *,
-    empty: str,
-    styles: Mapping[str, str] | None = None,
+    empty: str = "",
+    styles: Styles | None = None,
+    numbers: Sequence[str] = (),
 ) -> None:
-    """A table on a terminal, or else plain columns: see ``draw_table``."""
+    """A table on a terminal (``empty`` if it has no rows), or else plain columns. See ``rich_table``."""
     if on_terminal():
-        draw_table(columns, rows, empty=empty, styles=styles)
+        console().print(rich_table(columns, rows, styles=styles, numbers=numbers) if rows else empty)
     else:
         click.echo(plain_columns([[name.upper() for name in columns], *rows]))
 
 
-def draw_table(
-    columns: Sequence[str],
-    rows: Sequence[Sequence[str]],
-    *,
-    empty: str,
-    styles: Mapping[str, str] | None = None,
-    numbers: Sequence[str] = (),
-) -> None:
-    """Print a table, or ``empty`` if it has no rows. ``styles`` and ``numbers``: see ``rich_table``."""
+def console() -> Console:
     from rich.console import Console  # noqa: PLC0415 - it is slow to import
 
-    table = rich_table(columns, rows, styles=styles, numbers=numbers)
-    Console(highlight=False).print(table if rows else empty)
+    return Console(highlight=False)
 
 
 def rich_table(
     columns: Sequence[str],
-    rows: Sequence[Sequence[str]],
+    rows: Rows,
     *,
-    styles: Mapping[str, str] | None = None,
+    styles: Styles | None = None,
     numbers: Sequence[str] = (),
     whole: Sequence[str] = (),
 ) -> Table:
-    """``styles``: rich's, by column. ``numbers``: columns that are aligned to the right. ``whole``: columns
-    whose cells are never folded.
-    """
+    """``numbers``: columns that are aligned to the right. ``whole``: columns whose cells are never folded."""
     from rich.table import Table  # noqa: PLC0415 - it is slow to import
     from rich.text import Text  # noqa: PLC0415
 

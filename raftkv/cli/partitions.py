@@ -11,7 +11,14 @@ import click
 
 from raftkv.cli.cluster import Cluster
 from raftkv.cli.options import cluster_options, limit_option, raw_bytes
-from raftkv.cli.output import Failure, on_terminal, print_json, print_rows, printable, ranges
+from raftkv.cli.output import (
+    Failure,
+    print_json,
+    print_rows,
+    printable,
+    ranges,
+    show_rows,
+)
 from raftkv.client.encoding import field
 from raftkv.client.partition_table import PartitionTable, prefix_of
 from raftkv.client.partitions import PartitionCalls
@@ -60,10 +67,8 @@ def partitions(
         raise Failure(f"{name!r} has no partitions: no worker has joined yet")
     if key is not None:
         _show_owner(table, key, output)
-    elif output == "json":
-        print_json(_document(table))
     else:
-        print_rows(WORKERS, list(_shares(table)), empty="", styles=STYLES)
+        show_rows(_document(table), output, WORKERS, list(_shares(table)), styles=STYLES)
 
 
 def _show_owner(table: PartitionTable, key: bytes, output: str) -> None:
@@ -71,7 +76,7 @@ def _show_owner(table: PartitionTable, key: bytes, output: str) -> None:
     if output == "json":
         print_json(_entry(number, owner))
     elif owner is not None:
-        print_rows(OWNER, [_cells(number, owner)], empty="", styles=STYLES)
+        print_rows(OWNER, [_cells(number, owner)], styles=STYLES)
     if owner is None:
         raise Failure(f"partition {number} has no owner")
 
@@ -137,6 +142,5 @@ def _moves(tables: Iterator[PartitionTable]) -> Iterator[str]:
         for word, old, new in (("lost", before, now), ("gained", now, before)):
             for number, owner in old.items():
                 if new.get(number) != owner:
-                    shown = click.style(word, fg=COLOURS[word]) if on_terminal() else word
-                    yield "\t".join((shown, *_cells(number, owner)))
+                    yield "\t".join((click.style(word, fg=COLOURS[word]), *_cells(number, owner)))
         before = now

@@ -7,7 +7,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 from contextlib import closing
 from dataclasses import dataclass
-from itertools import islice
+from itertools import groupby, islice
 from typing import Any
 
 import click
@@ -51,7 +51,7 @@ def show_holder(cluster: Cluster, queue: QueueTarget, field: str, output: str) -
         print_json(found)
     elif holder:
         row = (*holder_cells(holder), str(found.get("waiters", 0)))
-        print_rows(COLUMNS, [row], empty="", styles={"value": "green"})
+        print_rows(COLUMNS, [row], styles={"value": "green"})
     if not holder:
         raise Failure(f"{queue} is not held")
 
@@ -77,11 +77,7 @@ def states(
 
 def different(events: Iterator[dict[str, Any]]) -> Iterator[dict[str, Any]]:
     """Without repetitions: after a reconnection, the stream begins with the current state."""
-    last: dict[str, Any] | None = None
-    for event in events:
-        if event != last:
-            last = event
-            yield event
+    return (event for event, _ in groupby(events))
 
 
 # -- a command that runs while its process is the first in the queue ----------------------------------------

@@ -15,7 +15,14 @@ import click
 from raftkv.cli.child import POLL_S, child, end_on_sigterm
 from raftkv.cli.cluster import Cluster
 from raftkv.cli.options import cluster_options, limit_option, raw_bytes, raw_key, ttl_option
-from raftkv.cli.output import Failure, on_terminal, print_json, print_rows, printable, reported, show
+from raftkv.cli.output import (
+    Failure,
+    print_json,
+    printable,
+    reported,
+    show,
+    show_rows,
+)
 from raftkv.cli.queues import MIN_TTL_S, states
 from raftkv.client.encoding import name_path, read_field
 from raftkv.client.leases import KeptLease, LeaseCalls
@@ -148,14 +155,12 @@ async def _registered(cluster: Cluster, name: bytes, entry: Mapping[str, Any], t
 def list_services(name: bytes | None, cluster: Cluster, output: str) -> None:
     """List the instances of NAME. Without NAME, list all services."""
     found = cluster.get(name_path(SERVICES, name) if name else SERVICES)
-    if output == "json":
-        print_json(found)
-    elif not name:
-        names = [(printable(read_field(each, "name")),) for each in found.get("services", ())]
-        print_rows(("service",), names, empty="no services", styles={"service": "cyan"})
-    else:
+    if name:
         rows = [_cells(each) for each in found.get("instances", ())]
-        print_rows(COLUMNS, rows, empty=f"no instances of {printable(name)}", styles=STYLES)
+        show_rows(found, output, COLUMNS, rows, empty=f"no instances of {printable(name)}", styles=STYLES)
+    else:
+        rows = [(printable(read_field(each, "name")),) for each in found.get("services", ())]
+        show_rows(found, output, ("service",), rows, empty="no services", styles={"service": "cyan"})
 
 
 @service.command("watch")
@@ -175,8 +180,7 @@ def watch_service(name: bytes, limit: int | None, cluster: Cluster, output: str)
             continue
         now = {str(each["id"]): _cells(each) for each in event["instances"]}
         for word, cells in _differences(before, now):
-            shown = click.style(word, fg=COLOURS[word]) if on_terminal() else word
-            click.echo("\t".join((shown, *cells)))
+            click.echo("\t".join((click.style(word, fg=COLOURS[word]), *cells)))
         before = now
 
 

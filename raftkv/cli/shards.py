@@ -9,6 +9,7 @@ from __future__ import annotations
 import time
 from collections import Counter, defaultdict
 from collections.abc import Callable, Collection, Iterator
+from contextlib import suppress
 from itertools import islice, pairwise
 from typing import TYPE_CHECKING, Any
 
@@ -18,13 +19,14 @@ from raftkv.cli.cluster import Cluster
 from raftkv.cli.options import cluster_options, endpoint_list, limit_option, raw_key
 from raftkv.cli.output import (
     Failure,
+    console,
     counted,
     on_terminal,
-    plain_columns,
     print_json,
     print_rows,
     ranges,
     rich_table,
+    show_rows,
 )
 from raftkv.cli.progress import bar
 from raftkv.client.encoding import name_path
@@ -84,10 +86,8 @@ def show(watch: bool, limit: int | None, cluster: Cluster, output: str) -> None:
     if not watch:
         _print(_table(cluster), output)
         return
-    try:
+    with suppress(KeyboardInterrupt):
         _follow(_changes(cluster), limit, output)
-    except KeyboardInterrupt:
-        return
 
 
 @shards.command()
@@ -98,16 +98,8 @@ def where(key: bytes, cluster: Cluster, output: str) -> None:
     table = _table(cluster)
     found = table["shards"][shard_of(key)]
     urls = next(group["urls"] for group in table["groups"] if group["name"] == found["group"])
-    if output == "json":
-        print_json({**found, "urls": urls})
-    else:
-        row = (
-            str(found["shard"]),
-            found["group"],
-            found["wanted"] or found["moves_to"] or "",
-            " ".join(urls),
-        )
-        print_rows(("shard", "group", "moves to", "nodes"), [row], empty="")
+    row = (str(found["shard"]), found["group"], found["wanted"] or found["moves_to"] or "", " ".join(urls))
+    show_rows({**found, "urls": urls}, output, ("shard", "group", "moves to", "nodes"), [row])
 
 
 @shards.command()
@@ -122,11 +114,8 @@ def busiest(limit: int, cluster: Cluster, output: str) -> None:
     if len(table["groups"]) < 2:
         raise Failure("this store has a single group")
     found = sorted(table["shards"], key=lambda shard: -shard["requests"])[:limit]
-    if output == "json":
-        print_json(found)
-    else:
-        rows = [[str(each[name]) for name in LOAD_COLUMNS] for each in found]
-        print_rows(LOAD_COLUMNS, rows, empty="", styles=STYLES)
+    rows = [[str(each[name]) for name in LOAD_COLUMNS] for each in found]
+    show_rows(found, output, LOAD_COLUMNS, rows, styles=STYLES)
 
 
 # -- groups --------------------------------------------------------------------------------------------------
@@ -261,14 +250,10 @@ def moving(table: Table, shards: Collection[int] = range(SHARDS)) -> int:
 
 
 def _print(table: Table, output: str) -> None:
-    if output == "json":
-        print_json(table)
-    elif on_terminal():
-        from rich.console import Console  # noqa: PLC0415 - it is slow to import
-
-        Console(highlight=False).print(_view(table))
+    if output == "table" and on_terminal():
+        console().print(_view(table))
     else:
-        click.echo(plain_columns([[name.upper() for name in COLUMNS], *_rows(table)]))
+        show_rows(table, output, COLUMNS, _rows(table))
 
 
 def _view(table: Table) -> Group:
@@ -309,10 +294,9 @@ def _follow(tables: Iterator[Table], limit: int | None, output: str) -> None:
         for line in islice(_moved(tables), limit):
             click.echo(line)
     else:
-        from rich.console import Console  # noqa: PLC0415 - it is slow to import
-        from rich.live import Live  # noqa: PLC0415
+        from rich.live import Live  # noqa: PLC0415 - it is slow to import
 
-        with Live(console=Console(highlight=False), auto_refresh=False) as live:
+        with Live(console=console(), auto_refresh=False) as live:
             for table in islice(tables, limit):
                 live.update(_view(table), refresh=True)
 
@@ -331,6 +315,6 @@ def _print_moves(table: Table) -> None:
             moves[each["group"], goal].append(each["shard"])
     rows = [(*groups, str(len(numbers)), ranges(numbers)) for groups, numbers in sorted(moves.items())]
     if rows:
-        print_rows(("from", "to", "count", "shards"), rows, empty="")
+        print_rows(("from", "to", "count", "shards"), rows)
     else:
         click.echo("nothing to move: the shares are equal")

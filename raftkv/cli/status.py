@@ -15,7 +15,14 @@ import click
 from raftkv.cli.cluster import exchange
 from raftkv.cli.observation import ClusterEvent, ClusterObserver, leader_elsewhere, leader_of
 from raftkv.cli.options import endpoints_option, output_option, timeout_option
-from raftkv.cli.output import ExitCode, Failure, on_terminal, print_json, reported
+from raftkv.cli.output import (
+    ExitCode,
+    Failure,
+    console,
+    on_terminal,
+    print_json,
+    reported,
+)
 from raftkv.cli.polling import Look, advertised, look_at, look_at_all
 from raftkv.client.connections import NoReply, NotSent
 from raftkv.client.encoding import json_object
@@ -85,11 +92,9 @@ def _print(observer: ClusterObserver) -> None:
         for line in status_table.obstacles(observer.views):
             click.echo(line, err=True)  # a program that reads the columns isn't disturbed
         return
-    from rich.console import Console  # noqa: PLC0415
-
-    console = Console(highlight=False)
-    console.print(status_table.rich_table(observer.views, now_s, console.width))
-    console.print(status_table.summary(observer.views), *status_table.obstacles(observer.views), sep="\n")
+    screen = console()
+    screen.print(status_table.rich_table(observer.views, now_s, screen.width))
+    screen.print(status_table.summary(observer.views), *status_table.obstacles(observer.views), sep="\n")
 
 
 async def _watch(
@@ -120,18 +125,17 @@ async def _watch(
 
 
 async def _show_table(observer: ClusterObserver) -> None:
-    from rich.console import Console  # noqa: PLC0415
     from rich.live import Live  # noqa: PLC0415
 
     from raftkv.cli.status_table import live_view  # noqa: PLC0415
 
-    console = Console(highlight=False)
-    with Live(console=console, auto_refresh=False) as live:
+    screen = console()
+    with Live(console=screen, auto_refresh=False) as live:
         while True:
             # On a small screen the table matters more than the events.
-            room = max(0, console.height - len(observer.views) - 5)
+            room = max(0, screen.height - len(observer.views) - 5)
             shown = min(SHOWN_EVENTS, room)
-            view = live_view(observer.views, observer.events, time.monotonic(), console.width, shown)
+            view = live_view(observer.views, observer.events, time.monotonic(), screen.width, shown)
             live.update(view, refresh=True)
             await asyncio.sleep(REFRESH_S)
 

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, BinaryIO
 
 import click
 
-from raftkv.cli.output import Failure
+from raftkv.cli.output import console, os_errors_reported
 
 if TYPE_CHECKING:
     from raftkv.sim.story import Story
@@ -28,13 +28,11 @@ def trace(file: BinaryIO, *, messages: bool) -> None:
 
     FILE is from raftkv simulate --record, raftkv compare --record, or pytest --raftkv-record.
     """
-    from rich.console import Console  # noqa: PLC0415 - it is slow to import
-
     from raftkv.sim.ladder import as_text  # noqa: PLC0415
 
     for story in read_trace(file, "FILE"):
         story.steps = [step for step in story.steps if messages or not step.message]
-        click.echo(f"{story.title}\n\n{as_text(story, Console(highlight=False))}\n")
+        click.echo(f"{story.title}\n\n{as_text(story, console())}\n")
 
 
 def read_trace(file: BinaryIO, parameter: str) -> list[Story]:
@@ -49,7 +47,5 @@ def read_trace(file: BinaryIO, parameter: str) -> list[Story]:
 def write_trace(path: Path, stories: Iterable[Story]) -> None:
     from raftkv.sim.story import encode_stories  # noqa: PLC0415
 
-    try:
+    with os_errors_reported(f"{path} can't be written"):
         path.write_text(encode_stories(stories), encoding="utf-8")
-    except OSError as error:
-        raise Failure(f"{path} can't be written: {error.strerror}") from error

@@ -10,7 +10,7 @@ from typing import TextIO
 import click
 
 from raftkv.cli.options import timeout_option
-from raftkv.cli.output import Failure
+from raftkv.cli.output import Failure, os_errors_reported
 
 
 @click.command()
@@ -45,8 +45,6 @@ def verify(history: TextIO, model: str, html: Path | None, timeout_s: float) -> 
         return
     click.echo(report.text(operations, verdict), nl=False)
     if html is not None:
-        try:
+        with os_errors_reported(f"{html} can't be written"):
             html.write_text(report.page(operations, verdict), encoding="utf-8")
-        except OSError as error:
-            raise Failure(f"{html} can't be written: {error.strerror}") from error
     raise Failure(f"{history.name}: {verdict.result.value}")

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from contextlib import closing
-from itertools import count
+from itertools import islice
 from typing import Any
 
 import click
@@ -51,18 +51,13 @@ def watch(
         raise click.UsageError("Use either PREFIX or --key.")
     keys = query_of(prefix=prefix) if key is None else query_of(key=key)
     query, start = (*keys, *query_of(prev=prev)), query_of(**{"from": first})
-    printed = count(1)
     events = cluster.events(
         "/v1/watch", query, start=start, patience_s=PATIENCE_S, on_moved=say_that_it_moved
     )
     with closing(events):
         try:
-            for event in events:
-                if event["event"] == "progress":
-                    continue
+            for event in islice((each for each in events if each["event"] != "progress"), limit):
                 _print(event, output)
-                if next(printed) == limit:
-                    return
         except KeyboardInterrupt:
             return
         except RevisionCompacted as error:
@@ -84,7 +79,7 @@ def _print(event: dict[str, Any], output: str) -> None:
         print_json(event)
         return
     kind = event["event"]
-    shown = click.style(kind, fg=COLOURS.get(kind)) if on_terminal() else kind
+    shown = click.style(kind, fg=COLOURS.get(kind))
     fields = [str(event["revision"]), shown, printable(read_field(event, "key"))]
     if kind == "put":
         fields.append(printable(read_field(event, "value")))

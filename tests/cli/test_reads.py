@@ -126,6 +126,7 @@ def test_plain_lines_cannot_be_broken_by_what_is_in_them() -> None:
 
 def test_a_table_on_a_terminal(full: Stub, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(kv_commands, "on_terminal", lambda: True)
+    monkeypatch.setattr("raftkv.cli.output.on_terminal", lambda: True)
     monkeypatch.setattr(kv_commands, "TERMINAL_ITEMS", 3)
     with running(full) as (node,):
         result = run("list", endpoints=node.url)
