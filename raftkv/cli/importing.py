@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from raftkv.cli.cluster import Cluster
-from raftkv.cli.options import endpoint_list, endpoints_option, output_option, timeout_option
+from raftkv.cli.options import endpoint_list, with_cluster
 from raftkv.cli.output import Failure, counted, reported, show
 from raftkv.client.tls import TlsSettings
 
@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from raftkv.etcd.snapshot_file import EtcdSnapshot
 
 _FILE = click.Path(exists=True, dir_okay=False, path_type=Path)
-_timeout_option = timeout_option("30s", "How long to try each step until a node responds.")
+_cluster_options = with_cluster("30s", "How long to try each step until a node responds.")
 _only_users_option = click.option(
     "--only-users", is_flag=True, help="Only add the users and roles that an import has left out."
 )
@@ -38,17 +38,13 @@ def import_data() -> None:
 @import_data.command("etcd-snapshot")
 @click.argument("file", type=_FILE)
 @_only_users_option
-@endpoints_option
-@_timeout_option
-@output_option
-def from_snapshot(
-    *, file: Path, only_users: bool, endpoints: tuple[str, ...], timeout_s: float, output: str
-) -> None:
+@_cluster_options
+def from_snapshot(*, file: Path, only_users: bool, cluster: Cluster, output: str) -> None:
     """Import FILE, which etcdctl snapshot save has written."""
     from raftkv.cli.etcd_copy import Copy, opened  # noqa: PLC0415 - needs an extra
 
-    with reported(endpoints, _AGAIN), file.open("rb") as raw, opened(raw, str(file)) as snapshot:
-        copy = Copy(Cluster(endpoints, timeout_s), output)
+    with reported(cluster.endpoints, _AGAIN), file.open("rb") as raw, opened(raw, str(file)) as snapshot:
+        copy = Copy(cluster, output)
         if only_users:
             _add_users(copy, snapshot, output)
             return
@@ -65,18 +61,9 @@ def from_snapshot(
 @click.option("--etcd-key", type=_FILE, help="The private key of --etcd-cert.")
 @click.option("--follow/--no-follow", default=True, help="Copy further changes until Ctrl-C.")
 @_only_users_option
-@endpoints_option
-@_timeout_option
-@output_option
+@_cluster_options
 def from_cluster(
-    *,
-    urls: tuple[str, ...],
-    follow: bool,
-    only_users: bool,
-    endpoints: tuple[str, ...],
-    timeout_s: float,
-    output: str,
-    **etcd: Any,
+    *, urls: tuple[str, ...], follow: bool, only_users: bool, cluster: Cluster, output: str, **etcd: Any
 ) -> None:
     """Copy a running etcd, and follow it until you switch over.
 
@@ -91,8 +78,8 @@ def from_cluster(
         password = click.prompt(f"Password of {user} in etcd", hide_input=True, err=True)
     tls = TlsSettings(*(str(etcd[name] or "") for name in ("etcd_ca", "etcd_cert", "etcd_key")))
     source, switch = Source(urls, tls, user, password), threading.Event()
-    with reported(endpoints, _AGAIN):
-        copy = Copy(Cluster(endpoints, timeout_s), output)
+    with reported(cluster.endpoints, _AGAIN):
+        copy = Copy(cluster, output)
         with copy.downloaded(source) as snapshot:
             if only_users:
                 _add_users(copy, snapshot, output)
@@ -112,18 +99,15 @@ def from_cluster(
 
 
 @import_data.command()
-@endpoints_option
-@_timeout_option
-@output_option
-def finish(endpoints: tuple[str, ...], timeout_s: float, output: str) -> None:
+@_cluster_options
+def finish(cluster: Cluster, output: str) -> None:
     """Accept writes after an import has stopped following etcd.
 
     The cluster keeps what was copied. It lacks later changes of etcd, and etcd's users and roles.
     """
     from raftkv.cli.etcd_copy import finish_any  # noqa: PLC0415 - needs an extra
 
-    with reported(endpoints):
-        revision = finish_any(Cluster(endpoints, timeout_s))
+    revision = finish_any(cluster)
     show({"revision": revision}, output, f"The cluster accepts writes, after revision {revision}.")
 
 

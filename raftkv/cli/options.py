@@ -25,7 +25,7 @@ Command = TypeVar("Command", bound=Callable[..., Any])
 
 def duration(ctx: click.Context, parameter: click.Parameter, value: str) -> float:
     """In seconds: more than 0, at most an hour. See ``raftkv.durations``."""
-    found = _read(value)
+    found = parse_duration(value)
     if not 0 < found <= MAX_DURATION_S:
         raise click.BadParameter(f"{value!r} must be more than 0 and at most 1h")
     return found
@@ -33,19 +33,20 @@ def duration(ctx: click.Context, parameter: click.Parameter, value: str) -> floa
 
 def wait_time(ctx: click.Context, parameter: click.Parameter, value: str) -> float:
     """Like ``duration``, but may be 0."""
-    return _read(value) and duration(ctx, parameter, value)
+    return parse_duration(value) and duration(ctx, parameter, value)
 
 
 def duration_text(ctx: click.Context, parameter: click.Parameter, value: str | None) -> str | None:
     """For a node, which checks the upper limit."""
     if value is None:
         return None
-    if not (found_ms := round(_read(value) * 1000)):
+    if not (found_ms := round(parse_duration(value) * 1000)):
         raise click.BadParameter(f"{value!r} must be at least 1ms")
     return f"{found_ms}ms"
 
 
-def _read(value: str) -> float:
+def parse_duration(value: str) -> float:
+    """In seconds. Raises ``click.BadParameter``."""
     try:
         return seconds(value)
     except ValueError as error:
@@ -137,12 +138,7 @@ once_option = click.option(
 def timeout_option(default: str, what: str) -> Callable[[Command], Command]:
     """``--timeout``, as ``timeout_s``."""
     return click.option(
-        "--timeout",
-        "timeout_s",
-        callback=duration,
-        default=default,
-        metavar="DURATION",
-        help=what,
+        "--timeout", "timeout_s", callback=duration, default=default, metavar="DURATION", help=what
     )
 
 
@@ -162,15 +158,20 @@ output_option = click.option(
 )
 
 
-def cluster_options(command: Callable[..., None]) -> Callable[..., None]:
-    """``--endpoints``, ``--timeout`` and ``--output``. The command gets a ``cluster`` and the ``output``
-    format. Its errors become messages and exit codes: see ``reported``.
+def with_cluster(timeout: str, what: str) -> Callable[[Callable[..., None]], Callable[..., None]]:
+    """``--endpoints``, ``--output``, and ``--timeout`` with this default and help. The command gets a
+    ``cluster`` and the ``output`` format. Its errors become messages and exit codes: see ``reported``.
     """
 
-    @functools.wraps(command)
-    def run(*, endpoints: tuple[str, ...], timeout_s: float, **rest: Any) -> None:
-        with reported(endpoints):
-            command(cluster=Cluster(endpoints, timeout_s), **rest)
+    def decorate(command: Callable[..., None]) -> Callable[..., None]:
+        @functools.wraps(command)
+        def run(*, endpoints: tuple[str, ...], timeout_s: float, **rest: Any) -> None:
+            with reported(endpoints):
+                command(cluster=Cluster(endpoints, timeout_s), **rest)
 
-    timeout = timeout_option("5s", "Give up after this time.")
-    return endpoints_option(timeout(output_option(run)))
+        return endpoints_option(timeout_option(timeout, what)(output_option(run)))
+
+    return decorate
+
+
+cluster_options = with_cluster("5s", "Give up after this time.")

@@ -15,6 +15,7 @@ from typing import Any
 import click
 
 from raftkv.durations import seconds
+from raftkv.errors import StartError
 
 
 def _duration(ctx: click.Context, parameter: click.Parameter, value: str) -> float:
@@ -199,7 +200,7 @@ def ms(value: str | float) -> float:
 )
 @click.option("--log-level", default="info", help="debug, info, warning or error.")
 @click.option("--log-format", default="auto", help="json, console or auto.")
-def serve(node_id: str, data_dir: Path, listen: str, peer_listen: str, cluster: str, **rest: object) -> None:
+def serve(**options: Any) -> None:
     """Run one node of a cluster until SIGTERM or Ctrl-C.
 
     With --cluster, it creates a new cluster together with the other members. With --join, it waits to be
@@ -219,10 +220,10 @@ def serve(node_id: str, data_dir: Path, listen: str, peer_listen: str, cluster: 
       76  its data differs from the cluster's
       78  wrong configuration
     """
-    if not cluster and not rest["join"]:
+    if not options["cluster"] and not options["join"]:
         raise click.UsageError("missing --cluster, to create a cluster, or --join, to join one")
     with signals_end_it() as end_if_told:  # until the server has its own handlers
-        _serve(node_id, data_dir, (listen, peer_listen), cluster, rest, end_if_told=end_if_told)
+        _serve(options, end_if_told)
 
 
 @contextmanager
@@ -251,35 +252,23 @@ def signals_end_it() -> Iterator[Callable[[], None]]:
             signal.signal(number, handler)
 
 
-def _serve(
-    node_id: str,
-    data_dir: Path,
-    at: tuple[str, str],
-    cluster: str,
-    rest: dict[str, Any],
-    *,
-    end_if_told: Callable[[], None],
-) -> None:
+def _serve(options: dict[str, Any], end_if_told: Callable[[], None]) -> None:
     # The server takes long to import, and signals must work before.
     from raftkv.config import Address, Config, parse_allowed, parse_cluster, parse_join  # noqa: PLC0415
-    from raftkv.consensus.types import NodeId  # noqa: PLC0415
-    from raftkv.errors import StartError  # noqa: PLC0415
     from raftkv.server.fast_import import fast_imports, is_console  # noqa: PLC0415
 
     try:
-        advertise_peer = rest.pop("advertise_peer")
-        config = Config(
-            node_id=NodeId(node_id),
-            data_dir=data_dir,
-            listen=Address.parse(at[0], "--listen"),
-            peer_listen=Address.parse(at[1], "--peer-listen"),
-            cluster=parse_cluster(cluster),
-            join=parse_join(rest.pop("join")),
-            allow_host=parse_allowed(rest.pop("allow_host")),
-            allow_origin=parse_allowed(rest.pop("allow_origin")),
-            advertise_peer=Address.parse(advertise_peer, "--advertise-peer") if advertise_peer else None,
-            **rest,
+        advertised = options["advertise_peer"]
+        options.update(
+            listen=Address.parse(options["listen"], "--listen"),
+            peer_listen=Address.parse(options["peer_listen"], "--peer-listen"),
+            cluster=parse_cluster(options["cluster"]),
+            join=parse_join(options["join"]),
+            allow_host=parse_allowed(options["allow_host"]),
+            allow_origin=parse_allowed(options["allow_origin"]),
+            advertise_peer=Address.parse(advertised, "--advertise-peer") if advertised else None,
         )
+        config = Config(**options)
         with fast_imports(config.log_format, config.join):
             from raftkv import logs  # noqa: PLC0415
             from raftkv.server import process  # noqa: PLC0415
