@@ -17,7 +17,9 @@ from typing import NoReturn
 
 import click
 
-from raftkv.cli.output import Failure
+from raftkv.cli.output import Failure, os_errors_reported
+from raftkv.storage.files import LockHeldError
+from raftkv.storage.os_files import OsFiles
 
 FIRST_RETRY_S = 60.0
 _NAME = "raftkv-%Y%m%dT%H%M%SZ.snap"
@@ -36,18 +38,14 @@ def repeat(
     ``keep``: how many backups to keep; None: all. ``end_if_told``: called before each pause, to exit if this
     process was told to. Raises ``Failure`` if ``directory`` can't be used.
     """
-    from raftkv.storage.files import LockHeldError  # noqa: PLC0415 - other backups don't need it
-    from raftkv.storage.os_files import OsFiles  # noqa: PLC0415
-
     try:
-        directory.mkdir(mode=0o700, exist_ok=True)
-        _lock = OsFiles().lock(directory / ".lock")  # until this process ends
-        for path in directory.glob(_TEMPORARY):
-            path.unlink()
+        with os_errors_reported(directory):
+            directory.mkdir(mode=0o700, exist_ok=True)
+            _lock = OsFiles().lock(directory / ".lock")  # until this process ends
+            for path in directory.glob(_TEMPORARY):
+                path.unlink()
     except LockHeldError as error:
         raise Failure(f"{directory} is in use by another raftkv backup, process {error.owner}") from error
-    except OSError as error:
-        raise Failure(f"{directory}: {error.strerror or error}") from error
     retry_s = FIRST_RETRY_S
     while True:
         try:
@@ -82,18 +80,14 @@ def next_path(directory: Path, now: datetime) -> Path:
 def delete_oldest(directory: Path, keep: int | None) -> None:
     """Delete all backups but the newest ``keep``. Other files stay. Raises ``Failure``."""
     for path in [] if keep is None else _backups(directory)[:-keep]:
-        try:
+        with os_errors_reported(f"{path} can't be deleted"):
             path.unlink(missing_ok=True)
-        except OSError as error:
-            raise Failure(f"{path} can't be deleted: {error.strerror or error}") from error
 
 
 def _backups(directory: Path) -> list[Path]:
     """The complete ones, oldest first. Raises ``Failure``."""
-    try:
+    with os_errors_reported(directory):
         return sorted(path for path in directory.iterdir() if _is_backup(path))
-    except OSError as error:
-        raise Failure(f"{directory}: {error.strerror or error}") from error
 
 
 def _is_backup(path: Path) -> bool:

@@ -6,7 +6,7 @@ applied is retried only if the user has given a key.
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Coroutine, Generator, Mapping, Sequence
+from collections.abc import AsyncIterator, Coroutine, Generator, Sequence
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from raftkv.client.caller import Caller
@@ -79,23 +79,16 @@ class Cluster:
                     own_id = {} if event.id is None else {"id": event.id}
                     yield {"event": event.name, **own_id, **event.data}
 
-    def download(self, request: Request, stall_s: float) -> DownloadReader:
-        """A large response, of the first node that begins one. Then each piece may take ``stall_s``."""
-        return DownloadReader(self, request, stall_s)
-
 
 class DownloadReader:
-    """Close it."""
+    """A large response, of the first node that begins one. Then each piece may take ``stall_s``. Close it."""
 
     def __init__(self, cluster: Cluster, request: Request, stall_s: float) -> None:
         self._cluster = cluster
-        self._download = cluster.run(cluster.caller.download(request, stall_s=stall_s))
-        self.endpoint, self._response = self._download.endpoint, self._download.response
-        self._data = self._download.first
-
-    @property
-    def headers(self) -> Mapping[str, str]:
-        return self._response.headers
+        self.endpoint, self._response, self._data = cluster.run(
+            cluster.caller.download(request, stall_s=stall_s)
+        )
+        self.headers = self._response.headers
 
     def read(self, size_bytes: int) -> bytes:
         """The next ``size_bytes``; fewer only at the end. Raises ``Unreachable``."""
@@ -117,7 +110,7 @@ class DownloadReader:
         self._cluster.run(self._end())
 
     async def _end(self) -> None:
-        self._download.close()
+        self._response.close()
 
 
 async def exchange(endpoint: str, request: Request, timeout_s: float) -> Reply:

@@ -9,14 +9,11 @@ import click
 
 from raftkv.cli.options import output_option
 from raftkv.cli.output import Failure, counted, print_json, start_errors_reported
-from raftkv.cli.restore import bump_revision_option, first_revision, prepare
-from raftkv.config import Address, Config, parse_cluster
-from raftkv.consensus.types import NodeId
+from raftkv.cli.restore import bump_revision_option
 
 if TYPE_CHECKING:
+    from raftkv.config import Config
     from raftkv.server.survivor import Survivor
-    from raftkv.storage.files import Files
-    from raftkv.storage.identity import NodeIdentity
 
 WARNING = """\
 This gives up the cluster of {node}. Do it only if a majority of its members is lost permanently.
@@ -63,26 +60,21 @@ def recover(
     Acknowledged writes that this node lacks are lost. Afterwards, start the node with raftkv serve and the
     same --id and --cluster, and add the others as new members: raftkv serve --join, raftkv member add.
     """
-    from raftkv.server.survivor import read_survivor  # noqa: PLC0415 - no other command needs these
-    from raftkv.storage.datadir import lock_data_dir  # noqa: PLC0415
+    from raftkv.cli.backup_files import first_revision, founder_config, locked  # noqa: PLC0415 - slow
+    from raftkv.config import parse_cluster  # noqa: PLC0415
+    from raftkv.server.survivor import read_survivor  # noqa: PLC0415
     from raftkv.storage.os_files import OsFiles  # noqa: PLC0415
 
     with start_errors_reported():
-        members = parse_cluster(cluster)
-        if list(members) != [NodeId(node_id)]:
+        if list(parse_cluster(cluster)) != [node_id]:
             raise click.UsageError(f"--cluster must name {node_id} alone: add the other members later")
-        files = OsFiles()
-        locked = lock_data_dir(files, data_dir)
-        try:
-            survivor = read_survivor(files, data_dir)
+        with locked(data_dir):
+            survivor = read_survivor(OsFiles(), data_dir)
             revision = first_revision(survivor.machine.store.revision, bump_revision)
             if not survivor.last.index:
                 raise Failure(f"{data_dir}: the log of this node is empty, so there is nothing to recover")
-            nowhere = Address("127.0.0.1", 1)  # not used here
-            config = Config(NodeId(node_id), new_data_dir, nowhere, nowhere, members)
-            cluster_id = _found(files, config, survivor, revision) if force_new_cluster else None
-        finally:
-            locked.release()
+            config = founder_config(node_id, new_data_dir, cluster)
+            cluster_id = _found(config, survivor, revision) if force_new_cluster else None
     last = survivor.last
     warning = WARNING.format(node=survivor.owner.node_id, index=last.index, term=last.term)
     if output == "json":
@@ -109,19 +101,22 @@ def recover(
         raise click.UsageError("Nothing was changed. To create the new cluster, add --force-new-cluster.")
 
 
-def _found(files: Files, config: Config, survivor: Survivor, revision: int) -> str:
+def _found(config: Config, survivor: Survivor, revision: int) -> str:
     """Fill the new directory, and create the cluster there, at ``revision``. Returns its id."""
+    from raftkv.cli.backup_files import locked  # noqa: PLC0415
     from raftkv.kv.founding import founding_chunks  # noqa: PLC0415
     from raftkv.server.creation import make_beginning, own_founder  # noqa: PLC0415
-    from raftkv.storage.founding import begin_log  # noqa: PLC0415
+    from raftkv.storage.founding import begin_log, check_empty, write_starting_data  # noqa: PLC0415
     from raftkv.storage.identity import random_id  # noqa: PLC0415
+    from raftkv.storage.os_files import OsFiles  # noqa: PLC0415
 
-    cluster_id = random_id(files)
-
-    def create(identity: NodeIdentity) -> None:
-        beginning = make_beginning([own_founder(config, identity)], cluster_id, survivor.cluster_ids)
-        begin_log(files, config.data_dir, identity, beginning)
-
-    chunks = founding_chunks(survivor.machine.export(), revision)
-    prepare(files, config, last=survivor.last, cluster_ids=survivor.cluster_ids, chunks=chunks, then=create)
+    files, directory, previous = OsFiles(), config.data_dir, survivor.cluster_ids
+    cluster_id, chunks = random_id(files), founding_chunks(survivor.machine.export(), revision)
+    with locked(directory):
+        check_empty(files, directory)
+        identity = write_starting_data(
+            files, directory, config.node_id, last=survivor.last, cluster_ids=previous, chunks=chunks
+        )
+        beginning = make_beginning([own_founder(config, identity)], cluster_id, previous)
+        begin_log(files, directory, identity, beginning)
     return cluster_id

@@ -13,8 +13,8 @@ from contextlib import AsyncExitStack
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from raftkv.cli.backup_files import first_revision, prepare_from_backup
 from raftkv.cli.output import Failure
-from raftkv.cli.restore import first_revision, prepare_from_backup
 from raftkv.config import Config
 from raftkv.kv.row import lease_of
 from raftkv.kv.snapshot import SnapshotChecker

@@ -65,9 +65,6 @@ class Download(NamedTuple):
     response: Response
     first: bytes
 
-    def close(self) -> None:
-        self.response.close()
-
 
 class Caller:
     """For one event loop at a time. Close it."""

@@ -191,7 +191,8 @@ class ClusterCalls(Calls):
         was received is not a backup then.
         """
         request = Request("GET", "/v1/snapshot")
-        with closing(await self._caller.download(request, stall_s=_STALL_S, timeout=timeout)) as download:
-            yield download.first
-            async for piece in download.response.pieces:
+        _, response, first = await self._caller.download(request, stall_s=_STALL_S, timeout=timeout)
+        with closing(response):
+            yield first
+            async for piece in response.pieces:
                 yield piece

@@ -7,7 +7,7 @@ from contextlib import closing
 
 import pytest
 
-from raftkv.cli.cluster import Cluster
+from raftkv.cli.cluster import Cluster, DownloadReader
 from raftkv.client import requests
 from raftkv.errors import NoQuorum, RaftkvError, RevisionCompacted
 from raftkv.kv.founding import founding_chunks
@@ -66,7 +66,7 @@ def test_a_restored_cluster_is_followed(nodes: tuple[RestNode, RestNode]) -> Non
     restore(nodes[0], bump=1000)
     assert cluster.call(PUT)["version"] == 2
     assert cluster.caller.cluster.id == "new"
-    with closing(cluster.download(GET, 5.0)) as download:
+    with closing(DownloadReader(cluster, GET, 5.0)) as download:
         assert download.read(2) == b'{"'
 
 
