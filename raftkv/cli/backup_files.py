@@ -11,7 +11,7 @@ import time
 from collections.abc import Iterator
 from contextlib import closing, contextmanager, suppress
 from pathlib import Path
-from typing import IO, Any
+from typing import IO, TYPE_CHECKING, Any
 
 import click
 
@@ -28,9 +28,13 @@ from raftkv.kv.row import MAX_REVISION
 from raftkv.kv.snapshot import SnapshotChecker
 from raftkv.storage.backup import BackupSummary, BadBackup, backup_chunks, check_backup, open_backup
 from raftkv.storage.datadir import lock_data_dir
-from raftkv.storage.founding import check_empty, write_starting_data
+from raftkv.storage.founding import begin_log, check_empty, write_starting_data
+from raftkv.storage.identity import random_id
 from raftkv.storage.os_files import OsFiles
 from raftkv.storage.segment import FORMAT_VERSION
+
+if TYPE_CHECKING:
+    from raftkv.server.survivor import Survivor
 
 STALL_S = 30.0  # how long a node may send nothing in the middle
 
@@ -213,3 +217,21 @@ def prepare_from_backup(
         )
     assert identity.starting_data is not None
     return identity.starting_data.checksum
+
+
+def create_from(config: Config, survivor: Survivor, revision: int) -> str:
+    """Fill the data directory with what ``survivor`` has, and create the cluster there, at ``revision``.
+    Returns its id. Raises ``StartError``.
+    """
+    from raftkv.server.creation import make_beginning, own_founder  # noqa: PLC0415 - needs an extra
+
+    files, directory, previous = OsFiles(), config.data_dir, survivor.cluster_ids
+    cluster_id, chunks = random_id(files), founding_chunks(survivor.machine.export(), revision)
+    with locked(directory):
+        check_empty(files, directory)
+        identity = write_starting_data(
+            files, directory, config.node_id, last=survivor.last, cluster_ids=previous, chunks=chunks
+        )
+        beginning = make_beginning([own_founder(config, identity)], cluster_id, previous)
+        begin_log(files, directory, identity, beginning)
+    return cluster_id

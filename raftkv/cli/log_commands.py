@@ -1,4 +1,4 @@
-"""The commands of a log entry, for ``raftkv wal dump``: as JSON, and in words."""
+"""Records of the log and their commands, for ``raftkv wal dump``: as JSON, and in words."""
 
 from __future__ import annotations
 
@@ -7,6 +7,7 @@ from typing import Any
 
 from raftkv.cli.output import counted, printable
 from raftkv.client.encoding import field, read_field
+from raftkv.consensus.membership import decode_membership, encode_membership
 from raftkv.kv.commands import ConditionKind, Opcode, Relation, Target, decode_batch
 from raftkv.kv.etcd.commands import EtcdStep
 
@@ -39,6 +40,41 @@ _ETCD_FIELDS = {  # the first ones
     EtcdStep.GRANT: ("lease", "ttl_ms"),
 }
 _NESTED = ("then", "otherwise", "commands")
+
+
+def record_as_json(line: Any) -> dict[str, Any]:
+    detail = {key: value for key, value in line.detail.items() if key != "data"}
+    place = {"file": line.file, "offset": line.offset, "size_bytes": line.size_bytes, "batch": line.batch}
+    shown = {**place, "group": line.group, "type": line.type.name, **detail}
+    data = line.detail.get("data")
+    if isinstance(data, bytes):
+        shown["data_bytes"] = len(data)
+    if line.detail.get("kind") == "CONFIG":
+        shown["membership"] = _membership(data)
+    elif isinstance(data, bytes):
+        shown["from"], shown["commands"] = batch(data)
+    return shown
+
+
+def record_in_words(detail: Mapping[str, Any]) -> str:
+    words = [f"{key}={value}" for key, value in detail.items() if key != "data" and value is not None]
+    data = detail.get("data")
+    if not data:
+        return " ".join(words)
+    if detail.get("kind") == "CONFIG" and (membership := _membership(data)):
+        return " ".join([*words, "; ".join(membership)])
+    sender, commands = batch(data)
+    if commands is None:
+        return " ".join([*words, f"data={len(data)}B (in a form this version can't read)"])
+    return " ".join([*words, f"from={sender}:", in_words(commands)])
+
+
+def _membership(data: bytes) -> list[str] | None:
+    """The lines of the entry (docs/protocol.md); None if it can't be read."""
+    try:
+        return encode_membership(decode_membership(data)).decode().splitlines()[1:]
+    except ValueError:
+        return None
 
 
 def batch(data: bytes) -> tuple[str | None, list[dict[str, Any]] | None]:

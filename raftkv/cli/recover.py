@@ -3,17 +3,12 @@
 from __future__ import annotations
 
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 import click
 
 from raftkv.cli.options import output_option
 from raftkv.cli.output import Failure, counted, print_json, start_errors_reported
 from raftkv.cli.restore import bump_revision_option
-
-if TYPE_CHECKING:
-    from raftkv.config import Config
-    from raftkv.server.survivor import Survivor
 
 WARNING = """\
 This gives up the cluster of {node}. Do it only if a majority of its members is lost permanently.
@@ -60,7 +55,7 @@ def recover(
     Acknowledged writes that this node lacks are lost. Afterwards, start the node with raftkv serve and the
     same --id and --cluster, and add the others as new members: raftkv serve --join, raftkv member add.
     """
-    from raftkv.cli.backup_files import first_revision, founder_config, locked  # noqa: PLC0415 - slow
+    from raftkv.cli import backup_files  # noqa: PLC0415 - slow
     from raftkv.config import parse_cluster  # noqa: PLC0415
     from raftkv.server.survivor import read_survivor  # noqa: PLC0415
     from raftkv.storage.os_files import OsFiles  # noqa: PLC0415
@@ -68,13 +63,13 @@ def recover(
     with start_errors_reported():
         if list(parse_cluster(cluster)) != [node_id]:
             raise click.UsageError(f"--cluster must name {node_id} alone: add the other members later")
-        with locked(data_dir):
+        with backup_files.locked(data_dir):
             survivor = read_survivor(OsFiles(), data_dir)
-            revision = first_revision(survivor.machine.store.revision, bump_revision)
+            revision = backup_files.first_revision(survivor.machine.store.revision, bump_revision)
             if not survivor.last.index:
                 raise Failure(f"{data_dir}: the log of this node is empty, so there is nothing to recover")
-            config = founder_config(node_id, new_data_dir, cluster)
-            cluster_id = _found(config, survivor, revision) if force_new_cluster else None
+            config = backup_files.founder_config(node_id, new_data_dir, cluster)
+            cluster_id = backup_files.create_from(config, survivor, revision) if force_new_cluster else None
     last = survivor.last
     warning = WARNING.format(node=survivor.owner.node_id, index=last.index, term=last.term)
     if output == "json":
@@ -99,24 +94,3 @@ def recover(
             click.echo(f"It continues after revision {revision}")
     if cluster_id is None:
         raise click.UsageError("Nothing was changed. To create the new cluster, add --force-new-cluster.")
-
-
-def _found(config: Config, survivor: Survivor, revision: int) -> str:
-    """Fill the new directory, and create the cluster there, at ``revision``. Returns its id."""
-    from raftkv.cli.backup_files import locked  # noqa: PLC0415
-    from raftkv.kv.founding import founding_chunks  # noqa: PLC0415
-    from raftkv.server.creation import make_beginning, own_founder  # noqa: PLC0415
-    from raftkv.storage.founding import begin_log, check_empty, write_starting_data  # noqa: PLC0415
-    from raftkv.storage.identity import random_id  # noqa: PLC0415
-    from raftkv.storage.os_files import OsFiles  # noqa: PLC0415
-
-    files, directory, previous = OsFiles(), config.data_dir, survivor.cluster_ids
-    cluster_id, chunks = random_id(files), founding_chunks(survivor.machine.export(), revision)
-    with locked(directory):
-        check_empty(files, directory)
-        identity = write_starting_data(
-            files, directory, config.node_id, last=survivor.last, cluster_ids=previous, chunks=chunks
-        )
-        beginning = make_beginning([own_founder(config, identity)], cluster_id, previous)
-        begin_log(files, directory, identity, beginning)
-    return cluster_id

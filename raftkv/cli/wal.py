@@ -33,6 +33,7 @@ def dump(directory: Path, output: str) -> None:
     It starts after the oldest snapshot, and stops at the first damaged record. If the node is running, the
     last records may be missing.
     """
+    from raftkv.cli.log_commands import record_as_json, record_in_words  # noqa: PLC0415
     from raftkv.storage import inspect  # noqa: PLC0415 - no other command needs the storage
 
     empty, file = True, ""
@@ -40,14 +41,14 @@ def dump(directory: Path, output: str) -> None:
         for line in inspect.dump(directory):
             empty = False
             if output == "json":
-                print_json(_as_json(line))
+                print_json(record_as_json(line))
                 continue
             if line.file != file:
                 file = line.file
                 click.secho(file, bold=True)
             place = f"{line.offset:>10}  {line.size_bytes:>7}  batch {line.batch:<6}"
             group = f" group={line.group}" if line.group else ""
-            click.echo(f"{place}  {line.type.name:<10}{group} {_in_words(line.detail)}")
+            click.echo(f"{place}  {line.type.name:<10}{group} {record_in_words(line.detail)}")
     if empty:
         raise _no_log(directory)
 
@@ -105,47 +106,6 @@ def _print_report(document: Mapping[str, Any]) -> None:
         click.echo(f"{tail}; the next start drops them: {document['torn_tail']}")
     if document["damage"] is None:
         click.secho("intact", fg="green")
-
-
-def _as_json(line: Any) -> dict[str, Any]:
-    detail = {key: value for key, value in line.detail.items() if key != "data"}
-    place = {"file": line.file, "offset": line.offset, "size_bytes": line.size_bytes, "batch": line.batch}
-    shown = {**place, "group": line.group, "type": line.type.name, **detail}
-    data = line.detail.get("data")
-    if isinstance(data, bytes):
-        shown["data_bytes"] = len(data)
-    if line.detail.get("kind") == "CONFIG":
-        shown["membership"] = _membership(data)
-    elif isinstance(data, bytes):
-        from raftkv.cli.log_commands import batch  # noqa: PLC0415
-
-        shown["from"], shown["commands"] = batch(data)
-    return shown
-
-
-def _in_words(detail: Mapping[str, Any]) -> str:
-    words = [f"{key}={value}" for key, value in detail.items() if key != "data" and value is not None]
-    data = detail.get("data")
-    if not data:
-        return " ".join(words)
-    if detail.get("kind") == "CONFIG" and (membership := _membership(data)):
-        return " ".join([*words, "; ".join(membership)])
-    from raftkv.cli.log_commands import batch, in_words  # noqa: PLC0415
-
-    sender, commands = batch(data)
-    if commands is None:
-        return " ".join([*words, f"data={len(data)}B (in a form this version can't read)"])
-    return " ".join([*words, f"from={sender}:", in_words(commands)])
-
-
-def _membership(data: bytes) -> list[str] | None:
-    """The lines of the entry (docs/protocol.md); None if it can't be read."""
-    from raftkv.consensus.membership import decode_membership, encode_membership  # noqa: PLC0415
-
-    try:
-        return encode_membership(decode_membership(data)).decode().splitlines()[1:]
-    except ValueError:
-        return None
 
 
 def _no_log(directory: Path) -> Failure:
