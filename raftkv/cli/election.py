@@ -7,16 +7,14 @@ import sys
 import click
 
 from raftkv.cli.cluster import Cluster
-from raftkv.cli.options import cluster_options, limit_option, raw_bytes, raw_key
+from raftkv.cli.options import cluster_options, lease_option, limit_option, raw_bytes, raw_key
 from raftkv.cli.output import Failure, print_json, printable, show
 from raftkv.cli.queues import QueueTarget, holder_cells, holding_options, run_while_held, show_holder, states
 from raftkv.client.locks import acquired, proclamation
 from raftkv.client.requests import Request, query_of
 
 name_argument = click.argument("name", callback=raw_key)
-lease_option = click.option(
-    "--lease", type=click.IntRange(min=1), metavar="ID", required=True, help="The leader's lease."
-)
+leader_lease_option = lease_option("The leader's lease.", required=True)
 
 
 def _queue(name: bytes) -> QueueTarget:
@@ -32,7 +30,7 @@ def election() -> None:
 @name_argument
 @click.argument("command", nargs=-1, type=click.UNPROCESSED)
 @click.option("--value", callback=raw_bytes, help="Value that the leader publishes, such as its address.")
-@click.option("--lease", type=click.IntRange(min=1), metavar="ID", help="Use this lease, without a COMMAND.")
+@lease_option("Use this lease, without a COMMAND.")
 @holding_options
 @cluster_options
 def campaign(
@@ -91,7 +89,7 @@ def observe(name: bytes, limit: int | None, cluster: Cluster, output: str) -> No
 @election.command()
 @name_argument
 @click.argument("value", callback=raw_bytes)
-@lease_option
+@leader_lease_option
 @cluster_options
 def proclaim(name: bytes, value: bytes, lease: int, cluster: Cluster, output: str) -> None:
     """Change the value that the leader of NAME publishes."""
@@ -102,7 +100,7 @@ def proclaim(name: bytes, value: bytes, lease: int, cluster: Cluster, output: st
 
 @election.command()
 @name_argument
-@lease_option
+@leader_lease_option
 @cluster_options
 def resign(name: bytes, lease: int, cluster: Cluster, output: str) -> None:
     """Give up leadership of NAME, or stop waiting for it.

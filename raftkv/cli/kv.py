@@ -15,7 +15,15 @@ from typing import Any
 import click
 
 from raftkv.cli.cluster import Cluster
-from raftkv.cli.options import Command, cluster_options, duration_text, once_option, raw_bytes, raw_key
+from raftkv.cli.options import (
+    cluster_options,
+    combined,
+    duration_text,
+    lease_option,
+    once_option,
+    raw_bytes,
+    raw_key,
+)
 from raftkv.cli.output import (
     Failure,
     counted,
@@ -50,7 +58,7 @@ REVISION = "Only if the key was last changed at revision N."
     metavar="DURATION",
     help="Delete the key after this time: 500ms, 30s, 5m, 2h.",
 )
-@click.option("--lease", type=click.IntRange(min=1), metavar="ID", help="Attach the key to this lease.")
+@lease_option("Attach the key to this lease.")
 @click.option("--content-type", metavar="TYPE", help="Store the type of the value, such as text/plain.")
 @once_option
 @cluster_options
@@ -72,34 +80,25 @@ def put(key: bytes, value: bytes, cluster: Cluster, output: str, **options: Any)
     show(done, output, f"{what} {printable(key)} ({place})")
 
 
-def freshness_options(command: Command) -> Command:
-    """``--consistency``, ``--max-staleness``, ``--min-revision`` and ``--revision``: see ``_freshness``."""
-    for option in (
-        click.option(
-            "--revision", type=click.IntRange(min=1), metavar="N", help="Read the state at revision N."
-        ),
-        click.option(
-            "--min-revision",
-            type=click.IntRange(min=1),
-            metavar="N",
-            help="Wait until the node has revision N.",
-        ),
-        click.option(
-            "--max-staleness",
-            callback=duration_text,
-            metavar="DURATION",
-            help="With --consistency stale: reject data that may be older (500ms, 5s).",
-        ),
-        click.option(
-            "--consistency",
-            type=click.Choice(["linearizable", "lease", "stale"]),
-            default="linearizable",
-            help="How fresh the data must be. lease: trust the leader's clock to save a round trip. "
-            "stale: the data of one node, without a quorum.",
-        ),
-    ):
-        command = option(command)
-    return command
+freshness_options = combined(  # see ``_freshness``
+    click.option(
+        "--consistency",
+        type=click.Choice(["linearizable", "lease", "stale"]),
+        default="linearizable",
+        help="How fresh the data must be. lease: trust the leader's clock to save a round trip. "
+        "stale: the data of one node, without a quorum.",
+    ),
+    click.option(
+        "--max-staleness",
+        callback=duration_text,
+        metavar="DURATION",
+        help="With --consistency stale: reject data that may be older (500ms, 5s).",
+    ),
+    click.option(
+        "--min-revision", type=click.IntRange(min=1), metavar="N", help="Wait until the node has revision N."
+    ),
+    click.option("--revision", type=click.IntRange(min=1), metavar="N", help="Read the state at revision N."),
+)
 
 
 def _freshness(**options: Any) -> Query:

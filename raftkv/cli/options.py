@@ -82,7 +82,8 @@ def _for_clients(ctx: click.Context, parameter: click.Parameter, value: Path | N
     assert isinstance(parameter, click.Option)
     name, before = f"RAFTKV_{option_word(parameter).upper()}", os.environ.copy()
     os.environ[name] = str(value.absolute())
-    if name == TOKEN_FILE_VARIABLE and _is_argument(ctx, parameter):
+    is_argument = ctx.get_parameter_source(str(parameter.name)) is ParameterSource.COMMANDLINE
+    if name == TOKEN_FILE_VARIABLE and is_argument:
         os.environ.pop(TOKEN_VARIABLE, None)  # it would take precedence
 
     def restore() -> None:
@@ -95,38 +96,37 @@ def _for_clients(ctx: click.Context, parameter: click.Parameter, value: Path | N
     ctx.call_on_close(restore)
 
 
-def _is_argument(ctx: click.Context, parameter: click.Parameter) -> bool:
-    return ctx.get_parameter_source(str(parameter.name)) is ParameterSource.COMMANDLINE
-
-
 def _file_option(name: str, what: str) -> Callable[[Command], Command]:
     kind = click.Path(exists=True, dir_okay=False, path_type=Path)
     return click.option(name, type=kind, callback=_for_clients, expose_value=False, help=what)
 
 
-_file_options = (
+def combined(*options: Callable[[Any], Any]) -> Callable[[Command], Command]:
+    """Several options as one decorator, in the order of the help."""
+
+    def decorate(command: Command) -> Command:
+        for option in reversed(options):
+            command = option(command)
+        return command
+
+    return decorate
+
+
+endpoints_option = combined(
+    click.option(
+        "--endpoints",
+        type=click.UNPROCESSED,
+        callback=endpoint_list,
+        default=DEFAULT_ENDPOINTS,
+        show_default="http://127.0.0.1:8001, and ports 8002 and 8003",
+        metavar="URL,URL,...",
+        help="URLs of the nodes, tried in this order.",
+    ),
     _file_option("--ca", "For https: the CA that signs the nodes' certificates, in PEM format."),
     _file_option("--cert", "For https: your certificate, in PEM format."),
     _file_option("--cert-key", "The private key of --cert."),
     _file_option("--token-file", "Your access token, for a cluster that requires credentials."),
 )
-_endpoints_option = click.option(
-    "--endpoints",
-    type=click.UNPROCESSED,
-    callback=endpoint_list,
-    default=DEFAULT_ENDPOINTS,
-    show_default="http://127.0.0.1:8001, and ports 8002 and 8003",
-    metavar="URL,URL,...",
-    help="URLs of the nodes, tried in this order.",
-)
-
-
-def endpoints_option(command: Command) -> Command:
-    """``--endpoints``, and how to connect to them."""
-    for option in reversed(_file_options):
-        command = option(command)
-    return _endpoints_option(command)
-
 
 once_option = click.option(
     "--idempotency-key",
@@ -145,6 +145,10 @@ def timeout_option(default: str, what: str) -> Callable[[Command], Command]:
 def ttl_option(what: str) -> Callable[[Command], Command]:
     """``--ttl`` of a lease that this process renews, as ``ttl_s``."""
     return click.option("--ttl", "ttl_s", callback=duration, default="10s", metavar="DURATION", help=what)
+
+
+def lease_option(what: str, *, required: bool = False) -> Callable[[Command], Command]:
+    return click.option("--lease", type=click.IntRange(min=1), metavar="ID", required=required, help=what)
 
 
 limit_option = click.option("--limit", type=click.IntRange(min=1), metavar="N", help="Exit after N changes.")

@@ -14,7 +14,7 @@ import click
 
 from raftkv.cli.child import POLL_S, child, end_on_sigterm
 from raftkv.cli.cluster import Cluster
-from raftkv.cli.options import Command, ttl_option, wait_time
+from raftkv.cli.options import combined, ttl_option, wait_time
 from raftkv.cli.output import Failure, print_json, print_rows, printable
 from raftkv.cli.watch import PATIENCE_S, say_that_it_moved
 from raftkv.client.encoding import name_path, read_field
@@ -83,17 +83,17 @@ def different(events: Iterator[dict[str, Any]]) -> Iterator[dict[str, Any]]:
 # -- a command that runs while its process is the first in the queue ----------------------------------------
 
 
-def holding_options(command: Command) -> Command:
-    """``--ttl`` and ``--wait``, as ``ttl_s`` and ``wait_s``."""
-    wait = click.option(
+holding_options = combined(
+    ttl_option("If this process dies, another one can take over after this time."),
+    click.option(
         "--wait",
         "wait_s",
         callback=wait_time,
         default="1h",
         metavar="DURATION",
         help="How long to wait for it. 0s: don't wait.",
-    )
-    return ttl_option("If this process dies, another one can take over after this time.")(wait(command))
+    ),
+)
 
 
 def run_while_held(

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import json
 import sys
 import time
@@ -14,7 +13,7 @@ import click
 
 from raftkv.cli.child import POLL_S, child, end_on_sigterm
 from raftkv.cli.cluster import Cluster
-from raftkv.cli.options import cluster_options, limit_option, raw_bytes, raw_key, ttl_option
+from raftkv.cli.options import cluster_options, lease_option, limit_option, raw_bytes, raw_key, ttl_option
 from raftkv.cli.output import (
     Failure,
     print_json,
@@ -58,12 +57,7 @@ def json_value(ctx: click.Context, parameter: click.Parameter, value: str | None
 @click.option("--id", "instance", help="Id of the instance. Default: random.")
 @click.option("--meta", callback=json_value, metavar="JSON", help="Additional data about the instance.")
 @ttl_option("If this process dies, the instance is removed after this time.")
-@click.option(
-    "--lease",
-    type=click.IntRange(min=1),
-    metavar="ID",
-    help="Attach the instance to this lease, without a COMMAND.",
-)
+@lease_option("Attach the instance to this lease, without a COMMAND.")
 @click.option(
     "--relist", is_flag=True, help="If the lease is lost, register again instead of stopping COMMAND."
 )
@@ -140,12 +134,8 @@ def _while_running(
 async def _registered(cluster: Cluster, name: bytes, entry: Mapping[str, Any], ttl_s: float) -> KeptLease:
     """Register it. Returns its lease. Raises ``RaftkvError``."""
     lease = KeptLease(LeaseCalls(cluster.caller), max(MIN_TTL_S, ttl_s), name, survives_outages=True)
-    await lease.start()
-    try:
+    async with lease.starting():
         await cluster.caller.call(registration(name, {**entry, "lease": lease.id}))
-    except BaseException:
-        await asyncio.shield(lease.stop())
-        raise
     return lease
 
 

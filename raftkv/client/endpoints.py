@@ -31,28 +31,20 @@ class Endpoints:
         if not isinstance(given, Iterable):
             raise TypeError(f"endpoints are text such as 'http://127.0.0.1:8001', got {given!r}")
         texts = given.split(",") if isinstance(given, str) else given
-        self._given = list(dict.fromkeys(parse_endpoint(text) for text in texts if text.strip()))
-        if not self._given:
+        self.given = tuple(dict.fromkeys(parse_endpoint(text) for text in texts if text.strip()))
+        if not self.given:
             raise ValueError("a client needs at least one endpoint: http://host:port")
-        self._all = list(self._given)
+        self.all = self.given
         self._current = 0
         self._has_answered = False  # whether any of them ever has
         self._failures: dict[str, tuple[str, bool]] = {}  # the reason, and whether nothing listens there
 
     def __len__(self) -> int:
-        return len(self._all)
-
-    @property
-    def given(self) -> tuple[str, ...]:
-        return tuple(self._given)
-
-    @property
-    def all(self) -> tuple[str, ...]:
-        return tuple(self._all)
+        return len(self.all)
 
     @property
     def current(self) -> str:
-        return self._all[self._current]
+        return self.all[self._current]
 
     def answered(self, endpoint: str) -> None:
         self._has_answered = True
@@ -65,21 +57,21 @@ class Endpoints:
     def leave(self, endpoint: str) -> None:
         """Use the next one, unless another task has moved on already."""
         if self.current == endpoint:
-            self._current = (self._current + 1) % len(self._all)
+            self._current = (self._current + 1) % len(self.all)
 
     @property
     def are_wrong(self) -> bool:
         """Nothing listens at any of them, and no node has ever answered: they can't be right, or the cluster
         isn't started.
         """
-        absent = (self._failures.get(endpoint, ("", False))[1] for endpoint in self._all)
+        absent = (self._failures.get(endpoint, ("", False))[1] for endpoint in self.all)
         return not self._has_answered and all(absent)
 
     @property
     def failures(self) -> str:
         """The endpoints that failed last time, with each reason once."""
         by_reason: dict[str, list[str]] = {}
-        for endpoint in self._all:
+        for endpoint in self.all:
             if endpoint in self._failures:
                 by_reason.setdefault(self._failures[endpoint][0], []).append(endpoint)
         return "; ".join(f"{', '.join(failed)} ({reason})" for reason, failed in by_reason.items())
@@ -89,16 +81,16 @@ class Endpoints:
         reachable by another name than the one it advertises.
         """
         current = self.current
-        self._all = list(dict.fromkeys([*self._given, *self._usable(members)]))
-        self._current = self._all.index(current) if current in self._all else 0
+        self.all = tuple(dict.fromkeys([*self.given, *self._usable(members)]))
+        self._current = self.all.index(current) if current in self.all else 0
 
     def starting_with(self, members: Iterable[str]) -> Endpoints:
         """``members``, followed by these. What is known of failures is shared."""
         found = copy(self)
-        found._all, found._current = list(dict.fromkeys([*self._usable(members), *self._all])), 0
+        found.all, found._current = tuple(dict.fromkeys([*self._usable(members), *self.all])), 0
         return found
 
     def _usable(self, members: Iterable[str]) -> Iterable[str]:
         """With a given endpoint that has TLS, only such members: credentials must not be sent without."""
-        has_tls = any(endpoint.startswith("https:") for endpoint in self._given)
+        has_tls = any(endpoint.startswith("https:") for endpoint in self.given)
         return [endpoint for endpoint in members if not has_tls or endpoint.startswith("https:")]

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import time
-from contextlib import suppress
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager, suppress
 from datetime import UTC, datetime
 from types import TracebackType
 
@@ -136,6 +137,16 @@ class KeptLease(Background):
         self._lease, self.ttl_s = granted.lease, granted.ttl_s
         self._valid_until = sent + self.ttl_s
         self._task = asyncio.create_task(self._keep(granted.lease))
+
+    @asynccontextmanager
+    async def starting(self) -> AsyncIterator[None]:
+        """``start``, for a block that attaches something to the lease. If the block fails: ``stop``."""
+        await self.start()
+        try:
+            yield
+        except BaseException:
+            await asyncio.shield(self.stop())
+            raise
 
     async def stop(self) -> None:
         """Stop the renewals, and revoke the lease. If no node responds, it ends after its TTL."""

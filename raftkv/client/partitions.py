@@ -275,12 +275,8 @@ class Partitions(Background):
         if self._kept is not None:
             await self._kept.stop()
         kept = KeptLease(LeaseCalls(self._caller), self._ttl, self._table.key)
-        await kept.start()
-        try:
+        async with kept.starting():
             joined = await self._kv.put(self._table.worker_key(kept.id), self._value, lease=kept.id)
-        except BaseException:
-            await asyncio.shield(kept.stop())
-            raise
         self._kept = kept
         return joined.revision
 

@@ -112,13 +112,9 @@ class Registration(Background):
 
     async def _register(self) -> None:
         kept = KeptLease(LeaseCalls(self._caller), self._ttl, self.service)
-        await kept.start()
-        try:
+        async with kept.starting():
             document = {"id": self.id, "address": self.address, "lease": kept.id, "meta": self.meta}
             await self._caller.call(registration(self.service, document))
-        except BaseException:
-            await asyncio.shield(kept.stop())
-            raise
         self._kept = kept
 
     async def _stay(self) -> None:
