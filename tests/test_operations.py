@@ -95,7 +95,7 @@ async def test_starting_and_recovering(tmp_path: Path) -> None:
             node.kill()
             await node.exit_code()
         look, force, serve = (arguments(command, nodes, nodes) for command in again)
-        await run(tmp_path, look, exit_code=2)
+        await run(tmp_path, look)
         await run(tmp_path, force)
         serve_as_written(nodes[0], tmp_path, serve)
         assert await cluster.leader() is nodes[0]

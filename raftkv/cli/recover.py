@@ -93,4 +93,4 @@ def recover(
             click.echo(f"{node_id} of the new cluster {cluster_id} starts with this data from {new_data_dir}")
             click.echo(f"It continues after revision {revision}")
     if cluster_id is None:
-        raise click.UsageError("Nothing was changed. To create the new cluster, add --force-new-cluster.")
+        click.echo("Nothing was changed. To create the new cluster, add --force-new-cluster.", err=True)

@@ -69,8 +69,8 @@ async def test_recover_from_one_survivor(tmp_path: Path) -> None:
 
         before = contents(n1.data_dir)
         code, output, error = await recover(n1, new)
-        assert (code, output["cluster_id"]) == (2, None)
-        assert "--force-new-cluster" in error
+        assert (code, output["cluster_id"]) == (0, None)
+        assert error == "Nothing was changed. To create the new cluster, add --force-new-cluster.\n"
         assert "are lost" in output["warning"]
         assert not new.data_dir.exists()
 
