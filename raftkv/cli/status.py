@@ -71,8 +71,10 @@ def status(watch: bool, discover: bool, endpoints: tuple[str, ...], timeout_s: f
     if all(view.report is None for view in observer.views):
         raise Failure("no node shows its status, see above. Start the cluster, or check --endpoints")
     if leader_of(observer.views) is None and leader_elsewhere(observer.views) is None:
-        text = "no leader: there is no majority, or an election is in progress"
-        raise Failure(text, ExitCode.NO_QUORUM)
+        why = "there is no majority, or an election is in progress"
+        if all(view.role == "founder" for view in observer.views if view.report is not None):
+            why = "the cluster isn't created yet. All founding members must run and reach each other"
+        raise Failure(f"no leader: {why}", ExitCode.NO_QUORUM)
 
 
 def _note(observer: ClusterObserver, look: Look) -> list[ClusterEvent]:

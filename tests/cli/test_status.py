@@ -54,6 +54,15 @@ def test_who_waits_for_founders_or_is_rejected_says_so() -> None:
         assert len(result.stdout.splitlines()) == 4
 
 
+def test_founders_that_wait_are_not_taken_for_a_lost_majority() -> None:
+    waits = Stub("n1", status={"node": "n1", "role": "founder", "waiting_for": {"n3": "connection refused"}})
+    with running(waits, Stub("n2", status=report("n2", "follower", 3, None))) as (one, two):
+        result = run(endpoints=f"{one.url},{dead_url()}")
+        assert result.exit_code == 4
+        assert "no leader: the cluster isn't created yet" in result.stderr
+        assert "no majority" in run(endpoints=f"{one.url},{two.url}").stderr
+
+
 def test_json_has_what_the_nodes_said() -> None:
     dead = dead_url()
     with running(leader()) as (one,):
