@@ -37,6 +37,7 @@ if TYPE_CHECKING:
     from raftkv.server.survivor import Survivor
 
 STALL_S = 30.0  # how long a node may send nothing in the middle
+_EXACT_BELOW = 1 << 53  # for JSON readers that only have floats
 
 
 def save(cluster: Cluster, path: Path | None, consistency: str, output: str) -> None:
@@ -175,6 +176,10 @@ def first_revision(known: int, bump_revision: int | None) -> int:
     revision = unused_revision(known, time.time()) if bump_revision is None else known + bump_revision
     if revision > MAX_REVISION:
         raise Failure(f"revision {known} can't be raised by {revision - known}")
+    if known < _EXACT_BELOW <= revision:
+        raise Failure(
+            f"revision {known} can't be raised to {revision}: JavaScript rounds numbers from 2^53 on"
+        )
     return revision
 
 

@@ -344,8 +344,9 @@ def test_a_node_that_is_none_of_the_founders(file: Path, tmp_path: Path) -> None
     assert not (tmp_path / "n4").exists()
 
 
-def test_a_revision_has_its_bound(file: Path, tmp_path: Path) -> None:
-    result = restore(file, tmp_path / "n1", "--bump-revision", 1 << 63)
+@pytest.mark.parametrize("bump", [1 << 63, (1 << 53) - 3_000])
+def test_a_revision_has_its_bound(file: Path, tmp_path: Path, bump: int) -> None:
+    result = restore(file, tmp_path / "n1", "--bump-revision", bump)
     assert result.exit_code == 1
     assert "can't be raised" in result.output
     assert not (tmp_path / "n1").exists()
