@@ -60,13 +60,17 @@ def batch(file: BinaryIO, idempotency_key: str | None, cluster: Cluster, output:
     else:
         _print_results(done)
         click.echo(f"revision {done.get('revision')}")
-    if any("error" in each for each in done.get("results", ())):
+    if done.get("results") is None:  # so any operation may have failed
+        raise SystemExit(ExitCode.UNKNOWN)
+    if any("error" in each for each in done["results"]):
         raise SystemExit(ExitCode.FAILED)
 
 
 def _print_results(done: Mapping[str, Any], indent: str = "") -> None:
     """One line for each operation, and one for each item that it returned."""
-    for each in done.get("results", ()):
+    if "detail" in done:  # why there are no results
+        click.echo(done["detail"], err=True)
+    for each in done.get("results") or ():
         for name, result in each.items():
             click.echo(indent + _line(name, result))
             for item in _items(result):

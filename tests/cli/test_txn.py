@@ -13,6 +13,7 @@ import pytest
 from click.testing import CliRunner, Result
 
 from raftkv.cli import main
+from raftkv.cli.cluster import Cluster
 from raftkv.kv.commands import encode_level
 from raftkv.kv.levels import FEATURE_LEVEL
 from tests.api.node import LoopThread, RestNode
@@ -55,6 +56,15 @@ def test_a_transaction_from_a_file_and_from_a_pipe(node: RestNode, tmp_path: Pat
     assert won.exit_code == 0
     results = [{"put": {"revision": 3, "version": 3, "created": False}}]
     assert json.loads(won.stdout) == {"revision": 3, "succeeded": True, "results": results}
+
+
+@pytest.mark.parametrize(("command", "exit_code"), [("txn", 0), ("batch", 3)])
+def test_results_that_were_not_kept(monkeypatch: pytest.MonkeyPatch, command: str, exit_code: int) -> None:
+    response = {"revision": 7, "succeeded": True, "results": None, "detail": "the results were too large"}
+    monkeypatch.setattr(Cluster, "call", lambda *_: response)
+    done = CliRunner().invoke(main, [command, "-"], input="{}")
+    assert (done.exit_code, done.stderr) == (exit_code, "the results were too large\n")
+    assert "revision 7" in done.stdout
 
 
 def test_a_batch_tells_of_each_operation(node: RestNode) -> None:
