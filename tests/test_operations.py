@@ -35,10 +35,10 @@ def arguments(command: str, clients: list[Node], peers: list[Node]) -> list[str]
     return rest
 
 
-async def run(directory: Path, given: list[str], *, exit_code: int = 0) -> None:
+async def run(directory: Path, given: list[str]) -> None:
     command = (sys.executable, "-m", "raftkv", *given)
     done = await asyncio.to_thread(subprocess.run, command, cwd=directory, capture_output=True, timeout=60)
-    assert done.returncode == exit_code, (given, done.stderr.decode())
+    assert done.returncode == 0, (given, done.stderr.decode())
 
 
 def serve_as_written(node: Node, directory: Path, given: list[str]) -> None:
