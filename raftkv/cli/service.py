@@ -24,7 +24,7 @@ from raftkv.cli.output import (
 )
 from raftkv.cli.queues import MIN_TTL_S, states
 from raftkv.client.encoding import name_path, read_field
-from raftkv.client.leases import KeptLease, LeaseCalls
+from raftkv.client.leases import KeptLease, LeaseCalls, starting
 from raftkv.client.requests import Request
 from raftkv.client.services import registration
 from raftkv.errors import RaftkvError
@@ -134,7 +134,7 @@ def _while_running(
 async def _registered(cluster: Cluster, name: bytes, entry: Mapping[str, Any], ttl_s: float) -> KeptLease:
     """Register it. Returns its lease. Raises ``RaftkvError``."""
     lease = KeptLease(LeaseCalls(cluster.caller), max(MIN_TTL_S, ttl_s), name, survives_outages=True)
-    async with lease.starting():
+    async with starting(lease):
         await cluster.caller.call(registration(name, {**entry, "lease": lease.id}))
     return lease
 

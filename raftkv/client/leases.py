@@ -138,16 +138,6 @@ class KeptLease(Background):
         self._valid_until = sent + self.ttl_s
         self._task = asyncio.create_task(self._keep(granted.lease))
 
-    @asynccontextmanager
-    async def starting(self) -> AsyncIterator[None]:
-        """``start``, for a block that attaches something to the lease. If the block fails: ``stop``."""
-        await self.start()
-        try:
-            yield
-        except BaseException:
-            await asyncio.shield(self.stop())
-            raise
-
     async def stop(self) -> None:
         """Stop the renewals, and revoke the lease. If no node responds, it ends after its TTL."""
         with suppress(RaftkvError):
@@ -202,3 +192,14 @@ class KeptLease(Background):
         await self.stop()
         if was_lost and error is None:
             raise LeaseLost(f"lease {self._lease} was lost before its block ended: {self.why_lost}")
+
+
+@asynccontextmanager
+async def starting(lease: KeptLease) -> AsyncIterator[None]:
+    """Start ``lease``, for a block that attaches something to it. It is stopped only if the block fails."""
+    await lease.start()
+    try:
+        yield
+    except BaseException:
+        await asyncio.shield(lease.stop())
+        raise

@@ -26,7 +26,7 @@ from raftkv.client.caller import Caller, Calls
 from raftkv.client.encoding import Data, Key, data_bytes, key_bytes
 from raftkv.client.errors import LeaseLost
 from raftkv.client.kv import KvCalls
-from raftkv.client.leases import KeptLease, LeaseCalls
+from raftkv.client.leases import KeptLease, LeaseCalls, starting
 from raftkv.client.locks import this_process
 from raftkv.client.operations import Compare, CreateRevision, Delete, ModRevision, Put, Txn, absent
 from raftkv.client.partition_table import PartitionTable, prefix_of
@@ -275,7 +275,7 @@ class Partitions(Background):
         if self._kept is not None:
             await self._kept.stop()
         kept = KeptLease(LeaseCalls(self._caller), self._ttl, self._table.key)
-        async with kept.starting():
+        async with starting(kept):
             joined = await self._kv.put(self._table.worker_key(kept.id), self._value, lease=kept.id)
         self._kept = kept
         return joined.revision

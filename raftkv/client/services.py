@@ -10,7 +10,7 @@ from typing import Any
 
 from raftkv.client.caller import Caller, Calls
 from raftkv.client.encoding import Key, key_text, name_path, read_field
-from raftkv.client.leases import KeptLease, LeaseCalls
+from raftkv.client.leases import KeptLease, LeaseCalls, starting
 from raftkv.client.requests import Request, json_request
 from raftkv.client.results import Instance, read
 from raftkv.client.streams import follow
@@ -112,7 +112,7 @@ class Registration(Background):
 
     async def _register(self) -> None:
         kept = KeptLease(LeaseCalls(self._caller), self._ttl, self.service)
-        async with kept.starting():
+        async with starting(kept):
             document = {"id": self.id, "address": self.address, "lease": kept.id, "meta": self.meta}
             await self._caller.call(registration(self.service, document))
         self._kept = kept
