@@ -34,7 +34,7 @@ from raftkv.kv.results import (
     Result,
     RevokeResult,
 )
-from raftkv.kv.row import item_of
+from raftkv.kv.row import item_of, new_tuple
 from raftkv.kv.shards import Shards
 from raftkv.kv.snapshot import Export, Restore
 from raftkv.kv.state import State
@@ -60,7 +60,6 @@ _ONCE = (Opcode.ONCE, Opcode.ONCE_FOR_CLIENT)
 _STEP = [Opcode.SHARDS]  # of a move
 _NOT_IN_BATCH = tuple(map(int, (Opcode.BATCH, Opcode.LEVEL, Opcode.SHARDS, Opcode.ETCD, *_ONCE)))
 _NESTED = [[each] for each in _ONCE]
-_tuple = tuple.__new__
 _FREED_BUCKETS = 8  # per batch; takes about half a millisecond
 
 
@@ -212,7 +211,8 @@ class KvMachine(State):
             self._forget_own()
         if not deletes:  # NB: calling the class would take twice as long.
             return [
-                _tuple(PutResult, (revision, version, 0)) for revision, version in enumerate(versions, first)
+                new_tuple(PutResult, (revision, version, 0))
+                for revision, version in enumerate(versions, first)
             ]
         results: list[PutResult | DeleteResult] = []
         revision = first - 1

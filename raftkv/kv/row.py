@@ -35,7 +35,7 @@ _FLAGS_AT, _LEASED_FLAG = _HEADER_BYTES - 1, _LEASED >> 24  # the same bit, in i
 _SUB_REVISION = Struct("<I")
 _HAS_SUB_REVISION = 1 << 30
 
-_tuple = tuple.__new__  # NB: calling a class of named tuples takes twice as long
+new_tuple = tuple.__new__  # NB: calling a class of named tuples takes twice as long
 pack_header = _HEADER.pack
 _unpack_lease: Callable[[bytes, int], tuple[int]] = _LEASE.unpack_from
 unpack_header: Callable[[bytes], tuple[int, int, int, int]] = _HEADER.unpack_from
@@ -77,18 +77,18 @@ def mod_revision_of(row: bytes) -> int:
 def item_of(row: bytes) -> Item:
     create_revision, mod_revision, version, size = unpack_header(row)
     if not size:
-        return _tuple(Item, (row[_HEADER_BYTES:], create_revision, mod_revision, version, None, 0))
+        return new_tuple(Item, (row[_HEADER_BYTES:], create_revision, mod_revision, version, None, 0))
     lease, start, size = _lease_of(row, size)
     if not size:
-        return _tuple(Item, (row[start:], create_revision, mod_revision, version, None, lease))
+        return new_tuple(Item, (row[start:], create_revision, mod_revision, version, None, lease))
     value_at = start + size - 1
     content_type = row[start:value_at].decode()
-    return _tuple(Item, (row[value_at:], create_revision, mod_revision, version, content_type, lease))
+    return new_tuple(Item, (row[value_at:], create_revision, mod_revision, version, content_type, lease))
 
 
 def without_value(item: Item) -> Item:
     """``item`` with an empty value, for a range that returns only keys."""
-    return _tuple(Item, (b"", *item[1:]))
+    return new_tuple(Item, (b"", *item[1:]))
 
 
 def has_lease(row: bytes) -> bool:
