@@ -152,7 +152,7 @@ def test_earlier_tables_of_other_nodes_do_not_count(monkeypatch: pytest.MonkeyPa
         {"home": "g1", "groups": [], "version": version, "shards": [{"wanted": wanted, "moves_to": None}]}
         for version, wanted in ((5, "g2"), (4, None), (5, "g2"), (6, None))
     ]
-    cluster = SimpleNamespace(call=lambda _: tables.pop(0))
+    cluster = SimpleNamespace(get=lambda _: tables.pop(0))
     first = tables.pop(0)
     assert settled(cast(Cluster, cluster), first, lambda table: moving(table, [0]), "json")["version"] == 6
 
