@@ -11,7 +11,7 @@ from __future__ import annotations
 from collections.abc import Awaitable
 from contextlib import nullcontext
 from dataclasses import replace
-from typing import Any, cast
+from typing import Any
 
 from raftkv.database.accounts import Accounts
 from raftkv.database.consistency import Consistency, Freshness
@@ -23,10 +23,10 @@ from raftkv.database.needs import needs_of
 from raftkv.database.permissions import Action
 from raftkv.database.queues import QueueRequest, Queues, held
 from raftkv.database.reads import LeaseState, Statistics
-from raftkv.database.service import Service
 from raftkv.database.sessions import Session
 from raftkv.database.shard_admin import ShardAdmin
 from raftkv.database.shard_load import Load
+from raftkv.database.user_service import UserService
 from raftkv.database.watching import Pulled, Watch
 from raftkv.errors import LockHeld
 from raftkv.kv.places import Place, Places, Queue
@@ -47,7 +47,7 @@ class UserDatabase(Database):
         self.session = session
         self._all = database
         self.sharding = database.sharding
-        self.service = cast(Service, UserService(database.service, session))
+        self.service = UserService(database.service, session)
         self.queues = UserQueues(database.queues, self)
         self.etcd = EtcdOperations(self, database, database._machine)
 
@@ -204,32 +204,6 @@ class UserDatabase(Database):
 
     def has_applied(self, idempotency_key: str | None) -> bool:
         return self._all.has_applied(idempotency_key)
-
-
-class UserService:
-    """A ``Service`` that checks the permission whenever one of its members is looked up. Those that aren't
-    listed here don't exist.
-    """
-
-    _FOR_ADMINISTRATORS = frozenset({"propose", "backup", "take_snapshot", "transfer", "change_members"})
-    _FOR_ANY_ROLE = frozenset({"histograms", "status", "brief_status", "peers", "members"})
-    _OPEN = frozenset(  # what each response says anyway, and waiting
-        {"node_id", "cluster_id", "previous_cluster_ids", "leader", "term", "stopping", "client_url"}
-        | {"barrier", "reached", "require", "staleness_ms", "confirmed_age_ms", "cluster_time"}
-    )
-
-    def __init__(self, service: Service, session: Session) -> None:
-        self._all = service
-        self._session = session
-
-    def __getattr__(self, name: str) -> Any:
-        if name in self._FOR_ADMINISTRATORS:
-            self._session.require_admin()
-        elif name in self._FOR_ANY_ROLE:
-            self._session.require_role()
-        elif name not in self._OPEN:
-            raise AttributeError(name)
-        return getattr(self._all, name)
 
 
 class UserWatch(Watch):
