@@ -87,12 +87,11 @@ def test_how_a_pod_starts(pod: str, more: dict[str, str], started: str, tmp_path
 
 
 def test_raftkv_understands_the_environment(monkeypatch: pytest.MonkeyPatch) -> None:
-    given: list[object] = []
-    monkeypatch.setattr(serve, "_serve", lambda *arguments, **_: given.extend(arguments))
+    given: dict[str, object] = {}
+    monkeypatch.setattr(serve, "_serve", lambda options, _: given.update(options))
     env = {**environment("raftkv-1"), "RAFTKV_LISTEN": "0.0.0.0:8000", "RAFTKV_PEER_LISTEN": "0.0.0.0:9000"}
     result = CliRunner().invoke(main, ["serve"], env=env)
     assert result.exit_code == 0, result.output
-    node_id, data_dir, _, cluster, rest = given
-    assert (node_id, data_dir, cluster) == ("raftkv-1", Path("/data/raftkv"), FOUNDERS)
-    assert isinstance(rest, dict)
-    assert rest["advertise_peer"] == f"raftkv-1.{PEERS}"
+    assert (given["node_id"], given["data_dir"]) == ("raftkv-1", Path("/data/raftkv"))
+    assert given["cluster"] == FOUNDERS
+    assert given["advertise_peer"] == f"raftkv-1.{PEERS}"

@@ -41,8 +41,8 @@ def test_systemd_knows_all_settings(tmp_path: Path) -> None:
 
 
 def test_the_configuration_is_understood(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    given: list[object] = []
-    monkeypatch.setattr(serve, "_serve", lambda *arguments, **_: given.extend(arguments))
+    given: dict[str, object] = {}
+    monkeypatch.setattr(serve, "_serve", lambda options, _: given.update(options))
     (toml,) = re.findall(r"```toml\n(.*?)```", (ROOT / "docs" / "operations.md").read_text(), re.DOTALL)
     file = tmp_path / "raftkv.toml"
     file.write_text(toml)
@@ -50,4 +50,5 @@ def test_the_configuration_is_understood(tmp_path: Path, monkeypatch: pytest.Mon
     arguments = start.replace("/etc/raftkv.toml", str(file)).split()
     result = CliRunner().invoke(main, arguments, env={"RAFTKV_DATA_DIR": "/var/lib/raftkv"})
     assert result.exit_code == 0, result.output
-    assert given[:3] == ["n1", Path("/var/lib/raftkv"), ("0.0.0.0:8001", "0.0.0.0:9001")]
+    assert (given["node_id"], given["data_dir"]) == ("n1", Path("/var/lib/raftkv"))
+    assert (given["listen"], given["peer_listen"]) == ("0.0.0.0:8001", "0.0.0.0:9001")
