@@ -21,6 +21,7 @@ QUICK = {
     "a resumed watch leaves one revision out": 0,
     "no log is kept for a slow follower": 0,
     "no log is kept while a snapshot is sent": 0,
+    "a full leader drops forwarded batches": 0,
     "transfer to an unreachable member begins": 0,
     "new idempotency keys evict old ones": 0,
     "a lease may have any number of keys": 0,
