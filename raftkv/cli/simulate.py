@@ -18,7 +18,6 @@ from raftkv.cli.trace import record_option, write_trace
 
 if TYPE_CHECKING:
     from raftkv.sim.report import Report
-    from raftkv.sim.shrink import Shrunk
     from raftkv.sim.story import Story
 
 SHOWN_FAILURES = 5
@@ -159,17 +158,16 @@ def _play(
             if report.failure is not None:
                 progress.update(task, description=f"simulating, {len(total.failures)} failed")
                 if len(total.failures) == 1 and only is None:
-                    _show_shrunk(shrink(report, play_only=play_one), options, say)
+                    _show_shrunk(shrink(report, play_only=play_one), len(report.faults), options, say)
             if (report.failure is not None and len(total.failures) <= SHOWN_FAILURES) or trace:
                 say(report.trace)
                 say(f"seed {report.seed} ({report.size} nodes): {report.failure or 'passed'}")
     return total
 
 
-def _show_shrunk(shrunk: Shrunk, options: str, say: Callable[[str], None]) -> None:
-    """The first failed run, with as few faults as necessary. ``options``: to repeat it."""
-    report = shrunk.report
-    say(f"seed {report.seed} also fails with only {len(report.faults)} of its {shrunk.before} faults:")
+def _show_shrunk(report: Report, before: int, options: str, say: Callable[[str], None]) -> None:
+    """The first failed run, with as few of its ``before`` faults as necessary. ``options``: to repeat it."""
+    say(f"seed {report.seed} also fails with only {len(report.faults)} of its {before} faults:")
     for fault in report.faults:
         say(f"  {fault}")
     say(f"  {report.failure}")

@@ -61,21 +61,17 @@ class WriteLoad:
     async def check(self) -> tuple[bool, str]:
         """Whether all acknowledged writes are there, and no failed one; and that in words."""
         acknowledged, failed, unknown = (keys.copy() for keys in self.keys.values())
+        is_good = False
         if (found := await self._stored()) is None:
-            is_good, text = (
-                False,
-                "The keys can't be read without a quorum. Repair the cluster, and check again.",
-            )
+            text = "The keys can't be read without a quorum. Repair the cluster, and check again."
         elif wrong := sorted((acknowledged - found) | (failed & found)):
-            is_good = False
             text = f"Acknowledged but missing: {len(acknowledged - found)}. "
             text += f"Failed but stored: {len(failed & found)}. The first is {wrong[0]}."
         else:
             is_good, text = True, f"None of {len(acknowledged):,} acknowledged writes is missing."
             if unknown:
-                text += (
-                    f" Of the {len(unknown)} with an unknown outcome, {len(unknown & found)} were applied."
-                )
+                applied = len(unknown & found)
+                text += f" Of the {len(unknown)} with an unknown outcome, {applied} were applied."
         self._check = {"is_good": is_good, "text": text}
         return is_good, text
 

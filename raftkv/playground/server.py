@@ -147,10 +147,8 @@ class _Server:
                     await cluster.start(self._settings.nodes, self._settings.consensus)
                 case "story", {"name": str(name)} if name in STORIES:
                     title, _, steps, tell = STORIES[name]
-                    self._story, self._steps = (
-                        {"name": name, "title": title, "steps": steps, "texts": []},
-                        tell(cluster),
-                    )
+                    self._story = {"name": name, "title": title, "steps": steps, "texts": []}
+                    self._steps = tell(cluster)
                     await self._next_step()
                 case "next", _:
                     await self._next_step()

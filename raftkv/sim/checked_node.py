@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Sequence
-from typing import TYPE_CHECKING, Protocol
+from collections.abc import Callable, Sequence
+from typing import TYPE_CHECKING
 
 from raftkv.consensus.invariants import InvariantBroken
 from raftkv.consensus.messages import Envelope, LeaseGrant, LeaseRead, RequestVote, TimeoutNow
@@ -22,18 +22,13 @@ from raftkv.storage.segment import EXIT_DAMAGED, EXIT_DISK, EXIT_UNUSABLE
 if TYPE_CHECKING:
     from raftkv.sim.server import SimServer
 
-
 BAD_DISK = EXIT_DISK, EXIT_UNUSABLE
 
 
-class _OnApplied(Protocol):
-    def __call__(self, time_ms: int, data: bytes, applied: Applied | None) -> None: ...
-
-
 class CheckedMachine(KvMachine):
-    """``on_applied`` is called with every result."""
+    """``on_applied`` is called with the time, the data and the results of every batch."""
 
-    def __init__(self, on_applied: _OnApplied) -> None:
+    def __init__(self, on_applied: Callable[[int, bytes, Applied | None], None]) -> None:
         super().__init__()
         self._on_applied = on_applied
 
@@ -108,9 +103,9 @@ class CheckedNode(NodeRuntime):
 
     def _checked_persisted(self, mark: Mark) -> bool:
         """NB: it may commit, and be paused before its next turn."""
-        has_news = self._persisted(mark)
+        changed = self._persisted(mark)
         self._check_time()
-        return has_news
+        return changed
 
     def _checked_apply(self, ready: Ready) -> list[Answer]:
         if (path := self._server.files.written_twice) is not None:

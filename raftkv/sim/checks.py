@@ -123,7 +123,7 @@ class Checks:
         self._commits.pop(name, None)
         self._memberships.pop(name, None)
         self._boundaries[name] = log.boundary
-        self.disk_changed(was_cut=True)
+        self.entries_replaced()
 
     def _check_boundary(self, name: NodeId, boundary: SnapshotMeta) -> None:
         """A log must begin after a committed entry."""
@@ -131,12 +131,11 @@ class Checks:
         if boundary != (SnapshotMeta(at.index, at.term, at.time_ms) if at else NO_SNAPSHOT):
             raise InvariantBroken(f"{name} begins its log after {boundary}, which was never committed")
 
-    def disk_changed(self, was_cut: bool) -> None:
-        """``was_cut``: entries were replaced. The committed ones must still be on a majority of the disks."""
-        if was_cut:
-            self._world.probes["conflicting suffix cut"] += 1
-            if self.committed:
-                self._check_durability()
+    def entries_replaced(self) -> None:
+        """On a disk. The committed ones must still be on a majority of the disks."""
+        self._world.probes["conflicting suffix cut"] += 1
+        if self.committed:
+            self._check_durability()
 
     def _check_durability(self) -> None:
         last = self.committed[-1]
@@ -313,7 +312,7 @@ def check_transfer_target(timeout_now: messages.Envelope, last: SnapshotMeta, di
 
 
 def check_changes(
-    node: ConsensusNode, entries: Sequence[Entry], committed: int, forced: Container[NodeId] = ()
+    node: ConsensusNode, entries: Sequence[Entry], committed: int, forced: Container[NodeId]
 ) -> None:
     """``entries`` are new in the node's log. ``committed`` is the highest commit index of any node.
     ``forced`` nodes may vote before a start of theirs is registered.

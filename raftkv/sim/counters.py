@@ -122,7 +122,7 @@ class Counters:
                 else:
                     self._world.after(0.0, partial(self._answered, request, client, server, result))
 
-        server.loop.post(lambda: server.loop.create_task(ask()))
+        server.loop.spawn(ask)
         self._world.after(2 * _TIMEOUT_MS, again)
 
     def _answered(

@@ -124,7 +124,7 @@ class SimDisk:
                 else:
                     self._closed = True
                 return
-            writes, thens, drop = self._take()
+            writes, callbacks, drop = self._take()
             if not all(map(self._durable.is_backed, writes)):
                 raise InvariantBroken("durability: the log begins after a snapshot that isn't durable yet")
             self._durable.unconfirmed = writes
@@ -135,7 +135,7 @@ class SimDisk:
         if self._wal.path != self._path:
             self._path = self._wal.path
             self._probes["segment begun"] += 1
-        self._syncing = thens, drop
+        self._syncing = callbacks, drop
         if then_sync:
             self._server.in_thread(self._server.fsync_ms(), partial(self._server.fsyncs.then, self._finish))
 
@@ -157,30 +157,31 @@ class SimDisk:
 
     def _take(self) -> tuple[list[Write], list[Call], Index | None]:
         writes: list[Write] = []
-        thens: list[Call] = []
+        callbacks: list[Call] = []
         while self._queue:
             item, then = self._queue.popleft()
-            thens.append(then)
+            callbacks.append(then)
             if not isinstance(item, Write):
-                return writes, thens, item
+                return writes, callbacks, item
             writes.append(item)
-        return writes, thens, None
+        return writes, callbacks, None
 
     def _finish(self) -> None:
         if self._syncing is None:
             return  # closed meanwhile
-        (thens, drop), self._syncing = self._syncing, None
+        (callbacks, drop), self._syncing = self._syncing, None
         try:
             self._wal.sync()
             writes, self._durable.unconfirmed = self._durable.unconfirmed, []
-            self._server.sim.checks.disk_changed(self._durable.confirm(writes))
+            if self._durable.confirm(writes):
+                self._server.sim.checks.entries_replaced()
             if drop is not None:
                 self._durable.remove_log_before(drop)
                 self._probes["segment dropped"] += bool(self._wal.drop_before(drop))
         except StartError as error:
             self._fail(error)
             return
-        self._loop.post(_call_all, thens)
+        self._loop.post(_call_all, callbacks)
         self.is_busy = bool(self._queue)
         if self.is_busy:
             self._begin()

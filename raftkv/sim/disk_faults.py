@@ -50,8 +50,7 @@ class DiskFaults(Injector):
         """Logs are read when a node starts."""
         server = self._random.choice(self._servers)
         server.files.fail_reads = 1
-        if server.is_up:
-            server.kill()
+        server.kill_if_up()
 
     def _flipped_bit(self) -> None:
         server = self._pick()
@@ -81,29 +80,25 @@ class DiskFaults(Injector):
             self._after(pause_ms, partial(self._lose_connections, server))
 
     def _lose_connections(self, server: SimServer) -> None:
-        for other in self._names:
-            if other != server.name:
-                self._network.disconnect(server.name, other, [server.name])
+        for other in self._others(server):
+            self._network.disconnect(server.name, other.name, [server.name])
 
     def _snapshot_ambush(self) -> None:
         for_ms = self._random.uniform(1, 4) * self._plan.outage_ms
         self._snapshots_fail_until_ms = self._world.now_ms + for_ms
         self._snapshot_failures = self._random.choice((0.1, 0.3))
 
-    def in_snapshot(self, server: SimServer, is_transfer: bool) -> None:
+    def on_snapshot_step(self, server: SimServer, is_transfer: bool) -> None:
         """Called at each step of taking a snapshot, or of sending or receiving one, which is rarer."""
         if self._world.now_ms < self._snapshots_fail_until_ms and not self._stopped:
             flip = partial(self._flip, what=".snap") if is_transfer else self._flip
-            strikes = self._cut_power, self._disconnect, SimServer.kill, flip, flip
+            failures = self._cut_power, self._disconnect, SimServer.kill, flip, flip
             if self._random.random() < (0.5 if is_transfer else self._snapshot_failures):
-                self._strike_soon(server, "struck amid a snapshot", self._random.choice(strikes))
+                self._fail_soon(server, "fault during a snapshot", self._random.choice(failures))
 
     def _isolate_long(self) -> None:
         """Disconnect a follower while the others take snapshots and remove log entries."""
-        followers = [server for server in self._servers if server.is_up and not server.leads]
-        if not followers:
-            raise NoEffect
-        follower = self._random.choice(followers)
+        follower = self._choose([server for server in self._running() if not server.leads])
         cut = self._network.cut(self._network.links_of(follower.name))
         self._world.note("cut for long " + follower.name)
         for_ms = self._random.uniform(2, 6) * self._plan.outage_ms
@@ -113,14 +108,12 @@ class DiskFaults(Injector):
             raise NoEffect
 
     def _take_snapshots(self) -> None:
-        for server in self._servers:
-            if server.is_up:
-                server.take_snapshot()
+        for server in self._running():
+            server.take_snapshot()
 
     def _reconnect(self, cut: list[Link]) -> None:
         """The follower may need a snapshot now. Sometimes the leader's is damaged."""
         if self._random.random() < 0.6:
-            for server in self._servers:
-                if server.leads:
-                    self._flip(server, what=".snap")
-        self._mend(cut)
+            for server in self._leaders():
+                self._flip(server, what=".snap")
+        self._heal(cut)

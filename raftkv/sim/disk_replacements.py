@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING
 
 from raftkv.consensus.membership import decode_membership
 from raftkv.consensus.roles import Leader
-from raftkv.consensus.types import EntryKind, NodeId, SnapshotMeta
+from raftkv.consensus.types import Entry, EntryKind, NodeId
 from raftkv.sim.discovery import TIMEOUT_S
 from raftkv.sim.durable import DiskCopy, DurableState
 from raftkv.sim.files import Tear
@@ -48,9 +48,8 @@ class DiskReplacements(Injector):
     def _lose_disk(self, server: SimServer) -> None:
         self._world.probes["founder lost its disk"] += server.durable.is_blank
         is_founder = not self._cluster_exists()
-        empty = DiskCopy({}, DurableState(server.durable.committed))
-        self._replace(server, empty, "an empty disk", is_foreign=True)
-        if is_founder:  # as good as new, unless the cluster is being created: see ``in_founding``
+        self._replace(server, None, "an empty disk", is_foreign=True)
+        if is_founder:  # it counts as a new node, unless the cluster is being created: see ``on_log_created``
             server.is_replaced = server.is_foreign = False
             self._emptied_ms[server.name] = self._world.now_ms
 
@@ -60,55 +59,54 @@ class DiskReplacements(Injector):
         if self._plan.replaces_members:
             most = 1  # there are fewer members until it is replaced
         if not self._cluster_exists():
-            return self._plan.size == 1 or len(self._just_emptied()) < most
+            return self._plan.size == 1 or len(self._recently_emptied()) < most
         return self.operator.replacing is None and not server.is_damaged and self._lost_disks() < most
 
     def _lost_disks(self) -> int:
-        return super()._lost_disks() + len(self._just_emptied())
+        return super()._lost_disks() + len(self._recently_emptied())
 
     def _maybe_stop_all(self) -> None:
         if self._random.random() < 0.5:
-            for server in self._servers:
-                if server.is_up:
-                    server.power_cut(Tear.LOST)
+            for server in self._running():
+                server.power_cut(Tear.LOST)
 
     def _cluster_exists(self) -> bool:
         return any(name.endswith(".log") for each in self._servers for name in each.files.names(DIRECTORY))
 
-    def _replace(self, server: SimServer, disk: DiskCopy, what: str, *, is_foreign: bool) -> None:
-        if server.is_up:
-            server.kill()
+    def _replace(self, server: SimServer, disk: DiskCopy | None, what: str, *, is_foreign: bool) -> None:
+        server.kill_if_up()
         self._world.note(f"{server.name} gets {what}")
         server.replace_disk(disk, is_foreign=is_foreign)
         if self._plan.replaces_members and self._cluster_exists():
             self.operator.replace(server)
             if self._plan.size >= 5:  # the others are still a majority without one more
-                other = self._random.choice([each for each in self._servers if each is not server])
-                self._keep_away(server, self._network.cut(self._network.links_of(other.name)))
+                other = self._random.choice(self._others(server))
+                self._keep_disconnected(server, self._network.cut(self._network.links_of(other.name)))
 
-    def _keep_away(self, replaced: SimServer, cut: list[Link]) -> None:
+    def _keep_disconnected(self, replaced: SimServer, cut: list[Link]) -> None:
         """Keep a node disconnected, which doesn't know the new disk, until the member is ``replaced``."""
         if self.operator.replacing is not None:
-            self._after(self._plan.outage_ms / 4, partial(self._keep_away, replaced, cut))
+            self._after(self._plan.outage_ms / 4, partial(self._keep_disconnected, replaced, cut))
             return
-        for each in self._servers:
-            if each.leads:
-                self._request_transfer(each, replaced.name)
-        self._after(self._plan.timing.election_timeout_max_ms, partial(self._mend, cut))
+        for each in self._leaders():
+            self._request_transfer(each, replaced.name)
+        self._after(self._plan.timing.election_timeout_max_ms, partial(self._heal, cut))
+
+    def _running_founders(self) -> list[SimServer]:
+        """Founding members that haven't joined yet; none if all that are left have lost their disks."""
+        waiting = [server for server in self._servers if server.durable.is_blank]
+        is_over = all(server.is_replaced for server in waiting)
+        return [] if is_over else [server for server in waiting if server.is_up]
 
     def _strike_founder(self) -> None:
         """Cut the power of a founding member, or replace its disk."""
-        waiting = [server for server in self._servers if server.durable.is_blank]
-        founders = [server for server in waiting if server.is_up]
-        if not founders or all(server.is_replaced for server in waiting):
-            raise NoEffect
-        server = self._random.choice(founders)
+        server = self._choose(self._running_founders())
         if self._random.random() < 0.5 and self._may_lose_disk(server):
             self._lose_disk(server)
         else:
             server.power_cut(self._random.choice(list(Tear)))
 
-    def in_founding(self) -> None:
+    def on_log_created(self) -> None:
         """Called when a founding member begins its log. Sometimes another one loses its disk at that moment,
         while the others still rely on its earlier answers.
         """
@@ -120,10 +118,7 @@ class DiskReplacements(Injector):
             self._after(0.0, self._lose_founder_briefly)
 
     def _lose_founder_briefly(self) -> None:
-        waiting = [server for server in self._servers if server.durable.is_blank]
-        is_over = all(server.is_replaced for server in waiting)
-        founders = [] if is_over else [each for each in waiting if each.is_up and self._may_lose_disk(each)]
-        if founders:
+        if founders := [each for each in self._running_founders() if self._may_lose_disk(each)]:
             server = self._random.choice((founders[0], self._random.choice(founders)))  # often the creator
             self._lose_disk(server)
             self._restart(server)
@@ -136,14 +131,14 @@ class DiskReplacements(Injector):
         if any(server.name not in decode_membership(entry.data).members for entry in configs):
             server.joins = True  # it may be added again
             return True
-        if server not in self._just_emptied():
+        if server not in self._recently_emptied():
             return False
         server.is_replaced = True
         if self._plan.replaces_members:
             self.operator.replace(server)
         return True
 
-    def _just_emptied(self) -> list[SimServer]:
+    def _recently_emptied(self) -> list[SimServer]:
         """Founding members that may have answered the creator's last question with their former disks."""
         asked_ms = (self._created_ms or self._world.now_ms) - TIMEOUT_S * 1000
         waiting = [server for server in self._servers if server.durable.is_blank and not server.is_replaced]
@@ -155,7 +150,7 @@ class DiskReplacements(Injector):
         if server.node is None or server.is_damaged:
             raise NoEffect
         if self._random.random() < 0.5:
-            self._after(self._plan.outage_ms / 4, lambda: server.kill() if server.is_up else None)
+            self._after(self._plan.outage_ms / 4, server.kill_if_up)
         self._restore_later(server, server.copy_disk())
 
     def _restore_later(self, server: SimServer, copy: DiskCopy) -> None:
@@ -170,7 +165,7 @@ class DiskReplacements(Injector):
             self._world.probes["copy from before a known start"] += 1
             self._maybe_stop_all()
             self._replace(server, copy, "an older copy, as all know,", is_foreign=True)
-        elif self._leader_knows_better(server, copy.durable):
+        elif self._leader_knows_later_entries(server, copy.durable):
             self._world.probes["copy from before an acknowledgement"] += 1
             self._replace(server, copy, "an older copy, as the leader knows,", is_foreign=False)
         else:
@@ -181,25 +176,23 @@ class DiskReplacements(Injector):
 
     def _all_know_a_later_start(self, server: SimServer, copy: DurableState) -> bool:
         """Whether all logs have an entry that registers a later start, or another data directory."""
-        since: SnapshotMeta | None = None
+        since: Entry | None = None
         for entry in copy.committed:
             if entry.kind is EntryKind.CONFIG:
                 run = decode_membership(entry.data).run(server.name)
                 if run is None or (run.directory == copy.directory and run.number <= copy.incarnation):
                     since = None
                 elif since is None:
-                    since = SnapshotMeta(entry.index, entry.term, entry.time_ms)
+                    since = entry
         members = [each for each in self._servers if not each.is_foreign]
         return since is not None and all(each.durable.holds(since) for each in members)
 
-    def _leader_knows_better(self, server: SimServer, copy: DurableState) -> bool:
+    def _leader_knows_later_entries(self, server: SimServer, copy: DurableState) -> bool:
         now = server.durable
         if (copy.hard_state, copy.incarnation) != (now.hard_state, now.incarnation) or not now.entries:
             return False
-        last = now.entries[-1]
-        position = SnapshotMeta(last.index, last.term, last.time_ms)
-        others = [each for each in self._servers if each is not server and not each.is_foreign]
-        if not all(each.durable.holds(position) for each in others):
+        others = [each for each in self._others(server) if not each.is_foreign]
+        if not all(each.durable.holds(now.entries[-1]) for each in others):
             return False
         nodes = [each.replica.node for each in others if each.replica is not None]
         return any(

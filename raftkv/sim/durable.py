@@ -31,12 +31,12 @@ class DurableState:
     dropped: Index = Index(0)  # log segments up to here may be removed
     has_installed: bool = False  # a snapshot from another node
     is_replaced: bool = False  # the disk, and not all nodes may know it
-    lost: list[Entry] = field(default_factory=list)  # see ``become``
+    lost: list[Entry] = field(default_factory=list)  # see ``replace_by``
 
     def copy(self) -> DurableState:
         return replace(self, entries=list(self.entries), snapshots=set(self.snapshots), unconfirmed=[])
 
-    def become(self, other: DurableState, *, lost: Sequence[Entry] = ()) -> None:
+    def replace_by(self, other: DurableState, *, lost: Sequence[Entry] = ()) -> None:
         """The disk is replaced by one with the state ``other``. ``lost`` entries still count as durable, as
         the node must not be able to vote without them.
         """
@@ -50,7 +50,7 @@ class DurableState:
         """Whether no node has started from it yet."""
         return not self.incarnation
 
-    def holds(self, position: SnapshotMeta) -> bool:
+    def holds(self, position: SnapshotMeta | Entry) -> bool:
         index, term = position.index, position.term
         return len(self.entries) >= index and self.entries[index - 1].term == term
 
@@ -58,8 +58,7 @@ class DurableState:
         """The entries that count as durable when ``last`` is committed."""
         if self.covered >= last.index:
             return self.committed
-        is_there = len(self.entries) >= last.index and self.entries[last.index - 1].term == last.term
-        return self.entries if is_there or not self.lost else self.lost
+        return self.entries if not self.lost or self.holds(last) else self.lost
 
     def confirm(self, writes: list[Write]) -> bool:
         """``writes`` are durable. Returns whether they replaced entries."""
@@ -101,10 +100,10 @@ class DurableState:
         """Whether the installed snapshot after which ``write`` begins the log is durable."""
         return write.boundary is None or write.boundary.index <= self.covered
 
-    def kept(self, names: set[str], number: int = 2) -> None:
+    def check_kept(self, names: set[str], number: int = 2) -> None:
         """``names`` remain: among them the newest ``number`` snapshots, except damaged ones."""
-        aside = {name.removesuffix(SET_ASIDE_SUFFIX) for name in names}
-        gone = set(sorted(self.snapshots)[-number:]) - aside
+        renamed = {name.removesuffix(SET_ASIDE_SUFFIX) for name in names}
+        gone = set(sorted(self.snapshots)[-number:]) - renamed
         if gone:
             raise InvariantBroken(f"durability: {sorted(gone)} removed, of the newest {number} snapshots")
         self.snapshots = {name for name in names if name.endswith(".snap")}
@@ -125,17 +124,17 @@ class DurableState:
     def can_start(self, names: Sequence[str], damaged: Sequence[str]) -> bool:
         """Whether a start must succeed with the files ``names``, of which some are ``damaged``."""
         floor = max([self.floor, *(write.boundary.index for write in self.unconfirmed if write.boundary)])
-        sound = [index_of(name) for name in names if name.endswith(".snap") and name not in damaged]
-        log_is_sound = not any(name.endswith(".log") for name in damaged)
+        intact = [index_of(name) for name in names if name.endswith(".snap") and name not in damaged]
+        log_is_intact = not any(name.endswith(".log") for name in damaged)
         log_is_whole = not (floor or self.dropped)
-        return log_is_sound and (log_is_whole or any(index >= floor for index in sound))
+        return log_is_intact and (log_is_whole or any(index >= floor for index in intact))
 
     def start_interrupted(self, names: Sequence[str], damaged: Sequence[str]) -> None:
         """The start may have renamed damaged snapshots, and begun the log after the newest one."""
         self.snapshots.difference_update(damaged)
         self.floor = max([self.floor, *(index_of(name) for name in names if name.endswith(".snap"))])
 
-    def found(self, names: Sequence[str], damaged: Sequence[str], used: SnapshotMeta | None) -> None:
+    def check_start(self, names: Sequence[str], damaged: Sequence[str], used: SnapshotMeta | None) -> None:
         """A start must use the newest snapshot that isn't damaged."""
         newest = max((index_of(name) for name in self.snapshots if name not in damaged), default=0)
         if newest > (used.index if used else 0):

@@ -73,7 +73,7 @@ class SimWorker:
             took_ms = sum([server.fsync_ms() for _ in range(server.files.sync_calls - syncs)])
             done = partial(server.fsyncs.then, done)
         server.in_thread(THREAD_MS + took_ms, done)
-        server.sim.faults.in_snapshot(server, self._reads_snapshots)
+        server.sim.faults.on_snapshot_step(server, self._reads_snapshots)
 
     def _done(self, future: asyncio.Future[Any] | None, result: Any, error: Exception | None) -> None:
         if future is not None:
@@ -100,8 +100,8 @@ class SimFrontEnd:
         until_s = loop.time() + within_s
         while self._server.has_pending and loop.time() < until_s:  # noqa: ASYNC110
             await asyncio.sleep(POLL_S)
-        pending = "with requests waiting" if self._server.has_pending else "in order"
-        self._server.sim.world.probes[f"stopped {pending}"] += 1
+        how = "with pending requests" if self._server.has_pending else "gracefully"
+        self._server.sim.world.probes[f"stopped {how}"] += 1
 
     async def shutdown(self) -> None:
         pass

@@ -47,8 +47,7 @@ class Faults(ProcessFaults, NetworkFaults, DiskFaults, LeaderFaults, DiskReplace
 
     def server_ended(self, server: SimServer) -> None:
         """Called when a process ends for any reason. Some peers notice it, and it is restarted later."""
-        for other in self._names:
-            if other != server.name:
-                told = [other] if self._random.random() < 0.7 else []
-                self._network.disconnect(server.name, other, told)
+        for other in self._others(server):
+            notified = [other.name] if self._random.random() < 0.7 else []
+            self._network.disconnect(server.name, other.name, notified)
         self._after_outage(partial(self._restart, server))

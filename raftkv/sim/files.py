@@ -171,7 +171,7 @@ class SimFiles:
         self._on_names = on_names
         self.sync_calls = 0
         self.process = 0  # the number of processes that have ended
-        self.fuse = -1  # the power fails after this many calls; -1: never
+        self.fuse = -1  # a countdown: the power fails after this many calls; -1: never
         self.fail_syncs = 0  # this many syncs fail
         self.fail_writes = 0
         self.fail_reads = 0

@@ -67,7 +67,7 @@ class GroupNetwork:
             packed = msgpack.packb(result)
             self._later(lambda: then(msgpack.unpackb(packed, strict_map_key=False), failure))
 
-        server.loop.post(lambda: server.loop.create_task(answer()))
+        server.loop.spawn(answer)
 
 
 class SimOtherGroups:

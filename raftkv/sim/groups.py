@@ -1,5 +1,5 @@
 """A store with several groups of nodes, each a simulated cluster with faults of its own. Shards move between
-them while clients count (``counters``), operators change their mind, and the leaders that move them die.
+them while clients count (``counters``), operators abort moves, and the leaders that move them die.
 
 After each change of a group's state machine, no shard may be served by two groups, and each copy of the table
 must have one owner for each shard. In the end, the groups are repaired. Then all moves must end, and each
@@ -8,7 +8,6 @@ shard must be served.
 
 from __future__ import annotations
 
-from collections import Counter
 from collections.abc import Awaitable, Callable, Iterable
 from dataclasses import dataclass, fields, replace
 from functools import partial
@@ -28,7 +27,7 @@ from raftkv.kv.state_machine import Applied
 from raftkv.replica.waiting import ReplicaLimits
 from raftkv.sim.counters import Counters
 from raftkv.sim.group_calls import LATEST_COPY_MS, GroupNetwork, SimOtherGroups
-from raftkv.sim.plan import FeaturesPlan, Plan, ScheduledFault
+from raftkv.sim.plan import FeaturesPlan, Plan
 from raftkv.sim.reference import Reference
 from raftkv.sim.report import Report, report
 from raftkv.sim.run import Simulation
@@ -41,14 +40,14 @@ _FAULTS = (
     *("power_cut", "kill", "storm", "beheading", "ambush", "stop", "transfer", "pause", "standstill"),
     *("isolate", "split", "one_way", "slow_disk", "snapshot"),
 )
-_ORDER_MS = 150.0  # mean pause between two requests of operators
+_ADMIN_PAUSE_MS = 150.0  # mean pause between two requests of operators
 _SETTLED_WITHIN_MS = 20_000.0
 _REQUEST_S = 2.0
-_KNOWING = 0.6  # share of the requests that are sent to the right group
-_STRUCK = 0.5  # share of the times when a shard is frozen
-_STRIKE_MS = 40.0  # at most so long after that
+_ROUTED = 0.6  # share of the requests that are sent to the right group
+_DISTURBED = 0.5  # share of the moves, when their shard is frozen
+_DISTURBED_WITHIN_MS = 40.0  # at most so long after that
 
-_Order = tuple[str, Callable[[float], Awaitable[object]]]
+_AdminRequest = tuple[str, Callable[[float], Awaitable[object]]]
 """What an operator asks for: in words, and as a call that takes a deadline. The node may die before that."""
 
 
@@ -109,50 +108,28 @@ class SharedReference(Reference):
         if applied != self._applied[position]:
             raise InvariantBroken(f"batch {position} gave {applied}, but {self._applied[position]} elsewhere")
 
-    def check_machine(self, who: str, batches: int, machine: KvMachine) -> None:
+    def check_machine(self, name: str, batches: int, machine: KvMachine) -> None:
         if self._state_of(machine) != self._states[batches]:
-            raise InvariantBroken(f"{who} has {self._state_of(machine)}, expected {self._states[batches]}")
+            raise InvariantBroken(f"{name} has {self._state_of(machine)}, expected {self._states[batches]}")
 
-    def check_snapshot(self, who: str, batches: int, chunks: Iterable[bytes]) -> None:
+    def check_snapshot(self, name: str, batches: int, chunks: Iterable[bytes]) -> None:
         digest = blake2b(b"".join(chunks)).digest()
         if self._snapshots.setdefault(batches, digest) != digest:
-            raise InvariantBroken(f"{who} has another state after {batches} batches than other nodes")
+            raise InvariantBroken(f"{name} has another state after {batches} batches than other nodes")
 
 
 class SimGroup(Simulation):
-    def __init__(
-        self, store: SimStore, number: int, seed: int, only: frozenset[int] | None, consensus: str
-    ) -> None:
+    def __init__(self, store: SimStore, number: int, only: frozenset[int] | None, consensus: str) -> None:
         self._store = store
         self.name = f"g{number}"  # the first one is the home cluster
-        super().__init__(
-            seed,
-            only,
-            consensus,
-            world=store.world,
-            plan=_draw_plan(store.world.random, number),
-            reference=SharedReference(store.check),
-        )
+        plan, reference = _draw_plan(store.world.random, number), SharedReference(store.check)
+        super().__init__(store.seed, only, consensus, world=store.world, plan=plan, reference=reference)
+        self.machine = reference.machine
         self._sharding = Sharding(self.machine)
-
-    @property
-    def machine(self) -> KvMachine:
-        assert isinstance(self.reference, SharedReference)
-        return self.reference.machine
 
     @property
     def table(self) -> Table | None:
         return self._sharding.table
-
-    def begin(self) -> None:
-        for server in self.servers.values():
-            server.start()
-        self.faults.start(self.schedule)
-
-    def repair(self) -> None:
-        self.end_faults()
-        self.network.mend_all()
-        self.heal(list(self.servers.values()))
 
     def other_groups(self, server: SimServer) -> OtherGroups:
         return SimOtherGroups(self._store.network, server)
@@ -169,12 +146,10 @@ class SimStore:
         self.world = World(seed)
         self._served: list[bytes] = []
         self._tables: list[bytes | None] = []
-        self.groups: list[SimGroup] = []
-        for number in range(1, groups + 1):
-            self.groups.append(SimGroup(self, number, seed, only, consensus))
+        self.groups = [SimGroup(self, number, only, consensus) for number in range(1, groups + 1)]
         self.servers = [server for group in self.groups for server in group.servers.values()]
         self.network = GroupNetwork(self.world, {_url(server): server for server in self.servers})
-        self.counters = Counters(self.world, self._choose, clients=6, keys=_KEYS)
+        self.clients = Counters(self.world, self._choose, clients=6, keys=_KEYS)
         self._is_repaired = False
 
     def play(self) -> None:
@@ -182,43 +157,31 @@ class SimStore:
         world = self.world
         for group in self.groups:
             world.note(f"seed {self.seed} {group.plan}")
-            group.begin()
-        self.counters.start()
-        self._order()
+            for server in group.servers.values():
+                server.start()
+            group.faults.start(group.schedule)
+        self.clients.start()
+        self._next_request()
         world.run(max(group.plan.duration_ms for group in self.groups))
-        self.counters.stop()
+        self.clients.stop()
         self.network.is_reliable = self._is_repaired = True
         for group in self.groups:
-            group.repair()
+            group.end_faults()
+            group.network.heal_all()
+            group.heal(group.servers.values())
         world.run(world.now_ms + LATEST_COPY_MS)
         home = self.groups[0]
         home.until(_SETTLED_WITHIN_MS, self._is_settled, self.servers, "shards move, or requests are pending")
-        self.counters.read_all()
-        home.until(_SETTLED_WITHIN_MS, lambda: not self.counters.pending, self.servers)
-
-    def close(self) -> None:
-        for group in self.groups:
-            group.close()
-
-    @property
-    def outcomes(self) -> Counter[str]:
-        return self.counters.outcomes
-
-    @property
-    def size(self) -> int:
-        return len(self.servers)
-
-    @property
-    def injected(self) -> tuple[ScheduledFault, ...]:
-        return tuple(fault for group in self.groups for fault in group.faults.injected)
+        self.clients.read_all()
+        home.until(_SETTLED_WITHIN_MS, lambda: not self.clients.pending, self.servers)
 
     def _choose(self, key: bytes) -> SimServer:
-        """Where a client sends a request for ``key``. Most know which group serves it."""
+        """Where a client sends a request for ``key``. Most go to the group that serves it."""
         random, shard = self.world.random, shard_of(key)
         sharded = [(group, group.machine.shards) for group in self.groups if group.machine.shards is not None]
         joined = [group for group, _ in sharded] or self.groups[:1]
         serving = [group for group, shards in sharded if shards.serving[shard]]
-        group = random.choice(serving if serving and random.random() < _KNOWING else joined)
+        group = random.choice(serving if serving and random.random() < _ROUTED else joined)
         return random.choice(list(group.servers.values()))
 
     # -- checks ----------------------------------------------------------------------------------------------
@@ -231,7 +194,7 @@ class SimStore:
             before, now = sum(map(sum, self._served)), sum(map(sum, served))
             if now < before:  # a shard is frozen
                 self.world.probes["shards moved"] += before - now
-                self._strike_mover()
+                self._disturb_move()
             self._served = served
             self.world.note(f"shards served: {[sum(each) for each in served]}")
             if twice := [shard for shard, each in enumerate(zip(*served, strict=True)) if sum(each) > 1]:
@@ -249,7 +212,7 @@ class SimStore:
     def _is_settled(self) -> bool:
         """Whether no shard moves, all are served by their owners, and no request is pending."""
         table = self.groups[0].table
-        if self.counters.pending or (table is None and self.groups[0].machine.shards is not None):
+        if self.clients.pending or (table is None and self.groups[0].machine.shards is not None):
             return False
         if table is None:
             return True
@@ -265,11 +228,13 @@ class SimStore:
             for shard, owner in enumerate(table.owners)
         )
 
-    def _strike_mover(self) -> None:
+    def _disturb_move(self) -> None:
         """Sometimes, the mover dies while no group serves a shard, or an operator wants the shard to stay."""
         random = self.world.random
-        if random.random() < _STRUCK and not self._is_repaired:
-            self.world.after(random.uniform(0, _STRIKE_MS), random.choice((self._kill_mover, self._abort)))
+        if random.random() < _DISTURBED and not self._is_repaired:
+            self.world.after(
+                random.uniform(0, _DISTURBED_WITHIN_MS), random.choice((self._kill_mover, self._abort))
+            )
 
     def _kill_mover(self) -> None:
         for server in self.groups[0].servers.values():
@@ -279,10 +244,10 @@ class SimStore:
 
     # -- operators -------------------------------------------------------------------------------------------
 
-    def _order(self) -> None:
+    def _next_request(self) -> None:
         if not self._is_repaired:
-            self.world.after(self.world.random.expovariate(1 / _ORDER_MS), self._order)
-            self._ask(self._draw_order)
+            self.world.after(self.world.random.expovariate(1 / _ADMIN_PAUSE_MS), self._next_request)
+            self._ask(self._draw_request)
 
     def _abort(self) -> None:
         """Leave a shard that moves where it is."""
@@ -291,26 +256,26 @@ class SimStore:
         if moving:
             self._ask(lambda admin: (f"abort {moving[0]}", partial(admin.abort, moving[0])))
 
-    def _ask(self, draw: Callable[[ShardAdmin], _Order]) -> None:
+    def _ask(self, draw: Callable[[ShardAdmin], _AdminRequest]) -> None:
         """Ask any node of the home cluster for a change."""
         servers = [server for server in self.groups[0].servers.values() if server.takes_requests]
         if not servers:
             return
         server = self.world.random.choice(servers)
         assert server.node is not None
-        what, order = draw(server.node.database.shard_admin)
+        what, call = draw(server.node.database.shard_admin)
         deadline = server.loop.time() + _REQUEST_S
         self.world.note(f"{server.name} is asked to {what}")
 
         async def request() -> None:
             try:
-                await order(deadline)
+                await call(deadline)
             except RaftkvError as error:
                 self.world.note(f"{what} refused: {error.detail}")
 
-        server.loop.post(lambda: server.loop.create_task(request()))
+        server.loop.spawn(request)
 
-    def _draw_order(self, admin: ShardAdmin) -> _Order:
+    def _draw_request(self, admin: ShardAdmin) -> _AdminRequest:
         random, table = self.world.random, self.groups[0].table
         missing = [group for group in self.groups[1:] if table is None or group.name not in table.groups]
         if missing and random.random() < 0.7:

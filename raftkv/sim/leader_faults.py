@@ -1,10 +1,12 @@
-"""Faults that hit leaders at the worst moment.
+"""Faults of leaders at the worst moment.
 
-Leader leases and cluster time depend on when a leader notices that it was replaced. A *trap* makes sure that
-it notices as late as possible: reads through the old leader must fail then.
+Leader leases and cluster time depend on when a leader notices that it was replaced. The fault ``trap``
+creates a stale leader, which notices it as late as possible: reads through it must fail. The names of its
+four variants appear in the trace.
 
-A *fork* is for Paxos: two successive leaders have entries that no other node has. Then a node with a
-slow disk reaches only these two. It adopts one log, then the other, and leads while it writes the first.
+The fault ``fork`` is for Paxos: two successive leaders have entries that no other node has. Then a node
+with a slow disk reaches only these two. It adopts one log, then the other, and leads while it writes the
+first.
 """
 
 from __future__ import annotations
@@ -15,7 +17,7 @@ from functools import partial
 from random import Random
 
 from raftkv.consensus.types import NodeId
-from raftkv.sim.injector import Injector, NoEffect
+from raftkv.sim.injector import Injector, NoEffect, arrows
 from raftkv.sim.network import Link
 from raftkv.sim.server import SimServer
 
@@ -38,54 +40,52 @@ class LeaderFaults(Injector):
     def _beheading(self) -> None:
         """Leaders that fail soon after their election, and come back: for figure 8 of the paper."""
         until_ms = self._world.now_ms + self._random.uniform(1, 4) * self._plan.outage_ms
-        self._behead(until_ms, self._random.choice((2.0, 10.0, 60.0)), self._random)
+        self._fail_leaders(until_ms, self._random.choice((2.0, 10.0, 60.0)), self._random)
 
-    def _behead(self, until_ms: float, mean_pause_ms: float, random: Random) -> None:
+    def _fail_leaders(self, until_ms: float, mean_pause_ms: float, random: Random) -> None:
         if self._world.now_ms > until_ms:
             return
-        for server in self._servers:
-            if server.leads:
-                random.choice((self._cut_power, self._disconnect))(server)
+        for server in self._leaders():
+            random.choice((self._cut_power, self._disconnect))(server)
         pause_ms = random.expovariate(1 / mean_pause_ms)
-        self._after(pause_ms, partial(self._behead, until_ms, mean_pause_ms, random))
+        self._after(pause_ms, partial(self._fail_leaders, until_ms, mean_pause_ms, random))
 
     def _ambush(self) -> None:
         """Nodes that fail before the others learn of their election or commit: the rest of figure 8."""
         self._ambush_until_ms = self._world.now_ms + self._random.uniform(0.2, 2) * self._plan.outage_ms
 
     def elected(self, name: NodeId) -> None:
-        """Called at each election. Some leaders are disconnected before anyone else has their first entry."""
+        """Called at each election. Some leaders are disconnected before their first entry is replicated."""
         self._elected_in_fork(name)
         if self._random.random() < 0.5:
-            self._attack(name, self._silence)
+            self._fail_in_ambush(name, self._cut_outgoing)
 
     def committed(self, name: NodeId) -> None:
         """Called when ``name`` is the first node to commit an entry."""
-        self._attack(name, self._random.choice((self._cut_power, self._silence)))
+        self._fail_in_ambush(name, self._random.choice((self._cut_power, self._cut_outgoing)))
 
-    def _attack(self, name: NodeId, strike: Callable[[SimServer], object]) -> None:
+    def _fail_in_ambush(self, name: NodeId, fail: Callable[[SimServer], object]) -> None:
         if self._world.now_ms < self._ambush_until_ms:
-            server = next(server for server in self._servers if server.name == name)
-            self._strike_soon(server, "ambushed", strike)
+            self._fail_soon(self._by_name[name], "fault after an election or commit", fail)
 
-    def _silence(self, server: SimServer) -> None:
+    def _cut_outgoing(self, server: SimServer) -> None:
         """Messages that are on their way are lost, too."""
-        self._cut(self._network.links_of(server.name, self._random.choice((0, None))))
+        self._cut(self._random.choice((self._network.outgoing, self._network.links_of))(server.name))
 
     def _return(self) -> None:
         """Disconnect a leader until another one is elected, and elect it again. That time must not count."""
         leader = self._pick_leader()
-        cut = self._network.cut([*self._outgoing(leader), *self._incoming(leader)])
+        cut = self._network.cut(self._both_ways(leader))
         self._world.note(f"{leader.name} is cut off until another one leads")
         until_ms = self._world.now_ms + 4 * self._plan.timing.election_timeout_max_ms
         self._await_successor(leader, cut, until_ms)
 
     def _await_successor(self, former: SimServer, cut: list[Link], until_ms: float) -> None:
-        successors = [server for server in self._servers if server.leads and server is not former]
+        successors = [server for server in self._leaders() if server is not former]
         if not successors and self._world.now_ms < until_ms:
             self._after(POLL_MS, partial(self._await_successor, former, cut, until_ms))
             return
-        self._mend(cut)
+        self._heal(cut)
         for attempt in range(1, 6):
             for server in successors:
                 self._after(attempt * POLL_MS, partial(self._request_transfer, server, former.name))
@@ -102,13 +102,13 @@ class LeaderFaults(Injector):
     def _late_answers(self, leader: SimServer) -> None:
         """The followers' replies arrive after they have noticed that their connections are broken."""
         timing, random, now_ms = self._plan.timing, self._random, self._world.now_ms
-        outgoing, incoming = self._outgoing(leader), self._incoming(leader)
+        outgoing, incoming = self._network.outgoing(leader.name), self._network.incoming(leader.name)
         # NB: a little less than the time after which a leader without replies steps down.
         for_ms = random.uniform(0.6, 1) * (timing.election_timeout_min_ms - timing.heartbeat_ms)
-        deaf_ms = random.uniform(0, 0.5) * timing.heartbeat_ms
+        cut_at_ms = random.uniform(0, 0.5) * timing.heartbeat_ms
         self._network.clog(incoming, now_ms + for_ms)
-        self._cut_silently(deaf_ms, outgoing)
-        self._after(deaf_ms + 1, partial(self._report_loss, leader, [other for _, other in outgoing]))
+        self._cut_silently(cut_at_ms, outgoing)
+        self._after(cut_at_ms + 1, partial(self._report_loss, leader, [other for _, other in outgoing]))
         self._cut_silently(for_ms + 1, incoming)
 
     def _noticed_loss(self, leader: SimServer) -> None:
@@ -117,25 +117,23 @@ class LeaderFaults(Injector):
         """
         if self._random.random() < 0.5:
             sync_ms = self._random.uniform(0.05, 0.3) * self._plan.timing.election_timeout_min_ms
-            for server in self._servers:
-                if server is not leader:
-                    self._slow_down(server, sync_ms)
-        incoming = self._incoming(leader)
-        self._cut_silently(0.0, [*self._outgoing(leader), *incoming])
-        for other, _ in incoming:
-            self._network.disconnect(leader.name, other, [other])
+            for server in self._others(leader):
+                self._slow_down(server, sync_ms)
+        self._cut_silently(0.0, self._both_ways(leader))
+        for other in self._others(leader):
+            self._network.disconnect(leader.name, other.name, [other.name])
 
     def _quick_restarts(self, leader: SimServer) -> None:
         """Some followers are disconnected until their grants expire. They notice it when others restart."""
         random = self._random
-        others = [server for server in self._servers if server is not leader]
-        deaf = random.sample(others, random.randint(1, max(1, (len(others) - 1) // 2)))
+        others = self._others(leader)
+        cut_off = random.sample(others, random.randint(1, max(1, (len(others) - 1) // 2)))
         at_ms = random.uniform(1.1, 1.4) * self._plan.timing.lease_ms
-        links = [*self._outgoing(leader), *self._incoming(leader)]
-        names = [server.name for server in deaf]
+        links = self._both_ways(leader)
+        names = [server.name for server in cut_off]
         self._cut_silently(0.0, [link for link in links if link[0] in names or link[1] in names], at_ms)
         self._cut_silently(at_ms, links)
-        self._after(at_ms, partial(self._kill_and_restart, [each for each in others if each not in deaf]))
+        self._after(at_ms, partial(self._kill_and_restart, [each for each in others if each not in cut_off]))
         self._after(at_ms, partial(self._report_loss, leader, names))
 
     def _kill_and_restart(self, servers: Iterable[SimServer]) -> None:
@@ -147,19 +145,16 @@ class LeaderFaults(Injector):
     def _late_transfer(self, leader: SimServer) -> None:
         """The target learns of a transfer late, when the leader may have chosen another one."""
         timing, random = self._plan.timing, self._random
-        target = random.choice([name for name in self._names if name != leader.name])
+        target = random.choice(self._others(leader)).name
         for_ms = random.uniform(0.1, 1.5) * timing.election_timeout_min_ms
         self._network.clog([(leader.name, target)], self._world.now_ms + for_ms)
         self._request_transfer(leader, target)
         if random.random() < 0.5:
             self._after(random.uniform(0, for_ms), partial(self._request_transfer, leader, leader.name))
-        self._cut_silently(random.uniform(0.9, 1) * for_ms, self._incoming(leader))
+        self._cut_silently(random.uniform(0.9, 1) * for_ms, self._network.incoming(leader.name))
 
-    def _outgoing(self, server: SimServer) -> list[Link]:
-        return self._network.links_of(server.name, side=0)
-
-    def _incoming(self, server: SimServer) -> list[Link]:
-        return self._network.links_of(server.name, side=1)
+    def _both_ways(self, server: SimServer) -> list[Link]:
+        return self._network.outgoing(server.name) + self._network.incoming(server.name)
 
     def _report_loss(self, leader: SimServer, others: Iterable[NodeId]) -> None:
         """Tell ``others`` that the leader is unreachable. NB: their own messages may still arrive."""
@@ -173,17 +168,16 @@ class LeaderFaults(Injector):
             for_ms = timing.lease_ms + self._random.uniform(0.5, 1.5) * timing.election_timeout_max_ms
 
         def cut() -> None:
-            self._world.tell("", "cut " + " ".join(f"{a}→{b}" for a, b in links))
-            self._after(for_ms, partial(self._mend, self._network.cut(links)))
+            self._world.tell("", f"cut {arrows(links)}")
+            self._after(for_ms, partial(self._heal, self._network.cut(links)))
 
         self._after(delay_ms, cut)
 
     def _fork(self) -> None:
-        leaders = [server for server in self._servers if server.leads]
-        if not leaders or self._current is not None:
+        if self._current is not None:
             raise NoEffect
-        first = self._random.choice(leaders)
-        hub = self._random.choice([server for server in self._servers if server is not first])
+        first = self._choose(self._leaders())
+        hub = self._random.choice(self._others(first))
         fork = self._current = _Fork(first, hub)
         self._connect_only(fork, (link for link in self._network.links if first.name not in link))
         for number in range(1, FORK_ENTRIES + 1):
@@ -200,7 +194,7 @@ class LeaderFaults(Injector):
             # NB: when the first write completes, only these two nodes have acknowledged its entries.
             self._after(4 * fork.hub.slow_ms, partial(self._end_fork, fork))
         elif fork.second is None:
-            fork.second = next(server for server in self._servers if server.name == name)
+            fork.second = self._by_name[name]
             self._connect_only(fork, ())
             self._after(3 * self._plan.fsync_ms, partial(self._connect_hub, fork, fork.second))
 
@@ -216,11 +210,11 @@ class LeaderFaults(Injector):
         self._connect_only(fork, [*pairs, *((other, hub) for hub, other in pairs)])
 
     def _connect_only(self, fork: _Fork, links: Iterable[Link]) -> None:
-        """Cut all other links, and mend those that the fork had cut before."""
+        """Cut all other links, and heal those that the fork had cut before."""
         before, kept = fork.cut, {*links}
         fork.cut = tuple(self._network.cut(link for link in self._network.links if link not in kept))
-        self._network.mend(before)
-        self._world.note("fork: left are " + " ".join(f"{a}→{b}" for a, b in sorted(kept)))
+        self._network.heal(before)
+        self._world.note(f"fork: left are {arrows(sorted(kept))}")
 
     def _end_fork(self, fork: _Fork) -> None:
         if fork is self._current:

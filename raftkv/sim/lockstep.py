@@ -40,7 +40,7 @@ class LockstepCluster:
         self._recorder = Recorder(self._now_ms, self._nodes)
 
     def recording(self) -> Recording:
-        return self._recorder.finish(self._nodes)
+        return self._recorder.finish()
 
     def elect(self, name: str) -> None:
         """Make ``name`` the first leader."""
@@ -58,7 +58,7 @@ class LockstepCluster:
         """The other nodes notice that their connections break."""
         dead = self._nodes.pop(NodeId(name))
         self._links = {link for link in self._links if dead.node_id not in link}
-        self._recorder.event(dead, "is killed.", self._nodes)
+        self._recorder.event(dead, "is killed.")
         for node in self._nodes.values():
             node.peer_lost(dead.node_id)
 
@@ -83,7 +83,7 @@ class LockstepCluster:
         while self._now_ms < end_ms and not until():
             self._now_ms = min(next_ms, end_ms)
             self._step()
-            self._recorder.passed(self._now_ms, self._nodes, self._sent)
+            self._recorder.passed(self._now_ms, self._sent)
             next_ms = self._now_ms + 1
             if not self._sent and not self._writing:
                 next_ms = max(next_ms, ceil(min(node.due_ms for node in self._nodes.values())))

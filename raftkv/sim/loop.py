@@ -4,7 +4,7 @@ Any asyncio code works on it, except for the loop's own I/O (sockets, signals): 
 locks, timeouts and executors. Time passes only from event to event, so hours take seconds, and a program does
 the same each time.
 
-- Loops share a ``Scheduler``, and each has its own clock, which may be fast or slow.
+- Loops share a ``World``, and each has its own clock, which may be fast or slow.
 - A pass of the loop takes ``PASS_MS``, so that time passes even for a program that only yields.
 - ``pause`` and ``resume`` correspond to SIGSTOP and SIGCONT, and ``kill`` to SIGKILL: nothing that was
   scheduled happens any more, and coroutines are closed where they wait.
@@ -16,25 +16,17 @@ from __future__ import annotations
 import asyncio
 from asyncio import events
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Coroutine
 from contextlib import suppress
 from contextvars import Context, copy_context
-from typing import Any, Protocol
+from typing import Any
+
+from raftkv.sim.world import World
 
 PASS_MS = 0.01
 
 Callback = Callable[..., object]
 ExceptionHandler = Callable[[asyncio.AbstractEventLoop, dict[str, Any]], object]
-
-
-class Scheduler(Protocol):
-    """Virtual time in milliseconds, and scheduled events."""
-
-    now_ms: float
-
-    def at(self, at_ms: float, call: Callable[[], None]) -> None:
-        """Schedule ``call`` at ``at_ms``, or now if that has passed."""
-        ...
 
 
 class Handle(asyncio.TimerHandle):
@@ -62,27 +54,21 @@ def _nothing() -> None:
     pass
 
 
-def new_loop(
-    timeline: Scheduler, *, rate: float = 1.0, name: str = "", waited_s: Callable[[], float] = lambda: 0.0
-) -> VirtualLoop:
-    """A loop whose clock runs ``rate`` times as fast as virtual time, from 0. ``waited_s`` returns how long
-    all calls in executors would have waited for the disk: they take the difference.
-    """
-    return VirtualLoop(timeline, rate, name, waited_s)  # type: ignore[abstract]
-
-
 class VirtualLoop(asyncio.AbstractEventLoop):
-    """See ``new_loop``."""
-
     task_class: type[asyncio.Task[Any]] = asyncio.Task
 
-    def __init__(self, timeline: Scheduler, rate: float, name: str, waited_s: Callable[[], float]) -> None:
+    def __init__(
+        self, world: World, name: str = "", rate: float = 1.0, waited_s: Callable[[], float] = lambda: 0.0
+    ) -> None:
+        """Its clock runs ``rate`` times as fast as virtual time, from 0. ``waited_s`` returns how long all
+        calls in executors would have waited for the disk: they take the difference.
+        """
         self.name = name
         self.after_callback: Callable[[], None] | None = None
         self._waited_s = waited_s
-        self._timeline = timeline
+        self._world = world
         self._rate = rate
-        self._began_ms = timeline.now_ms
+        self._began_ms = world.now_ms
         self._ready: deque[Handle] = deque()
         self._pass_due = False  # a pass is scheduled or running
         self._not_before_s = 0.0  # the latest timer: the clock must not show less because of rounding
@@ -95,10 +81,10 @@ class VirtualLoop(asyncio.AbstractEventLoop):
 
     def time(self) -> float:
         """Seconds since the loop was created, by its own clock."""
-        time_s = (self._timeline.now_ms - self._began_ms) * self._rate / 1000
+        time_s = (self._world.now_ms - self._began_ms) * self._rate / 1000
         return time_s if time_s > self._not_before_s else self._not_before_s  # NB: max() takes twice as long
 
-    def timeline_ms(self, time_s: float) -> float:
+    def world_ms(self, time_s: float) -> float:
         """The virtual time at which ``time`` returns ``time_s``."""
         return self._began_ms + time_s * 1000 / self._rate
 
@@ -115,10 +101,10 @@ class VirtualLoop(asyncio.AbstractEventLoop):
 
     def call_at(self, when: float, callback: Callback, *args: Any, context: Context | None = None) -> Handle:  # type: ignore[override]
         handle = Handle(callback, args, context, when)
-        at_ms = self.timeline_ms(when)
+        at_ms = self.world_ms(when)
         if when <= self.time():  # NB: otherwise, a timer that is early by a rounding error would loop forever
-            at_ms = self._timeline.now_ms + PASS_MS
-        self._timeline.at(at_ms, lambda: self._timer_due(handle))
+            at_ms = self._world.now_ms + PASS_MS
+        self._world.at(at_ms, lambda: self._timer_due(handle))
         return handle
 
     def call_later(  # type: ignore[override]
@@ -131,6 +117,10 @@ class VirtualLoop(asyncio.AbstractEventLoop):
         if not self._closed:
             self._take(Handle(callback, args, None))
 
+    def spawn(self, function: Callable[[], Coroutine[Any, Any, object]]) -> None:
+        """Like ``post``, but run ``function`` as a task."""
+        self.post(lambda: self.create_task(function()))
+
     def background(self, delay_s: float, call: Callable[[], None]) -> None:
         """Run ``call`` in another thread of this process after ``delay_s``."""
 
@@ -142,7 +132,7 @@ class VirtualLoop(asyncio.AbstractEventLoop):
             else:
                 call()
 
-        self._timeline.at(self._timeline.now_ms + delay_s * 1000 / self._rate, run)
+        self._world.at(self._world.now_ms + delay_s * 1000 / self._rate, run)
 
     def run_in_executor(self, executor: object, func: Callable[..., Any], *args: Any) -> asyncio.Future[Any]:  # type: ignore[override]
         """``executor`` is ignored."""
@@ -162,7 +152,7 @@ class VirtualLoop(asyncio.AbstractEventLoop):
 
     def _schedule_pass(self) -> None:
         self._pass_due = True
-        self._timeline.at(self._timeline.now_ms + PASS_MS, self._pass)
+        self._world.at(self._world.now_ms + PASS_MS, self._pass)
 
     def _timer_due(self, handle: Handle) -> None:
         if not handle._cancelled and not self._closed:
@@ -218,7 +208,7 @@ class VirtualLoop(asyncio.AbstractEventLoop):
             self._paused = False
             deferred, self._deferred = self._deferred, []
             for call in deferred:
-                self._timeline.at(self._timeline.now_ms, call)
+                self._world.at(self._world.now_ms, call)
 
     def kill(self) -> None:
         """Must not be called from a callback. What coroutines do when they are closed has no effect."""

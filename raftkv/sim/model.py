@@ -255,12 +255,12 @@ class StoreModel:
                     rows = [(key, item._replace(value=b"")) for key, item in rows]
                 return RangeResult(tuple(rows[:limit]), len(rows) > limit, self._revision_now)
             case [Opcode.DELETE_RANGE, start, end, *limit]:
-                doomed = self._range(start, end)
-                leases = [item.lease for _, item in (doomed[: limit[0]] if limit else doomed)]
+                in_range = self._range(start, end)
+                leases = [item.lease for _, item in (in_range[: limit[0]] if limit else in_range)]
                 removed = self._budget.spend_on_deletion(leases, is_page=bool(limit))
-                for key, _ in doomed[:removed]:
+                for key, _ in in_range[:removed]:
                     self._remove(key)
-                return DeleteResult(removed, self._revision_now, removed < len(doomed))
+                return DeleteResult(removed, self._revision_now, removed < len(in_range))
             case [Opcode.INCREMENT, key, by]:
                 return self._increment(key, by)
             case [Opcode.GRANT, lease, ttl_ms]:

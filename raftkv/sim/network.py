@@ -2,7 +2,7 @@
 
 A frame is what one node sends another at once. An ordered link delivers whole frames in order, like a
 connection; others deliver each message separately. A link can be cut several times, and works again when all
-cuts are repaired.
+cuts are healed.
 
 The bandwidth of a link can be limited. Then large messages have a separate connection, as in
 ``transport/link.py``, and each of the two keeps its order.
@@ -35,7 +35,7 @@ from raftkv.sim.world import World
 from raftkv.transport.wire.codec import decode_envelopes, encode_envelopes
 
 STREAM_LOSS = 10  # streams break so much less often than frames are lost
-CODED = 0.02  # share of frames that are encoded and decoded
+ENCODED = 0.02  # share of frames that are encoded and decoded
 MESSAGE_BYTES = 5  # of a message without data. NB: less than in reality, as the links are narrower, too
 _PERIODIC = (Heartbeat, HeartbeatReply, LeaseGrant)
 
@@ -87,26 +87,26 @@ class Network:
         for envelope in envelopes:
             if self.is_traced:
                 self._trace(envelope)
-            is_apart = self._is_narrow and envelope.bulk
-            frames.setdefault((envelope.receiver, is_apart), []).append(envelope)
-        for (receiver, is_apart), frame in frames.items():
+            is_bulk = self._is_narrow and envelope.bulk
+            frames.setdefault((envelope.receiver, is_bulk), []).append(envelope)
+        for (receiver, is_bulk), frame in frames.items():
             link = frame[0].sender, receiver
-            if self.world.random.random() < CODED:
+            if self.world.random.random() < ENCODED:
                 frame[:] = self._encode_and_decode(frame)
             if self.plan.keeps_order:
-                self._send(link, frame, is_apart)
+                self._send(link, frame, is_bulk)
             else:
                 for envelope in frame:
-                    self._send(link, [envelope], is_apart)
+                    self._send(link, [envelope], is_bulk)
 
     def _encode_and_decode(self, frame: list[Envelope]) -> list[Envelope]:
-        self.world.probes["frame coded"] += 1
+        self.world.probes["frame encoded"] += 1
         decoded = decode_envelopes(encode_envelopes(frame))
         if decoded != frame:
             raise AssertionError(f"{frame} is decoded as {decoded}")
         return decoded
 
-    def _send(self, link: Link, frame: list[Envelope], is_apart: bool) -> None:
+    def _send(self, link: Link, frame: list[Envelope], is_bulk: bool) -> None:
         state, random, world = self.links[link], self.world.random, self.world
         if state.cuts:
             world.probes["frame cut off"] += 1
@@ -118,21 +118,21 @@ class Network:
             world.probes["frame lost"] += 1
             world.note(f"lost {link[0]} → {link[1]}")
             return
-        self._transmit(link, frame, is_apart)
+        self._transmit(link, frame, is_bulk)
         if not self.is_reliable and random.random() < self.plan.duplication:
             world.probes["frame duplicated"] += 1
             # NB: some copies arrive much later, after elections and restarts.
             very_late = not self.plan.keeps_order and random.random() < 0.1
             late_ms = random.expovariate(1 / self.plan.replay_ms) if very_late else 0.0
-            self._transmit(link, frame, is_apart, late_ms)
+            self._transmit(link, frame, is_bulk, late_ms)
 
-    def _transmit(self, link: Link, frame: list[Envelope], is_apart: bool, late_ms: float = 0.0) -> None:
+    def _transmit(self, link: Link, frame: list[Envelope], is_bulk: bool, late_ms: float = 0.0) -> None:
         state, world, plan = self.links[link], self.world, self.plan
         delay_ms = plan.least_delay_ms + world.random.expovariate(1 / plan.mean_delay_ms) + late_ms
         arrival_ms = max(world.now_ms + delay_ms, state.clogged_until_ms)
         if state.bytes_per_ms:
             took_ms = sum(map(size_of, frame)) / state.bytes_per_ms
-            free_ms = state.free_ms[is_apart] = max(world.now_ms, state.free_ms.get(is_apart, 0.0)) + took_ms
+            free_ms = state.free_ms[is_bulk] = max(world.now_ms, state.free_ms.get(is_bulk, 0.0)) + took_ms
             arrival_ms = max(free_ms + plan.least_delay_ms, state.clogged_until_ms)
         elif plan.keeps_order:
             arrival_ms = max(arrival_ms, state.last_arrival_ms)
@@ -148,9 +148,9 @@ class Network:
         if state.connection == connection and not state.cuts:
             self.deliver(link[1], frame)
 
-    def carry(self, link: Link, connection: int, slow_ms: float, then: Callable[[], None]) -> None:
-        """Send a part of a stream, beside the frames. ``then`` is called at its arrival, unless connection
-        number ``connection`` has broken. The sender isn't told.
+    def send_piece(self, link: Link, connection: int, slow_ms: float, then: Callable[[], None]) -> None:
+        """Send a piece of a stream, beside the frames. ``then`` is called at its arrival, unless connection
+        number ``connection`` has broken. The sender isn't notified.
         """
         state, world, plan = self.links[link], self.world, self.plan
         breaks = not self.is_reliable and world.random.random() < plan.loss / STREAM_LOSS
@@ -179,28 +179,33 @@ class Network:
                 self.world.probes["append refused"] += 1
                 self.refusals[envelope.sender] += 1
             case TimeoutNow():
-                self.world.probes["told to stand"] += 1
+                self.world.probes["TimeoutNow sent"] += 1
             case Propose():
                 self.world.probes["batch proposed to a follower"] += 1
             case _:
                 pass
 
-    def links_of(self, node: NodeId, side: int | None = None) -> list[Link]:
-        """``side`` 0: outgoing links, 1: incoming links, None: both."""
-        return [link for link in self.links if (node in link if side is None else link[side] == node)]
+    def links_of(self, node: NodeId) -> list[Link]:
+        return [link for link in self.links if node in link]
+
+    def outgoing(self, node: NodeId) -> list[Link]:
+        return [link for link in self.links if link[0] == node]
+
+    def incoming(self, node: NodeId) -> list[Link]:
+        return [link for link in self.links if link[1] == node]
 
     def cut(self, links: Iterable[Link]) -> list[Link]:
-        """Cut ``links``, without notice; returns them for ``mend``."""
+        """Cut ``links``, without notice; returns them for ``heal``."""
         cut = list(links)
         for link in cut:
             self.links[link].cuts += 1
         return cut
 
-    def mend(self, links: Iterable[Link]) -> None:
+    def heal(self, links: Iterable[Link]) -> None:
         for link in links:
             self.links[link].cuts -= 1
 
-    def mend_all(self) -> None:
+    def heal_all(self) -> None:
         for state in self.links.values():
             state.cuts = 0
             state.clogged_until_ms = 0.0
@@ -216,12 +221,12 @@ class Network:
         for link in links:
             self.links[link].clogged_until_ms = until_ms
 
-    def disconnect(self, one: NodeId, other: NodeId, told: Iterable[NodeId]) -> None:
-        """Break the connections between two nodes. ``told`` notice it a little later."""
+    def disconnect(self, one: NodeId, other: NodeId, notified: Iterable[NodeId]) -> None:
+        """Break the connections between two nodes. The ``notified`` ones notice it a little later."""
         for link in ((one, other), (other, one)):
             self.links[link].connection += 1
             self.links[link].last_arrival_ms = 0.0
             self.links[link].free_ms.clear()
-        for node in told:
+        for node in notified:
             lost = other if node == one else one
             self.world.after(self.world.random.uniform(0, 10), partial(self.on_peer_lost, node, lost))

@@ -20,10 +20,10 @@ class NetworkFaults(Injector):
         self._partition(self._network.links_of(self._pick_name()))
 
     def _deafen(self) -> None:
-        self._partition(self._network.links_of(self._pick_name(), side=1))
+        self._partition(self._network.incoming(self._pick_name()))
 
     def _mute(self) -> None:
-        self._partition(self._network.links_of(self._pick_name(), side=0))
+        self._partition(self._network.outgoing(self._pick_name()))
 
     def _part(self) -> list[NodeId]:
         """Some of the nodes, in most cases not all."""
@@ -54,11 +54,11 @@ class NetworkFaults(Injector):
 
     def _lose_connection(self) -> None:
         one, other = self._pick_link()
-        told = [name for name in (one, other) if self._random.random() < 0.5]
-        notice = "with" if told else "without"
+        notified = [name for name in (one, other) if self._random.random() < 0.5]
+        notice = "with" if notified else "without"
         self._world.probes[f"connection lost {notice} notice"] += 1
         self._world.note(f"{one} and {other} lose their connection {notice} notice")
-        self._network.disconnect(one, other, told)
+        self._network.disconnect(one, other, notified)
 
     def _clog(self) -> None:
         link = self._pick_link()

@@ -9,7 +9,6 @@ from random import Random
 from typing import TYPE_CHECKING
 
 from raftkv.consensus.types import AddLearner, Change, Membership, Move, NodeId, Promote, Remove
-from raftkv.sim.durable import DiskCopy, DurableState
 
 if TYPE_CHECKING:
     from raftkv.sim.run import Simulation
@@ -76,9 +75,8 @@ class Operator:
 
     def _prepare(self, server: SimServer) -> None:
         """Give the new member an empty data directory."""
-        if server.is_up:
-            server.kill()
-        server.replace_disk(DiskCopy({}, DurableState(server.durable.committed)), is_foreign=False)
+        server.kill_if_up()
+        server.replace_disk(None, is_foreign=False)
         self._sim.checks.forget_votes(server.name)
         server.joins = True
 

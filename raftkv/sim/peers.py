@@ -53,7 +53,7 @@ class _Stream:
     offer: SnapshotOffer
     connection: int  # of the link, when the transfer began
     has_progress: bool = False
-    is_second_hand: bool = False  # the sender received a snapshot itself
+    is_relayed: bool = False  # the sender received a snapshot itself
     committed_before: int = 0  # at the receiver
 
 
@@ -74,9 +74,9 @@ async def request(
     future = server.loop.create_future()
 
     def reply(result: object, error: Exception | None = None) -> None:
-        network.carry(back, number, 0.0, partial(server.loop.post, settle, future, result, error))
+        network.send_piece(back, number, 0.0, partial(server.loop.post, settle, future, result, error))
 
-    network.carry(there, number, slow_ms, partial(arrive, reply))
+    network.send_piece(there, number, slow_ms, partial(arrive, reply))
     async with asyncio.timeout(timeout_s):
         return await future
 
@@ -110,20 +110,20 @@ class SimPeers:
     ) -> None:
         """Does what ``PeerNetwork.set_peers`` does."""
         self._addresses = dict(sorted(peers.items()))
-        self.register.set_peers(peers, own_address, runs or {}, self._dismiss)
+        self.register.set_peers(peers, own_address, runs or {}, self._disconnect)
 
-    def _dismiss(self, node: NodeId) -> None:
+    def _disconnect(self, node: NodeId) -> None:
         """Close the connections with ``node``, which notices it."""
         me, other = self.server.name, self.sim.servers[node].peers
         if node in self._links or (other is not None and me in other._links):
-            self.sim.network.disconnect(me, node, told=(node,))
+            self.sim.network.disconnect(me, node, notified=(node,))
         self._links.pop(node, None)
         self.register.forget(node)
 
     def send(self, envelopes: Sequence[Envelope]) -> None:
         envelopes = [each for each in envelopes if each.receiver in self.register]
         if envelopes and not self.server.loop.is_closed():
-            if not self.server.is_foreign:  # otherwise, nobody accepts the messages
+            if not self.server.is_foreign:  # otherwise, no node accepts the messages
                 self.sim.checks.messages_sent(self.server.name, envelopes)
             self.sim.network.send(envelopes)
 
@@ -132,7 +132,7 @@ class SimPeers:
         for peer in self._addresses:
             if peer in self.sim.servers:
                 receive = partial(self.sim.servers[peer].receive_status, name, status)
-                network.carry((name, peer), network.links[name, peer].connection, 0.0, receive)
+                network.send_piece((name, peer), network.links[name, peer].connection, 0.0, receive)
 
     def views(self) -> list[PeerView]:
         return self.register.views()
@@ -194,13 +194,13 @@ class SimPeers:
         if peer not in self.sim.servers:
             raise SnapshotNotAccepted(f"{peer} can't be found")
         connection = self.sim.network.links[server.name, peer].connection
-        stream = _Stream(server, offer, connection, is_second_hand=server.durable.has_installed)
+        stream = _Stream(server, offer, connection, is_relayed=server.durable.has_installed)
         meta = offer.meta
         self.sim.world.note(f"{server.name}@{offer.term} → {peer} snapshot {meta.index}@{meta.term}")
         if answer := await self._send_piece(peer, stream, offer):
             return answer
-        async for some in chunks:
-            for chunk in some:
+        async for group in chunks:
+            for chunk in group:
                 await self._send_piece(peer, stream, chunk)
         return await self._send_piece(peer, stream, None)
 
@@ -213,7 +213,7 @@ class SimPeers:
             if receiver.peers is not None:
                 receiver.loop.post(receiver.peers.receive_piece, stream, piece, reply)
 
-        self.sim.faults.in_snapshot(self.server, True)
+        self.sim.faults.on_snapshot_step(self.server, True)
         timeout_s = (LAST_TIMEOUTS if piece is None else 1) * plan.patience_ms / 1000
         try:
             text: str = await request(
@@ -265,7 +265,7 @@ class SimPeers:
                         reply("taken" if incoming else "not needed")
                         return
                     reply("")
-                    self.sim.faults.in_snapshot(self.server, True)
+                    self.sim.faults.on_snapshot_step(self.server, True)
             finally:
                 del self._incoming[stream]
                 if incoming is not None:
@@ -274,10 +274,10 @@ class SimPeers:
     def _count_result(self, stream: _Stream, incoming: IncomingSnapshot | None, *, is_refused: bool) -> None:
         replica, probes = self.server.replica, self.sim.world.probes
         if is_refused:
-            is_over = replica is not None and stream.offer.term < replica.node.current_term
-            probes["stale-term stream refused"] += is_over
+            is_stale = replica is not None and stream.offer.term < replica.node.current_term
+            probes["stale-term stream refused"] += is_stale
         elif incoming is None:
             was_committed = stream.offer.meta.index <= stream.committed_before
-            probes["snapshot not needed" if was_committed else "snapshot agreed with the log"] += 1
+            probes["snapshot not needed" if was_committed else "snapshot matched the log"] += 1
         else:
-            probes["snapshot of second generation"] += stream.is_second_hand
+            probes["installed snapshot sent on"] += stream.is_relayed

@@ -1,6 +1,6 @@
 """The plan of a run: the cluster, its limits, the faults and the clients. ``swarm.py`` draws it from a seed.
 
-The trace begins with the plan, so renaming a field changes the hash of every run.
+The trace begins with the plan, so renaming a field or a kind of fault changes the hash of every run.
 """
 
 from __future__ import annotations
@@ -50,22 +50,22 @@ FAULTS = (
 
 @dataclass(frozen=True, slots=True)
 class NetworkPlan:
-    least_delay_ms: float
-    mean_delay_ms: float  # of an exponential distribution, added to the least delay
-    loss: float  # share of frames
-    duplication: float
-    keeps_order: bool  # like a TCP connection
-    replay_ms: float  # mean delay of a very late copy
-    max_frames: int  # in flight on a link; more are dropped
+    least_delay_ms: float = 0.2
+    mean_delay_ms: float = 0.3  # of an exponential distribution, added to the least delay
+    loss: float = 0.0  # share of frames
+    duplication: float = 0.0
+    keeps_order: bool = True  # like a TCP connection
+    replay_ms: float = 0.0  # mean delay of a very late copy
+    max_frames: int = 1000  # in flight on a link; more are dropped
 
 
 @dataclass(frozen=True, slots=True)
 class SnapshotPlan:
-    log_bytes: int  # a snapshot is taken after so many bytes of log; 0: only on request
-    margin: int  # entries kept in memory for slow followers
-    chunk_ms: float  # mean time between two chunks that are written
-    stream_ms: float  # mean additional delay of a chunk that is sent
-    patience_ms: float  # timeout of a transfer without progress
+    log_bytes: int = 0  # a snapshot is taken after so many bytes of log; 0: only on request
+    margin: int = 0  # entries kept in memory for slow followers
+    chunk_ms: float = 0.1  # unused, but part of the hash
+    stream_ms: float = 0.1  # mean additional delay of a chunk that is sent
+    patience_ms: float = 5_000.0  # timeout of a transfer without progress
 
 
 @dataclass(frozen=True, slots=True)
@@ -81,14 +81,16 @@ class FeaturesPlan:
 
 @dataclass(frozen=True, slots=True)
 class Plan:
-    size: int
-    timing: Timing
-    limits: Limits
-    replica_limits: ReplicaLimits
-    network: NetworkPlan
-    snapshots: SnapshotPlan
-    fsync_ms: float  # mean
-    segment_bytes: int
+    """By default, a healthy cluster without clients."""
+
+    size: int = 3
+    timing: Timing = Timing()
+    limits: Limits = Limits()
+    replica_limits: ReplicaLimits = ReplicaLimits()
+    network: NetworkPlan = NetworkPlan()
+    snapshots: SnapshotPlan = SnapshotPlan()
+    fsync_ms: float = 1.0  # mean
+    segment_bytes: int = 1 << 20
     clock_drift: float = 0.0  # clocks run at rates from 1 - this to 1 + this
     faults: tuple[tuple[str, float], ...] = ()  # (kind, mean number per virtual second)
     outage_ms: float = 1000.0  # mean length of an outage, partition or pause

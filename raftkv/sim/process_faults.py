@@ -26,8 +26,8 @@ class ProcessFaults(Injector):
 
     def _storm(self) -> None:
         share, tear = self._random.choice((0.5, 1.0)), self._random.choice(list(Tear))
-        for server in self._servers:
-            if server.is_up and self._random.random() < share:
+        for server in self._running():
+            if self._random.random() < share:
                 server.power_cut(tear)
 
     def _pause(self) -> None:
@@ -37,7 +37,7 @@ class ProcessFaults(Injector):
 
     def _standstill(self) -> None:
         """As if the host of all virtual machines were suspended."""
-        servers = [server for server in self._servers if server.is_up]
+        servers = self._running()
         for_ms = self._random.uniform(0.5, 4) * self._plan.timing.election_timeout_max_ms
         for server in servers:
             server.pause()

@@ -32,37 +32,40 @@ class Recording(Story):
 
 class Recorder:
     def __init__(self, now_ms: int, nodes: Nodes) -> None:
+        """``nodes`` are the running ones, also later."""
+        self._nodes = nodes
         logs = logs_of(nodes)
         self._recording = Recording(lanes=list(logs), first_logs=logs)
         self._began_ms = self._now_ms = now_ms
         self._committed = max(log.committed for log in logs.values())
         self._leader = leader_of(nodes)
         if self._leader is not None:
-            self.event(self._leader, f"is the leader of term {self._leader.current_term}.", nodes)
+            self.event(self._leader, f"is the leader of term {self._leader.current_term}.")
 
-    def finish(self, nodes: Nodes) -> Recording:
-        leader, self._recording.last_logs = leader_of(nodes), logs_of(nodes)
+    def finish(self) -> Recording:
+        leader, self._recording.last_logs = leader_of(self._nodes), logs_of(self._nodes)
         self._recording.leader = leader.node_id if leader else None
         self._recording.failure = "" if leader else "There is still no leader."
         self._recording.end_ms = self._now_ms - self._began_ms
         return self._recording
 
-    def event(self, node: ConsensusNode, what: str, nodes: Nodes) -> None:
+    def event(self, node: ConsensusNode, what: str) -> None:
         """``what`` is a sentence without its subject, ``node``."""
+        nodes = self._nodes
         self._leader = leader_of(nodes)
         name, at_ms = node.node_id, self._now_ms - self._began_ms
         state: State = "" if name in nodes else "down"
         self._add(StoryStep(at_ms, name, f"{name} {what}", logs_of(nodes), state=state))
 
-    def passed(self, now_ms: int, nodes: Nodes, sent: Sequence[Envelope]) -> None:
+    def passed(self, now_ms: int, sent: Sequence[Envelope]) -> None:
         """It is ``now_ms``. The nodes have ``sent`` these messages since the last call."""
-        recording = self._recording
+        recording, nodes = self._recording, self._nodes
         recording.leaderless_ms += now_ms - self._now_ms if self._leader is None else 0
         self._now_ms = now_ms
         old_leader, self._leader = self._leader, leader_of(nodes)
         if self._leader not in (None, old_leader):
             term = self._leader.current_term
-            self.event(self._leader, f"is elected leader of term {term}, and appends an empty entry.", nodes)
+            self.event(self._leader, f"is elected leader of term {term}, and appends an empty entry.")
         for envelope in sent:
             message = envelope.message
             recording.messages += 1
@@ -73,7 +76,7 @@ class Recorder:
             self._add(step)
         if self._leader is not None and self._leader.commit_index > self._committed:
             self._committed = self._leader.commit_index
-            self.event(self._leader, f"commits entry {self._committed}: a majority has it on disk.", nodes)
+            self.event(self._leader, f"commits entry {self._committed}: a majority has it on disk.")
 
     def _add(self, step: StoryStep) -> None:
         if any(_content(step) == _content(earlier) for earlier in self._recording.steps):

@@ -69,7 +69,7 @@ class Reference:
         """The new value of each key that changed at ``revision``; None: deleted."""
         return {key: after.value for key, (_, after) in self.keys.changes[revision - 1].items()}
 
-    def check_machine(self, who: str, batches: int, machine: KvMachine) -> None:
+    def check_machine(self, name: str, batches: int, machine: KvMachine) -> None:
         """A quick check of a machine that has applied the log's first ``batches``."""
         expected, history = self._summaries[batches], machine.store.history
         found = (machine.store.revision, machine.checksum, machine.time_ms)
@@ -78,17 +78,17 @@ class Reference:
         ):
             compacted = None if history is None else history.compacted
             raise InvariantBroken(
-                f"{who} has (revision, checksum, time) {found}, compacted up to {compacted}, after {batches} "
-                f"batches, but expected is {expected}"
+                f"{name} has (revision, checksum, time) {found}, compacted up to {compacted}, after "
+                f"{batches} batches, but expected is {expected}"
             )
 
-    def check_snapshot(self, who: str, batches: int, chunks: Iterable[bytes]) -> None:
+    def check_snapshot(self, name: str, batches: int, chunks: Iterable[bytes]) -> None:
         """``chunks``, as a machine exports them, must contain the state after the log's first ``batches``."""
         found, expected = _decode_snapshot(chunks), self._parts_after(batches)
         for part, content in found.items():
             if content != expected[part] and not _agrees(content, expected[part]):
                 raise InvariantBroken(
-                    f"{who} has another state than {batches} batches lead to: its {part} are {content}, "
+                    f"{name} has another state than {batches} batches lead to: its {part} are {content}, "
                     f"expected {expected[part]}"
                 )
 

@@ -7,16 +7,18 @@ import os
 import traceback
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass, field
 from multiprocessing import get_context
-from typing import Protocol
+from typing import TYPE_CHECKING
 
 from raftkv.sim.plan import ScheduledFault
 from raftkv.sim.probes import record_logs
 from raftkv.sim.story import Story
-from raftkv.sim.world import World
 
-SHOWN_LINES = 60
+if TYPE_CHECKING:
+    from raftkv.sim.groups import SimStore
+    from raftkv.sim.run import Simulation
 
 
 @dataclass(frozen=True, slots=True)
@@ -29,70 +31,51 @@ class Report:
     events: int
     virtual_ms: float
     outcomes: Mapping[str, int]
-    size: int
+    size: int  # the number of nodes
     faults: tuple[ScheduledFault, ...] = ()  # that were injected, in order
     probes: Counter[str] = field(default_factory=Counter)
     trace: str = ""  # its end, and the traceback of a failure
 
 
-class Playable(Protocol):
-    """What a seed determines."""
-
-    seed: int
-    world: World
-
-    @property
-    def outcomes(self) -> Mapping[str, int]: ...
-
-    @property
-    def size(self) -> int:
-        """The number of nodes."""
-        ...
-
-    @property
-    def injected(self) -> tuple[ScheduledFault, ...]: ...
-
-    def play(self) -> None:
-        """Raises whatever went wrong."""
-        ...
-
-    def close(self) -> None: ...
-
-
-def report(sim: Playable) -> Report:
-    """Play ``sim``. Errors aren't raised but reported, as ``Report.failure``."""
-    collects_garbage = gc.isenabled()
-    gc.disable()  # a run is short, and looking for reference cycles would take a tenth of its time
-    failure: Exception | None = None
+@contextmanager
+def gc_disabled() -> Iterator[None]:
+    was_enabled = gc.isenabled()
+    gc.disable()
     try:
-        with record_logs(sim.world):
+        yield
+    finally:
+        if was_enabled:
+            gc.enable()
+
+
+def report(sim: Simulation | SimStore) -> Report:
+    """Play ``sim``. Errors aren't raised but reported, as ``Report.failure``."""
+    failure, details = None, ""
+    try:
+        # A run is short, and looking for reference cycles would take a tenth of its time.
+        with gc_disabled(), record_logs(sim.world):
             try:
                 sim.play()
             finally:
-                sim.close()
+                for cluster in sim.groups:
+                    cluster.close()
     except Exception as error:
-        failure = error
-    finally:
-        if collects_garbage:
-            gc.enable()
-    trace = sim.world.trace.end(SHOWN_LINES)
-    if failure is not None:
-        trace += ["", "".join(traceback.format_exception(failure)).rstrip()]
+        failure, details = f"{type(error).__name__}: {error}", "\n\n" + traceback.format_exc().rstrip()
     return Report(
         seed=sim.seed,
-        failure=None if failure is None else f"{type(failure).__name__}: {failure}",
-        digest=sim.world.trace.digest,
+        failure=failure,
+        digest=sim.world.digest,
         events=sim.world.events,
         virtual_ms=sim.world.now_ms,
-        outcomes=sim.outcomes,
-        size=sim.size,
-        faults=sim.injected,
+        outcomes=sim.clients.outcomes,
+        size=sum(cluster.plan.size for cluster in sim.groups),
+        faults=tuple(fault for cluster in sim.groups for fault in cluster.faults.injected),
         probes=sim.world.probes,
-        trace="\n".join(trace),
+        trace=sim.world.end_of_trace + details,
     )
 
 
-def record(sim: Playable) -> Story:
+def record(sim: Simulation | SimStore) -> Story:
     """Play ``sim``, and return its story, with the messages between nodes except heartbeats."""
     world = sim.world
     world.has_details = True

@@ -7,14 +7,14 @@ answered, the core must agree on the state, and a write and a read through each 
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 from random import Random
 
 from raftkv.config import Config
 from raftkv.consensus.quorum import majority
 from raftkv.consensus.roles import Leader
-from raftkv.consensus.types import Entry, Membership
+from raftkv.consensus.types import Entry
 from raftkv.database import Database
 from raftkv.database.sharding import OtherGroups
 from raftkv.server.environment import FrontEnd
@@ -26,9 +26,9 @@ from raftkv.sim.environment import SimFrontEnd
 from raftkv.sim.faults import Faults
 from raftkv.sim.files import Tear
 from raftkv.sim.founding import create
-from raftkv.sim.loop import VirtualLoop, new_loop
+from raftkv.sim.loop import VirtualLoop
 from raftkv.sim.network import Network
-from raftkv.sim.plan import Plan, ScheduledFault, draw_schedule
+from raftkv.sim.plan import Plan, draw_schedule
 from raftkv.sim.reference import Reference
 from raftkv.sim.report import Report, report
 from raftkv.sim.server import SimServer
@@ -67,6 +67,7 @@ class Simulation:
         ``groups``: None: its own, drawn from the seed.
         """
         self.seed = seed
+        self.groups = [self]  # as in ``groups.SimStore``
         self.world = world or World(seed)
         self.plan = plan or draw_plan(seed, self.world.random, consensus)
         schedule = draw_schedule(self.world.random, self.plan)
@@ -85,7 +86,7 @@ class Simulation:
             self.plan.network,
             names,
             deliver=lambda receiver, frame: self.servers[receiver].receive(frame),
-            on_peer_lost=lambda told, lost: self.servers[told].peer_lost(lost),
+            on_peer_lost=lambda name, lost: self.servers[name].peer_lost(lost),
         )
         self.clients = SimClients(self)
         self.servers = {name: SimServer(name, self, disks[name]) for name in names}
@@ -124,7 +125,7 @@ class Simulation:
 
     def make_loop(self, name: str, rate: float, waited_s: Callable[[], float]) -> VirtualLoop:
         """The event loop of a node's next process."""
-        return new_loop(self.world, rate=rate, name=name, waited_s=waited_s)
+        return VirtualLoop(self.world, name, rate, waited_s)  # type: ignore[abstract]
 
     def front_end(self, server: SimServer, config: Config, database: Database) -> FrontEnd:
         return SimFrontEnd(server)
@@ -141,26 +142,26 @@ class Simulation:
         self.clients.stop()
         self.end_faults()
         if not self._is_created():
-            self.network.mend_all()
+            self.network.heal_all()
             self.heal(servers)
             self.until(CREATION_TIMEOUT_MS, self._is_created, servers)
-        sound = [server for server in servers if not server.is_damaged]
+        undamaged = [server for server in servers if not server.is_damaged]
         if not self.plan.spares and not self.plan.replaces_members:
-            core = random.sample(sound, random.randint(majority(self.plan.size), len(sound)))
+            core = random.sample(undamaged, random.randint(majority(self.plan.size), len(undamaged)))
             self._check_core(core)
             return core
         attempts = 3  # NB: a request that is on its way to the leader may still change the members
         while True:
-            self.network.mend_all()
-            self.heal(sound)
-            self.until(self.patience_ms, self._members_are_stable, sound)
-            members = self.membership.members
+            self.network.heal_all()
+            self.heal(undamaged)
+            self.until(self.recovery_ms, self._members_are_stable, undamaged)
+            members = self.checks.membership.members
             core = [self.servers[name] for name in members]
             try:
                 self._check_core(core)
             except NotLive:
                 attempts -= 1
-                if not attempts or self.membership.members == members:
+                if not attempts or self.checks.membership.members == members:
                     raise
                 self.world.note("the members have changed")
             else:
@@ -177,25 +178,22 @@ class Simulation:
             server.resume()
 
     @property
-    def membership(self) -> Membership:
-        return self.checks.membership
-
-    @property
-    def patience_ms(self) -> float:
+    def recovery_ms(self) -> float:
+        """How long a healthy majority may take to recover."""
         return RECOVERY_TIMEOUTS * self.plan.timing.election_timeout_max_ms + self.plan.timeout_ms
 
     def _are_members(self, servers: Sequence[SimServer]) -> bool:
-        return all(server.name in self.membership.members for server in servers)
+        return all(server.name in self.checks.membership.members for server in servers)
 
     def _start_members(self) -> None:
         """A process ends when its node is removed. The node may have been added again since then."""
-        for name in self.membership.members:
+        for name in self.checks.membership.members:
             self.servers[name].start_if_down()
 
     def _is_created(self) -> bool:
         """Whether the cluster exists, and all its members have joined."""
         self._start_members()
-        members = [self.servers[name] for name in self.membership.members]
+        members = [self.servers[name] for name in self.checks.membership.members]
         return all(server.is_replaced or not server.durable.is_blank for server in members)
 
     def _members_are_stable(self) -> bool:
@@ -203,7 +201,7 @@ class Simulation:
         if self.faults.operator.replacing is not None:
             return False
         self._start_members()
-        membership = self.membership
+        membership = self.checks.membership
         replicas = [self.servers[name].replica for name in membership.members]
         leaders = [each.node for each in replicas if each is not None and isinstance(each.node.role, Leader)]
         return (
@@ -219,20 +217,19 @@ class Simulation:
         )
 
     def _check_core(self, core: Sequence[SimServer]) -> None:
-        within_ms = self.patience_ms
-        self.network.mend_all()
+        self.network.heal_all()
         self.world.note("a majority is healed: " + " ".join(server.name for server in core))
         for server in self.servers.values():
             if server not in core:
-                self._leave_behind(server)
+                self._exclude(server)
         self.heal(core)
-        self.until(within_ms, lambda: self.has_converged(core), core)
+        self.converge(core)
         self.serve(core)
-        self.until(within_ms, lambda: self.has_converged(core), core)
-        within_ms += max(self.plan.features.ttl_ms)
+        self.converge(core)
+        within_ms = self.recovery_ms + max(self.plan.features.ttl_ms)
         self.until(within_ms, lambda: self._leases_have_ended(core), core)
 
-    def heal(self, servers: Sequence[SimServer]) -> None:
+    def heal(self, servers: Iterable[SimServer]) -> None:
         for server in servers:
             server.files.mend()
             server.fsyncs.resume()
@@ -243,30 +240,33 @@ class Simulation:
             else:
                 server.start()
 
-    def _leave_behind(self, server: SimServer) -> None:
+    def _exclude(self, server: SimServer) -> None:
         if server.is_up and self.world.random.random() < 0.5:
             server.power_cut(Tear.LOST)
         # NB: a node that can only send, or only receive, must not disturb the others either.
-        side = self.world.random.choice((None, None, 0, 1))
-        self.network.cut(self.network.links_of(server.name, side))
+        network = self.network
+        links = self.world.random.choice(
+            (network.links_of, network.links_of, network.outgoing, network.incoming)
+        )
+        network.cut(links(server.name))
 
     def serve(self, core: Sequence[SimServer], kinds: Sequence[bool] = (False, True)) -> None:
         """A write and a read through each node must succeed. ``kinds``: whether to read. Requests of unknown
         outcome are repeated if the node has installed a snapshot, which doesn't tell it the results.
         """
-        patience_ms = RECOVERY_TIMEOUTS * self.plan.timing.election_timeout_max_ms
+        timeout_ms = RECOVERY_TIMEOUTS * self.plan.timing.election_timeout_max_ms
         waiting = [(server, is_read) for server in core for is_read in kinds]
         while waiting:
             installed = {server.name: server.installed for server in core}
-            asked = [self.clients.send(0, server, patience_ms, is_read=kind) for server, kind in waiting]
-            self.until(2 * patience_ms, partial(_are_answered, asked), core)
+            requests = [self.clients.send(0, server, timeout_ms, is_read=kind) for server, kind in waiting]
+            self.until(2 * timeout_ms, partial(_are_answered, requests), core)
             waiting = []
-            for operation in asked:
-                server = operation.server
-                if operation.outcome == "unknown" and server.installed > installed[server.name]:
-                    waiting.append((server, operation.is_read))
-                elif operation.outcome != "ok":
-                    raise NotLive(f"{operation} at {server.name}: {operation.outcome}")
+            for request in requests:
+                server = request.server
+                if request.outcome == "unknown" and server.installed > installed[server.name]:
+                    waiting.append((server, request.is_read))
+                elif request.outcome != "ok":
+                    raise NotLive(f"{request} at {server.name}: {request.outcome}")
 
     def until(
         self, within_ms: float, done: Callable[[], bool], core: Sequence[SimServer], error: str = "not live"
@@ -278,6 +278,10 @@ class Simulation:
             if world.now_ms >= deadline_ms or world.events > MAX_EVENTS:
                 raise NotLive(f"{error} within {within_ms:.0f} ms: {self._describe(core)}")
             world.run(world.now_ms + POLL_MS)
+
+    def converge(self, core: Sequence[SimServer]) -> None:
+        """Run until ``has_converged``. Raises ``NotLive``."""
+        self.until(self.recovery_ms, lambda: self.has_converged(core), core)
 
     def has_converged(self, core: Sequence[SimServer]) -> bool:
         """Whether there is a leader, all logs and states are equal, and no request is pending."""
@@ -296,7 +300,7 @@ class Simulation:
         )
 
     def _leases_have_ended(self, core: Sequence[SimServer]) -> bool:
-        """Nobody renews the leases, so all end. A watch must show that at every node."""
+        """No client renews the leases, so all end. A watch must show that at every node."""
         if not self.has_converged(core) or any(len(server.machine.leases) for server in core):
             return False
         for server in core:
@@ -318,21 +322,9 @@ class Simulation:
             )
         return "; ".join(parts)
 
-    @property
-    def outcomes(self) -> Mapping[str, int]:
-        return self.clients.outcomes
 
-    @property
-    def size(self) -> int:
-        return self.plan.size
-
-    @property
-    def injected(self) -> tuple[ScheduledFault, ...]:
-        return self.faults.injected
-
-
-def _are_answered(operations: Sequence[ClientRequest]) -> bool:
-    return all(operation.outcome for operation in operations)
+def _are_answered(requests: Sequence[ClientRequest]) -> bool:
+    return all(request.outcome for request in requests)
 
 
 def play(seed: int, only: frozenset[int] | None = None, consensus: str = "raft") -> Report:

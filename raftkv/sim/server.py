@@ -33,7 +33,7 @@ from raftkv.sim.durable import DiskCopy, DurableState
 from raftkv.sim.environment import SimEnvironment
 from raftkv.sim.files import PowerCut, SimFiles, Tear
 from raftkv.sim.founding import DIRECTORY, config_of
-from raftkv.sim.loop import new_loop
+from raftkv.sim.loop import VirtualLoop
 from raftkv.sim.peers import SimPeers
 from raftkv.sim.world import Call
 from raftkv.storage.identity import NodeIdentity
@@ -61,14 +61,14 @@ class SimServer:
         self.slow_ms = 0.0  # additional time per fsync
         self.fsyncs = Fsyncs(sim.world, name, self.in_thread)
         self.installed = 0  # snapshots from other nodes, over all processes
-        self.loop = new_loop(sim.world)
+        self.loop = VirtualLoop(sim.world)  # type: ignore[abstract]
         self.machine = CheckedMachine(self._applied)
         self.node: CheckedNode | None = None
         self.disk: SimDisk | None = None
         self.peers: SimPeers | None = None
         self.founders: Founders | None = None  # while the cluster is created
         self.is_replaced = False  # its disk, by an empty one or an older copy
-        self.is_foreign = False  # its disk: all members can tell, and must reject it
+        self.is_foreign = False  # its disk: all members can detect it, and must reject it
         self.joins = False  # it starts as a new member
         self._main: asyncio.Task[None] | None = None
         self._position = 0  # number of batches that the state machine has applied
@@ -146,7 +146,7 @@ class SimServer:
         if any(name.endswith(".log") for name in damage):
             raise AssertionError(f"{self.name} starts with a damaged log")
         snapshot = begin.applied if begin.applied.index else None
-        self.durable.found(self.files.names(DIRECTORY), damage, snapshot)
+        self.durable.check_start(self.files.names(DIRECTORY), damage, snapshot)
         self.sim.checks.restarted(self.name, begin, snapshot)
         self.sim.time_checks.started(self.name)
         self._position = self.sim.checks.batches[begin.applied.index]
@@ -174,7 +174,7 @@ class SimServer:
         self.loop.background(0.0, end)
 
     def _on_exception(self, loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
-        """An exception in a callback is a bug. NB: other complaints depend on the garbage collector."""
+        """An exception in a callback is a bug. NB: other errors depend on the garbage collector."""
         if "handle" in context:
             self.sim.world.fail(context["exception"])
 
@@ -187,9 +187,13 @@ class SimServer:
     def kill(self) -> None:
         self._end("is killed", None)
 
+    def kill_if_up(self) -> None:
+        if self.is_up:
+            self.kill()
+
     def _end(self, how: str, tear: Tear | None) -> None:
         self.sim.world.tell(self.name, how, "down")
-        self.sim.world.probes["founder ended before it began"] += self.durable.is_blank
+        self.sim.world.probes["founder ended before it joined"] += self.durable.is_blank
         self.is_up = self.is_open = False
         self.loop.kill()
         self.fsyncs.clear()
@@ -243,11 +247,12 @@ class SimServer:
     def copy_disk(self) -> DiskCopy:
         return DiskCopy(self.files.copy(), self.durable.copy())
 
-    def replace_disk(self, disk: DiskCopy, *, is_foreign: bool) -> None:
-        """The server must be down."""
+    def replace_disk(self, disk: DiskCopy | None, *, is_foreign: bool) -> None:
+        """``disk``: None: an empty one. The server must be down."""
+        disk = disk or DiskCopy({}, DurableState(self.durable.committed))
         self.files.replace(disk.files)
         lost = self.durable.entries if is_foreign else ()
-        self.durable.become(disk.durable, lost=lost)
+        self.durable.replace_by(disk.durable, lost=lost)
         self.is_replaced, self.is_foreign = True, is_foreign
 
     def _directory_synced(self, names: set[str], new: set[str]) -> None:
@@ -261,9 +266,9 @@ class SimServer:
                 self.sim.reference.check_snapshot(f"the snapshot of {self.name}", batches, list(reader))
             self.sim.world.note(f"{self.name} has a snapshot {meta.index}@{meta.term}")
         if self.durable.is_blank and any(name.endswith(".log") for name in new):
-            self.sim.faults.in_founding()
+            self.sim.faults.on_log_created()
         if self.node is not None:  # files found at a start are checked there
-            self.durable.kept(names, 1 if self.files.was_filled else 2)
+            self.durable.check_kept(names, 1 if self.files.was_filled else 2)
 
     def receive(self, envelopes: Sequence[Envelope]) -> None:
         if self.peers is not None and self.peers.accepts(envelopes[0].sender):
@@ -317,7 +322,7 @@ class SimServer:
             if what:
                 probes[f"{what} {outcome}"] += 1
 
-        self.loop.post(lambda: self.loop.create_task(request()))
+        self.loop.spawn(request)
 
     @property
     def clock_ms(self) -> float:
@@ -325,7 +330,7 @@ class SimServer:
 
     def world_ms(self, clock_ms: float) -> float:
         """The virtual time at which the clock of this process shows ``clock_ms``."""
-        return self.loop.timeline_ms(clock_ms / 1000)
+        return self.loop.world_ms(clock_ms / 1000)
 
     @property
     def replica(self) -> Replica | None:

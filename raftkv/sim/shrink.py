@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
 
 from raftkv.sim.report import Report
 from raftkv.sim.run import play
@@ -11,24 +10,16 @@ from raftkv.sim.run import play
 MAX_RUNS = 200
 
 
-@dataclass(frozen=True, slots=True)
-class Shrunk:
-    report: Report  # of the run with the fewest faults
-    before: int  # number of faults in the original run
-    runs: int  # that this took
-
-
 def shrink(
     report: Report, max_runs: int = MAX_RUNS, play_only: Callable[[int, frozenset[int]], Report] = play
-) -> Shrunk:
+) -> Report:
     """The run that fails with the same exception and the fewest faults. ``play_only`` runs a seed with only
     these faults.
     """
-    best, runs = report, 0
+    best = report
 
     def fails_with(faults: frozenset[int]) -> list[int] | None:
-        nonlocal best, runs
-        runs += 1
+        nonlocal best
         tried = play_only(report.seed, faults)
         if _kind(tried) != _kind(report) or len(tried.faults) >= len(best.faults):
             return None
@@ -36,14 +27,15 @@ def shrink(
         return [fault.number for fault in tried.faults]
 
     fewest_faults([fault.number for fault in report.faults], fails_with, max_runs)
-    return Shrunk(best, len(report.faults), runs)
+    return best
 
 
 def fewest_faults(
     faults: list[int], fails_with: Callable[[frozenset[int]], list[int] | None], max_runs: int = MAX_RUNS
 ) -> list[int]:
     """Leave out ever smaller groups of faults while the run fails (Zeller and Hildebrandt's ddmin, 2002,
-    without its subsets). ``fails_with`` returns those of the given faults that struck; None: it doesn't fail.
+    without its subsets). ``fails_with`` returns those of the given faults that were injected; None: it
+    doesn't fail.
     """
     size = max(1, len(faults) // 2)
     while faults and size:

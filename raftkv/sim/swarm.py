@@ -54,13 +54,13 @@ def draw_plan(seed: int, random: Random, consensus: str = "raft") -> Plan:
 def draw(random: Random) -> Plan:
     pick, uniform = random.choice, random.uniform
     timing = _timing(random)
-    # A duel: a small cluster with short leaderships and one entry per message, as in figure 8 of the paper.
-    is_duel = random.random() < 0.25
-    small = random.random() < (0.8 if is_duel else 0.4)
+    # As in figure 8 of the paper: a small cluster with short leaderships and one entry per message.
+    is_figure_8 = random.random() < 0.25
+    small = random.random() < (0.8 if is_figure_8 else 0.4)
     return Plan(
-        size=pick((3, 3, 3, 5) if is_duel else SIZES),
+        size=pick((3, 3, 3, 5) if is_figure_8 else SIZES),
         timing=timing,
-        limits=_small_limits(random, is_duel) if small else Limits(),
+        limits=_small_limits(random, is_figure_8) if small else Limits(),
         replica_limits=_small_replica_limits(random) if random.random() < 0.4 else ReplicaLimits(),
         network=NetworkPlan(
             least_delay_ms=uniform(0.05, 1.5),
@@ -81,9 +81,9 @@ def draw(random: Random) -> Plan:
         fsync_ms=pick((0.2, 1.0, 5.0, 20.0)),
         segment_bytes=pick((1024, 4096, 16384, 1 << 20)),
         clock_drift=pick((0.0, 0.01, 0.1)),
-        faults=_duel_faults(random, timing) if is_duel else _faults(random, timing),
+        faults=_figure_8_faults(random, timing) if is_figure_8 else _faults(random, timing),
         outage_ms=uniform(0.2, 2) * timing.election_timeout_max_ms,
-        duration_ms=(uniform(15, 45) if is_duel else uniform(5, 18)) * timing.election_timeout_max_ms,
+        duration_ms=(uniform(15, 45) if is_figure_8 else uniform(5, 18)) * timing.election_timeout_max_ms,
         clients=random.randint(1, 6),
         keys=pick((1, 3, 10)),
         think_ms=pick((3.0, 10.0, 30.0)),
@@ -110,11 +110,11 @@ def _timing(random: Random) -> Timing:
     )
 
 
-def _small_limits(random: Random, is_duel: bool) -> Limits:
+def _small_limits(random: Random, is_figure_8: bool) -> Limits:
     """Limits that are reached in short runs."""
     return Limits(
         max_append_bytes=random.choice((1, 100, 3000)),
-        max_append_entries=random.choice((1, 1, 3) if is_duel else (1, 3, 8192)),
+        max_append_entries=random.choice((1, 1, 3) if is_figure_8 else (1, 3, 8192)),
         max_inflight_messages=random.choice((1, 3)),
         max_inflight_bytes=random.choice((100, 5000)),
         max_unsettled_bytes=random.choice((300, 5000)),
@@ -138,7 +138,7 @@ def _rate(random: Random, timing: Timing, least: float, most: float) -> float:
     return random.uniform(least, most) / timing.election_timeout_max_ms * 1000
 
 
-def _duel_faults(random: Random, timing: Timing) -> tuple[tuple[str, float], ...]:
+def _figure_8_faults(random: Random, timing: Timing) -> tuple[tuple[str, float], ...]:
     per_second = _rate(random, timing, 0.3, 1)
     other = random.choice([kind for kind in FAULTS if kind not in ("beheading", "ambush")])
     return ("beheading", per_second), ("ambush", per_second / 2), (other, per_second / 4)
@@ -228,8 +228,8 @@ def narrow_bytes_per_ms(limits: Limits, timing: Timing) -> float:
     """The lowest bandwidth of a connection at which large messages must not cause an election. It relates to
     the limits as 10 Mbit/s does to the defaults.
     """
-    patience_ms = timing.election_timeout_min_ms - timing.heartbeat_ms
-    return limits.max_urgent_bytes / (_URGENT_SHARE * patience_ms)
+    wait_ms = timing.election_timeout_min_ms - timing.heartbeat_ms
+    return limits.max_urgent_bytes / (_URGENT_SHARE * wait_ms)
 
 
 def with_features(plan: Plan, random: Random) -> Plan:

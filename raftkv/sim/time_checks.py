@@ -27,10 +27,10 @@ if TYPE_CHECKING:
 SLACK_MS = 2.0  # cluster time is in whole milliseconds
 ROUNDING_MS = 1e-6
 
-_Heard = tuple[Term, int]
+_LastHeartbeat = tuple[Term, int]
 """(term, cluster time) of a heartbeat"""
 
-_NEVER: _Heard = (Term(0), 0)
+_NEVER: _LastHeartbeat = (Term(0), 0)
 
 
 @dataclass(slots=True)
@@ -48,14 +48,14 @@ class _LeaderState:
 class TimeChecks:
     def __init__(self, clock_drift: float) -> None:
         self._max_rate = 1 + clock_drift
-        self._heard: dict[NodeId, _Heard] = {}  # the latest heartbeat since the node's last start
-        self._heard_by_voters: dict[tuple[NodeId, Term], _Heard] = {}  # by candidate and term
+        self._heartbeats: dict[NodeId, _LastHeartbeat] = {}  # since the node's last start
+        self._voters_heartbeats: dict[tuple[NodeId, Term], _LastHeartbeat] = {}  # by candidate and term
         self._leaders: dict[NodeId, _LeaderState] = {}
         self._term = Term(0)  # of the last commit
-        self._ahead_ms = float("inf")  # the smallest lead of cluster time over real time at a commit
+        self._ahead_ms = float("inf")  # the least by which cluster time was ahead of real time at a commit
 
     def started(self, name: NodeId) -> None:
-        self._heard.pop(name, None)
+        self._heartbeats.pop(name, None)
         self._leaders.pop(name, None)
 
     def received(self, node: ConsensusNode, envelope: Envelope) -> None:
@@ -63,13 +63,13 @@ class TimeChecks:
         match envelope.message:
             case Heartbeat(time_ms=time_ms) if envelope.term >= node.current_term:
                 name = node.node_id
-                self._heard[name] = max(self._heard.get(name, _NEVER), (envelope.term, time_ms))
+                self._heartbeats[name] = max(self._heartbeats.get(name, _NEVER), (envelope.term, time_ms))
             case RequestVoteReply(granted=True) if isinstance(node.role, Candidate):
-                heard = self._heard.get(envelope.sender, _NEVER)
-                if heard[0] < envelope.term == node.current_term:
+                last = self._heartbeats.get(envelope.sender, _NEVER)
+                if last[0] < envelope.term == node.current_term:
                     candidacy = node.node_id, envelope.term
-                    known = self._heard_by_voters.get(candidacy, _NEVER)
-                    self._heard_by_voters[candidacy] = max(known, heard)
+                    known = self._voters_heartbeats.get(candidacy, _NEVER)
+                    self._voters_heartbeats[candidacy] = max(known, last)
 
     def check(self, leader: SimServer) -> None:
         """Must be called whenever ``leader`` may have learned that it can commit."""
@@ -83,7 +83,7 @@ class TimeChecks:
         )
         before = self._leaders.get(node.node_id)
         if before is None or before.term != now.term:
-            self._check_beginning(node, role, time_ms)
+            self._check_term_start(node, role, time_ms)
             self._leaders[node.node_id] = now
             return
         has_committed = now.commit > before.commit
@@ -91,19 +91,19 @@ class TimeChecks:
         if time_ms > before.time_ms + min(at_ms - before.at_ms, gap_ms) + SLACK_MS:
             raise InvariantBroken(f"cluster time: {node.node_id} advances it from {before} to {now}")
         if has_committed:
-            self._check_gain(node, time_ms - leader.world_ms(at_ms) * self._max_rate)
+            self._check_rate(node, time_ms - leader.world_ms(at_ms) * self._max_rate)
         if has_committed or (now.confirmed_ms > before.confirmed_ms and before.commit == before.last):
             self._leaders[node.node_id] = now
 
-    def _check_beginning(self, node: ConsensusNode, role: Leader, time_ms: int) -> None:
-        last = node.log.meta_at(Index(role.term_start - 1))
+    def _check_term_start(self, node: ConsensusNode, role: Leader, time_ms: int) -> None:
+        entry = node.log.meta_at(Index(role.term_start - 1))
         name, term = node.node_id, node.current_term
-        heard = self._heard.get(name, _NEVER), self._heard_by_voters.get((name, term), _NEVER)
-        _, latest_ms = max(*heard, (last.term, last.time_ms))
+        heartbeats = self._heartbeats.get(name, _NEVER), self._voters_heartbeats.get((name, term), _NEVER)
+        _, latest_ms = max(*heartbeats, (entry.term, entry.time_ms))
         if time_ms < latest_ms:
             raise InvariantBroken(f"cluster time: {name} begins at {time_ms} ms, before {latest_ms} ms")
 
-    def _check_gain(self, node: ConsensusNode, ahead_ms: float) -> None:
+    def _check_rate(self, node: ConsensusNode, ahead_ms: float) -> None:
         """``node`` has committed something. NB: a leader that was replaced may learn of a commit late."""
         if node.current_term < self._term:
             return

@@ -1,4 +1,4 @@
-"""The trace of a run, as lines of text: a hash of all lines, and the last lines in full.
+"""Messages between nodes as lines of the trace, and as steps of a story.
 
 ``n1@3 → n2 AppendEntries 7@2 +4 commit 6``: node n1 in term 3 sends n2 four entries that follow entry 7 of
 term 2. ``⇒`` marks the arrival of a message.
@@ -6,34 +6,11 @@ term 2. ``⇒`` marks the arrival of a message.
 
 from __future__ import annotations
 
-from collections import deque
 from collections.abc import Callable
-from hashlib import blake2b
 from typing import Any
 
 from raftkv.consensus import messages
 from raftkv.sim.story import StoryStep
-
-KEPT_LINES = 2_000
-
-
-class Trace:
-    def __init__(self) -> None:
-        self._hash = blake2b(digest_size=16)
-        self._last: deque[str] = deque(maxlen=KEPT_LINES)
-
-    def add(self, line: str) -> None:
-        self._hash.update(line.encode())
-        self._hash.update(b"\n")
-        self._last.append(line)
-
-    @property
-    def digest(self) -> str:
-        """32 hexadecimal digits; equal for equal traces."""
-        return self._hash.hexdigest()
-
-    def end(self, lines: int) -> list[str]:
-        return list(self._last)[-lines:]
 
 
 def _log(message: Any) -> str:

@@ -6,7 +6,7 @@ fails, so there is one. Each function is one trial.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Collection, Sequence
 from typing import TYPE_CHECKING
 
 from raftkv.consensus.invariants import InvariantBroken
@@ -30,36 +30,36 @@ _SLOW_DISK_TIMEOUTS = 10  # a node counts as slow for so many disk timeouts afte
 
 def try_gray_failure(sim: Simulation, core: Sequence[SimServer]) -> None:
     """Run the trial of the plan, if any. The nodes of ``core`` must be running and agree."""
-    trial = TRIALS.get(sim.plan.trial)
-    if trial is not None:
-        _await_fitness(sim, core)
+    trials = {"hung_disk": _hung_disk, "narrow_links": _narrow_links, "disk_full": _full_disk}
+    if sim.plan.trial:
+        _wait_until_fit(sim, core)
         sim.world.note(f"trial: {sim.plan.trial}")
         sim.world.probes[f"trial {sim.plan.trial}"] += 1
-        trial(sim, core)
-        sim.until(sim.patience_ms, lambda: sim.has_converged(core), core)
+        trials[sim.plan.trial](sim, core)
+        sim.converge(core)
 
 
-def hung_disk(sim: Simulation, core: Sequence[SimServer]) -> None:
+def _hung_disk(sim: Simulation, core: Sequence[SimServer]) -> None:
     """The leader's disk hangs, and perhaps others. If the other nodes are a majority, one of them must become
-    the leader. Otherwise the leader must stay: reads need no disk, and nobody else could be elected.
+    the leader. Otherwise the leader must stay: reads need no disk, and no other node could be elected.
     """
     timing, random = sim.plan.timing, sim.world.random
     leader = _leader(core)
     hung = [each for each in core if each is leader or random.random() < 0.2]
-    sound = [each for each in core if each not in hung]
+    working = [each for each in core if each not in hung]
     for server in hung:
         server.fsyncs.hang()
     write = sim.clients.send(0, leader, timing.disk_timeout_ms, is_read=False)
     within_ms = timing.disk_timeout_ms + REPLACEMENT_TIMEOUTS * timing.election_timeout_max_ms
-    if _are_majority(sim, sound):
+    if _are_majority(sim, working):
         sim.world.probes["leader with a hung disk replaced"] += 1
         sim.until(
             within_ms,
-            lambda: any(each.leads for each in sound) and not leader.leads,
+            lambda: any(each.leads for each in working) and not leader.leads,
             core,
             error=f"{leader.name} has a hung disk, and wasn't replaced as the leader",
         )
-        sim.serve(sound)
+        sim.serve(working)
     else:
         sim.world.probes["leader with a hung disk needed"] += 1
         end_ms = sim.world.now_ms + within_ms
@@ -71,7 +71,7 @@ def hung_disk(sim: Simulation, core: Sequence[SimServer]) -> None:
         server.fsyncs.resume()
 
 
-def narrow_links(sim: Simulation, core: Sequence[SimServer]) -> None:
+def _narrow_links(sim: Simulation, core: Sequence[SimServer]) -> None:
     """Clients write large and small values. Sending a large one takes longer than the election timeout. There
     must be no election, no entry may overtake earlier ones, and none may be appended twice.
 
@@ -84,24 +84,24 @@ def narrow_links(sim: Simulation, core: Sequence[SimServer]) -> None:
     bytes_per_ms = narrow_bytes_per_ms(sim.plan.limits, timing)
     sim.network.narrow(sim.network.links, bytes_per_ms)
     value_bytes = sim.clients.value_bytes = LARGE_VALUE * sim.plan.limits.max_urgent_bytes
-    max_pending = sim.patience_ms * bytes_per_ms / value_bytes
+    max_pending = sim.recovery_ms * bytes_per_ms / value_bytes
     end_ms = world.now_ms + NARROW_TIMEOUTS * timing.election_timeout_max_ms
-    asked: dict[SimServer, list[ClientRequest]] = {server: [] for server in core}
+    sent: dict[SimServer, list[ClientRequest]] = {server: [] for server in core}
     while world.now_ms < end_ms:
-        for server, operations in asked.items():
-            operations[:] = [each for each in operations if not each.outcome]
-            pending = _max_lag(core) + sum(map(len, asked.values()))
-            if len(operations) < 3 and pending < max_pending and random.random() < 0.1:
-                operations.append(sim.clients.send(0, server, sim.patience_ms))
+        for server, requests in sent.items():
+            requests[:] = [each for each in requests if not each.outcome]
+            pending = _max_lag(core) + sum(map(len, sent.values()))
+            if len(requests) < 3 and pending < max_pending and random.random() < 0.1:
+                requests.append(sim.clients.send(0, server, sim.recovery_ms))
         world.run(world.now_ms + POLL_MS)
         if _has_repeated_batches(leader):
             raise InvariantBroken(f"{leader.name} appended a batch again before it was committed")
-    sim.until(sim.patience_ms, lambda: sim.has_converged(core), core)
+    sim.converge(core)
     # The second one no longer fits beside the heartbeats. On the other connection, it would be faster.
     for share in (0.7, 0.35):
-        leader.put(b"filler", bytes(int(share * sim.plan.limits.max_urgent_bytes)), sim.patience_ms)
+        leader.put(b"filler", bytes(int(share * sim.plan.limits.max_urgent_bytes)), sim.recovery_ms)
         world.run(world.now_ms + 1)
-    sim.until(sim.patience_ms, lambda: sim.has_converged(core), core)
+    sim.converge(core)
     if sim.checks.elections != elections:
         raise InvariantBroken(f"slow links caused an election: {leader.name} was the leader")
     if sum(refusals[server.name] for server in core) != refused:
@@ -109,7 +109,7 @@ def narrow_links(sim: Simulation, core: Sequence[SimServer]) -> None:
     sim.network.narrow(sim.network.links, 0.0)
 
 
-def full_disk(sim: Simulation, core: Sequence[SimServer]) -> None:
+def _full_disk(sim: Simulation, core: Sequence[SimServer]) -> None:
     """Some disks are full or nearly full, among them the leader's. If a voter has space, it must become the
     leader. If a majority has space, all nodes must accept writes. In any case, deletes and small writes must
     succeed, and nodes must be able to restart.
@@ -119,19 +119,19 @@ def full_disk(sim: Simulation, core: Sequence[SimServer]) -> None:
     full = [each for each in core if each is leader or random.random() < share]
     for server in full:
         server.files.fill(random.choice(FREE_BYTES))
-    spacious = [each for each in core if each not in full]
-    if any(each.name in sim.membership.voters for each in spacious):
+    with_space = [each for each in core if each not in full]
+    if any(each.name in sim.checks.membership.voters for each in with_space):
         sim.world.probes["leader with a full disk replaced"] += 1
         sim.until(
-            sim.patience_ms,
-            lambda: any(each.leads for each in spacious),
+            sim.recovery_ms,
+            lambda: any(each.leads for each in with_space),
             core,
             error="the leader's disk is full, and no node with space replaced it",
         )
-    if _are_majority(sim, spacious):
+    if _are_majority(sim, with_space):
         checked_ms = sim.world.now_ms + _SPACE_CHECKED_MS
         sim.until(
-            _SPACE_CHECKED_MS + sim.patience_ms,
+            _SPACE_CHECKED_MS + sim.recovery_ms,
             lambda: sim.world.now_ms >= checked_ms and all(map(_accepts_writes, core)),
             core,
             error="a majority has disk space, but writes are rejected",
@@ -140,17 +140,10 @@ def full_disk(sim: Simulation, core: Sequence[SimServer]) -> None:
     restarted = random.choice(full)
     restarted.kill()
     restarted.start()
-    sim.until(sim.patience_ms, lambda: sim.has_converged(core), core)
+    sim.converge(core)
     sim.serve(core)
     for server in full:
         server.files.empty()
-
-
-TRIALS: dict[str, Callable[[Simulation, Sequence[SimServer]], None]] = {
-    "hung_disk": hung_disk,
-    "narrow_links": narrow_links,
-    "disk_full": full_disk,
-}
 
 
 def _leader(core: Sequence[SimServer]) -> SimServer:
@@ -158,7 +151,7 @@ def _leader(core: Sequence[SimServer]) -> SimServer:
 
 
 def _are_majority(sim: Simulation, servers: Collection[SimServer]) -> bool:
-    voters = sim.membership.voters
+    voters = sim.checks.membership.voters
     return 2 * sum(server.name in voters for server in servers) > len(voters)
 
 
@@ -180,7 +173,7 @@ def _accepts_writes(server: SimServer) -> bool:
     return server.node is not None and server.node.database.write_space.take(1)
 
 
-def _await_fitness(sim: Simulation, core: Sequence[SimServer]) -> None:
+def _wait_until_fit(sim: Simulation, core: Sequence[SimServer]) -> None:
     """Wait until the leader considers all nodes fit to lead: after a hang, it would transfer its leadership.
     No write may be in progress either, or that node's disk would count as hung before the others.
 
@@ -198,7 +191,7 @@ def _await_fitness(sim: Simulation, core: Sequence[SimServer]) -> None:
         return False
 
     # A slow write may have begun before the faults ended.
-    sim.until(sim.patience_ms, lambda: not any(map(_is_writing, core)), core)
+    sim.until(sim.recovery_ms, lambda: not any(map(_is_writing, core)), core)
     within_disk_timeouts = _SLOW_DISK_TIMEOUTS / (1 - sim.plan.clock_drift) + 1
     sim.until(
         within_disk_timeouts * sim.plan.timing.disk_timeout_ms,

@@ -1,4 +1,4 @@
-"""Virtual time, random numbers and scheduled events. Independent of what is simulated.
+"""Virtual time, random numbers, scheduled events and the trace. Independent of what is simulated.
 
 Time is in milliseconds from 0, and jumps from event to event. Events at the same time happen in the order in
 which they were scheduled.
@@ -9,12 +9,14 @@ from __future__ import annotations
 import heapq
 from collections import Counter
 from collections.abc import Callable
+from hashlib import blake2b
 from random import Random
 
 from raftkv.sim.story import State, StoryStep
-from raftkv.sim.trace import Trace
 
 Call = Callable[[], None]
+
+SHOWN_LINES = 60  # the end of the trace; of earlier lines, only a hash is kept
 
 
 class World:
@@ -22,13 +24,14 @@ class World:
         self.random = Random(seed)
         self.now_ms = 0.0
         self.events = 0
-        self.trace = Trace()
         self.steps: list[StoryStep] = []  # of its story
         self.has_details = False  # whether they include messages and commits
         self.probes: Counter[str] = Counter()  # how often each rare event occurred (``probes.py``)
         self._failure: BaseException | None = None
         self._heap: list[tuple[float, int, Call]] = []
         self._scheduled = 0
+        self._hash = blake2b(digest_size=16)
+        self._lines: list[str] = []  # of the trace, that aren't in the hash yet
 
     def at(self, at_ms: float, call: Call) -> None:
         """Schedule ``call`` at ``at_ms``, or now if that has passed. NB: it can't be canceled."""
@@ -40,13 +43,13 @@ class World:
 
     def note(self, line: str) -> None:
         """Add a line to the trace."""
-        self.trace.add(f"{self.now_ms:.3f} {line}")
+        self._lines.append(f"{self.now_ms:.3f} {line}\n")
 
-    def tell(self, who: str, what: str, state: State = "") -> None:
-        """Add an event to the trace and the story. ``what`` is a sentence without its subject, ``who``."""
-        text = f"{who} {what}".lstrip()
+    def tell(self, name: str, what: str, state: State = "") -> None:
+        """Add an event to the trace and the story. ``what`` is a sentence without its subject, ``name``."""
+        text = f"{name} {what}".lstrip()
         self.note(text)
-        self.steps.append(StoryStep(round(self.now_ms), who, text, state=state))
+        self.steps.append(StoryStep(round(self.now_ms), name, text, state=state))
 
     def fail(self, error: BaseException) -> None:
         """End the simulation: ``run`` raises the first ``error``."""
@@ -63,3 +66,17 @@ class World:
         if self._failure is not None:
             raise self._failure
         self.now_ms = until_ms
+        if len(self._lines) > 10 * SHOWN_LINES:  # NB: much faster than line by line
+            self._hash.update("".join(self._lines[:-SHOWN_LINES]).encode())
+            del self._lines[:-SHOWN_LINES]
+
+    @property
+    def digest(self) -> str:
+        """32 hexadecimal digits; equal for equal traces."""
+        whole = self._hash.copy()
+        whole.update("".join(self._lines).encode())
+        return whole.hexdigest()
+
+    @property
+    def end_of_trace(self) -> str:
+        return "".join(self._lines[-SHOWN_LINES:]).removesuffix("\n")

@@ -14,7 +14,7 @@ import time
 from collections.abc import Sequence
 from typing import Protocol
 
-from raftkv.testing.launcher import NodeProcess, free_ports
+from raftkv.testing.launcher import HOST, NodeProcess, free_ports
 
 
 class Endpoint(Protocol):
@@ -47,7 +47,7 @@ class Relay:
         self._server: asyncio.Server | None = None
 
     async def open(self) -> None:
-        self._server = await asyncio.start_server(self.forward, "127.0.0.1", self.port)
+        self._server = await asyncio.start_server(self.forward, HOST, self.port)
 
     async def close(self) -> None:
         if self._server is not None:
@@ -80,37 +80,33 @@ class Relay:
         task = asyncio.current_task()
         assert task is not None
         self._tasks.add(task)
-        target_writer: asyncio.StreamWriter | None = None
+        writers = {self.source.name: writer}
         try:
             if not self._refusing:
-                target_reader, target_writer = await asyncio.open_connection(
-                    "127.0.0.1", self.target.peer_port
+                target_reader, writers[self.target.name] = await asyncio.open_connection(
+                    HOST, self.target.peer_port
                 )
-                self._writers[self.source.name].add(writer)
-                self._writers[self.target.name].add(target_writer)
+                for name, each in writers.items():
+                    self._writers[name].add(each)
                 await asyncio.gather(
-                    self._pump(reader, target_writer, self.target),
+                    self._pump(reader, writers[self.target.name], self.target),
                     self._pump(target_reader, writer, self.source),
                 )
         except (OSError, asyncio.CancelledError):
             pass  # the target is down, or the test is over
         finally:
-            for each in (writer, target_writer):
-                if each is not None:
-                    each.transport.abort()
-            self._writers[self.source.name].discard(writer)
-            if target_writer is not None:
-                self._writers[self.target.name].discard(target_writer)
+            for name, each in writers.items():
+                each.transport.abort()
+                self._writers[name].discard(each)
             self._tasks.discard(task)
 
     async def _pump(
         self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, receiver: Endpoint
     ) -> None:
         """Forward one direction. The end of the stream is held like data."""
-        data = b"any"
-        while data:
+        while True:
+            data = b""
             with contextlib.suppress(ConnectionError):
-                data = b""
                 data = await reader.read(1 << 16)
             if self.delay_s:
                 await asyncio.sleep(self.delay_s)
@@ -138,5 +134,5 @@ def make_relays(nodes: Sequence[NodeProcess]) -> list[Relay]:
     for node in nodes:
         addresses = {relay.target.name: relay.port for relay in relays if relay.source is node}
         addresses[node.name] = 1  # its own address is invalid, so that no node bypasses the relays
-        node.cluster = ",".join(f"{name}=127.0.0.1:{port}" for name, port in sorted(addresses.items()))
+        node.cluster = ",".join(f"{name}={HOST}:{port}" for name, port in sorted(addresses.items()))
     return relays

@@ -22,6 +22,7 @@ from raftkv.sim.ladder import as_text
 from raftkv.sim.programs.calls import observed
 from raftkv.sim.programs.run import ProgramRun, Test
 from raftkv.sim.programs.sandbox import is_users, sandbox
+from raftkv.sim.report import gc_disabled
 from raftkv.sim.shrink import fewest_faults
 from raftkv.sim.story import Story, StoryStep, encode_stories
 from raftkv.testing import options
@@ -135,8 +136,8 @@ class _Search:
         if record is not None:
             _record(run, Path(record), title)
         if run.failure is None:
-            for doubt in _doubts(run, seeds):
-                warnings.warn(doubt, stacklevel=3)
+            for warning in _warnings(run, seeds):
+                warnings.warn(warning, stacklevel=3)
             return None
         cause = run.failure.__cause__
         if cause is not None and type(cause).__name__ in ("Skipped", "XFailed", "Exit"):  # of pytest
@@ -153,17 +154,12 @@ class _Search:
 
     def _first_failure(self, seeds: int) -> ProgramRun:
         """The last run if none fails."""
-        collects = gc.isenabled()
-        gc.disable()  # each run frees the one before, without looking at older objects
-        try:
+        with gc_disabled():  # each run frees the one before, without looking at older objects
             for seed in range(seeds - 1):
                 if (run := self._run(seed)).failure is not None:
                     return run
                 del run
             return self._run(seeds - 1)
-        finally:
-            if collects:
-                gc.enable()
 
     def _reduced(self, found: ProgramRun) -> ProgramRun:
         """The same failure with as few faults as possible."""
@@ -239,9 +235,9 @@ def _record(run: ProgramRun, directory: Path, title: str) -> None:
     (directory / f"{name}.history.jsonl").write_text(history, encoding="utf-8")
 
 
-def _doubts(run: ProgramRun, seeds: int | Replay) -> list[str]:
+def _warnings(run: ProgramRun, seeds: int | Replay) -> list[str]:
     """Why a run that has passed may prove nothing."""
-    doubts = [process.doubt for process in run.processes.values() if process.doubt]
+    found = [process.warning for process in run.processes.values() if process.warning]
     if isinstance(seeds, Replay) and (missed := sorted((seeds.faults or set()) - set(_faults(run)))):
-        doubts.append(f"the faults {missed} didn't strike. If the program has changed, run all seeds instead")
-    return doubts
+        found.append(f"the faults {missed} didn't strike. If the program has changed, run all seeds instead")
+    return found

@@ -46,13 +46,13 @@ from raftkv.verify.verdict import LINEARIZABLE, CheckResult, Verdict
 
 MAX_CACHE_BYTES = 256 * 2**20
 _ENTRY_BYTES = 400  # measured for a set entry with its state, without the bits
-_LOOK_AT_CLOCK_STEPS = 1024
+_STEPS_PER_LIMIT_CHECK = 1024
 # How many unknown writes may be adjacent in the order, in successive searches. The last search is exact.
 # Legal histories rarely need it, and without the others one wrong guess affects all later ones.
 _UNKNOWN_IN_A_ROW = (1, 3, 1 << 30)
 
 
-class _OutOfBounds(Exception):
+class _LimitReached(Exception):
     """The time or memory limit is reached."""
 
 
@@ -142,7 +142,7 @@ def _counts(operation: Operation) -> bool:
 def _check_key(key: bytes, search: _Search) -> Verdict:
     try:
         fits = any(search.run(bound) for bound in (_UNKNOWN_IN_A_ROW if search.unknown else (0,)))
-    except _OutOfBounds as error:
+    except _LimitReached as error:
         return Verdict(CheckResult.UNDECIDED, f"key {key!r}: {error}", search.stuck, search.longest)
     if fits:
         return LINEARIZABLE
@@ -187,12 +187,12 @@ class _Search:
         self._rank: list[int | None] = [None] * len(self.known)
         for rank, (*_, place) in enumerate(chain):
             self._rank[place] = rank
-        self._alike = self._alike_before()
+        self._previous_equal = self._previous_equal_writes()
         # The linked list: neighbours by place. Its head and its end are the same place, after the last.
         self._next: list[int] = []
         self._previous: list[int] = []
 
-    def _alike_before(self) -> list[int]:
+    def _previous_equal_writes(self) -> list[int]:
         """For each unknown write, the bit of the previous one with the same effect, if any.
 
         A write that may happen now may also happen later, so it is enough to try the first of equal ones.
@@ -205,11 +205,11 @@ class _Search:
         before = []
         for place, operation in enumerate(self.unknown):
             action = operation.action
-            alike: tuple[Action, bool] = (action, False)
+            equal: tuple[Action, bool] = (action, False)
             if isinstance(action, Put | Cas) and action.value not in seen:
-                alike = (replace(action, value=b""), True)
-            before.append(last.get(alike, 0))
-            last[alike] = 1 << place
+                equal = (replace(action, value=b""), True)
+            before.append(last.get(equal, 0))
+            last[equal] = 1 << place
         return before
 
     def run(self, in_a_row: int) -> bool:
@@ -224,11 +224,11 @@ class _Search:
         options = self._options(state, done, row < in_a_row)
         while left:
             steps += 1
-            if steps % _LOOK_AT_CLOCK_STEPS == 0:
-                self._look_at_bounds(len(cache))
+            if steps % _STEPS_PER_LIMIT_CHECK == 0:
+                self._check_limits(len(cache))
             option = next(options, None)
             if option is None:
-                self._note(stack, done)
+                self._remember_longest(stack, done)
                 if not stack:
                     return False
                 place, state, done, row, options = stack.pop()
@@ -282,8 +282,8 @@ class _Search:
         for place, operation in enumerate(self.unknown):
             if operation.call > bound:
                 return
-            alike = self._alike[place]
-            if lost >> place & 1 or lost & alike != alike:
+            equal = self._previous_equal[place]
+            if lost >> place & 1 or lost & equal != equal:
                 continue
             after = step(state, operation)
             if after is not None and (following is None or self._model.leaves_room(after, following)):
@@ -299,7 +299,7 @@ class _Search:
                 yield place
             place = self._next[place]
 
-    def _note(self, stack: list[_Frame], done: _Done) -> None:
+    def _remember_longest(self, stack: list[_Frame], done: _Done) -> None:
         """Remember the longest order for the report."""
         if self.stuck and len(stack) <= len(self.longest):
             return
@@ -310,8 +310,8 @@ class _Search:
         chained = done[3]
         self.stuck = tuple(dict.fromkeys([*stuck, *self._chain[chained : chained + 1]]))
 
-    def _look_at_bounds(self, cached: int) -> None:
+    def _check_limits(self, cached: int) -> None:
         if time.monotonic() >= self._deadline_s:
-            raise _OutOfBounds("the time limit was reached before the search ended")
+            raise _LimitReached("the time limit was reached before the search ended")
         if cached > self._max_cached:
-            raise _OutOfBounds(f"the memory limit was reached at {cached:,} states")
+            raise _LimitReached(f"the memory limit was reached at {cached:,} states")

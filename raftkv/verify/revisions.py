@@ -17,6 +17,7 @@ may explain is accepted; the search in ``linearizability`` is exact there.
 from __future__ import annotations
 
 from bisect import bisect_left, insort
+from collections import deque
 from collections.abc import Collection, Iterable
 from dataclasses import dataclass
 
@@ -54,15 +55,13 @@ def check(history: Iterable[Operation], others: Collection[int] = frozenset()) -
             raise Contradiction(reason, writes[revision])
         gaps = assign(writes, answered, unknown, others)
         replay = _Replay(gaps)
-        at = sorted((o for o in answered if not o.changed), key=lambda o: o.revision or 0)
-        position = 0
+        reads = deque(sorted((o for o in answered if not o.changed), key=lambda o: o.revision or 0))
         for revision in sorted({*writes, *gaps.puts}):
-            while position < len(at) and (at[position].revision or 0) < revision:
-                replay.look(at[position])
-                position += 1
+            while reads and (reads[0].revision or 0) < revision:
+                replay.read(reads.popleft())
             replay.write(revision, writes.get(revision))
-        for operation in at[position:]:
-            replay.look(operation)
+        for operation in reads:
+            replay.read(operation)
     except Contradiction as found:
         return found.verdict
     return LINEARIZABLE
@@ -157,7 +156,7 @@ class _Replay:
             create = revision
         return Item(item.value, create, revision, version)
 
-    def look(self, operation: Operation) -> None:
+    def read(self, operation: Operation) -> None:
         """Check a response that changed nothing, at its revision."""
         action, result, revision = operation.action, operation.result, operation.revision or 0
         match result:
@@ -181,14 +180,14 @@ class _Replay:
     def _see(self, key: bytes, item: Item | None, revision: int, operation: Operation) -> None:
         known = self._known(key)
         # Only these responses can reveal a hidden write: a put whose revision was observed isn't hidden.
-        telling = item is None or item.mod_revision is None
-        if telling and self._gaps.may_hide(key, known.since, revision, deletes=item is None):
+        may_reveal = item is None or item.mod_revision is None
+        if may_reveal and self._gaps.may_hide(key, known.since, revision, deletes=item is None):
             self._set(key, item, revision, operation)
             return
         merged = _merged(known.item, item)
         if merged is None and not known.item is item is None:
-            reason = f"a response at revision {revision} shows {_words(item)} for the key {_text(key)}, "
-            raise self._contradiction(operation, known, f"{reason}but others imply {_words(known.item)}")
+            reason = f"a response at revision {revision} shows {_describe(item)} for the key {_text(key)}, "
+            raise self._contradiction(operation, known, f"{reason}but others imply {_describe(known.item)}")
         self._set(key, merged, revision, operation)
 
     def _see_page(self, page: List, listed: Listed, revision: int, operation: Operation) -> None:
@@ -248,7 +247,7 @@ def _within(page: List, key: bytes) -> bool:
     return page.start <= key and (page.end is None or key < page.end)
 
 
-def _words(item: Item | None) -> str:
+def _describe(item: Item | None) -> str:
     if item is None:
         return "no value"
     known = [] if item.value is None else [f"value {_text(item.value)}"]

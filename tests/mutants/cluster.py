@@ -12,12 +12,10 @@ from collections.abc import Awaitable, Callable
 from dataclasses import replace
 from typing import Any, TypeVar
 
-from raftkv.consensus.types import Limits, Timing
 from raftkv.database import Database
-from raftkv.replica.waiting import ReplicaLimits
 from raftkv.server.runtime import NodeRuntime
 from raftkv.sim.checked_node import CheckedNode
-from raftkv.sim.plan import NetworkPlan, Plan, SnapshotPlan
+from raftkv.sim.plan import Plan
 from raftkv.sim.programs.cluster import _NoChecks, _NoReference
 from raftkv.sim.report import Report, report
 from raftkv.sim.run import Simulation
@@ -32,17 +30,7 @@ Script = Callable[["ScriptedCluster"], None]
 Scenario = Callable[[int], Report]
 """Plays a script with a seed."""
 
-PLAN = Plan(
-    size=3,
-    timing=Timing(),
-    limits=Limits(),
-    replica_limits=ReplicaLimits(),
-    network=NetworkPlan(0.2, 0.3, 0.0, 0.0, keeps_order=True, replay_ms=0.0, max_frames=1000),
-    snapshots=SnapshotPlan(log_bytes=0, margin=0, chunk_ms=0.1, stream_ms=0.1, patience_ms=5_000.0),
-    fsync_ms=1.0,
-    segment_bytes=1 << 20,
-    latest_start_ms=1.0,  # the nodes create the cluster themselves
-)
+PLAN = Plan(latest_start_ms=1.0)  # the nodes create the cluster themselves
 
 
 def scenario(**changes: Any) -> Callable[[Script], Scenario]:
@@ -90,12 +78,12 @@ class ScriptedCluster(Simulation):
         self.world.run(self.world.now_ms + duration_ms)
 
     def wait_until(self, done: Callable[[], bool], error: str) -> None:
-        self.until(self.patience_ms, done, list(self.servers.values()), error)
+        self.until(self.recovery_ms, done, list(self.servers.values()), error)
 
     def send(self, server: SimServer, request: Request[T]) -> asyncio.Future[T]:
         """Send a request, without waiting for the response."""
         assert server.node is not None
-        database, deadline = server.node.database, server.loop.time() + self.patience_ms / 2000
+        database, deadline = server.node.database, server.loop.time() + self.recovery_ms / 2000
 
         async def run() -> T:
             return await request(database, deadline)

@@ -42,7 +42,7 @@ def slow_snapshot(cluster: ScriptedCluster) -> None:
     """While one snapshot is sent, the leader takes several more. The follower must catch up all the same."""
     leader, follower = cluster.leader, cluster.follower
     follower.kill()
-    cluster.network.disconnect(leader.name, follower.name, told=[leader.name])
+    cluster.network.disconnect(leader.name, follower.name, notified=[leader.name])
     for _ in range(20):
         cluster.put(leader, b"missed")
     follower.start()
@@ -132,7 +132,7 @@ def second_process_on_a_copy(cluster: ScriptedCluster) -> None:
     member.pause()
     for other in cluster.nodes:
         if other is not member:
-            cluster.network.disconnect(name, other.name, told=[other.name])
+            cluster.network.disconnect(name, other.name, notified=[other.name])
     with patch.dict(cluster.servers, {name: copy}):
         try:
             copy.start()
@@ -161,7 +161,7 @@ def _back_up(cluster: ScriptedCluster) -> Callable[[SimServer], None]:
         write(disk, DIRECTORY, server.name, chunks=chunks)
         server.kill()
         server.files.replace(disk.copy())
-        server.durable.become(DurableState([]))
+        server.durable.replace_by(DurableState([]))
 
     return restore
 

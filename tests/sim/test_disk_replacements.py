@@ -35,7 +35,7 @@ def test_founders_create_their_cluster_under_faults() -> None:
     seeds = [seed for seed in range(200) if FOUNDER_FAULT in dict(Simulation(seed).plan.faults)][:6]
     reports = [play(seed) for seed in seeds]
     assert [report.failure for report in reports] == [None] * 6
-    assert sum(report.probes["founder ended before it began"] for report in reports) > 5
+    assert sum(report.probes["founder ended before it joined"] for report in reports) > 5
 
 
 def test_another_disk_has_what_the_backup_had_and_nothing_else() -> None:
@@ -59,7 +59,7 @@ def test_another_disk_has_what_the_backup_had_and_nothing_else() -> None:
 def test_what_was_lost_counts_only_while_its_node_must_not_act() -> None:
     entry = Entry(Index(1), Term(1), EntryKind.NOOP, 0, b"")
     disk = DurableState([], entries=[entry])
-    disk.become(DurableState([]), lost=disk.entries)
+    disk.replace_by(DurableState([]), lost=disk.entries)
     assert disk.log_up_to(entry) == [entry]
-    disk.become(DurableState([]))
+    disk.replace_by(DurableState([]))
     assert disk.log_up_to(entry) == []

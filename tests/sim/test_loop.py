@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from raftkv.sim.loop import VirtualLoop, new_loop
+from raftkv.sim.loop import VirtualLoop
 from raftkv.sim.world import World
 
 
@@ -18,7 +18,7 @@ async def virtually(seconds: float) -> None:
 
 def start(program: Coroutine[Any, Any, Any], rate: float = 1.0) -> tuple[World, VirtualLoop]:
     world = World(0)
-    loop = new_loop(world, rate=rate)
+    loop = VirtualLoop(world, rate=rate)
     loop.post(loop.create_task, program)
     return world, loop
 
@@ -45,7 +45,7 @@ def test_a_clock_has_its_own_rate() -> None:
     world, loop = start(program(), rate=2.0)
     world.run(1_000)
     assert loop.time() == pytest.approx(2.0)
-    assert loop.timeline_ms(2.0) == pytest.approx(1_000)
+    assert loop.world_ms(2.0) == pytest.approx(1_000)
 
 
 def test_timeouts_locks_and_executors_work() -> None:
@@ -115,6 +115,6 @@ def test_a_killed_process_does_nothing_more() -> None:
 
 def test_an_exception_in_a_callback_ends_the_simulation() -> None:
     world = World(0)
-    new_loop(world).call_soon(lambda: 1 / 0)
+    VirtualLoop(world).call_soon(lambda: 1 / 0)
     with pytest.raises(ZeroDivisionError):
         world.run(10)

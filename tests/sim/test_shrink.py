@@ -33,7 +33,7 @@ def fails_with(*needed: int, total: int = 40, failure: str = "Broken: by {}") ->
         return report(sorted(only), failure.format(sorted(only)) if only >= set(needed) else None)
 
     every = tuple(range(1, total + 1))
-    return shrink(report(every, failure.format(every)), play_only=play_only).report, tried
+    return shrink(report(every, failure.format(every)), play_only=play_only), tried
 
 
 def test_only_the_faults_that_matter_are_left() -> None:
@@ -51,7 +51,7 @@ def test_another_failure_is_not_the_same() -> None:
     def play_only(seed: int, only: frozenset[int]) -> Report:
         return report(sorted(only), "Other: something else")
 
-    assert numbers_in(shrink(report((1, 2), "Broken: a"), play_only=play_only).report) == (1, 2)
+    assert numbers_in(shrink(report((1, 2), "Broken: a"), play_only=play_only)) == (1, 2)
 
 
 def test_it_gives_up_after_its_runs() -> None:
@@ -62,8 +62,8 @@ def test_it_gives_up_after_its_runs() -> None:
         return report(sorted(only), None)
 
     shrunk = shrink(report(range(100), "Broken: a"), max_runs=10, play_only=play_only)
-    assert len(runs) == shrunk.runs == 10
-    assert len(shrunk.report.faults) == shrunk.before == 100
+    assert len(runs) == 10
+    assert len(shrunk.faults) == 100
 
 
 def test_a_run_keeps_its_faults_when_others_are_left_out() -> None:

@@ -122,9 +122,9 @@ def test_of_the_newest_two_snapshots_none_may_go() -> None:
     for index in (4, 8, 6):
         durable.add_snapshot(meta(index))
     names = [snapshot_name(meta(index)) for index in (4, 6, 8)]
-    durable.kept(set(names[1:]))
+    durable.check_kept(set(names[1:]))
     with pytest.raises(InvariantBroken, match="of the newest 2"):
-        durable.kept(set(names[2:]))
+        durable.check_kept(set(names[2:]))
 
 
 def test_a_start_from_a_snapshot_that_the_log_does_not_reach() -> None:
@@ -140,8 +140,8 @@ def test_a_start_uses_the_newest_sound_snapshot() -> None:
         durable.add_snapshot(meta(index))
     names = [snapshot_name(meta(index)) for index in (4, 8)]
     with pytest.raises(InvariantBroken, match="at 8 was durable"):
-        durable.found(names, [], meta(4))
-    durable.found(names, names[1:], meta(4))
+        durable.check_start(names, [], meta(4))
+    durable.check_start(names, names[1:], meta(4))
 
 
 @pytest.mark.parametrize(
@@ -233,7 +233,7 @@ def test_a_piece_comes_unless_its_connection_has_broken() -> None:
     link = N1, N2
 
     def carry(name: str) -> None:
-        network.carry(link, 0, 1.0, lambda: came.append(name))
+        network.send_piece(link, 0, 1.0, lambda: came.append(name))
 
     carry("first")
     world.run(100)
@@ -241,14 +241,14 @@ def test_a_piece_comes_unless_its_connection_has_broken() -> None:
     network.cut([link])
     carry("cut before")
     world.run(200)
-    network.mend([link])
+    network.heal([link])
     carry("of the old connection")
     network.disconnect(N1, N2, [])
     carry("of the old connection, too")
     world.run(300)
-    network.carry(link, 1, 1.0, lambda: came.append("of the new connection"))
+    network.send_piece(link, 1, 1.0, lambda: came.append("of the new connection"))
     network.clog([link], 1000)
-    network.carry(link, 1, 1.0, lambda: came.append("clogged"))
+    network.send_piece(link, 1, 1.0, lambda: came.append("clogged"))
     world.run(500)
     assert came == ["first", "of the new connection"]
     world.run(1100)

@@ -20,6 +20,7 @@ from raftkv.client.partitions import Partitions
 from raftkv.client.services import ServiceCalls
 from raftkv.errors import RaftkvError
 from raftkv.sim.programs.host import ProgramLoop
+from raftkv.sim.programs.sandbox import patch
 from raftkv.sim.programs.words import call_text, error_text, result_text, short
 
 Method = Callable[..., Any]
@@ -42,9 +43,7 @@ def observed() -> Iterator[None]:
         observers += [(calls, name, _request) for name in methods if not name.startswith("_")]
     with ExitStack() as stack:
         for owner, name, observer in observers:
-            method = getattr(owner, name)
-            stack.callback(setattr, owner, name, method)
-            setattr(owner, name, _wrapped(method, observer))
+            patch(stack, owner, name, _wrapped(getattr(owner, name), observer))
         yield
 
 

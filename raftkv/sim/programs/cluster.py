@@ -12,10 +12,9 @@ from typing import TYPE_CHECKING
 from raftkv.api import RestServer
 from raftkv.config import Config
 from raftkv.consensus.ready import Ready
-from raftkv.consensus.types import Entry, Limits, Timing
+from raftkv.consensus.types import Entry, Timing
 from raftkv.database import Database
 from raftkv.kv.lease import Leases
-from raftkv.replica.waiting import ReplicaLimits
 from raftkv.server.environment import FrontEnd, Intervals
 from raftkv.server.real import limits_of
 from raftkv.server.runtime import NodeRuntime
@@ -23,7 +22,7 @@ from raftkv.sim.checked_node import CheckedNode
 from raftkv.sim.checks import Checks
 from raftkv.sim.environment import SimFrontEnd
 from raftkv.sim.loop import VirtualLoop
-from raftkv.sim.plan import FeaturesPlan, NetworkPlan, Plan, SnapshotPlan
+from raftkv.sim.plan import FeaturesPlan, Plan, SnapshotPlan
 from raftkv.sim.programs.host import HostLoop
 from raftkv.sim.reference import Reference
 from raftkv.sim.run import Simulation
@@ -34,18 +33,10 @@ if TYPE_CHECKING:
 
 # NB: nodes are idle most of the time. With their usual intervals, that would take nearly all of a run.
 _PLAN = Plan(
-    size=3,
     timing=Timing(1_000.0, 1_500.0, 2_500.0),
     intervals=Intervals(status_s=30.0, housekeeping_s=1.0, disk_space_s=30.0),
-    limits=Limits(),
-    replica_limits=ReplicaLimits(),
-    network=NetworkPlan(
-        0.2, 0.3, loss=0.0, duplication=0.0, keeps_order=True, replay_ms=0.0, max_frames=1000
-    ),
-    snapshots=SnapshotPlan(log_bytes=0, margin=1000, chunk_ms=0.1, stream_ms=0.1, patience_ms=5_000.0),
+    snapshots=SnapshotPlan(margin=1000),
     features=FeaturesPlan(0.0, (), keep=100_000, watch_ms=0.0),
-    fsync_ms=1.0,
-    segment_bytes=1 << 20,
 )
 
 
@@ -54,7 +45,7 @@ def _nothing(*args: object, **options: object) -> None:
 
 
 class _NoChecks(Checks):
-    admitted = restarted = messages_sent = disk_changed = _nothing
+    admitted = restarted = messages_sent = entries_replaced = _nothing
 
 
 class _NoReference(Reference):

@@ -32,20 +32,20 @@ class Conditions:
         self._run = run
         self._shown: dict[str, str] | None = {} if shows_variables else None
 
-    def show_variables(self, who: str) -> None:
-        """Add what ``who`` has changed to the story."""
+    def show_variables(self, process: str) -> None:
+        """Add what ``process`` has changed to the story."""
         if self._shown is not None:
             for check in (*self.always, *self.eventually):
                 for name, text in _variables(check):
                     if self._shown.setdefault(name, text) != text:
                         self._shown[name] = text
-                        self._run.world.tell(who, f"changes {name} to {text}")
+                        self._run.world.tell(process, f"changes {name} to {text}")
 
-    def check_always(self, who: str) -> None:
-        """``who`` has just taken a step."""
+    def check_always(self, process: str) -> None:
+        """``process`` has just taken a step."""
         if self._run.failure is not None:
             return
-        self.show_variables(who)
+        self.show_variables(process)
         for check in self.always:
             try:
                 if inspect.isawaitable(result := self._call(check)):
@@ -117,13 +117,9 @@ def _violation(when: str, check: Check, result: object) -> RunFailure:
     if code is not None and code.co_name == "<lambda>":
         what = linecache.getline(code.co_filename, code.co_firstlineno).partition("  # ")[0].strip() or what
     values = ", ".join(f"{name} = {text}" for name, text in _variables(check))
-    how = (
-        f"raises {summary(error)}"
-        if error
-        else "returns None instead of True"
-        if result is None
-        else "is false"
-    )
+    how = "returns None instead of True" if result is None else "is false"
+    if error:
+        how = f"raises {summary(error)}"
     return RunFailure(what, f"{what} {how}{' with ' if values else ''}{values}", error)
 
 

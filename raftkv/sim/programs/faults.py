@@ -87,7 +87,7 @@ class ProgramFaults:
     # -- occasions -----------------------------------------------------------------------------------------
 
     async def step(self, loop: ProgramLoop) -> None:
-        """A process is about to send a request, or to use a response. A fault strikes before it can."""
+        """A process is about to send a request, or to use a response. A fault failures before it can."""
         if self.trigger_step(loop):
             await asyncio.sleep(0)
 
@@ -181,7 +181,7 @@ class ProgramFaults:
         sockets.cuts[host] += from_clients
 
         def reconnect() -> None:
-            network.mend(links)
+            network.heal(links)
             if from_clients:
                 sockets.reconnect(host)
             self._world.tell(host, "is connected again")

@@ -62,7 +62,7 @@ class HostLoop(VirtualLoop):
     task_class = _Task
 
     def __init__(self, run: ProgramRun, name: str) -> None:
-        super().__init__(run.world, 1.0, name, lambda: 0.0)
+        super().__init__(run.world, name)
         self._began_ms = 0.0
         self.run = run
         self.created_tasks = 0
@@ -101,8 +101,8 @@ class ProgramLoop(HostLoop):
             self.failed_tasks.append(task)
             error: Any = task._exception
             # NB: what pytest.fail() raises is no Exception.
-            is_verdict = isinstance(error, AssertionError) or not isinstance(error, Exception)
-            if is_verdict and self.name != TEST:  # don't wait: a kill may come first
+            fails_test = isinstance(error, AssertionError) or not isinstance(error, Exception)
+            if fails_test and self.name != TEST:  # don't wait: a kill may come first
                 self.run.raised(self.name, error)
 
     def lost_errors(self) -> list[BaseException]:

@@ -37,21 +37,18 @@ class Process:
             loop.create_task(self._call_main()).add_done_callback(partial(self._returned, loop))
 
     @property
-    def doubt(self) -> str:
+    def warning(self) -> str:
         """At the end of a run: why it may never have done its work, or "". That violates no ``always``."""
-        loop = self.loop
         if len(self._late_crashes) >= _CRASH_LOOP and not self.has_finished:
             return f"{self.name} keeps crashing even without faults: {self._late_crashes[-1]}"
-        if loop is not None and loop.longest_sleep_ms > self._run.duration_ms:
+        if (loop := self.loop) is None:
+            return ""
+        if loop.longest_sleep_ms > self._run.duration_ms:
             return (
                 f"{self.name} sleeps for {loop.longest_sleep_ms / 1000:.0f} s, so what follows isn't tested. "
                 "Sleep less, or raise duration=. To wait for ever, use await asyncio.Event().wait()"
             )
-        if (
-            loop is not None
-            and loop.held
-            and self._world.now_ms - loop.waits_since_ms > self._run.duration_ms / 2
-        ):
+        if loop.held and self._world.now_ms - loop.waits_since_ms > self._run.duration_ms / 2:
             return f"{self.name} holds a lock, and keeps waiting for another one: is that a deadlock?"
         return ""
 

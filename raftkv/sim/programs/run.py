@@ -8,7 +8,6 @@
 
 from __future__ import annotations
 
-import gc
 import os
 import random
 import sys
@@ -30,6 +29,7 @@ from raftkv.sim.programs.host import TEST, HostLoop, ProgramLoop, discard_corout
 from raftkv.sim.programs.processes import Process
 from raftkv.sim.programs.sim import Sim
 from raftkv.sim.programs.sockets import Sockets
+from raftkv.sim.report import gc_disabled
 from raftkv.sim.story import Story
 from raftkv.sim.world import World
 
@@ -37,7 +37,7 @@ Test = Callable[[Sim], Awaitable[object]]
 
 MAX_EVENTS = 2_000_000
 MAX_CLOCK_READS = 1_000_000  # within one step
-_PATIENCE = 10  # times the duration
+_TIMEOUT_DURATIONS = 10  # for a test function or a check, in multiples of the duration
 _MAX_SLEEP_MS = 2 * 3_600_000.0  # a longer sleep means "for ever"
 _DURATION_MS = 60_000.0
 _MAX_PERIOD_MS = 900_000.0  # a sleep up to this extends the duration
@@ -81,7 +81,8 @@ class ProgramRun:
 
     def play(self, test: Test) -> None:
         """Sets ``failure``. Must be called within ``sandbox`` and ``calls.observed``."""
-        with _isolated(self.seed, ",".join(self.cluster.endpoints)):
+        # NB: when the garbage collector runs would depend on earlier runs.
+        with gc_disabled(), _isolated(self.seed, ",".join(self.cluster.endpoints)):
             try:
                 self._play(test)
             except RunFailure as failure:
@@ -106,9 +107,9 @@ class ProgramRun:
         world.steps.clear()
         self._await(loop, lambda: test(Sim(self)), "The test function")
         self._until(lambda: self._have_finished() or (faults.have_ended and faults.are_repaired))
-        faults.have_ended, told = True, len(world.steps)
+        faults.have_ended, shown = True, len(world.steps)
         faults.repair_now()
-        del world.steps[told:]  # all processes had finished, so these explain nothing
+        del world.steps[shown:]  # all processes had finished, so these explain nothing
         self._until(self._have_finished, world.now_ms + self.duration_ms / 2)
         if self._have_finished():
             self._until(lambda: not self.service_calls, self._deadline_ms(world.now_ms))
@@ -141,7 +142,7 @@ class ProgramRun:
         return self._have_finished() and not len(self.cluster.leases) and is_idle
 
     def _deadline_ms(self, since_ms: float) -> float:
-        return max(since_ms, self._sleeps_end_ms) + _PATIENCE * self.duration_ms
+        return max(since_ms, self._sleeps_end_ms) + _TIMEOUT_DURATIONS * self.duration_ms
 
     def _await(self, loop: ProgramLoop, function: Callable[[], Awaitable[Any]], what: str) -> Any:
         async def call() -> Any:
@@ -224,8 +225,8 @@ class ProgramRun:
             if loop.name == TEST or not is_crash(error):
                 self.raised(f"A task of {loop.name}", error)
 
-    def raised(self, who: str, error: BaseException) -> None:
-        self.fail(RunFailure(type(error).__name__, f"{who} raises {summary(error)}", error))
+    def raised(self, name: str, error: BaseException) -> None:
+        self.fail(RunFailure(type(error).__name__, f"{name} raises {summary(error)}", error))
 
     def fail(self, failure: RunFailure) -> None:
         """End the run after the current pass of the event loop."""
@@ -238,20 +239,17 @@ class ProgramRun:
 @contextmanager
 def _isolated(seed: int, endpoints: str) -> Iterator[None]:
     """Set what belongs to the whole interpreter. NB: a notebook has a running event loop of its own."""
-    outer, hooks, collects = events._get_running_loop(), sys.get_asyncgen_hooks(), gc.isenabled()
+    outer, hooks = events._get_running_loop(), sys.get_asyncgen_hooks()
     settings = {name: os.environ.pop(name) for name in list(os.environ) if name.startswith("RAFTKV_")}
     os.environ[ENDPOINTS_VARIABLE] = endpoints
     events._set_running_loop(None)
     sys.set_asyncgen_hooks(None, _close_later)
     random.seed(seed)
-    gc.disable()  # when it runs would depend on earlier runs
     try:
         with redirected(_drop):
             yield
     finally:
         discard_coroutines()
-        if collects:
-            gc.enable()
         sys.set_asyncgen_hooks(*hooks)
         events._set_running_loop(outer)
         os.environ.pop(ENDPOINTS_VARIABLE, None)

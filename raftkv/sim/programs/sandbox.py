@@ -73,7 +73,7 @@ def sandbox() -> Iterator[None]:
             (threading.Thread, "start", _start),
             (_LoopBoundMixin, "_get_loop", _loop_of),
         ):
-            _set(stack, owner, name, partialmethod(method, getattr(owner, name)))
+            patch(stack, owner, name, partialmethod(method, getattr(owner, name)))
         for module in [each for each in list(sys.modules.values()) if type(each) is ModuleType]:
             names = vars(module)
             if is_users(names.get("__file__") or _path_of(names)):
@@ -81,11 +81,12 @@ def sandbox() -> Iterator[None]:
             elif names is not globals():
                 for name, value in [each for each in list(names.items()) if id(each[1]) in _EVERYWHERE]:
                     if name != "perf_counter" or not module.__name__.startswith("raftkv."):  # only metrics
-                        _set(stack, module, name, _EVERYWHERE[id(value)])
+                        patch(stack, module, name, _EVERYWHERE[id(value)])
         yield
 
 
-def _set(stack: ExitStack, owner: object, name: str, value: object) -> None:
+def patch(stack: ExitStack, owner: object, name: str, value: object) -> None:
+    """Replace an attribute until ``stack`` is closed."""
     stack.callback(setattr, owner, name, getattr(owner, name))
     setattr(owner, name, value)
 
@@ -94,18 +95,18 @@ def _replace_within(stack: ExitStack, owner: object, module: str) -> None:
     """In a module of the user, or one of its classes, and in the defaults of their functions."""
     for name, value in list(vars(owner).items()):
         if (simulated := _simulated(value)) is not value:
-            _set(stack, owner, name, simulated)
+            patch(stack, owner, name, simulated)
         elif issubclass(type(value), type) and type(owner) is ModuleType and value.__module__ == module:
             _replace_within(stack, value, module)
         elif type(value) is FunctionType and value.__module__ == module:
             if value.__defaults__:
-                _set(stack, value, "__defaults__", tuple(map(_simulated, value.__defaults__)))
+                patch(stack, value, "__defaults__", tuple(map(_simulated, value.__defaults__)))
             if named := value.__kwdefaults__:
-                _set(stack, value, "__kwdefaults__", {key: _simulated(each) for key, each in named.items()})
+                patch(stack, value, "__kwdefaults__", {key: _simulated(each) for key, each in named.items()})
             for cell in value.__closure__ or ():  # such as the default_factory of a dataclass
                 with suppress(ValueError):  # it is empty
                     if (simulated := _simulated(cell.cell_contents)) is not cell.cell_contents:
-                        _set(stack, cell, "cell_contents", simulated)
+                        patch(stack, cell, "cell_contents", simulated)
 
 
 def _simulated(value: object) -> object:

@@ -116,8 +116,8 @@ async def _call(
             if isinstance(error, AssertionError):  # even if the caller never learns of it
                 run.raised(service.name, error)
         outcome = error_text(error) if error else "" if result is None else f" → {short(result)}"
-        told = f"{caller.name} calls {text}{outcome}"
-        world.steps.append(StoryStep(round(world.now_ms), caller.name, told, others={service.name: None}))
+        line = f"{caller.name} calls {text}{outcome}"
+        world.steps.append(StoryStep(round(world.now_ms), caller.name, line, others={service.name: None}))
         if fault == "lose_response":
             world.tell(service.name, f"responds to {caller.name}, but the response is lost")
             error = lost

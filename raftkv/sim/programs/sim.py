@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 
 C = TypeVar("C", bound=Check)
 
-_PATIENT_S = 600.0  # longer than outages
+_CLIENT_TIMEOUT_S = 600.0  # longer than outages
 
 
 class Sim:
@@ -70,7 +70,7 @@ class Sim:
 
     def client(self) -> AsyncClient:
         """A new client, to prepare and check data. It waits until outages are over, and needn't be closed."""
-        return self._run.new_client(timeout=_PATIENT_S)
+        return self._run.new_client(timeout=_CLIENT_TIMEOUT_S)
 
     def always(self, check: C) -> C:
         """``check()`` must be true after every step of every process. It may use ``assert`` instead of
