@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 from raftkv.consensus.invariants import InvariantBroken
 from raftkv.consensus.messages import Envelope, LeaseGrant, LeaseRead, RequestVote, TimeoutNow
 from raftkv.consensus.ready import Ready
-from raftkv.consensus.roles import Follower
+from raftkv.consensus.roles import Follower, Leader
 from raftkv.consensus.types import Mark
 from raftkv.errors import RaftkvError, StartError
 from raftkv.kv.machine import KvMachine
@@ -23,6 +23,7 @@ if TYPE_CHECKING:
     from raftkv.sim.server import SimServer
 
 BAD_DISK = EXIT_DISK, EXIT_UNUSABLE
+_ABOUT_LEASES = LeaseGrant, LeaseRead
 
 
 class CheckedMachine(KvMachine):
@@ -44,11 +45,12 @@ class CheckedNode(NodeRuntime):
         self._server, self._sim = server, server.sim
         self._up_to_date: deque[tuple[float, int]] = deque(maxlen=50)  # (time, commit index)
         self.replica = self._replica
+        self._consensus, self._has_leases = self.replica.node, bool(self._sim.plan.timing.lease_ms)
         self._take_ready, self._apply = self.replica.take_ready, self.replica.apply
         self.replica.take_ready = self._checked_take_ready  # type: ignore[method-assign]
         self.replica.apply = self._checked_apply  # type: ignore[method-assign]
-        self._persisted = self.replica.node.persisted
-        self.replica.node.persisted = self._checked_persisted  # type: ignore[method-assign]
+        self._persisted = self._consensus.persisted
+        self._consensus.persisted = self._checked_persisted  # type: ignore[method-assign]
 
     def _on_fatal(self, error: BaseException) -> None:
         """A node may only fail because of a bad disk, its removal, or a majority that rejects it."""
@@ -61,42 +63,41 @@ class CheckedNode(NodeRuntime):
 
     def _is_rejected(self) -> bool:
         """Whether the node's disk was replaced, and a majority of the members rejects it."""
-        voters = self.replica.node.membership.voters
+        voters = self._consensus.membership.voters
         rejecting = [node for node in self._network.rejections() if node in voters]
         is_rejected = self._server.is_replaced and 2 * len(rejecting) > len(voters)
         self._sim.world.probes["rejected by a majority"] += is_rejected
         return is_rejected
 
     def _on_envelopes(self, envelopes: Sequence[Envelope]) -> None:
-        world, node = self._sim.world, self.replica.node
+        world, node = self._sim.world, self._consensus
+        term, is_about_leases = node.current_term, False
         for envelope in envelopes:
+            is_about_leases |= isinstance(envelope.message, _ABOUT_LEASES)
             world.note(f"{envelope.sender}@{envelope.term} ⇒ {self._server.name}")
             self._sim.time_checks.received(node, envelope)
-            if isinstance(envelope.message, TimeoutNow) and envelope.term < node.current_term:
+            if isinstance(envelope.message, TimeoutNow) and envelope.term < term:
                 world.probes["TimeoutNow ignored"] += 1
-        term, must_not_vote = node.current_term, self._must_not_vote(envelopes)
+        must_not_vote = self._must_not_vote(envelopes)
         super()._on_envelopes(envelopes)
         if must_not_vote and node.current_term != term:
             raise InvariantBroken(f"{node.node_id} hears the leader of term {term}, but joins an election")
         self._note_freshness()
-        self._check_time()
-        if any(isinstance(envelope.message, LeaseGrant | LeaseRead) for envelope in envelopes):
-            self._check_leases()
+        self._check_leader(leases=is_about_leases)
 
     def _must_not_vote(self, envelopes: Sequence[Envelope]) -> bool:
         """Whether these only ask for votes, although the node hears its leader (thesis 4.2.3)."""
         for each in envelopes:
             if not isinstance(each.message, RequestVote) or each.message.transfer:
                 return False
-        role = self.replica.node.role
+        role = self._consensus.role
         return isinstance(role, Follower) and self._environment.clock() * 1000 < role.lease_until_ms
 
     def _checked_take_ready(self) -> Ready:
         ready = self._take_ready()
         self._note_freshness()
-        self._sim.checks.turn_ended(self.replica.node, ready)
-        self._check_time()
-        self._check_leases()
+        self._sim.checks.turn_ended(self._consensus, ready)
+        self._check_leader(leases=True)
         if ready.installed is not None:
             self._server.has_installed(ready.installed)
         return ready
@@ -104,7 +105,7 @@ class CheckedNode(NodeRuntime):
     def _checked_persisted(self, mark: Mark) -> bool:
         """NB: it may commit, and be paused before its next turn."""
         changed = self._persisted(mark)
-        self._check_time()
+        self._check_leader(leases=False)
         return changed
 
     def _checked_apply(self, ready: Ready) -> list[Answer]:
@@ -120,9 +121,9 @@ class CheckedNode(NodeRuntime):
         return answers
 
     def _note_freshness(self) -> None:
-        up_to_date_ms = self.replica.node.up_to_date_ms
+        up_to_date_ms = self._consensus.up_to_date_ms
         if not self._up_to_date or self._up_to_date[-1][0] < up_to_date_ms:
-            self._up_to_date.append((up_to_date_ms, self.replica.node.commit_index))
+            self._up_to_date.append((up_to_date_ms, self._consensus.commit_index))
 
     def is_as_fresh_as_claimed(self) -> bool:
         """Whether the state machine has everything that was committed at the time of ``up_to_date_ms``."""
@@ -130,11 +131,11 @@ class CheckedNode(NodeRuntime):
         required = [index for up_to_date_ms, index in self._up_to_date if up_to_date_ms <= claimed_ms]
         return self.replica.last_applied >= max(required, default=0)
 
-    def _check_time(self) -> None:
-        if self._server.leads:
-            self._sim.time_checks.check(self._server)
-
-    def _check_leases(self) -> None:
-        if self._sim.plan.timing.lease_ms and self._server.leads:
-            check_lease(self._server)
-            check_no_older_lease(self._server)
+    def _check_leader(self, *, leases: bool) -> None:
+        """If it is the leader, check its cluster time, and perhaps the ``leases``."""
+        server, node = self._server, self._consensus
+        if isinstance(role := node.role, Leader) and server.node is self:
+            self._sim.time_checks.check(server, node, role)
+            if leases and self._has_leases:
+                check_lease(server, node, role)
+                check_no_older_lease(server, node.current_term)

@@ -143,27 +143,27 @@ class Checks:
             check_durability(last, [self._disks[voter].log_up_to(last) for voter in half])
 
     def turn_ended(self, node: ConsensusNode, ready: Ready) -> None:
-        if ready.membership is not None and isinstance(node.role, Leader):
-            self._check_new_learners(node, node.role)
-        name = node.node_id
-        if isinstance(node.role, Leader):
+        name, role, boundary = node.node_id, node.role, node.log.boundary
+        if isinstance(role, Leader):
+            if ready.membership is not None:
+                self._check_new_learners(node, role)
             check_election_safety(self._leaders, name, node.current_term)
             if node.current_term not in self._leaders:
-                self._elected(node, node.role)
+                self._elected(node, role)
         if ready.installed is not None and self._disks[name].holds(ready.installed):
             raise InvariantBroken(f"{name} replaces its log by {ready.installed}, although it has that entry")
-        if node.log.boundary is not self._boundaries.get(name):
-            self._check_boundary(name, node.log.boundary)
-            if node.log.boundary.index > self._disks[name].covered:
-                raise InvariantBroken(f"{name} removes its log up to {node.log.boundary} without a snapshot")
-            self._boundaries[name] = node.log.boundary
+        if boundary is not self._boundaries.get(name):
+            self._check_boundary(name, boundary)
+            if boundary.index > self._disks[name].covered:
+                raise InvariantBroken(f"{name} removes its log up to {boundary} without a snapshot")
+            self._boundaries[name] = boundary
         if ready.write is not None and ready.write.entries:
             self._check_log_matching(node, ready.write.entries)
             known = max(len(self.committed), node.commit_index)
             check_changes(node, ready.write.entries, known, self.forced)
         self._commit_moved(node)
         self._memberships[name] = node.membership
-        self._check_transfer(node, ready)
+        self._check_transfer(node, role.transfer if isinstance(role, Leader) else None, ready)
         for entry in ready.committed:
             self._check_committed(entry, f"state machine safety: {name} applies")
 
@@ -188,10 +188,9 @@ class Checks:
         check_leader_completeness(node.log, earlier)
         self.on_election(name)
 
-    def _check_transfer(self, node: ConsensusNode, ready: Ready) -> None:
+    def _check_transfer(self, node: ConsensusNode, transfer: Transfer | None, ready: Ready) -> None:
         """Thesis 3.10: during a transfer, nothing is appended. The target must have the whole log on disk."""
         name, last_index = node.node_id, node.log.last_index
-        transfer = node.role.transfer if isinstance(node.role, Leader) else None
         if transfer is None:
             self._transfers.pop(name, None)
         else:

@@ -265,7 +265,7 @@ class SimClients:
         if request.by_lease and server.leads and self._plan.size > 1:
             self._world.probes["read under the lease"] += took_ms < IMMEDIATE_MS
         elif request.by_lease:
-            self._world.probes["lease read at a follower"] += 1
+            self._world.probes["lease read requested"] += 1
         self._world.probes["read confirmed late"] += took_ms > self._plan.replica_limits.resend_ms
         return store.revision
 

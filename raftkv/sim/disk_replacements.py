@@ -194,7 +194,7 @@ class DiskReplacements(Injector):
         others = [each for each in self._others(server) if not each.is_foreign]
         if not all(each.durable.holds(now.entries[-1]) for each in others):
             return False
-        nodes = [each.replica.node for each in others if each.replica is not None]
+        nodes = [each.consensus for each in others if each.consensus is not None]
         return any(
             min(node.role.progress[server.name].match_index, node.commit_index) > len(copy.entries)
             for node in nodes

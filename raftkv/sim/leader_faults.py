@@ -157,7 +157,7 @@ class LeaderFaults(Injector):
         return self._network.outgoing(server.name) + self._network.incoming(server.name)
 
     def _report_loss(self, leader: SimServer, others: Iterable[NodeId]) -> None:
-        """Tell ``others`` that the leader is unreachable. NB: their own messages may still arrive."""
+        """Notify ``others`` that the leader is unreachable. NB: their own messages may still arrive."""
         for other in others:
             self._network.on_peer_lost(other, leader.name)
 

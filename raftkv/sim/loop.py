@@ -19,6 +19,7 @@ from collections import deque
 from collections.abc import Callable, Coroutine
 from contextlib import suppress
 from contextvars import Context, copy_context
+from functools import partial
 from typing import Any
 
 from raftkv.sim.world import World
@@ -104,7 +105,7 @@ class VirtualLoop(asyncio.AbstractEventLoop):
         at_ms = self.world_ms(when)
         if when <= self.time():  # NB: otherwise, a timer that is early by a rounding error would loop forever
             at_ms = self._world.now_ms + PASS_MS
-        self._world.at(at_ms, lambda: self._timer_due(handle))
+        self._world.at(at_ms, partial(self._timer_due, handle))
         return handle
 
     def call_later(  # type: ignore[override]

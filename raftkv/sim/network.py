@@ -166,7 +166,9 @@ class Network:
 
     def _trace(self, envelope: Envelope) -> None:
         self.world.note(describe(envelope))
-        if self.world.has_details and not isinstance(envelope.message, _PERIODIC):
+        if isinstance(envelope.message, _PERIODIC):  # NB: most messages
+            return
+        if self.world.has_details:
             self.world.steps.append(step_of(envelope, self.world.now_ms))
         match envelope.message:
             case PreVoteReply(granted=False):
@@ -182,8 +184,6 @@ class Network:
                 self.world.probes["TimeoutNow sent"] += 1
             case Propose():
                 self.world.probes["batch proposed to a follower"] += 1
-            case _:
-                pass
 
     def links_of(self, node: NodeId) -> list[Link]:
         return [link for link in self.links if node in link]

@@ -151,8 +151,8 @@ class SimPeers:
             return True
         if other.peers is None or not other.peers.connect(self):
             return False
-        replica = self.server.replica
-        is_member = replica is not None and sender in replica.node.membership.members
+        node = self.server.consensus
+        is_member = node is not None and sender in node.membership.members
         if other.is_foreign and is_member and not self.server.is_replaced:  # its own log may be older, too
             raise InvariantBroken(f"identity: {self.server.name} accepts {sender} with another disk")
         self._links[sender] = link
@@ -250,8 +250,8 @@ class SimPeers:
                         piece, reply = await queue.get()
                     try:
                         if isinstance(piece, SnapshotOffer):
-                            if self.server.replica is not None:
-                                stream.committed_before = self.server.replica.node.commit_index
+                            if self.server.consensus is not None:
+                                stream.committed_before = self.server.consensus.commit_index
                             incoming = self.events.on_offer(stream.sender.name, piece)
                         else:
                             assert incoming is not None
@@ -272,9 +272,9 @@ class SimPeers:
                     incoming.abort()
 
     def _count_result(self, stream: _Stream, incoming: IncomingSnapshot | None, *, is_refused: bool) -> None:
-        replica, probes = self.server.replica, self.sim.world.probes
+        node, probes = self.server.consensus, self.sim.world.probes
         if is_refused:
-            is_stale = replica is not None and stream.offer.term < replica.node.current_term
+            is_stale = node is not None and stream.offer.term < node.current_term
             probes["stale-term stream refused"] += is_stale
         elif incoming is None:
             was_committed = stream.offer.meta.index <= stream.committed_before

@@ -74,7 +74,7 @@ PROBES = (
     "leader with a hung disk needed",
     "leader with a hung disk replaced",
     "lease ended",
-    "lease read at a follower",
+    "lease read requested",
     "link full",
     "log used without its snapshot",
     "lost disk rejected",

@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any
 from raftkv.config import Config
 from raftkv.consensus.invariants import InvariantBroken
 from raftkv.consensus.messages import Envelope
+from raftkv.consensus.node import ConsensusNode
 from raftkv.consensus.roles import Leader
 from raftkv.consensus.types import Change, NodeId, Promote, SnapshotMeta
 from raftkv.errors import RaftkvError, StartError
@@ -64,6 +65,7 @@ class SimServer:
         self.loop = VirtualLoop(sim.world)  # type: ignore[abstract]
         self.machine = CheckedMachine(self._applied)
         self.node: CheckedNode | None = None
+        self.consensus: ConsensusNode | None = None  # of ``node``
         self.disk: SimDisk | None = None
         self.peers: SimPeers | None = None
         self.founders: Founders | None = None  # while the cluster is created
@@ -115,6 +117,7 @@ class SimServer:
             intervals=plan.intervals,
         )
         self.node.watch(self)
+        self.consensus = self.node.replica.node
         self.check_machine(whole=True)
         await self.node.run()
 
@@ -140,7 +143,7 @@ class SimServer:
         except StartError as error:
             is_damaged = error.exit_code == EXIT_DAMAGED
             if error.exit_code not in BAD_DISK and (can_start or not is_damaged):
-                raise AssertionError(f"{self.name} can't start from a sound disk: {error}") from error
+                raise AssertionError(f"{self.name} can't start from an intact disk: {error}") from error
             self.sim.world.probes["damage refused" if is_damaged else "start failed on a bad disk"] += 1
             raise
         if any(name.endswith(".log") for name in damage):
@@ -197,7 +200,7 @@ class SimServer:
         self.is_up = self.is_open = False
         self.loop.kill()
         self.fsyncs.clear()
-        self.node = self.peers = self.founders = None
+        self.node = self.consensus = self.peers = self.founders = None
         if tear is None:
             self.files.kill()
         else:
@@ -338,7 +341,7 @@ class SimServer:
 
     @property
     def leads(self) -> bool:
-        return self.node is not None and isinstance(self.node.replica.node.role, Leader)
+        return self.consensus is not None and isinstance(self.consensus.role, Leader)
 
     @property
     def has_pending(self) -> bool:

@@ -13,7 +13,7 @@ voter keeps the grants that a leader relies on, by the voter's own clock; a lead
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NoReturn
 
 from raftkv.consensus.invariants import InvariantBroken
 from raftkv.consensus.messages import Envelope, Heartbeat, RequestVoteReply
@@ -60,23 +60,19 @@ class TimeChecks:
 
     def received(self, node: ConsensusNode, envelope: Envelope) -> None:
         """Must be called before ``node`` handles the message."""
-        match envelope.message:
-            case Heartbeat(time_ms=time_ms) if envelope.term >= node.current_term:
-                name = node.node_id
-                self._heartbeats[name] = max(self._heartbeats.get(name, _NEVER), (envelope.term, time_ms))
-            case RequestVoteReply(granted=True) if isinstance(node.role, Candidate):
-                last = self._heartbeats.get(envelope.sender, _NEVER)
-                if last[0] < envelope.term == node.current_term:
-                    candidacy = node.node_id, envelope.term
-                    known = self._voters_heartbeats.get(candidacy, _NEVER)
-                    self._voters_heartbeats[candidacy] = max(known, last)
+        message = envelope.message
+        if isinstance(message, Heartbeat) and envelope.term >= node.current_term:
+            name = node.node_id
+            self._heartbeats[name] = max(self._heartbeats.get(name, _NEVER), (envelope.term, message.time_ms))
+        elif isinstance(message, RequestVoteReply) and message.granted and isinstance(node.role, Candidate):
+            last = self._heartbeats.get(envelope.sender, _NEVER)
+            if last[0] < envelope.term == node.current_term:
+                candidacy = node.node_id, envelope.term
+                self._voters_heartbeats[candidacy] = max(self._voters_heartbeats.get(candidacy, _NEVER), last)
 
-    def check(self, leader: SimServer) -> None:
+    def check(self, leader: SimServer, node: ConsensusNode, role: Leader) -> None:
         """Must be called whenever ``leader`` may have learned that it can commit."""
-        assert leader.replica is not None
-        node = leader.replica.node
-        role, time_ms, at_ms = node.role, node.cluster_time_ms, leader.clock_ms
-        assert isinstance(role, Leader)
+        time_ms, at_ms = node.cluster_time_ms, leader.clock_ms
         assert time_ms is not None
         now = _LeaderState(
             node.current_term, at_ms, time_ms, node.commit_index, node.log.last_index, role.confirmed_ms
@@ -114,43 +110,44 @@ class TimeChecks:
         self._ahead_ms = min(self._ahead_ms, ahead_ms)
 
 
-def check_lease(leader: SimServer) -> None:
+def check_lease(leader: SimServer, node: ConsensusNode, role: Leader) -> None:
     """Called when ``leader`` may have received a lease grant, or may confirm a read."""
-    assert leader.replica is not None
-    node, checks, servers = leader.replica.node, leader.sim.checks, leader.sim.servers
-    assert isinstance(node.role, Leader)
-    for peer, progress in node.role.progress.items():
-        if progress.vote_lease_expires_ms > leader.clock_ms:
+    checks, servers, clock_ms = leader.sim.checks, leader.sim.servers, leader.clock_ms
+    for peer, progress in role.progress.items():
+        if progress.vote_lease_expires_ms > clock_ms:
             _check_grant(leader, servers[peer], progress.vote_lease_expires_ms)
-    left_ms = node.lease_until_ms - leader.clock_ms
+    term, left_ms = node.current_term, node.lease_until_ms - clock_ms
     if left_ms <= 0:
         return
-    lease = f"lease: {leader.name} has one in term {node.current_term} for another {left_ms} ms"
-    if checks.has_sent_timeout_now(node.current_term):
-        raise InvariantBroken(f"{lease}, but has sent a TimeoutNow")
+
+    def fail(why: str) -> NoReturn:
+        raise InvariantBroken(
+            f"lease: {leader.name} has one in term {term} for another {left_ms} ms, but {why}"
+        )
+
+    if checks.has_sent_timeout_now(term):
+        fail("has sent a TimeoutNow")
     if node.commit_index < len(checks.committed):
-        raise InvariantBroken(f"{lease}, but only {node.commit_index} of {len(checks.committed)} entries")
+        fail(f"only {node.commit_index} of {len(checks.committed)} entries")
     for other in servers.values():
-        if other.leads and other.replica is not None and other.replica.node.current_term > node.current_term:
-            raise InvariantBroken(f"{lease}, but {other.name} leads term {other.replica.node.current_term}")
+        if other.consensus is not None and other.consensus.current_term > term and other.leads:
+            fail(f"{other.name} leads term {other.consensus.current_term}")
 
 
 def _check_grant(leader: SimServer, voter: SimServer, expires_ms: float) -> None:
     """NB: a voter that is down doesn't vote, and keeps its grant when it starts again."""
-    if voter.replica is None:
+    if voter.consensus is None:
         return
     expected_ms = leader.world_ms(expires_ms)
-    excess_ms = expected_ms - voter.world_ms(voter.replica.node.vote_lease_expires_ms)
+    excess_ms = expected_ms - voter.world_ms(voter.consensus.vote_lease_expires_ms)
     if excess_ms > ROUNDING_MS:
         raise InvariantBroken(f"lease: {leader.name} relies on {voter.name} for {excess_ms} ms too long")
 
 
-def check_no_older_lease(leader: SimServer) -> None:
+def check_no_older_lease(leader: SimServer, term: Term) -> None:
     """While a node leads, no other node has a lease of an earlier term, by its own clock."""
-    assert leader.replica is not None
-    term = leader.replica.node.current_term
     for other in leader.sim.servers.values():
-        if other.replica is not None and other.replica.node.current_term < term:
-            left_ms = other.replica.node.lease_until_ms - other.clock_ms
+        if other.consensus is not None and other.consensus.current_term < term:
+            left_ms = other.consensus.lease_until_ms - other.clock_ms
             if left_ms > 0:
                 raise InvariantBroken(f"lease: {other.name} has one while {leader.name} leads term {term}")

@@ -157,14 +157,14 @@ def _are_majority(sim: Simulation, servers: Collection[SimServer]) -> bool:
 
 def _max_lag(core: Sequence[SimServer]) -> int:
     """The number of entries that the shortest log lacks."""
-    ends = [server.replica.node.log.last_index for server in core if server.replica is not None]
+    ends = [server.consensus.log.last_index for server in core if server.consensus is not None]
     return max(ends) - min(ends)
 
 
 def _has_repeated_batches(leader: SimServer) -> bool:
     """Whether the uncommitted part of the log has a batch twice."""
-    assert leader.replica is not None
-    node = leader.replica.node
+    node = leader.consensus
+    assert node is not None
     batches = [entry.data for entry in node.log.slice(Index(node.commit_index + 1), 1 << 62) if entry.data]
     return len(set(batches)) < len(batches)
 
@@ -183,7 +183,7 @@ def _wait_until_fit(sim: Simulation, core: Sequence[SimServer]) -> None:
     def is_fit() -> bool:
         names = [server.name for server in core]
         for server in core:
-            role = server.replica.node.role if server.replica is not None else None
+            role = server.consensus.role if server.consensus is not None else None
             if isinstance(role, Leader):
                 others = [progress for name, progress in role.progress.items() if name in names]
                 stays = role.unfit_since_ms == float("inf") and role.transfer is None
