@@ -20,7 +20,6 @@ import tempfile
 import threading
 import time
 from collections.abc import Iterable, Sequence
-from contextlib import nullcontext
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import IO, Self
@@ -51,11 +50,12 @@ class NodeProcess:
     join: str = ""  # value of --join: it is added to the cluster of a running node
     tls: tuple[Path, Path, Path] | None = None  # certificate, key and CA
     group: str = ""  # of a sharded store
-    program: tuple[str, ...] = field(init=False, default=PROGRAM)  # default: this Python's raftkv
+    program: tuple[str, ...] = field(init=False)  # what runs it; default: this Python's raftkv
     log_path: Path = field(init=False)  # output of all its runs; beside ``data_dir``
     process: subprocess.Popen[bytes] | None = field(init=False, default=None)
 
     def __post_init__(self) -> None:
+        self.program = PROGRAM
         self.log_path = self.data_dir.with_name(f"{self.data_dir.name}.log")
 
     @classmethod
@@ -129,14 +129,20 @@ class NodeProcess:
         """
         if self.alive:
             raise RuntimeError(f"{self.name} is already running")
-        with self.log_path.open("ab") if output is None else nullcontext(output) as stdout:
-            self.process = subprocess.Popen(
-                [*wrapper, *self.command],
-                stdin=subprocess.DEVNULL,
-                stdout=stdout,
-                stderr=subprocess.STDOUT,
-                start_new_session=True,
-            )
+        if output is None:
+            with self.log_path.open("ab") as log:
+                self._spawn(wrapper, log)
+        else:
+            self._spawn(wrapper, output)
+
+    def _spawn(self, wrapper: Sequence[str], output: int | IO[bytes]) -> None:
+        self.process = subprocess.Popen(
+            [*wrapper, *self.command],
+            stdin=subprocess.DEVNULL,
+            stdout=output,
+            stderr=subprocess.STDOUT,
+            start_new_session=True,
+        )
 
     def signal(self, number: int) -> None:
         """Send a signal, unless it has ended. Return at once."""
