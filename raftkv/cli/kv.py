@@ -240,7 +240,7 @@ def list_keys(
         keys,
         limit=limit if limit is not None or not is_table else TERMINAL_ITEMS + 1,
         page_items=PAGE_KEYS if keys_only else PAGE_ITEMS,
-        keys_only=keys_only,
+        keys_only=requests.flag(keys_only),
         reverse=reverse,
         delimiter=delimiter or None,
         freshness=query,
@@ -267,7 +267,8 @@ def _items(
     left = limit
     while left is None or left > 0:
         size = page_items if left is None else min(left, page_items)
-        document = cluster.call(requests.page(keys, limit=size, cursor=cursor, reverse=reverse, **options))
+        request = requests.page(keys, limit=size, cursor=cursor, reverse=requests.flag(reverse), **options)
+        document = cluster.call(request)
         found = _in_order(document, reverse=reverse)
         yield from found
         cursor = document.get("cursor")

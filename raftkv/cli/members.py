@@ -11,7 +11,7 @@ from raftkv.cli.cluster import Cluster
 from raftkv.cli.options import cluster_options
 from raftkv.cli.output import Failure, print_json, print_rows, reported, show
 from raftkv.client.encoding import name_path
-from raftkv.client.requests import Request, json_request, query_of
+from raftkv.client.requests import Request, flag, json_request, query_of
 
 PATH = "/v1/cluster/members"
 CONTACT_S = 2.0  # how long the other members may take to connect to a new one
@@ -59,7 +59,7 @@ def add(node: str, address: str, learner: bool, force: bool, **rest: Any) -> Non
 @cluster_options
 def promote(node: str, force: bool, **rest: Any) -> None:
     """Let NODE vote. It must have caught up, unless you use --force."""
-    request = Request("POST", name_path(PATH, node, "promote"), query_of(force=force))
+    request = Request("POST", name_path(PATH, node, "promote"), query_of(force=flag(force)))
     _change(request, f"{node} votes", **rest)
 
 
@@ -72,7 +72,7 @@ def remove(node: str, force: bool, cluster: Cluster, output: str) -> None:
     members = [row[0] for row in _rows(cluster.get(PATH))]
     if node not in members:  # NB: nodes accept this, so that a retry succeeds
         raise Failure(f"{node} is not a member. The members are {', '.join(members)}")
-    request = Request("DELETE", name_path(PATH, node), query_of(force=force))
+    request = Request("DELETE", name_path(PATH, node), query_of(force=flag(force)))
     _change(request, f"{node} is no longer a member", cluster, output)
 
 

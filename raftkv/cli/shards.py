@@ -30,7 +30,7 @@ from raftkv.cli.output import (
 )
 from raftkv.cli.progress import bar
 from raftkv.client.encoding import name_path
-from raftkv.client.requests import Request, json_request, query_of
+from raftkv.client.requests import Request, flag, json_request, query_of
 from raftkv.kv.ring import SHARDS, shard_of
 
 if TYPE_CHECKING:
@@ -168,7 +168,7 @@ def confirm(cluster: Cluster, output: str) -> None:
 @cluster_options
 def rebalance(dry_run: bool, no_wait: bool, cluster: Cluster, output: str) -> None:
     """Give all groups equally many shards, by the fewest moves."""
-    changed = cluster.call(Request("POST", "/v1/moves", query_of(dry_run=dry_run)))
+    changed = cluster.call(Request("POST", "/v1/moves", query_of(dry_run=flag(dry_run))))
     if dry_run and output == "table":
         _print_moves(changed)
     else:

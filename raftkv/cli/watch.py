@@ -12,7 +12,7 @@ from raftkv.cli.cluster import Cluster
 from raftkv.cli.options import cluster_options, limit_option, raw_bytes
 from raftkv.cli.output import Failure, on_terminal, print_json, printable
 from raftkv.client.encoding import read_field
-from raftkv.client.requests import query_of
+from raftkv.client.requests import flag, query_of
 from raftkv.errors import RevisionCompacted
 
 PATIENCE_S = 60.0  # how long to look for another node
@@ -50,7 +50,7 @@ def watch(
     if key is not None and prefix:
         raise click.UsageError("Use either PREFIX or --key.")
     keys = query_of(prefix=prefix) if key is None else query_of(key=key)
-    query, start = (*keys, *query_of(prev=prev)), query_of(**{"from": first})
+    query, start = (*keys, *query_of(prev=flag(prev))), query_of(**{"from": first})
     events = cluster.events(
         "/v1/watch", query, start=start, patience_s=PATIENCE_S, on_moved=say_that_it_moved
     )

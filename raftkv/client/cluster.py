@@ -9,7 +9,7 @@ from typing import Any, TypedDict, cast
 
 from raftkv.client.caller import Calls
 from raftkv.client.encoding import name_path
-from raftkv.client.requests import Request, json_request, query_of
+from raftkv.client.requests import Request, flag, json_request, query_of
 from raftkv.client.results import read
 from raftkv.durations import Duration
 from raftkv.errors import NoQuorum, RaftkvError
@@ -155,14 +155,14 @@ class ClusterCalls(Calls):
     ) -> Members:
         """Make ``node``, a learner that has caught up, a voter."""
         path = name_path(_MEMBERS, node, "promote")
-        return await self._members(Request("POST", path, query_of(force=bool(force))), timeout)
+        return await self._members(Request("POST", path, query_of(force=flag(force))), timeout)
 
     async def remove_member(
         self, node: str, *, force: bool = False, timeout: Duration | None = None
     ) -> Members:
         """Remove ``node``. Its process exits when it learns of this."""
         return await self._members(
-            Request("DELETE", name_path(_MEMBERS, node), query_of(force=bool(force))), timeout
+            Request("DELETE", name_path(_MEMBERS, node), query_of(force=flag(force))), timeout
         )
 
     async def move_member(self, node: str, address: str, *, timeout: Duration | None = None) -> Members:

@@ -198,9 +198,9 @@ class KvCalls(Calls):
             requests.freshness(**freshness),
             limit=limit,
             cursor=cursor,
-            reverse=bool(reverse),
-            keys_only=bool(keys_only),
-            count=bool(count),
+            reverse=requests.flag(reverse),
+            keys_only=requests.flag(keys_only),
+            count=requests.flag(count),
             delimiter=delimiter,
         )
         return read_page(await self._json(request, timeout))

@@ -73,12 +73,17 @@ def json_request(method: str, path: str, document: Any, **fields: Any) -> Reques
 
 
 def query_of(**values: str | bytes | int | None) -> Query:
-    """The parameters that are given: all but None and False."""
+    """The parameters that aren't None. NB: a mistaken ``if_revision=False`` is sent, and so rejected."""
     return tuple(
         (name, "true" if value is True else value if isinstance(value, bytes) else str(value))
         for name, value in values.items()
-        if value is not None and value is not False
+        if value is not None
     )
+
+
+def flag(is_set: object) -> bool | None:
+    """For ``query_of``: a flag is only sent if it is set."""
+    return True if is_set else None
 
 
 def json_bytes(document: Any) -> bytes:
@@ -100,7 +105,7 @@ def put(
     idempotency_key: str | None = None,
 ) -> Request:
     lifetime = None if ttl is None else duration_text(ttl)
-    query = query_of(if_revision=if_revision, if_absent=bool(if_absent), ttl=lifetime, lease=lease)
+    query = query_of(if_revision=if_revision, if_absent=flag(if_absent), ttl=lifetime, lease=lease)
     headers = {} if content_type is None else {"Content-Type": content_type}
     return Request("PUT", key_path(key), query, headers, value, is_write=True, key=idempotency_key)
 

@@ -9,7 +9,7 @@ from typing import Any, Self
 
 from raftkv.client.caller import Caller, Calls
 from raftkv.client.encoding import Key, key_bytes, key_text, read_field
-from raftkv.client.requests import Query, key_range, query_of
+from raftkv.client.requests import Query, flag, key_range, query_of
 from raftkv.client.results import Event, read_item
 from raftkv.client.streams import EventGroup, ServerEvent, follow
 from raftkv.errors import BadRequest
@@ -101,7 +101,7 @@ class WatchCalls(Calls):
         if (key is not None) + (prefix is not None) + (start is not None or end is not None) != 1:
             raise BadRequest("watch a key, a prefix, or from start to end; all keys: prefix=''")
         keys = key_range(prefix, start, end) if key is None else (("key", key_bytes(key)),)
-        return Watch(self._caller, (*keys, *query_of(prev=bool(previous))), from_revision)
+        return Watch(self._caller, (*keys, *query_of(prev=flag(previous))), from_revision)
 
 
 async def _one_by_one(groups: AsyncGenerator[tuple[Event, ...]]) -> AsyncGenerator[Event]:

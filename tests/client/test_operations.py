@@ -26,6 +26,7 @@ from raftkv import (
     absent,
     exists,
 )
+from raftkv.client import requests
 from raftkv.client.encoding import data_bytes, duration_text, field, key_bytes, key_path, key_text, read_field
 from raftkv.client.operations import Compare, Operation
 
@@ -148,3 +149,9 @@ def test_what_is_no_operation_is_named() -> None:
         ):
             with pytest.raises(TypeError, match=r"operation such as Put.*, got \('put', 'k', 'v'\)"):
                 use(("put", "k", "v"))  # type: ignore[no-untyped-call]
+
+
+def test_a_mistaken_condition_does_not_make_a_write_unconditional() -> None:
+    """As in ``if_revision=exists and revision``. The node rejects it."""
+    for request in (requests.put("k", b"", if_revision=False), requests.delete("k", if_revision=False)):
+        assert request.query == (("if_revision", "False"),)
