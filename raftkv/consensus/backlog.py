@@ -21,7 +21,8 @@ class Backlog:
         self._replication = replication
 
     def add_forwarded(self, leader: Leader, sender: NodeId, batches: Sequence[bytes]) -> None:
-        """Append the batches, now or later. Those beyond the sender's share of the backlog are dropped.
+        """Append the batches, now or later. Beyond its share of the backlog, the sender's oldest batch is
+        dropped: it has probably given up on that one.
 
         The sender retries after a long wait. A batch that waits here, or is in our log but not yet in the
         sender's, is ignored: on a slow link it waits behind other entries, and copies would only add to them.
@@ -30,9 +31,12 @@ class Backlog:
         progress.forget_asked(log.boundary.index)
         for batch in batches:
             is_appended = any(log.slice(index, 0, index)[0].data == batch for index in progress.asked)
-            if not is_appended and (sender, batch) not in leader.backlog and self._room(leader, sender) > 0:
-                leader.backlog.append((sender, batch))
-                self.pump(leader)
+            if is_appended or (sender, batch) in leader.backlog:
+                continue
+            if not self._room(leader, sender):
+                leader.backlog.remove(next(each for each in leader.backlog if each[0] == sender))
+            leader.backlog.append((sender, batch))
+            self.pump(leader)
 
     def add_own(self, leader: Leader, batches: Sequence[bytes]) -> bool:
         """Line up behind the others, which take all room that becomes free. Returns whether that was done."""

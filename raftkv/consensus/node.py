@@ -191,7 +191,7 @@ class ConsensusNode(NodeMessages):
             if self._replication.maybe_commit(core.role):
                 return True
             self._replication.settle(core.role)
-            return False
+            return bool(core.role.backlog)  # there may be room now
         if not isinstance(core.role, Candidate):
             return False
         if self._election.own_vote_durable():

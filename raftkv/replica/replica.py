@@ -167,7 +167,7 @@ class Replica:
         """See ``ConsensusNode.bulk_link_up``. Also submits large batches to the leader again."""
         self.node.bulk_link_up(peer)
         if peer == self.node.leader:
-            self.writes.bulk_link_up(self._now_ms)
+            self.writes.resend_large(self._now_ms)
 
     # -- snapshots -----------------------------------------------------------------------------------------
 
@@ -213,6 +213,7 @@ class Replica:
             came[ready.installed].finish()
             self.last_applied = ready.installed.index
             self._committed.clear()
+            self.writes.resend_large(self._now_ms)
         self._members.replied(ready.change_replies)
         if ready.transfer_rejections:
             self._answers += self._transfers.rejected(ready.transfer_rejections)

@@ -22,6 +22,8 @@ class ReplicaLimits:
     max_batch_bytes: int = 256 << 10  # commands; a single larger one is still sent
     # batches submitted and not yet applied; commands that arrive meanwhile make the next batch larger
     max_inflight_batches: int = 16
+    # no batch is added to so many bytes in flight; with the largest one, they must fit in a link's send queue
+    max_inflight_bytes: int = 8 << 20
     # with this many batches in flight, only full ones are submitted
     max_inflight_unfilled: int = 2
     # batches since the oldest one in flight: limits the size of the session table

@@ -59,12 +59,15 @@ class PendingWrites:
     @property
     def sizes(self) -> dict[str, int]:
         """What waits here, by kind."""
-        inflight_bytes = sum(len(batch.data) for batch in self._inflight.values())
         return {
             "commands": len(self._commands),
-            "command_bytes": self._commands.size_bytes + inflight_bytes,
+            "command_bytes": self._commands.size_bytes + self._inflight_bytes,
             "batches": len(self._inflight),
         }
+
+    @property
+    def _inflight_bytes(self) -> int:
+        return sum([len(batch.data) for batch in self._inflight.values()])
 
     def propose(self, command: bytes, ticket: Any, deadline_ms: float) -> None:
         """Replicate ``command``, and answer ``ticket`` when it is applied here. Raises TooManyRequests."""
@@ -91,13 +94,11 @@ class PendingWrites:
     def _has_room(self, now_ms: float) -> bool:
         """Whether another batch may be in flight. Small ones wait longer: each costs fsyncs on all nodes."""
         limits, inflight, count = self._limits, self._inflight, len(self._commands)
-        if len(inflight) >= limits.max_inflight_batches:
+        if not inflight:
+            return True
+        if len(inflight) >= limits.max_inflight_batches or self._inflight_bytes >= limits.max_inflight_bytes:
             return False
-        if (
-            not inflight
-            or count >= limits.max_batch_commands
-            or self._commands.size_bytes >= limits.max_batch_bytes
-        ):
+        if count >= limits.max_batch_commands or self._commands.size_bytes >= limits.max_batch_bytes:
             return True
         late_ms = now_ms - self._node.timing.heartbeat_ms  # an older batch may be lost: don't wait for it
         is_worth_it = all(
@@ -112,10 +113,9 @@ class PendingWrites:
             batch.submitted, batch.submitted_to = True, self._route
             batch.due_ms = now_ms + factor * batch.resend_after_ms
             batch.resend_after_ms = min(2 * batch.resend_after_ms, self._limits.max_resend_ms)
-            if self._node.is_bulk(batch.data):  # NB: ``bulk_link_up`` resubmits after a broken connection
+            if self._node.is_bulk(batch.data):  # NB: see ``resend_large`` for broken connections
                 # It may take so long to the leader and back on a slow link. A copy would add to the load.
-                inflight_bytes = sum(len(each.data) for each in self._inflight.values())
-                batch.due_ms += inflight_bytes / self._limits.slowest_link_bytes_per_ms
+                batch.due_ms += self._inflight_bytes / self._limits.slowest_link_bytes_per_ms
         else:  # nothing was sent, so there is no reason to wait long
             batch.due_ms = now_ms + factor * self._limits.resend_ms
         self.resend_due_ms = min(self.resend_due_ms, batch.due_ms)
@@ -128,8 +128,10 @@ class PendingWrites:
                 batch.resend_after_ms = self._limits.resend_ms
                 self._propose(batch, now_ms)
 
-    def bulk_link_up(self, now_ms: float) -> None:
-        """What was sent to the leader on the previous bulk connection may be lost."""
+    def resend_large(self, now_ms: float) -> None:
+        """Don't wait for large batches any longer: they may have been lost with the bulk connection, or have
+        been applied as part of a snapshot.
+        """
         self.resend_due_ms = now_ms
         for batch in self._inflight.values():
             if self._node.is_bulk(batch.data):
