@@ -232,7 +232,7 @@ class Config:
             if _NODE_ID.fullmatch(name) is None:
                 raise BadConfig(f"node id {name!r} must be 1-64 of A-Z a-z 0-9 . _ -")
         if not self.cluster and not self.join:
-            raise BadConfig("missing --cluster, to create a cluster, or --join, to join one")
+            raise BadConfig("missing --cluster (to create a cluster) or --join (to join one)")
         if self.join and not self.peer_address:
             raise BadConfig(
                 f"other nodes can't connect to {self.peer_listen}: set --advertise-peer to its address"

@@ -269,7 +269,9 @@ class Dispatcher:
             raise _not_found(http)
         if route is None:
             allowed = ", ".join(sorted(match.methods))
-            raise MethodNotAllowed(f"{method} isn't possible here; use {allowed}", extra={"allow": allowed})
+            raise MethodNotAllowed(
+                f"{method} isn't allowed for this path. Allowed methods: {allowed}", extra={"allow": allowed}
+            )
         if route.group.are_large:
             self._budget.check()
         request = Request(self._context, database, http, route, match.arguments)
@@ -304,7 +306,8 @@ def _import_etcd() -> None:
 
 def _not_found(http: web.BaseRequest) -> NotFound:
     return NotFound(
-        f"there is nothing at {http.rel_url.raw_path}; /openapi.json lists all paths; /ui is the dashboard"
+        f"unknown path {http.rel_url.raw_path}. Keys are at /v1/kv/KEY, and the dashboard is at /ui. "
+        "/openapi.json lists all paths"
     )
 
 

@@ -111,7 +111,7 @@ async def get_lease(request: Request) -> Response:
     database, lease = request.database, request[LEASE_ID]
     state = database.lease(lease)
     if state is None:
-        raise NoSuchLease(f"there is no lease {lease}; it may have ended")
+        raise NoSuchLease(f"there is no lease {lease}; it may have expired or been revoked")
     leased = database.leased_keys(lease)
     await pause_if_large(size_bytes := sum(map(len, leased)))
     keys = await TimeSlice().collect(request.form.fields("key", key) for key in leased)

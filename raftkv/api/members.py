@@ -123,7 +123,7 @@ def peer_address(value: str) -> str:
     try:
         address = Address.parse(value, "address")
     except StartError:
-        raise BadRequest("address must be HOST:PORT, where the other nodes can connect to it") from None
+        raise BadRequest("address must be the node's peer address, as HOST:PORT") from None
     if address.is_anywhere:
         raise BadRequest(
             f"other nodes can't connect to {address}, a wildcard address: give the node's host name or IP"

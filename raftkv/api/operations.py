@@ -292,7 +292,7 @@ def key_range(prefix: bytes | None, start: bytes | None, end: bytes | None) -> t
     ``prefix``, ``start`` or ``end``.
     """
     if prefix is None and start is None and end is None:
-        raise BadRequest("give the range of keys: a prefix (an empty one for all keys), or start and end")
+        raise BadRequest("missing key range: specify prefix (empty for all keys), or start and end")
     if end == b"":
         raise BadRequest("end is empty, and no key is before it: leave it out to select all from start on")
     if prefix is not None:

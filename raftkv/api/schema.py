@@ -97,9 +97,11 @@ def check_fields(document: Mapping[str, Any], schema: Schema) -> None:
     fields, required = schema["properties"], schema.get("required", ())
     if document.keys() - fields.keys() or not document.keys() >= set(required):
         optional = ", ".join(name for name in fields if name not in required)
-        names = f"the fields {', '.join(required)}" if required else "no required fields"
+        names = ", ".join(required) or "none"
         unknown = next((f"unknown field {name!r:.100}: " for name in document if name not in fields), "")
-        raise BadRequest(f"{unknown}the body must be an object with {names}; optional: {optional or 'none'}")
+        raise BadRequest(
+            f"{unknown}the body must be an object. Required fields: {names}; optional: {optional or 'none'}"
+        )
     for name, value in document.items():
         types = fields[name].get("type", "any")
         types = [types] if isinstance(types, str) else types

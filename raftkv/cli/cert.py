@@ -28,7 +28,7 @@ MAX_DAYS = 3650
     "--days", type=click.IntRange(1, MAX_DAYS), default=365, help="How long the certificates are valid."
 )
 def cert(directory: Path, hosts: tuple[str, ...], users: tuple[str, ...], days: int) -> None:
-    """Create a private CA, and certificates for nodes and users, in DIR.
+    """Create a private CA and certificates in DIR.
 
     HOST is the name or the address at which the clients and the other nodes reach a node. Separate the names
     of one node with commas. Each certificate also covers localhost. Without HOST and --user, there is one

@@ -285,7 +285,7 @@ def _report_deaths(children: Sequence[NodeProcess], stopping: threading.Event) -
                 reported.add(child.title)
                 command = shlex.join(child.command)
                 click.secho(
-                    f"{_death(child, status)}\nTo restart it (and stop it yourself later):\n  {command}",
+                    f"{_death(child, status)}\nTo restart it, run this in another terminal:\n  {command}",
                     fg="red",
                     err=True,
                 )

@@ -58,7 +58,7 @@ def add(node: str, address: str, learner: bool, force: bool, **rest: Any) -> Non
 @force_option
 @cluster_options
 def promote(node: str, force: bool, **rest: Any) -> None:
-    """Let NODE vote. It must have caught up, unless you use --force."""
+    """Promote the learner NODE to a voter. It must have caught up, unless you use --force."""
     request = Request("POST", name_path(PATH, node, "promote"), query_of(force=flag(force)))
     _change(request, f"{node} votes", **rest)
 
@@ -83,7 +83,7 @@ def remove(node: str, force: bool, cluster: Cluster, output: str) -> None:
 @force_option
 @cluster_options
 def replace(node: str, new: str, address: str, force: bool, **rest: Any) -> None:
-    """Replace NODE by NEW, with its peer address HOST:PORT.
+    """Replace NODE with NEW, with its peer address HOST:PORT.
 
     NODE may be dead. It is removed when NEW has caught up. Start NEW with raftkv serve --join.
     """
@@ -115,7 +115,7 @@ def transfer(node: str | None, cluster: Cluster, output: str) -> None:
     )
     with reported(cluster.endpoints, "It may still happen: see raftkv status"):
         done = cluster.call(request)
-    show(done, output, f"{done.get('leader')} leads (term {done.get('term')})")
+    show(done, output, f"{done.get('leader')} is the leader (term {done.get('term')})")
 
 
 def _change(request: Request, what: str, cluster: Cluster, output: str, *, added: str = "") -> None:

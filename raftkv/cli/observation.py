@@ -154,10 +154,10 @@ class ClusterObserver:
         was_leaderless, self._leaderless = self._leaderless, False
         if old == new and not was_leaderless:
             return []
-        text = f"{new[0]} leads, term {new[1]}"
+        text = f"{new[0]} is the leader, term {new[1]}"
         if old is not None:
             # NB: at least the time between two requests.
-            text += f" ({old[0]} was last seen leading {gap_s:.1f} s ago)"
+            text += f" ({old[0]} was last seen as leader {gap_s:.1f} s ago)"
         return [ClusterEvent(now_s, "leader", text)]
 
     def _remembered(self, events: list[ClusterEvent]) -> list[ClusterEvent]:

@@ -91,7 +91,7 @@ holding_options = combined(
         callback=wait_time,
         default="1h",
         metavar="DURATION",
-        help="How long to wait for it. 0s: don't wait.",
+        help="How long to wait for the lock or leadership. 0s: don't wait.",
     ),
 )
 

@@ -11,7 +11,7 @@ from raftkv.cli.output import Failure, counted, print_json, start_errors_reporte
 from raftkv.cli.restore import bump_revision_option
 
 WARNING = """\
-This gives up the cluster of {node}. Do it only if a majority of its members is lost permanently.
+Recovery replaces {node}'s cluster with a new one. Use it only if the majority is permanently lost.
 - Acknowledged writes that aren't in {node}'s log are lost. It ends at entry {index} of term {term}.
   Check all surviving nodes first, and use the one whose log ends last: highest term, then highest index.
 - Writes at the end of this log may reappear although they were never acknowledged.

@@ -15,7 +15,7 @@ bump_revision_option = click.option(
     "--bump-revision",
     type=click.IntRange(min=0),
     metavar="N",
-    help="Skip this many revisions: more than were lost. Default: continue at the microseconds since 2026.",
+    help="Skip N revisions. N must exceed the number used since the backup. Default: derived from the clock.",
 )
 
 _BACKUP = click.argument("file", type=click.Path(exists=True, dir_okay=False, readable=True, path_type=Path))
@@ -71,10 +71,10 @@ def restore(
         "backup": backup_files.describe(file, summary, survey),
     }
     starts, continues = ("would start", "continue") if dry_run else ("starts", "continues")
-    where = "at an unused revision, taken from the clock" if by_clock else f"after revision {revision}"
+    where = "at a new revision derived from the clock" if by_clock else f"after revision {revision}"
     text = (
         f"{node_id} {starts} with {counted(survey.keys, 'key')}, and {continues} {where} "
-        f"(the backup ends at {survey.revision})"
+        f"(the backup ends at revision {survey.revision})"
     )
     if checksum is not None:
         text += f"\nchecksum {checksum}: it must be the same on all members"

@@ -221,7 +221,9 @@ def serve(**options: Any) -> None:
       78  wrong configuration
     """
     if not options["cluster"] and not options["join"]:
-        raise click.UsageError("missing --cluster, to create a cluster, or --join, to join one")
+        raise click.UsageError(
+            "missing --cluster (to create a cluster) or --join (to join one). Restarts need the option, too"
+        )
     with signals_end_it() as end_if_told:  # until the server has its own handlers
         _serve(options, end_if_told)
 

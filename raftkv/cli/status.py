@@ -69,9 +69,9 @@ def status(watch: bool, discover: bool, endpoints: tuple[str, ...], timeout_s: f
     else:
         _print(observer)
     if all(view.report is None for view in observer.views):
-        raise Failure("no node shows its status, see above. Start the cluster, or check --endpoints")
+        raise Failure("no node returned its status. Start the cluster, or check --endpoints")
     if leader_of(observer.views) is None and leader_elsewhere(observer.views) is None:
-        why = "there is no majority, or an election is in progress"
+        why = "a majority of the nodes is unreachable, or an election is in progress. Start any stopped nodes"
         if all(view.role == "founder" for view in observer.views if view.report is not None):
             why = "the cluster isn't created yet. All founding members must run and reach each other"
         raise Failure(f"no leader: {why}", ExitCode.NO_QUORUM)

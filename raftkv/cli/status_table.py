@@ -95,7 +95,7 @@ def obstacles(views: Sequence[NodeView]) -> list[Text]:
 
 
 def event_text(event: ClusterEvent, now_s: float) -> str:
-    """``14:03:22.1  n2 leads, term 4``, in local time."""
+    """``14:03:22.1  n2 is the leader, term 4``, in local time."""
     wall_s = time.time() - (now_s - event.at_s)
     clock = time.strftime("%H:%M:%S", time.localtime(wall_s))
     return f"{clock}.{int(wall_s * 10) % 10}  {event.text}"

@@ -160,7 +160,7 @@ class Compare:
 
     def __bool__(self) -> NoReturn:
         raise TypeError(
-            "the cluster evaluates a comparison: pass several to when() instead of using and, or, not"
+            "conditions can't be used with 'and', 'or', 'not' or 'if'. To require several, use when(a, b)"
         )
 
 

@@ -114,8 +114,8 @@ class MembershipChanges:
         if heard >= needed:
             return None
         return (
-            f"only {heard} of the {len(target.voters)} new voters are reachable, and {needed} are needed for "
-            f"a quorum; not reachable: {', '.join(unheard)}"
+            f"the change would leave no quorum: {heard} of {len(target.voters)} voters would be reachable, "
+            f"and {needed} are needed; not reachable: {', '.join(unheard)}"
         )
 
     def _is_reachable(self, leader: Leader, node: NodeId) -> bool:

@@ -73,8 +73,8 @@ async def _refreshed(service: Service, max_staleness_ms: float, deadline: float)
         except NoQuorum as error:
             age = "is of unknown age" if age_ms is None else f"may be {age_ms:.0f} ms old"
             raise TooStale(
-                f"this node's state {age}, the request allows at most {max_staleness_ms:.0f} ms, and no "
-                "leader confirmed a newer one",
+                f"this node's data {age}, but the request allows at most {max_staleness_ms:.0f} ms. "
+                "The data can't be refreshed without a quorum",
                 retry_after_ms=1000,
                 extra={} if age_ms is None else {"staleness_ms": round(age_ms)},
             ) from error

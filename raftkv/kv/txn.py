@@ -60,7 +60,9 @@ def malformed(reason: str) -> TxnFailed:
 
 
 def no_such_lease(lease: int, revision: int) -> Rejected:
-    return Rejected(Reason.NO_SUCH_LEASE, f"there is no lease {lease}; it may have ended", revision)
+    return Rejected(
+        Reason.NO_SUCH_LEASE, f"there is no lease {lease}; it may have expired or been revoked", revision
+    )
 
 
 class OpenTxn:

@@ -107,19 +107,19 @@ class TransferRequests:
     def _too_late(self, request: _Request) -> RaftkvError:
         leader = self._node.leader
         if leader is None and request.asked is None:
-            return NoQuorum("Leadership transfer failed: no leader is known.", retry_after_ms=1000)
+            return NoQuorum("Leadership transfer failed: no leader is known", retry_after_ms=1000)
         target = "no other member" if request.target is None else f"{request.target} did not"
         verb = "took over" if request.target is None else "take over"
         detail = (
             f"Leadership transfer failed: {target} {verb} in time. The leader is {leader or 'not known'}. "
-            "See GET /v1/cluster for which members are up and how far each lags, then try again."
+            "Check the members' health and lag with GET /v1/cluster, then try again"
         )
         # NB: a slow target may still take over.
         return TimedOut(detail, outcome=Outcome.UNKNOWN, leader=leader)
 
 
 def _rejection(reason: str) -> RaftkvError:
-    return NoSuccessor(f"Leadership transfer failed: {reason}. Choose another member.")
+    return NoSuccessor(f"Leadership transfer failed: {reason}. Choose another member")
 
 
 def _is_fulfilled(request: _Request, leader: NodeId) -> bool:

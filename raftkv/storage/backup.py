@@ -38,7 +38,7 @@ class NotABackup(StartError):
             hint = ". It is compressed: decompress it first"
         elif head[16:20] == _BOLT_MAGIC:
             hint = ". It is a snapshot of etcd: use raftkv import etcd-snapshot"
-        super().__init__(f"{path} is not a backup of raftkv{hint}", EXIT_DAMAGED)
+        super().__init__(f"{path} is not a raftkv backup{hint}", EXIT_DAMAGED)
 
 
 @dataclass(frozen=True, slots=True)

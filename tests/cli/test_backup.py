@@ -239,7 +239,8 @@ def test_it_says_what_it_made(file: Path, tmp_path: Path) -> None:
     result = restore(file, tmp_path / "n1", "--bump-revision", 7)
     assert result.exit_code == 0
     assert (
-        "starts with 3,000 keys, and continues after revision 3007 (the backup ends at 3000)" in result.output
+        "starts with 3,000 keys, and continues after revision 3007 (the backup ends at revision 3000)"
+        in result.output
     )
     assert started(tmp_path / "n1").machine.store.revision == 3_007
 

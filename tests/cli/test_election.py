@@ -77,7 +77,7 @@ def test_a_script_leads_with_a_lease_of_its_own(node: RestNode) -> None:
     result = run(node, "election", "campaign", "cron", "--lease", "9")
     assert (result.exit_code, result.output) == (
         1,
-        "Error: there is no lease 9; it may have ended\n",
+        "Error: there is no lease 9; it may have expired or been revoked\n",
     )
     result = run(node, "election", "proclaim", "cron", "seven, busy", "--lease", "7")
     assert (result.exit_code, result.output) == (

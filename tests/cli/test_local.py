@@ -133,7 +133,7 @@ def test_a_death_is_reported_with_the_way_back_and_not_repaired(tmp_path: Path) 
         pids = local.pids(local.introduction())
         os.kill(pids["n2"], signal.SIGKILL)
         assert local.stderr.readline() == f"n2 (pid {pids['n2']}) was killed by SIGKILL.\n"
-        assert local.stderr.readline() == "To restart it (and stop it yourself later):\n"
+        assert local.stderr.readline() == "To restart it, run this in another terminal:\n"
         command = local.stderr.readline().split()
         assert "--id n2" in " ".join(command)
         with subprocess.Popen(

@@ -184,7 +184,7 @@ def test_leases(node: RestNode) -> None:
         result = run(node, "lease", verb, "7")
         assert (result.exit_code, result.output) == (
             1,
-            "Error: there is no lease 7; it may have ended\n",
+            "Error: there is no lease 7; it may have expired or been revoked\n",
         )
     assert run(node, "lease", "grant", "soon").exit_code == 2
     assert run(node, "lease", "get", "x").exit_code == 2

@@ -50,7 +50,7 @@ def steady() -> Scene:
 
 
 def test_the_first_look_tells_who_leads(steady: Scene) -> None:
-    assert steady.events == ["n1 leads, term 3"]
+    assert steady.events == ["n1 is the leader, term 3"]
 
 
 def test_nothing_new_is_no_event(steady: Scene) -> None:
@@ -72,7 +72,7 @@ def test_a_failover_from_loss_to_return(steady: Scene) -> None:
         "n1, the leader, doesn't respond: connection refused",
         "no leader responds",
         "n2 started an election, term 4",
-        "n2 leads, term 4 (n1 was last seen leading 0.5 s ago)",
+        "n2 is the leader, term 4 (n1 was last seen as leader 0.5 s ago)",
         "n1 is back after 9.8 s",
     ]
 
@@ -84,7 +84,7 @@ def test_a_deposed_leader_that_has_not_noticed_is_not_the_leader(steady: Scene) 
     assert leader is not None
     assert leader.node == "n2"
     assert "old leader" in plain_table(steady.observer.views, steady.now_s)
-    assert steady.events[1:] == ["n2 leads, term 4 (n1 was last seen leading 0.0 s ago)"]
+    assert steady.events[1:] == ["n2 is the leader, term 4 (n1 was last seen as leader 0.0 s ago)"]
 
 
 def test_a_leader_whose_term_is_over_does_not_lead(steady: Scene) -> None:
@@ -98,7 +98,7 @@ def test_a_node_that_is_dead_from_the_start() -> None:
     scene.lose("n1")
     scene.see("n2", "follower", 3, "n3")
     scene.see("n3", "leader", 3, "n3")
-    assert scene.events == ["n1 doesn't respond: connection refused", "n3 leads, term 3"]
+    assert scene.events == ["n1 doesn't respond: connection refused", "n3 is the leader, term 3"]
 
 
 def test_no_leader_is_told_once_and_only_when_all_were_asked() -> None:
@@ -115,7 +115,7 @@ def test_the_same_leader_again_after_a_gap_is_told(steady: Scene) -> None:
     steady.see("n1", "leader", 3, "n1")
     assert steady.events[-2:] == [
         "n1 is back after 2.0 s",
-        "n1 leads, term 3 (n1 was last seen leading 2.0 s ago)",
+        "n1 is the leader, term 3 (n1 was last seen as leader 2.0 s ago)",
     ]
 
 

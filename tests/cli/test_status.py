@@ -60,7 +60,7 @@ def test_founders_that_wait_are_not_taken_for_a_lost_majority() -> None:
         result = run(endpoints=f"{one.url},{dead_url()}")
         assert result.exit_code == 4
         assert "no leader: the cluster isn't created yet" in result.stderr
-        assert "no majority" in run(endpoints=f"{one.url},{two.url}").stderr
+        assert "a majority of the nodes is unreachable" in run(endpoints=f"{one.url},{two.url}").stderr
 
 
 def test_json_has_what_the_nodes_said() -> None:
@@ -124,9 +124,9 @@ def test_watch_in_a_pipe_tells_events_until_it_is_stopped(number: signal.Signals
         ) as watch:
             assert watch.stdout is not None
             assert watch.stderr is not None
-            assert watch.stdout.readline().endswith(b"n1 leads, term 3\n")
+            assert watch.stdout.readline().endswith(b"n1 is the leader, term 3\n")
             two.status = report("n2", "leader", 4, "n2")
-            assert b"n2 leads, term 4 (n1 was last seen" in watch.stdout.readline()
+            assert b"n2 is the leader, term 4 (n1 was last seen" in watch.stdout.readline()
             one.fail = CUT
             assert b"n1 doesn't respond: the connection was closed" in watch.stdout.readline()
             watch.send_signal(number)

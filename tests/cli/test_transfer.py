@@ -17,7 +17,7 @@ def transfer(*arguments: str, endpoints: str) -> Result:
 def test_to_a_node_and_to_any() -> None:
     with running(Stub()) as (node,):
         result = transfer("n2", endpoints=f"{dead_url()},{node.url}")
-        assert (result.exit_code, result.output) == (0, "n2 leads (term 7)\n")
+        assert (result.exit_code, result.output) == (0, "n2 is the leader (term 7)\n")
         result = transfer("--output", "json", endpoints=node.url)
         assert (result.exit_code, json.loads(result.output)) == (0, {"leader": "n3", "term": 7})
         assert node.bodies == [{"id": "n2"}, {}]

@@ -104,7 +104,10 @@ def test_put_with_a_lease(node: RestNode) -> None:
     assert node.store.leased(1) == [b"k", b"k2"]
     assert run(node, "put", "k", "v", "--ttl", "1s", "--lease", "1").exit_code == 2
     refused = run(node, "put", "k", "v", "--lease", "9")
-    assert (refused.exit_code, refused.stderr) == (1, "Error: there is no lease 9; it may have ended\n")
+    assert (refused.exit_code, refused.stderr) == (
+        1,
+        "Error: there is no lease 9; it may have expired or been revoked\n",
+    )
 
 
 def test_the_past(node: RestNode) -> None:

@@ -110,7 +110,7 @@ def test_compares_are_written_as_the_api_takes_them(compare: Compare, document: 
 
 
 def test_mistakes_are_noticed_where_they_are_made() -> None:
-    with pytest.raises(TypeError, match="using and, or, not"):
+    with pytest.raises(TypeError, match="can't be used with 'and'"):
         bool(Value("k") == "v")
     with pytest.raises(TypeError, match="compared with a number"):
         assert Version("k") == "3"

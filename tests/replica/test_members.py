@@ -198,7 +198,7 @@ def test_without_enough_healthy_voters_it_is_refused_unless_forced() -> None:
     cluster.advance(700)
     request(cluster, leader, Remove(other.name))
     cluster.settle()
-    assert "only 1 of the 2 new voters are reachable" in failure(leader, ChangeRefused, Outcome.NOT_APPLIED)
+    assert "1 of 2 voters would be reachable" in failure(leader, ChangeRefused, Outcome.NOT_APPLIED)
     leader.answers.clear()
     request(cluster, leader, Remove(dead.name))
     cluster.advance(100)

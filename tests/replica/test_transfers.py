@@ -148,7 +148,7 @@ def test_a_transfer_to_an_unreachable_member_is_rejected_at_once(through_the_lea
     cluster.settle()
     assert (
         failure(asked, NoSuccessor, Outcome.NOT_APPLIED)
-        == f"Leadership transfer failed: {target.name} is not reachable. Choose another member."
+        == f"Leadership transfer failed: {target.name} is not reachable. Choose another member"
     )
     assert old.answer(b"k") == PutResult(1, 1)
 

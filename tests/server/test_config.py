@@ -52,7 +52,7 @@ WRONG: list[tuple[str, Any, str]] = [
     ("node_id", "n" * 65, "node id"),
     ("node_id", "n\n1", "node id"),
     ("node_id", "é", "node id"),
-    ("cluster", {}, "missing --cluster, to create a cluster, or --join"),
+    ("cluster", {}, "missing --cluster (to create a cluster) or --join"),
     ("cluster", {NodeId("n1"): Address("a", 1), NodeId("n/2"): Address("b", 1)}, "node id 'n/2'"),
     ("cluster", {NodeId("n1"): Address("a", 1), NodeId("n2"): Address("a", 1)}, "the same address a:1"),
     ("advertise", "n1:8001", "--advertise"),

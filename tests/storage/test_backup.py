@@ -82,7 +82,7 @@ def test_a_backup_with_any_byte_changed_is_refused() -> None:
     [
         (gzip.compress(b"raftkvSN"), "decompress it first"),
         (bytes(16) + bytes.fromhex("edda0ced") + bytes(4096), "raftkv import etcd-snapshot"),
-        (b"# Notes", "is not a backup of raftkv"),
+        (b"# Notes", "is not a raftkv backup"),
     ],
     ids=["gzip", "etcd", "text"],
 )
