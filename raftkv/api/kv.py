@@ -88,7 +88,7 @@ async def put_key(request: Request) -> Response:
     condition, content_type = write_condition(request), content_type_of(request.headers)
     result = await request.database.put(
         request[KEY],
-        await request.body(request.limits.max_value_bytes, "the value"),
+        await request.body(request.limits.max_value_bytes, "the value", "--max-value-bytes"),
         content_type=content_type,
         if_revision=condition,
         lease=request[LEASE] or 0,

@@ -185,7 +185,7 @@ class Encoder:
             raise BadRequest("a put needs a value, or value_base64")
         if len(value) > self._limits.max_value_bytes:
             limit = self._limits.max_value_bytes
-            raise TooLarge(f"a value has {len(value)} bytes; at most {limit} are allowed")
+            raise TooLarge(f"a value has {len(value)} bytes; at most {limit} are allowed (--max-value-bytes)")
         self.adds_bytes += len(key) + len(value)
         content_type = fields.get("content_type")
         if content_type is not None:

@@ -168,7 +168,8 @@ def decoded(data: bytes) -> str:
 def parse_key(key: bytes, limits: ApiLimits) -> bytes:
     """Raises unless clients may use ``key``: those that begin with a NUL byte are reserved."""
     if len(key) > limits.max_key_bytes:
-        raise TooLarge(f"the key has {len(key)} bytes; at most {limits.max_key_bytes} are allowed")
+        most = limits.max_key_bytes
+        raise TooLarge(f"the key has {len(key)} bytes; at most {most} are allowed (--max-key-bytes)")
     if not key:
         raise BadRequest("the key is empty; to list keys, use GET /v1/kv")
     if not key[0]:
@@ -181,7 +182,8 @@ def parse_name(name: bytes, limits: ApiLimits) -> bytes:
     if not name or b"\x00" in name:
         raise BadRequest("a name must not be empty, and can't contain a NUL byte")
     if len(name) > limits.max_key_bytes:
-        raise TooLarge(f"the name has {len(name)} bytes; at most {limits.max_key_bytes} are allowed")
+        most = limits.max_key_bytes
+        raise TooLarge(f"the name has {len(name)} bytes; at most {most} are allowed (--max-key-bytes)")
     return name
 
 

@@ -200,19 +200,19 @@ class Request:
         check_fields(document, declared.content[JSON])
         return document
 
-    async def body(self, max_bytes: int, name: str) -> bytes:
+    async def body(self, max_bytes: int, name: str, option: str = "") -> bytes:
         """Raises ``TooLarge``, ``BadRequest`` if it doesn't arrive before the deadline or can't be read, and
-        ``Overloaded`` if there is no memory for it.
+        ``Overloaded`` if there is no memory for it. ``option``: the one that sets ``max_bytes``.
         """
         if self._body is None:
-            self._body = await self._receive(max_bytes, name)
+            self._body = await self._receive(max_bytes, name, f" ({option})" if option else "")
         return self._body
 
-    async def _receive(self, max_bytes: int, name: str) -> bytes:
+    async def _receive(self, max_bytes: int, name: str, hint: str) -> bytes:
         http = self.http
         length = http.content_length
         if length is not None and length > max_bytes:
-            raise TooLarge(f"{name} has {length} bytes; at most {max_bytes} are allowed")
+            raise TooLarge(f"{name} has {length} bytes; at most {max_bytes} are allowed{hint}")
         if not http.body_exists:
             return b""
         if self.headers.get("Expect", "").lower() == "100-continue":
@@ -230,7 +230,7 @@ class Request:
         except web.RequestPayloadError as error:
             raise BadRequest(f"the body can't be read: {' '.join(str(error).split())[:200]}") from None
         if len(body) > max_bytes:
-            raise TooLarge(f"{name} is larger than {max_bytes} bytes")
+            raise TooLarge(f"{name} is larger than {max_bytes} bytes{hint}")
         return body
 
     async def _read(self, max_bytes: int) -> bytes:

@@ -18,7 +18,7 @@ import click
 from raftkv.client.credentials import TOKEN_FILE_VARIABLE, TOKEN_VARIABLE
 from raftkv.client.endpoints import DEFAULT_ENDPOINTS
 from raftkv.client.errors import MAYBE_DONE
-from raftkv.errors import BadRequest, NoQuorum, Outcome, RaftkvError, StartError, Unauthenticated
+from raftkv.errors import BadRequest, NoQuorum, NoSuccessor, Outcome, RaftkvError, StartError, Unauthenticated
 
 if TYPE_CHECKING:
     from rich.console import Console
@@ -79,7 +79,7 @@ def _failure_of(error: RaftkvError, endpoints: Sequence[str], unknown: str) -> F
     if error.outcome == Outcome.UNKNOWN:
         detail = error.detail.removesuffix(f". {MAYBE_DONE}")
         return Failure(f"outcome unknown: {detail}. {unknown}", ExitCode.UNKNOWN)
-    if error.status == NoQuorum.status:
+    if error.status == NoQuorum.status and not isinstance(error, NoSuccessor):
         status = f"raftkv status{endpoints_argument(endpoints)}"
         text = f"{error.detail}. To see which nodes are missing, run {status}"
         return Failure(text, ExitCode.NO_QUORUM)

@@ -169,7 +169,7 @@ def _document(observer: ClusterObserver) -> list[dict[str, Any]]:
 @timeout_option("3s", "How long to wait for a response.")
 def health(ready: bool, endpoints: tuple[str, ...], timeout_s: float) -> None:
     """Check whether the first endpoint is running. Exits with 0 or 1."""
-    endpoint, what = endpoints[0], "ready" if ready else "alive"
+    endpoint, what = endpoints[0], "ready" if ready else "running"
     try:
         request = Request("GET", "/readyz" if ready else "/livez")
         reply = asyncio.run(exchange(endpoint, request, timeout_s))

@@ -6,7 +6,7 @@ import os
 from collections.abc import Callable, Sequence
 from functools import partial
 from types import TracebackType
-from typing import Any, Self
+from typing import TYPE_CHECKING, Any, Self
 
 from raftkv.client.caller import Caller
 from raftkv.client.cluster import ClusterCalls
@@ -113,6 +113,13 @@ class AsyncClient(
     async def close(self) -> None:
         """Idempotent."""
         await self._caller.close()
+
+    if not TYPE_CHECKING:  # NB: type checkers must reject "with", too
+
+        def __enter__(self, *_: object) -> None:
+            raise TypeError('use "async with AsyncClient()", or the blocking "with Client()"')
+
+        __exit__ = __enter__
 
     async def __aenter__(self) -> Self:
         return self

@@ -34,7 +34,11 @@ class Item:
 
     def json(self) -> Any:
         """The value as JSON. Raises ``ValueError``."""
-        return json.loads(self.value)
+        try:
+            return json.loads(self.value)
+        except ValueError as error:
+            error.add_note(f"The value of the key {self.key!r} is not JSON.")
+            raise
 
 
 @dataclass(frozen=True, slots=True)

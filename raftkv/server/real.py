@@ -109,7 +109,8 @@ async def listen(acceptor: TcpAcceptor, address: Address) -> None:
         await acceptor.open(address.host, address.port)
     except OSError as error:
         reason = error.strerror or str(error)
-        raise StartError(f"cannot listen for clients on {address}: {reason}", EXIT_UNUSABLE) from None
+        detail = f"cannot listen for clients on {address}: {reason}. Choose another address with --listen"
+        raise StartError(detail, EXIT_UNUSABLE) from None
 
 
 class RestFrontEnd:

@@ -21,7 +21,7 @@ from raftkv.consensus.types import NodeId, Run
 from raftkv.logs import get_logger
 from raftkv.ports import PeerView
 from raftkv.transport.events import PeerEvents
-from raftkv.transport.hello import CloseCode, KnownPeer, Rejection, check_hello
+from raftkv.transport.hello import STOPPING, CloseCode, KnownPeer, Rejection, check_hello
 from raftkv.transport.wire.reports import Hello
 
 logger = get_logger(__name__)
@@ -228,7 +228,8 @@ class PeerRegister:
         if self._silent:
             return
         if node not in self.rejections:
-            logger.warning("Peer disconnected", peer=node, direction=str(direction), reason=reason)
+            log = logger.info if reason.endswith(STOPPING.reason) else logger.warning
+            log("Peer disconnected", peer=node, direction=str(direction), reason=reason)
         self._events.on_link_change(node, str(direction), False)
         if not peer.loss_reported:
             peer.loss_reported = True

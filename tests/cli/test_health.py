@@ -21,7 +21,7 @@ def health(*arguments: str, endpoints: str) -> tuple[int, str]:
 def test_alive_without_a_quorum_but_not_ready() -> None:
     with running(Stub(ready=False), Stub()) as (one, two):
         both = f"{one.url},{two.url}"
-        assert health(endpoints=both) == (0, f"{one.url} is alive\n")
+        assert health(endpoints=both) == (0, f"{one.url} is running\n")
         assert health("--ready", endpoints=both) == (1, f"Error: {one.url} is not ready: no quorum\n")
         assert health("--ready", endpoints=two.url) == (0, f"{two.url} is ready\n")
         assert one.asked == ["GET /livez", "GET /readyz"]
@@ -32,7 +32,7 @@ def test_sick(fail: str) -> None:
     with running(Stub(fail=fail), Stub()) as (one, two):
         code, output = health("--timeout", "200ms", endpoints=f"{one.url},{two.url}")
         assert code == 1
-        assert output.startswith(f"Error: {one.url} is not alive: ")
+        assert output.startswith(f"Error: {one.url} is not running: ")
         assert two.asked == []
 
 

@@ -42,10 +42,10 @@ def test_nobody_could_try() -> None:
 
 
 def test_no_other_node_can_lead() -> None:
-    """That is no reason to ask again."""
+    """That is no reason to ask again, and no sign of a missing quorum."""
     alone = problem(503, "no_successor", "n2 has not caught up", "not_applied")
     with running(Stub(fail=alone)) as (node,):
-        assert transfer(endpoints=node.url).exit_code == 4
+        assert transfer(endpoints=node.url).exit_code == 1
         assert len(node.asked) == 1
 
 

@@ -218,7 +218,7 @@ async def test_who_is_no_node_is_said_to_be_none() -> None:
         with pytest.raises(BadAnswer, match="may not be from a raftkv node"):
             await client.put("k", "v")
     async with Stub([Answer({}, 500, "text/html")]) as node, AsyncClient(node.url) as client:
-        with pytest.raises(RaftkvError, match="may not be a raftkv node") as caught:
+        with pytest.raises(RaftkvError, match="client port of a raftkv node") as caught:
             await client.get("k")
         assert caught.value.code == "bad_answer"
 

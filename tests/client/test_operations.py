@@ -17,6 +17,7 @@ from raftkv import (
     Get,
     GetRange,
     Increment,
+    Item,
     LeaseOf,
     ModRevision,
     Put,
@@ -155,3 +156,10 @@ def test_a_mistaken_condition_does_not_make_a_write_unconditional() -> None:
     """As in ``if_revision=exists and revision``. The node rejects it."""
     for request in (requests.put("k", b"", if_revision=False), requests.delete("k", if_revision=False)):
         assert request.query == (("if_revision", "False"),)
+
+
+def test_common_mistakes_are_explained() -> None:
+    with pytest.raises(ValueError, match="'config' is not JSON"):
+        Item("config", b"", 1, 1, 1).json()
+    with pytest.raises(TypeError, match="async with"), AsyncClient():  # type: ignore[attr-defined]
+        pass
