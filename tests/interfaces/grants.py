@@ -163,7 +163,7 @@ CLUSTER = (
             ),
         ),
         ("client.transfer(other) == other",),
-        (("transfer $other", "code == 0 and out.startswith(other + ' leads')"),),
+        (("transfer $other", "code == 0 and out.startswith(other + ' is the leader')"),),
         before=("other := other_than(client.cluster()['leader'])",),
     ),
     Row(
