@@ -28,9 +28,9 @@ from raftkv.kv.row import MAX_REVISION
 from raftkv.kv.snapshot import SnapshotChecker
 from raftkv.storage.backup import BackupSummary, BadBackup, backup_chunks, check_backup, open_backup
 from raftkv.storage.datadir import lock_data_dir
+from raftkv.storage.disk import OsFiles
 from raftkv.storage.founding import begin_log, check_empty, write_starting_data
 from raftkv.storage.identity import random_id
-from raftkv.storage.os_files import OsFiles
 from raftkv.storage.segment import FORMAT_VERSION
 
 if TYPE_CHECKING:

@@ -18,8 +18,8 @@ from typing import NoReturn
 import click
 
 from raftkv.cli.output import Failure, os_errors_reported
+from raftkv.storage.disk import OsFiles
 from raftkv.storage.files import LockHeldError
-from raftkv.storage.os_files import OsFiles
 
 FIRST_RETRY_S = 60.0
 _NAME = "raftkv-%Y%m%dT%H%M%SZ.snap"

@@ -16,8 +16,8 @@ import time
 from pathlib import Path
 
 from raftkv.cli import main
+from raftkv.storage.disk import OsAppendFile, OsFiles
 from raftkv.storage.files import Space
-from raftkv.storage.os_files import OsAppendFile, OsFiles
 
 SLOW_SYNC_S = 0.25
 _PR_SET_PDEATHSIG = 1  # see prctl(2)

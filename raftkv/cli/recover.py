@@ -58,7 +58,7 @@ def recover(
     from raftkv.cli import backup_files  # noqa: PLC0415 - slow
     from raftkv.config import parse_cluster  # noqa: PLC0415
     from raftkv.server.survivor import read_survivor  # noqa: PLC0415
-    from raftkv.storage.os_files import OsFiles  # noqa: PLC0415
+    from raftkv.storage.disk import OsFiles  # noqa: PLC0415
 
     with start_errors_reported():
         if list(parse_cluster(cluster)) != [node_id]:

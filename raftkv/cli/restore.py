@@ -47,8 +47,8 @@ def restore(
     start all members with raftkv serve and the same --cluster.
     """
     from raftkv.cli import backup_files  # noqa: PLC0415 - slow
+    from raftkv.storage.disk import OsFiles  # noqa: PLC0415
     from raftkv.storage.founding import check_empty  # noqa: PLC0415
-    from raftkv.storage.os_files import OsFiles  # noqa: PLC0415
 
     with start_errors_reported():
         config = backup_files.founder_config(node_id, data_dir, cluster)

@@ -20,7 +20,7 @@ from raftkv.kv.row import lease_of
 from raftkv.kv.snapshot import SnapshotChecker
 from raftkv.server.embedding import Node, node_config
 from raftkv.storage.backup import BackupSummary, check_backup, open_backup
-from raftkv.storage.os_files import OsFiles
+from raftkv.storage.disk import OsFiles
 from raftkv.testing.launcher import NodeProcess
 
 NODES = 3

@@ -25,7 +25,7 @@ from raftkv.server.founders import Founders
 from raftkv.server.real import RealEnvironment, certificates_of
 from raftkv.server.runtime import NodeRuntime
 from raftkv.storage.datadir import lock_data_dir
-from raftkv.storage.os_files import OsFiles
+from raftkv.storage.disk import OsFiles
 
 
 def node_config(

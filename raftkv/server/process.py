@@ -21,7 +21,7 @@ from raftkv.server.discovery import http_discovery
 from raftkv.server.real import RealEnvironment, certificates_of, raise_limit
 from raftkv.server.runtime import NodeRuntime
 from raftkv.storage.datadir import lock_data_dir
-from raftkv.storage.os_files import OsFiles
+from raftkv.storage.disk import OsFiles
 
 logger = get_logger(__name__)
 

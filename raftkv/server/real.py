@@ -15,11 +15,11 @@ from raftkv.client.tls import TlsSettings
 from raftkv.config import EXIT_CONFIG, Address, Config
 from raftkv.database import Database
 from raftkv.errors import StartError
+from raftkv.logs import get_logger
 from raftkv.server.other_groups import HttpGroups
 from raftkv.server.worker import ThreadWorker
 from raftkv.storage.datadir import Reserve
-from raftkv.storage.disk import Disk
-from raftkv.storage.os_files import OsFiles
+from raftkv.storage.disk import Disk, OsFiles
 from raftkv.storage.segment import EXIT_UNUSABLE
 from raftkv.storage.wal import Wal
 from raftkv.transport.acceptor import TcpAcceptor
@@ -29,6 +29,8 @@ from raftkv.transport.tls.certificates import CertificateError, TlsFiles
 from raftkv.transport.tls.listener import MAX_HANDSHAKES
 from raftkv.transport.tls.reloading import Certificates
 from raftkv.transport.wire.reports import Hello
+
+logger = get_logger(__name__)
 
 _GOODBYE_S = 1.0  # for connections to end by themselves
 
@@ -47,14 +49,13 @@ class RealEnvironment:
     ) -> Disk:
         post = asyncio.get_running_loop().call_soon_threadsafe
         reserve = Reserve(OsFiles(), self._config.data_dir)
-        return Disk(
-            wal,
-            post,
-            on_failure,
-            on_fsync=on_fsync,
-            slow_fsync_ms=self._config.slow_fsync_ms,
-            release_reserve=reserve.release,
-        )
+
+        def note_fsync(seconds: float) -> None:
+            on_fsync(seconds)
+            if seconds * 1000 > self._config.slow_fsync_ms:
+                logger.warning("Slow fsync: writes are delayed", fsync_ms=round(seconds * 1000, 1))
+
+        return Disk(wal, post, on_failure, on_fsync=note_fsync, release_reserve=reserve.release)
 
     def peers(self, own: Hello, events: PeerEvents) -> PeerNetwork:
         config = self._config

@@ -14,8 +14,8 @@ from typing import Any
 
 from raftkv.consensus.types import NO_SNAPSHOT, GroupId, SnapshotMeta
 from raftkv.errors import StartError
+from raftkv.storage.disk import OsFiles
 from raftkv.storage.files import Files
-from raftkv.storage.os_files import OsFiles
 from raftkv.storage.record import (
     Record,
     RecordType,

@@ -24,8 +24,8 @@ from raftkv.config import Address, Config, parse_cluster
 from raftkv.consensus.types import Index, NodeId, SnapshotMeta, Term
 from raftkv.kv.commands import BatchId, encode_put
 from raftkv.kv.machine import KvMachine
+from raftkv.storage.disk import OsFiles
 from raftkv.storage.founding import write_starting_data
-from raftkv.storage.os_files import OsFiles
 from tests.cluster.harness import Node
 
 GOAL_P99_MS, GOAL_RESTART_S, GOAL_MEMORY_MB = 50.0, 15.0, 700.0

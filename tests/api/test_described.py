@@ -53,6 +53,7 @@ def caller(loop_thread: LoopThread, tmp_path_factory: pytest.TempPathFactory) ->
     loop_thread.run(node.stop())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("label", OPERATIONS)
 def test_answers_are_documented(caller: Caller, label: str) -> None:
     """Those to sound requests, and to others."""

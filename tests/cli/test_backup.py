@@ -21,7 +21,7 @@ from raftkv.kv.machine import KvMachine
 from raftkv.kv.snapshot import VERSION as MACHINE_VERSION
 from raftkv.server import joining, start
 from raftkv.server.discovery import http_discovery
-from raftkv.storage.os_files import OsFiles
+from raftkv.storage.disk import OsFiles
 from raftkv.storage.snapshot import SnapshotEncoder
 from tests.api.node import BACKED_UP, OWNER, LoopThread, RestNode
 from tests.cli.stub import CUT, HALF, Stub, dead_url, problem, running

@@ -49,7 +49,7 @@ from raftkv.kv.commands import (
     encode_txn,
 )
 from raftkv.kv.shards import Step
-from raftkv.storage.os_files import OsFiles
+from raftkv.storage.disk import OsFiles
 from raftkv.storage.start import open_storage
 from raftkv.storage.wal import Wal
 

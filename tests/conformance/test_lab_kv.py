@@ -114,6 +114,7 @@ SCENARIOS = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", spread(SCENARIOS, 8))
 def test_generic(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
     scenario = SCENARIOS[name]
@@ -137,6 +138,7 @@ def test_generic(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
         assert outcomes.total() - outcomes["ok"] <= SEEDS * scenario.clients
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("through", ["leader", "follower"])
 def test_a_write_waits_for_no_heartbeat(through: str) -> None:
     """TestSpeed4B: one write after the other, each within a third of a heartbeat, in virtual time."""

@@ -201,6 +201,7 @@ class History:
             yield self.appended_ms[each.index, each.term], each.time_ms
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("seed", "size"), [(0, 1), (1, 1), (2, 3), (24, 3), (26, 3), (13, 5)])
 def test_between_any_two_entries_no_more_cluster_time_passes_than_real_time(seed: int, size: int) -> None:
     """So no lease ends before its TTL has passed since the entry that renewed it.

@@ -92,6 +92,7 @@ def _always_accepts(acceptor: Acceptor[str], ballot: int, value: str) -> bool:
     return True
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("owner", "name", "broken"),
     [

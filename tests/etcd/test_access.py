@@ -68,6 +68,7 @@ def error_of(rpc: Grpc, name: str, request: dict[str, Any]) -> str:
         return str(error.details())
 
 
+@pytest.mark.slow
 def test_permissions(rpc: Grpc) -> None:
     rpc("AuthEnable")
     others = METHODS.keys() - {row[0] for row in ROWS} - {"Authenticate"}
@@ -84,6 +85,7 @@ def test_permissions(rpc: Grpc) -> None:
             )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("token", "text"),
     [("", "user name is empty"), ("login.x", "invalid auth token"), ("x", "invalid auth token")],

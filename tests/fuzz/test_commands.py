@@ -19,7 +19,7 @@ from raftkv.consensus.types import Entry, EntryKind, GroupId, HardState, Index, 
 from raftkv.kv.commands import BATCH_VERSION
 from raftkv.kv.machine import KvMachine
 from raftkv.kv.work import MAX_WORK
-from raftkv.storage.os_files import OsFiles
+from raftkv.storage.disk import OsFiles
 from raftkv.storage.wal import Wal
 from tests.fuzz.mutations import mutated
 from tests.kv.dump import seen

@@ -162,6 +162,7 @@ FLOODS = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", FLOODS)
 async def test_a_flood_on_a_link(name: str) -> None:
     """The node takes no more memory than some frames' worth, and goes on serving."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -25,6 +26,7 @@ def _held(lease: int, ttl_ms: int) -> Lease:
     return Lease(ttl_ms, HELD_WITHOUT_SHARD_MS if SHARD_OF[lease] == NO_SHARD else HELD_MS, lease in OWN)
 
 
+@pytest.mark.slow
 @given(
     st.lists(
         st.tuples(st.sampled_from(_STEPS), st.sampled_from(list(SHARD_OF)), st.integers(1, 300)), min_size=30

@@ -229,6 +229,7 @@ def test_a_lease_of_an_older_backup_with_more_keys_ends_in_parts(
     assert not len(driven.machine.store)
 
 
+@pytest.mark.slow
 def test_many_leases_that_end_at_once_take_several_entries() -> None:
     driven = Costed()
     leases = 10_000

@@ -19,7 +19,7 @@ from raftkv.kv.lease import Leases
 from raftkv.kv.places import Place
 from raftkv.server.driver import Driver
 from raftkv.server.revisions import RevisionWaiters
-from raftkv.storage.os_files import OsAppendFile
+from raftkv.storage.disk import OsAppendFile
 from tests.mutants.table import MUTANTS
 
 FLUSH_DELAY_S = 5.0

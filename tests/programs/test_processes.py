@@ -88,6 +88,7 @@ async def divide() -> float:
     return 1 / 0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("act", "told"),
     [
@@ -158,6 +159,7 @@ def test_a_retry_after_an_outage_between_commit_and_response_counts_twice(
         run()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", sorted({*faults._KINDS["step"], *faults._KINDS["commit"]}))
 def test_each_fault_delays_requests(monkeypatch: pytest.MonkeyPatch, kind: str) -> None:
     only(monkeypatch, "step", kind)

@@ -89,6 +89,7 @@ def spin() -> None:
         pass
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("act", "told"),
     [

@@ -30,10 +30,9 @@ from raftkv.server.driver import Driver
 from raftkv.server.environment import NodeCore
 from raftkv.server.snapshots import Snapshots
 from raftkv.server.worker import ThreadWorker
-from raftkv.storage.disk import Disk
+from raftkv.storage.disk import Disk, OsFiles
 from raftkv.storage.files import AppendFile
 from raftkv.storage.founding import NewCluster, begin_log, open_identity
-from raftkv.storage.os_files import OsFiles
 from tests.cluster import harness
 from tests.server.virtual_time import after
 

@@ -19,8 +19,8 @@ from raftkv.errors import StartError
 from raftkv.server import joining
 from raftkv.server.discovery import http_discovery
 from raftkv.server.joining import read_cluster
+from raftkv.storage.disk import OsFiles
 from raftkv.storage.identity import NodeIdentity
-from raftkv.storage.os_files import OsFiles
 from raftkv.storage.wal import Wal
 from raftkv.testing.launcher import free_ports
 from tests.logs import capture_logs

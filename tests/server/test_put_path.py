@@ -26,7 +26,7 @@ from tests.server.virtual_time import advance, after
 
 PACKAGE = Path(raftkv.__file__).parent
 PAGE = PACKAGE.parent / "docs" / "architecture.md"
-MAX_FILES = 19
+MAX_FILES = 18
 PUTS = 20
 IDLE_MS = 1_000
 

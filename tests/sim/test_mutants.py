@@ -96,12 +96,14 @@ def mutant(name: str) -> Mutant:
     return next(each for each in MUTANTS if each.name == name)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", [*QUICK, *(pytest.param(name, marks=pytest.mark.deep) for name in IN_DEPTH)])
 def test_a_missing_safeguard_is_noticed(name: str) -> None:
     catch = find_seed(mutant(name), WITHIN_SEEDS, {**QUICK, **IN_DEPTH}[name])
     assert catch.is_notice, f"{WITHIN_SEEDS} seeds saw {catch.report and catch.report.failure}"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", [each.name for each in MUTANTS if each.scenario])
 @pytest.mark.parametrize("seed", range(3))
 def test_a_scenario_passes_with_its_safeguard(name: str, seed: int) -> None:

@@ -12,6 +12,7 @@ from tests.scale import SCALE, scaled
 PROBES = ("log promised", "fault fork")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("consensus", ["paxos", pytest.param("mixed", marks=pytest.mark.deep)])
 def test_no_seed_fails(consensus: str) -> None:
     hits = Counter[str]()

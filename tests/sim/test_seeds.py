@@ -56,6 +56,7 @@ def test_a_seed_gives_the_same_trace_in_any_process() -> None:
     assert len(set(own)) == len(SEEDS)
 
 
+@pytest.mark.slow
 def test_the_command_reports_and_succeeds() -> None:
     done = CliRunner().invoke(main, ["simulate", "--seeds", "2", "--from", "5", "--jobs", "1"])
     assert done.exit_code == 0

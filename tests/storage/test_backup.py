@@ -60,6 +60,7 @@ def test_a_backup_says_what_it_is() -> None:
     assert other.digest != summary.digest
 
 
+@pytest.mark.slow
 def test_a_backup_cut_anywhere_is_refused_with_the_place() -> None:
     content = backup_of(machine(30).export())
     for cut in range(len(content)):

@@ -12,7 +12,7 @@ import pytest
 from raftkv.errors import StartError
 from raftkv.sim.files import SimLock
 from raftkv.storage.datadir import lock_data_dir
-from raftkv.storage.os_files import OsFiles
+from raftkv.storage.disk import OsFiles
 from tests.storage.faulty_files import FaultyFiles
 
 
@@ -35,7 +35,7 @@ def test_a_second_process_is_refused_and_told_the_first_one_s_pid(tmp_path: Path
     first = lock_data_dir(OsFiles(), tmp_path)
     program = (
         "import sys; from pathlib import Path; from raftkv.errors import StartError\n"
-        "from raftkv.storage.datadir import lock_data_dir; from raftkv.storage.os_files import OsFiles\n"
+        "from raftkv.storage.datadir import lock_data_dir; from raftkv.storage.disk import OsFiles\n"
         "try: lock_data_dir(OsFiles(), Path(sys.argv[1]))\n"
         "except StartError as error: print(error); sys.exit(error.exit_code)\n"
     )
@@ -56,7 +56,7 @@ def test_a_second_process_is_refused_and_told_the_first_one_s_pid(tmp_path: Path
 def test_the_lock_dies_with_its_process(tmp_path: Path) -> None:
     program = (
         "import os, signal, sys; from pathlib import Path\n"
-        "from raftkv.storage.datadir import lock_data_dir; from raftkv.storage.os_files import OsFiles\n"
+        "from raftkv.storage.datadir import lock_data_dir; from raftkv.storage.disk import OsFiles\n"
         "lock_data_dir(OsFiles(), Path(sys.argv[1])); os.kill(os.getpid(), signal.SIGKILL)\n"
     )
     killed = subprocess.run([sys.executable, "-c", program, str(tmp_path)], check=False, timeout=30)

@@ -15,8 +15,7 @@ import pytest
 from raftkv import ports
 from raftkv.consensus.types import Index
 from raftkv.errors import StartError
-from raftkv.storage.disk import Disk
-from raftkv.storage.os_files import OsFiles
+from raftkv.storage.disk import Disk, OsFiles
 from tests.storage.faulty_files import FaultyFiles, Tear
 from tests.storage.samples import DIRECTORY, G0, apply, entry, indexes, open_wal, write
 

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from raftkv.storage.os_files import OsFiles
+from raftkv.storage.disk import OsFiles
 
 AHEAD_BYTES = 64 << 10
 

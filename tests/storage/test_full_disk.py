@@ -12,8 +12,8 @@ from raftkv.consensus.types import Index, NodeId
 from raftkv.errors import StartError
 from raftkv.sim.files import PowerCut
 from raftkv.storage.datadir import Reserve
+from raftkv.storage.disk import OsFiles
 from raftkv.storage.identity import NodeIdentity, read_identity, write_identity
-from raftkv.storage.os_files import OsFiles
 from raftkv.storage.segment import HEADER_BYTES
 from tests.storage.faulty_files import FaultyFiles, Tear
 from tests.storage.samples import DIRECTORY, G0, entry, indexes, open_wal, write

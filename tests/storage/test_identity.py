@@ -11,6 +11,7 @@ import pytest
 
 from raftkv.consensus.types import Index, NodeId, Run, SnapshotMeta, Term
 from raftkv.errors import StartError
+from raftkv.storage.disk import OsFiles
 from raftkv.storage.identity import (
     IDENTITY_NAME,
     NodeIdentity,
@@ -19,7 +20,6 @@ from raftkv.storage.identity import (
     started,
     write_identity,
 )
-from raftkv.storage.os_files import OsFiles
 
 N1, N2 = NodeId("n1"), NodeId("n2")
 RUNS = {3: "aa" * 8, 4: "bb" * 8}

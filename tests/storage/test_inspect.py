@@ -9,8 +9,8 @@ import pytest
 
 from raftkv.consensus.types import GroupId
 from raftkv.errors import StartError
+from raftkv.storage.disk import OsFiles
 from raftkv.storage.inspect import dump, verify
-from raftkv.storage.os_files import OsFiles
 from raftkv.storage.record import RecordType
 from tests.storage.samples import CLUSTER, NODE, entry, open_wal, write
 

@@ -10,7 +10,7 @@ from random import Random
 
 import pytest
 
-from raftkv.storage.os_files import OsAppendFile
+from raftkv.storage.disk import OsAppendFile
 
 pytestmark = pytest.mark.skipif(not hasattr(os, "posix_fallocate"), reason="nothing is allocated in advance")
 

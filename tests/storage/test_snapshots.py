@@ -15,7 +15,7 @@ import pytest
 from raftkv.consensus.types import Index, NodeId, SnapshotMeta, Term
 from raftkv.errors import StartError
 from raftkv.sim.files import PowerCut, SimFiles, Tear
-from raftkv.storage.os_files import OsFiles
+from raftkv.storage.disk import OsFiles
 from raftkv.storage.segment import FileOwner
 from raftkv.storage.snapshot import (
     MAX_CHUNK_BYTES,
@@ -224,6 +224,7 @@ def calls_to_take_one(before: list[SnapshotMeta]) -> int:
     return 1000 - files.fuse
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("tear", list(Tear))
 @pytest.mark.parametrize("before", [[], [position(4)], [META]], ids=["first", "second", "again"])
 def test_a_crash_at_every_call_leaves_it_whole_or_not_there(before: list[SnapshotMeta], tear: Tear) -> None:

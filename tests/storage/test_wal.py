@@ -9,8 +9,8 @@ import pytest
 
 from raftkv.consensus.types import GroupId, HardState, NodeId, Term
 from raftkv.errors import StartError
+from raftkv.storage.disk import OsFiles
 from raftkv.storage.inspect import dump
-from raftkv.storage.os_files import OsFiles
 from raftkv.storage.record import RecordType
 from raftkv.storage.recovery import RecoveredLog
 from raftkv.storage.wal import Wal
