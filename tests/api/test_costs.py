@@ -202,6 +202,7 @@ def test_all_parts_of_a_batch_together_return_no_more_than_one_request(
     assert "was applied" in outcome["detail"]
 
 
+@pytest.mark.slow
 def test_accounts_are_deleted_although_that_exceeds_the_work_budget(node: RestNode) -> None:
     known = node.service.database.accounts
 

@@ -154,6 +154,7 @@ def test_a_wait_for_a_lock_ends_with_the_permission(
     secured.wait(lambda: len(list(Places(secured.store, queue))) == 1)
 
 
+@pytest.mark.slow
 def test_passwords(
     client: Connection, secured: RestNode, accounts: Accounts, monkeypatch: pytest.MonkeyPatch
 ) -> None:

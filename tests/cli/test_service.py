@@ -67,6 +67,7 @@ def test_an_instance_goes_with_a_lease_that_is_there(node: RestNode) -> None:
     assert run(node, "service", "register", "web", "h:80", "--lease", "7").exit_code == 1
 
 
+@pytest.mark.slow
 def test_it_is_listed_while_its_command_runs_and_again_when_it_was_taken_for_dead(node: RestNode) -> None:
     command = (
         "--ttl",

@@ -61,6 +61,7 @@ def table(groups: Groups, *rows: str) -> str:
     return "\n".join(["GROUP  SHARDS  MOVING  RING 0-255                        NODES", *lines, ""])
 
 
+@pytest.mark.slow
 def test_the_groups_and_their_shards(groups: Groups, thread: LoopThread) -> None:
     empty, full = "·" * 32, "█" * 32
     before = table(groups, f"g1     256     -       {full}", f"g2     0       -       {empty}")

@@ -113,6 +113,7 @@ def test_discover_sends_no_credentials_without_tls(monkeypatch: pytest.MonkeyPat
     assert advertised(["http://c:1"], 1.0) == ("http://c:1", "http://a:1", "https://b:1")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM], ids=["SIGINT", "SIGTERM"])
 def test_watch_in_a_pipe_tells_events_until_it_is_stopped(number: signal.Signals) -> None:
     with running(leader(), follower()) as (one, two):

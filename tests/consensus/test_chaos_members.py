@@ -14,6 +14,7 @@ from tests.scale import scaled
 TESTS = 4  # that share the seeds, so that workers can share them, too
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("first", range(TESTS))
 def test_safe_under_every_fault_and_live_after_it(first: int) -> None:
     for seed in range(first, scaled(80), TESTS):

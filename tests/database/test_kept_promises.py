@@ -146,6 +146,7 @@ async def test_keys_with_older_leases_stay_and_others_move() -> None:
         await store.call("grant_lease", 10_000, lease=lease)
 
 
+@pytest.mark.slow
 @in_virtual_time
 async def test_idempotency_keys_from_before_the_shards_are_copied_once() -> None:
     store = ShardedStore()

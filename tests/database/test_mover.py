@@ -27,6 +27,7 @@ async def pause(duration_s: float) -> None:
     await asyncio.sleep(duration_s)
 
 
+@pytest.mark.slow
 @in_virtual_time
 async def test_a_store_grows_and_shrinks() -> None:
     store = ShardedStore()

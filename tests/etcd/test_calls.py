@@ -261,6 +261,7 @@ def test_a_header_is_not_ahead_of_a_short_message(node: RestNode, rpc: Grpc) -> 
     assert message.header.revision == message.events[-1].kv.mod_revision < node.store.revision
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("node", [{"max_watch_stall_ms": 50}], indirect=True)
 def test_an_unread_watch_ends_alone(node: RestNode, rpc: Grpc) -> None:
     fill(node, 40, bytes(1 << 20))

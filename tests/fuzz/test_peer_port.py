@@ -48,6 +48,7 @@ def is_read(frame: bytes) -> bool:
     return False
 
 
+@pytest.mark.slow
 @given(st.lists(mutated(frames) | st.binary(max_size=50), min_size=1, max_size=5))
 @examples(6)
 def test_frames_that_cannot_be_read(drawn: list[bytes]) -> None:
@@ -265,6 +266,7 @@ def test_handshakes(method: str, target: str, heads: Any, tail: bytes) -> None:
     asyncio.run(scenario())
 
 
+@pytest.mark.slow
 async def test_a_crowd_of_strangers() -> None:
     """Many half-open handshakes and much noise at a time; the pair goes on, and says little."""
     with capture_logs() as lines:

@@ -76,6 +76,7 @@ def test_random_bytes(data: bytes) -> None:
     check_agreement(data)
 
 
+@pytest.mark.slow
 @given(VALUES)
 def test_random_msgpack(value: Any) -> None:
     check_agreement(msgpack.packb(value))
@@ -97,6 +98,7 @@ def test_random_commands(commands: list[Any], junk: bytes) -> None:
     check_agreement(data + junk)
 
 
+@pytest.mark.slow
 @given(st.lists(COMMANDS, min_size=1, max_size=4))
 def test_a_malformed_command_changes_nothing_and_spoils_no_other(commands: list[Any]) -> None:
     machine = started()

@@ -243,6 +243,7 @@ async def deadlock(client: AsyncClient) -> None:
         pass
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("worker", "replay", "told"),
     [

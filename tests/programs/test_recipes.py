@@ -11,6 +11,8 @@ from contextlib import closing, suppress
 from pathlib import Path
 from typing import Any
 
+import pytest
+
 from raftkv import AsyncClient, CreateRevision, Delete, Get, Increment, Put, RaftkvError, absent, exists
 from raftkv.testing import ServiceError, Sim, simulate
 from tests.scale import scaled
@@ -188,6 +190,7 @@ async def take(client: AsyncClient, jobs: Any, lease: Any, number: str) -> None:
     jobs.finished[number] += ended.succeeded
 
 
+@pytest.mark.slow
 @simulated
 async def test_job_queue(sim: Sim) -> None:
     jobs, added = sim.service("jobs", Jobs()), set()
@@ -222,6 +225,7 @@ async def test_job_queue(sim: Sim) -> None:
         assert len(added) >= 3
 
 
+@pytest.mark.slow
 @simulated
 async def test_shared_work(sim: Sim) -> None:
     customers = ["ada", "bob", "eve"]

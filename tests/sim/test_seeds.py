@@ -32,10 +32,12 @@ def test_no_seed_fails(first: int) -> None:
     assert sum(successes) / len(successes) > 1 / 4, "a cluster that does nothing is safe, too"
 
 
+@pytest.mark.slow
 def test_every_size_is_drawn() -> None:
     assert {Simulation(seed).plan.size for seed in range(100)} == set(range(1, 8))
 
 
+@pytest.mark.slow
 def test_some_outcomes_are_unknown() -> None:
     assert any(play(seed).outcomes["unknown"] for seed in range(100, 130))
 
@@ -63,6 +65,7 @@ def test_the_command_reports_and_succeeds() -> None:
     assert done.stdout.startswith("2 seeds, 0 failed; ")
 
 
+@pytest.mark.slow
 def test_a_candidate_whose_disk_hung_asks_for_votes_again() -> None:
     """Its requests were lost, and it blocked all elections for twice as long as its disk had hung."""
     assert play(505289, frozenset({1, 3, 7, 14, 18, 19})).failure is None

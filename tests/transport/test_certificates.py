@@ -69,6 +69,7 @@ def replace(files: TlsFiles, issued: Issued) -> None:
     shutil.copy(issued.key, files.key)
 
 
+@pytest.mark.slow
 async def test_changed_files_are_loaded(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Broken ones aren't, and the log says why."""
     monkeypatch.setattr("raftkv.transport.tls.reloading._LOOK_S", 0.01)

@@ -119,6 +119,7 @@ def test_malformed_hello(key: str, value: Any) -> None:
         decode_hello(pack_frame(FrameKind.HELLO, [{**FIELDS, key: value}]))
 
 
+@pytest.mark.slow
 @given(packable)
 def test_random_hello_and_status_raise_wire_error_only(value: Any) -> None:
     for kind, decode in ((FrameKind.HELLO, decode_hello), (FrameKind.STATUS, decode_status)):
