@@ -20,7 +20,7 @@ from raftkv.cli.cluster import Cluster, exchange
 from raftkv.cli.etcd_source import Source, SourceError
 from raftkv.cli.output import Failure, printable
 from raftkv.cli.progress import Advance, bar
-from raftkv.client.connections import NoReply, NotSent
+from raftkv.client.http1 import NoReply, NotSent
 from raftkv.client.requests import Request
 from raftkv.etcd.json_format import Json
 from raftkv.etcd.messages import named

@@ -8,10 +8,10 @@ from dataclasses import dataclass
 from typing import Any
 
 from raftkv.cli.cluster import Cluster, exchange
-from raftkv.client.connections import NoReply, NotSent
 from raftkv.client.encoding import json_object
 from raftkv.client.endpoints import Endpoints, parse_endpoint
 from raftkv.client.errors import read_error
+from raftkv.client.http1 import NoReply, NotSent
 from raftkv.client.requests import Request
 from raftkv.errors import RaftkvError
 

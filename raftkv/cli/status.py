@@ -24,8 +24,8 @@ from raftkv.cli.output import (
     reported,
 )
 from raftkv.cli.polling import Look, advertised, look_at, look_at_all
-from raftkv.client.connections import NoReply, NotSent
 from raftkv.client.encoding import json_object
+from raftkv.client.http1 import NoReply, NotSent
 from raftkv.client.requests import Request
 from raftkv.errors import PermissionDenied, Unauthenticated
 

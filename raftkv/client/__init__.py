@@ -2,8 +2,8 @@
 built on the same modules.
 
 - ``requests`` builds requests, ``results`` reads responses, ``encoding`` has the formats of both.
-- ``caller`` chooses the node for each request, and retries. ``streams`` does the same for endless responses.
-- ``connections`` is a small HTTP client.
+- ``retries`` chooses the node for each request, and retries. ``streams`` does the same for endless responses.
+- ``caller`` sends the requests, over ``connections``: a small HTTP client. ``http1`` has its formats.
 - ``kv``, ``leases``, ``locks``, ``services``, ``watching``, ``view`` and ``cluster`` are the methods of
   ``AsyncClient``.
 - ``sync`` and ``blocking`` make them blocking, on an event loop in a background thread (``loop_thread``).

@@ -5,27 +5,33 @@
 from __future__ import annotations
 
 import asyncio
-import errno
-import socket
 import ssl
 from collections import deque
 from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping
 from contextlib import closing
 from functools import partial
 from typing import NamedTuple
-from urllib.parse import quote, urlencode, urlsplit
+from urllib.parse import urlsplit
 from weakref import WeakSet
 
-from raftkv.client.credentials import HEADER as CREDENTIALS
 from raftkv.client.forks import disconnect, notify_after_fork
+from raftkv.client.http1 import (
+    CLOSED,
+    NO_REPLY_IN_TIME,
+    PIECE_BYTES,
+    Absent,
+    Closed,
+    NoReply,
+    NotSent,
+    not_connected,
+    request_head,
+    response_body,
+    response_head,
+)
 from raftkv.client.requests import Request
 from raftkv.client.tls import Tls, TlsSettings, why_no_tls
-from raftkv.errors import BadRequest, Overloaded
+from raftkv.errors import Overloaded
 
-_NO_REPLY_IN_TIME = "no response in time"
-_CLOSED = "the connection was closed without a response"
-_CUT_SHORT = "the connection was closed in the middle of the response"
-_NOT_HTTP = "the response is not HTTP"
 _REJECTED_CERTIFICATE = frozenset(
     {
         "TLSV1_ALERT_UNKNOWN_CA",
@@ -36,39 +42,7 @@ _REJECTED_CERTIFICATE = frozenset(
     }
 )
 _REQUIRED_CERTIFICATE = "TLSV13_ALERT_CERTIFICATE_REQUIRED"  # which only peer ports send
-_PIECE_BYTES = 64 << 10
 _MAX_IDLE_S = 15.0  # nodes close idle connections later than that
-
-
-class NotSent(Exception):
-    """The node was not reached, so it certainly didn't execute the request. The message is the reason."""
-
-
-class Absent(NotSent):
-    """The endpoint is wrong: nothing listens there, the host name is unknown, or it isn't an HTTPS server."""
-
-
-class NoReply(Exception):
-    """The node may have executed the request, but sent no complete response. The message is the reason."""
-
-
-class Closed(NoReply):
-    """The connection was closed without a response."""
-
-
-def not_connected(error: OSError) -> NotSent:
-    """Why a connection could not be made."""
-    if isinstance(error, socket.gaierror) and error.errno == socket.EAI_NONAME:
-        return Absent("unknown host name")
-    if isinstance(error, ssl.SSLError):
-        if error.reason == "WRONG_VERSION_NUMBER":
-            return Absent("this node doesn't use TLS: write http:// instead of https://")
-        return Absent(why_no_tls(error))
-    # NB: if a name has several addresses, asyncio joins their errors into one text.
-    refused, others = f"[Errno {errno.ECONNREFUSED}]", "[Errno"
-    if 0 < str(error).count(refused) == str(error).count(others):
-        return Absent("connection refused")
-    return NotSent((error.strerror or str(error)).lower())
 
 
 def too_many_connections() -> Overloaded:
@@ -110,6 +84,33 @@ class _Connection(asyncio.StreamReader):
         self.feed_eof()  # what came before the connection broke can still be read
 
 
+class _Reader(NamedTuple):
+    """An ``http1.Reader``. Each call may take ``stall_s``, then raises ``NoReply``."""
+
+    connection: _Connection
+    stall_s: float | None
+
+    async def read(self, size_bytes: int) -> bytes:
+        return await self._timed(self.connection.read(size_bytes))
+
+    async def until(self, separator: bytes) -> bytes:
+        try:
+            return await self._timed(self.connection.readuntil(separator))
+        except asyncio.IncompleteReadError as error:
+            return error.partial
+        except asyncio.LimitOverrunError as error:
+            raise ValueError(str(error)) from None
+
+    async def _timed(self, reading: Awaitable[bytes]) -> bytes:
+        if self.stall_s is None:
+            return await reading
+        try:
+            async with asyncio.timeout(self.stall_s):
+                return await reading
+        except TimeoutError:
+            raise NoReply(f"the node has sent nothing for {self.stall_s:g} s") from None
+
+
 class _Protocol(asyncio.StreamReaderProtocol):
     def __init__(self, connection: _Connection, on_lost: Callable[[], None]) -> None:
         super().__init__(connection)
@@ -146,7 +147,7 @@ class Connections:
                 async with asyncio.timeout_at(deadline):
                     return response.status, response.headers, await response.read()
             except TimeoutError:
-                raise NoReply(_NO_REPLY_IN_TIME) from None
+                raise NoReply(NO_REPLY_IN_TIME) from None
 
     async def open(
         self, request: Request, endpoint: str, *, head_s: float, stall_s: float | None = None
@@ -167,7 +168,7 @@ class Connections:
             return await self._send(request, endpoint, connection, deadline, stall_s)
         except (NotSent, Overloaded) as error:
             if was_sent and request.method not in ("GET", "HEAD"):  # the node may have applied it, and died
-                raise Closed(_CLOSED) from error
+                raise Closed(CLOSED) from error
             raise
 
     def _take_idle(self, endpoint: str) -> _Connection | None:
@@ -184,7 +185,7 @@ class Connections:
         parts, loop = urlsplit(endpoint), asyncio.get_running_loop()
         tls = self._tls.context() if parts.scheme == "https" else None
         await self._make_room(deadline)
-        connection = _Connection(limit=_PIECE_BYTES, loop=loop)
+        connection = _Connection(limit=PIECE_BYTES, loop=loop)
         protocol = _Protocol(connection, partial(self._forget, connection))
         self._open.add(connection)
         try:
@@ -192,8 +193,10 @@ class Connections:
                 connection.transport, _ = await loop.create_connection(
                     lambda: protocol, str(parts.hostname), parts.port or (443 if tls else 80), ssl=tls
                 )
-        except TimeoutError:
-            raise NotSent("no connection in time") from None
+        except ssl.SSLError as error:
+            if error.reason == "WRONG_VERSION_NUMBER":
+                raise Absent("this node doesn't use TLS: write http:// instead of https://") from error
+            raise Absent(why_no_tls(error)) from error
         except OSError as error:
             raise not_connected(error) from error
         finally:
@@ -236,9 +239,9 @@ class Connections:
         transport = connection.transport
         try:
             # NB: there is no waiting until all is sent: a node that rejects a large body responds before.
-            transport.write(_request_head(request, endpoint) + (request.body or b""))
+            transport.write(request_head(request, endpoint) + (request.body or b""))
             async with asyncio.timeout_at(deadline):
-                status, headers, is_kept = await _response_head(connection)
+                status, headers, is_kept = await response_head(_Reader(connection, None))
         except BaseException as error:
             transport.abort()
             # With TLS 1.3, a client learns only after its handshake that its certificate is rejected.
@@ -248,14 +251,14 @@ class Connections:
             if refused is not None and refused.reason in _REJECTED_CERTIFICATE:
                 raise NotSent(f"the node rejects this client's certificate: {why_no_tls(refused)}") from None
             if isinstance(error, TimeoutError):
-                raise NoReply(_NO_REPLY_IN_TIME) from None
+                raise NoReply(NO_REPLY_IN_TIME) from None
             raise
         is_complete = False
 
         async def pieces() -> AsyncGenerator[bytes]:
             nonlocal is_complete
             if request.method != "HEAD":
-                async for piece in _body(connection, status, headers, stall_s):
+                async for piece in response_body(_Reader(connection, stall_s), status, headers):
                     yield piece
             is_complete = True
 
@@ -286,87 +289,3 @@ class Connections:
         still_open = (each.transport for each in self._all if not each.transport.is_closing())
         disconnect(transport.get_extra_info("socket").fileno() for transport in still_open)
         self.abandon()
-
-
-def _target(request: Request) -> str:
-    """Path and query, percent-encoded."""
-    if not request.query:
-        return request.path
-    return f"{request.path}?{urlencode(request.query, quote_via=quote, safe='')}"
-
-
-def _request_head(request: Request, endpoint: str) -> bytes:
-    fields = {"Host": urlsplit(endpoint).netloc, **request.headers}
-    if not request.repeatable:
-        fields["Connection"] = "close"
-    if request.body is not None or request.method != "GET":
-        fields["Content-Length"] = str(len(request.body or b""))
-    for name, value in fields.items():
-        if not value.isprintable():
-            shown = "" if name == CREDENTIALS else f": {value!r}"
-            raise BadRequest(f"the header {name} must not contain control characters{shown}")
-    lines = (f"{name}: {value}\r\n" for name, value in fields.items())
-    return f"{request.method} {_target(request)} HTTP/1.1\r\n{''.join(lines)}\r\n".encode()
-
-
-async def _response_head(reader: asyncio.StreamReader) -> tuple[int, Mapping[str, str], bool]:
-    """Status and headers of the final response (RFC 9112 section 4), and whether the connection is kept."""
-    status = 100
-    while status < 200:
-        try:
-            head = (await reader.readuntil(b"\r\n\r\n")).decode("latin-1")
-        except asyncio.IncompleteReadError as error:
-            raise (NoReply(_NOT_HTTP) if error.partial else Closed(_CLOSED)) from None
-        except asyncio.LimitOverrunError:
-            raise NoReply(_NOT_HTTP) from None
-        first, *lines = head.rstrip().split("\r\n")
-        version, _, rest = first.partition(" ")
-        if not version.startswith("HTTP/1.") or not rest[:3].isdecimal():
-            raise NoReply(_NOT_HTTP)
-        status = int(rest[:3])
-    pairs = (line.partition(":") for line in lines)
-    headers = {name.lower(): value.strip() for name, _, value in pairs}
-    return status, headers, version == "HTTP/1.1" and headers.get("connection", "").lower() != "close"
-
-
-async def _body(
-    reader: asyncio.StreamReader, status: int, headers: Mapping[str, str], stall_s: float | None
-) -> AsyncGenerator[bytes]:
-    """The body, piece by piece (RFC 9112 section 6). Raises ``NoReply``."""
-    if status in (204, 304):
-        return
-    try:
-        if headers.get("transfer-encoding", "").lower() == "chunked":
-            while left := int((await _timed(reader.readline(), stall_s)).partition(b";")[0], 16):
-                async for piece in _pieces(reader, left, stall_s):
-                    yield piece
-                await reader.readline()
-            while (await _timed(reader.readline(), stall_s)).strip():
-                pass  # trailer fields; the next response begins after an empty line
-        elif (length := headers.get("content-length")) is not None:
-            async for piece in _pieces(reader, int(length), stall_s):
-                yield piece
-        else:
-            while piece := await _timed(reader.read(_PIECE_BYTES), stall_s):
-                yield piece
-    except ValueError:  # the size of a chunk that isn't there
-        raise NoReply(_CUT_SHORT) from None
-
-
-async def _pieces(
-    reader: asyncio.StreamReader, left_bytes: int, stall_s: float | None
-) -> AsyncGenerator[bytes]:
-    while left_bytes:
-        piece = await _timed(reader.read(min(left_bytes, _PIECE_BYTES)), stall_s)
-        if not piece:
-            raise NoReply(_CUT_SHORT)
-        left_bytes -= len(piece)
-        yield piece
-
-
-async def _timed(reading: Awaitable[bytes], stall_s: float | None) -> bytes:
-    try:
-        async with asyncio.timeout(stall_s):
-            return await reading
-    except TimeoutError:
-        raise NoReply(f"the node has sent nothing for {stall_s:g} s") from None

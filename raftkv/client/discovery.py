@@ -15,9 +15,10 @@ from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from typing import Any, NamedTuple, TypeVar
 from urllib.parse import unquote_to_bytes
 
-from raftkv.client.connections import NoReply, NotSent
 from raftkv.client.endpoints import Endpoints
+from raftkv.client.http1 import NoReply, NotSent
 from raftkv.client.requests import Reply, Request
+from raftkv.client.retries import GivenEndpoints
 from raftkv.errors import RaftkvError
 from raftkv.kv.ring import shard_of, tag_of
 
@@ -36,7 +37,7 @@ class _Shards(NamedTuple):
     first_lease: int
 
 
-class EndpointDiscovery:
+class EndpointDiscovery(GivenEndpoints):
     """For one event loop at a time."""
 
     def __init__(
@@ -49,8 +50,8 @@ class EndpointDiscovery:
         """``endpoints``: those given. ``exchange``: sends a request to one of them, with a time limit.
         ``is_on``: False: learn nothing.
         """
+        super().__init__(endpoints)
         self.is_on = is_on
-        self._endpoints = endpoints
         self._exchange = exchange
         self._learning: asyncio.Task[None] | None = None
         self._is_closed = False

@@ -13,10 +13,11 @@ import msgpack
 
 from raftkv.api.logins import ACTING_USER
 from raftkv.client.caller import Caller
-from raftkv.client.connections import Connections, NoReply, NotSent, Response, too_many_connections
+from raftkv.client.connections import Connections, Response, too_many_connections
 from raftkv.client.credentials import Credentials
 from raftkv.client.endpoints import Endpoints
 from raftkv.client.errors import Unreachable
+from raftkv.client.http1 import NoReply, NotSent
 from raftkv.client.requests import Request
 from raftkv.client.tls import TlsSettings
 from raftkv.database.groups import GroupApi

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from raftkv.client.connections import NoReply
+from raftkv.client.http1 import NoReply
 from tests.api.client import Connection, request_bytes
 from tests.api.test_groups import KEY, Groups, groups  # noqa: F401 - a fixture
 

@@ -152,7 +152,7 @@ async def test_a_store_that_is_full_does_not_say_what_became_of_an_earlier_attem
 
 async def test_a_watch_survives_any_number_of_attempts(monkeypatch: pytest.MonkeyPatch) -> None:
     """They are made in an outage of ten minutes."""
-    monkeypatch.setattr("raftkv.client.caller._PAUSES_S", (0.0,))
+    monkeypatch.setattr("raftkv.client.retries._PAUSES_S", (0.0,))
     attempts = 0
 
     async def attempt(request: Request, endpoint: str, share_s: float) -> str | RaftkvError:

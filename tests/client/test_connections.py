@@ -8,7 +8,8 @@ from contextlib import asynccontextmanager, closing, suppress
 
 import pytest
 
-from raftkv.client.connections import Absent, Connections, NoReply, NotSent
+from raftkv.client.connections import Connections
+from raftkv.client.http1 import Absent, NoReply, NotSent
 from raftkv.client.requests import Request
 from raftkv.errors import BadRequest
 

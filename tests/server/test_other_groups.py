@@ -7,7 +7,7 @@ import asyncio
 import pytest
 
 from raftkv.api.logins import ACTING_USER
-from raftkv.client.connections import NotSent
+from raftkv.client.http1 import NotSent
 from raftkv.client.requests import Request
 from raftkv.client.tls import TlsSettings
 from raftkv.database.sharding import Forwarded
