@@ -1,5 +1,8 @@
 """A blocking client for commands: ``raftkv.client`` over the standard library, which starts fast.
 
+Most commands send one request. So the first one is sent without asyncio, unless it needs TLS. Later ones use
+an event loop in a thread, which reuses connections.
+
 It generates no idempotency keys, because nodes would keep one for each command. So a write that may have been
 applied is retried only if the user has given a key.
 """
@@ -7,29 +10,45 @@ applied is retried only if the user has given a key.
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Coroutine, Generator, Sequence
+from functools import cached_property
 from typing import TYPE_CHECKING, Any, TypeVar
 
-from raftkv.client.caller import Caller
-from raftkv.client.connections import Connections
-from raftkv.client.credentials import Credentials
+from raftkv.client.blocking_caller import BlockingCaller
 from raftkv.client.endpoints import Endpoints
 from raftkv.client.errors import BadAnswer
-from raftkv.client.loop_thread import LoopThread
-from raftkv.client.requests import Query, Reply, Request, query_of
+from raftkv.client.requests import Query, Request, query_of
 from raftkv.errors import NoQuorum, Outcome
 
 if TYPE_CHECKING:
     from raftkv.client.blocking import Steps
+    from raftkv.client.caller import Caller
+    from raftkv.client.loop_thread import LoopThread
 
 T = TypeVar("T")
 
 
 class Cluster:
-    """Its calls raise ``RaftkvError``, after ``timeout_s`` at the latest."""
+    """Its calls raise ``RaftkvError``, after ``timeout_s`` at the latest. For one thread."""
 
     def __init__(self, endpoints: Sequence[str], timeout_s: float) -> None:
-        self.caller = Caller(Endpoints(endpoints), timeout_s, learn=False, idempotent=False)
-        self._thread = LoopThread(self.caller.close)
+        self._first = BlockingCaller(Endpoints(endpoints), timeout_s, idempotent=False)
+        self._may_block = all(endpoint.startswith("http:") for endpoint in self.endpoints)
+
+    @cached_property
+    def caller(self) -> Caller:
+        """For ``run``. It knows what the first request has learned."""
+        from raftkv.client.caller import Caller  # noqa: PLC0415 - it imports asyncio
+
+        self._may_block = False
+        caller = Caller(self._first.endpoints, self.timeout_s, learn=False, idempotent=False)
+        caller.cluster, caller.credentials = self._first.cluster, self._first.credentials
+        return caller
+
+    @cached_property
+    def _thread(self) -> LoopThread:
+        from raftkv.client.loop_thread import LoopThread  # noqa: PLC0415 - it imports asyncio
+
+        return LoopThread(self.caller.close)
 
     def renewed(self) -> Cluster:
         """The same without what this one has learned: it uses another cluster if the first was restored."""
@@ -37,11 +56,11 @@ class Cluster:
 
     @property
     def endpoints(self) -> tuple[str, ...]:
-        return self.caller.endpoints.given
+        return self._first.endpoints.given
 
     @property
     def timeout_s(self) -> float:
-        return self.caller.timeout_s
+        return self._first.timeout_s
 
     def run(self, work: Coroutine[Any, Any, T]) -> T:
         """The result of ``work``, which uses the ``caller``."""
@@ -50,6 +69,9 @@ class Cluster:
     def call(self, request: Request) -> dict[str, Any]:
         """The JSON object in the response."""
         try:
+            if self._may_block:
+                self._may_block = False
+                return self._first.call_and_wait(request).json()
             return self.run(self.caller.call(request)).json()
         except BadAnswer as error:
             if request.method == "GET":
@@ -111,10 +133,3 @@ class DownloadReader:
 
     async def _end(self) -> None:
         self._response.close()
-
-
-async def exchange(endpoint: str, request: Request, timeout_s: float) -> Reply:
-    """One attempt at one node, of any cluster. Raises ``NotSent`` or ``NoReply``."""
-    headers = {**request.headers, **Credentials().headers()}
-    once = request._replace(headers=headers, repeatable=False)  # so that the connection is closed at the end
-    return Reply(endpoint, *await Connections().exchange(once, endpoint, timeout_s))

@@ -16,9 +16,10 @@ from typing import IO, Any
 import click
 import msgpack
 
-from raftkv.cli.cluster import Cluster, exchange
+from raftkv.cli.cluster import Cluster
 from raftkv.cli.etcd_source import Source, SourceError
 from raftkv.cli.output import Failure, printable
+from raftkv.cli.polling import exchange
 from raftkv.cli.progress import Advance, bar
 from raftkv.client.http1 import NoReply, NotSent
 from raftkv.client.requests import Request

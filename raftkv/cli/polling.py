@@ -7,12 +7,14 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
-from raftkv.cli.cluster import Cluster, exchange
+from raftkv.cli.cluster import Cluster
+from raftkv.client.connections import Connections
+from raftkv.client.credentials import Credentials
 from raftkv.client.encoding import json_object
 from raftkv.client.endpoints import Endpoints, parse_endpoint
 from raftkv.client.errors import read_error
 from raftkv.client.http1 import NoReply, NotSent
-from raftkv.client.requests import Request
+from raftkv.client.requests import Reply, Request
 from raftkv.errors import RaftkvError
 
 
@@ -24,6 +26,13 @@ class Look:
     report: Mapping[str, Any] | None
     reason: str
     rejection: RaftkvError | None = None  # if the node has answered with an error
+
+
+async def exchange(endpoint: str, request: Request, timeout_s: float) -> Reply:
+    """One attempt at one node, of any cluster. Raises ``NotSent`` or ``NoReply``."""
+    headers = {**request.headers, **Credentials().headers()}
+    once = request._replace(headers=headers, repeatable=False)  # so that the connection is closed at the end
+    return Reply(endpoint, *await Connections().exchange(once, endpoint, timeout_s))
 
 
 async def look_at(endpoint: str, timeout_s: float) -> Look:

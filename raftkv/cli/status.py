@@ -12,7 +12,6 @@ from typing import Any
 
 import click
 
-from raftkv.cli.cluster import exchange
 from raftkv.cli.observation import ClusterEvent, ClusterObserver, leader_elsewhere, leader_of
 from raftkv.cli.options import endpoints_option, output_option, timeout_option
 from raftkv.cli.output import (
@@ -23,7 +22,7 @@ from raftkv.cli.output import (
     print_json,
     reported,
 )
-from raftkv.cli.polling import Look, advertised, look_at, look_at_all
+from raftkv.cli.polling import Look, advertised, exchange, look_at, look_at_all
 from raftkv.client.encoding import json_object
 from raftkv.client.http1 import NoReply, NotSent
 from raftkv.client.requests import Request

@@ -3,12 +3,16 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncGenerator, Mapping
+import socket
+import threading
+from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping
 from contextlib import asynccontextmanager, closing, suppress
 
 import pytest
 
+from raftkv.client.blocking_caller import BlockingCaller
 from raftkv.client.connections import Connections
+from raftkv.client.endpoints import Endpoints
 from raftkv.client.http1 import Absent, NoReply, NotSent
 from raftkv.client.requests import Request
 from raftkv.errors import BadRequest
@@ -51,12 +55,26 @@ async def server(
         await asyncio.gather(*served, return_exceptions=True)
 
 
-async def exchange(request: Request, url: str, timeout_s: float) -> tuple[int, Mapping[str, str], bytes]:
+Exchange = Callable[[Request, str, float], Awaitable[tuple[int, Mapping[str, str], bytes]]]
+
+
+async def with_asyncio(request: Request, url: str, timeout_s: float) -> tuple[int, Mapping[str, str], bytes]:
     connections = Connections()
     try:
         return await connections.exchange(request, url, timeout_s)
     finally:
         await connections.close()
+
+
+async def blocking(request: Request, url: str, timeout_s: float) -> tuple[int, Mapping[str, str], bytes]:
+    caller = BlockingCaller(Endpoints(url), timeout_s, idempotent=False)
+    return (await asyncio.to_thread(asyncio.run, caller.exchange(request, url, timeout_s)))[1:]
+
+
+@pytest.fixture(params=[with_asyncio, blocking])
+def exchange(request: pytest.FixtureRequest) -> Exchange:
+    chosen: Exchange = request.param
+    return chosen
 
 
 @pytest.mark.parametrize(
@@ -70,7 +88,7 @@ async def exchange(request: Request, url: str, timeout_s: float) -> tuple[int, M
     ],
     ids=["length", "continue", "until closed", "304", "chunked"],
 )
-async def test_responses(pieces: tuple[bytes, ...], body: bytes) -> None:
+async def test_responses(exchange: Exchange, pieces: tuple[bytes, ...], body: bytes) -> None:
     async with server(*pieces) as (url, heads):
         status, headers, found = await exchange(GET, url, DEADLINE_S)
         assert (status in (200, 304), found) == (True, body)
@@ -92,13 +110,15 @@ async def test_responses(pieces: tuple[bytes, ...], body: bytes) -> None:
     ],
     ids=str,
 )
-async def test_what_is_no_complete_response(pieces: tuple[bytes, ...], reason: str) -> None:
+async def test_what_is_no_complete_response(
+    exchange: Exchange, pieces: tuple[bytes, ...], reason: str
+) -> None:
     async with server(*pieces) as (url, _):
         with pytest.raises(NoReply, match=reason):
             await exchange(GET, url, DEADLINE_S)
 
 
-async def test_a_node_that_hangs() -> None:
+async def test_a_node_that_hangs(exchange: Exchange) -> None:
     head = b"HTTP/1.1 200 OK\r\nContent-Length: 5\r\n\r\n"
     for pieces in ((), (head,)):
         async with server(*pieces, hangs=True) as (url, _):
@@ -111,21 +131,70 @@ async def test_a_node_that_hangs() -> None:
             await response.read()
 
 
-async def test_a_large_body_may_be_rejected_before_it_is_read() -> None:
+async def test_a_large_body_may_be_rejected_before_it_is_read(exchange: Exchange) -> None:
     rejected = b"HTTP/1.1 413 Content Too Large\r\nContent-Length: 2\r\n\r\nno"
     async with server(rejected, reads=False) as (url, _):
         put = Request("PUT", "/v1/kv/k", body=b"x" * (32 << 20))
         assert (await exchange(put, url, DEADLINE_S))[::2] == (413, b"no")
 
 
-async def test_no_connection() -> None:
+async def test_a_large_body_is_sent_completely(exchange: Exchange) -> None:
+    body = bytes(range(256)) * (32 << 10)
+
+    async def echo(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        with closing(writer):
+            await reader.readuntil(b"\r\n\r\n")
+            writer.write(b"HTTP/1.0 200 OK\r\n\r\n" + await reader.readexactly(len(body)))
+
+    async with await asyncio.start_server(echo, "127.0.0.1", 0) as listening:
+        url = f"http://127.0.0.1:{listening.sockets[0].getsockname()[1]}"
+        assert (await exchange(Request("PUT", "/", body=body), url, DEADLINE_S))[2] == body
+
+
+async def test_the_timeout_is_for_the_whole_response(exchange: Exchange) -> None:
+    async def endless(_: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        with closing(writer), suppress(OSError):
+            while True:
+                writer.write(b"HTTP/1.1 100 Continue\r\n\r\n")
+                await writer.drain()
+                await asyncio.sleep(0)
+        ended.set()
+
+    ended = asyncio.Event()
+    async with await asyncio.start_server(endless, "127.0.0.1", 0) as listening:
+        with pytest.raises(NoReply, match="no response in time"):
+            await exchange(GET, f"http://127.0.0.1:{listening.sockets[0].getsockname()[1]}", 0.1)
+        await asyncio.wait_for(ended.wait(), DEADLINE_S)
+
+
+async def test_host_names(exchange: Exchange, monkeypatch: pytest.MonkeyPatch) -> None:
+    ended = threading.Event()
+
+    def look_up(host: str, *_: object) -> list[object]:
+        if host == "slow":
+            ended.wait(DEADLINE_S)
+        if host != "two":
+            raise socket.gaierror(socket.EAI_NONAME, "not known")
+        return [(socket.AF_INET, socket.SOCK_STREAM, 6, "", ("127.0.0.1", port)) for port in (1, 2)]
+
+    monkeypatch.setattr(socket, "getaddrinfo", look_up)
+    with pytest.raises(Absent, match="unknown host name"):
+        await exchange(GET, "http://unknown", DEADLINE_S)
+    with pytest.raises(Absent, match="connection refused"):
+        await exchange(GET, "http://two", DEADLINE_S)
+    with pytest.raises(NotSent, match="no connection in time"):
+        await exchange(GET, "http://slow", 0.05)
+    ended.set()
+
+
+async def test_no_connection(exchange: Exchange) -> None:
     with pytest.raises(Absent, match="connection refused"):
         await exchange(GET, "http://localhost:1", DEADLINE_S)
     with pytest.raises(NotSent):
         await exchange(GET, "http://no-such-host.invalid", DEADLINE_S)
 
 
-async def test_a_header_can_not_smuggle_another() -> None:
+async def test_a_header_can_not_smuggle_another(exchange: Exchange) -> None:
     async with server() as (url, _):
         with pytest.raises(BadRequest, match="control characters"):
             await exchange(GET._replace(headers={"X": "a\r\nY: b"}), url, DEADLINE_S)

@@ -1,0 +1,119 @@
+"""Sends requests without asyncio, whose import would take a quarter of the time of ``raftkv get``.
+
+It runs the same coroutines as ``caller`` does, from ``retries`` and ``http1``. Here their I/O blocks, so they
+never suspend, and need no event loop. Only for ``http://``, and each attempt opens a new connection.
+"""
+
+from __future__ import annotations
+
+import selectors
+import socket
+import time
+from collections.abc import Mapping
+from contextlib import suppress
+from threading import Thread
+from urllib.parse import urlsplit
+
+from raftkv.client import http1
+from raftkv.client.requests import Reply, Request
+from raftkv.client.retries import BaseCaller
+
+
+class BlockingCaller(BaseCaller):
+    def call_and_wait(self, request: Request) -> Reply:
+        """The result of ``call``."""
+        try:
+            self.call(request).send(None)
+        except StopIteration as done:
+            reply: Reply = done.value
+            return reply
+        raise AssertionError("a blocking call must not wait for an event loop")
+
+    def _time(self) -> float:
+        return time.monotonic()
+
+    async def _sleep(self, pause_s: float) -> None:
+        time.sleep(pause_s)  # noqa: ASYNC251 - there is no event loop
+
+    async def _send(
+        self, request: Request, endpoint: str, timeout_s: float
+    ) -> tuple[int, Mapping[str, str], bytes]:
+        deadline = time.monotonic() + timeout_s
+        with _connect(endpoint, deadline) as connection:
+            reader = _Reader(
+                connection, http1.request_head(request, endpoint) + (request.body or b""), deadline
+            )
+            status, headers, _ = await http1.response_head(reader)
+            if request.method == "HEAD":
+                return status, headers, b""
+            return (
+                status,
+                headers,
+                b"".join([piece async for piece in http1.response_body(reader, status, headers)]),
+            )
+
+
+class _Reader:
+    """An ``http1.Reader`` that raises ``NoReply`` at the deadline. NB: it sends the request while it waits
+    for the response: a node that rejects a large body responds before it has read it.
+    """
+
+    def __init__(self, connection: socket.socket, request: bytes, deadline: float) -> None:
+        connection.setblocking(False)
+        connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        self._connection = connection
+        self._unsent = memoryview(request)
+        self._deadline = deadline
+        self._received = b""
+
+    async def read(self, size_bytes: int) -> bytes:
+        data = self._received or self._receive()
+        self._received = data[size_bytes:]
+        return data[:size_bytes]
+
+    async def until(self, separator: bytes) -> bytes:
+        while separator not in self._received and (more := self._receive()):
+            self._received += more
+            if len(self._received.partition(separator)[0]) > http1.PIECE_BYTES:
+                raise ValueError("no separator was found")
+        line, end, self._received = self._received.partition(separator)
+        return line + end
+
+    def _receive(self) -> bytes:
+        while (left_s := self._deadline - time.monotonic()) > 0:
+            with suppress(OSError):  # if the connection is broken, what came before can still be read
+                self._unsent = self._unsent[self._connection.send(self._unsent) :]
+            try:
+                return self._connection.recv(http1.PIECE_BYTES)
+            except BlockingIOError:
+                events = selectors.EVENT_READ | (selectors.EVENT_WRITE if self._unsent else 0)
+            except OSError:
+                return b""
+            with selectors.DefaultSelector() as selector:
+                selector.register(self._connection, events)
+                selector.select(left_s)
+        raise http1.NoReply(http1.NO_REPLY_IN_TIME)
+
+
+def _connect(endpoint: str, deadline: float) -> socket.socket:
+    """Raises ``NotSent``. It takes a thread, because looking up a host name has no timeout."""
+    parts, results = urlsplit(endpoint), list[socket.socket | Exception]()
+
+    def connect() -> None:
+        try:
+            address = str(parts.hostname), parts.port or 80
+            results.append(
+                socket.create_connection(address, max(0.0, deadline - time.monotonic()), all_errors=True)
+            )
+        except Exception as error:
+            results.append(error)
+
+    thread = Thread(target=connect, daemon=True)
+    thread.start()
+    thread.join(deadline - time.monotonic())
+    result = results[0] if results else TimeoutError()
+    if isinstance(result, ExceptionGroup):  # an error for each address: it is only absent if all are refused
+        result = min(result.exceptions, key=lambda error: isinstance(error, ConnectionRefusedError))
+    if isinstance(result, Exception):
+        raise http1.not_connected(result) if isinstance(result, OSError) else result
+    return result
