@@ -10,8 +10,9 @@ import selectors
 import socket
 import time
 from collections.abc import Mapping
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from threading import Thread
+from typing import Any
 from urllib.parse import urlsplit
 
 from raftkv.client import http1
@@ -96,24 +97,38 @@ class _Reader:
 
 
 def _connect(endpoint: str, deadline: float) -> socket.socket:
-    """Raises ``NotSent``. It takes a thread, because looking up a host name has no timeout."""
-    parts, results = urlsplit(endpoint), list[socket.socket | Exception]()
-
-    def connect() -> None:
+    """To the first of the host's addresses that accepts. Raises ``NotSent``."""
+    errors: list[OSError] = []
+    for family, kind, protocol, _, address in _look_up(endpoint, deadline):
         try:
-            address = str(parts.hostname), parts.port or 80
-            results.append(
-                socket.create_connection(address, max(0.0, deadline - time.monotonic()), all_errors=True)
-            )
+            with ExitStack() as on_error:
+                connection = on_error.enter_context(socket.socket(family, kind, protocol))
+                connection.settimeout(max(deadline - time.monotonic(), 0.001))  # 0 would mean non-blocking
+                connection.connect(address)
+                on_error.pop_all()
+                return connection
+        except OSError as error:
+            errors.append(error)
+    # The node is only absent if all addresses refuse.
+    raise http1.not_connected(min(errors, key=lambda error: isinstance(error, ConnectionRefusedError)))
+
+
+def _look_up(endpoint: str, deadline: float) -> list[Any]:
+    """The result of ``getaddrinfo``, which has no timeout, and so runs in a thread. Raises ``NotSent``."""
+    parts, results = urlsplit(endpoint), list[list[Any] | Exception]()
+    host = str(parts.hostname)
+
+    def look_up() -> None:
+        try:
+            name = host.encode() if host.isascii() else host  # for text, Python imports the IDNA codec
+            results.append(socket.getaddrinfo(name, parts.port or 80, 0, socket.SOCK_STREAM))
         except Exception as error:
             results.append(error)
 
-    thread = Thread(target=connect, daemon=True)
+    thread = Thread(target=look_up, daemon=True)
     thread.start()
     thread.join(deadline - time.monotonic())
     result = results[0] if results else TimeoutError()
-    if isinstance(result, ExceptionGroup):  # an error for each address: it is only absent if all are refused
-        result = min(result.exceptions, key=lambda error: isinstance(error, ConnectionRefusedError))
     if isinstance(result, Exception):
         raise http1.not_connected(result) if isinstance(result, OSError) else result
     return result

@@ -62,7 +62,7 @@ print(json.dumps(list(sys.modules)), file=sys.stderr)
         "raftkv.kv.machine",
     }
     if command != ["health"]:
-        heavy |= {"asyncio", "concurrent", "dataclasses", "logging", "ssl"}
+        heavy |= {"asyncio", "concurrent", "dataclasses", "encodings.idna", "logging", "ssl"}
     with running(Stub(values={b"k": (b"v", 1, 1)})) as (node,):
         line, env = [sys.executable, "-c", code, *command], {"RAFTKV_ENDPOINTS": node.url}
         done = subprocess.run(line, env=env, capture_output=True, text=True, check=True)

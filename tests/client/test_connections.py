@@ -170,10 +170,10 @@ async def test_the_timeout_is_for_the_whole_response(exchange: Exchange) -> None
 async def test_host_names(exchange: Exchange, monkeypatch: pytest.MonkeyPatch) -> None:
     ended = threading.Event()
 
-    def look_up(host: str, *_: object) -> list[object]:
-        if host == "slow":
+    def look_up(host: str | bytes, *_: object) -> list[object]:
+        if host in ("slow", b"slow"):
             ended.wait(DEADLINE_S)
-        if host != "two":
+        if host not in ("two", b"two"):
             raise socket.gaierror(socket.EAI_NONAME, "not known")
         return [(socket.AF_INET, socket.SOCK_STREAM, 6, "", ("127.0.0.1", port)) for port in (1, 2)]
 
