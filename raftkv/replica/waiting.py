@@ -19,7 +19,8 @@ class ReplicaLimits:
     """Limits on pending requests; all positive."""
 
     max_batch_commands: int = 1_000
-    max_batch_bytes: int = 256 << 10  # commands; a single larger one is still sent
+    max_batch_bytes: int = 512 << 10  # commands; a single larger one is still sent
+    min_batch_bytes: int = 32 << 10  # the same limit, at its lowest, while commands are costly
     # batches submitted and not yet applied; commands that arrive meanwhile make the next batch larger
     max_inflight_batches: int = 16
     # no batch is added to so many bytes in flight; with the largest one, they must fit in a link's send queue

@@ -20,11 +20,13 @@ from raftkv.errors import Outcome, RaftkvError, TimedOut
 from raftkv.kv.commands import BatchId
 from raftkv.kv.results import Postponed
 from raftkv.kv.state_machine import Applied, StateMachine
-from raftkv.kv.work import PLAIN
+from raftkv.kv.work import MAX_WORK, PLAIN
 from raftkv.replica.waiting import Answer, ErrorMaker, ReplicaLimits, Waiter, too_many
 
 Route = tuple[NodeId | None, int]
 """(leader, term)"""
+
+_BATCH_WORK = MAX_WORK // 4  # the state machine postpones the commands after so many steps
 
 
 class PendingWrites:
@@ -98,7 +100,7 @@ class PendingWrites:
             return True
         if len(inflight) >= limits.max_inflight_batches or self._inflight_bytes >= limits.max_inflight_bytes:
             return False
-        if count >= limits.max_batch_commands or self._commands.size_bytes >= limits.max_batch_bytes:
+        if self._commands.fill_a_batch:
             return True
         late_ms = now_ms - self._node.timing.heartbeat_ms  # an older batch may be lost: don't wait for it
         is_worth_it = all(
@@ -173,6 +175,8 @@ class PendingWrites:
             return
         answers, postponed = answers_of(batch.waiters, applied.results, may_be_postponed=applied.work > 0)
         self._answers += answers
+        done_bytes = len(batch.data) - sum([len(command) for command, _ in postponed])
+        self._commands.fit_batches(done_bytes, applied.work)
         if postponed:
             self._commands.put_back(postponed)
             self.was_postponed = True
@@ -222,6 +226,7 @@ class PendingCommands:
         self.size_bytes = 0
         self._limits = limits
         self._commands: deque[tuple[bytes, Waiter]] = deque()
+        self._batch_bytes = limits.max_batch_bytes
 
     def __len__(self) -> int:
         return len(self._commands)
@@ -242,6 +247,18 @@ class PendingCommands:
         self._commands.extendleft(reversed(commands))
         self.size_bytes += sum(len(command) for command, _ in commands)
 
+    def fit_batches(self, size_bytes: int, work: int) -> None:
+        """Commands of ``size_bytes`` have just cost ``work`` steps. Limit the next batches to what is applied
+        of such commands: the rest would be postponed, and so be sent and written several times.
+        """
+        limits = self._limits
+        fitting_bytes = size_bytes * _BATCH_WORK // work if work else limits.max_batch_bytes
+        self._batch_bytes = min(max(fitting_bytes, limits.min_batch_bytes), limits.max_batch_bytes)
+
+    @property
+    def fill_a_batch(self) -> bool:
+        return len(self._commands) >= self._limits.max_batch_commands or self.size_bytes >= self._batch_bytes
+
     def gather(self) -> tuple[list[bytes], list[Waiter]]:
         """Take the commands for one batch from the front."""
         size = 0
@@ -250,7 +267,7 @@ class PendingCommands:
         pending, limits = self._commands, self._limits
         while pending and len(commands) < limits.max_batch_commands:
             length = len(pending[0][0])
-            if commands and size + length > limits.max_batch_bytes:
+            if commands and size + length > self._batch_bytes:
                 break
             size += length
             command, waiter = pending.popleft()

@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 from raftkv.consensus.ready import Ready
+from raftkv.consensus.types import Index
 from raftkv.errors import NoQuorum, Outcome
-from raftkv.kv.commands import encode_batch_of, encode_increment, encode_level
+from raftkv.kv.commands import encode_batch_of, encode_increment, encode_level, encode_puts
 from raftkv.kv.levels import FEATURE_LEVEL
 from raftkv.kv.results import BatchResult, IncrementResult
 from raftkv.kv.work import PLAIN
@@ -60,6 +61,36 @@ def test_costly_commands_that_came_together_are_each_done_once_in_entries_of_the
             assert isinstance(last, IncrementResult)
             assert last.value == before + (ticket + 1) * INCREMENTS, "in the order in which they came"
     assert len({server.machine.checksum for server in cluster.living}) == 1
+
+
+def test_large_costly_commands_are_not_written_to_the_log_again_and_again() -> None:
+    cluster = upgraded()
+    command = encode_puts((b"key%d" % number, bytes(64)) for number in range(100))
+    for server in (cluster.followers[0], cluster.leader):
+        ask(server, "first", command)
+        cluster.advance(20)
+        log = server.replica.node.log
+        first = Index(log.last_index + 1)
+        for ticket in range(100):
+            ask(server, ticket, command)
+        cluster.advance(200)
+        assert all(isinstance(server.answer(ticket), BatchResult) for ticket in range(100))
+        assert sum(len(entry.data) for entry in log.slice(first, 1 << 30)) < 101 * len(command)
+
+
+def test_plain_puts_fill_their_batches_again_after_costly_commands() -> None:
+    cluster = upgraded()
+    leader = cluster.leader
+    ask(leader, "costly", costly())
+    cluster.advance(20)
+    entries = []
+    for _ in range(2):
+        before = leader.replica.last_applied
+        for number in range(100):
+            leader.put(b"%d" % number, bytes(1_000))
+        cluster.advance(20)
+        entries.append(leader.replica.last_applied - before)
+    assert entries == [4, 1]
 
 
 def test_a_postponed_command_is_answered_at_its_deadline_when_no_leader_takes_it() -> None:
