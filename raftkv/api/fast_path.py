@@ -55,7 +55,7 @@ _UNUSUAL = (  # headers that change how a request is handled
     "Sec-Fetch-Site",
     IDEMPOTENCY_KEY.name,
 )
-_MAX_BODY_BYTES = 32 << 10  # for larger bodies, aiohttp may pause reading
+_MAX_BODY_BYTES = 128 << 10  # larger bodies seldom arrive in one piece, and aiohttp may pause reading them
 _MAX_HEADS = 8_192  # remembered, of all clients together: each access token makes another one
 _MAX_LINES_BYTES = 512  # of each
 

@@ -36,6 +36,7 @@ CLOSE_DEADLINE_S = 5.0
 _FULL_RETRY_S = 0.2
 _SMALL_BYTES = 16 << 10  # for larger appends, writing each block twice would cost more than it saves
 _ZEROED_BYTES = 128 << 10
+_CACHED_BYTES = 1 << 20
 _Then = Callable[[], None]
 
 
@@ -207,9 +208,11 @@ class OsAppendFile:
     With ``ahead_bytes``, blocks and file size are allocated before the data is written. A sync is twice as
     fast if it doesn't have to make them durable, too. NB: the first write to an allocated block still changes
     metadata on ext4. So small appends go to blocks that were filled with zeros.
+
+    Synced data is dropped from the page cache: it is seldom read, and the next appends can reuse its memory.
     """
 
-    __slots__ = ("_ahead_bytes", "_fd", "_file_bytes", "_size_bytes", "_zeroed_bytes")
+    __slots__ = ("_ahead_bytes", "_cached_from", "_fd", "_file_bytes", "_size_bytes", "_zeroed_bytes")
 
     def __init__(self, path: Path, ahead_bytes: int = 0, *, is_new: bool = True) -> None:
         flags = os.O_CREAT | os.O_TRUNC if is_new else 0
@@ -218,6 +221,7 @@ class OsAppendFile:
         self._size_bytes = 0  # appended data
         self._file_bytes = 0
         self._zeroed_bytes = 0  # the end of the zeros
+        self._cached_from = 0
 
     def append(self, data: bytes) -> None:
         end = self._size_bytes + len(data)
@@ -242,6 +246,11 @@ class OsAppendFile:
 
     def sync(self) -> None:
         _sync(self._fd)
+        end = self._size_bytes - self._size_bytes % _CACHED_BYTES  # NB: the last block is written again
+        if end > self._cached_from and hasattr(os, "posix_fadvise"):
+            with suppress(OSError):  # it is only advice
+                os.posix_fadvise(self._fd, self._cached_from, end - self._cached_from, os.POSIX_FADV_DONTNEED)
+            self._cached_from = end
 
     def close(self) -> None:
         if self._fd >= 0:

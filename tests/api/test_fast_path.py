@@ -163,7 +163,7 @@ UNUSUAL: list[tuple[str, str, Headers, bytes | None]] = [
     (PUT, "a", [("Content-Type", "text/a\tb")], b"v"),
     (PUT, "a?consistency=stale", (), b"v"),
     (PUT, "a?ttl=5s", (), b"v"),
-    (PUT, "a", (), b"x" * 32_769),
+    (PUT, "a", (), b"x" * (128 * 1024 + 1)),
 ]
 
 

@@ -1,4 +1,4 @@
-"""The zeros that are written ahead of small appends."""
+"""The zeros that are written ahead of small appends, and the page cache."""
 
 from __future__ import annotations
 
@@ -38,3 +38,20 @@ def test_only_a_full_disk_is_ignored(tmp_path: Path, monkeypatch: pytest.MonkeyP
         file.append(b"a")
         with pytest.raises(OSError, match=f"Errno {errno.EIO}"):
             file.append(b"beyond the zeros")
+
+
+def test_synced_data_leaves_the_page_cache(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    dropped: list[tuple[int, int]] = []
+
+    def advise(fd: int, offset: int, size_bytes: int, advice: int) -> None:
+        assert advice == os.POSIX_FADV_DONTNEED
+        dropped.append((offset >> 20, size_bytes >> 20))
+        raise OSError(errno.ENOSYS, "a sync must not fail for this")
+
+    monkeypatch.setattr(os, "posix_fadvise", advise)
+    with closing(OsAppendFile(tmp_path / "log")) as file:
+        for size_kib in (1_000, 100, 100, 2_048):
+            file.append(bytes(size_kib << 10))
+            file.sync()
+        file.append(bytes(1 << 20))
+    assert dropped == [(0, 1), (1, 2)], "in MiB; each once, and without the end, to which more is appended"

@@ -1,0 +1,31 @@
+"""Large values take the fast path if they arrive in one piece."""
+
+from __future__ import annotations
+
+from random import Random
+from threading import Event
+
+import pytest
+
+from tests.api.client import Connection, request_bytes
+from tests.api.fast_path_spy import spy
+from tests.api.node import RestNode
+
+
+def test_a_value_that_arrives_while_the_node_is_busy(node: RestNode, monkeypatch: pytest.MonkeyPatch) -> None:
+    taken, _ = spy(monkeypatch)
+    value, is_busy, is_sent = Random(1).randbytes(40_000), Event(), Event()
+
+    def stay_busy() -> None:
+        is_busy.set()
+        is_sent.wait(10)
+
+    with Connection(node) as client:
+        assert client.request("PUT", "/v1/kv/large", body=b"").status == 201
+        node._thread.loop.call_soon_threadsafe(stay_busy)
+        assert is_busy.wait(10)
+        client.send(request_bytes("PUT", "/v1/kv/large", (), value))
+        is_sent.set()
+        assert client.reply().status == 200
+        assert taken == [True, True]
+        assert client.request("GET", "/v1/kv/large").body == value
