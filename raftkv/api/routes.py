@@ -154,11 +154,14 @@ class Router:
         self._patterns = [
             (_pattern(path), re.sub("{.*", "...", path), self.paths[path])
             for path in sorted(self.paths, key=lambda path: path.count("/"), reverse=True)
+            if "{" in path
         ]
 
     def find(self, path: str) -> Match:
         if path.startswith(KEY_PATH):
             return Match(KEY_ROUTE, self.paths[KEY_ROUTE], (path[len(KEY_PATH) :],))
+        if "{" not in path and path in self.paths:
+            return Match(path, self.paths[path], ())
         for pattern, label, methods in self._patterns:
             if match := pattern.fullmatch(path):
                 return Match(label, methods, match.groups())
@@ -168,7 +171,5 @@ class Router:
 def _pattern(path: str) -> re.Pattern[str]:
     """Names may contain a /, but percent-encoded. If it isn't, ``Request`` says so."""
     *parts, end = map(re.escape, re.split(r"{\w+}", path))
-    if not parts:
-        return re.compile(end)
     last = "(.*)" if "{name}" in path else "([^/]*)"
     return re.compile(f"{'([^/]*)'.join(parts)}{last}{end}")

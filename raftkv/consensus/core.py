@@ -118,9 +118,11 @@ class Core:
         hasn't read yet, so this time counts neither for the election timeout nor for CheckQuorum.
         """
         self.now_ms = max(self.now_ms, now_ms)
+        if not stalled_ms:
+            return
         if not isinstance(self.role, Leader):
             self.role.election_due_ms += stalled_ms
-        elif stalled_ms:
+        else:
             for progress in self.role.progress.values():
                 progress.last_contact_ms += stalled_ms
 
@@ -164,7 +166,7 @@ class Core:
         entries = () if first is None else self.log.slice(first, max_bytes=1 << 62)
         changed = hard_state if hard_state != self._written else None
         write = Write(self.group, changed, entries, self.installed)
-        self.vote_pending = self.vote_pending or hard_state != self._written
+        self.vote_pending = self.vote_pending or changed is not None
         self._written, self.log.first_unwritten = hard_state, None
         self.fitness.pending_writes.append(self.now_ms)
         return write, mark

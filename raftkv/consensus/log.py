@@ -79,6 +79,8 @@ class Log:
                 f"entry {start} is requested, but the log begins after {self.boundary.index}"
             )
         end = len(self._entries) if stop is None else min(stop - self.boundary.index, len(self._entries))
+        if end == position + 1:  # usually
+            return (self._entries[position],)
         taken, size = position, 0
         while taken < end:
             size += len(self._entries[taken].data)

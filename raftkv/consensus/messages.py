@@ -1,4 +1,4 @@
-"""The RPCs of the protocol: one frozen dataclass each, and the envelope that carries them.
+"""The RPCs of the protocol: one dataclass each, and the envelope that carries them.
 
 The names are the paper's. A request and its reply are two one-way messages. Nothing waits for a reply: every
 message may be lost, repeated or late. The sender's term is in the envelope, so ``ConsensusNode.step`` applies
@@ -6,6 +6,8 @@ the term rule (section 5.1) once for all messages.
 
 A node sends *messages* at once, and *promises* only when the disk has what they promise (``Ready``). Promises
 are ``RequestVote``, a granted ``RequestVoteReply`` and ``AppendEntriesReply``.
+
+NB: never change a message. The frequent ones aren't frozen only because that makes them slow to create.
 """
 
 from __future__ import annotations
@@ -92,7 +94,7 @@ class Promise(RequestVoteReply):
     entries: tuple[Entry, ...] = ()
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class AppendEntries:
     """Section 5.3. ``entries`` follow ``prev_log_index`` without a gap. Without entries it is a probe."""
 
@@ -102,7 +104,7 @@ class AppendEntries:
     leader_commit: Index
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class AppendEntriesReply:
     """A promise: my log is durable and equal to the leader's up to ``match_index``, which is what the request
     covered (prev + entries), not the end of my log.
@@ -134,7 +136,7 @@ class InstallSnapshot:
     membership: Membership  # the one in force at its last entry
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class Heartbeat:
     """I am the leader. Separate from AppendEntries, so that the reply never waits for a disk.
 
@@ -150,7 +152,7 @@ class Heartbeat:
     time_ms: int = 0
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class HeartbeatReply:
     """I still follow this term as of ``round``. Promises nothing durable, so it is sent at once.
 
@@ -281,7 +283,7 @@ MessageToLeader = (
 """Messages that only a leader handles."""
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class Envelope:
     """A message with its sender and receiver. ``term`` is the sender's current term when it was created.
 

@@ -219,7 +219,7 @@ class ChangeStatus(IntEnum):
     REJECTED = 3  # not possible
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)  # NB: not frozen, like ``Ready``
 class Write:
     """What one turn must make durable, in this order: ``hard_state`` (if it changed), ``boundary`` (if a
     snapshot was installed), then ``entries``.

@@ -22,7 +22,7 @@ from dataclasses import dataclass, field
 from enum import IntEnum
 from itertools import pairwise
 from struct import pack, unpack
-from typing import Any
+from typing import Any, NamedTuple
 
 import msgpack
 
@@ -229,8 +229,7 @@ def _encode_condition(condition: Condition | None) -> tuple[int, tuple[int, ...]
 # -- batches -----------------------------------------------------------------------------------------------
 
 
-@dataclass(frozen=True, slots=True)
-class BatchId:
+class BatchId(NamedTuple):
     node: str
     incarnation: int
     seq: int

@@ -9,7 +9,7 @@ from typing import Any, Protocol
 from raftkv.kv.commands import BatchId
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class Applied:
     """An applied batch, with a result for each command; ``results`` is None if it had been applied before."""
 

@@ -214,7 +214,8 @@ class Replica:
             self.last_applied = ready.installed.index
             self._committed.clear()
             self.writes.resend_large(self._now_ms)
-        self._members.replied(ready.change_replies)
+        if ready.change_replies:
+            self._members.replied(ready.change_replies)
         if ready.transfer_rejections:
             self._answers += self._transfers.rejected(ready.transfer_rejections)
         self._committed += ready.committed
