@@ -1,5 +1,6 @@
 """The floor: what three Python processes need for a request if they do nothing but copy it, sync it, and put
-it into a dict. No consensus, checksums, history, snapshots, limits or checks. Only for ``builds.py``.
+it into a dict, with the revisions, history and results that the API promises. No consensus, checksums,
+snapshots, limits or checks. Only for ``builds.py``.
 
 It takes the command line of ``raftkv serve``, so that the same code measures both. n1 is always the leader.
 """
@@ -11,9 +12,11 @@ import os
 import re
 import sys
 import threading
+from collections import deque
 from collections.abc import Callable
 from functools import partial
 from queue import SimpleQueue
+from struct import Struct
 from typing import Any
 
 import aiohttp.web  # noqa: F401 - for its memory
@@ -22,6 +25,7 @@ import uvloop
 
 _LENGTH = re.compile(rb"(?i)content-length: (\d+)")
 _LOG_BYTES = 64 << 20  # allocated in advance, each time
+_HEADER = Struct("<QQQ")  # of a value: create_revision, mod_revision, version
 
 
 def option(name: str) -> str:
@@ -63,6 +67,8 @@ class Node:
         self._loop = asyncio.get_running_loop()
         self._leads = option("--id") == "n1"
         self._store: dict[bytes, bytes] = {}
+        self._revision = 0
+        self._history: deque[tuple[int, bytes, bytes | None, bytes]] = deque(maxlen=50_000)
         self._followers: list[Any] = []
         self._watchers: list[Any] = []
         self._turn: list[bytes] = []
@@ -144,15 +150,31 @@ class Node:
         head, _, body = request.partition(b"\r\n\r\n")
         method, path, _ = head.split(b" ", 2)
         if method == b"GET":
-            return self._store.get(path.removeprefix(b"/v1/kv/"), b"")
+            return self._store.get(path.removeprefix(b"/v1/kv/"), b"")[_HEADER.size :]
         if method == b"PUT":
-            self._store[path.removeprefix(b"/v1/kv/")] = body
             while self._watchers:
                 self._watchers.pop().write(body)
+            results = [self._put(path.removeprefix(b"/v1/kv/"), body)]
         else:
-            for each in orjson.loads(body)["ops"]:
-                self._store[each["put"]["key"].encode()] = each["put"]["value"].encode()
-        return b"{}"
+            puts = [each["put"] for each in orjson.loads(body)["ops"]]
+            results = [self._put(put["key"].encode(), put["value"].encode()) for put in puts]
+        if not self._leads:
+            return b""
+        return orjson.dumps(
+            [
+                {"put": {"revision": at, "version": version, "created": version == 1}}
+                for at, version in results
+            ]
+        )
+
+    def _put(self, key: bytes, value: bytes) -> tuple[int, int]:
+        """Returns the revision and the version."""
+        revision = self._revision = self._revision + 1
+        old = self._store.get(key)
+        created, _, version = (revision, 0, 0) if old is None else _HEADER.unpack_from(old)
+        new = self._store[key] = _HEADER.pack(created, revision, version + 1) + value
+        self._history.append((revision, key, old, new))
+        return revision, version + 1
 
 
 def _respond(client: Any, body: bytes) -> None:
