@@ -119,7 +119,7 @@ async def command_ms(store: Store, _: int) -> float:
     await fill(store, 1, SMALL)
     leader, times_ms = store.processes[0], []
     program = (
-        (sys.executable, "-c", "import asyncio, click, json") if leader.program == FLOOR else leader.program
+        (sys.executable, "-c", "import click, json, socket") if leader.program == FLOOR else leader.program
     )
     for _ in range(7):
         began_s = time.perf_counter()

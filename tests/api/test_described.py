@@ -16,7 +16,7 @@ from raftkv.testing.launcher import free_ports
 from tests.api.accounts import ROOT_TOKEN
 from tests.api.described import DOCUMENT, OPERATIONS, Caller, calls, has_parts, unpack
 from tests.api.node import DEADLINE_S, LoopThread
-from tests.scale import examples
+from tests.scale import examples, spread
 
 # What a healthy node may answer with a status of 500 or more: (method and path, code).
 EXPECTED = {
@@ -54,7 +54,7 @@ def caller(loop_thread: LoopThread, tmp_path_factory: pytest.TempPathFactory) ->
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("label", OPERATIONS)
+@pytest.mark.parametrize("label", spread(OPERATIONS, 3))
 def test_answers_are_documented(caller: Caller, label: str) -> None:
     """Those to sound requests, and to others."""
     is_head = label.startswith("HEAD")

@@ -2,17 +2,28 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+from contextlib import closing
 from random import Random
 from threading import Event
 
 import pytest
 
+from raftkv.api import ApiLimits
 from tests.api.client import Connection, request_bytes
 from tests.api.fast_path_spy import spy
-from tests.api.node import RestNode
+from tests.api.node import LoopThread, RestNode
 
 
-def test_a_value_that_arrives_while_the_node_is_busy(node: RestNode, monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.fixture
+def node(loop_thread: LoopThread) -> Iterator[RestNode]:
+    with closing(RestNode(loop_thread, ApiLimits())) as node:
+        yield node
+
+
+def test_a_value_that_arrives_while_the_node_is_busy(
+    node: RestNode, loop_thread: LoopThread, monkeypatch: pytest.MonkeyPatch
+) -> None:
     taken, _ = spy(monkeypatch)
     value, is_busy, is_sent = Random(1).randbytes(40_000), Event(), Event()
 
@@ -22,7 +33,7 @@ def test_a_value_that_arrives_while_the_node_is_busy(node: RestNode, monkeypatch
 
     with Connection(node) as client:
         assert client.request("PUT", "/v1/kv/large", body=b"").status == 201
-        node._thread.loop.call_soon_threadsafe(stay_busy)
+        loop_thread.loop.call_soon_threadsafe(stay_busy)
         assert is_busy.wait(10)
         client.send(request_bytes("PUT", "/v1/kv/large", (), value))
         is_sent.set()
