@@ -4,20 +4,20 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from contextlib import closing
+from dataclasses import replace
 from random import Random
 from threading import Event
 
 import pytest
 
-from raftkv.api import ApiLimits
 from tests.api.client import Connection, request_bytes
 from tests.api.fast_path_spy import spy
-from tests.api.node import LoopThread, RestNode
+from tests.api.node import LIMITS, LoopThread, RestNode
 
 
 @pytest.fixture
 def node(loop_thread: LoopThread) -> Iterator[RestNode]:
-    with closing(RestNode(loop_thread, ApiLimits())) as node:
+    with closing(RestNode(loop_thread, replace(LIMITS, max_value_bytes=1 << 20))) as node:
         yield node
 
 
