@@ -40,18 +40,14 @@ class BlockingCaller(BaseCaller):
         self, request: Request, endpoint: str, timeout_s: float
     ) -> tuple[int, Mapping[str, str], bytes]:
         deadline = time.monotonic() + timeout_s
+        data = http1.request_head(request, endpoint) + (request.body or b"")
         with _connect(endpoint, deadline) as connection:
-            reader = _Reader(
-                connection, http1.request_head(request, endpoint) + (request.body or b""), deadline
-            )
+            reader = _Reader(connection, data, deadline)
             status, headers, _ = await http1.response_head(reader)
             if request.method == "HEAD":
                 return status, headers, b""
-            return (
-                status,
-                headers,
-                b"".join([piece async for piece in http1.response_body(reader, status, headers)]),
-            )
+            pieces = [piece async for piece in http1.response_body(reader, status, headers)]
+            return status, headers, b"".join(pieces)
 
 
 class _Reader:

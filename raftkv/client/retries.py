@@ -122,7 +122,7 @@ class BaseCaller(ABC):
         deadline, repeatable_until = self._time() + timeout_s + request.wait_s, self._time() + retry_s
         unknown: RaftkvError | None = None
         answered: RaftkvError | None = None  # more useful than that the last node is unreachable
-        tried = 0
+        tried, failures = 0, ""
         foreign: set[str] = set()
         while True:
             endpoints, asked_for = self.discovery.endpoints_for(request), self.cluster.id
@@ -153,6 +153,8 @@ class BaseCaller(ABC):
                 raise unknown
             if answered is None or not isinstance(error, WrongCluster):
                 answered = answered if isinstance(error, Unreachable) else error
+            if tried < len(endpoints) or share_s > _LEAST_SHARE_S:  # else it may just have had no time
+                failures = endpoints.failures
             endpoints.leave(endpoint)
             tried += 1
             self.discovery.refresh()
@@ -161,7 +163,7 @@ class BaseCaller(ABC):
             is_hopeless = tried >= _WRONG_ROUNDS * len(endpoints) and endpoints.are_wrong
             if is_over or (is_hopeless and not request.waits_for_start):
                 advice = "Check the endpoints, and whether the cluster is running"
-                raise unknown or answered or Unreachable(f"no node answered: {endpoints.failures}. {advice}")
+                raise unknown or answered or Unreachable(f"no node answered: {failures}. {advice}")
             await self._sleep(pause_s)
 
     async def _try(self, request: Request, endpoint: str, share_s: float) -> Reply | RaftkvError:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import copy
 import pickle
+from typing import NoReturn
 
 import pytest
 
@@ -12,6 +13,7 @@ from raftkv import AsyncClient, Client, Outcome, RaftkvError, Unreachable
 from raftkv.client.caller import Caller
 from raftkv.client.endpoints import Endpoints
 from raftkv.client.errors import BadAnswer
+from raftkv.client.http1 import NotSent
 from raftkv.client.requests import Request
 from raftkv.client.streams import follow
 from raftkv.errors import ConditionFailed, NoQuorum
@@ -309,3 +311,15 @@ async def test_a_node_gives_up_a_backup_before_its_client_does() -> None:
     async with Stub([Answer({})]) as node, AsyncClient(node.url, timeout=4) as client:
         assert [piece async for piece in client.backup()] == [b"{}"]
         assert 0 < int(node.requests[0].query["timeout"].removesuffix("ms")) < 4000
+
+
+@in_connected_time
+async def test_a_last_attempt_without_time_does_not_hide_the_reason(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def reject(self: Caller, request: Request, endpoint: str, timeout_s: float) -> NoReturn:
+        await asyncio.sleep(min(timeout_s, 0.4))
+        raise NotSent("certificate rejected" if timeout_s > 0.4 else "no connection in time")
+
+    monkeypatch.setattr(Caller, "_send", reject)
+    async with AsyncClient(NOBODY, timeout=2, learn=False) as client:
+        with pytest.raises(Unreachable, match="certificate rejected"):
+            await client.get("k")

@@ -16,6 +16,7 @@ from raftkv.client.endpoints import Endpoints
 from raftkv.client.http1 import Absent, NoReply, NotSent
 from raftkv.client.requests import Request
 from raftkv.errors import BadRequest
+from tests.server.virtual_time import settle
 
 GET = Request("GET", "/v1/kv/k", (("prefix", b"\xff/"),), {"X": "y"})
 CHUNKED = b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n"
@@ -51,6 +52,7 @@ async def server(
         yield f"http://127.0.0.1:{listening.sockets[0].getsockname()[1]}", heads
     finally:
         ended.set()
+        await settle()  # asyncio leaks a connection that it accepts just before the server closes
         listening.close()
         await asyncio.gather(*served, return_exceptions=True)
 
