@@ -56,6 +56,7 @@ _UNUSUAL = (  # headers that change how a request is handled
     IDEMPOTENCY_KEY.name,
 )
 _MAX_BODY_BYTES = 128 << 10  # larger bodies seldom arrive in one piece, and aiohttp may pause reading them
+_MAX_CALL_BYTES = 32 << 10  # of etcd's API. NB: they don't count towards the byte budget while they wait
 _MAX_HEADS = 8_192  # remembered, of all clients together: each access token makes another one
 _MAX_LINES_BYTES = 512  # of each
 
@@ -213,7 +214,7 @@ class FastPath:
                 return _Head("GET", size or 0, None, *user) if is_raw else None
             if message.method == "PUT" and size is not None:
                 return _Head("PUT", size, content_type_of(headers), *user)
-            if message.method == "POST" and size is not None and size <= _MAX_BODY_BYTES:
+            if message.method == "POST" and size is not None and size <= _MAX_CALL_BYTES:
                 return _Head("POST", size, token=headers.get(AUTHORIZATION, ""))
         except RaftkvError:  # the general path reports it
             pass

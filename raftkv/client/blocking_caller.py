@@ -51,15 +51,15 @@ class BlockingCaller(BaseCaller):
 
 
 class _Reader:
-    """An ``http1.Reader`` that raises ``NoReply`` at the deadline. NB: it sends the request while it waits
-    for the response: a node that rejects a large body responds before it has read it.
+    """An ``http1.Reader`` that raises ``NoReply`` or ``NotSent`` at the deadline. NB: it sends the request
+    while it waits for the response: a node that rejects a large body responds before it has read it.
     """
 
     def __init__(self, connection: socket.socket, request: bytes, deadline: float) -> None:
         connection.setblocking(False)
         connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         self._connection = connection
-        self._unsent = memoryview(request)
+        self._request = self._unsent = memoryview(request)
         self._deadline = deadline
         self._received = b""
 
@@ -89,6 +89,8 @@ class _Reader:
             with selectors.DefaultSelector() as selector:
                 selector.register(self._connection, events)
                 selector.select(left_s)
+        if len(self._unsent) == len(self._request):
+            raise http1.not_connected(TimeoutError())
         raise http1.NoReply(http1.NO_REPLY_IN_TIME)
 
 

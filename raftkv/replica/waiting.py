@@ -19,12 +19,13 @@ class ReplicaLimits:
     """Limits on pending requests; all positive."""
 
     max_batch_commands: int = 1_000
-    max_batch_bytes: int = 512 << 10  # commands; a single larger one is still sent
+    max_batch_bytes: int = 256 << 10  # commands; a single larger one is still sent
     min_batch_bytes: int = 32 << 10  # the same limit, at its lowest, while commands are costly
     # batches submitted and not yet applied; commands that arrive meanwhile make the next batch larger
     max_inflight_batches: int = 16
     # no batch is added to so many bytes in flight; with the largest one, they must fit in a link's send queue
     max_inflight_bytes: int = 8 << 20
+    max_inflight_costly: int = 4  # batches, while commands are costly: small commands wait for all of them
     # with this many batches in flight, only full ones are submitted
     max_inflight_unfilled: int = 2
     # batches since the oldest one in flight: limits the size of the session table

@@ -26,7 +26,8 @@ from raftkv.replica.waiting import Answer, ErrorMaker, ReplicaLimits, Waiter, to
 Route = tuple[NodeId | None, int]
 """(leader, term)"""
 
-_BATCH_WORK = MAX_WORK // 4  # the state machine postpones the commands after so many steps
+_BATCH_WORK = MAX_WORK // 4  # by default, the state machine postpones the commands after so many steps
+_SMALL_BYTES = 1 << 10
 
 
 class PendingWrites:
@@ -98,7 +99,8 @@ class PendingWrites:
         limits, inflight, count = self._limits, self._inflight, len(self._commands)
         if not inflight:
             return True
-        if len(inflight) >= limits.max_inflight_batches or self._inflight_bytes >= limits.max_inflight_bytes:
+        most = limits.max_inflight_costly if self._commands.are_costly else limits.max_inflight_batches
+        if len(inflight) >= most or self._inflight_bytes >= limits.max_inflight_bytes:
             return False
         if self._commands.fill_a_batch:
             return True
@@ -256,23 +258,32 @@ class PendingCommands:
         self._batch_bytes = min(max(fitting_bytes, limits.min_batch_bytes), limits.max_batch_bytes)
 
     @property
+    def are_costly(self) -> bool:
+        return self._batch_bytes < self._limits.max_batch_bytes
+
+    @property
     def fill_a_batch(self) -> bool:
         return len(self._commands) >= self._limits.max_batch_commands or self.size_bytes >= self._batch_bytes
 
     def gather(self) -> tuple[list[bytes], list[Waiter]]:
-        """Take the commands for one batch from the front."""
+        """Take the commands for one batch from the front. If they are costly, small ones go first."""
         size = 0
         commands: list[bytes] = []
         waiters: list[Waiter] = []
         pending, limits = self._commands, self._limits
-        while pending and len(commands) < limits.max_batch_commands:
+        overtaken: list[tuple[bytes, Waiter]] = []
+        while pending and len(commands) + len(overtaken) < limits.max_batch_commands:
             length = len(pending[0][0])
-            if commands and size + length > self._batch_bytes:
+            if commands and size + length > limits.max_batch_bytes:
                 break
+            if commands and size + length > self._batch_bytes and length > _SMALL_BYTES:
+                overtaken.append(pending.popleft())
+                continue
             size += length
             command, waiter = pending.popleft()
             commands.append(command)
             waiters.append(waiter)
+        pending.extendleft(reversed(overtaken))
         self.size_bytes -= size
         return commands, waiters
 

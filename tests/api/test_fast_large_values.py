@@ -9,6 +9,7 @@ from random import Random
 from threading import Event
 
 import pytest
+from aiohttp.test_utils import make_mocked_request
 
 from tests.api.client import Connection, request_bytes
 from tests.api.fast_path_spy import spy
@@ -40,3 +41,16 @@ def test_a_value_that_arrives_while_the_node_is_busy(
         assert client.reply().status == 200
         assert taken == [True, True]
         assert client.request("GET", "/v1/kv/large").body == value
+
+
+def test_large_calls_of_etcds_api_take_the_general_path_where_they_count_towards_the_budget(
+    node: RestNode,
+) -> None:
+    def is_simple(size_bytes: int) -> bool:
+        headers = {"Host": "localhost", "Content-Length": str(size_bytes)}
+        http = make_mocked_request("POST", "/v3/kv/range", headers)
+        return fast_path._head_of(http._message) is not None
+
+    fast_path = node._server._dispatcher.fast_path  # type: ignore[union-attr]
+    assert is_simple(32 << 10)
+    assert not is_simple((32 << 10) + 1)

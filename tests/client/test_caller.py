@@ -315,11 +315,15 @@ async def test_a_node_gives_up_a_backup_before_its_client_does() -> None:
 
 @in_connected_time
 async def test_a_last_attempt_without_time_does_not_hide_the_reason(monkeypatch: pytest.MonkeyPatch) -> None:
+    reasons = []
+
     async def reject(self: Caller, request: Request, endpoint: str, timeout_s: float) -> NoReturn:
-        await asyncio.sleep(min(timeout_s, 0.4))
-        raise NotSent("certificate rejected" if timeout_s > 0.4 else "no connection in time")
+        await asyncio.sleep(min(timeout_s, 0.5))
+        reasons.append("certificate rejected" if timeout_s > 0.5 else "no connection in time")
+        raise NotSent(reasons[-1])
 
     monkeypatch.setattr(Caller, "_send", reject)
     async with AsyncClient(NOBODY, timeout=2, learn=False) as client:
         with pytest.raises(Unreachable, match="certificate rejected"):
             await client.get("k")
+    assert reasons[-1] == "no connection in time"

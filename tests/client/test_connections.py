@@ -169,6 +169,14 @@ async def test_the_timeout_is_for_the_whole_response(exchange: Exchange) -> None
         await asyncio.wait_for(ended.wait(), DEADLINE_S)
 
 
+async def test_a_connection_that_is_made_too_late(monkeypatch: pytest.MonkeyPatch) -> None:
+    ours, theirs = socket.socketpair()
+    monkeypatch.setattr("raftkv.client.blocking_caller._connect", lambda *_: ours)
+    monkeypatch.setattr(socket.socket, "setsockopt", lambda *_: None)
+    with theirs, pytest.raises(NotSent, match="no connection in time"):
+        await blocking(GET, "http://late", 1e-9)
+
+
 async def test_host_names(exchange: Exchange, monkeypatch: pytest.MonkeyPatch) -> None:
     ended = threading.Event()
 

@@ -7,7 +7,7 @@ from raftkv.consensus.types import Index
 from raftkv.errors import NoQuorum, Outcome
 from raftkv.kv.commands import encode_batch_of, encode_increment, encode_level, encode_puts
 from raftkv.kv.levels import FEATURE_LEVEL
-from raftkv.kv.results import BatchResult, IncrementResult
+from raftkv.kv.results import BatchResult, IncrementResult, PutResult
 from raftkv.kv.work import PLAIN
 from raftkv.replica.waiting import Answer, ReplicaLimits
 from tests.replica.harness import Cluster, Server
@@ -78,6 +78,24 @@ def test_large_costly_commands_are_not_written_to_the_log_again_and_again() -> N
         assert sum(len(entry.data) for entry in log.slice(first, 1 << 30)) < 101 * len(command)
 
 
+def test_a_small_command_does_not_wait_for_all_large_costly_ones() -> None:
+    cluster = upgraded()
+    follower, command = cluster.followers[0], encode_puts((b"%d" % key, bytes(64)) for key in range(500))
+    ask(follower, "first", command)
+    cluster.advance(20)
+    before = follower.machine.store.revision
+    for ticket in range(30):
+        ask(follower, ticket, command)
+    follower.turn()
+    follower.put(b"small", ticket="small")
+    cluster.advance(200)
+    result = follower.answer("small")
+    assert isinstance(result, PutResult)
+    assert (result.revision - before) // 500 == ReplicaLimits().max_inflight_costly + 1
+    revisions = [follower.answer(ticket).revision for ticket in range(30)]  # type: ignore[union-attr]
+    assert revisions == sorted(revisions), "the others keep their order"
+
+
 def test_plain_puts_fill_their_batches_again_after_costly_commands() -> None:
     cluster = upgraded()
     leader = cluster.leader
@@ -86,8 +104,8 @@ def test_plain_puts_fill_their_batches_again_after_costly_commands() -> None:
     entries = []
     for _ in range(2):
         before = leader.replica.last_applied
-        for number in range(100):
-            leader.put(b"%d" % number, bytes(1_000))
+        for number in range(50):
+            leader.put(b"%d" % number, bytes(2_000))
         cluster.advance(20)
         entries.append(leader.replica.last_applied - before)
     assert entries == [4, 1]
