@@ -18,7 +18,7 @@ from raftkv.client.requests import Request
 from raftkv.client.streams import follow
 from raftkv.errors import ConditionFailed, NoQuorum
 from tests.client.stub import HANGS, LOST, Answer, Stub, problem, until
-from tests.server.virtual_time import in_connected_time
+from tests.server.virtual_time import advance, in_connected_time
 
 PUT = Answer({"key": "k", "revision": 7, "version": 1, "created": True}, 201)
 NOBODY = "http://127.0.0.1:1"  # nobody listens there
@@ -318,7 +318,7 @@ async def test_a_last_attempt_without_time_does_not_hide_the_reason(monkeypatch:
     reasons = []
 
     async def reject(self: Caller, request: Request, endpoint: str, timeout_s: float) -> NoReturn:
-        await asyncio.sleep(min(timeout_s, 0.5))
+        await advance(1000 * min(timeout_s, 0.5))
         reasons.append("certificate rejected" if timeout_s > 0.5 else "no connection in time")
         raise NotSent(reasons[-1])
 
