@@ -49,13 +49,15 @@ class RealEnvironment:
     ) -> Disk:
         post = asyncio.get_running_loop().call_soon_threadsafe
         reserve = Reserve(OsFiles(), self._config.data_dir)
-
-        def note_fsync(seconds: float) -> None:
-            on_fsync(seconds)
-            if seconds * 1000 > self._config.slow_fsync_ms:
-                logger.warning("Slow fsync: writes are delayed", fsync_ms=round(seconds * 1000, 1))
-
-        return Disk(wal, post, on_failure, on_fsync=note_fsync, release_reserve=reserve.release)
+        return Disk(
+            wal,
+            post,
+            on_failure,
+            on_fsync=on_fsync,
+            slow_fsync_ms=self._config.slow_fsync_ms,
+            on_slow_fsync=lambda ms: logger.warning("Slow fsync: writes are delayed", fsync_ms=round(ms, 1)),
+            release_reserve=reserve.release,
+        )
 
     def peers(self, own: Hello, events: PeerEvents) -> PeerNetwork:
         config = self._config

@@ -66,13 +66,16 @@ class Disk:
         *,
         max_group_bytes: int = MAX_GROUP_BYTES,
         on_fsync: Callable[[float], None] = lambda seconds: None,
+        slow_fsync_ms: float = float("inf"),
+        on_slow_fsync: Callable[[float], object] = lambda ms: None,
         release_reserve: Callable[[], bool] = lambda: False,
     ) -> None:
         """``post`` (such as ``loop.call_soon_threadsafe``) runs a call on the caller's thread. ``on_failure``
         is posted at most once, with a ``StartError`` if the disk failed.
 
-        Two callbacks run on the disk's thread and must be quick: ``on_fsync`` with the seconds of each fsync,
-        and ``release_reserve`` when the disk is full, which returns whether it freed space.
+        Three callbacks run on the disk's thread and must be quick: ``on_fsync`` with the seconds of each
+        fsync, ``on_slow_fsync`` with the milliseconds of one beyond ``slow_fsync_ms``, and
+        ``release_reserve`` when the disk is full, which returns whether it freed space.
         """
         self._wal = wal
         self._release_reserve = release_reserve
@@ -83,6 +86,8 @@ class Disk:
         self._on_failure = on_failure
         self._max_group_bytes = max_group_bytes
         self._on_fsync = on_fsync
+        self._slow_fsync_ms = slow_fsync_ms
+        self._on_slow_fsync = on_slow_fsync
         # SimpleQueue is written in C: it wakes a waiting thread in under a microsecond.
         self._queue: SimpleQueue[tuple[Write | Index, _Then] | None] = SimpleQueue()
         self._closed = False
@@ -177,6 +182,8 @@ class Disk:
         statistics.slowest_fsync_s = max(statistics.slowest_fsync_s, seconds)
         statistics.total_fsync_s += seconds
         self._on_fsync(seconds)
+        if seconds * 1000 > self._slow_fsync_ms:
+            self._on_slow_fsync(seconds * 1000)
 
     def _try_post(self, call: _Then) -> None:
         with suppress(RuntimeError):  # the caller's event loop is already closed
