@@ -19,6 +19,7 @@ from raftkv.client.connections import Response
 from raftkv.client.encoding import json_object
 from raftkv.client.errors import BadAnswer, Unreachable, error_from
 from raftkv.client.requests import Query, Request
+from raftkv.client.retries import server_timeout
 from raftkv.errors import RaftkvError
 
 # A restored cluster has always compacted this, so the client reads everything again.
@@ -75,8 +76,10 @@ async def follow(
             request = request._replace(query=(*query, *start))
         else:
             request = request._replace(headers={**request.headers, "Last-Event-ID": last_id})
+        head_s = min(share_s, _HEAD_S)
+        request = request._replace(query=(*request.query, *server_timeout(request, head_s)))
         try:
-            response = await caller.open(endpoint, request, head_s=min(share_s, _HEAD_S), stall_s=_STALL_S)
+            response = await caller.open(endpoint, request, head_s=head_s, stall_s=_STALL_S)
         except RaftkvError as error:
             # An internal error of this node: another one may do it.
             return Unreachable(error.detail) if error.status == RaftkvError.status else error

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from typing import Any
+from unittest.mock import ANY
 
 import orjson
 import pytest
@@ -49,7 +50,7 @@ async def test_a_stream_that_ends_goes_on_at_the_next_node_behind_what_was_given
     ):
         events = await read(client, 3, prefix="", from_revision=4)
         assert keys(events) == [(4, "a"), (5, "b"), (6, "c")]
-        assert one.requests[0].query == {"prefix": "", "from": "4"}
+        assert one.requests[0].query == {"prefix": "", "from": "4", "timeout": ANY}
         assert "Last-Event-ID" not in one.requests[0].headers
         assert two.requests[0].headers["Last-Event-ID"] == "5"
 
@@ -115,7 +116,7 @@ async def test_events_are_read_whatever_their_size_and_line_ends() -> None:
         assert (delete.kind, delete.item) == ("delete", None)
         assert delete.previous is not None
         assert delete.previous.value == b"old"
-        assert node.requests[0].query == {"prefix": "", "prev": "true"}
+        assert node.requests[0].query == {"prefix": "", "prev": "true", "timeout": ANY}
 
 
 async def test_a_watch_that_no_node_takes_fails_after_the_clients_timeout() -> None:
@@ -152,3 +153,9 @@ async def test_what_is_no_stream_of_a_node_is_said_to_be_none() -> None:
 async def test_one_thing_is_watched(arguments: dict[str, str]) -> None:
     with pytest.raises(BadRequest, match="watch a key"):
         AsyncClient("http://127.0.0.1:1").watch(**arguments)  # type: ignore[arg-type]
+
+
+async def test_a_node_gives_up_before_the_client_does_and_so_can_say_that_there_is_no_quorum() -> None:
+    async with Stub([Stream(sent("1", 1, "a"), ends=False)]) as node, AsyncClient(node.url) as client:
+        await read(client, 1, prefix="")
+        assert int(node.requests[0].query["timeout"].removesuffix("ms")) < 5_000, "the client waits so long"
