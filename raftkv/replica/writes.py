@@ -3,6 +3,9 @@
 Commands wait until a batch can be submitted to the leader. The batch stays here until it is applied, and is
 submitted again if the leader changes. The state machine drops batches that it has seen before
 (``kv/commands.py``).
+
+If the commands of a batch cost too many steps (``kv/work.py``), the state machine postpones the last ones,
+and they go into another batch.
 """
 
 from __future__ import annotations
@@ -102,7 +105,7 @@ class PendingWrites:
         most = limits.max_inflight_costly if self._commands.are_costly else limits.max_inflight_batches
         if len(inflight) >= most or self._inflight_bytes >= limits.max_inflight_bytes:
             return False
-        if self._commands.fill_a_batch:
+        if self._commands.has_full_batch:
             return True
         late_ms = now_ms - self._node.timing.heartbeat_ms  # an older batch may be lost: don't wait for it
         is_worth_it = all(
@@ -111,7 +114,7 @@ class PendingWrites:
         return is_worth_it and len(inflight) < limits.max_inflight_unfilled
 
     def _propose(self, batch: InflightBatch, now_ms: float) -> None:
-        # NB: random, so that not all nodes submit at the same moments and the same one is always too late.
+        # NB: jitter, so that no node always loses the race for room at the leader.
         factor = self._node.uniform(1.0, 1.5)
         if self._node.propose((batch.data,)):
             batch.submitted, batch.submitted_to = True, self._route
@@ -250,8 +253,8 @@ class PendingCommands:
         self.size_bytes += sum(len(command) for command, _ in commands)
 
     def fit_batches(self, size_bytes: int, work: int) -> None:
-        """Commands of ``size_bytes`` have just cost ``work`` steps. Limit the next batches to what is applied
-        of such commands: the rest would be postponed, and so be sent and written several times.
+        """Commands of ``size_bytes`` have just cost ``work`` steps. Shrink the next batches so that each can
+        be applied at once: postponed commands are sent and written again.
         """
         limits = self._limits
         fitting_bytes = size_bytes * _BATCH_WORK // work if work else limits.max_batch_bytes
@@ -262,11 +265,11 @@ class PendingCommands:
         return self._batch_bytes < self._limits.max_batch_bytes
 
     @property
-    def fill_a_batch(self) -> bool:
+    def has_full_batch(self) -> bool:
         return len(self._commands) >= self._limits.max_batch_commands or self.size_bytes >= self._batch_bytes
 
     def gather(self) -> tuple[list[bytes], list[Waiter]]:
-        """Take the commands for one batch from the front. If they are costly, small ones go first."""
+        """Take the commands for one batch from the front, skipping large costly ones that don't fit."""
         size = 0
         commands: list[bytes] = []
         waiters: list[Waiter] = []

@@ -35,8 +35,8 @@ MAX_GROUP_BYTES = 8 << 20
 CLOSE_DEADLINE_S = 5.0
 _FULL_RETRY_S = 0.2
 _SMALL_BYTES = 16 << 10  # for larger appends, writing each block twice would cost more than it saves
-_ZEROED_BYTES = 128 << 10
-_CACHED_BYTES = 1 << 20
+_ZEROED_BYTES = 128 << 10  # ahead of small appends, at a time
+_CACHED_BYTES = 1 << 20  # the page cache is dropped in such steps
 _Then = Callable[[], None]
 
 
@@ -130,7 +130,7 @@ class Disk:
             if not thens:
                 continue
             try:
-                self._commit(writes)
+                self._append_and_sync(writes)
                 if drop is not None:
                     self._wal.drop_before(drop)
             except BaseException as error:  # after any error, nothing may be acknowledged any more
@@ -167,7 +167,7 @@ class Disk:
             item = queue.get()  # NB: this is the only reader, so the queue still isn't empty
         return writes, thens, None, False
 
-    def _commit(self, writes: list[Write]) -> None:
+    def _append_and_sync(self, writes: list[Write]) -> None:
         size_bytes = self._wal.append(writes)
         self._statistics.is_full = False
         if not size_bytes:
