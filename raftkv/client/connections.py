@@ -249,7 +249,7 @@ class Connections:
             if refused is not None and refused.reason == _REQUIRED_CERTIFICATE:
                 raise Absent("this port is for other nodes: use the one for clients") from None
             if refused is not None and refused.reason in _REJECTED_CERTIFICATE:
-                raise NotSent(f"the node rejects this client's certificate: {why_no_tls(refused)}") from None
+                raise Absent(f"the node rejects this client's certificate: {why_no_tls(refused)}") from None
             if isinstance(error, TimeoutError):
                 raise NoReply(NO_REPLY_IN_TIME) from None
             raise

@@ -27,7 +27,7 @@ class NotSent(Exception):
 
 
 class Absent(NotSent):
-    """The endpoint is wrong: nothing listens there, the host name is unknown, or it isn't an HTTPS server."""
+    """The endpoint is wrong: nothing listens there, the host name is unknown, or TLS can't be set up."""
 
 
 class NoReply(Exception):

@@ -13,6 +13,10 @@ import pytest
 
 import raftkv
 from raftkv.certificate_names import common_name
+from raftkv.client.connections import Connections
+from raftkv.client.http1 import Absent
+from raftkv.client.requests import Request
+from raftkv.client.tls import TlsSettings
 from tests.api.node import LoopThread, RestNode
 from tests.certificates import ca, certificates, node_files, user_files
 
@@ -104,13 +108,21 @@ def test_what_does_not_fit_is_said(node: RestNode, plain: RestNode, tmp_path: Pa
         (url(node), {"ca": alice.key}, "the CA's file has no certificate"),
     ]
     for endpoint, options, message in cases:
-        with raftkv.Client(endpoint, timeout=2, learn=False, **options) as client:  # type: ignore[arg-type]
+        with raftkv.Client(endpoint, timeout=30, learn=False, **options) as client:  # type: ignore[arg-type]
             with pytest.raises(raftkv.RaftkvError, match=message) as error:
                 client.put("a", "1")
             assert error.value.outcome == "not_applied"
     assert node.store.revision == plain.store.revision == 0
     with pytest.raises(ValueError, match="give both"):
         raftkv.Client(url(node), key="alice.key")
+
+
+async def test_a_rejected_certificate_is_not_tried_until_the_timeout(node: RestNode) -> None:
+    other = ca("another").issue_user("mallory")
+    connections = Connections(TlsSettings(str(OWN_CA), str(other.certificate), str(other.key)))
+    with pytest.raises(Absent, match="rejects this client's certificate"):
+        await connections.exchange(Request("GET", "/livez"), url(node), 30)
+    await connections.close()
 
 
 def test_the_port_for_nodes_is_recognized(loop_thread: LoopThread, monkeypatch: pytest.MonkeyPatch) -> None:
