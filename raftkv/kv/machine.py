@@ -46,6 +46,7 @@ from raftkv.kv.work import (
     MAX_WORK,
     OPERATION,
     PLAIN,
+    POSTPONING_SHARE,
     BudgetExceeded,
     Work,
     costs_at,
@@ -235,7 +236,7 @@ class KvMachine(State):
 
     def _execute_budgeted(self, command: list[Any]) -> Result:
         """Execute a command with its own budget, or postpone it if earlier ones have cost too much."""
-        if self._worked > self._limit // 4:
+        if self._worked > self._limit // POSTPONING_SHARE:
             return Postponed(command)
         work = Work(self._limit, self.level)
         result = self._execute_other(command, work)

@@ -19,6 +19,7 @@ from raftkv.kv.row import has_lease
 # Steps per command, unless ``--work-budget`` allows more: 5 to 15 ms. Other writes wait twice as long, as the
 # leader applies a command first, and then the followers.
 MAX_WORK = 8_000
+POSTPONING_SHARE = 4  # after this fraction of the limit (1/4), a batch's further commands are postponed
 
 PLAIN = 4  # a put, get or delete of one key, without conditions
 OPERATION = 8  # any other operation or compare

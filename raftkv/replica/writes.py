@@ -23,13 +23,13 @@ from raftkv.errors import Outcome, RaftkvError, TimedOut
 from raftkv.kv.commands import BatchId
 from raftkv.kv.results import Postponed
 from raftkv.kv.state_machine import Applied, StateMachine
-from raftkv.kv.work import MAX_WORK, PLAIN
+from raftkv.kv.work import MAX_WORK, PLAIN, POSTPONING_SHARE
 from raftkv.replica.waiting import Answer, ErrorMaker, ReplicaLimits, Waiter, too_many
 
 Route = tuple[NodeId | None, int]
 """(leader, term)"""
 
-_BATCH_WORK = MAX_WORK // 4  # by default, the state machine postpones the commands after so many steps
+_BATCH_WORK = MAX_WORK // POSTPONING_SHARE  # steps; with a larger --work-budget, more would fit
 _SMALL_BYTES = 1 << 10
 
 

@@ -21,6 +21,7 @@ from tests.server.virtual_time import settle
 GET = Request("GET", "/v1/kv/k", (("prefix", b"\xff/"),), {"X": "y"})
 CHUNKED = b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n"
 DEADLINE_S = 30.0
+SHORT_S = 1.0  # a timeout that must expire, but only after the connection is made
 
 
 @asynccontextmanager
@@ -125,7 +126,7 @@ async def test_a_node_that_hangs(exchange: Exchange) -> None:
     for pieces in ((), (head,)):
         async with server(*pieces, hangs=True) as (url, _):
             with pytest.raises(NoReply, match="no response in time"):
-                await exchange(GET, url, 0.1)
+                await exchange(GET, url, SHORT_S)
     async with server(head, hangs=True) as (url, _):
         connections = Connections()
         response = await connections.open(GET, url, head_s=DEADLINE_S, stall_s=0.05)
@@ -165,7 +166,7 @@ async def test_the_timeout_is_for_the_whole_response(exchange: Exchange) -> None
     ended = asyncio.Event()
     async with await asyncio.start_server(endless, "127.0.0.1", 0) as listening:
         with pytest.raises(NoReply, match="no response in time"):
-            await exchange(GET, f"http://127.0.0.1:{listening.sockets[0].getsockname()[1]}", 0.1)
+            await exchange(GET, f"http://127.0.0.1:{listening.sockets[0].getsockname()[1]}", SHORT_S)
         await asyncio.wait_for(ended.wait(), DEADLINE_S)
 
 
