@@ -95,7 +95,7 @@ def _print(observer: ClusterObserver) -> None:
         return
     screen = console()
     screen.print(status_table.rich_table(observer.views, now_s, screen.width))
-    screen.print(status_table.summary(observer.views), *status_table.obstacles(observer.views), sep="\n")
+    screen.print(*status_table.notes(observer.views, now_s), sep="\n")
 
 
 async def _watch(
@@ -134,7 +134,8 @@ async def _show_table(observer: ClusterObserver) -> None:
     with Live(console=screen, auto_refresh=False) as live:
         while True:
             # On a small screen the table matters more than the events.
-            room = max(0, screen.height - len(observer.views) - 5)
+            lost = sum(view.report is None for view in observer.views)  # each has a line with its reason
+            room = max(0, screen.height - len(observer.views) - lost - 5)
             shown = min(SHOWN_EVENTS, room)
             view = live_view(observer.views, observer.events, time.monotonic(), screen.width, shown)
             live.update(view, refresh=True)

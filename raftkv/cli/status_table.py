@@ -50,7 +50,7 @@ def live_view(
     """For ``status --watch``: the table, a summary, and the latest events."""
     recent = list(events)[-shown_events:] if shown_events > 0 else []
     lines = [_event_line(event, now_s) for event in recent] or [Text("no events yet", style="dim")]
-    return Group(rich_table(views, now_s, width), Text(), summary(views), *obstacles(views), Text(), *lines)
+    return Group(rich_table(views, now_s, width), Text(), *notes(views, now_s), Text(), *lines)
 
 
 def rich_table(views: Sequence[NodeView], now_s: float, width: int) -> Table:
@@ -63,10 +63,16 @@ def rich_table(views: Sequence[NodeView], now_s: float, width: int) -> Table:
     for view in _sorted(views):
         cells = dict(zip(COLUMNS, _cells(view, leader, now_s), strict=True))
         row = [Text(cells[column] or "-", style=_style(column, cells, view)) for column in columns]
-        if view.report is not None:
-            row[-1] = _links(view)
+        row[-1] = _links(view)
         table.add_row(*row)
     return table
+
+
+def notes(views: Sequence[NodeView], now_s: float) -> list[Text]:
+    """The lines below ``rich_table``, whose columns are too narrow for the reason why a node is lost."""
+    lost = (view for view in _sorted(views) if view.report is None)
+    reasons = [Text(f"{view.name} is unreachable: {_reason(view, now_s)}", style="red") for view in lost]
+    return [summary(views), *reasons, *obstacles(views)]
 
 
 def summary(views: Sequence[NodeView]) -> Text:
@@ -111,8 +117,7 @@ def _sorted(views: Sequence[NodeView]) -> list[NodeView]:
 
 def _cells(view: NodeView, leader: NodeView | None, now_s: float) -> list[str]:
     if view.report is None:
-        reason = f"{view.lost}, {_age(now_s - view.since_s)}" if view.lost else ""
-        return [view.name, "unreachable", *[""] * (len(COLUMNS) - 3), reason]
+        return [view.name, "unreachable", *[""] * (len(COLUMNS) - 3), _reason(view, now_s)]
     numbers = [view.number(name) for name in ("commit_index", "last_applied", "last_index")]
     behind = lag(view, leader)
     return [
@@ -126,6 +131,10 @@ def _cells(view: NodeView, leader: NodeView | None, now_s: float) -> list[str]:
         str(view.report.get("consensus") or ""),
         ", ".join(f"{node} {'up' if up else 'DOWN'}" for node, up in view.links),
     ]
+
+
+def _reason(view: NodeView, now_s: float) -> str:
+    return f"{view.lost}, {_age(now_s - view.since_s)}" if view.lost else ""
 
 
 def _role(view: NodeView, leader: NodeView | None) -> str:

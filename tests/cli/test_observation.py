@@ -158,6 +158,7 @@ def test_the_live_view_fits_80_columns_and_shows_the_newest_events(steady: Scene
     lines = console.export_text().splitlines()
     assert lines[0].split() == ["NODE", "ROLE", "TERM", "LEADER", "COMMIT", "APPLIED", "LAG", "LINKS"]
     assert lines[1].split()[-4:] == ["n2", "up,", "n3", "up"]
+    assert "n3 is unreachable: connection refused, just now" in lines
     assert sum("respond" in line or "is back" in line for line in lines) == 10
     assert lines[-1].endswith("n3 doesn't respond: connection refused")
 

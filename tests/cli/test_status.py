@@ -84,6 +84,15 @@ def test_a_rejected_request_is_explained() -> None:
         assert "this port expects TLS" in run(endpoints=one.url).stdout
 
 
+def test_a_narrow_terminal_shows_the_whole_reason(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("raftkv.cli.status.on_terminal", lambda: True)
+    monkeypatch.setenv("COLUMNS", "80")
+    reason = "this port expects TLS: use https:// instead of http:// in the endpoints"
+    with running(leader(), Stub(fail=problem(400, "bad_request", reason, "not_applied"))) as (one, two):
+        shown = run("--timeout", "30s", endpoints=f"{one.url},{two.url}").stdout
+    assert f"{two.url} is unreachable: {reason}" in " ".join(shown.split())
+
+
 def test_missing_credentials_are_not_taken_for_a_stopped_cluster() -> None:
     with running(Stub(fail=problem(401, "unauthenticated", "send a token", "not_applied"))) as (one,):
         result = run(endpoints=f"{dead_url()},{one.url}")
