@@ -9,9 +9,10 @@ import click
 
 from raftkv.cli.cluster import Cluster
 from raftkv.cli.options import cluster_options
-from raftkv.cli.output import Failure, print_json, print_rows, reported, show
+from raftkv.cli.output import Failure, print_json, print_rows, reported, show, status_advice
 from raftkv.client.encoding import name_path
 from raftkv.client.requests import Request, flag, json_request, query_of
+from raftkv.errors import BadRequest
 
 PATH = "/v1/cluster/members"
 CONTACT_S = 2.0  # how long the other members may take to connect to a new one
@@ -28,7 +29,11 @@ def members(cluster: Cluster, output: str) -> None:
     MATCH is the last log entry that the member has acknowledged, and LAG the number of committed entries that
     it lacks.
     """
-    _show(cluster.get(PATH), output, "")
+    found = cluster.get(PATH)
+    _show(found, output, "")
+    if not found.get("leader"):
+        advice = status_advice(cluster.endpoints)
+        click.echo(f"No leader is known, so this list may be out of date. {advice}", err=True)
 
 
 @click.group()
@@ -69,9 +74,7 @@ def promote(node: str, force: bool, **rest: Any) -> None:
 @cluster_options
 def remove(node: str, force: bool, cluster: Cluster, output: str) -> None:
     """Remove NODE. Its process exits."""
-    members = [row[0] for row in _rows(cluster.get(PATH))]
-    if node not in members:  # NB: nodes accept this, so that a retry succeeds
-        raise Failure(f"{node} is not a member. The members are {', '.join(members)}")
+    _require_member(cluster, node)  # NB: nodes accept the removal of any other, so that a retry succeeds
     request = Request("DELETE", name_path(PATH, node), query_of(force=flag(force)))
     _change(request, f"{node} is no longer a member", cluster, output)
 
@@ -114,8 +117,20 @@ def transfer(node: str | None, cluster: Cluster, output: str) -> None:
         "POST", "/v1/cluster/leader", {} if node is None else {"id": node}, repeatable=False
     )
     with reported(cluster.endpoints, "It may still happen: see raftkv status"):
-        done = cluster.call(request)
+        try:
+            done = cluster.call(request)
+        except BadRequest:
+            if node is not None:
+                _require_member(cluster, node)  # that isn't a usage error
+            raise
     show(done, output, f"{done.get('leader')} is the leader (term {done.get('term')})")
+
+
+def _require_member(cluster: Cluster, node: str) -> None:
+    """Raises ``Failure`` if ``node`` isn't a member."""
+    members = [row[0] for row in _rows(cluster.get(PATH))]
+    if node not in members:
+        raise Failure(f"{node} is not a member. The members are {', '.join(members)}")
 
 
 def _change(request: Request, what: str, cluster: Cluster, output: str, *, added: str = "") -> None:

@@ -80,9 +80,7 @@ def _failure_of(error: RaftkvError, endpoints: Sequence[str], unknown: str) -> F
         detail = error.detail.removesuffix(f". {MAYBE_DONE}")
         return Failure(f"outcome unknown: {detail}. {unknown}", ExitCode.UNKNOWN)
     if error.status == NoQuorum.status and not isinstance(error, NoSuccessor):
-        status = f"raftkv status{endpoints_argument(endpoints)}"
-        text = f"{error.detail}. To see which nodes are missing, run {status}"
-        return Failure(text, ExitCode.NO_QUORUM)
+        return Failure(f"{error.detail}. {status_advice(endpoints)}", ExitCode.NO_QUORUM)
     if isinstance(error, BadRequest):
         return Failure(error.detail, ExitCode.USAGE)
     if isinstance(error, Unauthenticated) and not (
@@ -91,6 +89,11 @@ def _failure_of(error: RaftkvError, endpoints: Sequence[str], unknown: str) -> F
         return Failure(f"{error.detail}. To send a token, use --token-file")
     wait = "" if error.retry_after_ms is None else f" (try again in {error.retry_after_ms} ms)"
     return Failure(error.detail + wait)
+
+
+def status_advice(endpoints: Sequence[str]) -> str:
+    """What to do if there is no leader or no quorum."""
+    return f"To see which nodes are missing, run raftkv status{endpoints_argument(endpoints)}"
 
 
 def endpoints_argument(endpoints: Sequence[str]) -> str:

@@ -57,10 +57,14 @@ class Stub:
             return 200, {"members": self.members}
         if path == "/v1/cluster/leader":
             self.bodies.append(json.loads(body))
-            return 200, {"leader": self.bodies[-1].get("id", "n3"), "term": 7}
+            target = self.bodies[-1].get("id", "n3")
+            if self.members and target not in [each["id"] for each in self.members]:
+                return problem(400, "bad_request", f"{target!r} is not a member", "not_applied")
+            return 200, {"leader": target, "term": 7}
         if path.startswith("/v1/cluster/members"):
             self.bodies += [json.loads(body)] if body else []
-            return 200, {"members": self.members} | ({} if method == "GET" else {"index": 8})
+            leader = next((each["id"] for each in self.members if each["role"] == "leader"), None)
+            return 200, {"members": self.members} | ({"leader": leader} if method == "GET" else {"index": 8})
         if path == "/v1/snapshot":
             return 200, self.snapshot
         if path == "/v1/kv":

@@ -49,6 +49,16 @@ def test_the_table() -> None:
     ]
 
 
+def test_a_missing_leader_is_reported() -> None:
+    with running(Stub(members=[member_row("n1", "voter"), member_row("n2", "voter")])) as (node,):
+        result = run("members", endpoints=node.url)
+    assert (result.exit_code, len(result.stdout.splitlines())) == (0, 3)
+    assert result.stderr == (
+        "No leader is known, so this list may be out of date. "
+        f"To see which nodes are missing, run raftkv status --endpoints {node.url}\n"
+    )
+
+
 def test_json() -> None:
     with running(Stub(members=LIST)) as (node,):
         result = run("members", "--output", "json", endpoints=node.url)
@@ -99,6 +109,13 @@ def test_only_a_member_can_be_removed() -> None:
         result = run("member", "remove", "n9", endpoints=node.url)
         assert (result.exit_code, len(node.asked)) == (1, 1), "the list was read, and nothing was changed"
     assert result.output == "Error: n9 is not a member. The members are n1, n2, n4, n5, n6, n7\n"
+
+
+def test_an_unknown_member_is_the_same_error_for_a_transfer() -> None:
+    with running(Stub(members=LIST)) as (node,):
+        removal = run("member", "remove", "n9", endpoints=node.url)
+        transfer = run("transfer", "n9", endpoints=node.url)
+    assert (transfer.exit_code, transfer.output) == (1, removal.output)
 
 
 def test_a_new_member_that_the_others_reject(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -23,11 +23,11 @@ def test_to_a_node_and_to_any() -> None:
         assert node.bodies == [{"id": "n2"}, {}]
 
 
-def test_a_stranger_is_refused() -> None:
-    stranger = problem(400, "bad_request", "'n9' is not a member of this cluster", "not_applied")
-    with running(Stub(fail=stranger), Stub()) as (one, two):
-        result = transfer("n9", endpoints=f"{one.url},{two.url}")
-        assert (result.exit_code, result.output) == (2, "Error: 'n9' is not a member of this cluster\n")
+def test_a_bad_request_is_not_sent_to_other_nodes() -> None:
+    bad = problem(400, "bad_request", "this port expects TLS", "not_applied")
+    with running(Stub(fail=bad), Stub()) as (one, two):
+        result = transfer("n2", endpoints=f"{one.url},{two.url}")
+        assert (result.exit_code, result.output) == (2, "Error: this port expects TLS\n")
         assert two.asked == []
 
 
