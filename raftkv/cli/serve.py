@@ -39,7 +39,11 @@ def ms(value: str | float) -> float:
     "--data-dir", required=True, type=click.Path(path_type=Path), help="Directory for this node's data."
 )
 @click.option("--listen", default="127.0.0.1:8001", help="HOST:PORT for clients.")
-@click.option("--peer-listen", default="127.0.0.1:9001", help="HOST:PORT for the other nodes.")
+@click.option(
+    "--peer-listen",
+    show_default="127.0.0.1, with this node's port in --cluster, or 9001",
+    help="HOST:PORT for the other nodes.",
+)
 @click.option(
     "--cluster",
     default="",
@@ -260,11 +264,15 @@ def _serve(options: dict[str, Any], end_if_told: Callable[[], None]) -> None:
     from raftkv.server.fast_import import fast_imports, is_console  # noqa: PLC0415
 
     try:
-        advertised = options["advertise_peer"]
+        advertised, cluster = options["advertise_peer"], parse_cluster(options["cluster"])
+        if options["peer_listen"] is None:
+            # NB: not the host in --cluster: the peer port is opened to other machines only on request.
+            own = cluster.get(options["node_id"])
+            options["peer_listen"] = f"127.0.0.1:{own.port if own else 9001}"
         options.update(
             listen=Address.parse(options["listen"], "--listen"),
             peer_listen=Address.parse(options["peer_listen"], "--peer-listen"),
-            cluster=parse_cluster(options["cluster"]),
+            cluster=cluster,
             join=parse_join(options["join"]),
             allow_host=parse_allowed(options["allow_host"]),
             allow_origin=parse_allowed(options["allow_origin"]),
