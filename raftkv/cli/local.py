@@ -23,6 +23,7 @@ from raftkv.cli.observation import NodeView, leader_of
 from raftkv.cli.output import Failure, endpoints_argument, plain_columns
 from raftkv.cli.polling import look_at_all
 from raftkv.cli.settings import CONFIG_META
+from raftkv.client.endpoints import DEFAULT_ENDPOINTS
 from raftkv.testing.launcher import PEER_PORT_OFFSET, NodeProcess, is_free, stop_all
 
 START_S = 30.0
@@ -250,16 +251,16 @@ Ctrl-C stops all nodes; the data stays in {data_dir}."""
 
 
 def _variables(children: Sequence[NodeProcess], access: SecuritySetup) -> str:
-    """What other commands and Python programs need to reach a secured cluster."""
-    if not access.variables:
-        return ""
+    """What other commands and Python programs need to reach the cluster; "" if their defaults do."""
     urls = ",".join(child.url for child in children)
+    if urls == DEFAULT_ENDPOINTS:  # which a secured cluster never has
+        return ""
+    credentials = f"  export {access.variables}\n" if access.variables else ""
     return f"""
 For other raftkv commands, and for Python programs:
 
   export RAFTKV_ENDPOINTS={urls}
-  export {access.variables}
-"""
+{credentials}"""
 
 
 def _program() -> str:

@@ -119,6 +119,12 @@ def test_it_starts_all_introduces_them_and_stops_all(tmp_path: Path, number: sig
         assert log_text == "n2 starts in raftkv-data/n2\nn2 stops\n"
 
 
+def test_other_ports_come_with_a_variable_for_other_commands(tmp_path: Path) -> None:
+    with running(tmp_path, "--nodes", "1") as local:
+        exports = re.findall(r"^  export.*", local.introduction(), re.MULTILINE)
+    assert exports == [f"  export RAFTKV_ENDPOINTS=http://127.0.0.1:{local.first}"]
+
+
 def test_the_curl_lines_work_as_pasted(tmp_path: Path) -> None:
     with running(tmp_path, "--nodes", "1") as local:
         lines = [line.strip() for line in local.introduction().splitlines() if line.startswith("  curl")]
