@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
 from raftkv.api.form import Fields, bytes_of, envelope
@@ -22,6 +22,7 @@ from raftkv.api.schema import (
     text,
 )
 from raftkv.database.rejections import rejection
+from raftkv.errors import NotANumber, NumberTooLarge, RaftkvError
 from raftkv.kv.results import (
     ConditionNotMet,
     DeleteResult,
@@ -34,6 +35,8 @@ from raftkv.kv.results import (
     TxnResult,
 )
 from raftkv.kv.txn import MAX_NUMBER
+
+_NAMED_KEYS = 5  # in an error
 
 
 def txn_outcome(
@@ -62,6 +65,27 @@ def outcomes(
         else _outcome(*named(document), result, fields, revision)
         for document, result in pairs
     ]
+
+
+def name_keys(error: RaftkvError, name: str, requested: Mapping[str, Any]) -> None:
+    """Add the key to the error of an increment, or the candidates if the operation increments several.
+
+    NB: the state machine knows the key, but its text is stored for retries and counts toward their limit. So
+    it must be the same in all releases.
+    """
+    if isinstance(error, NotANumber | NumberTooLarge):
+        keys = list(dict.fromkeys(_incremented(name, requested)))
+        shown = [repr(key.decode("utf-8", "backslashreplace")) for key in keys[:_NAMED_KEYS]]
+        more = ", ..." if len(keys) > _NAMED_KEYS else ""
+        error.detail += f" ({'key' if len(keys) == 1 else 'one of the keys'} {', '.join(shown)}{more})"
+
+
+def _incremented(name: str, requested: Mapping[str, Any]) -> Iterator[bytes]:
+    if name == "increment":
+        yield bytes_of(requested, "key") or b""
+    elif name == "txn":
+        for each in (*requested.get("then", ()), *requested.get("else", ())):
+            yield from _incremented(*named(each))
 
 
 def _put_outcome(result: PutResult, revision: int | None) -> dict[str, Any]:
@@ -98,6 +122,7 @@ def _outcome(
             return {name: txn_outcome(requested, result, fields, revision)}
         case ConditionNotMet() | Malformed() | Rejected():
             error = rejection(result)
+            name_keys(error, name, requested)
             return {"error": {"code": error.code, "detail": error.detail}}
         case _:
             raise TypeError(f"not the result of an operation: {result!r}")

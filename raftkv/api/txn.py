@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from raftkv.api.operations import OPERATION, TRANSACTION, Encoder
-from raftkv.api.outcomes import RESULT, outcomes, txn_outcome
+from raftkv.api.outcomes import RESULT, name_keys, outcomes, txn_outcome
 from raftkv.api.parameters import WRITE
 from raftkv.api.request import Request
 from raftkv.api.response import Response
@@ -21,6 +21,7 @@ from raftkv.errors import (
     NotANumber,
     NumberTooLarge,
     QuotaExceeded,
+    RaftkvError,
     RevisionCompacted,
     TooManyLeases,
 )
@@ -58,9 +59,13 @@ async def transact(request: Request) -> Response:
     command = encoder.txn(document)
     request.note(command)
     await pause_if_large(len(command))
-    result = await request.database.transact(
-        command, adds_bytes=encoder.adds_bytes, deletes=encoder.deletes, **request.write_options
-    )
+    try:
+        result = await request.database.transact(
+            command, adds_bytes=encoder.adds_bytes, deletes=encoder.deletes, **request.write_options
+        )
+    except RaftkvError as error:
+        name_keys(error, "txn", document)
+        raise
     if (size_bytes := read_bytes(result)) > _FEW_BYTES:
         await let_others_run()  # it may be thousands of small keys
     await pause_if_large(size_bytes)

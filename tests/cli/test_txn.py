@@ -88,7 +88,28 @@ def test_a_batch_tells_of_each_operation(node: RestNode) -> None:
     operations = [{"put": {"key": "text", "value": "x"}}, {"increment": {"key": "text"}}]
     failed = run(node, "batch", "-", stdin=json.dumps({"ops": operations}))
     assert failed.exit_code == 1
-    assert "error: the stored value isn't an integer\n" in failed.stdout
+    assert "error: the stored value isn't an integer (key 'text')\n" in failed.stdout
+
+
+@pytest.mark.parametrize(
+    ("keys", "says"),
+    [
+        (["text", "text"], "the stored value isn't an integer (key 'text')"),
+        (["large"], "the sum is beyond 64 bits (key 'large')"),
+        (["a", "text"], "the stored value isn't an integer (one of the keys 'a', 'text')"),
+        (
+            [*"abcde", "text"],
+            "the stored value isn't an integer (one of the keys 'a', 'b', 'c', 'd', 'e', ...)",
+        ),
+    ],
+)
+def test_a_failed_increment_names_its_key(node: RestNode, keys: list[str], says: str) -> None:
+    run(node, "put", "text", "x")
+    run(node, "put", "large", str(2**63 - 1))
+    increments = [{"increment": {"key": key}} for key in keys]
+    document = {"then": [{"put": {"key": "other", "value": ""}}, {"txn": {"then": increments}}]}
+    failed = run(node, "txn", "-", stdin=json.dumps(document))
+    assert (failed.exit_code, failed.stderr) == (1, f"Error: {says}\n")
 
 
 def test_what_is_no_transaction_is_refused_with_its_reason(node: RestNode) -> None:
