@@ -13,7 +13,7 @@ from raftkv.client.credentials import Credentials
 from raftkv.client.encoding import json_object
 from raftkv.client.endpoints import Endpoints, parse_endpoint
 from raftkv.client.errors import read_error
-from raftkv.client.http1 import NoReply, NotSent
+from raftkv.client.http1 import NoReply, NotSent, TlsFailed
 from raftkv.client.requests import Reply, Request
 from raftkv.errors import RaftkvError
 
@@ -26,6 +26,7 @@ class Look:
     report: Mapping[str, Any] | None
     reason: str
     rejection: RaftkvError | None = None  # if the node has answered with an error
+    has_tls_failed: bool = False
 
 
 async def exchange(endpoint: str, request: Request, timeout_s: float) -> Reply:
@@ -40,7 +41,7 @@ async def look_at(endpoint: str, timeout_s: float) -> Look:
     try:
         reply = await exchange(endpoint, Request("GET", "/v1/status"), timeout_s)
     except (NotSent, NoReply) as failure:
-        return Look(endpoint, None, str(failure))
+        return Look(endpoint, None, str(failure), has_tls_failed=isinstance(failure, TlsFailed))
     if 400 <= reply.status < 500:  # such as without credentials, or without TLS
         error = read_error(reply)
         return Look(endpoint, None, error.detail, error)

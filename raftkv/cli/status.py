@@ -68,6 +68,8 @@ def status(watch: bool, discover: bool, endpoints: tuple[str, ...], timeout_s: f
     else:
         _print(observer)
     if all(view.report is None for view in observer.views):
+        if failed := next((look for look in looks if look.has_tls_failed), None):
+            raise Failure(f"{failed.endpoint}: {failed.reason}")
         raise Failure("no node returned its status. Start the cluster, or check --endpoints")
     if leader_of(observer.views) is None and leader_elsewhere(observer.views) is None:
         why = "a majority of the nodes is unreachable, or an election is in progress. Start any stopped nodes"

@@ -12,7 +12,7 @@ from raftkv.client.credentials import Credentials
 from raftkv.client.discovery import EndpointDiscovery
 from raftkv.client.endpoints import Endpoints
 from raftkv.client.errors import Unreachable, read_error
-from raftkv.client.http1 import Absent, NoReply, NotSent
+from raftkv.client.http1 import NoReply, NotSent
 from raftkv.client.requests import Query, Reply, Request
 from raftkv.client.retries import BaseCaller, above_zero, server_timeout
 from raftkv.client.tls import TlsSettings
@@ -126,7 +126,7 @@ class Caller(BaseCaller):
             raise self._unreachable(endpoint, error) from error
 
     def _unreachable(self, endpoint: str, error: NotSent | NoReply) -> Unreachable:
-        self.endpoints.failed(endpoint, str(error), is_absent=isinstance(error, Absent))
+        self.endpoints.failed(endpoint, error)
         return Unreachable(f"{endpoint}: {error}")
 
     async def download(

@@ -19,10 +19,10 @@ from raftkv.client.http1 import (
     CLOSED,
     NO_REPLY_IN_TIME,
     PIECE_BYTES,
-    Absent,
     Closed,
     NoReply,
     NotSent,
+    TlsFailed,
     not_connected,
     request_head,
     response_body,
@@ -195,8 +195,8 @@ class Connections:
                 )
         except ssl.SSLError as error:
             if error.reason == "WRONG_VERSION_NUMBER":
-                raise Absent("this node doesn't use TLS: write http:// instead of https://") from error
-            raise Absent(why_no_tls(error)) from error
+                raise TlsFailed("this node doesn't use TLS: write http:// instead of https://") from error
+            raise TlsFailed(why_no_tls(error)) from error
         except OSError as error:
             raise not_connected(error) from error
         finally:
@@ -247,9 +247,11 @@ class Connections:
             # With TLS 1.3, a client learns only after its handshake that its certificate is rejected.
             refused = connection.tls_error if isinstance(error, Closed) else None
             if refused is not None and refused.reason == _REQUIRED_CERTIFICATE:
-                raise Absent("this port is for other nodes: use the one for clients") from None
+                raise TlsFailed("this port is for other nodes: use the one for clients") from None
             if refused is not None and refused.reason in _REJECTED_CERTIFICATE:
-                raise Absent(f"the node rejects this client's certificate: {why_no_tls(refused)}") from None
+                raise TlsFailed(
+                    f"the node rejects this client's certificate: {why_no_tls(refused)}"
+                ) from None
             if isinstance(error, TimeoutError):
                 raise NoReply(NO_REPLY_IN_TIME) from None
             raise

@@ -6,6 +6,8 @@ from collections.abc import Iterable, Sequence
 from copy import copy
 from urllib.parse import urlsplit
 
+from raftkv.client.http1 import Absent, NoReply, NotSent, TlsFailed
+
 DEFAULT_ENDPOINTS = "http://127.0.0.1:8001,http://127.0.0.1:8002,http://127.0.0.1:8003"
 
 
@@ -37,7 +39,7 @@ class Endpoints:
         self.all = self.given
         self._current = 0
         self._has_answered = False  # whether any of them ever has
-        self._failures: dict[str, tuple[str, bool]] = {}  # the reason, and whether nothing listens there
+        self._failures: dict[str, tuple[str, type[Exception]]] = {}  # the reason, and its kind
 
     def __len__(self) -> int:
         return len(self.all)
@@ -50,9 +52,8 @@ class Endpoints:
         self._has_answered = True
         self._failures.pop(endpoint, None)
 
-    def failed(self, endpoint: str, reason: str, *, is_absent: bool) -> None:
-        """``is_absent``: nothing listens there."""
-        self._failures[endpoint] = reason, is_absent
+    def failed(self, endpoint: str, error: NotSent | NoReply) -> None:
+        self._failures[endpoint] = str(error), type(error)  # NB: its traceback would keep the request alive
 
     def leave(self, endpoint: str) -> None:
         """Use the next one, unless another task has moved on already."""
@@ -64,17 +65,24 @@ class Endpoints:
         """Nothing listens at any of them, and no node has ever answered: they can't be right, or the cluster
         isn't started.
         """
-        absent = (self._failures.get(endpoint, ("", False))[1] for endpoint in self.all)
-        return not self._has_answered and all(absent)
+        absent = [endpoint for endpoint, (_, kind) in self._failures.items() if issubclass(kind, Absent)]
+        return not self._has_answered and set(absent).issuperset(self.all)
 
     @property
     def failures(self) -> str:
-        """The endpoints that failed last time, with each reason once."""
-        by_reason: dict[str, list[str]] = {}
+        """An error message with the endpoints that failed last time, and each reason once. Errors of TLS come
+        first: those nodes are running.
+        """
+        by_failure: dict[tuple[str, type[Exception]], list[str]] = {}
         for endpoint in self.all:
             if endpoint in self._failures:
-                by_reason.setdefault(self._failures[endpoint][0], []).append(endpoint)
-        return "; ".join(f"{', '.join(failed)} ({reason})" for reason, failed in by_reason.items())
+                by_failure.setdefault(self._failures[endpoint], []).append(endpoint)
+        found = [(", ".join(failed), reason, kind) for (reason, kind), failed in by_failure.items()]
+        tls = "; ".join(f"{urls}: {reason}" for urls, reason, kind in found if kind is TlsFailed)
+        others = "; ".join(f"{urls} ({reason})" for urls, reason, kind in found if kind is not TlsFailed)
+        if tls:
+            return f"{tls}. No answer from {others}" if others else tls
+        return f"no node answered: {others}. Check the endpoints, and whether the cluster is running"
 
     def learn(self, members: Iterable[str]) -> None:
         """``members``: the URLs of the current members. The given endpoints stay, because a node may only be

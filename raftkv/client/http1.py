@@ -30,6 +30,10 @@ class Absent(NotSent):
     """The endpoint is wrong: nothing listens there, the host name is unknown, or TLS can't be set up."""
 
 
+class TlsFailed(Absent):
+    """A node is there, but TLS can't be set up with it."""
+
+
 class NoReply(Exception):
     """The node may have executed the request, but sent no complete response. The message is the reason."""
 

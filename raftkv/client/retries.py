@@ -23,7 +23,7 @@ from typing import TYPE_CHECKING, TypeVar
 from raftkv.client.credentials import Credentials
 from raftkv.client.endpoints import Endpoints
 from raftkv.client.errors import MAYBE_DONE, Unreachable, other_cluster, read_error
-from raftkv.client.http1 import Absent, NoReply, NotSent
+from raftkv.client.http1 import NoReply, NotSent
 from raftkv.client.requests import Query, Reply, Request
 from raftkv.durations import Duration, seconds
 from raftkv.errors import (
@@ -162,8 +162,7 @@ class BaseCaller(ABC):
             is_over = self._time() + pause_s >= deadline
             is_hopeless = tried >= _WRONG_ROUNDS * len(endpoints) and endpoints.are_wrong
             if is_over or (is_hopeless and not request.waits_for_start):
-                advice = "Check the endpoints, and whether the cluster is running"
-                raise unknown or answered or Unreachable(f"no node answered: {failures}. {advice}")
+                raise unknown or answered or Unreachable(failures)
             await self._sleep(pause_s)
 
     async def _try(self, request: Request, endpoint: str, share_s: float) -> Reply | RaftkvError:
@@ -190,7 +189,7 @@ class BaseCaller(ABC):
         try:
             status, headers, body = await self._send(sent, endpoint, timeout_s)
         except (NotSent, NoReply) as error:
-            self.endpoints.failed(endpoint, str(error), is_absent=isinstance(error, Absent))
+            self.endpoints.failed(endpoint, error)
             raise
         self.endpoints.answered(endpoint)
         if _FORWARDED in headers:

@@ -7,6 +7,7 @@ from typing import Any
 import pytest
 
 from raftkv.client.endpoints import Endpoints
+from raftkv.client.http1 import NotSent
 
 
 def test_endpoints_are_urls_or_hosts_with_ports() -> None:
@@ -30,8 +31,8 @@ def test_other_endpoints_are_rejected(given: Any, error: type[Exception], messag
 def test_a_common_reason_is_given_once() -> None:
     endpoints = Endpoints("http://a:1,http://b:1,http://c:1")
     for endpoint, reason in (("http://a:1", "refused"), ("http://b:1", "hangs"), ("http://c:1", "refused")):
-        endpoints.failed(endpoint, reason, is_absent=False)
-    assert endpoints.failures == "http://a:1, http://c:1 (refused); http://b:1 (hangs)"
+        endpoints.failed(endpoint, NotSent(reason))
+    assert "no node answered: http://a:1, http://c:1 (refused); http://b:1 (hangs). " in endpoints.failures
 
 
 def test_members_without_tls_are_not_learned_with_it() -> None:

@@ -10,9 +10,11 @@ from dataclasses import replace
 from pathlib import Path
 
 import pytest
+from click.testing import CliRunner
 
 import raftkv
 from raftkv.certificate_names import common_name
+from raftkv.cli import main
 from raftkv.client.connections import Connections
 from raftkv.client.http1 import Absent
 from raftkv.client.requests import Request
@@ -115,6 +117,19 @@ def test_what_does_not_fit_is_said(node: RestNode, plain: RestNode, tmp_path: Pa
     assert node.store.revision == plain.store.revision == 0
     with pytest.raises(ValueError, match="give both"):
         raftkv.Client(url(node), key="alice.key")
+
+
+def test_an_untrusted_ca_is_not_taken_for_a_stopped_cluster(node: RestNode) -> None:
+    dead, other = "https://127.0.0.1:1", str(ca("another").path)
+    with raftkv.Client([dead, url(node)], ca=other) as client, pytest.raises(raftkv.Unreachable) as caught:
+        client.get("a")
+    assert caught.value.detail.startswith(f"{url(node)}: the node's certificate is rejected: ")
+    assert caught.value.detail.endswith(f"ca= in Python. No answer from {dead} (connection refused)")
+
+    options = ["--endpoints", f"{dead},{url(node)}", "--ca", other, "--timeout", "30s"]
+    status = CliRunner().invoke(main, ["status", *options])
+    assert status.exit_code == 1
+    assert status.stderr.startswith(f"Error: {url(node)}: the node's certificate is rejected: ")
 
 
 async def test_a_rejected_certificate_is_not_tried_until_the_timeout(node: RestNode) -> None:
