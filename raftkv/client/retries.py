@@ -8,6 +8,7 @@ Rules:
 - An error that every node would return (400, 404, 409, 412 ...) is raised at once.
 - Each attempt gets half of the remaining time, and at first only seconds, so that a node that hangs leaves
   time for the others.
+- A write isn't sent again just before the timeout: a late response would make its outcome unknown.
 - An error's outcome is ``unknown`` if any node may have received the write.
 - Clusters are never mixed. A node of another cluster rejects the request (``known_cluster``), and the next
   node is tried. After a restore, a pending write is retried at the restored cluster, which has the
@@ -47,6 +48,7 @@ _HEADER, _FORWARDED = HEADER.lower(), FORWARDED.lower()
 
 _LEAST_SHARE_S = 0.5  # less than that is not halved any more
 _FIRST_SHARE_S = 2.0  # twice that in the second round, and so on
+_LAST_WRITE_S = 0.25  # a write needs this much time for another attempt, or a tenth of a short timeout
 _MAX_DOUBLINGS = 20
 _MAX_GRACE_S = 0.5  # how much longer the client waits than the node
 _MAX_SERVER_TIMEOUT_MS = 60_000  # nodes reject a longer ?timeout=
@@ -159,7 +161,9 @@ class BaseCaller(ABC):
             tried += 1
             self.discovery.refresh()
             pause_s = _pause_s(error, tried, len(endpoints))
-            is_over = self._time() + pause_s >= deadline
+            is_unapplied_write = request.method != "GET" and unknown is None
+            needed_s = min(_LAST_WRITE_S, timeout_s / 10) if is_unapplied_write else 0.0
+            is_over = self._time() + pause_s + needed_s >= deadline
             is_hopeless = tried >= _WRONG_ROUNDS * len(endpoints) and endpoints.are_wrong
             if is_over or (is_hopeless and not request.waits_for_start):
                 raise unknown or answered or Unreachable(failures)

@@ -327,3 +327,24 @@ async def test_a_last_attempt_without_time_does_not_hide_the_reason(monkeypatch:
         with pytest.raises(Unreachable, match="certificate rejected"):
             await client.get("k")
     assert reasons[-1] == "no connection in time"
+
+
+@in_connected_time
+async def test_a_write_is_not_sent_again_with_only_milliseconds_left(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Its response would come too late, and the outcome would be unknown."""
+
+    async def reject(self: Caller, request: Request, endpoint: str, share_s: float) -> RaftkvError:
+        await advance(1000 * min(share_s, 0.02))
+        return NoQuorum("no leader") if share_s > 0.02 else Unreachable("late", outcome=Outcome.UNKNOWN)
+
+    monkeypatch.setattr(Caller, "_try", reject)
+    async with AsyncClient(NOBODY, learn=False) as client:
+        with pytest.raises(NoQuorum) as caught:
+            await client.put("k", "v", timeout=0.42)  # the fourth attempt would begin after 0.41 s
+    assert caught.value.outcome == Outcome.NOT_APPLIED
+
+
+@in_connected_time
+async def test_a_write_with_a_short_timeout_still_tries_the_next_node() -> None:
+    async with Stub([PUT]) as node, AsyncClient([NOBODY, node.url], timeout=0.2) as client:
+        assert (await client.put("k", "v")).revision == 7
