@@ -1,7 +1,8 @@
 """Sends requests without asyncio, whose import would take a quarter of the time of ``raftkv get``.
 
 It runs the same coroutines as ``caller`` does, from ``retries`` and ``http1``. Here their I/O blocks, so they
-never suspend, and need no event loop. Only for ``http://``, and each attempt opens a new connection.
+never suspend, and need no event loop. Only for ``http://``, not for HEAD requests, and each attempt opens a
+new connection.
 """
 
 from __future__ import annotations
@@ -44,8 +45,6 @@ class BlockingCaller(BaseCaller):
         with _connect(endpoint, deadline) as connection:
             reader = _Reader(connection, data, deadline)
             status, headers, _ = await http1.response_head(reader)
-            if request.method == "HEAD":
-                return status, headers, b""
             pieces = [piece async for piece in http1.response_body(reader, status, headers)]
             return status, headers, b"".join(pieces)
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import socket
+import sys
 import threading
 from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping
 from contextlib import asynccontextmanager, closing, suppress
@@ -176,6 +177,16 @@ async def test_a_connection_that_is_made_too_late(monkeypatch: pytest.MonkeyPatc
     monkeypatch.setattr(socket.socket, "setsockopt", lambda *_: None)
     with theirs, pytest.raises(NotSent, match="no connection in time"):
         await blocking(GET, "http://late", 1e-9)
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="other systems may refuse the connection")
+async def test_a_node_that_accepts_no_connection(exchange: Exchange) -> None:
+    """Linux ignores new connections while the listener's queue is full."""
+    with socket.create_server(("127.0.0.1", 0), backlog=0) as listening:
+        host, port = listening.getsockname()
+        with socket.create_connection((host, port)), pytest.raises(NotSent) as caught:
+            await exchange(GET, f"http://{host}:{port}", 0.2)
+    assert (type(caught.value), str(caught.value)) == (NotSent, "no connection in time")
 
 
 async def test_host_names(exchange: Exchange, monkeypatch: pytest.MonkeyPatch) -> None:
