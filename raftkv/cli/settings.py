@@ -43,12 +43,7 @@ def _take_defaults(ctx: click.Context, parameter: click.Parameter, path: Path | 
     root = ctx.find_root()
     defaults = _Reader(path, root).defaults()
     # These are the defaults of all commands: find those of the command whose --config this is.
-    names: list[str] = []
-    at: click.Context | None = ctx
-    while at is not None and at is not root:
-        names.append(at.info_name or "")
-        at = at.parent
-    for name in reversed(names):
+    for name in ctx.command_path.removeprefix(root.command_path).split():
         defaults = defaults.get(name, {})
     ctx.default_map = defaults
 

@@ -53,6 +53,14 @@ def test_config_can_stand_in_three_places(file: Path, where: str) -> None:
         assert "if_absent=true" in node.asked[0]
 
 
+def test_the_config_of_a_nested_command(file: Path) -> None:
+    with running(Stub()) as (node,):
+        file.write_text(f'[member.promote]\nendpoints = "{node.url}"\nforce = true\n')
+        arguments = ["member", "promote", "n4", "--config", str(file)]
+        assert CliRunner().invoke(main, arguments, prog_name="python -m raftkv").exit_code == 0
+        assert "force=true" in node.asked[0]
+
+
 def test_a_command_table_wins_over_the_top_and_its_config_over_the_groups(file: Path, tmp_path: Path) -> None:
     other = tmp_path / "other.toml"
     with running(Stub(), Stub()) as (one, two):
