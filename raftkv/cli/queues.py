@@ -5,7 +5,6 @@ holds the lock or is the leader.
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
-from contextlib import closing
 from dataclasses import dataclass
 from itertools import groupby, islice
 from typing import Any
@@ -16,7 +15,7 @@ from raftkv.cli.child import POLL_S, child, end_on_sigterm
 from raftkv.cli.cluster import Cluster
 from raftkv.cli.options import combined, ttl_option, wait_time
 from raftkv.cli.output import Failure, print_json, print_rows, printable
-from raftkv.cli.watch import PATIENCE_S, say_that_it_moved
+from raftkv.cli.watch import following
 from raftkv.client.encoding import name_path, read_field
 from raftkv.client.leases import KeptLease, LeaseCalls
 from raftkv.client.locks import acquired
@@ -67,12 +66,8 @@ def states(
     """Events of ``kind`` in the stream at ``path``: the state now, and after each change, up to ``limit``.
     Ctrl-C ends it.
     """
-    events = cluster.events(path, query, has_ids=False, patience_s=PATIENCE_S, on_moved=say_that_it_moved)
-    with closing(events):
-        try:
-            yield from islice(different(event for event in events if event["event"] == kind), limit)
-        except KeyboardInterrupt:
-            return
+    with following(cluster, path, query, has_ids=False) as events:
+        yield from islice(different(event for event in events if event["event"] == kind), limit)
 
 
 def different(events: Iterator[dict[str, Any]]) -> Iterator[dict[str, Any]]:

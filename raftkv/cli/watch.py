@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from contextlib import closing
+from collections.abc import Iterator
+from contextlib import closing, contextmanager, suppress
 from itertools import islice
 from typing import Any
 
@@ -12,7 +13,7 @@ from raftkv.cli.cluster import Cluster
 from raftkv.cli.options import cluster_options, limit_option, raw_bytes
 from raftkv.cli.output import Failure, on_terminal, print_json, printable
 from raftkv.client.encoding import read_field
-from raftkv.client.requests import flag, query_of
+from raftkv.client.requests import Query, flag, query_of
 from raftkv.errors import RevisionCompacted
 
 PATIENCE_S = 60.0  # how long to look for another node
@@ -51,15 +52,10 @@ def watch(
         raise click.UsageError("Use either PREFIX or --key.")
     keys = query_of(prefix=prefix) if key is None else query_of(key=key)
     query, start = (*keys, *query_of(prev=flag(prev))), query_of(**{"from": first})
-    events = cluster.events(
-        "/v1/watch", query, start=start, patience_s=PATIENCE_S, on_moved=say_that_it_moved
-    )
-    with closing(events):
+    with following(cluster, "/v1/watch", query, start=start) as events:
         try:
             for event in islice((each for each in events if each["event"] != "progress"), limit):
                 _print(event, output)
-        except KeyboardInterrupt:
-            return
         except RevisionCompacted as error:
             oldest = error.extra.get("oldest")
             why = "compacted, or from before the cluster was restored"
@@ -69,7 +65,17 @@ def watch(
             ) from error
 
 
-def say_that_it_moved(why: str) -> None:
+@contextmanager
+def following(
+    cluster: Cluster, path: str, query: Query, **options: Any
+) -> Iterator[Iterator[dict[str, Any]]]:
+    """The events of a stream: see ``Cluster.events``. Ctrl-C ends the block without an error."""
+    events = cluster.events(path, query, patience_s=PATIENCE_S, on_moved=_say_that_it_moved, **options)
+    with closing(events), suppress(KeyboardInterrupt):
+        yield events
+
+
+def _say_that_it_moved(why: str) -> None:
     if on_terminal():
         click.echo(f"{why}. Continuing at another node", err=True)
 
