@@ -18,7 +18,6 @@ from raftkv.cli.trace import record_option, write_trace
 
 if TYPE_CHECKING:
     from raftkv.sim.report import Report
-    from raftkv.sim.story import Story
 
 SHOWN_FAILURES = 5
 
@@ -63,6 +62,7 @@ def simulate(
     version always print the same hash. Exits with 1 if a run failed.
     """
     from raftkv.sim.probes import PROBES, missed  # noqa: PLC0415 - no other command needs the simulator
+    from raftkv.sim.report import record as record_story  # noqa: PLC0415
 
     chosen = _numbers(only)
     if chosen is not None and seeds != 1:
@@ -72,7 +72,7 @@ def simulate(
     if probes and groups > 1:
         raise click.UsageError("--probes is for clusters without --groups.")
     if record is not None:
-        write_trace(record, [_story(first, chosen, consensus, groups)])
+        write_trace(record, [record_story(first, chosen, consensus, groups)])
     started = time.perf_counter()
     total = _play(first, seeds, jobs=jobs, only=chosen, consensus=consensus, groups=groups, trace=trace)
     seconds = time.perf_counter() - started
@@ -89,16 +89,6 @@ def simulate(
     if total.failures:
         shown = ", ".join(map(str, total.failures[:20])) + (", ..." if len(total.failures) > 20 else "")
         raise Failure(f"failing seeds: {shown}")
-
-
-def _story(seed: int, only: frozenset[int] | None, consensus: str, groups: int) -> Story:
-    from raftkv.sim.groups import SimStore  # noqa: PLC0415
-    from raftkv.sim.report import record  # noqa: PLC0415
-    from raftkv.sim.run import Simulation  # noqa: PLC0415
-
-    return record(
-        Simulation(seed, only, consensus) if groups == 1 else SimStore(seed, groups, only, consensus)
-    )
 
 
 def _numbers(only: str | None) -> frozenset[int] | None:
@@ -139,12 +129,10 @@ def _play(
 ) -> _Total:
     from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, TimeRemainingColumn  # noqa: PLC0415
 
-    from raftkv.sim.groups import play_groups  # noqa: PLC0415
-    from raftkv.sim.report import play_all  # noqa: PLC0415
-    from raftkv.sim.run import play  # noqa: PLC0415
+    from raftkv.sim.report import play, play_all  # noqa: PLC0415
     from raftkv.sim.shrink import shrink  # noqa: PLC0415
 
-    play_one = partial(play if groups == 1 else partial(play_groups, groups=groups), consensus=consensus)
+    play_one = partial(play, consensus=consensus, groups=groups)
     options = "" if consensus == "raft" else f" --consensus {consensus}"
     options += "" if groups == 1 else f" --groups {groups}"
     total = _Total()

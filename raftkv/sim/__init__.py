@@ -6,7 +6,6 @@ one seed, and ``raftkv simulate`` many.
 """
 
 import raftkv.server  # noqa: F401 - first, as it says how to install what is missing
-from raftkv.sim.report import Report
-from raftkv.sim.run import play
+from raftkv.sim.report import Report, play
 
 __all__ = ["Report", "play"]

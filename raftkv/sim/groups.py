@@ -29,7 +29,6 @@ from raftkv.sim.counters import Counters
 from raftkv.sim.group_calls import LATEST_COPY_MS, GroupNetwork, SimOtherGroups
 from raftkv.sim.plan import FeaturesPlan, Plan
 from raftkv.sim.reference import Reference
-from raftkv.sim.report import Report, report
 from raftkv.sim.run import Simulation
 from raftkv.sim.server import SimServer
 from raftkv.sim.swarm import draw
@@ -294,10 +293,3 @@ class SimStore:
 
 def _url(server: SimServer) -> str:
     return f"http://{server.name}:2"
-
-
-def play_groups(
-    seed: int, only: frozenset[int] | None = None, consensus: str = "raft", *, groups: int
-) -> Report:
-    """As ``run.play``, for a store with several groups."""
-    return report(SimStore(seed, groups, only, consensus))

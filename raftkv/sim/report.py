@@ -10,15 +10,12 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from multiprocessing import get_context
-from typing import TYPE_CHECKING
 
+from raftkv.sim.groups import SimStore
 from raftkv.sim.plan import ScheduledFault
 from raftkv.sim.probes import record_logs
+from raftkv.sim.run import Simulation
 from raftkv.sim.story import Story
-
-if TYPE_CHECKING:
-    from raftkv.sim.groups import SimStore
-    from raftkv.sim.run import Simulation
 
 
 @dataclass(frozen=True, slots=True)
@@ -48,6 +45,17 @@ def gc_disabled() -> Iterator[None]:
             gc.enable()
 
 
+def play(seed: int, only: frozenset[int] | None = None, consensus: str = "raft", groups: int = 1) -> Report:
+    """Run one seed, with all its faults or the ``only`` ones. ``consensus`` is raft, paxos or mixed. With
+    several ``groups``, it is a sharded store.
+    """
+    return report(_simulation(seed, only, consensus, groups))
+
+
+def _simulation(seed: int, only: frozenset[int] | None, consensus: str, groups: int) -> Simulation | SimStore:
+    return Simulation(seed, only, consensus) if groups == 1 else SimStore(seed, groups, only, consensus)
+
+
 def report(sim: Simulation | SimStore) -> Report:
     """Play ``sim``. Errors aren't raised but reported, as ``Report.failure``."""
     failure, details = None, ""
@@ -75,8 +83,9 @@ def report(sim: Simulation | SimStore) -> Report:
     )
 
 
-def record(sim: Simulation | SimStore) -> Story:
-    """Play ``sim``, and return its story, with the messages between nodes except heartbeats."""
+def record(seed: int, only: frozenset[int] | None, consensus: str, groups: int) -> Story:
+    """As ``play``, but return the run's story, with the messages between nodes except heartbeats."""
+    sim = _simulation(seed, only, consensus, groups)
     world = sim.world
     world.has_details = True
     failure = report(sim).failure or ""

@@ -30,7 +30,6 @@ from raftkv.sim.loop import VirtualLoop
 from raftkv.sim.network import Network
 from raftkv.sim.plan import Plan, draw_schedule
 from raftkv.sim.reference import Reference
-from raftkv.sim.report import Report, report
 from raftkv.sim.server import SimServer
 from raftkv.sim.swarm import draw_plan
 from raftkv.sim.time_checks import TimeChecks
@@ -325,8 +324,3 @@ class Simulation:
 
 def _are_answered(requests: Sequence[ClientRequest]) -> bool:
     return all(request.outcome for request in requests)
-
-
-def play(seed: int, only: frozenset[int] | None = None, consensus: str = "raft") -> Report:
-    """Run one seed, with all its faults or the ``only`` ones; ``consensus`` is raft, paxos or mixed."""
-    return report(Simulation(seed, only, consensus))

@@ -4,8 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 
-from raftkv.sim.report import Report
-from raftkv.sim.run import play
+from raftkv.sim.report import Report, play
 
 MAX_RUNS = 200
 

@@ -5,12 +5,9 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
-from functools import partial
 from typing import Any
 
-from raftkv.sim.groups import play_groups
-from raftkv.sim.report import Report
-from raftkv.sim.run import play
+from raftkv.sim.report import Report, play
 
 Patch = tuple[Any, str, Any]
 """(owner, attribute, what it is instead)"""
@@ -32,8 +29,7 @@ class Mutant:
         """Run one seed. The safeguard is only missing within ``applied``."""
         if self.scenario is not None:
             return self.scenario(seed)
-        play_one = play if self.groups == 1 else partial(play_groups, groups=self.groups)
-        return play_one(seed, consensus=self.consensus)
+        return play(seed, consensus=self.consensus, groups=self.groups)
 
     @contextmanager
     def applied(self) -> Iterator[None]:

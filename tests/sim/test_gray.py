@@ -10,10 +10,11 @@ import pytest
 
 from raftkv.consensus.messages import AppendEntries, Envelope, Heartbeat
 from raftkv.consensus.types import Entry, EntryKind, GroupId, Index, NodeId, Term
+from raftkv.sim import play
 from raftkv.sim.files import SimFiles
 from raftkv.sim.network import Network
 from raftkv.sim.plan import NetworkPlan
-from raftkv.sim.run import Simulation, play
+from raftkv.sim.run import Simulation
 from raftkv.sim.swarm import GRAY_FAULTS, TRIALS, draw, with_gray_failures
 from raftkv.sim.world import World
 

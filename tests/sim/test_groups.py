@@ -8,7 +8,7 @@ import pytest
 from click.testing import CliRunner
 
 from raftkv.cli import main
-from raftkv.sim.groups import play_groups
+from raftkv.sim import play
 from tests.scale import scaled
 
 
@@ -19,7 +19,7 @@ def test_no_seed_fails() -> None:
     for played, seed in enumerate(range(24, 124)):  # a mover is killed in the first one
         if played >= scaled(8) and probes["shards moved"] and probes["mover killed"] and outcomes["moved"]:
             break
-        report = play_groups(seed, groups=3)
+        report = play(seed, groups=3)
         assert report.failure is None, f"seed {seed}: {report.failure}\n{report.trace}"
         outcomes.update(report.outcomes)
         probes.update(report.probes)
@@ -29,7 +29,7 @@ def test_no_seed_fails() -> None:
 
 @pytest.mark.slow
 def test_a_seed_gives_the_same_trace() -> None:
-    assert play_groups(5, groups=2).digest == play_groups(5, groups=2).digest
+    assert play(5, groups=2).digest == play(5, groups=2).digest
 
 
 def test_the_command_has_an_option_for_it() -> None:

@@ -8,9 +8,10 @@ import pytest
 
 from raftkv.consensus.membership import encode_membership
 from raftkv.consensus.types import Entry, EntryKind, Index, Membership, NodeId, Term
+from raftkv.sim import play
 from raftkv.sim.checks import Checks
 from raftkv.sim.operators import draw_change
-from raftkv.sim.run import Simulation, play
+from raftkv.sim.run import Simulation
 from raftkv.sim.swarm import MEMBER_CHANGE, draw, with_spares
 from raftkv.sim.world import World
 
