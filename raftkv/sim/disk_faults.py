@@ -50,7 +50,7 @@ class DiskFaults(Injector):
         """Logs are read when a node starts."""
         server = self._random.choice(self._servers)
         server.files.fail_reads = 1
-        server.kill_if_up()
+        server.kill()
 
     def _flipped_bit(self) -> None:
         server = self._pick()

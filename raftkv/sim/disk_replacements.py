@@ -74,7 +74,7 @@ class DiskReplacements(Injector):
         return any(name.endswith(".log") for each in self._servers for name in each.files.names(DIRECTORY))
 
     def _replace(self, server: SimServer, disk: DiskCopy | None, what: str, *, is_foreign: bool) -> None:
-        server.kill_if_up()
+        server.kill()
         self._world.note(f"{server.name} gets {what}")
         server.replace_disk(disk, is_foreign=is_foreign)
         if self._plan.replaces_members and self._cluster_exists():
@@ -150,7 +150,7 @@ class DiskReplacements(Injector):
         if server.node is None or server.is_damaged:
             raise NoEffect
         if self._random.random() < 0.5:
-            self._after(self._plan.outage_ms / 4, server.kill_if_up)
+            self._after(self._plan.outage_ms / 4, server.kill)
         self._restore_later(server, server.copy_disk())
 
     def _restore_later(self, server: SimServer, copy: DiskCopy) -> None:

@@ -201,8 +201,7 @@ class LeaderFaults(Injector):
     def _connect_hub(self, fork: _Fork, second: SimServer) -> None:
         if fork is not self._current:
             return
-        if second.is_up:
-            second.kill()
+        second.kill()
         self._restart(second)
         fork.hub.slow_ms = self._random.uniform(0.1, 0.3) * self._plan.timing.election_timeout_min_ms
         second.slow_ms = fork.hub.slow_ms / 4  # so its promise arrives second

@@ -269,9 +269,6 @@ class VirtualLoop(asyncio.AbstractEventLoop):
         elif "handle" in context:
             raise context["exception"]
 
-    def _timer_handle_cancelled(self, handle: asyncio.TimerHandle) -> None:
-        pass
-
 
 def settle(future: asyncio.Future[Any], result: object, error: BaseException | None) -> None:
     """Set ``error`` or else ``result``, unless the future was cancelled."""

@@ -65,7 +65,7 @@ class Operator:
                 self._prepare(server)
             self._request(change)
         if server.joins:
-            server.start_if_down()
+            server.start()
         self._world.after(POLL_MS, self._continue)
 
     def _next_change(self, server: SimServer, membership: Membership) -> Change | None:
@@ -75,7 +75,7 @@ class Operator:
 
     def _prepare(self, server: SimServer) -> None:
         """Give the new member an empty data directory."""
-        server.kill_if_up()
+        server.kill()
         server.replace_disk(None, is_foreign=False)
         self._sim.checks.forget_votes(server.name)
         server.joins = True

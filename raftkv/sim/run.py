@@ -101,7 +101,7 @@ class Simulation:
         for server in self.servers.values():
             if self.plan.latest_start_ms:
                 late_ms = self.world.random.uniform(0, self.plan.latest_start_ms)
-                self.world.after(late_ms, server.start_if_down)
+                self.world.after(late_ms, server.start)
             else:
                 server.start()
         self.clients.start()
@@ -187,7 +187,7 @@ class Simulation:
     def _start_members(self) -> None:
         """A process ends when its node is removed. The node may have been added again since then."""
         for name in self.checks.membership.members:
-            self.servers[name].start_if_down()
+            self.servers[name].start()
 
     def _is_created(self) -> bool:
         """Whether the cluster exists, and all its members have joined."""

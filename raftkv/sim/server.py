@@ -78,6 +78,9 @@ class SimServer:
     # -- the process ---------------------------------------------------------------------------------------
 
     def start(self) -> None:
+        """Start a process, unless one is running."""
+        if self.is_up:
+            return
         plan, world = self.sim.plan, self.sim.world
         self.process += 1
         self.is_up, self.is_stopping, self.is_open = True, False, False
@@ -87,13 +90,9 @@ class SimServer:
         self.loop.set_exception_handler(self._on_exception)
         self.fsyncs.then(partial(self.loop.post, self._begin))  # a start writes, too
 
-    def start_if_down(self) -> None:
-        if not self.is_up:
-            self.start()
-
     def _begin(self) -> None:
         self._main = self.loop.create_task(self._run(), name=self.name)
-        self._main.add_done_callback(partial(self._returned, self.process))
+        self._main.add_done_callback(self._returned)
 
     async def _run(self) -> None:
         """Does what ``server/process.py`` does."""
@@ -160,7 +159,7 @@ class SimServer:
         self.sim.world.tell(self.name, "starts", "running")
         return begin
 
-    def _returned(self, process: int, main: asyncio.Task[None]) -> None:
+    def _returned(self, main: asyncio.Task[None]) -> None:
         """The process ends by itself."""
         error = None if main.cancelled() else main.exception()
         if isinstance(error, PowerCut):
@@ -188,11 +187,9 @@ class SimServer:
         self.power_cut(self.sim.world.random.choice(list(Tear)))
 
     def kill(self) -> None:
-        self._end("is killed", None)
-
-    def kill_if_up(self) -> None:
+        """Send SIGKILL, if a process is running."""
         if self.is_up:
-            self.kill()
+            self._end("is killed", None)
 
     def _end(self, how: str, tear: Tear | None) -> None:
         self.sim.world.tell(self.name, how, "down")

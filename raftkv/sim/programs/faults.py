@@ -211,7 +211,7 @@ class ProgramFaults:
         server = server or self._node()
         if server.is_up:
             server.kill()
-            self._later(server.start_if_down, for_ms)
+            self._later(server.start, for_ms)
 
     def _pause_node(self, _: Process, server: SimServer | None = None) -> None:
         server = server or self._node()
