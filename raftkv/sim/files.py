@@ -175,7 +175,6 @@ class SimFiles:
         self.fail_syncs = 0  # this many syncs fail
         self.fail_writes = 0
         self.fail_reads = 0
-        self.is_full = False  # all writes fail, however much space there is
         self._limit_bytes = TOTAL_BYTES  # for its files; another program may use the rest
         self.total_bytes = TOTAL_BYTES
         self.was_filled = False
@@ -253,7 +252,6 @@ class SimFiles:
         """End all faults."""
         self.fail_syncs = self.fail_writes = self.fail_reads = 0
         self.fuse = -1
-        self.is_full = False
         self.empty()
 
     def step(self) -> None:
@@ -292,8 +290,6 @@ class SimFiles:
         return errno.ENOSPC if self.is_filled and size_bytes > self.free_bytes else 0
 
     def write_error(self) -> int:
-        if self.is_full:
-            return errno.ENOSPC
         if self.fail_writes:
             self.fail_writes -= 1
             return errno.EIO

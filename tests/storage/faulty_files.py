@@ -21,6 +21,7 @@ class FaultyFiles(SimFiles):
         self.fail_write_at = self.fail_sync_at = -1
         self.write_errno = errno.EFBIG  # a full disk is no failure
         self.sync_errno = errno.EIO
+        self.is_full = False  # all writes fail, however much space there is
 
     @property
     def paths(self) -> Iterable[Path]:
@@ -31,6 +32,10 @@ class FaultyFiles(SimFiles):
         self.writes = self.syncs = 0
         self.fail_write_at = self.fail_sync_at = -1
 
+    def mend(self) -> None:
+        super().mend()
+        self.is_full = False
+
     def copy(self) -> FaultyFiles:
         """The same files, all durable."""
         other = FaultyFiles()
@@ -40,7 +45,9 @@ class FaultyFiles(SimFiles):
 
     def write_error(self) -> int:
         self.writes += 1
-        return self.write_errno if self.writes == self.fail_write_at else super().write_error()
+        if self.writes == self.fail_write_at:
+            return self.write_errno
+        return errno.ENOSPC if self.is_full else super().write_error()
 
     def sync_error(self) -> int:
         self.syncs += 1

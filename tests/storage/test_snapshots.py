@@ -25,6 +25,7 @@ from raftkv.storage.snapshot import (
     SnapshotReader,
 )
 from raftkv.storage.snapshot_files import SnapshotFiles
+from tests.storage.faulty_files import FaultyFiles
 from tests.storage.samples import CLUSTER, DIRECTORY, NODE, position
 
 OWNER = FileOwner(CLUSTER, NODE)
@@ -274,7 +275,7 @@ def test_a_failing_write_ends_it_and_leaves_nothing(nth: int) -> None:
 
 
 def test_one_that_can_t_be_begun_leaves_nothing() -> None:
-    files = SimFiles(Random(1))
+    files = FaultyFiles()
     files.is_full = True
     with pytest.raises(StartError, match="writing a snapshot failed: No space left on device"):
         snapshots(files).begin(META, EXTRA)
