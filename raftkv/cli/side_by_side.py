@@ -11,11 +11,11 @@ from rich.table import Table
 from rich.text import Text
 
 from raftkv.sim.compare import Scenario
-from raftkv.sim.ladder import Ladder
+from raftkv.sim.diagram import SequenceDiagram
 from raftkv.sim.recording import Recording
 
 MAX_LINE = 100  # characters of prose
-MIN_WIDTH = 76  # for two ladders
+MIN_WIDTH = 76  # for two diagrams
 RULES = {
     "raft": "A node that lacks entries is denied the votes.",
     "paxos": "A node that lacks entries gets them with the votes.",
@@ -42,7 +42,7 @@ def page(scenario: Scenario, recordings: Mapping[str, Recording], width: int) ->
     parts = (
         Constrain(Text.assemble((scenario.name, "bold"), ": ", scenario.situation), MAX_LINE),
         _legend(),
-        _ladders(recordings, width),
+        _diagrams(recordings, width),
         _figures(recordings),
         Constrain(Text.assemble(("Explanation: ", "bold"), scenario.explanation), MAX_LINE),
     )
@@ -56,23 +56,24 @@ def _legend() -> Table:
     return grid
 
 
-def _ladders(recordings: Mapping[str, Recording], width: int) -> RenderableType:
+def _diagrams(recordings: Mapping[str, Recording], width: int) -> RenderableType:
     """Side by side if there is room, otherwise one below the other."""
     is_wide = width >= MIN_WIDTH
     table = Table(box=box.MINIMAL, show_edge=False, pad_edge=False, show_header=False, expand=True)
     heads = [Text.assemble((name.upper(), "bold"), f"  {RULES[name]}") for name in recordings]
-    ladders = [
-        Ladder(recording, (width - 3) // 2 if is_wide else width).drawn() for recording in recordings.values()
+    diagrams = [
+        SequenceDiagram(recording, (width - 3) // 2 if is_wide else width).drawn()
+        for recording in recordings.values()
     ]
     if is_wide:
         for _ in recordings:
             table.add_column(ratio=1)
         table.add_row(*heads, end_section=True)
-        table.add_row(*ladders)
+        table.add_row(*diagrams)
     else:
-        for head, ladder in zip(heads, ladders, strict=True):
+        for head, diagram in zip(heads, diagrams, strict=True):
             table.add_row(head, end_section=True)
-            table.add_row(ladder, end_section=True)
+            table.add_row(diagram, end_section=True)
     return table
 
 

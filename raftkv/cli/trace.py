@@ -28,7 +28,7 @@ def trace(file: BinaryIO, *, messages: bool) -> None:
 
     FILE is from raftkv simulate --record, raftkv compare --record, or pytest --raftkv-record.
     """
-    from raftkv.sim.ladder import as_text  # noqa: PLC0415
+    from raftkv.sim.diagram import as_text  # noqa: PLC0415
 
     for story in read_trace(file, "FILE"):
         story.steps = [step for step in story.steps if messages or not step.message]

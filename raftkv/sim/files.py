@@ -171,7 +171,7 @@ class SimFiles:
         self._on_names = on_names
         self.sync_calls = 0
         self.process = 0  # the number of processes that have ended
-        self.fuse = -1  # a countdown: the power fails after this many calls; -1: never
+        self.calls_until_power_cut = -1  # a countdown; -1: never
         self.fail_syncs = 0  # this many syncs fail
         self.fail_writes = 0
         self.fail_reads = 0
@@ -189,7 +189,7 @@ class SimFiles:
     def kill(self) -> None:
         """End the process. The page cache survives."""
         self.process += 1
-        self.fuse = -1
+        self.calls_until_power_cut = -1
         self._locked.clear()
         for inode in {inode for names in self._possible_names() for inode in names.values()}:
             inode.cached.extend(bytes(inode.ahead_bytes))
@@ -248,18 +248,18 @@ class SimFiles:
         """The damaged segments and snapshots that a new process would find."""
         return _damaged(self._names)
 
-    def mend(self) -> None:
+    def repair(self) -> None:
         """End all faults."""
         self.fail_syncs = self.fail_writes = self.fail_reads = 0
-        self.fuse = -1
+        self.calls_until_power_cut = -1
         self.empty()
 
     def step(self) -> None:
         """Called before each change."""
-        if self.fuse > 0:
-            self.fuse -= 1
-        elif self.fuse == 0:
-            self.fuse = -1
+        if self.calls_until_power_cut > 0:
+            self.calls_until_power_cut -= 1
+        elif self.calls_until_power_cut == 0:
+            self.calls_until_power_cut = -1
             raise PowerCut
 
     def check_read(self) -> None:

@@ -85,7 +85,7 @@ class Injector:
         if not server.is_up:
             self._world.probes["restart"] += 1
             if self._random.random() < 0.05:
-                server.files.fuse = self._random.randrange(8)
+                server.files.calls_until_power_cut = self._random.randrange(8)
             server.start()
 
     def _slow_down(self, server: SimServer, sync_ms: float) -> None:

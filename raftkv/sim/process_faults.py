@@ -19,7 +19,7 @@ class ProcessFaults(Injector):
 
     def _power_cut_in_write(self) -> None:
         server = self._pick()
-        server.files.fuse = self._random.randrange(10)
+        server.files.calls_until_power_cut = self._random.randrange(10)
 
     def _kill(self) -> None:
         self._pick().kill()

@@ -172,7 +172,7 @@ class Simulation:
         self.network.is_reliable = True
         for server in self.servers.values():
             server.fsyncs.resume()
-            server.files.mend()
+            server.files.repair()
             server.slow_ms = 0.0
             server.resume()
 
@@ -230,7 +230,7 @@ class Simulation:
 
     def heal(self, servers: Iterable[SimServer]) -> None:
         for server in servers:
-            server.files.mend()
+            server.files.repair()
             server.fsyncs.resume()
             if server.is_stopping:
                 server.kill()

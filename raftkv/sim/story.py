@@ -1,4 +1,4 @@
-"""A story: what happened in a simulation, step by step, for people to read. ``ladder.py`` draws it.
+"""A story: what happened in a simulation, step by step, for people to read. ``diagram.py`` draws it.
 
 ``raftkv compare``, ``raftkv simulate`` and ``raftkv.testing.simulate`` all tell stories, and record them in
 the same kind of file (docs/simulator.md).

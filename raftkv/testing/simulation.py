@@ -18,7 +18,7 @@ from typing import Any, overload
 from rich.console import Console
 
 from raftkv.durations import Duration, seconds
-from raftkv.sim.ladder import as_text
+from raftkv.sim.diagram import as_text
 from raftkv.sim.programs.calls import observed
 from raftkv.sim.programs.run import ProgramRun, Test
 from raftkv.sim.programs.sandbox import is_users, sandbox

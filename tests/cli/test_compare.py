@@ -92,7 +92,7 @@ def test_it_fits_the_terminal_and_has_colours(width: int) -> None:
     assert "\x1b[31m" in capture.get() or "\x1b[1;31m" in capture.get()
     plain = re.sub(r"\x1b\[[\d;]*m", "", capture.get())
     assert max(map(len, plain.splitlines())) <= width
-    assert "│     ◀───────────●" in plain  # the ladder is whole
+    assert "│     ◀───────────●" in plain  # the diagram is whole
 
 
 def test_json_has_all_of_it() -> None:

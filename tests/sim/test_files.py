@@ -99,11 +99,11 @@ def test_a_failed_read_fails_once() -> None:
 def test_the_fuse_cuts_the_power_once() -> None:
     files = SimFiles(Random(0))
     file = written(files)
-    files.fuse = 1
+    files.calls_until_power_cut = 1
     file.append(b"1")
     with pytest.raises(PowerCut):
         file.append(b"2")
-    assert files.fuse == -1
+    assert files.calls_until_power_cut == -1
 
 
 def test_a_lock_is_held_until_it_is_released_or_its_process_ends() -> None:

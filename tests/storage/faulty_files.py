@@ -32,8 +32,8 @@ class FaultyFiles(SimFiles):
         self.writes = self.syncs = 0
         self.fail_write_at = self.fail_sync_at = -1
 
-    def mend(self) -> None:
-        super().mend()
+    def repair(self) -> None:
+        super().repair()
         self.is_full = False
 
     def copy(self) -> FaultyFiles:

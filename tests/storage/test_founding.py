@@ -123,16 +123,16 @@ def test_after_a_crash_at_any_call_it_belongs_to_no_cluster_or_has_all_of_it(
         return files, restored(files, 30) if is_restored else open_identity(files, DIRECTORY, N1)
 
     files, identity = prepared(0)
-    files.fuse = 1_000
+    files.calls_until_power_cut = 1_000
     begin_log(files, DIRECTORY, identity, BEGINNING)
     members = 0
-    for fuse in range(1_000 - files.fuse):
-        files, identity = prepared(fuse)
-        files.fuse = fuse
+    for calls in range(1_000 - files.calls_until_power_cut):
+        files, identity = prepared(calls)
+        files.calls_until_power_cut = calls
         with pytest.raises(PowerCut):
             begin_log(files, DIRECTORY, identity, BEGINNING)
         files.crash(tear)
-        files.mend()
+        files.repair()
         again = open_identity(files, DIRECTORY, N1)
         if again.cluster_id:
             members += 1
@@ -147,15 +147,15 @@ def test_after_a_crash_at_any_call_it_belongs_to_no_cluster_or_has_all_of_it(
 @pytest.mark.parametrize("tear", list(Tear))
 def test_no_node_starts_from_half_a_restore(tear: Tear) -> None:
     files = new_files()
-    files.fuse = 1_000
+    files.calls_until_power_cut = 1_000
     restored(files, 30)
-    for fuse in range(1_000 - files.fuse):
-        files = new_files(fuse)
-        files.fuse = fuse
+    for calls in range(1_000 - files.calls_until_power_cut):
+        files = new_files(calls)
+        files.calls_until_power_cut = calls
         with pytest.raises(PowerCut):
             restored(files, 30)
         files.crash(tear)
-        files.mend()
+        files.repair()
         names = files.names(DIRECTORY)
         if IDENTITY_NAME in names:
             assert open_identity(files, DIRECTORY, N1).starting_data is not None

@@ -82,7 +82,7 @@ def test_a_node_that_stops_does_not_wait_for_room() -> None:
     owner.disk.close()
     owner.run_rest()
     assert owner.done == [1]
-    files.mend()
+    files.repair()
     files.kill()
     _, recovered = open_wal(files)
     assert indexes(recovered) == [1]
@@ -91,17 +91,17 @@ def test_a_node_that_stops_does_not_wait_for_room() -> None:
 @pytest.mark.parametrize("tear", list(Tear))
 def test_a_start_without_room_for_a_second_file_loses_nothing(tear: Tear) -> None:
     """Wherever the power goes while the last segment is written over itself."""
-    fuse, went = 0, True
+    calls, went = 0, True
     while went:
-        files = FaultyFiles(seed=fuse)
+        files = FaultyFiles(seed=calls)
         wal, _ = open_wal(files)
         wal.commit([write(entry(1), entry(2))])
         wal.append([write(entry(3, b"never acknowledged"))])
         files.crash(Tear.SECTORS)
-        files.write_errno, files.fail_write_at, files.fuse = (
+        files.write_errno, files.fail_write_at, files.calls_until_power_cut = (
             errno.ENOSPC,
             1,
-            fuse,
+            calls,
         )  # the copy finds no room, what follows does
         try:
             _, recovered = open_wal(files)
@@ -112,8 +112,8 @@ def test_a_start_without_room_for_a_second_file_loses_nothing(tear: Tear) -> Non
         files.crash(tear)
         _, recovered = open_wal(files)
         assert indexes(recovered)[:2] == [1, 2]
-        fuse += 1
-    assert fuse > 4
+        calls += 1
+    assert calls > 4
 
 
 def test_the_file_system_below(tmp_path: Path) -> None:

@@ -220,24 +220,24 @@ def calls_to_take_one(before: list[SnapshotMeta]) -> int:
     files = SimFiles(Random(1))
     for meta in before:
         taken(snapshots(files), meta)
-    files.fuse = 1000
+    files.calls_until_power_cut = 1000
     taken(snapshots(files), chunks=LARGE)
-    return 1000 - files.fuse
+    return 1000 - files.calls_until_power_cut
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("tear", list(Tear))
 @pytest.mark.parametrize("before", [[], [position(4)], [META]], ids=["first", "second", "again"])
 def test_a_crash_at_every_call_leaves_it_whole_or_not_there(before: list[SnapshotMeta], tear: Tear) -> None:
-    calls = calls_to_take_one(before)
+    needed = calls_to_take_one(before)
     # create; header and extra, chunk; sync; chunk, end; sync; rename; and the directory's sync
-    assert calls == 9
-    for seed, fuse in product(range(3), range(calls + 1)):
+    assert needed == 9
+    for seed, calls in product(range(3), range(needed + 1)):
         files = SimFiles(Random(seed))
         for meta in before:
             taken(snapshots(files), meta, [b"before"])
-        files.fuse = fuse
-        with pytest.raises(PowerCut) if fuse < calls else nullcontext():
+        files.calls_until_power_cut = calls
+        with pytest.raises(PowerCut) if calls < needed else nullcontext():
             taken(snapshots(files), chunks=LARGE)
         files.crash(tear)
         found = snapshots(files)
@@ -245,7 +245,7 @@ def test_a_crash_at_every_call_leaves_it_whole_or_not_there(before: list[Snapsho
         for meta in found.metas():
             chunks = content(found, meta)[2]
             assert chunks == LARGE if meta not in before else chunks in ([b"before"], LARGE)
-        assert fuse < calls or content(found)[2] == LARGE
+        assert calls < needed or content(found)[2] == LARGE
         found.remove_temporary()
         assert len(files.names(DIRECTORY)) == len(found.metas())
         taken(found)

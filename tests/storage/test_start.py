@@ -252,17 +252,17 @@ def snapshot_and_drop(opened: OpenedStorage) -> None:
     ("work", "after"), [(install, [1, 2, 3, 4, 5, 6]), (snapshot_and_drop, [1, 2, 3, 4])]
 )
 def test_a_crash_at_every_call(work: Callable[[OpenedStorage], None], after: list[int], tear: Tear) -> None:
-    fuse, is_done = 0, False
+    calls, is_done = 0, False
     while not is_done:
         files = node(4, 1, 2, drop=1)
         opened = start(files)
-        files.random.seed(fuse)
-        files.fuse = fuse
+        files.random.seed(calls)
+        files.calls_until_power_cut = calls
         try:
             work(opened)
             is_done = True
         except PowerCut:
-            fuse += 1
+            calls += 1
         files.crash(tear)
         again = start(files)
         found = indexes(again)
@@ -272,7 +272,7 @@ def test_a_crash_at_every_call(work: Callable[[OpenedStorage], None], after: lis
         again.wal.commit([write(entry(found[-1] + 1, term=2))])
         files.crash(tear)
         assert indexes(start(files)) == [*found, found[-1] + 1]
-    assert fuse > 8
+    assert calls > 8
 
 
 def test_an_installed_snapshot_that_is_gone_or_damaged_is_refused() -> None:
@@ -291,9 +291,9 @@ def test_an_installed_snapshot_that_is_gone_or_damaged_is_refused() -> None:
     assert "the previous snapshot ends at 6@1" in str(refusal(files)), "another one of that index"
 
 
-@pytest.mark.parametrize("fuse", range(12))
+@pytest.mark.parametrize("calls", range(12))
 @pytest.mark.parametrize("tear", list(Tear))
-def test_a_crash_at_every_call_of_a_start(fuse: int, tear: Tear) -> None:
+def test_a_crash_at_every_call_of_a_start(calls: int, tear: Tear) -> None:
     """... that has a damaged snapshot to set aside, one ahead of the log, and a half-written one."""
     files = node(2, 1)
     found = snapshots_in(files)
@@ -301,8 +301,8 @@ def test_a_crash_at_every_call_of_a_start(fuse: int, tear: Tear) -> None:
     take(found, position(7), [])
     files.put(newest(files), b"damaged")
     found.begin(position(8), b"").append(b"half")
-    files.random.seed(fuse)
-    files.fuse = fuse
+    files.random.seed(calls)
+    files.calls_until_power_cut = calls
     with suppress(PowerCut):
         start(files)
     files.crash(tear)

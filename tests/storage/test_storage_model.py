@@ -120,12 +120,12 @@ class StorageModel(RuleBasedStateMachine):
 
         return hard_state, entries, work
 
-    @rule(data=st.data(), fuse=st.integers(0, 25), tear=TEARS, more=st.integers(0, 3), same=st.booleans())
+    @rule(data=st.data(), calls=st.integers(0, 25), tear=TEARS, more=st.integers(0, 3), same=st.booleans())
     def lose_power_while_installing(
-        self, data: st.DataObject, fuse: int, tear: Tear, more: int, same: bool
+        self, data: st.DataObject, calls: int, tear: Tear, more: int, same: bool
     ) -> None:
         hard_state, entries, work = self.an_install(data, more, same)
-        self.files.fuse = fuse
+        self.files.calls_until_power_cut = calls
         done = False
         with suppress(PowerCut):
             work()
@@ -140,16 +140,16 @@ class StorageModel(RuleBasedStateMachine):
         self.wal.append([write])
         self.crash(tear, [(hard_state, after)])
 
-    @rule(data=st.data(), tear=TEARS, fuse=st.integers(0, 25))
+    @rule(data=st.data(), tear=TEARS, calls=st.integers(0, 25))
     def lose_power_while_a_snapshot_is_ahead_of_the_log(
-        self, data: st.DataObject, tear: Tear, fuse: int
+        self, data: st.DataObject, tear: Tear, calls: int
     ) -> None:
         """The machine applied what a majority has on its disks, and this node not yet."""
         hard_state, after, write = self.some_entries(data, self.entries)
         if not after:
             return
         self.wal.append([write])
-        self.files.fuse = fuse
+        self.files.calls_until_power_cut = calls
         with suppress(PowerCut):
             self.snapshot_of(data, after)
         under_way = [(hard_state, after)]
@@ -161,20 +161,20 @@ class StorageModel(RuleBasedStateMachine):
         self.crash(tear, under_way)
 
     @precondition(lambda self: self.entries)
-    @rule(data=st.data(), fuse=st.integers(0, 40), tear=TEARS)
+    @rule(data=st.data(), calls=st.integers(0, 40), tear=TEARS)
     def lose_power_while_a_snapshot_is_taken_and_segments_go(
-        self, data: st.DataObject, fuse: int, tear: Tear
+        self, data: st.DataObject, calls: int, tear: Tear
     ) -> None:
-        self.files.fuse = fuse
+        self.files.calls_until_power_cut = calls
         with suppress(PowerCut):
             self.snapshot_of(data, self.entries)
             self.wal.drop_before(self.opened.snapshots.metas()[-1].index)
         self.crash(tear, [])
 
-    @rule(fuse=st.integers(0, 12), tear=TEARS)
-    def lose_power_while_starting(self, fuse: int, tear: Tear) -> None:
+    @rule(calls=st.integers(0, 12), tear=TEARS)
+    def lose_power_while_starting(self, calls: int, tear: Tear) -> None:
         self.files.kill()
-        self.files.fuse = fuse
+        self.files.calls_until_power_cut = calls
         with suppress(PowerCut):
             start(self.files, self.segment_bytes)
         self.crash(tear, [])

@@ -131,10 +131,10 @@ def test_a_drop_makes_what_replaces_an_entry_durable_first() -> None:
 
 
 @pytest.mark.parametrize("tear", list(Tear))
-@pytest.mark.parametrize("fuse", range(6))
-def test_power_cuts_while_segments_go(fuse: int, tear: Tear) -> None:
+@pytest.mark.parametrize("calls", range(6))
+def test_power_cuts_while_segments_go(calls: int, tear: Tear) -> None:
     files, wal = log(4)
-    files.fuse = fuse
+    files.calls_until_power_cut = calls
     with pytest.raises(PowerCut):
         wal.drop_before(Index(3))
     files.crash(tear)

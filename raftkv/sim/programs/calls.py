@@ -19,9 +19,9 @@ from raftkv.client.locks import Held, LockCalls
 from raftkv.client.partitions import Partitions
 from raftkv.client.services import ServiceCalls
 from raftkv.errors import RaftkvError
+from raftkv.sim.programs.formatting import call_text, error_text, result_text, short
 from raftkv.sim.programs.host import ProgramLoop
 from raftkv.sim.programs.sandbox import patch
-from raftkv.sim.programs.words import call_text, error_text, result_text, short
 
 Method = Callable[..., Any]
 

@@ -13,7 +13,7 @@ from itertools import pairwise
 from types import CodeType
 from typing import TYPE_CHECKING, Any
 
-from raftkv.sim.programs.words import short
+from raftkv.sim.programs.formatting import short
 
 if TYPE_CHECKING:
     from raftkv.sim.programs.run import ProgramRun

@@ -87,7 +87,7 @@ class ProgramFaults:
     # -- occasions -----------------------------------------------------------------------------------------
 
     async def step(self, loop: ProgramLoop) -> None:
-        """A process is about to send a request, or to use a response. A fault failures before it can."""
+        """A process is about to send a request, or to use a response. A fault may strike first."""
         if self.trigger_step(loop):
             await asyncio.sleep(0)
 

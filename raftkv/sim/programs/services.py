@@ -14,8 +14,8 @@ from typing import Any
 
 from raftkv.errors import Outcome, RaftkvError
 from raftkv.sim.loop import settle
+from raftkv.sim.programs.formatting import call_text, error_text, short
 from raftkv.sim.programs.host import ProgramLoop
-from raftkv.sim.programs.words import call_text, error_text, short
 from raftkv.sim.story import StoryStep
 
 

@@ -20,9 +20,9 @@ from rich.text import Text
 
 from raftkv.sim.story import LogView, Story, StoryStep
 
-TIME = 5  # characters, at least
-LADDER = 30  # if it shows logs
-WORDS = 36  # the minimum for text beside the lines
+TIME_WIDTH = 5  # characters, at least
+LANES_WIDTH = 30  # of all lanes together, if it shows logs
+TEXT_WIDTH = 36  # the minimum for text beside the lines
 SMALL = str.maketrans("0123456789", "₀₁₂₃₄₅₆₇₈₉")
 NOTHING = Text()
 STYLES = {"✓": "bold green", "✗": "bold red", "★": "bold green", "×": "bold red", "●": "bold", "│": "dim"}
@@ -33,15 +33,15 @@ EVENTS = {"paused": "‖", "down": "×", "finished": "┴"}  # by the state that
 def as_text(story: Story, console: Console) -> str:
     """The diagram, with the width and the colours of ``console``."""
     with console.capture() as capture:
-        console.print(Ladder(story, console.width).drawn())
+        console.print(SequenceDiagram(story, console.width).drawn())
     return "\n".join(line.rstrip() for line in capture.get().splitlines())
 
 
-class Ladder:
+class SequenceDiagram:
     def __init__(self, story: Story, width: int) -> None:
         """``width``: in characters."""
         self._story = story
-        self._gap = LADDER // len(story.first_logs) if story.first_logs else 0
+        self._gap = LANES_WIDTH // len(story.first_logs) if story.first_logs else 0
         self._columns: dict[str, int] = {}
         self._head = ""
         for lane in story.lanes:
@@ -49,8 +49,8 @@ class Ladder:
             self._head += f"{lane} ".ljust(self._gap or 3)
         self._states: dict[str, str] = {}
         self._in_seconds = any(step.at_ms >= 1000 for step in story.steps) and not story.first_logs
-        time = max(TIME, len(self._time(story.end_ms)))
-        self._is_wide = width >= time + 1 + len(self._head) + WORDS
+        time = max(TIME_WIDTH, len(self._time(story.end_ms)))
+        self._is_wide = width >= time + 1 + len(self._head) + TEXT_WIDTH
         self._grid = Table.grid(padding=(0, 1, 0, 0))
         self._grid.add_column(width=time, justify="right", style="dim")
         self._grid.add_column(no_wrap=self._is_wide, overflow="fold")
