@@ -83,7 +83,7 @@ class DiskFaults(Injector):
         for other in self._others(server):
             self._network.disconnect(server.name, other.name, [server.name])
 
-    def _snapshot_ambush(self) -> None:
+    def _fail_in_snapshot(self) -> None:
         for_ms = self._random.uniform(1, 4) * self._plan.outage_ms
         self._snapshots_fail_until_ms = self._world.now_ms + for_ms
         self._snapshot_failures = self._random.choice((0.1, 0.3))

@@ -98,7 +98,7 @@ class DiskReplacements(Injector):
         is_over = all(server.is_replaced for server in waiting)
         return [] if is_over else [server for server in waiting if server.is_up]
 
-    def _strike_founder(self) -> None:
+    def _fail_founder(self) -> None:
         """Cut the power of a founding member, or replace its disk."""
         server = self._choose(self._running_founders())
         if self._random.random() < 0.5 and self._may_lose_disk(server):
@@ -144,7 +144,7 @@ class DiskReplacements(Injector):
         waiting = [server for server in self._servers if server.durable.is_blank and not server.is_replaced]
         return [server for server in waiting if self._emptied_ms.get(server.name, -math.inf) >= asked_ms]
 
-    def _old_copy(self) -> None:
+    def _restore_old_disk(self) -> None:
         """Copy a disk now, and restore it as soon as that is allowed. Half of the time, restart the node."""
         server = self._pick()
         if server.node is None or server.is_damaged:

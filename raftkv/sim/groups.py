@@ -36,8 +36,8 @@ from raftkv.sim.world import World
 
 _KEYS = 4
 _FAULTS = (
-    *("power_cut", "kill", "storm", "beheading", "ambush", "stop", "transfer", "pause", "standstill"),
-    *("isolate", "split", "one_way", "slow_disk", "snapshot"),
+    *("power_cut", "kill", "mass_power_cut", "leader_churn", "fail_on_progress", "stop", "transfer"),
+    *("pause", "pause_all", "isolate", "split", "one_way", "slow_disk", "snapshot"),
 )
 _ADMIN_PAUSE_MS = 150.0  # mean pause between two requests of operators
 _SETTLED_WITHIN_MS = 20_000.0

@@ -129,5 +129,5 @@ class Injector:
         return bool(cut)
 
     def _heal(self, cut: list[Link]) -> None:
-        self._world.tell("", f"mend {arrows(cut)}")
+        self._world.tell("", f"heal {arrows(cut)}")
         self._network.heal(cut)

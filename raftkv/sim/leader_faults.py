@@ -1,12 +1,12 @@
 """Faults of leaders at the worst moment.
 
-Leader leases and cluster time depend on when a leader notices that it was replaced. The fault ``trap``
-creates a stale leader, which notices it as late as possible: reads through it must fail. The names of its
-four variants appear in the trace.
+Leader leases and cluster time depend on when a leader notices that it was replaced. With ``stale_leader``,
+it notices that as late as possible: reads through it must fail. The names of the four variants appear in the
+trace.
 
-The fault ``fork`` is for Paxos: two successive leaders have entries that no other node has. Then a node
-with a slow disk reaches only these two. It adopts one log, then the other, and leads while it writes the
-first.
+The fault ``divergent_logs`` is for Paxos: two successive leaders have entries that no other node has, so the
+log forks. Then a node with a slow disk reaches only these two. It adopts one log, then the other, and leads
+while it writes the first.
 """
 
 from __future__ import annotations
@@ -34,10 +34,10 @@ class _Fork:
 
 
 class LeaderFaults(Injector):
-    _ambush_until_ms = float("-inf")
+    _progress_fails_until_ms = float("-inf")
     _current: _Fork | None = None
 
-    def _beheading(self) -> None:
+    def _leader_churn(self) -> None:
         """Leaders that fail soon after their election, and come back: for figure 8 of the paper."""
         until_ms = self._world.now_ms + self._random.uniform(1, 4) * self._plan.outage_ms
         self._fail_leaders(until_ms, self._random.choice((2.0, 10.0, 60.0)), self._random)
@@ -50,29 +50,30 @@ class LeaderFaults(Injector):
         pause_ms = random.expovariate(1 / mean_pause_ms)
         self._after(pause_ms, partial(self._fail_leaders, until_ms, mean_pause_ms, random))
 
-    def _ambush(self) -> None:
+    def _fail_on_progress(self) -> None:
         """Nodes that fail before the others learn of their election or commit: the rest of figure 8."""
-        self._ambush_until_ms = self._world.now_ms + self._random.uniform(0.2, 2) * self._plan.outage_ms
+        for_ms = self._random.uniform(0.2, 2) * self._plan.outage_ms
+        self._progress_fails_until_ms = self._world.now_ms + for_ms
 
     def elected(self, name: NodeId) -> None:
         """Called at each election. Some leaders are disconnected before their first entry is replicated."""
         self._elected_in_fork(name)
         if self._random.random() < 0.5:
-            self._fail_in_ambush(name, self._cut_outgoing)
+            self._fail_after_progress(name, self._cut_outgoing)
 
     def committed(self, name: NodeId) -> None:
         """Called when ``name`` is the first node to commit an entry."""
-        self._fail_in_ambush(name, self._random.choice((self._cut_power, self._cut_outgoing)))
+        self._fail_after_progress(name, self._random.choice((self._cut_power, self._cut_outgoing)))
 
-    def _fail_in_ambush(self, name: NodeId, fail: Callable[[SimServer], object]) -> None:
-        if self._world.now_ms < self._ambush_until_ms:
+    def _fail_after_progress(self, name: NodeId, fail: Callable[[SimServer], object]) -> None:
+        if self._world.now_ms < self._progress_fails_until_ms:
             self._fail_soon(self._by_name[name], "fault after an election or commit", fail)
 
     def _cut_outgoing(self, server: SimServer) -> None:
         """Messages that are on their way are lost, too."""
         self._cut(self._random.choice((self._network.outgoing, self._network.links_of))(server.name))
 
-    def _return(self) -> None:
+    def _reelect_leader(self) -> None:
         """Disconnect a leader until another one is elected, and elect it again. That time must not count."""
         leader = self._pick_leader()
         cut = self._network.cut(self._both_ways(leader))
@@ -90,14 +91,14 @@ class LeaderFaults(Injector):
             for server in successors:
                 self._after(attempt * POLL_MS, partial(self._request_transfer, server, former.name))
 
-    def _trap(self) -> None:
+    def _stale_leader(self) -> None:
         leader = self._pick_leader()
-        traps: list[Callable[[SimServer], None]] = [self._late_answers, self._noticed_loss]
+        variants: list[Callable[[SimServer], None]] = [self._late_answers, self._noticed_loss]
         if self._plan.timing.lease_ms:
-            traps += [self._quick_restarts, self._late_transfer]
-        trap = self._random.choice(traps)
-        self._world.note(f"{leader.name} in a trap:{trap.__name__.replace('_', ' ')}")
-        trap(leader)
+            variants += [self._quick_restarts, self._late_transfer]
+        variant = self._random.choice(variants)
+        self._world.note(f"{leader.name} becomes stale:{variant.__name__.replace('_', ' ')}")
+        variant(leader)
 
     def _late_answers(self, leader: SimServer) -> None:
         """The followers' replies arrive after they have noticed that their connections are broken."""
@@ -173,7 +174,7 @@ class LeaderFaults(Injector):
 
         self._after(delay_ms, cut)
 
-    def _fork(self) -> None:
+    def _divergent_logs(self) -> None:
         if self._current is not None:
             raise NoEffect
         first = self._choose(self._leaders())

@@ -128,12 +128,12 @@ class Network:
 
     def _transmit(self, link: Link, frame: list[Envelope], is_bulk: bool, late_ms: float = 0.0) -> None:
         state, world, plan = self.links[link], self.world, self.plan
-        delay_ms = plan.least_delay_ms + world.random.expovariate(1 / plan.mean_delay_ms) + late_ms
+        delay_ms = plan.min_delay_ms + world.random.expovariate(1 / plan.mean_delay_ms) + late_ms
         arrival_ms = max(world.now_ms + delay_ms, state.clogged_until_ms)
         if state.bytes_per_ms:
             took_ms = sum(map(size_of, frame)) / state.bytes_per_ms
             free_ms = state.free_ms[is_bulk] = max(world.now_ms, state.free_ms.get(is_bulk, 0.0)) + took_ms
-            arrival_ms = max(free_ms + plan.least_delay_ms, state.clogged_until_ms)
+            arrival_ms = max(free_ms + plan.min_delay_ms, state.clogged_until_ms)
         elif plan.keeps_order:
             arrival_ms = max(arrival_ms, state.last_arrival_ms)
         elif arrival_ms < state.last_arrival_ms:
@@ -156,7 +156,7 @@ class Network:
         breaks = not self.is_reliable and world.random.random() < plan.loss / STREAM_LOSS
         if breaks or state.cuts:
             return
-        delay_ms = plan.least_delay_ms + world.random.expovariate(1 / plan.mean_delay_ms) + slow_ms
+        delay_ms = plan.min_delay_ms + world.random.expovariate(1 / plan.mean_delay_ms) + slow_ms
 
         def arrive() -> None:
             if state.connection == connection and not state.cuts:

@@ -19,10 +19,10 @@ class NetworkFaults(Injector):
     def _isolate(self) -> None:
         self._partition(self._network.links_of(self._pick_name()))
 
-    def _deafen(self) -> None:
+    def _block_incoming(self) -> None:
         self._partition(self._network.incoming(self._pick_name()))
 
-    def _mute(self) -> None:
+    def _block_outgoing(self) -> None:
         self._partition(self._network.outgoing(self._pick_name()))
 
     def _part(self) -> list[NodeId]:
@@ -76,7 +76,7 @@ class NetworkFaults(Injector):
         if len(self._names) == 1:
             raise NoEffect
 
-    def _narrow_links(self) -> None:
+    def _limit_bandwidth(self) -> None:
         """Limit the bandwidth of one node's links, or of all: at times to less than elections need."""
         name = self._pick_name()
         is_one = self._random.random() < 0.7

@@ -214,7 +214,7 @@ class SimPeers:
                 receiver.loop.post(receiver.peers.receive_piece, stream, piece, reply)
 
         self.sim.faults.on_snapshot_step(self.server, True)
-        timeout_s = (LAST_TIMEOUTS if piece is None else 1) * plan.patience_ms / 1000
+        timeout_s = (LAST_TIMEOUTS if piece is None else 1) * plan.timeout_ms / 1000
         try:
             text: str = await request(
                 self.server, peer, arrive, timeout_s, connection=stream.connection, slow_ms=slow_ms
@@ -241,7 +241,7 @@ class SimPeers:
     async def _receive(self, stream: _Stream) -> None:
         incoming: IncomingSnapshot | None = None
         queue = self._incoming[stream]
-        timeout_s = RECEIVER_TIMEOUTS * self.sim.plan.snapshots.patience_ms / 1000
+        timeout_s = RECEIVER_TIMEOUTS * self.sim.plan.snapshots.timeout_ms / 1000
         self.sim.world.probes["snapshot offered during another"] += len(self._incoming) > 1
         with suppress(TimeoutError):
             try:

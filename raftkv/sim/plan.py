@@ -17,15 +17,15 @@ FAULTS = (
     "power_cut",  # a node loses power, and any part of what wasn't synced
     "power_cut_in_write",  # the same, between two file system calls
     "kill",  # SIGKILL: the page cache survives
-    "storm",  # several nodes or all lose power at once
-    "beheading",  # for a while, every leader fails soon after its election
-    "ambush",  # for a while, nodes fail right after they win an election or commit an entry
+    "mass_power_cut",  # several nodes or all lose power at once
+    "leader_churn",  # for a while, every leader fails soon after its election
+    "fail_on_progress",  # for a while, nodes fail right after they win an election or commit an entry
     "stop",  # SIGTERM: a graceful shutdown
     "rolling_restart",
     "transfer",  # a request for a leadership transfer
     "pause",  # SIGSTOP
-    "standstill",  # SIGSTOP for all processes at once
-    "return",  # a leader is disconnected until it is replaced, and then elected again
+    "pause_all",  # SIGSTOP for all processes at once
+    "reelect_leader",  # a leader is disconnected until it is replaced, and then elected again
     "slow_disk",
     "fsync_error",
     "write_error",
@@ -33,11 +33,11 @@ FAULTS = (
     "disk_full",
     "flipped_bit",
     "snapshot",  # a request for a snapshot
-    "snapshot_ambush",  # for a while, nodes fail while they write, send or receive a snapshot
+    "fail_in_snapshot",  # for a while, nodes fail while they write, send or receive a snapshot
     "isolate",
     "isolate_long",  # until the others have removed the log entries that the node lacks
-    "deafen",  # a node can send, but not receive
-    "mute",  # a node can receive, but not send
+    "block_incoming",  # a node can send, but not receive
+    "block_outgoing",  # a node can receive, but not send
     "split",
     "bridge",  # two halves that share one node
     "cut_pair",
@@ -50,8 +50,8 @@ FAULTS = (
 
 @dataclass(frozen=True, slots=True)
 class NetworkPlan:
-    least_delay_ms: float = 0.2
-    mean_delay_ms: float = 0.3  # of an exponential distribution, added to the least delay
+    min_delay_ms: float = 0.2
+    mean_delay_ms: float = 0.3  # of an exponential distribution, added to the minimum
     loss: float = 0.0  # share of frames
     duplication: float = 0.0
     keeps_order: bool = True  # like a TCP connection
@@ -65,7 +65,7 @@ class SnapshotPlan:
     margin: int = 0  # entries kept in memory for slow followers
     chunk_ms: float = 0.1  # unused, but part of the hash
     stream_ms: float = 0.1  # mean additional delay of a chunk that is sent
-    patience_ms: float = 5_000.0  # timeout of a transfer without progress
+    timeout_ms: float = 5_000.0  # timeout of a transfer without progress
 
 
 @dataclass(frozen=True, slots=True)

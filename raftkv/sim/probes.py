@@ -37,7 +37,7 @@ LOGGED = frozenset(
 
 PROBES = (
     *(f"fault {kind}" for kind in (*FAULTS, *GRAY_FAULTS, *DISK_REPLACEMENTS, FOUNDER_FAULT, MEMBER_CHANGE)),
-    *("fault compact", "fault trap"),
+    *("fault compact", "fault stale_leader"),
     *(f"trial {kind}" for kind in TRIALS),
     *sorted(LOGGED),
     *(f"{request} answered" for request in ("change of members", "compaction", "snapshot", "transfer")),

@@ -24,7 +24,7 @@ class ProcessFaults(Injector):
     def _kill(self) -> None:
         self._pick().kill()
 
-    def _storm(self) -> None:
+    def _mass_power_cut(self) -> None:
         share, tear = self._random.choice((0.5, 1.0)), self._random.choice(list(Tear))
         for server in self._running():
             if self._random.random() < share:
@@ -35,7 +35,7 @@ class ProcessFaults(Injector):
         server.pause()
         self._after_outage(server.resume)
 
-    def _standstill(self) -> None:
+    def _pause_all(self) -> None:
         """As if the host of all virtual machines were suspended."""
         servers = self._running()
         for_ms = self._random.uniform(0.5, 4) * self._plan.timing.election_timeout_max_ms

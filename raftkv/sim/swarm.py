@@ -20,9 +20,9 @@ from raftkv.sim.plan import FAULTS, FeaturesPlan, NetworkPlan, Plan, SnapshotPla
 SIZES = (1, 2, 3, 3, 3, 3, 4, 5, 5, 5, 6, 7)
 
 # Kinds of faults besides ``plan.FAULTS``.
-GRAY_FAULTS = ("hung_disk", "narrow_links")
-DISK_REPLACEMENTS = ("lost_disk", "old_copy")
-FOUNDER_FAULT = "strike_founder"
+GRAY_FAULTS = ("hung_disk", "limit_bandwidth")
+DISK_REPLACEMENTS = ("lost_disk", "restore_old_disk")
+FOUNDER_FAULT = "fail_founder"
 MEMBER_CHANGE = "change_members"
 
 TRIALS = (*GRAY_FAULTS, "disk_full")  # see ``trials.py``
@@ -63,7 +63,7 @@ def draw(random: Random) -> Plan:
         limits=_small_limits(random, is_figure_8) if small else Limits(),
         replica_limits=_small_replica_limits(random) if random.random() < 0.4 else ReplicaLimits(),
         network=NetworkPlan(
-            least_delay_ms=uniform(0.05, 1.5),
+            min_delay_ms=uniform(0.05, 1.5),
             mean_delay_ms=uniform(0.05, timing.heartbeat_ms / 4),
             loss=pick((0.0, 0.0, 0.01, 0.1, 0.3)),
             duplication=pick((0.0, 0.0, 0.01, 0.2)),
@@ -76,7 +76,7 @@ def draw(random: Random) -> Plan:
             margin=pick((0, 0, 3, 30)),
             chunk_ms=pick((0.1, 1.0, 20.0)),
             stream_ms=pick((0.05, 1.0, 0.1 * timing.election_timeout_min_ms)),
-            patience_ms=uniform(0.5, 2) * timing.election_timeout_max_ms,
+            timeout_ms=uniform(0.5, 2) * timing.election_timeout_max_ms,
         ),
         fsync_ms=pick((0.2, 1.0, 5.0, 20.0)),
         segment_bytes=pick((1024, 4096, 16384, 1 << 20)),
@@ -140,8 +140,8 @@ def _rate(random: Random, timing: Timing, least: float, most: float) -> float:
 
 def _figure_8_faults(random: Random, timing: Timing) -> tuple[tuple[str, float], ...]:
     per_second = _rate(random, timing, 0.3, 1)
-    other = random.choice([kind for kind in FAULTS if kind not in ("beheading", "ambush")])
-    return ("beheading", per_second), ("ambush", per_second / 2), (other, per_second / 4)
+    other = random.choice([kind for kind in FAULTS if kind not in ("leader_churn", "fail_on_progress")])
+    return ("leader_churn", per_second), ("fail_on_progress", per_second / 2), (other, per_second / 4)
 
 
 def _faults(random: Random, timing: Timing) -> tuple[tuple[str, float], ...]:
@@ -173,7 +173,7 @@ def with_stale_leaders(plan: Plan, random: Random) -> Plan:
     has_leases = plan.timing.lease_ms > 0
     if random.random() >= (0.6 if has_leases else 0.3):
         return plan
-    faults = (*plan.faults, ("trap", _rate(random, plan.timing, 0.1, 0.4)))
+    faults = (*plan.faults, ("stale_leader", _rate(random, plan.timing, 0.1, 0.4)))
     lease_reads = plan.lease_reads or (random.choice((0.3, 0.9)) if has_leases else 0.0)
     return replace(plan, faults=faults, lease_reads=lease_reads)
 
@@ -258,7 +258,7 @@ def with_forks(plan: Plan, random: Random) -> Plan:
         plan,
         size=5,
         spares=0,
-        faults=(*others, ("fork", _rate(random, plan.timing, 0.1, 0.3))),
+        faults=(*others, ("divergent_logs", _rate(random, plan.timing, 0.1, 0.3))),
         snapshots=replace(plan.snapshots, log_bytes=0),
         replica_limits=ReplicaLimits(max_batch_commands=1),
     )

@@ -30,7 +30,7 @@ _SLOW_DISK_TIMEOUTS = 10  # a node counts as slow for so many disk timeouts afte
 
 def try_gray_failure(sim: Simulation, core: Sequence[SimServer]) -> None:
     """Run the trial of the plan, if any. The nodes of ``core`` must be running and agree."""
-    trials = {"hung_disk": _hung_disk, "narrow_links": _narrow_links, "disk_full": _full_disk}
+    trials = {"hung_disk": _hung_disk, "limit_bandwidth": _limit_bandwidth, "disk_full": _full_disk}
     if sim.plan.trial:
         _wait_until_fit(sim, core)
         sim.world.note(f"trial: {sim.plan.trial}")
@@ -71,7 +71,7 @@ def _hung_disk(sim: Simulation, core: Sequence[SimServer]) -> None:
         server.fsyncs.resume()
 
 
-def _narrow_links(sim: Simulation, core: Sequence[SimServer]) -> None:
+def _limit_bandwidth(sim: Simulation, core: Sequence[SimServer]) -> None:
     """Clients write large and small values. Sending a large one takes longer than the election timeout. There
     must be no election, no entry may overtake earlier ones, and none may be appended twice.
 

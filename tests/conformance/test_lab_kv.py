@@ -42,7 +42,7 @@ class Generic:
     long_cuts: bool = False  # of a follower, while the others take snapshots
 
     def plan(self) -> Plan:
-        faults = [("storm", 2.0)] * self.crashes + [("split", 3.0)] * self.partitions
+        faults = [("mass_power_cut", 2.0)] * self.crashes + [("split", 3.0)] * self.partitions
         faults += [("isolate_long", 2.0)] * self.long_cuts
         return Plan(
             size=self.servers,
@@ -50,7 +50,7 @@ class Generic:
             limits=Limits(),
             replica_limits=ReplicaLimits(),
             network=NetworkPlan(
-                least_delay_ms=0.1,
+                min_delay_ms=0.1,
                 mean_delay_ms=13.0 if self.unreliable else 0.4,
                 loss=0.1 if self.unreliable else 0.0,
                 duplication=0.0,
@@ -63,7 +63,7 @@ class Generic:
                 margin=0,
                 chunk_ms=0.1,
                 stream_ms=0.05,
-                patience_ms=300.0,
+                timeout_ms=300.0,
             ),
             fsync_ms=1.0,
             segment_bytes=1 << 16,
@@ -127,7 +127,7 @@ def test_generic(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
         probes.update(report.probes)
         outcomes.update(report.outcomes)
     assert outcomes["ok"] > 20 * SEEDS, outcomes  # else it would show nothing
-    assert bool(probes["fault storm"]) is scenario.crashes
+    assert bool(probes["fault mass_power_cut"]) is scenario.crashes
     assert bool(probes["fault split"]) is scenario.partitions
     assert bool(probes["frame lost"]) is scenario.unreliable
     assert bool(probes["Snapshot taken"]) is scenario.snapshots

@@ -9,7 +9,7 @@ import pytest
 from raftkv.sim import play
 from tests.scale import SCALE, scaled
 
-PROBES = ("log promised", "fault fork")
+PROBES = ("log promised", "fault divergent_logs")
 
 
 @pytest.mark.slow
