@@ -6,6 +6,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable
+from dataclasses import KW_ONLY, dataclass, field
 from hashlib import blake2b, sha256
 from hmac import compare_digest
 from secrets import token_bytes
@@ -22,46 +23,25 @@ _TOKEN = re.compile(rf"raftkv~({TOKEN_ID})~([A-Za-z0-9_-]{{43}})")
 _MAX_REMEMBERED = 10_000  # passwords
 
 
+@dataclass(slots=True, eq=False, repr=False)
 class Session:
     """A user whose credentials were checked. ``credential``: what they were, without a secret."""
 
-    __slots__ = (
-        "_access",
-        "_accounts",
-        "_expires_s",
-        "_holds",
-        "_is_root",
-        "_version",
-        "credential",
-        "usage",
-        "user",
-    )
-
-    def __init__(
-        self,
-        accounts: Accounts,
-        user: str,
-        credential: str,
-        holds: Callable[[], bool],
-        *,
-        expires_s: float = float("inf"),
-        is_root: bool = False,
-    ) -> None:
-        """``holds``: whether the credentials are still valid. ``expires_s``: Unix time."""
-        self.user = user
-        self.credential = credential
-        self._accounts = accounts
-        self._holds = holds
-        self._expires_s = expires_s
-        self._is_root = is_root
-        self._access = NOTHING
-        self._version: int | None = None  # of the accounts, at which ``_access`` was read
-        self.usage: Usage | None = None  # of the user; None: it has no limits
+    _accounts: Accounts
+    user: str
+    credential: str
+    _holds: Callable[[], bool]  # whether the credentials are still valid
+    _: KW_ONLY
+    expires_s: float = float("inf")  # Unix time
+    is_root: bool = False
+    usage: Usage | None = field(default=None, init=False)  # of the user; None: it has no limits
+    _access: Access = field(default=NOTHING, init=False)
+    _version: int | None = field(default=None, init=False)  # of the accounts, at which ``_access`` was read
 
     @property
     def access(self) -> Access:
         """The user's current permissions. Raises ``Unauthenticated`` if the credentials have ended."""
-        if self._version != self._accounts.version or self._expires_s <= time():
+        if self._version != self._accounts.version or self.expires_s <= time():
             self._renew()
         return self._access
 
@@ -73,9 +53,9 @@ class Session:
             return False
 
     def _renew(self) -> None:
-        if self._expires_s <= time() or not self._holds():
+        if self.expires_s <= time() or not self._holds():
             raise Unauthenticated(f"{self.credential} is no longer valid: it has expired, or was withdrawn")
-        is_free = self._is_root or not self._accounts.required
+        is_free = self.is_root or not self._accounts.required
         self._access = ADMINISTRATOR if is_free else self._accounts.access(self.user)
         self.usage = None if is_free else self._accounts.usage(self.user)
         self._version = self._accounts.version
@@ -83,7 +63,7 @@ class Session:
     # -- checks: each raises ``PermissionDenied`` ----------------------------------------------------------
 
     def require_key(self, action: Action, key: bytes) -> None:
-        if self._version != self._accounts.version or self._expires_s <= time():  # ``access``, without a call
+        if self._version != self._accounts.version or self.expires_s <= time():  # ``access``, without a call
             self._renew()
         if not self._access.permits_key(action, key):
             raise self.denied(permission_text([action], key, key + b"\0"))
