@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Sequence
 from itertools import chain
-from operator import itemgetter
 from typing import TYPE_CHECKING
 
+from raftkv.database.permissions import KeySet
 from raftkv.errors import TooCostly
 from raftkv.kv.machine import KvMachine
 from raftkv.kv.work import MAX_DELETED, OPERATION, RANGE, TAKEN, VISITED, costs_at, deletion_limits
@@ -30,7 +30,7 @@ async def check_deletion(
         return
     await database.service.barrier(deadline)  # keys may have been deleted that this node still has
     if not _can_delete(machine, ranges) and not database.has_applied(idempotency_key):
-        keys = sum(machine.store.count(*each) for each in _without_overlaps(ranges))
+        keys = sum(machine.store.count(*each) for each in KeySet(ranges))
         raise TooCostly(
             f"{keys} keys are too many to delete atomically: the limit is about "
             f"{deletion_limits(machine.work_limit)}. Nothing was deleted. To delete them in pages, use "
@@ -41,17 +41,8 @@ async def check_deletion(
 
 
 def _can_delete(machine: KvMachine, ranges: Sequence[Range]) -> bool:
-    store, steps, apart = machine.store, machine.work_limit - OPERATION - RANGE, [*_without_overlaps(ranges)]
+    store, steps, apart = machine.store, machine.work_limit - OPERATION - RANGE, KeySet(ranges)
     if sum(store.count(*each) for each in apart) > steps // (VISITED + TAKEN):
         return False
     rows = dict(chain.from_iterable(store.rows(*each) for each in apart))
     return costs_at(machine.level).deletion_steps(rows) <= steps
-
-
-def _without_overlaps(ranges: Iterable[Range]) -> Iterator[Range]:
-    until = b""
-    for start, end in sorted(ranges, key=itemgetter(0)):
-        yield max(start, until), end
-        if end is None:
-            return
-        until = max(until, end)
