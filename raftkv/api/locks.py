@@ -222,7 +222,7 @@ async def observe(request: Request) -> web.StreamResponse:
         return {**text_or_base64("name", queue.name), "leader": held}
 
     with open_watch(request, queue.prefix, queue.end) as watch:
-        return await stream(request, States(request, watch, "leader", leader, queue.prefix))
+        return await stream(request, States(request, watch, "leader", leader))
 
 
 # -- both ----------------------------------------------------------------------------------------------------

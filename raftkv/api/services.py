@@ -107,8 +107,7 @@ async def list_instances(request: Request) -> web.StreamResponse:
             {**form.fields("name", queue.name), "instances": found, "revision": revision}, revision
         )
     with open_watch(request, queue.prefix, queue.end) as watch:
-        source = States(request, watch, "instances", instances, queue.prefix)
-        return await stream(request, source)
+        return await stream(request, States(request, watch, "instances", instances))
 
 
 @routes.add(

@@ -11,7 +11,7 @@ Rules:
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Hashable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from typing import Any, NamedTuple, Protocol
 
 from aiohttp import web
@@ -60,25 +60,17 @@ class StreamSource(Protocol):
 
 class States:
     """The states of one thing: an event ``name`` with what ``read`` returns, whenever that has changed.
-    States that lasted only for a moment may be skipped. ``shared_by``: identifies the thing among those of
-    the node.
+    States that lasted only for a moment may be skipped. Streams whose watches begin at the same key share
+    their events.
     """
 
     id = None  # it can't be resumed, only started again
 
-    def __init__(
-        self,
-        request: Request,
-        watch: Watch,
-        name: str,
-        read: Callable[[], dict[str, Any]],
-        shared_by: Hashable,
-    ) -> None:
+    def __init__(self, request: Request, watch: Watch, name: str, read: Callable[[], dict[str, Any]]) -> None:
         self.watch = watch
         self._events = request.context.events
         self._name = name
         self._read = read
-        self._shared_by = shared_by
         self._last = b""
 
     def begin(self) -> list[StreamEvent]:
@@ -86,7 +78,7 @@ class States:
 
     def take(self) -> TakenEvents:
         self.watch.skip()
-        at = (self._shared_by, self.watch.position)
+        at = (self.watch.start, self.watch.position)
         event = self._events.get(at, lambda: StreamEvent(self._name, None, self._read()))
         if (encoded := event.encoded(NDJSON)) == self._last:
             return TakenEvents([])
