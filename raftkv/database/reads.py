@@ -6,6 +6,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Awaitable, Iterable
 from typing import Any, NamedTuple
 
@@ -22,7 +23,7 @@ from raftkv.database.listing import RangeView
 from raftkv.database.merged import MergedView, ask_all
 from raftkv.database.service import Service
 from raftkv.database.sharding import Sharding
-from raftkv.database.watching import Watch, wait_for_change
+from raftkv.database.watching import Watch
 from raftkv.errors import CrossShard, RevisionCompacted, ShuttingDown, TooManyRequests
 from raftkv.kv.history import Compacted
 from raftkv.kv.machine import KvMachine
@@ -166,6 +167,7 @@ class DatabaseReads:
 
     async def wait_for_change(self, key: bytes, since: int, *, until: float) -> bool:
         """Whether ``key`` is put or deleted after the revision ``since``, and before the time ``until``.
+        False, too, if the node stops meanwhile.
         Raises ``RevisionCompacted`` if ``since`` is of the cluster that this one was restored from, and
         ``ShardMoved``.
         """
@@ -176,9 +178,28 @@ class DatabaseReads:
             return True  # it is from before the shard moved: the client should read again
         check_same_history(self._store, since)
         await self.service.require("history", until)
-        return await wait_for_change(
-            self._hub, key, since, until, lambda: self.sharding.require_range(key, key + b"\0")
-        )
+        changed_at = self._store.mod_revision(key)
+        if changed_at > since:
+            return True
+        if changed_at and since < self._store.revision:
+            since = self._store.revision  # NB: it hasn't changed since: no need to search the history
+        try:
+            with Watch(self._hub, key, key + b"\0", since) as watch:
+                async with asyncio.timeout_at(until):
+                    while not watch.has_ended:
+                        self.sharding.require_range(watch.start, watch.end)
+                        pulled = watch.pull()
+                        if pulled.changes:
+                            return True
+                        if pulled.more:
+                            await asyncio.sleep(0)
+                        else:
+                            await watch.wait()
+                    return False
+        except TimeoutError:
+            return False
+        except Compacted:  # it can't be known any more: the client should read again
+            return True
 
     def statistics(self) -> Statistics:
         store = self._store

@@ -9,7 +9,7 @@ from raftkv.kv.history import Change, Compacted
 from raftkv.kv.store import prefix_end
 from raftkv.kv.watch import Hub, Pulled
 
-__all__ = ["Change", "Compacted", "Pulled", "Watch", "wait_for_change"]
+__all__ = ["Change", "Compacted", "Pulled", "Watch"]
 
 
 class Watch:
@@ -64,34 +64,3 @@ class Watch:
         """Return when there may be changes to pull, after a heartbeat, or at the end."""
         await self._woken.wait()
         self._woken.clear()
-
-
-async def wait_for_change(
-    hub: Hub, key: bytes, since: int, until_s: float, check: Callable[[], object]
-) -> bool:
-    """Whether ``key`` is put or deleted after the revision ``since``, and before ``until_s`` by the event
-    loop's clock. False, too, if the node stops meanwhile. ``check``: raises an error once it is in vain.
-    """
-    store = hub.store
-    changed_at = store.mod_revision(key)
-    if changed_at > since:
-        return True
-    if changed_at and since < store.revision:
-        since = store.revision  # NB: it hasn't changed since: no need to search the history
-    try:
-        with Watch(hub, key, key + b"\0", since) as watch:
-            async with asyncio.timeout_at(until_s):
-                while not watch.has_ended:
-                    check()
-                    pulled = watch.pull()
-                    if pulled.changes:
-                        return True
-                    if pulled.more:
-                        await asyncio.sleep(0)
-                    else:
-                        await watch.wait()
-                return False
-    except TimeoutError:
-        return False
-    except Compacted:  # it can't be known any more: the client should read again
-        return True
