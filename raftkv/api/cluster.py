@@ -6,13 +6,13 @@ import asyncio
 from collections.abc import Mapping
 from typing import Any
 
-from raftkv.api.parameters import TIMEOUT, flag
+from raftkv.api.parameters import CLUSTER_ERRORS, TIMEOUT, flag
 from raftkv.api.request import Request
 from raftkv.api.response import Response, json_response
 from raftkv.api.routes import Routes, fields, json_only
 from raftkv.api.schema import FLAG, array, component, number, or_null, record, text
 from raftkv.consensus.types import NodeId
-from raftkv.errors import NoQuorum, NoSuccessor, ShuttingDown, TimedOut, TooManyRequests
+from raftkv.errors import NoQuorum, NoSuccessor, ShuttingDown, TooManyRequests
 
 routes = Routes("nodes")
 
@@ -157,7 +157,7 @@ def _reported(status: Mapping[str, Any]) -> dict[str, Any]:
     returns=json_only(
         "The new leader", component("Transferred", record({"leader": text(), "term": number()}))
     ),
-    errors=(NoSuccessor, NoQuorum, TimedOut, ShuttingDown, TooManyRequests),
+    errors=(NoSuccessor, *CLUSTER_ERRORS),
 )
 async def transfer_leadership(request: Request) -> Response:
     """Transfer leadership to a node, or to the best follower."""

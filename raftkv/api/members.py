@@ -2,22 +2,14 @@
 
 from __future__ import annotations
 
-from raftkv.api.parameters import NODE_ID, TIMEOUT, flag, node_id
+from raftkv.api.parameters import CLUSTER_ERRORS, NODE_ID, TIMEOUT, Errors, flag, node_id
 from raftkv.api.request import Request
 from raftkv.api.response import Response, json_response
 from raftkv.api.routes import Routes, fields, json_only
 from raftkv.api.schema import FLAG, NODE_FIELD, array, component, number, or_null, record, text
 from raftkv.config import Address
 from raftkv.consensus.types import AddLearner, Change, Move, Promote, Remove
-from raftkv.errors import (
-    BadRequest,
-    ChangeRefused,
-    NoQuorum,
-    ShuttingDown,
-    StartError,
-    TimedOut,
-    TooManyRequests,
-)
+from raftkv.errors import BadRequest, ChangeRefused, StartError
 
 routes = Routes("members")
 
@@ -47,7 +39,7 @@ _MEMBERS = component(
     ),
 )
 _CHANGED = json_only("The members after the change", _MEMBERS)
-_ERRORS = (ChangeRefused, NoQuorum, TimedOut, ShuttingDown, TooManyRequests)
+_ERRORS: Errors = (ChangeRefused, *CLUSTER_ERRORS)
 
 
 @routes.add("GET /v1/cluster/members", TIMEOUT, returns=json_only("The members", _MEMBERS), shows_state=True)

@@ -256,10 +256,8 @@ MIN_REVISION = integer(
 READ = (TIMEOUT, CONSISTENCY, MAX_STALENESS, MIN_REVISION)
 """The parameters of all reads. See ``Request.refresh``."""
 
-WRITE_ERRORS: Errors = (
-    *(NoQuorum, TimedOut, ShuttingDown, TooManyRequests, UpgradeUnfinished),
-    *(ShardMoved, CrossShard, Importing),
-)
+CLUSTER_ERRORS: Errors = (NoQuorum, TimedOut, ShuttingDown, TooManyRequests)  # of any change
+WRITE_ERRORS: Errors = (*CLUSTER_ERRORS, UpgradeUnfinished, ShardMoved, CrossShard, Importing)
 IDEMPOTENCY_KEY = header(
     "Idempotency-Key",
     "Makes the request safe to retry for an hour, at any node: it is applied once",
