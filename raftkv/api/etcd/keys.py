@@ -10,9 +10,10 @@ from typing import Any
 from raftkv.api.etcd.calls import EtcdCall, method
 from raftkv.api.etcd.maintenance import check_alarms, raise_no_space
 from raftkv.api.etcd.status import invalid
+from raftkv.api.parameters import parse_key
 from raftkv.database import Consistency
 from raftkv.database.large_requests import TimeSlice, let_others_run, pause_if_large
-from raftkv.errors import BadRequest, QuotaExceeded, RevisionCompacted, TooCostly
+from raftkv.errors import QuotaExceeded, RevisionCompacted, TooCostly
 from raftkv.etcd.messages import Fields, Message, key_value
 from raftkv.kv import work
 from raftkv.kv.commands import Relation, Target
@@ -120,11 +121,7 @@ def check_key(call: EtcdCall, key: bytes) -> bytes:
     """Raises an error unless it can be written."""
     if not key:
         raise invalid("key is not provided")
-    if not key[0]:
-        raise BadRequest("a key can't begin with a NUL byte")
-    if len(key) > (most := call.server.limits.max_key_bytes):
-        raise BadRequest(f"the key has {len(key)} bytes; at most {most} are allowed (--max-key-bytes)")
-    return key
+    return parse_key(key, call.server.limits)
 
 
 def _query(request: Message) -> Query:
