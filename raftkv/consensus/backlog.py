@@ -1,6 +1,6 @@
 """The batches that wait at the leader for room in its log.
 
-During a leadership transfer, or with too many unsettled bytes, the leader appends nothing. If it dropped the
+During a leadership transfer, or with too many pending bytes, the leader appends nothing. If it dropped the
 batches that followers forward meanwhile, they would have to send them again, after a wait that allows for a
 slow link. A large batch would stall for seconds, and be overtaken again and again.
 """
@@ -36,7 +36,7 @@ class Backlog:
             if not self._room(leader, sender):
                 leader.backlog.remove(next(each for each in leader.backlog if each[0] == sender))
             leader.backlog.append((sender, batch))
-            self.pump(leader)
+            self.append_waiting(leader)
 
     def add_own(self, leader: Leader, batches: Sequence[bytes]) -> bool:
         """Line up behind the others, which take all room that becomes free. Returns whether that was done."""
@@ -46,7 +46,7 @@ class Backlog:
         leader.backlog += [(own, batch) for batch in batches]
         return True
 
-    def pump(self, leader: Leader) -> None:
+    def append_waiting(self, leader: Leader) -> None:
         """Append the batches for which there is room, in the order of their arrival."""
         while leader.backlog and self._replication.accepts_entries(leader):
             sender, batch = leader.backlog.popleft()

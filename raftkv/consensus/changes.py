@@ -61,7 +61,7 @@ class MembershipChanges:
         else:
             core.send(requester, reply)
 
-    def pump(self, leader: Leader) -> None:
+    def end_turn(self, leader: Leader) -> None:
         """Called at the end of each turn: take the next automatic steps."""
         membership = self._core.membership
         if len(leader.progress) < len(membership.voters) and not (membership.outgoing or leader.catch_ups):

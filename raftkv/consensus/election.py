@@ -167,7 +167,7 @@ class RaftElection:
                 max(core.latest_time.time_ms, core.log.last_time_ms),
                 max_gap_ms=core.timing.election_timeout_min_ms,
             ),
-            settled_index=core.log.last_index,
+            released_index=core.log.last_index,
         )
 
     # -- time ----------------------------------------------------------------------------------------------

@@ -190,7 +190,7 @@ class ConsensusNode(NodeMessages):
             core.role.durable_index = max(core.role.durable_index, mark.index)
             if self._replication.maybe_commit(core.role):
                 return True
-            self._replication.settle(core.role)
+            self._replication.release_pending(core.role)
             return bool(core.role.backlog)  # there may be room now
         if not isinstance(core.role, Candidate):
             return False
@@ -208,7 +208,7 @@ class ConsensusNode(NodeMessages):
                 f"a snapshot covers entry {index}, but only {self._returned_index} was applied"
             )
         if isinstance(core.role, Leader):
-            index = min(index, core.role.settled_index)
+            index = min(index, core.role.released_index)
         if index > core.log.boundary.index:
             core.log.compact(index)
             core.configurations.forget(index)
@@ -223,13 +223,13 @@ class ConsensusNode(NodeMessages):
         """End the turn and return its output. See ``Ready`` for what the caller must do with it."""
         core = self._core
         if isinstance(core.role, Leader):
-            self._changes.pump(core.role)
+            self._changes.end_turn(core.role)
         if isinstance(core.role, Leader):  # still
             core.role.paced_due_ms = inf
-            self._reads.pump(core.role)
-            self._backlog.pump(core.role)
-            self._replication.pump(core.role)
-            self._transfers.pump(core.role)
+            self._reads.end_turn(core.role)
+            self._backlog.append_waiting(core.role)
+            self._replication.end_turn(core.role)
+            self._transfers.end_turn(core.role)
         write, mark = core.take_write()
         installed, core.installed = core.installed, None
         if installed is not None:

@@ -36,7 +36,7 @@ class Reads:
         leader.reads_waiting.append(request)
         return True
 
-    def pump(self, leader: Leader) -> None:
+    def end_turn(self, leader: Leader) -> None:
         """Called at the end of each turn: start a round for the waiting reads, unless one is in progress."""
         core = self._core
         is_new = leader.reads_waiting and not leader.reads_open and core.commit_index >= leader.term_start

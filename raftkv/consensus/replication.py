@@ -187,21 +187,21 @@ class Replication:
         self._core = core
 
     def append(self, leader: Leader, kind: EntryKind, data: bytes) -> Index:
-        """Append an entry of this term to our log, stamped with cluster time. ``pump`` sends it."""
+        """Append an entry of this term to our log, stamped with cluster time. ``end_turn`` sends it."""
         core = self._core
         time_ms = leader.cluster_time_ms(core.now_ms)
         entry = Entry(Index(core.log.last_index + 1), core.current_term, kind, time_ms, data)
         core.log.append(entry)
         if kind is EntryKind.CONFIG:
             core.configurations.add((entry,))
-        leader.unsettled_bytes += len(data)
+        leader.pending_bytes += len(data)
         return entry.index
 
     def accepts_entries(self, leader: Leader) -> bool:
-        """Whether more can be appended now: not during a transfer, nor with too many unsettled bytes."""
-        return leader.transfer is None and leader.unsettled_bytes <= self._core.limits.max_unsettled_bytes
+        """Whether more can be appended now: not during a transfer, nor with too many pending bytes."""
+        return leader.transfer is None and leader.pending_bytes <= self._core.limits.max_pending_bytes
 
-    def pump(self, leader: Leader) -> None:
+    def end_turn(self, leader: Leader) -> None:
         """Called at the end of each turn: send each follower the entries that its window allows."""
         for peer, progress in leader.progress.items():
             if self._may_send(leader, progress):
@@ -342,7 +342,7 @@ class Replication:
         for progress in leader.progress.values():
             progress.entry_pace.is_needed = progress.match_index >= matched
         leader.clock.served(core.now_ms)
-        self.settle(leader)
+        self.release_pending(leader)
         self.update_freshness(leader)
         leader.notice_due_ms = core.now_ms + core.timing.commit_notice_ms
         while leader.forwarded and leader.forwarded[0][0] <= matched:
@@ -351,13 +351,13 @@ class Replication:
                 leader.progress[requester].commit_wanted = index
         return True
 
-    def settle(self, leader: Leader) -> None:
+    def release_pending(self, leader: Leader) -> None:
         """Subtract entries that are both committed and on our own disk. The rest limits what we accept."""
-        settled = min(self._core.commit_index, leader.durable_index)
-        if settled > leader.settled_index:
-            for entry in self._core.log.slice(Index(leader.settled_index + 1), 1 << 62, settled):
-                leader.unsettled_bytes -= len(entry.data)
-            leader.settled_index = settled
+        released = min(self._core.commit_index, leader.durable_index)
+        if released > leader.released_index:
+            for entry in self._core.log.slice(Index(leader.released_index + 1), 1 << 62, released):
+                leader.pending_bytes -= len(entry.data)
+            leader.released_index = released
 
     # -- snapshots -----------------------------------------------------------------------------------------
 

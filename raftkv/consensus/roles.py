@@ -90,8 +90,8 @@ class Leader:
     since_ms: float
     clock: LeaderClock
     durable_index: Index = Index(0)  # the end of what our own disk has; how the leader counts itself
-    settled_index: Index = Index(0)  # committed, and on our own disk
-    unsettled_bytes: int = 0  # entry data after ``settled_index``, from the no-op on
+    released_index: Index = Index(0)  # committed, and on our own disk
+    pending_bytes: int = 0  # entry data after ``released_index``, from the no-op on
     notice_due_ms: float = float("inf")  # when idle followers are told a new commit index
     paced_due_ms: float = float("inf")  # when a message that waits for its ``Pace`` may be sent
     round: int = 0  # heartbeat rounds so far in this term

@@ -130,7 +130,7 @@ class Transfers:
         if leader.transfer is not None and leader.transfer.target == peer:
             leader.transfer = None
 
-    def pump(self, leader: Leader) -> None:
+    def end_turn(self, leader: Leader) -> None:
         """At the end of each turn: tell a target that has the whole log to start an election. Repeated with
         each heartbeat, because the message may be lost.
         """

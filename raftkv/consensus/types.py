@@ -298,7 +298,7 @@ class Limits:
     # entry data in flight per follower on the heartbeats' connection; more is sent in bulk
     # (``Envelope.bulk``)
     max_urgent_bytes: int = 64 << 10
-    max_unsettled_bytes: int = 64 << 20  # entry data of a leader that isn't committed and on its own disk yet
+    max_pending_bytes: int = 64 << 20  # entry data of a leader that isn't committed and on its own disk yet
     max_backlog_batches: int = 16  # per member, waiting at the leader: as many as a member has in flight
     max_waiting_reads: int = 100_000  # read requests waiting for a confirmation round
     max_apply_bytes: int = 512 << 10  # entry data returned to be applied in one turn

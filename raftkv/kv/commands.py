@@ -11,8 +11,8 @@ than once. Therefore each batch has an id:
 - ``node`` and ``incarnation``: the node and the run that created it. Batches of earlier runs are dropped once
   one of a later run was applied.
 - ``seq``: 1, 2, 3 ... within that run.
-- ``low``: all batches with a smaller seq are settled for the node (applied or given up), and are dropped if
-  they appear later. So ``Sessions`` only has to remember the batches applied at or above it.
+- ``low``: the low watermark. The node has seen all batches with a smaller seq applied, or has given them up,
+  so they are dropped if they appear later. ``Sessions`` only has to remember the batches at or above it.
 """
 
 from __future__ import annotations

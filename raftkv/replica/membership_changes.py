@@ -62,7 +62,7 @@ class PendingMembershipChanges:
 
     @property
     def due_ms(self) -> float:
-        """The latest time at which ``pump`` must be called."""
+        """The latest time at which ``end_turn`` must be called."""
         if not self._requests:  # nearly always
             return inf
         return min(min(each.deadline_ms, each.ask_due_ms) for each in self._requests)
@@ -73,7 +73,7 @@ class PendingMembershipChanges:
             raise TooManyRequests("Too many pending membership changes", retry_after_ms=1000)
         self._requests.append(_Request(ticket, change, force, deadline_ms))
 
-    def pump(self, now_ms: float) -> list[Answer]:
+    def end_turn(self, now_ms: float) -> list[Answer]:
         """Called at the end of each turn: send requests to the leader, and return the due answers."""
         self._now_ms = now_ms
         if not (self._requests or self._answers):

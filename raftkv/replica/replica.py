@@ -201,7 +201,7 @@ class Replica:
         for reads in (self._reads, self._lease_reads):
             if reads.waiting or reads.group is not None:
                 self._resend_due_ms = min(self._resend_due_ms, reads.ask(self._now_ms))
-        self._answers += self._transfers.pump(self._now_ms) + self._members.pump(self._now_ms)
+        self._answers += self._transfers.end_turn(self._now_ms) + self._members.end_turn(self._now_ms)
         return self.node.take_ready()
 
     def apply(self, ready: Ready) -> list[Answer]:
@@ -270,13 +270,13 @@ class Replica:
         return [*self._reads.groups, *self._lease_reads.groups]
 
     def _fail_pending(
-        self, is_due: Callable[[Waiter], bool], write_error: ErrorMaker, read_error: ErrorMaker
+        self, matches: Callable[[Waiter], bool], write_error: ErrorMaker, read_error: ErrorMaker
     ) -> None:
-        """Fail the due requests, each with the correct outcome for its progress."""
-        self.writes.fail_due(is_due, write_error)
+        """Fail the matching requests, each with the correct outcome for its progress."""
+        self.writes.fail_matching(matches, write_error)
         self._expiry_due_ms = inf
         for group in self._read_groups():
             error = read_error(Outcome.NOT_APPLIED)
-            self._answers += [(waiter.ticket, error) for waiter in group if is_due(waiter)]
-            group[:] = [waiter for waiter in group if not is_due(waiter)]
+            self._answers += [(waiter.ticket, error) for waiter in group if matches(waiter)]
+            group[:] = [waiter for waiter in group if not matches(waiter)]
             self._expiry_due_ms = min([self._expiry_due_ms, *(waiter.deadline_ms for waiter in group)])

@@ -51,7 +51,7 @@ class TransferRequests:
         self._requests.append(_Request(ticket, target, deadline_ms, self._node.leader, self._context))
         self.due_ms = min(self.due_ms, deadline_ms)
 
-    def pump(self, now_ms: float) -> list[Answer]:
+    def end_turn(self, now_ms: float) -> list[Answer]:
         """Called at the end of each turn: send new requests to the leader, and return the due answers."""
         if not self._requests:
             return []

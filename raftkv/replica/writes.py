@@ -85,12 +85,12 @@ class PendingWrites:
         limits = self._limits
         while self._commands and self._node.accepts_proposals and self._has_room(now_ms):
             seq = self._next_seq
-            low = min(self._inflight, default=seq)
-            if seq - low >= limits.max_batch_span:
+            low_watermark = min(self._inflight, default=seq)
+            if seq - low_watermark >= limits.max_batch_span:
                 return
             self._next_seq += 1
             commands, waiters = self._commands.gather()
-            name = BatchId(self._session, self._incarnation, seq, low)
+            name = BatchId(self._session, self._incarnation, seq, low_watermark)
             data = self._machine.encode_batch(name, commands)
             batch = self._inflight[seq] = InflightBatch(
                 seq, data, waiters, resend_after_ms=limits.resend_ms, created_ms=now_ms
@@ -186,12 +186,12 @@ class PendingWrites:
             self._commands.put_back(postponed)
             self.was_postponed = True
 
-    def fail_due(self, is_due: Callable[[Waiter], bool], error: ErrorMaker) -> None:
-        """Fail the due requests, each with the correct outcome for its progress."""
-        self._fail(self._commands.take_due(is_due), error(Outcome.NOT_APPLIED))
+    def fail_matching(self, matches: Callable[[Waiter], bool], error: ErrorMaker) -> None:
+        """Fail the matching requests, each with the correct outcome for its progress."""
+        self._fail(self._commands.remove_matching(matches), error(Outcome.NOT_APPLIED))
         for seq, batch in list(self._inflight.items()):
             left = [waiter for waiter in batch.waiters if waiter.ticket is not None]
-            due = [waiter for waiter in left if is_due(waiter)]
+            due = [waiter for waiter in left if matches(waiter)]
             given_up = len(due) == len(left)
             # NB: while other requests wait for the batch, it may still be submitted to a leader.
             outcome = Outcome.NOT_APPLIED if given_up and not batch.submitted else Outcome.UNKNOWN
@@ -199,7 +199,7 @@ class PendingWrites:
             for waiter in due:
                 waiter.ticket = None  # keep the position, as results come in the order of commands
             if given_up:
-                del self._inflight[seq]  # later batches declare this with ``low``
+                del self._inflight[seq]  # later batches declare this with their low watermark
         left = self._commands.waiters()
         for batch in self._inflight.values():
             left += (waiter for waiter in batch.waiters if waiter.ticket is not None)
@@ -293,10 +293,10 @@ class PendingCommands:
     def waiters(self) -> list[Waiter]:
         return [waiter for _, waiter in self._commands]
 
-    def take_due(self, is_due: Callable[[Waiter], bool]) -> list[Waiter]:
-        """Remove the due commands, which will not be proposed, and return their waiters."""
-        due = [waiter for _, waiter in self._commands if is_due(waiter)]
-        self._commands = deque(each for each in self._commands if not is_due(each[1]))
+    def remove_matching(self, matches: Callable[[Waiter], bool]) -> list[Waiter]:
+        """Remove the matching commands, which will not be proposed, and return their waiters."""
+        due = [waiter for _, waiter in self._commands if matches(waiter)]
+        self._commands = deque(each for each in self._commands if not matches(each[1]))
         self.size_bytes = sum(len(command) for command, _ in self._commands)
         return due
 

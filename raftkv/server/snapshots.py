@@ -261,7 +261,7 @@ class Snapshots:
         unused = min(
             covered,
             self._replica.last_applied,
-            node.role.settled_index if isinstance(node.role, Leader) else covered,
+            node.role.released_index if isinstance(node.role, Leader) else covered,
             log.tail_within(0 if self.is_short_of_space else self._core.config.snapshot_margin_bytes),
         )
         while (before := log.boundary.index) < unused:

@@ -116,7 +116,7 @@ class SimDisk:
             self.is_busy = False
             return
         try:
-            self._is_full = not self._make_room()
+            self._is_full = not self._wait_for_space()
             if self._is_full:
                 # NB: the real thread waits within its call, which isn't possible here.
                 if then_sync:
@@ -139,7 +139,7 @@ class SimDisk:
         if then_sync:
             self._server.in_thread(self._server.fsync_ms(), partial(self._server.fsyncs.then, self._finish))
 
-    def _make_room(self) -> bool:
+    def _wait_for_space(self) -> bool:
         """Whether there is space for all waiting writes, after removing what can be removed."""
         files = self._server.files
         if not files.is_filled:

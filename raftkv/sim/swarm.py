@@ -117,7 +117,7 @@ def _small_limits(random: Random, is_figure_8: bool) -> Limits:
         max_append_entries=random.choice((1, 1, 3) if is_figure_8 else (1, 3, 8192)),
         max_inflight_messages=random.choice((1, 3)),
         max_inflight_bytes=random.choice((100, 5000)),
-        max_unsettled_bytes=random.choice((300, 5000)),
+        max_pending_bytes=random.choice((300, 5000)),
         max_waiting_reads=random.choice((1, 5)),
         max_apply_bytes=random.choice((1, 300)),
     )

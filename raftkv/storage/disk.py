@@ -81,7 +81,7 @@ class Disk:
         self._release_reserve = release_reserve
         self._removable = Index(0)  # segments up to here can be removed
         self._closing = threading.Event()
-        wal.make_room = self._make_room
+        wal.wait_for_space = self._wait_for_space
         self._post = post
         self._on_failure = on_failure
         self._max_group_bytes = max_group_bytes
@@ -140,7 +140,7 @@ class Disk:
             self._statistics.writes += len(writes)
             self._try_post(_all_of(thens))
 
-    def _make_room(self) -> bool:
+    def _wait_for_space(self) -> bool:
         """The disk is full: try to free space. Returns whether to retry the write; False once closed."""
         self._statistics.is_full = True
         has_room = self._release_reserve() or self._wal.remove_before(self._removable) > 0

@@ -5,7 +5,7 @@
 - A start copies the last segment to a new file before anything depends on it. After a failed fsync, the page
   cache may have data that the disk doesn't have (ATC'20). That also drops a torn tail.
 - A full disk is not a failure: an incomplete append is undone, and repeated when there is space
-  (``make_room``). A start on a full disk overwrites the last segment with the same data.
+  (``wait_for_space``). A start on a full disk overwrites the last segment with the same data.
 - Segments are created and removed in order. A new one is created only when all earlier data is durable.
 
 It doesn't know threads or clocks: ``disk.Disk`` calls it from its thread, and the simulator directly.
@@ -71,7 +71,7 @@ class Wal:
         self._file: AppendFile | None = None  # None if closed or failed
         self._size_bytes = 0
         self._is_dirty = False  # appended, but not synced
-        self.make_room: Callable[[], bool] = lambda: False  # on a full disk: returns whether to retry
+        self.wait_for_space: Callable[[], bool] = lambda: False  # on a full disk: returns whether to retry
 
     @staticmethod
     def open(
@@ -163,8 +163,8 @@ class Wal:
         return self.remove_before(index)
 
     def remove_before(self, index: Index) -> int:
-        """Like ``drop_before``, for ``make_room``: the batch that is being appended isn't written yet, and
-        may replace entries up to ``index``. Recovery handles that case (``GroupState.put``).
+        """Like ``drop_before``, for ``wait_for_space``: the batch that is being appended isn't written yet,
+        and may replace entries up to ``index``. Recovery handles that case (``GroupState.put``).
         """
         dropped = 0
         while self._older and self._may_go(self._older[0], index):
@@ -281,7 +281,7 @@ class Wal:
         self._is_dirty = True
 
     def _may_retry(self, error: OSError) -> bool:
-        return is_out_of_space(error) and self.make_room()
+        return is_out_of_space(error) and self.wait_for_space()
 
     def _begin_segment(self) -> None:
         """Create a segment with its first batch, which has what recovery needs if older ones are removed."""

@@ -7,7 +7,7 @@ from tests.consensus.harness import Cluster
 
 
 def test_a_leader_whose_disk_hangs_takes_no_more_than_the_bound() -> None:
-    cluster = Cluster(["n1", "n2", "n3"], limits=Limits(max_unsettled_bytes=100))
+    cluster = Cluster(["n1", "n2", "n3"], limits=Limits(max_pending_bytes=100))
     cluster.elect("n1")
     cluster.servers["n1"].disk.slow = True
     for _ in range(2):

@@ -66,25 +66,25 @@ def freed_by_another_term() -> Patch:
 
 def kept_during_a_transfer() -> Patch:
     """A leader reads by its lease though it has told another to stand."""
-    original = Transfers.pump
+    original = Transfers.end_turn
 
-    def pump(self: Transfers, leader: Leader) -> None:
+    def end_turn(self: Transfers, leader: Leader) -> None:
         original(self, leader)
         leader.sent_timeout_now = False
 
-    return Transfers, "pump", pump
+    return Transfers, "end_turn", end_turn
 
 
 def taken_up_again() -> Patch:
     """... or once the transfer has failed, as it seems."""
-    original = Transfers.pump
+    original = Transfers.end_turn
 
-    def pump(self: Transfers, leader: Leader) -> None:
+    def end_turn(self: Transfers, leader: Leader) -> None:
         original(self, leader)
         told = any(isinstance(each.message, TimeoutNow) for each in self._core.messages)
         leader.sent_timeout_now = told or leader.transfer is not None
 
-    return Transfers, "pump", pump
+    return Transfers, "end_turn", end_turn
 
 
 def held_before_an_own_commit() -> Patch:

@@ -55,7 +55,7 @@ def slow_snapshot(cluster: ScriptedCluster) -> None:
     raise AssertionError(f"{follower.name} never catches up")
 
 
-@scenario(limits=Limits(max_unsettled_bytes=1_000))
+@scenario(limits=Limits(max_pending_bytes=1_000))
 def large_values_for_a_full_leader(cluster: ScriptedCluster) -> None:
     """All nodes get a large value at once, and the leader has room for one. None may wait for seconds."""
     value, began_ms = bytes(1 << 20), cluster.world.now_ms

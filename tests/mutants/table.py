@@ -250,11 +250,11 @@ def _read_without_a_round(self: Reads, leader: Leader) -> None:
 
 def _read_before_own_term(self: Reads, leader: Leader) -> None:
     kept, leader.term_start = leader.term_start, Index(0)
-    _pump(self, leader)
+    _end_turn(self, leader)
     leader.term_start = kept
 
 
-_confirm, _pump = Reads.confirm, Reads.pump
+_confirm, _end_turn = Reads.confirm, Reads.end_turn
 
 
 def _read_before_applied() -> Patch:
@@ -325,7 +325,7 @@ MUTANTS: tuple[Mutant, ...] = (
     Mutant("heartbeat commits an unchecked tail", (_heartbeat_commits_whatever_is_there(),)),
     Mutant("no no-op at the begin of a term", ((NodeMessages, "_begin_term", _no_noop),)),
     Mutant("ReadIndex without the round", ((Reads, "confirm", _read_without_a_round),)),
-    Mutant("ReadIndex before a commit of the own term", ((Reads, "pump", _read_before_own_term),)),
+    Mutant("ReadIndex before a commit of the own term", ((Reads, "end_turn", _read_before_own_term),)),
     Mutant("read answered before it is applied", (_read_before_applied(),)),
     Mutant("duplicates applied again", ((Sessions, "admit", _admit_all),)),
     Mutant("settled batches applied again", ((Sessions, "admit", _admit_settled),)),

@@ -30,7 +30,7 @@ def old_terms_obeyed() -> Patch:
 
 def proposals_taken() -> Patch:
     def accepts_entries(self: Replication, leader: Leader) -> bool:
-        return leader.unsettled_bytes <= self._core.limits.max_unsettled_bytes
+        return leader.pending_bytes <= self._core.limits.max_pending_bytes
 
     return Replication, "accepts_entries", accepts_entries
 
@@ -63,9 +63,9 @@ def spent_votes_given() -> Patch:
 
 def told_too_early() -> Patch:
     """The target is told to stand whatever its log lacks."""
-    original = Transfers.pump
+    original = Transfers.end_turn
 
-    def pump(self: Transfers, leader: Leader) -> None:
+    def end_turn(self: Transfers, leader: Leader) -> None:
         transfer = leader.transfer
         if transfer is None:
             return
@@ -74,7 +74,7 @@ def told_too_early() -> Patch:
         original(self, leader)
         progress.match_index = kept
 
-    return Transfers, "pump", pump
+    return Transfers, "end_turn", end_turn
 
 
 def every_request_a_transfer() -> Patch:

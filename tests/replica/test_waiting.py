@@ -75,7 +75,7 @@ def test_a_node_is_as_fresh_as_what_it_has_applied() -> None:
 
 def test_who_leaves_a_batch_that_others_wait_for_is_told_that_its_outcome_is_open() -> None:
     """No leader has taken the batch yet, but one will, with all that is in it."""
-    cluster = Cluster(node_limits=Limits(max_unsettled_bytes=100))
+    cluster = Cluster(node_limits=Limits(max_pending_bytes=100))
     leader = cluster.elect()
     cluster.drop = {AppendEntries}
     leader.put(b"large", b"x" * 200)
@@ -94,7 +94,7 @@ def test_who_leaves_a_batch_that_others_wait_for_is_told_that_its_outcome_is_ope
 
 def test_a_leader_that_had_no_room_takes_its_own_large_value_soon() -> None:
     """It waited for as long as the value might have taken to another leader, 8 s for 1 MiB."""
-    cluster = Cluster(node_limits=Limits(max_unsettled_bytes=100))
+    cluster = Cluster(node_limits=Limits(max_pending_bytes=100))
     leader = cluster.elect()
     cluster.drop = {AppendEntries}
     leader.put(b"first", b"x" * 200)
@@ -108,7 +108,7 @@ def test_a_leader_that_had_no_room_takes_its_own_large_value_soon() -> None:
 
 def test_where_the_leader_has_room_for_one_batch_everyone_has_its_turn() -> None:
     """Handed on again at the same moments, always the same one would be late."""
-    cluster = Cluster(7, node_limits=Limits(max_unsettled_bytes=1))
+    cluster = Cluster(7, node_limits=Limits(max_pending_bytes=1))
     cluster.elect()
     writers = cluster.followers
     for follower in writers:

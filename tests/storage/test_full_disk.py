@@ -29,12 +29,12 @@ def test_what_finds_no_room_is_written_once_there_is(tear: Tear, segment_bytes: 
     wal.commit([write(entry(1))])
     attempts = []
 
-    def make_room() -> bool:
+    def wait_for_space() -> bool:
         attempts.append(files.writes)
         files.is_full = len(attempts) < 3
         return True
 
-    wal.make_room = make_room
+    wal.wait_for_space = wait_for_space
     files.is_full = True
     wal.commit([write(entry(2, b"x" * 3000), entry(3))])
     wal.commit([write(entry(4))])
