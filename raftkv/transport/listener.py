@@ -3,7 +3,7 @@
 - Invalid data gets a 4xx or a close, and one log line.
 - Each peer has one incoming link. A new one replaces the old, which the peer has closed or lost.
 - All envelopes must be from the link's peer and for this node; otherwise the link is closed.
-- Frames are passed on from the receive loop, in order, as they arrive.
+- Frames are passed on in order, as they arrive.
 """
 
 from __future__ import annotations
@@ -11,6 +11,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 from dataclasses import dataclass
+from typing import cast
 
 import aiohttp
 from aiohttp import web
@@ -22,6 +23,7 @@ from raftkv.transport.hello import BULK_PATH, LINK_PATH, STOPPING, CloseCode, Re
 from raftkv.transport.limits import LinkLimits
 from raftkv.transport.peers import Direction, PeerRegister
 from raftkv.transport.port import PeerPort
+from raftkv.transport.reader import FrameReader, PeerConnection
 from raftkv.transport.rejection_log import RejectionLog
 from raftkv.transport.snapshot_transfer import SNAPSHOT_PATH, SnapshotServer
 from raftkv.transport.socket import bound_retransmission, close_politely, ending, next_message
@@ -40,6 +42,7 @@ class _IncomingLink:
     hello: Hello
     request: web.Request
     socket: web.WebSocketResponse
+    reader: FrameReader
 
 
 class Listener:
@@ -99,11 +102,12 @@ class Listener:
         self._handshakes += 1
         try:
             await socket.prepare(request)
+            reader = cast(PeerConnection, request.protocol).read_frames(self._limits)
             hello = await self._greet(request, socket)
         finally:
             self._handshakes -= 1
         if hello is not None:
-            link = _IncomingLink(hello, request, socket)
+            link = _IncomingLink(hello, request, socket, reader)
             await (self._serve_bulk(link) if is_bulk else self._serve(link))
         return socket
 
@@ -145,7 +149,7 @@ class Listener:
         self._establish(link)
         why = STOPPING
         try:
-            why = await self._receive_all(link)
+            why = await self._receive(link)
         finally:
             if self._links.get(node) is link:
                 del self._links[node]
@@ -164,22 +168,11 @@ class Listener:
             _abort(self._bulk_links.get(node))
             self._bulk_links[node] = link
             try:
-                why = await self._receive_all(link)
+                why = await self._receive(link)
             finally:
                 if self._bulk_links.get(node) is link:
                     del self._bulk_links[node]
         await close_politely(link.socket, self._limits, why)
-
-    async def _receive_all(self, link: _IncomingLink) -> Rejection:
-        """Receive until the connection ends. Returns why."""
-        try:
-            # NB: without a task of its own, each frame would resume all of aiohttp's coroutines above this.
-            return await asyncio.create_task(self._receive(link))
-        except Exception as exc:  # from ``on_envelopes``: the exception handler decides what that means
-            asyncio.get_running_loop().call_exception_handler(
-                {"message": f"handling a frame of {link.hello.node_id} failed", "exception": exc}
-            )
-            return Rejection(CloseCode.FAULT, f"internal error: {exc!r}")
 
     def _establish(self, link: _IncomingLink) -> None:
         node = link.hello.node_id
@@ -195,23 +188,37 @@ class Listener:
         self._on_link(node)
 
     async def _receive(self, link: _IncomingLink) -> Rejection:
-        """Returns why the link ended, or why it must be closed."""
-        node, me = link.hello.node_id, self._register.own.node_id
-        while True:
-            message = await next_message(link.socket)
-            if message.type is not aiohttp.WSMsgType.BINARY:
-                return Rejection(CloseCode.STOPPING, ending(message, link.socket))
-            try:
-                kind, items = open_frame(message.data)
-                if kind is FrameKind.ENVELOPES:
-                    envelopes = read_envelopes(items)
-                elif kind is FrameKind.STATUS:
-                    self._register.report(node, decode_status(message.data))
-                    continue
-                else:
-                    raise WireError("a second hello")
-            except WireError as exc:
-                return Rejection(CloseCode.MALFORMED, f"malformed frame: {exc}")
+        """Pass on frames. Returns why the link ended, or why it must be closed."""
+        ended: asyncio.Future[Rejection] = asyncio.get_running_loop().create_future()
+
+        def take(frame: bytes | memoryview) -> None:
+            if not ended.done() and (why := self._pass_on(link.hello.node_id, frame)):
+                ended.set_result(why)
+
+        async def read_others() -> Rejection:
+            link.reader.on_frame = take  # NB: aiohttp's earlier frames are taken before this task first waits
+            while (message := await next_message(link.socket)).type is aiohttp.WSMsgType.BINARY:
+                take(message.data)
+            return Rejection(CloseCode.STOPPING, ending(message, link.socket))
+
+        reading = asyncio.create_task(read_others())
+        try:
+            await asyncio.wait((ended, reading), return_when=asyncio.FIRST_COMPLETED)
+            return (ended if ended.done() else reading).result()
+        finally:
+            ended.cancel()
+            reading.cancel()
+
+    def _pass_on(self, node: NodeId, frame: bytes | memoryview) -> Rejection | None:
+        """Returns why the link from ``node`` must be closed, if so."""
+        try:
+            kind, items = open_frame(frame)
+            if kind is FrameKind.STATUS:
+                self._register.report(node, decode_status(bytes(frame)))
+                return None
+            if kind is not FrameKind.ENVELOPES:
+                raise WireError("a second hello")
+            envelopes, me = read_envelopes(items), self._register.own.node_id
             for envelope in envelopes:
                 if envelope.sender != node or envelope.receiver != me:
                     return Rejection(
@@ -219,6 +226,14 @@ class Listener:
                         f"{node} sent {me} a message from {envelope.sender} to {envelope.receiver}",
                     )
             self._on_envelopes(envelopes)
+        except WireError as exc:
+            return Rejection(CloseCode.MALFORMED, f"malformed frame: {exc}")
+        except Exception as exc:  # from ``on_envelopes``: the exception handler decides what that means
+            asyncio.get_running_loop().call_exception_handler(
+                {"message": f"handling a frame of {node} failed", "exception": exc}
+            )
+            return Rejection(CloseCode.FAULT, f"internal error: {exc!r}")
+        return None
 
 
 def _abort(link: _IncomingLink | None) -> None:

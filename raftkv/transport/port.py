@@ -21,6 +21,7 @@ from raftkv.errors import StartError
 from raftkv.logs import get_logger
 from raftkv.transport.acceptor import TcpAcceptor
 from raftkv.transport.events import OnQuestion
+from raftkv.transport.reader import PeerConnection
 from raftkv.transport.socket import target
 from raftkv.transport.tls.reloading import Certificates
 
@@ -89,18 +90,12 @@ class PeerPort:
         """Bind and serve. Returns the port, which the kernel chooses for 0. Raises ``StartError`` (73)."""
         http_logger = logging.Logger("raftkv.transport.http")
         http_logger.addHandler(_NotAPeer())
-        runner = web.AppRunner(
-            self._app,
-            access_log=None,
-            logger=http_logger,
-            keepalive_timeout=5.0,
-            shutdown_timeout=shutdown_timeout_s,
-        )
+        runner = web.AppRunner(self._app, shutdown_timeout=shutdown_timeout_s)
         await runner.setup()
         assert runner.server is not None
         certificates = self._certificates
         context = None if certificates is None else lambda: certificates.current.peers
-        self._acceptor = TcpAcceptor(partial(self._new_protocol, runner.server), tls=context)
+        self._acceptor = TcpAcceptor(partial(self._new_protocol, runner.server, http_logger), tls=context)
         try:
             await self._acceptor.open(host, port)
         except OSError as exc:
@@ -110,7 +105,7 @@ class PeerPort:
         self._runner = runner
         return self._acceptor.port
 
-    def _new_protocol(self, server: web.Server) -> asyncio.BaseProtocol:
+    def _new_protocol(self, server: web.Server, http_logger: logging.Logger) -> asyncio.BaseProtocol:
         if len(self._unidentified) >= MAX_UNIDENTIFIED:
             # NB: closed connections have no transport any more.
             self._unidentified = {each: None for each in self._unidentified if each.transport is not None}
@@ -118,7 +113,8 @@ class PeerPort:
             oldest = next(iter(self._unidentified))
             del self._unidentified[oldest]
             oldest.transport.abort()
-        made = server()
+        settings: dict[str, Any] = {"access_log": None, "logger": http_logger, "keepalive_timeout": 5.0}
+        made = PeerConnection(server, loop=asyncio.get_running_loop(), **settings)
         self._unidentified[made] = None
         return made
 

@@ -1,4 +1,4 @@
-"""Writes a queue's frames to a WebSocket, within the turn that created them.
+"""Writes a queue's frames to a WebSocket, within the turn that created them. ``reader.py`` reads them.
 
 aiohttp's ``send_bytes`` needs a task, which runs a pass of the event loop later, when the disk thread
 competes for the interpreter lock. It also copies each frame twice to mask it. See docs/decisions/2201.
@@ -13,7 +13,7 @@ import aiohttp
 
 from raftkv.transport.queue import SendQueue
 
-_BINARY, _MASKED = 0x82, 0x80
+BINARY, MASKED = 0x82, 0x80
 _JOINED_BYTES = 16 << 10  # more isn't copied
 
 
@@ -49,7 +49,7 @@ async def write_all(queue: SendQueue, connection: aiohttp.ClientWebSocketRespons
 def _header(size_bytes: int) -> bytes:
     """RFC 6455, section 5.2. The masking key is zero, so the payload stays as it is."""
     if size_bytes < 126:
-        return pack("!BB4x", _BINARY, _MASKED | size_bytes)
+        return pack("!BB4x", BINARY, MASKED | size_bytes)
     if size_bytes < 1 << 16:
-        return pack("!BBH4x", _BINARY, _MASKED | 126, size_bytes)
-    return pack("!BBQ4x", _BINARY, _MASKED | 127, size_bytes)
+        return pack("!BBH4x", BINARY, MASKED | 126, size_bytes)
+    return pack("!BBQ4x", BINARY, MASKED | 127, size_bytes)

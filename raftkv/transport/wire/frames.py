@@ -68,7 +68,7 @@ def pack_frame(kind: FrameKind, items: Iterable[Any]) -> bytes:
     return frame
 
 
-def open_frame(data: bytes) -> tuple[FrameKind, list[Any]]:
+def open_frame(data: bytes | memoryview) -> tuple[FrameKind, list[Any]]:
     """The kind of a frame, and its unchecked items. Raises ``WireError``."""
     if len(data) > MAX_FRAME_BYTES:
         raise WireError(f"a frame of {len(data)} bytes exceeds the limit of {MAX_FRAME_BYTES}")
