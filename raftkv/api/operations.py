@@ -103,7 +103,7 @@ class Encoder:
         if depth == MAX_DEPTH:
             raise BadRequest(f"transactions are nested deeper than {MAX_DEPTH}")
         if not depth:
-            self._txn_until = self._operations + self._limits.max_txn_operations
+            self._txn_until = float(self._operations + self._limits.max_txn_operations)
         compares = [self._compare(each) for each in _objects(document, "if")]
         least_steps, deletes = self._least_steps, len(self.deletes)
         then = [self.operation(each, depth) for each in _objects(document, "then")]

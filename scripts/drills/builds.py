@@ -19,6 +19,7 @@ from typing import NamedTuple
 
 from cases import LARGE, SMALL, Case
 from compare import run_h2load
+from compiled import build_compiled
 from document import environment, write_section
 from etcd import running_etcd_cluster
 from harness import DrillError, Host, make_directory, running_cluster, say
@@ -201,19 +202,22 @@ async def turns(
 def row_of(measure: Measure, values: dict[str, list[float]]) -> str:
     medians = [
         f"{float(f'{median(values[name]):.3g}'):,g}" if name in values else ""
-        for name in ("old", "new", "floor", "etcd")
+        for name in ("old", "new", "compiled", "floor", "etcd")
     ]
     verdicts = []
     for name, goal in measure.goals.items():
-        ratio = median(
-            new / other
-            for new, other in zip(values["new"], values.get(name, [1] * len(values["new"])), strict=True)
-        )
+        others = values.get(name, [1] * len(values["new"]))
+        ratio = ratio_of(values["new"], others)
         is_met = ratio >= goal if measure.is_rate else ratio <= goal
-        verdicts.append(
-            f"{ratio:.2f}{name and f' × {name}'} (goal {goal:g}: {'met' if is_met else '**missed**'})"
-        )
+        verdict = "met" if is_met else "**missed**"
+        if not is_met and "compiled" in values:
+            verdict += f"; compiled {ratio_of(values['compiled'], others):.2f}"
+        verdicts.append(f"{ratio:.2f}{name and f' × {name}'} (goal {goal:g}: {verdict})")
     return f"| {' | '.join([measure.name, *medians, '; '.join(verdicts)])} |"
+
+
+def ratio_of(values: Sequence[float], others: Sequence[float]) -> float:
+    return median(value / other for value, other in zip(values, others, strict=True))
 
 
 async def run(options: argparse.Namespace) -> int:
@@ -226,7 +230,10 @@ async def run(options: argparse.Namespace) -> int:
             "new": (str(Path(sys.executable).with_name("raftkv")),),
             "floor": FLOOR,
         }
-        rows = ["| measure | old | new | floor | etcd's gRPC | result |\n|---|---:|---:|---:|---:|---|"]
+        if options.compiled:
+            programs["compiled"] = build_compiled(directory / "compiled")
+        columns = "old | new | compiled | floor | etcd's gRPC"
+        rows = [f"| measure | {columns} | result |\n|---|{'---:|' * 5}---|"]
         say(rows[0])
         for measure in MEASURES:
             if re.search(options.cases, measure.name):

@@ -15,24 +15,29 @@ BUILD_DEADLINE_S = 600.0
 def build_revision(revision: str, directory: Path) -> Path:
     """Install ``revision`` in ``directory``, and return its ``raftkv`` command. Takes a minute or two."""
     sources, environment = directory / "sources", directory / "environment"
-    log = _run("git", "-C", str(REPOSITORY), "log", "-1", "--format=%H %h of %as: %s", revision, "--")
+    log = run_step("git", "-C", str(REPOSITORY), "log", "-1", "--format=%H %h of %as: %s", revision, "--")
     commit, _, name = log.decode().strip().partition(" ")
     say(f"Building {name}")
-    _run("git", "clone", "--quiet", "--shared", "--no-checkout", str(REPOSITORY), str(sources))
-    _run("git", "-C", str(sources), "checkout", "--quiet", "--detach", commit)
-    _run(sys.executable, "-m", "venv", str(environment))
-    _run(
+    run_step("git", "clone", "--quiet", "--shared", "--no-checkout", str(REPOSITORY), str(sources))
+    run_step("git", "-C", str(sources), "checkout", "--quiet", "--detach", commit)
+    run_step(sys.executable, "-m", "venv", str(environment))
+    run_step(
         *(str(environment / "bin/python"), "-m", "pip", "install", "-qq", "--disable-pip-version-check"),
         f"{sources}[server]",  # pip only warns if there is no such extra yet
     )
     return environment / "bin/raftkv"
 
 
-def _run(*command: str) -> bytes:
+def run_step(*command: str, directory: Path | None = None) -> bytes:
+    """Run a step of a build, and return its output."""
     try:
-        done = subprocess.run(command, capture_output=True, timeout=BUILD_DEADLINE_S, check=False)
+        done = subprocess.run(
+            command, cwd=directory, capture_output=True, timeout=BUILD_DEADLINE_S, check=False
+        )
     except (OSError, subprocess.TimeoutExpired) as problem:
         raise DrillError(f"{' '.join(command)}: {problem}") from problem
     if done.returncode:
-        raise DrillError(f"{' '.join(command)}: {done.stderr.decode(errors='replace').strip()[-1000:]}")
+        raise DrillError(
+            f"{' '.join(command)}: {(done.stderr or done.stdout).decode(errors='replace').strip()[-1000:]}"
+        )
     return done.stdout

@@ -331,7 +331,7 @@ def _plain(message: type[Any]) -> _Codec:
             values[at] = read_field(values[at])
         return cast(messages.Message, message(*values))
 
-    get = attrgetter(*names)  # NB: it returns a single value without a tuple around it
+    get: Callable[[Any], Any] = attrgetter(*names)  # NB: it returns a single value without a tuple around it
     return _Codec(message, len(names), get if len(names) > 1 else lambda sent: (get(sent),), read)
 
 
