@@ -12,7 +12,7 @@ from raftkv.transport.wire.frames import MAX_FRAME_BYTES
 class LinkLimits:
     """All positive; ``target_frame_bytes <= max_frame_bytes <= max_queue_bytes``.
 
-    The connection to a silent peer is closed after one and a half ``ping_interval_ms``.
+    The connection to a silent peer is closed within one and a half ``ping_interval_ms``.
     """
 
     max_queue_bytes: int = 32 << 20  # encoded envelopes waiting for one peer; further ones are dropped

@@ -172,10 +172,10 @@ class OutgoingLink:
             if message.type is not aiohttp.WSMsgType.BINARY:
                 raise WireError(f"no hello: {ending(message, socket)}")
             hello = decode_hello(message.data)
-            no = self._register.check(hello, (self.peer,))
-            if no is not None:
-                why = no
-                raise LinkRejected(no, by_peer=False)
+            rejection = self._register.check(hello, (self.peer,))
+            if rejection is not None:
+                why = rejection
+                raise LinkRejected(rejection, by_peer=False)
             return hello
         except BaseException:
             await close_politely(socket, self._limits, why)

@@ -122,17 +122,20 @@ class Listener:
             hello = decode_hello(message.data)
             register, sender = self._register, hello.node_id
             welcome = (sender,) if register.has_room_for(hello) else ()
-            no = register.check(hello, welcome)
+            rejection = register.check(hello, welcome)
         except TimeoutError:
-            no = Rejection(CloseCode.NO_HELLO, f"no hello in {self._limits.connect_timeout_ms} ms")
+            rejection = Rejection(CloseCode.NO_HELLO, f"no hello in {self._limits.connect_timeout_ms} ms")
         except WireError as exc:
-            no = Rejection(CloseCode.MALFORMED, str(exc))
-        if no is not None:
-            if self._rejection_log.is_due(request.remote, no.code):
+            rejection = Rejection(CloseCode.MALFORMED, str(exc))
+        if rejection is not None:
+            if self._rejection_log.is_due(request.remote, rejection.code):
                 logger.warning(
-                    "Rejected connection", remote=request.remote, code=int(no.code), reason=no.reason
+                    "Rejected connection",
+                    remote=request.remote,
+                    code=int(rejection.code),
+                    reason=rejection.reason,
                 )
-            await close_politely(socket, self._limits, no)
+            await close_politely(socket, self._limits, rejection)
             return None
         try:
             await socket.send_bytes(encode_hello(register.hello_to(sender)))
@@ -195,13 +198,15 @@ class Listener:
             if not ended.done() and (why := self._pass_on(link.hello.node_id, frame)):
                 ended.set_result(why)
 
-        async def read_others() -> Rejection:
-            link.reader.on_frame = take  # NB: aiohttp's earlier frames are taken before this task first waits
+        async def read() -> Rejection:
+            # Most frames go straight to ``take``. NB: those that aiohttp already has come first, because the
+            # loop below takes them without waiting.
+            link.reader.on_frame = take
             while (message := await next_message(link.socket)).type is aiohttp.WSMsgType.BINARY:
                 take(message.data)
             return Rejection(CloseCode.STOPPING, ending(message, link.socket))
 
-        reading = asyncio.create_task(read_others())
+        reading = asyncio.create_task(read())
         try:
             await asyncio.wait((ended, reading), return_when=asyncio.FIRST_COMPLETED)
             return (ended if ended.done() else reading).result()

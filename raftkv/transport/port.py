@@ -67,7 +67,7 @@ async def _reject_others(request: web.Request, handler: Handler) -> web.StreamRe
     try:
         return await handler(request)
     except web.HTTPNotFound:
-        text = "This port is for raftkv nodes. Clients use the port in --listen.\n"
+        text = "This port is for raftkv nodes. Clients use the port in --listen (by default 8001).\n"
         raise web.HTTPNotFound(text=text) from None
 
 

@@ -1,8 +1,8 @@
 """Reads the frames of ``writer.py`` from a WebSocket, as soon as they arrive.
 
 aiohttp would copy each frame to unmask it, and wake a task a pass of the event loop later. It still gets
-the hello, pings and pongs. From any other frame on, it gets everything: the close, the masked frames of an
-older node, and what is invalid. See docs/decisions/2201.
+the hello, pings and pongs. After any other frame that isn't from ``writer.py``, such as the close, a masked
+one of an older node, or an invalid one, it gets the rest of the connection. See docs/decisions/2201.
 """
 
 from __future__ import annotations
@@ -19,12 +19,14 @@ _PING, _PONG = 0x89, 0x8A
 _LENGTH_BYTES = {126: 2, 127: 8}  # after the first two bytes (RFC 6455, section 5.2)
 _ZERO_KEY = bytes(4)
 _EMPTY_PONG = bytes([_PONG, MASKED]) + _ZERO_KEY
+_PASS_BYTES = 128 << 10  # of frames; then the event loop does its other work
 
 
 class PeerConnection(web.RequestHandler):
     """A connection to the peer port: aiohttp's, with a ``FrameReader`` in front once it is a WebSocket."""
 
     _reader: FrameReader | None = None
+    _pause_at_bytes = _PASS_BYTES
 
     def read_frames(self, limits: LinkLimits) -> FrameReader:
         """Call this right after the WebSocket's handshake."""
@@ -32,10 +34,19 @@ class PeerConnection(web.RequestHandler):
         return self._reader
 
     def data_received(self, data: bytes) -> None:
-        if self._reader is None:
+        if (reader := self._reader) is None:
             super().data_received(data)
-        else:
-            self._reader.feed(data)
+            return
+        reader.feed(data)
+        if reader.read_bytes >= self._pause_at_bytes:  # NB: uvloop would read up to 8 MB in one pass
+            self._pause_at_bytes = reader.read_bytes + _PASS_BYTES
+            self._pause_reading_for_buffer()
+            self._loop.call_soon(self._resume_reading_for_buffer)
+
+    def connection_lost(self, exc: BaseException | None) -> None:
+        if self._reader is not None:
+            self._reader.close()
+        super().connection_lost(exc)
 
 
 class FrameReader:
@@ -45,12 +56,13 @@ class FrameReader:
         self, to_aiohttp: Callable[[bytes], None], limits: LinkLimits, clock_s: Callable[[], float]
     ) -> None:
         self.on_frame: Callable[[memoryview], None] | None = None  # gets the payload
+        self.read_bytes = 0  # of complete frames
         self._to_aiohttp = to_aiohttp
         self._limits = limits
         self._clock_s = clock_s
         self._pong_due_s = -inf
-        self._begun = bytearray()  # the start of a frame
-        self._needed_bytes = 0  # in it, before there is anything to do
+        self._partial = bytearray()  # as much of a frame as has arrived
+        self._needed_bytes = 0  # the size of that frame, or at least of its header
         self._has_handed_over = False
 
     def feed(self, data: bytes) -> None:
@@ -58,16 +70,21 @@ class FrameReader:
             self._to_aiohttp(data)
             return
         if (now_s := self._clock_s()) >= self._pong_due_s:
-            # NB: else aiohttp would think the peer silent, and wait for a pong that is behind its data.
+            # NB: aiohttp doesn't see the data, so made-up pongs tell it that the peer is alive, a few times
+            # per ping interval. A real pong could wait behind the peer's data for too long.
             self._pong_due_s = now_s + self._limits.ping_interval_ms / 1000 / 4
             self._to_aiohttp(_EMPTY_PONG)
-        if not self._begun:
+        if not self._partial:
             self._cut(memoryview(data))
             return
-        self._begun += data
-        if len(self._begun) >= self._needed_bytes:
-            whole, self._begun = self._begun, bytearray()
+        self._partial += data
+        if len(self._partial) >= self._needed_bytes:
+            whole, self._partial = self._partial, bytearray()
             self._cut(memoryview(whole))
+
+    def close(self) -> None:
+        """Free a partial frame now. NB: this object is in a cycle, and a node seldom collects all garbage."""
+        self._partial = bytearray()
 
     def _cut(self, rest: memoryview) -> None:
         while rest:
@@ -75,7 +92,7 @@ class FrameReader:
             if end - start > self._limits.max_frame_bytes:
                 break
             if end > len(rest):
-                self._begun, self._needed_bytes = bytearray(rest), end
+                self._partial, self._needed_bytes = bytearray(rest), end
                 return
             if self.on_frame is None or rest[0] in (_PING, _PONG):
                 self._to_aiohttp(bytes(rest[:end]))
@@ -83,15 +100,16 @@ class FrameReader:
                 self.on_frame(rest[start:end])
             else:
                 break
+            self.read_bytes += end
             rest = rest[end:]
-        if rest:  # NB: for good, as later frames would overtake this one
+        if rest:  # NB: if we went on reading, later frames would overtake this one in aiohttp's queue
             self._has_handed_over = True
             self._to_aiohttp(bytes(rest))
 
 
 def _payload_of(data: memoryview) -> tuple[int, int]:
-    """Where the payload of the first frame starts and ends. If its header is incomplete, both are beyond
-    ``data``, but not beyond the header.
+    """Where the payload of the first frame starts and ends. If its header is incomplete, both are the number
+    of bytes to wait for.
     """
     if len(data) < 2:
         return 2, 2

@@ -13,8 +13,9 @@ import aiohttp
 
 from raftkv.transport.queue import SendQueue
 
-BINARY, MASKED = 0x82, 0x80
-_JOINED_BYTES = 16 << 10  # more isn't copied
+BINARY = 0x82  # a header's first byte: a binary message in one frame
+MASKED = 0x80  # a bit of its second byte
+_JOINED_BYTES = 16 << 10  # larger frames are written apart from their header, to avoid a copy
 
 
 async def write_all(queue: SendQueue, connection: aiohttp.ClientWebSocketResponse) -> None:
@@ -34,7 +35,8 @@ async def write_all(queue: SendQueue, connection: aiohttp.ClientWebSocketRespons
                 transport.write(frame)
         is_blocked.set()
 
-    idle, queue.flush = queue.flush, flush
+    # While this connection lasts, ``PeerNetwork.send`` writes to it by calling ``queue.flush``.
+    former_flush, queue.flush = queue.flush, flush
     try:
         while not transport.is_closing():
             flush()
@@ -43,7 +45,7 @@ async def write_all(queue: SendQueue, connection: aiohttp.ClientWebSocketRespons
             is_blocked.clear()
         raise ConnectionResetError("connection lost")
     finally:
-        queue.flush = idle
+        queue.flush = former_flush
 
 
 def _header(size_bytes: int) -> bytes:

@@ -3,18 +3,32 @@
 from __future__ import annotations
 
 import asyncio
+import gc
+import tracemalloc
 from itertools import pairwise
 
 import aiohttp
 import pytest
+import uvloop
 from hypothesis import given
 from hypothesis import strategies as st
 
+from raftkv.consensus.messages import Propose
 from raftkv.transport.hello import LINK_PATH, CloseCode
 from raftkv.transport.limits import LinkLimits
 from raftkv.transport.reader import FrameReader
 from raftkv.transport.wire.codec import encode_envelopes
-from tests.transport.nodes import NOWHERE, Node, close_of, envelope, greeted, raw_link, running, until
+from tests.transport.nodes import (
+    DEADLINE_S,
+    NOWHERE,
+    Node,
+    close_of,
+    envelope,
+    greeted,
+    raw_link,
+    running,
+    until,
+)
 
 LIMITS = LinkLimits(max_frame_bytes=70_000, target_frame_bytes=1_000)
 TEXT, BINARY, CLOSE, PING, PONG, FRAGMENT = 0x81, 0x82, 0x88, 0x89, 0x8A, 0x02
@@ -140,3 +154,44 @@ async def test_a_frame_that_arrives_slowly_shows_that_the_peer_is_alive() -> Non
             write(socket, b"x")
             await asyncio.sleep(0)
         assert node.changes == [("n2", "in", True)]
+
+
+async def test_a_partial_frame_is_freed_with_its_connection() -> None:
+    """Without the garbage collector, which a node seldom runs in full."""
+    node, size_bytes = Node("n1", {"n2": NOWHERE}), 4 << 20
+    partial = frame(bytes(2 * size_bytes))[:size_bytes]
+    in_reader = [tracemalloc.Filter(True, "*/transport/reader.py")]
+
+    def held_bytes() -> int:
+        return sum(each.size for each in tracemalloc.take_snapshot().filter_traces(in_reader).traces)
+
+    async with running(node):
+        gc.disable()
+        tracemalloc.start()
+        try:
+            async with raw_link(node) as socket:
+                await greeted(socket)
+                write(socket, partial)
+                await until(lambda: held_bytes() > size_bytes // 2)
+                socket._writer.transport.abort()
+            await until(lambda: ("n2", "in", False) in node.changes)
+            assert held_bytes() < size_bytes // 2
+        finally:
+            tracemalloc.stop()
+            gc.enable()
+
+
+def test_a_backlog_of_frames_does_not_block_uvloop() -> None:
+    one = frame(encode_envelopes([envelope("n2", "n1", message=Propose((bytes(1_000),)))]))
+
+    async def most_in_one_pass() -> int:
+        node, most, count = Node("n1", {"n2": NOWHERE}), 0, 20_000
+        async with running(node), raw_link(node) as socket, asyncio.timeout(DEADLINE_S):
+            await greeted(socket)
+            write(socket, one * count)
+            while (before := len(node.frames)) < count:
+                await asyncio.sleep(0)
+                most = max(most, len(node.frames) - before)
+        return most
+
+    assert uvloop.run(most_in_one_pass()) * len(one) < 512 << 10

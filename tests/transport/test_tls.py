@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import gc
 from collections.abc import Iterator, MutableMapping
 from contextlib import suppress
 from itertools import groupby
@@ -15,11 +16,12 @@ from raftkv.testing.certificates import Issued
 from raftkv.transport.hello import BULK_PATH, LINK_PATH
 from raftkv.transport.port import FOUNDER_PATH
 from raftkv.transport.snapshot_transfer import SNAPSHOT_PATH
+from raftkv.transport.socket import new_session, target
 from raftkv.transport.tls.listener import MAX_HANDSHAKES, TlsListener
 from raftkv.transport.tls.reloading import Certificates
 from tests.certificates import HOST, ca, certificates, user_files
 from tests.logs import capture_logs
-from tests.transport.nodes import NOWHERE, Node, envelope, running, until
+from tests.transport.nodes import NOWHERE, Node, envelope, running, silent_server, until
 
 Lines = list[MutableMapping[str, Any]]
 FAILED = "Connection to peer failed, retrying"
@@ -148,3 +150,20 @@ async def test_connections_without_a_handshake_end(monkeypatch: pytest.MonkeyPat
             assert await reader.read() == b""
         for _, each in (*idle, (reader, writer)):
             each.close()
+
+
+async def test_an_attempt_that_is_cancelled_at_any_step_logs_no_error() -> None:
+    errors: list[str] = []
+    asyncio.get_running_loop().set_exception_handler(lambda _, context: errors.append(context["message"]))
+    own = certificates()
+    async with silent_server() as address, new_session() as session:
+        for passes in range(12):
+            attempt = asyncio.ensure_future(session.get(**target(address, "/", own)))
+            for _ in range(passes):
+                await asyncio.sleep(0)
+            attempt.cancel()
+            await asyncio.gather(attempt, return_exceptions=True)
+        for _ in range(8):
+            await asyncio.sleep(0)
+    gc.collect()
+    assert errors == []

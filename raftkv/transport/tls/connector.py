@@ -29,7 +29,11 @@ class TlsConnector(aiohttp.TCPConnector):
             return await create(factory, *args, req=req, **options)
         handshake = _Handshake(factory)
         made = TlsConnection(ssl, handshake, server_hostname or req.host or "")
-        await create(lambda: made, *args, req=req, **options)
+        try:
+            await create(lambda: made, *args, req=req, **options)
+        except BaseException:
+            handshake.done.cancel()  # else it would get an error that is never retrieved
+            raise
         try:
             return made, await handshake.done
         except _CERTIFICATE_ERRORS as error:
