@@ -19,7 +19,7 @@ _MAX_S = 1e12
 
 def seconds(duration: object) -> float:
     """``duration`` in seconds, 0 or more. Raises ``ValueError`` for anything else."""
-    found: float = -1.0
+    found = float("nan")
     match duration:
         case bool():
             pass
@@ -29,7 +29,9 @@ def seconds(duration: object) -> float:
             found = duration  # NB: an int may be too large for a float
         case str() if text := _TEXT.fullmatch(duration.strip()):
             found = float(text[1]) * _UNIT_S[text[2]]
-    if not 0 <= found <= _MAX_S:  # a NaN is neither
+    if found < 0:
+        raise ValueError(f"{duration!r} is not a duration: it can't be negative")
+    if not found <= _MAX_S:  # also for a NaN
         forms = "use seconds, or a number with one unit, such as 500ms, 30s, 90m or 2h"
         raise ValueError(f"{duration!r} is not a duration: {forms}")
     return float(found)

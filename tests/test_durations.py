@@ -30,12 +30,16 @@ def test_forms(duration: Any, ms: int) -> None:
     assert milliseconds(duration) == ms
 
 
-@pytest.mark.parametrize(
-    "wrong", ["", "5 s", "1d", "-1s", b"5s", -1, True, None, float("nan"), 10**400, timedelta(-1)], ids=str
-)
+@pytest.mark.parametrize("wrong", ["", "5 s", "1d", "-1s", b"5s", True, None, float("nan"), 10**400], ids=str)
 def test_anything_else_is_rejected(wrong: Any) -> None:
     with pytest.raises(ValueError, match="not a duration: use seconds, or a number with one unit"):
         seconds(wrong)
+
+
+@pytest.mark.parametrize("negative", [-1, timedelta(-1)], ids=str)
+def test_a_negative_one_is_rejected(negative: Any) -> None:
+    with pytest.raises(ValueError, match="not a duration: it can't be negative"):
+        seconds(negative)
 
 
 def test_a_deadline_that_has_passed_is_no_error() -> None:

@@ -38,7 +38,7 @@ _RESET = struct.pack("ii", 1, 0)  # SO_LINGER: the kernel discards unsent data, 
 class ClientConnection(Protocol):
     """A connection over HTTP/1 (``connection.Connection``, which describes these), or over gRPC."""
 
-    is_silent: bool
+    has_sent_nothing: bool
     is_watcher: bool
     unread_bytes: int
 
@@ -104,7 +104,7 @@ class Clients:
             (since_s, number, connection)
             for number, connection in enumerate(self._transports)
             if (since_s := connection.unused_since_s) is not None
-            and now_s - since_s >= (_MIN_SILENT_S if connection.is_silent else _MIN_IDLE_S)
+            and now_s - since_s >= (_MIN_SILENT_S if connection.has_sent_nothing else _MIN_IDLE_S)
         ]
         longest = nsmallest(_CLOSED_AT_ONCE, idle)
         closed = [connection for *_, connection in longest if connection.close_unused()]

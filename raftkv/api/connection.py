@@ -45,7 +45,7 @@ class Connection(web.RequestHandler):
         "clients",
         "handling",
         "has_ended",
-        "is_silent",
+        "has_sent_nothing",
         "is_watcher",
         "unread_bytes",
         "usage",
@@ -72,7 +72,7 @@ class Connection(web.RequestHandler):
         self.clients = clients
         self.handling: asyncio.Task[Any] | None = None  # the request on the general path
         self.has_ended = False  # no more requests will come
-        self.is_silent = True  # its client has never sent anything
+        self.has_sent_nothing = True  # its client has never sent anything
         self.unread_bytes = 0
         self._held_bytes = 0
         self._answered_s = float("inf")  # when the last request was, on the general path
@@ -86,19 +86,19 @@ class Connection(web.RequestHandler):
     # -- fast path -----------------------------------------------------------------------------------------
 
     def data_received(self, data: bytes) -> None:
-        if self.is_silent:
+        if self.has_sent_nothing:
             data, self._early = self._early + data, b""
             if _HTTP_2.startswith(data):
                 self._early = data
                 return
             if data.startswith(_HTTP_2) and self._switch_to_grpc(data):
                 return
-            self.is_silent = False
+            self.has_sent_nothing = False
         if self._is_busy:
             # Pipelined: its response must not overtake the current one.
             self._early += data
             self._pause_transport_reading()
-        elif not (self._parser.edge.is_here and self.take(data)):
+        elif not (self._parser.boundary.is_here and self.take(data)):
             super().data_received(data)
 
     def _switch_to_grpc(self, data: bytes) -> bool:
@@ -201,7 +201,7 @@ class Connection(web.RequestHandler):
         """Like ``idle_since_s``, but also if it only receives the rest of a body that isn't wanted, such as
         that of a request without credentials.
         """
-        if self._waiter is None and self.handling is None and self._parser.edge.is_within_body:
+        if self._waiter is None and self.handling is None and self._parser.boundary.is_within_body:
             return self._answered_s
         return self.idle_since_s
 
@@ -232,7 +232,7 @@ class Connection(web.RequestHandler):
         """The client sends nothing more, but may still read (as ``nc`` does): answer its request first.
         Requests that may wait for long are cancelled, since a dead client looks the same.
         """
-        if self.idle_since_s is not None or self._parser.edge.is_within_body:
+        if self.idle_since_s is not None or self._parser.boundary.is_within_body:
             return False
         self.has_ended = True
         for task in self.when_lost:
@@ -321,15 +321,15 @@ class _Parser:
         self.head_bytes = 0  # of a request whose headers have not arrived in full
         self._parser = parser
         self._connection = connection
-        self.edge = Edge()
+        self.boundary = RequestBoundary()
 
     def feed_data(self, data: bytes) -> tuple[Sequence[Any], bool, bytes]:
-        edge, connection = self.edge, self._connection
-        was_here = edge.is_here
-        was_within_body = edge.is_within_body
+        boundary, connection = self.boundary, self._connection
+        was_here = boundary.is_here
+        was_within_body = boundary.is_within_body
         found: tuple[Sequence[Any], bool, bytes] = self._parser.feed_data(data)
         messages, is_upgraded, _ = found
-        edge.pass_over(data, messages)
+        boundary.pass_over(data, messages)
         if messages:
             connection.begin()
         if messages or was_within_body:
@@ -339,7 +339,7 @@ class _Parser:
             if self.head_bytes > MAX_HEAD_BYTES:
                 raise BadHttpMessage(f"the headers are too long: at most {MAX_HEAD_BYTES} bytes in all")
         is_one = len(messages) == 1 and not is_upgraded
-        if is_one and connection.take(data, messages[0], is_whole=was_here and edge.is_here):
+        if is_one and connection.take(data, messages[0], is_whole=was_here and boundary.is_here):
             self._parser.message_consumed()
             return (), False, b""
         return found
@@ -348,13 +348,13 @@ class _Parser:
         return getattr(self._parser, name)
 
 
-class Edge:
+class RequestBoundary:
     """Whether the next byte begins a request.
 
     The worst possible error would be to treat a part of a body as a request (request smuggling). So messages
-    are only counted from such an edge on, and the parser must find a message complete exactly when all its
+    are only counted from such a boundary on, and the parser must find a message complete exactly when all its
     bytes are counted (for CONNECT, it ignores the body). After headers that arrive in pieces, or two messages
-    at once, the edge stays unknown.
+    at once, the boundary stays unknown.
     """
 
     __slots__ = ("_last", "_left_bytes", "_payload")
@@ -362,7 +362,7 @@ class Edge:
     def __init__(self) -> None:
         self._left_bytes = 0  # of the current message; negative: unknown
         self._payload: Any = EMPTY_PAYLOAD
-        self._last: Any = EMPTY_PAYLOAD  # that of the last message, even if the edge is unknown
+        self._last: Any = EMPTY_PAYLOAD  # that of the last message, even if the boundary is unknown
 
     @property
     def is_here(self) -> bool:

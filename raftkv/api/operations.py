@@ -276,8 +276,10 @@ def named(document: Mapping[str, Any]) -> tuple[str, Mapping[str, Any]]:
         name, fields = document["op"], {field: value for field, value in document.items() if field != "op"}
     elif len(document) == 1:
         ((name, fields),) = document.items()
-    if not isinstance(name, str) or name not in _FIELDS or not isinstance(fields, dict):
+    if not isinstance(name, str) or name not in _FIELDS:
         raise BadRequest(f'unknown operation; use {", ".join(_FIELDS)}, as in {{"put": {{...}}}}')
+    if not isinstance(fields, dict):
+        raise BadRequest(f'{name} needs an object with its fields, as in {{"{name}": {{...}}}}')
     return name, fields
 
 

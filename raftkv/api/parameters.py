@@ -171,7 +171,7 @@ def parse_key(key: bytes, limits: ApiLimits) -> bytes:
         most = limits.max_key_bytes
         raise TooLarge(f"the key has {len(key)} bytes; at most {most} are allowed (--max-key-bytes)")
     if not key:
-        raise BadRequest("the key is empty; to list keys, use GET /v1/kv")
+        raise BadRequest("the key is empty: give one, as in /v1/kv/KEY (GET /v1/kv lists all keys)")
     if not key[0]:
         raise BadRequest("a key can't begin with a NUL byte")
     return key

@@ -196,6 +196,8 @@ class Request:
         body = await self.body(max_bytes, "the body")
         if not declared.required and not body.strip():
             return {}
+        if not body:
+            check_fields({}, declared.content[JSON])  # its error names a missing field
         document = parse_document(self.headers, body)
         check_fields(document, declared.content[JSON])
         return document

@@ -46,10 +46,9 @@ class CommandGroup(click.Group):
         try:
             return super().invoke(ctx)
         except click.NoSuchOption as error:
-            if error.possibilities:  # a typing error: click suggests an option
+            if not (hint := _hint_for(error)):
                 raise
-            hint = f'{error.message} Write "--" before a value that begins with a dash.'
-            raise click.NoSuchOption(error.option_name, hint, ctx=error.ctx) from None
+            raise click.NoSuchOption(error.option_name, f"{error.message} {hint}", ctx=error.ctx) from None
         except NotInstalled as error:
             raise click.ClickException(str(error)) from None
 
@@ -70,6 +69,17 @@ class CommandGroup(click.Group):
             _adopt(command)
             self.commands[cmd_name] = command
         return self.commands.get(cmd_name)
+
+
+def _hint_for(error: click.NoSuchOption) -> str:
+    """What the user may have meant; "" if click's own message is enough."""
+    parameters = [] if error.ctx is None else error.ctx.command.params
+    has_endpoints = any(each.name == "endpoints" for each in parameters)
+    if has_endpoints and error.option_name in ("--host", "--port", "--url"):
+        return "To choose a node, use --endpoints HOST:PORT."
+    if not error.possibilities and any(isinstance(each, click.Argument) for each in parameters):
+        return 'Write "--" before a value that begins with a dash.'
+    return ""
 
 
 def _adopt(command: click.Command) -> None:

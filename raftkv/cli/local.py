@@ -284,7 +284,7 @@ def _report_deaths(children: Sequence[NodeProcess], stopping: threading.Event) -
             status = child.exit_status
             if status is not None and child.title not in reported:
                 reported.add(child.title)
-                command = shlex.join(child.command)
+                command = f"cd {shlex.quote(str(Path.cwd()))} && {shlex.join(child.command)}"
                 click.secho(
                     f"{_death(child, status)}\nTo restart it, run this in another terminal:\n  {command}",
                     fg="red",

@@ -16,7 +16,7 @@ from raftkv.errors import BadRequest
 
 PATH = "/v1/cluster/members"
 CONTACT_S = 2.0  # how long the other members may take to connect to a new one
-COLUMNS = ("id", "address", "role", "match", "lag", "healthy", "note")
+COLUMNS = ("id", "address", "role", "log index", "lag", "healthy", "note")
 
 force_option = click.option("--force", is_flag=True, help="Proceed even if too few working voters remain.")
 
@@ -26,8 +26,8 @@ force_option = click.option("--force", is_flag=True, help="Proceed even if too f
 def members(cluster: Cluster, output: str) -> None:
     """List the members of the cluster.
 
-    MATCH is the last log entry that the member has acknowledged, and LAG the number of committed entries that
-    it lacks.
+    LOG INDEX is the last log entry that the member has acknowledged, and LAG the number of committed entries
+    that it lacks.
     """
     found = cluster.get(PATH)
     _show(found, output, "")

@@ -173,7 +173,8 @@ class ConsensusNode(NodeMessages):
             self._election.leader_lost()
 
     def persisted(self, mark: Mark) -> bool:
-        """The write with ``mark`` is durable. Marks of earlier terms are ignored (the ABA race).
+        """The write with ``mark`` is durable. Marks of earlier terms are ignored: their entries may have been
+        replaced meanwhile.
 
         Returns whether the caller must end a turn now. Otherwise nothing changes before the next input.
         """

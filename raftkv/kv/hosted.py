@@ -10,11 +10,11 @@ from typing import Any, Protocol
 
 import msgpack
 
+from raftkv.kv.interface import Applied
 from raftkv.kv.machine import KvMachine
 from raftkv.kv.results import Malformed
 from raftkv.kv.snapshot import Export, Restore
 from raftkv.kv.state import State
-from raftkv.kv.state_machine import Applied
 from raftkv.kv.work import Work
 
 HOSTED = 64  # an opcode: [64, command]; above all opcodes of the store

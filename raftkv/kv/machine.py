@@ -15,6 +15,7 @@ from raftkv.kv.commands import BatchId, Opcode, decode_batch, encode_batch
 from raftkv.kv.etcd import execution, importing
 from raftkv.kv.etcd.state import Import
 from raftkv.kv.history import History
+from raftkv.kv.interface import Applied
 from raftkv.kv.levels import FEATURE_LEVEL, FEATURES, OLDEST_LEVEL
 from raftkv.kv.once import execute_once
 from raftkv.kv.ordered import Bucket
@@ -38,7 +39,6 @@ from raftkv.kv.row import item_of, new_tuple
 from raftkv.kv.shards import Shards
 from raftkv.kv.snapshot import Export, Restore
 from raftkv.kv.state import State
-from raftkv.kv.state_machine import Applied
 from raftkv.kv.store import Put
 from raftkv.kv.txn import OpenTxn, TxnFailed, check_condition, has_bool, no_such_lease
 from raftkv.kv.work import (
@@ -173,8 +173,8 @@ class KvMachine(State):
         # the enum took twice as long), and executes adjacent puts together.
         results: list[Result] = []
         gate = self._gate
-        puts: list[Put] = []
-        deletes = False  # whether ``puts`` has any
+        puts: list[Put] = []  # and deletes, as puts without a value
+        deletes = False  # whether there are any among them
         for command in commands:
             if type(command) is list and len(command) == 5:
                 opcode, key, value, content_type, condition = command
@@ -198,7 +198,7 @@ class KvMachine(State):
                 results += self._put_all(puts, deletes)
                 puts, deletes = [], False
             results.append(self._execute(command, work))
-            if gate is not self._gate:  # NB: the rest must pass it
+            if gate is not self._gate:  # NB: the new gate must check the remaining commands
                 return results + self._execute_all(commands[len(results) :], work)
         if puts:
             results += self._put_all(puts, deletes)
@@ -210,7 +210,7 @@ class KvMachine(State):
         versions = store.put_all(puts)
         if store.emptied_leases:
             self._forget_own()
-        if not deletes:  # NB: calling the class would take twice as long.
+        if not deletes:  # NB: ``PutResult(revision, version)`` would take twice as long.
             return [
                 new_tuple(PutResult, (revision, version, 0))
                 for revision, version in enumerate(versions, first)

@@ -62,7 +62,7 @@ class TransferRequests:
         reasons = {each.context: each.reason for each in rejections}
         return self._answered(
             [
-                (each, _rejection(reasons[each.context]) if each.context in reasons else None)
+                (each, _rejection(each, reasons[each.context]) if each.context in reasons else None)
                 for each in self._requests
             ]
         )
@@ -90,7 +90,7 @@ class TransferRequests:
         if request.asked is not None:
             return self._too_late(request) if self._has_failed(request, request.asked) else None
         if reason := node.transfer(request.target, request.context):
-            return _rejection(reason)
+            return _rejection(request, reason)
         request.asked, request.instead_of = (leader, term), request.instead_of or leader
         patience_ms = PATIENCE * node.timing.election_timeout_max_ms
         request.deadline_ms = min(request.deadline_ms, now_ms + patience_ms)
@@ -118,8 +118,9 @@ class TransferRequests:
         return TimedOut(detail, outcome=Outcome.UNKNOWN, leader=leader)
 
 
-def _rejection(reason: str) -> RaftkvError:
-    return NoSuccessor(f"Leadership transfer failed: {reason}. Choose another member")
+def _rejection(request: _Request, reason: str) -> RaftkvError:
+    advice = "" if request.target is None else ". Choose another member"
+    return NoSuccessor(f"Leadership transfer failed: {reason}{advice}")
 
 
 def _is_fulfilled(request: _Request, leader: NodeId) -> bool:

@@ -21,8 +21,8 @@ from raftkv.consensus.roles import Leader
 from raftkv.consensus.types import NodeId
 from raftkv.errors import Outcome, RaftkvError, TimedOut
 from raftkv.kv.commands import BatchId
+from raftkv.kv.interface import Applied, StateMachine
 from raftkv.kv.results import Postponed
-from raftkv.kv.state_machine import Applied, StateMachine
 from raftkv.kv.work import MAX_WORK, PLAIN, POSTPONING_SHARE
 from raftkv.replica.waiting import Answer, ErrorMaker, ReplicaLimits, Waiter, too_many
 

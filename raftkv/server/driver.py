@@ -20,7 +20,7 @@ from raftkv.consensus.types import Change, Index, Membership, NodeId, SnapshotMe
 from raftkv.database.rejections import REJECTIONS, rejection
 from raftkv.errors import RaftkvError, ShuttingDown
 from raftkv.histograms import NodeHistograms
-from raftkv.kv.state_machine import Restoring
+from raftkv.kv.interface import Restoring
 from raftkv.logs import get_logger
 from raftkv.ports import Storage, Transport
 from raftkv.replica.replica import Replica

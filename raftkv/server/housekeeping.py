@@ -40,7 +40,7 @@ class Housekeeping:
         """Called when the result of a turn is applied."""
         if self._machine.level != self._level:
             self._level = self._machine.level
-            logger.info("Feature level raised: all members support it", feature_level=self._level)
+            logger.info("Enabled the features that all members support", feature_level=self._level)
             self._level_raised.set()
             self._level_raised = asyncio.Event()
 

@@ -81,7 +81,7 @@ class MemberTracker:
             roles["outgoing_voters"] = list(membership.outgoing)
         if roles != self._logged_roles:  # else only an address or a start was registered
             self._logged_roles = roles
-            logger.info("Membership changed", **roles, index=self._node.membership_since)
+            logger.info("Members of the cluster", **roles, index=self._node.membership_since)
         self._link()
         if self._removed_at is not None:  # it may be a member again
             self._maybe_end()
@@ -160,7 +160,7 @@ class MemberTracker:
             await asyncio.sleep(_REGISTER_PAUSE_S)
         else:
             self._failure = ""
-            logger.info("Registered with the cluster", address=change.address, incarnation=change.run.number)
+            logger.info("Registered with the cluster", address=change.address, start_number=change.run.number)
 
     # -- status --------------------------------------------------------------------------------------------
 

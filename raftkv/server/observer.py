@@ -57,7 +57,8 @@ class Observer:
         if role != old_role:
             logger.info("Role changed", role=role, was=old_role, term=term, last_index=node.log.last_index)
         if leader != old_leader or (leader is not None and term != old_term):
-            logger.info("New leader" if leader else "Leader lost", leader=leader or old_leader, term=term)
+            lost = "This node is no longer the leader" if old_role == "leader" else "Leader lost"
+            logger.info("New leader" if leader else lost, leader=leader or old_leader, term=term)
             if leader is not None:
                 timeline.add("elected" if role == "leader" else "follows", term, leader)
 

@@ -16,7 +16,7 @@ from typing import Any
 from raftkv.consensus.membership import decode_membership
 from raftkv.consensus.types import Index, Membership, NodeId
 from raftkv.errors import StartError
-from raftkv.kv.state_machine import Restoring
+from raftkv.kv.interface import Restoring
 from raftkv.logs import get_logger
 from raftkv.server.environment import NodeCore
 from raftkv.server.snapshots import SnapshotFile, Snapshots, Taken

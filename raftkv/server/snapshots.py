@@ -25,7 +25,7 @@ from raftkv.consensus.ready import Ready
 from raftkv.consensus.roles import Leader
 from raftkv.consensus.types import NO_SNAPSHOT, Entry, Index, SnapshotMeta
 from raftkv.errors import SnapshotFailed, StartError
-from raftkv.kv.state_machine import Exporting
+from raftkv.kv.interface import Exporting
 from raftkv.logs import get_logger
 from raftkv.server.environment import NodeCore, Worker
 from raftkv.server.retention import Retention

@@ -12,8 +12,8 @@ from raftkv.consensus.ready import Ready
 from raftkv.consensus.roles import Follower, Leader
 from raftkv.consensus.types import Mark
 from raftkv.errors import RaftkvError, StartError
+from raftkv.kv.interface import Applied
 from raftkv.kv.machine import KvMachine
-from raftkv.kv.state_machine import Applied
 from raftkv.replica.waiting import Answer
 from raftkv.server.runtime import NodeRuntime
 from raftkv.sim.time_checks import check_lease, check_no_older_lease

@@ -20,10 +20,10 @@ from raftkv.consensus.types import Limits, NodeId
 from raftkv.database.shard_admin import ShardAdmin
 from raftkv.database.sharding import OtherGroups, Sharding
 from raftkv.errors import RaftkvError
+from raftkv.kv.interface import Applied
 from raftkv.kv.machine import KvMachine
 from raftkv.kv.owners import TABLE_KEY, Owner, Table
 from raftkv.kv.ring import SHARDS, shard_of
-from raftkv.kv.state_machine import Applied
 from raftkv.replica.waiting import ReplicaLimits
 from raftkv.sim.counters import Counters
 from raftkv.sim.group_calls import LATEST_COPY_MS, GroupNetwork, SimOtherGroups

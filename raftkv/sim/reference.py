@@ -18,11 +18,11 @@ import msgpack
 
 from raftkv.consensus.invariants import InvariantBroken
 from raftkv.kv.commands import BatchId, decode_batch
+from raftkv.kv.interface import Applied
 from raftkv.kv.levels import FEATURE_LEVEL
 from raftkv.kv.machine import KvMachine
 from raftkv.kv.results import BatchResult, Rejected, TxnResult, unpack_result
 from raftkv.kv.snapshot import PLAIN_VERSION
-from raftkv.kv.state_machine import Applied
 from raftkv.sim.model import ModelSummary, StoreModel
 from raftkv.sim.model_state import ABSENT, LEASED, KeyChange, KeyVersion
 

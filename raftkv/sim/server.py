@@ -20,8 +20,8 @@ from raftkv.consensus.roles import Leader
 from raftkv.consensus.types import Change, NodeId, Promote, SnapshotMeta
 from raftkv.errors import RaftkvError, StartError
 from raftkv.kv.commands import encode_compact, encode_put
+from raftkv.kv.interface import Applied
 from raftkv.kv.results import Postponed
-from raftkv.kv.state_machine import Applied
 from raftkv.replica.replica import Replica
 from raftkv.server.founders import Founders
 from raftkv.server.joining import enter

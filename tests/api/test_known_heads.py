@@ -35,7 +35,7 @@ def test_a_known_request_is_none_within_anothers_body(node: RestNode, unparsed: 
             b"PUT /v1/kv/good HTTP/1.1\r\nX-Note: ",
         ):
             client.send(start)
-            node.wait(lambda: not served._parser.edge.is_here)  # it has come
+            node.wait(lambda: not served._parser.boundary.is_here)  # it has come
             client.send(known)
             assert client.reply().status == 200
         assert node.store.get(b"evil") is None

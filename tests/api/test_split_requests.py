@@ -14,7 +14,7 @@ from aiohttp.http_parser import HttpRequestParser
 from hypothesis import given
 from hypothesis import strategies as st
 
-from raftkv.api.connection import Edge
+from raftkv.api.connection import RequestBoundary
 from tests.scale import examples
 
 GET = b"GET /a HTTP/1.1\r\nHost: x\r\n\r\n"
@@ -44,7 +44,7 @@ def parser(loop: asyncio.AbstractEventLoop) -> Any:
 
 def followed(loop: asyncio.AbstractEventLoop, pieces: list[bytes]) -> list[int]:
     """How many bytes had come each time that a request seemed to begin."""
-    edge, reader, found, came = Edge(), parser(loop), [], 0
+    edge, reader, found, came = RequestBoundary(), parser(loop), [], 0
     for piece in pieces:
         messages = reader.feed_data(piece)[0]
         edge.pass_over(piece, messages)

@@ -140,13 +140,17 @@ def test_a_death_is_reported_with_the_way_back_and_not_repaired(tmp_path: Path) 
         os.kill(pids["n2"], signal.SIGKILL)
         assert local.stderr.readline() == f"n2 (pid {pids['n2']}) was killed by SIGKILL.\n"
         assert local.stderr.readline() == "To restart it, run this in another terminal:\n"
-        command = local.stderr.readline().split()
-        assert "--id n2" in " ".join(command)
+        command = local.stderr.readline().replace("&&", "&& exec")  # so that no shell is left over
+        assert "--id n2" in command
         with subprocess.Popen(
-            command, cwd=tmp_path, env={**os.environ, "PYTHONPATH": str(ROOT)}, stderr=subprocess.PIPE
+            ["sh", "-c", command],
+            cwd="/",
+            env={**os.environ, "PYTHONPATH": str(ROOT)},
+            stderr=subprocess.PIPE,
         ) as again:
             assert again.stderr is not None
             assert again.stderr.readline() == b"n2 starts in raftkv-data/n2\n"
+            assert Path(f"/proc/{again.pid}/cwd").resolve() == tmp_path or sys.platform != "linux"
             again.kill()
         os.kill(pids["n1"], signal.SIGKILL)
         os.kill(pids["n3"], signal.SIGKILL)

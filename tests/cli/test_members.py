@@ -38,13 +38,13 @@ def test_the_table() -> None:
         result = run("members", endpoints=f"{dead_url()},{node.url}")
     assert result.exit_code == 0
     assert result.output.splitlines() == [
-        "ID  ADDRESS  ROLE     MATCH  LAG  HEALTHY  NOTE",
-        "n1  n1:9001  leader   7      0    yes      -",
-        "n2  n2:9001  voter    -      -    no       -",
-        "n4  n4:9001  learner  3      4    yes      replaces n2 once it has caught up",
-        "n5  n5:9001  learner  7      0    yes      learns only",
-        "n6  n6:9001  learner  7      0    yes      votes once it has caught up",
-        "n7  n7:9001  learner  7      0    no       learns only; not reached yet: is it running, "
+        "ID  ADDRESS  ROLE     LOG INDEX  LAG  HEALTHY  NOTE",
+        "n1  n1:9001  leader   7          0    yes      -",
+        "n2  n2:9001  voter    -          -    no       -",
+        "n4  n4:9001  learner  3          4    yes      replaces n2 once it has caught up",
+        "n5  n5:9001  learner  7          0    yes      learns only",
+        "n6  n6:9001  learner  7          0    yes      votes once it has caught up",
+        "n7  n7:9001  learner  7          0    no       learns only; not reached yet: is it running, "
         "and is this its --peer-listen?",
     ]
 
@@ -97,7 +97,7 @@ def test_a_change(arguments: tuple[str, ...], asked: str, body: dict[str, Any] |
     with running(Stub(members=LIST)) as (node,):
         result = run("member", *arguments, endpoints=node.url)
     assert result.exit_code == 0, result.output
-    assert result.output.splitlines()[:2] == [says, "ID  ADDRESS  ROLE     MATCH  LAG  HEALTHY  NOTE"]
+    assert result.output.splitlines()[:2] == [says, "ID  ADDRESS  ROLE     LOG INDEX  LAG  HEALTHY  NOTE"]
     request = node.asked[-1]
     query = "&timeout=" if "?" in asked else "?timeout="
     assert request.startswith(asked + query)

@@ -192,6 +192,11 @@ def test_a_value_that_looks_like_an_option() -> None:
         assert (done.exit_code, node.values[b"k"][0]) == (0, b"-5")
 
 
+def test_hints_for_unknown_options_fit_the_command() -> None:
+    assert "use --endpoints HOST:PORT" in CliRunner().invoke(main, ["get", "k", "--port", "8001"]).stderr
+    assert CliRunner().invoke(main, ["serve", "--xyzzy"]).stderr.endswith("No such option '--xyzzy'.\n")
+
+
 def test_https_without_a_proxy() -> None:
     with running(Stub()) as (node,):
         result = run("put", "k", "v", endpoints=node.url.replace("http:", "https:"))

@@ -126,7 +126,14 @@ async def serving_pair(limits: LinkLimits) -> AsyncIterator[Pair]:
     assert complaints == [], "the loop was told of something that nobody took care of"
 
 
-OTHER_NEWS = ("Connection to peer failed", "Role changed", "New leader", "Leader lost", "The event loop was")
+OTHER_NEWS = (
+    "Connection to peer failed",
+    "Role changed",
+    "New leader",
+    "Leader lost",
+    "This node is no longer the leader",
+    "The event loop was",
+)
 
 
 def quiet(lines: list[Any], about: str, at_most: int) -> None:

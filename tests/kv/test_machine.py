@@ -14,11 +14,11 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from raftkv.kv.commands import BATCH_VERSION, BatchId, encode_level, encode_put, encode_step
+from raftkv.kv.interface import Applied
 from raftkv.kv.levels import FEATURE_LEVEL
 from raftkv.kv.machine import KvMachine
 from raftkv.kv.results import Malformed, PutResult
 from raftkv.kv.shards import Step
-from raftkv.kv.state_machine import Applied
 from raftkv.kv.work import MAX_WORK
 from tests.kv.dump import dump, seen
 

@@ -12,13 +12,13 @@ from raftkv.kv import machine as machine_module
 from raftkv.kv import snapshot as snapshot_module
 from raftkv.kv.client_tokens import ClientToken
 from raftkv.kv.history import Change, History
+from raftkv.kv.interface import Applied
 from raftkv.kv.lease import Lease, Leases
 from raftkv.kv.machine import KvMachine
 from raftkv.kv.once import execute_once
 from raftkv.kv.range_reader import RangeReader
 from raftkv.kv.results import Result, unpack_result
 from raftkv.kv.row import item_of
-from raftkv.kv.state_machine import Applied
 from raftkv.kv.store import Item, Overlay, Store
 from raftkv.kv.token import StoredResult, Tokens
 from raftkv.kv.txn import OpenTxn

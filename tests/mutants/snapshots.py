@@ -13,7 +13,7 @@ from raftkv.consensus.node import ConsensusNode
 from raftkv.consensus.ready import Ready
 from raftkv.consensus.types import Index, NodeId, SnapshotMeta
 from raftkv.kv.commands import Sessions
-from raftkv.kv.state_machine import Exporting
+from raftkv.kv.interface import Exporting
 from raftkv.kv.store_snapshot import StoreSnapshot
 from raftkv.replica.replica import Replica
 from raftkv.server.receiving import _IncomingSnapshot

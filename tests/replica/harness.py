@@ -27,9 +27,9 @@ from raftkv.consensus.types import (
     Term,
 )
 from raftkv.kv.commands import encode_put
+from raftkv.kv.interface import Restoring
 from raftkv.kv.machine import KvMachine
 from raftkv.kv.results import Result
-from raftkv.kv.state_machine import Restoring
 from raftkv.replica.replica import Replica
 from raftkv.replica.waiting import ReplicaLimits
 

@@ -6,6 +6,7 @@ have threads of their own, so that what they do isn't counted.
 
 from __future__ import annotations
 
+import ast
 import asyncio
 import re
 import sys
@@ -27,6 +28,7 @@ from tests.server.virtual_time import advance, after
 PACKAGE = Path(raftkv.__file__).parent
 PAGE = PACKAGE.parent / "docs" / "architecture.md"
 MAX_FILES = 18
+MAX_GUIDE_LINES = 500
 PUTS = 20
 IDLE_MS = 1_000
 
@@ -119,6 +121,19 @@ async def traced_puts(node: Node, tracer: Tracer) -> list[str]:
     # What runs only now and then has other reasons.
     often = [function for function in functions if sum(function in put for put in puts) > 0.7 * PUTS]
     return list(dict.fromkeys(file for file, _, _ in often))
+
+
+def test_the_functions_of_the_short_guide_exist_and_are_short() -> None:
+    table = PAGE.read_text().partition("| step | functions |")[2].partition("\n\n")[0]
+    lines: dict[str, int] = {}
+    for part in ("api", "consensus", "database", "kv", "replica", "server", "storage", "transport"):
+        for path in (PACKAGE / part).glob("*.py"):
+            for top in ast.parse(path.read_text()).body:
+                owner, members = (f"{top.name}.", top.body) if isinstance(top, ast.ClassDef) else ("", [top])
+                for each in members:
+                    if isinstance(each, ast.FunctionDef | ast.AsyncFunctionDef):
+                        lines[owner + each.name] = (each.end_lineno or 0) - each.lineno + 1
+    assert 0 < sum(lines[name] for name in re.findall("`(.+?)`", table)) <= MAX_GUIDE_LINES
 
 
 @pytest.mark.deep
