@@ -10,6 +10,7 @@ set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
 venv_dir=${VENV_DIR:-.venv}
 venv_bin=$venv_dir/bin
+unset PYTHONDONTWRITEBYTECODE # else tests and libraries are compiled in every process
 
 say() { printf '%s\n' "$*" >&2; }
 die() { say "$(basename "$0"): $*"; exit 1; }
@@ -81,7 +82,9 @@ make_venv() {
   fi
   say "Installing raftkv in $venv_dir. This may take a minute."
   rm -f "$stamp"
-  "$venv_bin/python" -m pip install -qq --disable-pip-version-check --editable ".[$extra]" ||
+  local compile=--compile
+  [ "$extra" != dev ] || compile=--no-compile # most modules of these tools are never imported
+  "$venv_bin/python" -m pip install -qq --disable-pip-version-check "$compile" --editable ".[$extra]" ||
     die "pip can't install raftkv, see above. Without direct access to PyPI, set PIP_INDEX_URL."
   venv_stamp "$extra" >"$stamp"
 }
