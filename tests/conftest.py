@@ -24,6 +24,11 @@ def pytest_addoption(parser: pytest.Parser) -> None:
     )
 
 
+def pytest_configure() -> None:
+    """Collecting the tests, and their reports, make many objects and little garbage."""
+    gc.set_threshold(200_000)
+
+
 def pytest_collection_finish() -> None:
     """Thousands of tests and their modules stay until the end: don't search them for garbage each time."""
     gc.freeze()

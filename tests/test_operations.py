@@ -50,6 +50,7 @@ def serve_as_written(node: Node, directory: Path, given: list[str]) -> None:
         )
 
 
+@pytest.mark.deep
 async def test_backup_and_restore(tmp_path: Path) -> None:
     save, make = commands("Back up"), commands("Restore")
     serve = [command for command in make if command.startswith("raftkv serve")]
@@ -75,6 +76,7 @@ async def test_backup_and_restore(tmp_path: Path) -> None:
             assert await new.items(node, "") == held
 
 
+@pytest.mark.deep
 async def test_starting_and_recovering(tmp_path: Path) -> None:
     begin, again = commands("Start a cluster"), commands("Recover from the loss of a majority")
     assert [len(begin), len(again)] == [4, 3], "a command was added or removed: look here"
@@ -102,6 +104,7 @@ async def test_starting_and_recovering(tmp_path: Path) -> None:
         assert await cluster.items(nodes[0], "") == held
 
 
+@pytest.mark.deep
 async def test_changing_members(tmp_path: Path) -> None:
     given = commands("Change members")
     kinds = [" ".join(command.split()[1:3]) for command in given]

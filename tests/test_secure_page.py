@@ -59,6 +59,7 @@ def run(host: Host, commands: str) -> str:
     return output
 
 
+@pytest.mark.deep
 def test_the_page_leads_to_a_secured_cluster(hosts: list[Host]) -> None:
     text = re.sub(r"10\.0\.0\.([123])", lambda match: hosts[int(match[1]) - 1].ip, PAGE)
     blocks = re.findall(r"```sh\n(.*?)```", text, re.DOTALL)

@@ -54,7 +54,7 @@ def caller(loop_thread: LoopThread, tmp_path_factory: pytest.TempPathFactory) ->
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("label", spread(OPERATIONS, 3))
+@pytest.mark.parametrize("label", spread(OPERATIONS, 9))
 def test_answers_are_documented(caller: Caller, label: str) -> None:
     """Those to sound requests, and to others."""
     is_head = label.startswith("HEAD")

@@ -225,6 +225,7 @@ def test_what_one_event_loop_has_begun_can_be_ended_on_the_next(raftkv_endpoints
     gc.collect()
 
 
+@pytest.mark.slow
 def test_leaving_a_loop_over_events_prints_nothing(
     raftkv_endpoints: str, caplog: pytest.LogCaptureFixture
 ) -> None:

@@ -216,6 +216,7 @@ async def test_a_counter(stage: Stage, raftkv_endpoints: str, raftkv_client: Cli
     assert visits.text == "1"
 
 
+@pytest.mark.deep
 async def test_a_queue(stage: Stage, raftkv_client: Client) -> None:
     put, work = blocks("Job queue", "python")
     producer, one = await stage.start(put), await stage.start(work)

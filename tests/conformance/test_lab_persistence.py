@@ -204,7 +204,7 @@ class Churner:
         return b"%s %d" % (self.name, self.number)
 
 
-@pytest.mark.slow
+@pytest.mark.deep
 @pytest.mark.parametrize("reliable", [True, False], ids=["TestReliableChurn3C", "TestUnreliableChurn3C"])
 @seeds
 def test_churn(reliable: bool, seed: int) -> None:

@@ -84,7 +84,7 @@ def go_on(lab: SnapshotLab, name: str, servers: int, least: int = EVERY // 2) ->
     return batches
 
 
-@pytest.mark.slow
+@pytest.mark.deep
 @pytest.mark.parametrize(
     ("away", "reliable"),
     [

@@ -5,12 +5,12 @@ from __future__ import annotations
 import pytest
 
 from tests.consensus.chaos import play
-from tests.scale import scaled
+from tests.scale import scaled, spread
 
 TESTS = 8  # that share the seeds, so that workers can share them, too
 
 
-@pytest.mark.parametrize("first", range(TESTS))
+@pytest.mark.parametrize("first", spread(range(TESTS), 4))
 def test_safe_under_every_fault_and_live_after_it(first: int) -> None:
     for seed in range(first, scaled(400), TESTS):
         try:

@@ -19,7 +19,9 @@ ALL = [f"n{i}" for i in range(1, MAX_SERVERS + 1)]
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("paxos", [ALL, ALL[::2]], ids=["paxos", "mixed"])
+@pytest.mark.parametrize(
+    "paxos", [ALL, pytest.param(ALL[::2], marks=pytest.mark.deep)], ids=["paxos", "mixed"]
+)
 @pytest.mark.parametrize(
     ("kind", "seeds", "steps"), [(Chaos, 50, 300), (MembersChaos, 25, 500), (LeasesChaos, 15, 300)]
 )

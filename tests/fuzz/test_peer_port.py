@@ -48,7 +48,7 @@ def is_read(frame: bytes) -> bool:
     return False
 
 
-@pytest.mark.slow
+@pytest.mark.deep
 @given(st.lists(mutated(frames) | st.binary(max_size=50), min_size=1, max_size=5))
 @examples(6)
 def test_frames_that_cannot_be_read(drawn: list[bytes]) -> None:
@@ -163,7 +163,7 @@ FLOODS = {
 }
 
 
-@pytest.mark.slow
+@pytest.mark.deep
 @pytest.mark.parametrize("name", FLOODS)
 async def test_a_flood_on_a_link(name: str) -> None:
     """The node takes no more memory than some frames' worth, and goes on serving."""

@@ -91,6 +91,7 @@ def test_random_batches(value: Any) -> None:
     check_agreement(msgpack.packb(value))
 
 
+@pytest.mark.slow
 @given(st.lists(COMMANDS, max_size=3), st.binary(max_size=3))
 def test_random_commands(commands: list[Any], junk: bytes) -> None:
     data = msgpack.packb([BATCH_VERSION, "n1", 1, 2, 1, MAX_WORK, commands])

@@ -29,7 +29,7 @@ def play(directory: Path, code: str, name: str, seeds: int) -> None:
     simulate(seeds=seeds)(runpy.run_path(str(directory / "page.py"))[name].__wrapped__)()
 
 
-@pytest.mark.slow
+@pytest.mark.deep
 @pytest.mark.parametrize(
     ("code", "name", "told"),
     [

@@ -159,7 +159,7 @@ def test_a_retry_after_an_outage_between_commit_and_response_counts_twice(
         run()
 
 
-@pytest.mark.slow
+@pytest.mark.deep
 @pytest.mark.parametrize("kind", sorted({*faults._KINDS["step"], *faults._KINDS["commit"]}))
 def test_each_fault_delays_requests(monkeypatch: pytest.MonkeyPatch, kind: str) -> None:
     only(monkeypatch, "step", kind)

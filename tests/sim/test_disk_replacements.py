@@ -30,7 +30,7 @@ def test_the_others_are_as_they_were_drawn() -> None:
     assert sum(with_founding(plan, Random(seed)) is plan for seed, plan in enumerate(plans)) > 25
 
 
-@pytest.mark.slow
+@pytest.mark.deep
 def test_founders_create_their_cluster_under_faults() -> None:
     """... and it serves them: each run ends with that."""
     seeds = [seed for seed in range(200) if FOUNDER_FAULT in dict(Simulation(seed).plan.faults)][:6]

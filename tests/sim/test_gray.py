@@ -31,7 +31,7 @@ def test_some_seeds_have_them_and_the_others_are_as_they_were_drawn() -> None:
     assert {kind for plan in changed for kind, _ in plan.faults} >= set(GRAY_FAULTS)
 
 
-@pytest.mark.slow
+@pytest.mark.deep
 @pytest.mark.parametrize("trial", TRIALS)
 def test_a_cluster_with_one_gray_failure_serves(trial: str) -> None:
     """Further seeds are tried by ``raftkv simulate``."""

@@ -51,7 +51,7 @@ def test_every_change_is_drawn() -> None:
     assert drawn == {"AddLearner", "Promote", "Remove", "Move"}
 
 
-@pytest.mark.slow
+@pytest.mark.deep
 def test_members_change_in_some_runs() -> None:
     """... and clients are served by those who are members then: each run ends with that."""
     seeds = [seed for seed in range(60) if Simulation(seed).plan.spares][:6]

@@ -103,7 +103,7 @@ def test_a_missing_safeguard_is_noticed(name: str) -> None:
     assert catch.is_notice, f"{WITHIN_SEEDS} seeds saw {catch.report and catch.report.failure}"
 
 
-@pytest.mark.slow
+@pytest.mark.deep
 @pytest.mark.parametrize("name", [each.name for each in MUTANTS if each.scenario])
 @pytest.mark.parametrize("seed", range(3))
 def test_a_scenario_passes_with_its_safeguard(name: str, seed: int) -> None:

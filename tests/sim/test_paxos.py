@@ -12,8 +12,8 @@ from tests.scale import SCALE, scaled
 PROBES = ("log promised", "fault divergent_logs")
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("consensus", ["paxos", pytest.param("mixed", marks=pytest.mark.deep)])
+@pytest.mark.deep
+@pytest.mark.parametrize("consensus", ["paxos", "mixed"])
 def test_no_seed_fails(consensus: str) -> None:
     hits = Counter[str]()
     for seed in range(scaled(30)):

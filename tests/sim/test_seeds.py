@@ -20,7 +20,7 @@ SEEDS = (0, 8, 15)
 DIGESTS = f"from raftkv.sim import play; print([play(seed).digest for seed in {SEEDS}])"
 
 
-@pytest.mark.parametrize("first", spread(range(TESTS), 3))
+@pytest.mark.parametrize("first", spread(range(TESTS), 8))
 def test_no_seed_fails(first: int) -> None:
     """``raftkv simulate --seeds 1000 --probes`` does so, too, and finds every rare path taken."""
     successes = []  # by seed: in some, a full queue rejects more requests than all others send

@@ -96,7 +96,7 @@ def test_the_last_batch_cut_at_every_byte(value: bytes) -> None:
         assert recovered.torn_tail_bytes == cut - start
 
 
-@pytest.mark.slow
+@pytest.mark.deep
 @pytest.mark.parametrize("value", VALUES.values(), ids=VALUES)
 def test_every_byte_of_every_segment_flipped_is_refused(value: bytes) -> None:
     files = small_log(write(entry(3, value), entry(4, b"x" * 30)), segment_bytes=1000, before=3)

@@ -104,7 +104,7 @@ def cut_and_flipped(data: bytes) -> Iterator[bytes]:
     yield from (data[:at] + bytes((data[at] ^ 1,)) + data[at + 1 :] for at in range(len(data)))
 
 
-@pytest.mark.slow
+@pytest.mark.deep
 def test_every_cut_and_every_flipped_byte_of_the_newest_is_passed_over() -> None:
     sound = node(4, 2, 3, drop=2)
     path = newest(sound)
