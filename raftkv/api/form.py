@@ -138,8 +138,6 @@ def check_document_type(headers: MultiMapping[str]) -> None:
 def parse_document(headers: MultiMapping[str], body: bytes) -> dict[str, Any]:
     """A body that is an object. Raises ``BadRequest``."""
     kind = "msgpack" if media_type(headers) == MSGPACK else "JSON"
-    if not body:
-        raise BadRequest(f"the body is empty, but must be {kind}: GET /openapi.json lists its fields")
     try:
         document = msgpack.unpackb(body) if kind == "msgpack" else orjson.loads(body)
     except (ValueError, msgpack.UnpackException, RecursionError) as error:

@@ -21,7 +21,7 @@ from raftkv.api.limits import ApiLimits
 from raftkv.api.parameters import CONSISTENCY, IDEMPOTENCY_KEY, KEY, MAX_STALENESS, MIN_REVISION, Parameter
 from raftkv.api.response import EXTRA_HEADERS, Headers, Response, common_headers
 from raftkv.api.routes import Route
-from raftkv.api.schema import check_fields
+from raftkv.api.schema import check_fields, field_names
 from raftkv.database import Consistency, Database, Freshness
 from raftkv.database.large_requests import LARGE_BYTES, TimeSlice
 from raftkv.errors import BadRequest, TooLarge, Unauthenticated, UnsupportedMediaType
@@ -197,7 +197,8 @@ class Request:
         if not declared.required and not body.strip():
             return {}
         if not body:
-            check_fields({}, declared.content[JSON])  # its error names a missing field
+            names = field_names(declared.content[JSON])
+            raise BadRequest(f"the body is empty, but must be a JSON object. Its fields: {names}")
         document = parse_document(self.headers, body)
         check_fields(document, declared.content[JSON])
         return document

@@ -89,11 +89,20 @@ def record(
     return schema
 
 
+def field_names(schema: Schema) -> str:
+    """The fields of an object, for an error message."""
+    return ", ".join(_resolved(schema)["properties"])
+
+
+def _resolved(schema: Schema) -> Schema:
+    return COMPONENTS[schema["$ref"].rpartition("/")[2]] if "$ref" in schema else schema
+
+
 def check_fields(document: Mapping[str, Any], schema: Schema) -> None:
     """Raises ``BadRequest`` if the object has an unknown field, or lacks a required one, or if a text, number
     or flag has another type or range than in ``schema``. Other fields aren't checked.
     """
-    schema = COMPONENTS[schema["$ref"].rpartition("/")[2]] if "$ref" in schema else schema
+    schema = _resolved(schema)
     fields, required = schema["properties"], schema.get("required", ())
     if document.keys() - fields.keys() or not document.keys() >= set(required):
         optional = ", ".join(name for name in fields if name not in required)

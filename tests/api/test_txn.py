@@ -298,3 +298,10 @@ def test_a_cluster_that_does_not_understand_it_yet(node: RestNode, client: Conne
         assert (reply.status, reply.json["code"]) == (503, "upgrade_unfinished")
     assert node.service.commands == []
     assert client.request("PUT", "/v1/kv/a", body=b"").status == 201
+
+
+def test_an_empty_body_is_answered_with_the_fields(client: Connection) -> None:
+    for path, field in (("/v1/txn", "then"), ("/v1/batch", "ops"), ("/v1/locks/x", "ttl")):
+        answer = client.request("POST", path)
+        assert answer.status == 400
+        assert field in answer.json["detail"].partition("Its fields: ")[2].split(", ")
