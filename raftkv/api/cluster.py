@@ -87,7 +87,8 @@ async def get_status(request: Request) -> Response:
 async def get_cluster(request: Request) -> Response:
     """Show all members as this node sees them.
 
-    Members that aren't connected have no role, whatever they last reported.
+    The figures of the others are those that they reported `reported_ms_ago`, so their `lag` includes what was
+    written since. Members that aren't connected have no role, whatever they last reported.
     """
     service = request.database.service
     own = service.status()

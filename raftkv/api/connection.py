@@ -98,8 +98,10 @@ class Connection(web.RequestHandler):
             # Pipelined: its response must not overtake the current one.
             self._early += data
             self._pause_transport_reading()
-        elif not (self._parser.boundary.is_here and self.take(data)):
-            super().data_received(data)
+            return
+        took_fast_path = self._parser.boundary.is_here and self.take(data)
+        if not took_fast_path:
+            super().data_received(data)  # aiohttp parses it
 
     def _switch_to_grpc(self, data: bytes) -> bool:
         server: Any = self._manager  # a ``server.RestServer``

@@ -168,9 +168,9 @@ class KvMachine(State):
         return results + self._execute_here(here, work)
 
     def _execute_here(self, commands: list[Any], work: Work | None) -> list[Result]:
-        # NB: the bytes come from our own handlers, but an entry is stored for good: check before changing
-        # anything. This runs for every operation on every node, so it uses plain comparisons (``match`` over
-        # the enum took twice as long), and executes adjacent puts together.
+        """Adjacent plain puts and deletes go to ``Store.put_all`` together, the others to ``_execute``."""
+        # NB: an entry is stored for good, so check it before changing anything. This runs for every operation
+        # on every node: ``match`` over the enum took twice as long.
         results: list[Result] = []
         gate = self._gate
         puts: list[Put] = []  # and deletes, as puts without a value
@@ -256,7 +256,9 @@ class KvMachine(State):
         return self._execute_other(command, work)
 
     def _execute_plain(self, command: list[Any]) -> Result | None:
-        """Execute a put or delete of the first level. Returns None for other commands."""
+        """Execute a put or delete of the first level. Returns None for other commands. NB: those without a
+        condition or idempotency key don't come here: ``_execute_here`` executes them together.
+        """
         match command:
             case [Opcode.PUT, bytes(key), bytes(value), None | str() as content_type, condition]:
                 refused = None if condition is None else self._check(key, condition)

@@ -123,17 +123,25 @@ async def traced_puts(node: Node, tracer: Tracer) -> list[str]:
     return list(dict.fromkeys(file for file, _, _ in often))
 
 
+def function_lengths(path: Path) -> dict[str, int]:
+    """The lines of each ``function`` and ``Class.method``."""
+    lines = {}
+    for top in ast.parse(path.read_text()).body:
+        owner, members = (f"{top.name}.", top.body) if isinstance(top, ast.ClassDef) else ("", [top])
+        for each in members:
+            if isinstance(each, ast.FunctionDef | ast.AsyncFunctionDef):
+                lines[owner + each.name] = (each.end_lineno or 0) - each.lineno + 1
+    return lines
+
+
 def test_the_functions_of_the_short_guide_exist_and_are_short() -> None:
-    table = PAGE.read_text().partition("| step | functions |")[2].partition("\n\n")[0]
-    lines: dict[str, int] = {}
-    for part in ("api", "consensus", "database", "kv", "replica", "server", "storage", "transport"):
-        for path in (PACKAGE / part).glob("*.py"):
-            for top in ast.parse(path.read_text()).body:
-                owner, members = (f"{top.name}.", top.body) if isinstance(top, ast.ClassDef) else ("", [top])
-                for each in members:
-                    if isinstance(each, ast.FunctionDef | ast.AsyncFunctionDef):
-                        lines[owner + each.name] = (each.end_lineno or 0) - each.lineno + 1
-    assert 0 < sum(lines[name] for name in re.findall("`(.+?)`", table)) <= MAX_GUIDE_LINES
+    table = PAGE.read_text().partition("| step | file | functions |")[2].partition("\n\n")[0]
+    lines = [
+        function_lengths(PAGE.parent / file)[name]
+        for file, names in re.findall(r"\]\((.+?)\) \| (.+)", table)
+        for name in re.findall("`(.+?)`", names)
+    ]
+    assert 0 < sum(lines) <= MAX_GUIDE_LINES
 
 
 @pytest.mark.deep
