@@ -43,7 +43,7 @@ from raftkv.api.guard import Guard
 from raftkv.api.limits import ApiLimits
 from raftkv.api.logins import STATE_TIMEOUT_S, Logins, count
 from raftkv.api.parameters import REDIRECT
-from raftkv.api.request import Context, Request, timeout_s
+from raftkv.api.request import Context, Request, timeout_before_login_s, timeout_s
 from raftkv.api.response import EXTRA_HEADERS, Response, Traffic
 from raftkv.api.routes import Match, Route, Router, Routes, json_only
 from raftkv.consensus.types import NodeId
@@ -244,10 +244,13 @@ class Dispatcher:
         if route is not None and route.is_open:
             http[RECORD].is_written = True  # it would only say that someone looks after the node
             return self._database
+        if accounts.is_open:
+            http[RECORD].database = self._database
+            return self._database
         shows_state = route is not None and route.shows_state
-        timeout_s = STATE_TIMEOUT_S if shows_state else self.fast_path.timeout_s
-        deadline = asyncio.get_running_loop().time() + timeout_s
-        if not (accounts.required or accounts.is_open or shows_state):
+        wait_s = STATE_TIMEOUT_S if shows_state else timeout_before_login_s(http, self._context.limits)
+        deadline = asyncio.get_running_loop().time() + wait_s
+        if not (accounts.required or shows_state):
             await accounts.settle(deadline)
         if not accounts.required:
             http[RECORD].database = self._database
@@ -260,7 +263,7 @@ class Dispatcher:
         return database
 
     async def _call(self, http: web.BaseRequest, method: str, match: Match) -> web.StreamResponse:
-        route = match.methods.get(method)
+        route, arrived_s = match.methods.get(method), asyncio.get_running_loop().time()
         database = await self._database_for(http, route)
         if http.rel_url.raw_fragment:
             # Ignoring it would change the key.
@@ -274,7 +277,7 @@ class Dispatcher:
             )
         if route.group.are_large:
             self._budget.check()
-        request = Request(self._context, database, http, route, match.arguments)
+        request = Request(self._context, database, http, route, match.arguments, arrived_s=arrived_s)
         if not route.ignores_query:
             http[RECORD].query = http.rel_url.raw_query_string
         leader = self._service.leader

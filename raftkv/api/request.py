@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import re
 from collections.abc import Coroutine, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field
 from http import HTTPStatus
 from secrets import token_hex
@@ -18,7 +19,15 @@ from raftkv.api.audit import RECORD, AuditLog
 from raftkv.api.events import SharedEvents, StreamEvent
 from raftkv.api.form import JSON, Form, check_document_type, form_of, parse_document
 from raftkv.api.limits import ApiLimits
-from raftkv.api.parameters import CONSISTENCY, IDEMPOTENCY_KEY, KEY, MAX_STALENESS, MIN_REVISION, Parameter
+from raftkv.api.parameters import (
+    CONSISTENCY,
+    IDEMPOTENCY_KEY,
+    KEY,
+    MAX_STALENESS,
+    MIN_REVISION,
+    TIMEOUT,
+    Parameter,
+)
 from raftkv.api.response import EXTRA_HEADERS, Headers, Response, common_headers
 from raftkv.api.routes import Route
 from raftkv.api.schema import check_fields, field_names
@@ -76,9 +85,11 @@ class Request:
         http: web.BaseRequest,
         route: Route,
         in_path: Sequence[str],
+        *,
+        arrived_s: float,
     ) -> None:
-        """``database``: as the user may use it. Raises ``BadRequest`` or ``TooLarge`` for an invalid or
-        unknown parameter.
+        """``database``: as the user may use it. ``arrived_s``: when its timeout began. Raises ``BadRequest``
+        or ``TooLarge`` for an invalid or unknown parameter.
         """
         self.context = context
         self.database, self.limits = database, context.limits
@@ -99,7 +110,7 @@ class Request:
                 lines = ", ".join(self.headers.getall(parameter.name))  # RFC 9110 section 5.3
                 self._values[parameter.name] = parameter.parse(_encoded(lines), self.limits)
         self.timeout_s = timeout_s(self.limits, self._values.get("timeout"))
-        self.deadline = asyncio.get_running_loop().time() + self.timeout_s
+        self.deadline = arrived_s + self.timeout_s
 
     def _parse_query(self, query: str) -> None:
         known, seen = self.route.in_query, set()
@@ -282,6 +293,14 @@ class Request:
 def timeout_s(limits: ApiLimits, timeout_ms: float | None = None) -> float:
     """How long the node may work on a request."""
     return (timeout_ms or limits.request_timeout_ms) * _NODE_SHARE / 1000
+
+
+def timeout_before_login_s(http: web.BaseRequest, limits: ApiLimits) -> float:
+    """The ``timeout_s`` of a request that isn't parsed yet. An invalid one is only rejected later."""
+    if (given := http.rel_url.query.get(TIMEOUT.name)) is not None:
+        with suppress(BadRequest):
+            return timeout_s(limits, TIMEOUT.parse(_encoded(given), limits))
+    return timeout_s(limits)
 
 
 def check_encoding(headers: MultiMapping[str]) -> None:
