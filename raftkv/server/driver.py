@@ -175,7 +175,8 @@ class Driver:
             self.fail(error)
 
     def _on_timer(self) -> None:
-        self._observer.woke(late_ms=(self._loop.time() - self._timer_due_s) * 1000)
+        now_s = self._loop.time()
+        self._observer.woke(now_s, late_ms=(now_s - self._timer_due_s) * 1000)
         is_early = self._clock() < self._timer_due_s
         self._timer, self._timer_due_s = None, inf
         if self._set_time() < self._replica.due_ms:

@@ -4,6 +4,8 @@ Only reads the replica.
 
 from __future__ import annotations
 
+from math import inf
+
 from raftkv.consensus.roles import Candidate, Follower, Leader, PreCandidate, Role, Transfer
 from raftkv.histograms import NodeHistograms
 from raftkv.logs import get_logger
@@ -11,6 +13,7 @@ from raftkv.replica.replica import Replica
 
 logger = get_logger(__name__)
 
+_LEADERLESS_TIMEOUTS = 10
 _NAMES: dict[type, str] = {
     Follower: "follower",
     PreCandidate: "pre_candidate",
@@ -32,6 +35,7 @@ class Observer:
         self._seen = ("follower", self._node.current_term, self._node.leader)
         self._unfit = ""
         self._transfer: Transfer | None = None  # the last one
+        self._warn_at_s: float | None = None  # that there is no leader; None: there is one
         self._lag_warned_ms = 0.0
         self._unsafe_lag_ms = self._node.timing.election_timeout_min_ms / 3
 
@@ -57,10 +61,28 @@ class Observer:
         if role != old_role:
             logger.info("Role changed", role=role, was=old_role, term=term, last_index=node.log.last_index)
         if leader != old_leader or (leader is not None and term != old_term):
-            lost = "This node is no longer the leader" if old_role == "leader" else "Leader lost"
-            logger.info("New leader" if leader else lost, leader=leader or old_leader, term=term)
             if leader is not None:
+                logger.info("New leader", leader=leader, term=term)
                 timeline.add("elected" if role == "leader" else "follows", term, leader)
+            elif old_role == "leader":
+                logger.info("This node is no longer the leader", term=term)
+            else:  # a later term may be that of a leadership transfer
+                event = "Leader lost" if term == old_term else "An election has begun"
+                logger.info(event, previous_leader=old_leader, term=term)
+
+    def _look_at_leader(self, now_s: float) -> None:
+        """Warn once if this member has been without a leader for longer than elections take."""
+        node = self._node
+        if node.leader is not None or node.node_id not in node.membership.members:
+            self._warn_at_s = None
+        elif self._warn_at_s is None:
+            self._warn_at_s = now_s + _LEADERLESS_TIMEOUTS * node.timing.election_timeout_max_ms / 1000
+        elif now_s >= self._warn_at_s:
+            self._warn_at_s = inf
+            logger.warning(
+                "No quorum: this node can't serve requests until a majority of the voters elects a leader",
+                voters=list(node.membership.voters),
+            )
 
     def _look_at_fitness(self) -> None:
         unfit = self._node.unfit
@@ -74,10 +96,11 @@ class Observer:
         else:
             logger.info("This node may be the leader again")
 
-    def woke(self, late_ms: float) -> None:
+    def woke(self, now_s: float, late_ms: float) -> None:
         """A timer ran ``late_ms`` after it was due, because the event loop or the machine was busy."""
         self._histograms.loop_late.observe(late_ms / 1000)
         self._look_at_fitness()
+        self._look_at_leader(now_s)
         if late_ms > max(self._unsafe_lag_ms, self._lag_warned_ms):
             self._lag_warned_ms = late_ms * 2
             logger.warning(

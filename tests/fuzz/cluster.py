@@ -131,6 +131,8 @@ OTHER_NEWS = (
     "Role changed",
     "New leader",
     "Leader lost",
+    "An election has begun",
+    "No quorum",
     "This node is no longer the leader",
     "The event loop was",
 )
