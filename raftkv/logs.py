@@ -15,7 +15,7 @@ from typing import Any, cast
 
 import structlog
 from structlog.stdlib import BoundLogger, ProcessorFormatter, filter_by_level
-from structlog.typing import EventDict, Processor
+from structlog.typing import EventDict, ExceptionRenderer, Processor
 
 _ROOT = logging.getLogger("raftkv")
 _ROOT.addHandler(logging.NullHandler())  # else warnings would go to stderr where no logging is configured
@@ -53,9 +53,11 @@ def configure(level: str, node_id: str, *, console: bool) -> None:
     terminal rather than JSON.
     """
     # NB: by default, tracebacks for people show the variables, and with them tokens, passwords and values.
-    traceback = structlog.dev.RichTracebackFormatter(show_locals=False)
+    traceback: ExceptionRenderer = structlog.dev.RichTracebackFormatter(show_locals=False)
+    if not sys.stderr.isatty():
+        traceback = structlog.dev.plain_traceback
     renderer: Processor = (
-        structlog.dev.ConsoleRenderer(exception_formatter=traceback)
+        structlog.dev.ConsoleRenderer(colors=sys.stderr.isatty(), exception_formatter=traceback)
         if console
         else structlog.processors.JSONRenderer()
     )

@@ -107,10 +107,9 @@ def check_fields(document: Mapping[str, Any], schema: Schema) -> None:
     if document.keys() - fields.keys() or not document.keys() >= set(required):
         optional = ", ".join(name for name in fields if name not in required)
         names = ", ".join(required) or "none"
-        unknown = next((f"unknown field {name!r:.100}: " for name in document if name not in fields), "")
-        raise BadRequest(
-            f"{unknown}the body must be an object. Required fields: {names}; optional: {optional or 'none'}"
-        )
+        faults = [f"unknown field {name!r:.100}" for name in document if name not in fields]
+        faults += [f"missing field {name!r}" for name in required if name not in document]
+        raise BadRequest(f"{faults[0]}. Required fields: {names}; optional: {optional or 'none'}")
     for name, value in document.items():
         types = fields[name].get("type", "any")
         types = [types] if isinstance(types, str) else types

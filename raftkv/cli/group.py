@@ -55,8 +55,13 @@ class CommandGroup(click.Group):
     def resolve_command(
         self, ctx: click.Context, args: list[str]
     ) -> tuple[str | None, click.Command | None, list[str]]:
-        if args[0] in _OTHER_NAMES and not ctx.resilient_parsing:
-            ctx.fail(f"No such command {args[0]!r}. Did you mean {_OTHER_NAMES[args[0]]!r}?")
+        """NB: click only suggests commands that are imported already."""
+        name = args[0]
+        if name not in self._commands_at and not (name.startswith("-") or ctx.resilient_parsing):
+            from difflib import get_close_matches  # noqa: PLC0415 - only for this error
+
+            for meant in get_close_matches(_OTHER_NAMES.get(name, name), self._commands_at, 1):
+                ctx.fail(f"No such command {name!r}. Did you mean {meant!r}?")
         return super().resolve_command(ctx, args)
 
     def list_commands(self, ctx: click.Context) -> list[str]:
@@ -89,6 +94,8 @@ def _adopt(command: click.Command) -> None:
             _adopt(child)
         return
     for parameter in command.params:
+        if isinstance(parameter.type, click.IntRange | click.FloatRange):  # it takes no "integer range"
+            parameter.type.name = parameter.type.name.removesuffix(" range")
         if isinstance(parameter, click.Option) and parameter.envvar is None:
             parameter.envvar = f"RAFTKV_{option_word(parameter).upper()}"
     if not any(parameter.name == "config" for parameter in command.params):

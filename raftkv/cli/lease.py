@@ -36,7 +36,7 @@ def lease() -> None:
 @click.option(
     "--key",
     callback=raw_bytes,
-    help="One of the keys that it is for. Needed if the store has several groups.",
+    help="Only for a sharded store: create the lease in the shard of this key.",
 )
 @cluster_options
 def grant(ttl: str, wanted: int | None, key: bytes | None, cluster: Cluster, output: str) -> None:

@@ -54,7 +54,7 @@ def add(node: str, address: str, learner: bool, force: bool, **rest: Any) -> Non
     up.
     """
     body = {"id": node, "address": address, "promote": not learner, "force": force}
-    what = f"{node} is a member; it {'learns' if learner else 'votes once it has caught up'}"
+    what = f"{node} is a member; it {'has no vote' if learner else 'votes once it has caught up'}"
     _change(json_request("POST", PATH, body), what, added=node, **rest)
 
 
@@ -65,7 +65,7 @@ def add(node: str, address: str, learner: bool, force: bool, **rest: Any) -> Non
 def promote(node: str, force: bool, **rest: Any) -> None:
     """Promote the learner NODE to a voter. It must have caught up, unless you use --force."""
     request = Request("POST", name_path(PATH, node, "promote"), query_of(force=flag(force)))
-    _change(request, f"{node} votes", **rest)
+    _change(request, f"{node} is a voter", **rest)
 
 
 @member.command()

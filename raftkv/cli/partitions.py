@@ -50,7 +50,9 @@ def partition_name(ctx: click.Context, parameter: click.Parameter, value: str) -
 def partitions(
     *, name: str, key: bytes | None, watch: bool, limit: int | None, cluster: Cluster, output: str
 ) -> None:
-    """Show the owner of each partition of NAME.
+    """Show how workers have divided the job NAME.
+
+    Each partition of the job has one worker as its owner.
 
     With a KEY, show only the owner of its partition, with the fencing token.
 

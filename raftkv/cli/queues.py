@@ -23,7 +23,6 @@ from raftkv.client.requests import Query
 from raftkv.errors import RaftkvError
 
 MIN_TTL_S = 0.1  # of a lease
-COLUMNS = ("value", "fencing token", "lease", "waiting")
 
 
 @dataclass(frozen=True, slots=True)
@@ -50,7 +49,7 @@ def show_holder(cluster: Cluster, queue: QueueTarget, field: str, output: str) -
         print_json(found)
     elif holder:
         row = (*holder_cells(holder), str(found.get("waiters", 0)))
-        print_rows(COLUMNS, [row], styles={"value": "green"})
+        print_rows((field, "fencing token", "lease", "waiting"), [row], styles={field: "green"})
     if not holder:
         raise Failure(f"{queue} is not held")
 
@@ -105,19 +104,25 @@ def run_while_held(
     """
     end_on_sigterm()
     lease = KeptLease(LeaseCalls(cluster.caller), max(MIN_TTL_S, ttl_s), queue.name)
+    was_lost = False
     try:
         cluster.run(lease.start())
         held = cluster.run(acquired(cluster.caller, queue.path, lease.id, wait_s, value))
-        return _run(lease, queue, command, int(held["fencing_token"]))
+        code = _run(lease, command, int(held["fencing_token"]))
+        if code is None:
+            was_lost = True
+            raise Failure(f"{queue} was lost, so the command was stopped")
+        return code
     finally:
         try:
             cluster.run(lease.end(cluster.timeout_s))
         except RaftkvError as error:
-            click.echo(f"{queue} was not released. It ends by itself within {ttl_s:g} s: {error}", err=True)
+            if not was_lost:
+                click.echo(f"Can't release {queue} ({error}). It expires within {ttl_s:g} s", err=True)
 
 
-def _run(lease: KeptLease, queue: QueueTarget, command: tuple[str, ...], token: int) -> int:
-    """The command's exit code. Raises ``Failure`` if the command was stopped because the lease ended."""
+def _run(lease: KeptLease, command: tuple[str, ...], token: int) -> int | None:
+    """The command's exit code; None if it was stopped because the lease ended."""
     variables = {
         "RAFTKV_FENCING_TOKEN": str(token),
         "RAFTKV_HELD_LEASE": str(lease.id),  # NB: RAFTKV_LEASE would be --lease of every put within it
@@ -127,6 +132,4 @@ def _run(lease: KeptLease, queue: QueueTarget, command: tuple[str, ...], token: 
         while code is None:
             running.may_run_until(lease.valid_until)
             code = running.wait(POLL_S)
-        if running.finish() or lease.lost:
-            raise Failure(f"{queue} was lost, so the command was stopped")
-        return code
+        return None if running.finish() or lease.lost else code

@@ -163,8 +163,8 @@ def ms(value: str | float) -> float:
 @click.option(
     "--work-budget",
     default=8_000,
-    help="Maximum work of a write, from 8000 to 100000 steps. More allows larger transactions, which "
-    "delay other requests.",
+    help="Limit on the cost of one transaction, from 8000 (about 330 small puts) to 100000. Larger "
+    "transactions delay other requests.",
 )
 @click.option(
     "--quota-bytes",

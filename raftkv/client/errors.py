@@ -60,7 +60,7 @@ def error_from(document: Mapping[str, Any], status: int, sender: str) -> RaftkvE
     made = _classes().get(code, RaftkvError)
     detail = document.get("detail") or document.get("title")
     fallback = (
-        f"{sender} answered {status} without a reason. Check that this is the client port of a raftkv node, "
+        f"{sender} answered with HTTP status {status}. Check that this is the client port of a raftkv node, "
         "not its peer port"
     )
     leader, retry_after_ms = document.get("leader"), document.get("retry_after_ms")

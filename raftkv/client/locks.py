@@ -193,7 +193,7 @@ def proclamation(path: str, lease: int, value: bytes) -> Request:
 
 def this_process() -> bytes:
     """What a lock shows as its holder."""
-    return os.fsencode(f"{socket.gethostname()}, process {os.getpid()}")
+    return os.fsencode(f"process {os.getpid()} on {socket.gethostname()}")
 
 
 class Lock(Held):

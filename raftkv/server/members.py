@@ -156,11 +156,11 @@ class MemberTracker:
         except RaftkvError as error:
             if str(error) != self._failure:
                 self._failure = str(error)
-                logger.warning("Registration with the cluster failed, retrying", reason=str(error))
+                logger.warning("Recording this node's start failed, retrying", reason=str(error))
             await asyncio.sleep(_REGISTER_PAUSE_S)
         else:
             self._failure = ""
-            logger.info("Registered with the cluster", address=change.address, start_number=change.run.number)
+            logger.info("The cluster has recorded this node's start", peer_address=change.address)
 
     # -- status --------------------------------------------------------------------------------------------
 

@@ -147,7 +147,6 @@ def _report(config: Config, opened: OpenedStorage, applied: SnapshotMeta) -> Non
         "Data loaded",
         version=__version__,
         data_dir=str(config.data_dir),
-        start_number=opened.wal.incarnation,
         snapshot_index=applied.index,
         entries=sum(len(group.entries) for group in recovery.groups.values()),
         log_bytes=recovery.total_bytes,

@@ -40,6 +40,12 @@ def _help(context: click.Context) -> str:
     return context.get_help().partition("\nCommands:\n")[0]
 
 
-def test_the_commands_of_other_stores_lead_to_ours() -> None:
-    result = CliRunner().invoke(main, ["del", "key"])
-    assert (result.exit_code, "Did you mean 'delete'?" in result.output) == (2, True)
+@pytest.mark.parametrize(("typed", "meant"), [("rm", "delete"), ("set", "put"), ("stauts", "status")])
+def test_typos_and_the_commands_of_other_stores_lead_to_ours(typed: str, meant: str) -> None:
+    main.commands.clear()  # as in a new process
+    result = CliRunner().invoke(main, [typed, "key"])
+    assert (result.exit_code, f"Did you mean '{meant}'?" in result.output) == (2, True)
+
+
+def test_a_number_with_limits_is_not_called_a_range() -> None:
+    assert "'abc' is not a valid integer.\n" in CliRunner().invoke(main, ["lease", "get", "abc"]).output

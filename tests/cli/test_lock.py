@@ -98,7 +98,7 @@ def test_who_holds_it_is_shown(node: RestNode) -> None:
     assert (result.exit_code, result.output) == (1, "Error: the lock job is not held\n")
     hold(node)
     result = run(node, "lock", "job", "--show")
-    shown = "VALUE  FENCING TOKEN  LEASE  WAITING\n-      1              1      0\n"
+    shown = "HOLDER  FENCING TOKEN  LEASE  WAITING\n-       1              1      0\n"
     assert (result.exit_code, result.output) == (0, shown)
     found = json.loads(run(node, "lock", "job", "--show", "--output", "json").output)
     assert found["holder"] == {"lease": 1, "fencing_token": 1, "value": ""}
@@ -145,8 +145,20 @@ def test_a_command_is_told_before_the_lock_may_be_anothers(node: RestNode) -> No
         output, said = process.communicate(timeout=DEADLINE_S)
         assert output == b"told\n"
         assert process.returncode == 1
-        assert b"the lock job was not released" in said
-        assert b"Error: the lock job was lost, so the command was stopped\n" in said
+        assert said.endswith(b"Error: the lock job was lost, so the command was stopped\n")
+        assert b"release" not in said
+
+
+def test_a_lock_that_cannot_be_released(node: RestNode, tmp_path: Path) -> None:
+    script = ("sh", "-c", f"echo runs; until [ -e {tmp_path}/end ]; do sleep 0.02; done")
+    with started(node, *script, options=("--ttl", "60s", "--timeout", "500ms")) as process:
+        assert says(process) == b"runs\n"
+        node.service.propose_error = NoQuorum("no leader")
+        (tmp_path / "end").touch()
+        _, said = process.communicate(timeout=DEADLINE_S)
+        assert process.returncode == 0
+        assert said.startswith(b"Can't release the lock job (")
+        assert said.endswith(b"). It expires within 60 s\n")
 
 
 @pytest.mark.parametrize("waits", [True, False])
@@ -210,5 +222,5 @@ def test_what_the_command_puts_stays_when_the_lock_is_released(node: RestNode) -
 def test_others_see_which_process_holds_it(node: RestNode) -> None:
     with started(node, "sleep", "60") as process:
         node.wait(lambda: queued(node) == 1)
-        assert f", process {process.pid}  " in run(node, "lock", "job", "--show").output
+        assert f"process {process.pid} on " in run(node, "lock", "job", "--show").output
         process.terminate()

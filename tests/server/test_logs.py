@@ -76,3 +76,7 @@ def test_console_lines_are_for_people() -> None:
         assert words in text
     assert not text.startswith("{")
     assert "password" not in text, "errors don't show variables: they may be secrets"
+
+
+def test_text_that_is_redirected_has_no_colors() -> None:
+    assert not [line for line in said("info", "console") if "\x1b" in line]
