@@ -46,7 +46,7 @@ class Ready:
     messages: tuple[Envelope, ...]
     write: Write | None
     promises: tuple[Envelope, ...]
-    mark: Mark
+    mark: Mark  # how far the log is durable after ``write``
     committed: tuple[Entry, ...]
     reads: tuple[ReadGrant, ...]
     installed: SnapshotMeta | None = None

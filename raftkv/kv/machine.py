@@ -154,20 +154,20 @@ class KvMachine(State):
         """Execute ``commands`` in order. ``work``: the budget of the BATCH that contains them."""
         gate = self._gate
         if gate is None:
-            return self._execute_here(commands, work)
+            return self._execute_allowed(commands, work)
         results: list[Result] = []
-        here: list[Any] = []  # commands that may be executed
+        allowed: list[Any] = []  # by the gate
         for command in commands:
             rejected = gate.objection(command, self.store.revision)
             if rejected is None and (type(command) is not list or command[:1] != _STEP):
-                here.append(command)
+                allowed.append(command)
                 continue
-            results += self._execute_here(here, work)
+            results += self._execute_allowed(allowed, work)
             results.append(rejected or self._execute(command, work))
-            here = []
-        return results + self._execute_here(here, work)
+            allowed = []
+        return results + self._execute_allowed(allowed, work)
 
-    def _execute_here(self, commands: list[Any], work: Work | None) -> list[Result]:
+    def _execute_allowed(self, commands: list[Any], work: Work | None) -> list[Result]:
         """Adjacent plain puts and deletes go to ``Store.put_all`` together, the others to ``_execute``."""
         # NB: an entry is stored for good, so check it before changing anything. This runs for every operation
         # on every node: ``match`` over the enum took twice as long.
@@ -257,7 +257,7 @@ class KvMachine(State):
 
     def _execute_plain(self, command: list[Any]) -> Result | None:
         """Execute a put or delete of the first level. Returns None for other commands. NB: those without a
-        condition or idempotency key don't come here: ``_execute_here`` executes them together.
+        condition or idempotency key don't come here: ``_execute_allowed`` executes them together.
         """
         match command:
             case [Opcode.PUT, bytes(key), bytes(value), None | str() as content_type, condition]:

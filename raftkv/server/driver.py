@@ -226,6 +226,7 @@ class Driver:
         _answer(answers)
 
     def _carry_out(self, ready: Ready) -> None:
+        """Send messages at once. Promises wait for this turn's write, or else for the latest one."""
         if ready.messages:
             self._transport.send(ready.messages)
         if ready.write is not None:
