@@ -182,9 +182,9 @@ def _show(document: dict[str, Any], output: str, what: str) -> None:
 
 
 def _row(each: dict[str, Any]) -> list[str]:
-    note = ""
+    note = "" if each["healthy"] else "doesn't respond"
     if each["role"] == "learner":
-        note = "votes once it has caught up" if each.get("promote") else "learns only"
+        note = "votes once it has caught up" if each.get("promote") else "has no vote"
         if each.get("replaces"):
             note = f"replaces {each['replaces']} once it has caught up"
         if not each["healthy"]:

@@ -4,7 +4,9 @@ holds the lock or is the leader.
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Iterator, Mapping
+from contextlib import suppress
 from dataclasses import dataclass
 from itertools import groupby, islice
 from typing import Any
@@ -20,7 +22,7 @@ from raftkv.client.encoding import name_path, read_field
 from raftkv.client.leases import KeptLease, LeaseCalls
 from raftkv.client.locks import acquired
 from raftkv.client.requests import Query
-from raftkv.errors import RaftkvError
+from raftkv.errors import LockHeld, RaftkvError
 
 MIN_TTL_S = 0.1  # of a lease
 
@@ -107,11 +109,12 @@ def run_while_held(
     was_lost = False
     try:
         cluster.run(lease.start())
-        held = cluster.run(acquired(cluster.caller, queue.path, lease.id, wait_s, value))
+        held = _acquire(cluster, queue, lease.id, wait_s, value)
         code = _run(lease, command, int(held["fencing_token"]))
         if code is None:
             was_lost = True
-            raise Failure(f"{queue} was lost, so the command was stopped")
+            why = lease.why_lost if lease.lost else "the lease could not be renewed in time"
+            raise Failure(f"{queue} was lost, so the command was stopped: {why}")
         return code
     finally:
         try:
@@ -119,6 +122,15 @@ def run_while_held(
         except RaftkvError as error:
             if not was_lost:
                 click.echo(f"Can't release {queue} ({error}). It expires within {ttl_s:g} s", err=True)
+
+
+def _acquire(cluster: Cluster, queue: QueueTarget, lease: int, wait_s: float, value: bytes) -> dict[str, Any]:
+    """See ``acquired``. On a terminal, it says that it waits."""
+    if wait_s and sys.stderr.isatty():
+        with suppress(LockHeld):
+            return cluster.run(acquired(cluster.caller, queue.path, lease, 0.0, value))
+        click.echo(f"Waiting for {queue}, for up to {wait_s:g} s", err=True)
+    return cluster.run(acquired(cluster.caller, queue.path, lease, wait_s, value))
 
 
 def _run(lease: KeptLease, command: tuple[str, ...], token: int) -> int | None:

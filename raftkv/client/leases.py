@@ -116,7 +116,7 @@ class KeptLease(Background):
     @property
     def why_lost(self) -> str:
         """When and why it was lost."""
-        return self._why_lost or f"it was not renewed within its TTL of {self.ttl_s:g} s"
+        return self._why_lost or f"the lease was not renewed within its TTL of {self.ttl_s:g} s"
 
     def check(self) -> None:
         """Raises ``LeaseLost``."""
@@ -152,7 +152,7 @@ class KeptLease(Background):
                 await self._calls.revoke(self._lease, timeout=timeout)
 
     def _lose(self, reason: str) -> None:
-        self._why_lost = f"{reason}, {datetime.fromtimestamp(time.time(), UTC):%Y-%m-%d %H:%M:%S} UTC"
+        self._why_lost = f"{reason} (noticed at {datetime.fromtimestamp(time.time(), UTC):%F %T} UTC)"
         self._lost.set()
 
     async def _keep(self, lease: int) -> None:
@@ -168,14 +168,14 @@ class KeptLease(Background):
                 await self._calls.keep_alive(lease, timeout=left_s)
             except RaftkvError as error:
                 if isinstance(error, NoSuchLease):
-                    self._lose("the cluster has ended it, or was restored from an earlier backup")
+                    self._lose("the lease has expired or was revoked, or an earlier backup was restored")
                     return
                 if time.monotonic() >= self.valid_until:
-                    self._lose(f"no renewal was answered within its TTL of {self.ttl_s:g} s ({error})")
+                    self._lose(f"the lease could not be renewed within its TTL of {self.ttl_s:g} s: {error}")
                     return
                 pause_s = _LEAST_PAUSE_S
             except RuntimeError as error:  # the client was closed
-                self._lose(f"it can't be renewed: {error}")
+                self._lose(f"the lease can't be renewed: {error}")
                 return
             else:
                 if self._calls.cluster_id != cluster:

@@ -21,7 +21,7 @@ from raftkv.database.account_rows import Role, Token, User, check_name, role_of,
 from raftkv.database.large_requests import TimeSlice
 from raftkv.database.permissions import ADMINISTRATOR, NOTHING, Access, Permission
 from raftkv.database.usage import Usage
-from raftkv.errors import BadRequest, NotFound, TooCostly
+from raftkv.errors import BadRequest, NoQuorum, NotFound, TooCostly
 from raftkv.kv.commands import (
     Compare,
     Relation,
@@ -94,8 +94,14 @@ class Accounts:
 
     async def settle(self, deadline: float) -> None:
         """Return once it ``settles``. Raises as ``Service.barrier``."""
-        if not self.settles():
-            await self.catch_up(deadline)
+        try:
+            if not self.settles():
+                await self.catch_up(deadline)
+        except NoQuorum as error:
+            error.detail += (
+                ". This node has restarted, and serves its data again once it has reached a leader"
+            )
+            raise
 
     async def catch_up(self, deadline: float) -> None:
         """Return once this node knows all changes before the call. Raises as ``Service.barrier``."""

@@ -71,10 +71,12 @@ async def _refreshed(service: Service, max_staleness_ms: float, deadline: float)
         try:
             await service.barrier(min(deadline, asyncio.get_running_loop().time() + _MAX_REFRESH_S))
         except NoQuorum as error:
-            age = "is of unknown age" if age_ms is None else f"may be {age_ms:.0f} ms old"
+            when = (
+                "hasn't been confirmed yet" if age_ms is None else f"was last confirmed {age_ms:.0f} ms ago"
+            )
             raise TooStale(
-                f"this node's data {age}, but the request allows at most {max_staleness_ms:.0f} ms. "
-                "The data can't be refreshed without a quorum",
+                f"the request allows an age of {max_staleness_ms:.0f} ms, but this node's data {when}, "
+                "and can't be confirmed now: there is no quorum",
                 retry_after_ms=1000,
                 extra={} if age_ms is None else {"staleness_ms": round(age_ms)},
             ) from error

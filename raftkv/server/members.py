@@ -156,11 +156,11 @@ class MemberTracker:
         except RaftkvError as error:
             if str(error) != self._failure:
                 self._failure = str(error)
-                logger.warning("Recording this node's start failed, retrying", reason=str(error))
+                logger.warning("Connecting to the cluster failed, retrying", reason=str(error))
             await asyncio.sleep(_REGISTER_PAUSE_S)
         else:
             self._failure = ""
-            logger.info("The cluster has recorded this node's start", peer_address=change.address)
+            logger.info("Connected to the cluster", peer_address=change.address)
 
     # -- status --------------------------------------------------------------------------------------------
 
@@ -176,7 +176,8 @@ class MemberTracker:
             peer = known.get(member)
             is_self = member == node.node_id
             report = own if is_self else (peer.status if peer is not None and peer.status else {})
-            match = progress[member].match_index if member in progress else report.get("last_index")
+            # NB: a new leader's match_index is 0 until the member has replied.
+            match = (member in progress and progress[member].match_index) or report.get("last_index")
             match = match if type(match) is int else None
             is_heard = peer is not None and peer.connected and (peer.status_age_ms or 0.0) <= _HEALTHY_MS
             if member in progress:  # use the leader's criterion for membership changes

@@ -44,6 +44,7 @@ class Observer:
         transfer = node.role.transfer if isinstance(node.role, Leader) else None
         if transfer is not None and transfer is not self._transfer:
             self._transfer = transfer
+            logger.info("Transferring leadership", to=transfer.target)
             self._histograms.timeline.add("transfer", node.current_term, transfer.target)
         now = (role_name(node.role), node.current_term, node.leader)
         if now == self._seen:

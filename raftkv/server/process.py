@@ -69,6 +69,7 @@ async def _serve(config: Config) -> None:
         gc.enable()
         with _timed_collections(process.histograms.gc_pause):
             await process.run()
+        logger.info("Stopped")
     finally:
         lock.release()
 

@@ -93,6 +93,17 @@ def test_who_does_not_wait(node: RestNode, tmp_path: Path) -> None:
     assert (queued(node), len(node.service.machine.leases)) == (1, 1)
 
 
+@pytest.mark.parametrize("is_terminal", [False, True])
+def test_a_terminal_is_told_that_it_waits(
+    node: RestNode, monkeypatch: pytest.MonkeyPatch, is_terminal: bool
+) -> None:
+    monkeypatch.setattr("click.testing._NamedTextIOWrapper.isatty", lambda _: is_terminal)
+    hold(node)
+    result = run(node, "lock", "job", "--wait", "10ms", "--", "true")
+    assert result.exit_code == 1
+    assert result.output.startswith("Waiting for the lock job, for up to 0.01 s\n") == is_terminal
+
+
 def test_who_holds_it_is_shown(node: RestNode) -> None:
     result = run(node, "lock", "job", "--show")
     assert (result.exit_code, result.output) == (1, "Error: the lock job is not held\n")
@@ -145,7 +156,7 @@ def test_a_command_is_told_before_the_lock_may_be_anothers(node: RestNode) -> No
         output, said = process.communicate(timeout=DEADLINE_S)
         assert output == b"told\n"
         assert process.returncode == 1
-        assert said.endswith(b"Error: the lock job was lost, so the command was stopped\n")
+        assert b"Error: the lock job was lost, so the command was stopped: the lease " in said
         assert b"release" not in said
 
 

@@ -40,11 +40,11 @@ def test_the_table() -> None:
     assert result.output.splitlines() == [
         "ID  ADDRESS  ROLE     LOG INDEX  LAG  HEALTHY  NOTE",
         "n1  n1:9001  leader   7          0    yes      -",
-        "n2  n2:9001  voter    -          -    no       -",
+        "n2  n2:9001  voter    -          -    no       doesn't respond",
         "n4  n4:9001  learner  3          4    yes      replaces n2 once it has caught up",
-        "n5  n5:9001  learner  7          0    yes      learns only",
+        "n5  n5:9001  learner  7          0    yes      has no vote",
         "n6  n6:9001  learner  7          0    yes      votes once it has caught up",
-        "n7  n7:9001  learner  7          0    no       learns only; not reached yet: is it running, "
+        "n7  n7:9001  learner  7          0    no       has no vote; not reached yet: is it running, "
         "and is this its --peer-listen?",
     ]
 

@@ -124,7 +124,7 @@ async def test_a_lost_lock_that_is_used_again_says_that_it_was_lost() -> None:
             lock.check()
         await lock.acquire()
         await lock.wait_lost()
-        lost = r"the lock 'l' was lost, and others may hold it now: the cluster has ended it.* UTC"
+        lost = r"the lock 'l' was lost, and others may hold it now: the lease has expired.* UTC"
         with pytest.raises(LockLost, match=lost):
             await lock.acquire()
         await lock.release()

@@ -81,7 +81,7 @@ class Node(NodeProcess):
 
     def starts_registered(self) -> int:
         """How many of its starts were registered with the cluster, according to its log."""
-        return sum(event["event"] == "The cluster has recorded this node's start" for event in self.events())
+        return sum(event["event"] == "Connected to the cluster" for event in self.events())
 
     def messages(self) -> list[str]:
         """Lines of its output that aren't log events."""

@@ -108,13 +108,10 @@ async def test_a_node_with_an_old_disk_exits_when_a_majority_rejects_it(tmp_path
 
         def registered() -> bool:
             events = [event["event"] for event in n3.events()]
-            return (
-                "The cluster has recorded this node's start"
-                in events[len(events) - events[::-1].index("Data loaded") :]
-            )
+            return "Connected to the cluster" in events[len(events) - events[::-1].index("Data loaded") :]
 
         await cluster.until(
-            lambda: n3.events()[-1]["event"] != "Stopping" and registered(), "n3 is registered"
+            lambda: n3.events()[-1]["event"] != "Stopped" and registered(), "n3 is registered"
         )
         await write(cluster, n1, "after")
         await cluster.caught_up(n2)

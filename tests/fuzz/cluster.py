@@ -133,6 +133,7 @@ OTHER_NEWS = (
     "Leader lost",
     "An election has begun",
     "No quorum",
+    "Transferring leadership",
     "This node is no longer the leader",
     "The event loop was",
 )

@@ -146,7 +146,7 @@ CLUSTER = (
             "len(client.remove_member(node).members) == 3 and len(client.members().members) == 3",
         ),
         (
-            ("member add $node 127.0.0.1:1 --learner", "code == 0 and 'learns only' in out"),
+            ("member add $node 127.0.0.1:1 --learner", "code == 0 and 'has no vote' in out"),
             ("member move $node 127.0.0.1:2", "code == 0"),
             ("member promote $node", "code == 1"),
             ("member remove $node", "code == 0"),

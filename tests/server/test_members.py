@@ -10,6 +10,8 @@ from typing import Any
 
 from raftkv.consensus.log import Log
 from raftkv.consensus.membership import encode_membership
+from raftkv.consensus.replication import Progress
+from raftkv.consensus.roles import Leader
 from raftkv.consensus.types import (
     NO_MEMBERS,
     AddLearner,
@@ -261,6 +263,15 @@ async def test_one_that_does_not_say_where_it_is_stays_where_it_is_listed() -> N
     await settle()
     assert process.asked == [RegisterRun(N1, "a:1", RUN)]
     await process.members.stop()
+
+
+@in_virtual_time
+async def test_a_dead_member_does_not_seem_to_have_lost_its_log() -> None:
+    process = Process(THREE)
+    process.node.role = Leader.__new__(Leader)
+    process.node.role.progress = {node: Progress(Index(10), last_contact_ms=0.0) for node in (N2, N3)}
+    view = process.members.view({"last_index": 9}, [PeerView(N2, "b:2", False, None, {"last_index": 8}, 9e3)])
+    assert [each["match_index"] for each in view["members"]] == [9, 8, None]
 
 
 @in_virtual_time
