@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 from collections import deque
 from collections.abc import Callable, Sequence
+from copy import copy
 from math import inf
 from time import perf_counter
 from typing import Any
@@ -294,6 +295,7 @@ def _answer(answers: list[Answer]) -> None:
         if ticket.done():  # the client has disconnected
             continue
         if isinstance(answer, _FAILURES):
-            ticket.set_exception(answer if isinstance(answer, RaftkvError) else rejection(answer))
+            # NB: requests that fail together share one error, and their callers may change it.
+            ticket.set_exception(copy(answer) if isinstance(answer, RaftkvError) else rejection(answer))
         else:
             ticket.set_result(answer)

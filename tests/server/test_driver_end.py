@@ -10,7 +10,7 @@ import pytest
 from raftkv.consensus.invariants import InvariantBroken
 from raftkv.consensus.messages import AppendEntriesReply, HeartbeatReply, ReadIndex, ReadIndexReply
 from raftkv.consensus.types import Index, NodeId
-from raftkv.errors import Outcome, ShuttingDown
+from raftkv.errors import NoQuorum, Outcome, ShuttingDown
 from tests.server.rig import Heartbeat, Rig, append, outcome
 from tests.server.virtual_time import advance, after, in_virtual_time, settle
 
@@ -26,6 +26,17 @@ async def with_waiters() -> tuple[Rig, dict[str, asyncio.Future[Any]]]:
     await settle()
     waiters["pending"] = rig.put(b"b")  # and no turn since
     return rig, waiters
+
+
+@in_virtual_time
+async def test_requests_that_fail_together_have_errors_of_their_own() -> None:
+    """A batch in several parts changes its error: some of its operations were applied."""
+    rig = Rig("n1", "n2", "n3")
+    tickets = [rig.put(b"a", 100), rig.put(b"b", 100)]
+    await advance(101)
+    first, second = map(outcome, tickets)
+    first.outcome = Outcome.UNKNOWN
+    assert (type(second), second.outcome, second.retry_after_ms) == (NoQuorum, Outcome.NOT_APPLIED, 1000)
 
 
 def check_told(waiters: dict[str, asyncio.Future[Any]]) -> None:
