@@ -142,9 +142,9 @@ def test_a_lease_that_ends_takes_the_command_with_it(node: RestNode) -> None:
         node.service.time_ms += 6000
         node.run(node.service.propose(encode_tick()))
         _, said = process.communicate(timeout=DEADLINE_S)
-        assert (process.returncode, said) == (
-            1,
-            b"Error: the lock job was lost, so the command was stopped\n",
+        assert process.returncode == 1
+        assert said.startswith(
+            b"Error: the lock job was lost, so the command was stopped: the lease has expired"
         )
 
 

@@ -195,7 +195,7 @@ def test_what_the_parent_has_begun_is_the_parents(url: str) -> None:
         assert in_child(forget) == "True"
         said = in_child(lambda: client.lock("l", wait=0).acquire())
         assert said.startswith("LockHeld: the lock 'l' is held by '"), said
-        assert f"process {os.getpid()}'" in said, said
+        assert f"'process {os.getpid()} on " in said, said
         lock.check()
         lease.check()
         assert registration.listed
