@@ -194,7 +194,7 @@ async def places(node: RestNode) -> list[bytes]:
     ]
 
 
-@pytest.mark.slow
+@pytest.mark.deep
 def test_a_thousand_requests_without_permission(secured: RestNode, accounts: Accounts) -> None:
     """None succeeds, and the node survives."""
     closed = [route for route in ROWS if ROWS[route].users != "open"]

@@ -29,7 +29,7 @@ def _with(fields: Fields, value: Any) -> Any:
     return converted
 
 
-@pytest.mark.slow
+@pytest.mark.deep
 @pytest.mark.parametrize("form", [IN_JSON, IN_MSGPACK], ids=["json", "msgpack"])
 @given(_DOCUMENTS)
 def test_pieces(form: Form, document: Any) -> None:

@@ -88,6 +88,7 @@ def check(reply: Reply) -> None:
         assert reply.json["outcome"] == "not_applied"
 
 
+@pytest.mark.deep
 @given(method=METHODS, path=PATHS, query=QUERIES, headers=HEADERS, body=BODIES)
 @examples(300)
 def test_requests(

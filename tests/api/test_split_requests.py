@@ -56,6 +56,7 @@ def followed(loop: asyncio.AbstractEventLoop, pieces: list[bytes]) -> list[int]:
     return found
 
 
+@pytest.mark.deep
 @examples(300)
 @given(st.lists(st.sampled_from(REQUESTS), min_size=1, max_size=6), st.data())
 def test_no_request_begins_within_another(

@@ -13,7 +13,7 @@ from raftkv.sim.story import Story, StoryStep, encode_stories
 STORY = encode_stories([Story("title", ["a"], [StoryStep(1, "a", "a starts")])])
 
 
-@pytest.mark.slow
+@pytest.mark.deep
 @pytest.mark.parametrize("command", ["compare killed-leader", "simulate --seeds 1 --from 3"])
 def test_a_recorded_run_is_shown(tmp_path: Path, command: str) -> None:
     file = str(tmp_path / "run.json")

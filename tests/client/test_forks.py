@@ -126,6 +126,7 @@ def test_one_that_was_not_used_yet_has_no_thread_to_lose(url: str) -> None:
     )
 
 
+@pytest.mark.deep
 def test_other_threads_may_be_in_the_middle_of_calls(url: str) -> None:
     run(
         url,

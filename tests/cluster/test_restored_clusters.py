@@ -56,6 +56,7 @@ async def test_clients_continue_with_the_new_cluster(
                     await client.poll("k", since=seen)
 
 
+@pytest.mark.deep
 async def test_a_second_restore_of_a_backup_uses_no_revision_or_lease_again(tmp_path: Path) -> None:
     async with running(tmp_path, size=3) as cluster, asyncio.timeout(3 * DEADLINE_S):
         path, seen, leases = tmp_path / "backup.snap", [], []

@@ -94,7 +94,7 @@ def test_candidates_timeouts_are_spread_over_the_whole_interval() -> None:
     assert {int((each - low) // tenth) for each in draws} >= set(range(10))
 
 
-@pytest.mark.slow
+@pytest.mark.deep
 def test_candidates_seldom_stand_again_at_once() -> None:
     """Two that split a vote ask again within a millisecond of each other in few rounds."""
     close = 0

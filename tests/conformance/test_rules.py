@@ -56,7 +56,7 @@ class SlowLinks(Lab):
         heapq.heappush(self._on_the_way, (arrival_ms, self._sent, envelope))
 
 
-@pytest.mark.slow
+@pytest.mark.deep
 def test_traffic_does_not_starve_heartbeats() -> None:
     """E13: as much as the leader takes, over links that need seconds for what is in flight: it still leads.
 

@@ -63,7 +63,7 @@ def play_seeds() -> None:
         play(seed, steps=500)
 
 
-@pytest.mark.slow
+@pytest.mark.deep
 @pytest.mark.parametrize("rule", SOON)
 def test_random_runs_miss_it(rule: str) -> None:
     with without(rule), pytest.raises((AssertionError, InvariantBroken)):

@@ -20,7 +20,7 @@ def test_safe_under_every_fault_and_live_after_it(first: int) -> None:
             raise
 
 
-@pytest.mark.slow
+@pytest.mark.deep
 def test_the_runs_are_worth_something() -> None:
     """What the random runs do must not fade away unseen: elections, commits, reads, cut logs."""
     runs = [play(seed, steps=600) for seed in range(500, 540)]

@@ -25,7 +25,7 @@ def test_safe_under_every_fault_and_live_after_it(first: int) -> None:
             raise
 
 
-@pytest.mark.slow
+@pytest.mark.deep
 def test_the_runs_are_worth_something() -> None:
     """Changes of every kind are begun, committed and rejected, and joint memberships are left."""
     runs = [play(seed, steps=500) for seed in range(500, 530)]

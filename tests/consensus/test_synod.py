@@ -92,7 +92,7 @@ def _always_accepts(acceptor: Acceptor[str], ballot: int, value: str) -> bool:
     return True
 
 
-@pytest.mark.slow
+@pytest.mark.deep
 @pytest.mark.parametrize(
     ("owner", "name", "broken"),
     [

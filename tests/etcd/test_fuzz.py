@@ -115,6 +115,7 @@ def secured(rpc: Grpc, gateway: Server, monkeypatch: pytest.MonkeyPatch) -> Serv
     return gateway
 
 
+@pytest.mark.deep
 @given(connections)
 @examples(150)
 def test_strangers_do_no_harm(node: RestNode, secured: Server, data: bytes) -> None:

@@ -133,6 +133,7 @@ def test_interrupted_imports(tmp_path: Path) -> None:
         assert "header" in new.call("kv/put", key=b"k")
 
 
+@pytest.mark.deep
 def test_users_keep_their_passwords_and_permissions(tmp_path: Path) -> None:
     root = "--user=root:secret"
     with etcd(tmp_path / "old") as old, raftkv(tmp_path / "new") as new:

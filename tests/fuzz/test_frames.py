@@ -7,6 +7,7 @@ from collections.abc import Callable
 from typing import Any
 
 import msgpack
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -61,6 +62,7 @@ def makes_sense(envelope: Envelope) -> None:
         assert all(before <= after for before, after in itertools.pairwise(terms))
 
 
+@pytest.mark.deep
 @given(mutated(frames))
 @examples(200)
 def test_mutated_frames(frame: bytes) -> None:

@@ -228,6 +228,7 @@ def one_step(player: Player, data: st.DataObject) -> None:
             player.turn()
 
 
+@pytest.mark.deep
 @given(st.sampled_from([None, Player.follow, Player.stand, Player.lead]), st.data())
 @examples(150)
 def test_anything_a_peer_may_say(prepare: Callable[[Player], None] | None, data: st.DataObject) -> None:

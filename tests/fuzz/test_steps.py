@@ -50,6 +50,7 @@ def step_of(rng: Random) -> list[Any]:
     return step
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize("seed", range(scaled(20)))
 def test_wrong_steps_do_no_harm(seed: int) -> None:
     rng = Random(seed)

@@ -139,6 +139,7 @@ def batches(draw: st.DrawFn) -> bytes:
     return content
 
 
+@pytest.mark.deep
 @given(batches())
 @examples(200)
 def test_records_of_any_content(content: bytes) -> None:

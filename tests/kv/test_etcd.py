@@ -37,7 +37,7 @@ def damaged(random: Random, value: Any) -> Any:
     return [damaged(random, each) for each in value] if isinstance(value, list) else value
 
 
-@pytest.mark.slow
+@pytest.mark.deep
 @pytest.mark.parametrize("seed", range(20))
 def test_any_command_leaves_a_state_that_can_be_restored(seed: int) -> None:
     """... and a node that was restored continues like the others."""

@@ -171,6 +171,7 @@ ROW_CHUNKS = st.lists(st.tuples(st.binary(max_size=2), RAW_ROWS), max_size=3).ma
 CHUNKS = st.one_of(st.binary(max_size=40), (VALUES | SESSIONS | ROW_CHUNKS).map(msgpack.packb))
 
 
+@pytest.mark.deep
 @examples(300)
 @given(head=HEADS, chunks=st.lists(CHUNKS, max_size=4))
 def test_whatever_is_fed_is_refused_or_makes_a_sound_machine(head: list[int], chunks: list[bytes]) -> None:

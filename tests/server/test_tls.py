@@ -23,7 +23,7 @@ CLIENTS = 2
 LOADED, REJECTED = "Loaded the new certificates", "Rejected a connection: TLS failed"
 
 
-@pytest.mark.slow
+@pytest.mark.deep
 async def test_a_cluster_whose_certificates_are_replaced_under_load(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

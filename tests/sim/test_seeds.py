@@ -42,7 +42,7 @@ def test_some_outcomes_are_unknown() -> None:
     assert any(play(seed).outcomes["unknown"] for seed in range(100, 130))
 
 
-@pytest.mark.slow
+@pytest.mark.deep
 def test_a_seed_gives_the_same_trace_in_any_process() -> None:
     hash_seed = "2" if os.environ.get("PYTHONHASHSEED") == "1" else "1"  # not that of this process
     done = subprocess.run(

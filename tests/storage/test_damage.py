@@ -84,7 +84,7 @@ def refusal(files: FaultyFiles) -> StartError:
     return refused.value
 
 
-@pytest.mark.slow
+@pytest.mark.deep
 @pytest.mark.parametrize("value", VALUES.values(), ids=VALUES)
 def test_the_last_batch_cut_at_every_byte(value: bytes) -> None:
     files = small_log(write(entry(3, value), entry(4, b"x" * 30)))

@@ -118,7 +118,7 @@ def test_every_cut_and_every_flipped_byte_of_the_newest_is_passed_over() -> None
         assert files.read(path.with_name(path.name + ".damaged")) == content
 
 
-@pytest.mark.slow
+@pytest.mark.deep
 def test_every_cut_and_every_flipped_byte_is_refused_where_the_older_one_does_not_join() -> None:
     files = node(4, 2, 3, drop=3)
     path = newest(files)

@@ -65,7 +65,7 @@ def test_without_revisions_a_tenth_of_that_at_a_time() -> None:
         assert time.process_time() - began < MAX_CHECK_S
 
 
-@pytest.mark.slow
+@pytest.mark.deep
 def test_long_histories() -> None:
     """What is kept of an operation must not grow with the history: bits of all the others would."""
     made = busy(20, 20_000, 2, lost=0.01)

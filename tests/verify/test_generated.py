@@ -9,6 +9,7 @@ from dataclasses import replace
 from itertools import combinations, permutations
 from random import Random
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -172,6 +173,7 @@ def fits_model(model: Model) -> Callable[[tuple[Operation, ...]], bool]:
 # -- the tests ---------------------------------------------------------------------------------------------
 
 
+@pytest.mark.deep
 @CHECKED
 @given(
     st.integers(0, 2**32),

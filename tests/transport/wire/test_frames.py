@@ -93,7 +93,7 @@ SMALL_THINGS = {
 }
 
 
-@pytest.mark.slow
+@pytest.mark.deep
 @pytest.mark.parametrize("name", SMALL_THINGS)
 def test_a_large_frame_takes_memory_in_proportion(name: str) -> None:
     """Uncounted, empty arrays would take 64 times the frame."""
