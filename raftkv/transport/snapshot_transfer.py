@@ -112,6 +112,7 @@ class SnapshotServer:
         except TimeoutError:
             return _TIMEOUT, f"no data for {self._idle_s:g} s"
         except (OSError, aiohttp.ClientError, web.RequestPayloadError) as error:
+            error.__traceback__ = None  # NB: aiohttp keeps the error, so ``incoming`` would stay in a cycle
             return _BAD, f"connection lost: {_one_line(error)}"
         finally:
             if incoming is not None:

@@ -3,9 +3,12 @@
 from __future__ import annotations
 
 import asyncio
+import gc
+import weakref
 from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
+from typing import Any
 
 import aiohttp
 import pytest
@@ -263,3 +266,30 @@ async def test_nobody_there() -> None:
         moved(sender, N1, "127.0.0.1:1")
         with pytest.raises(SnapshotNotAccepted, match=r"127\.0\.0\.1:1"):
             await sender.send_snapshot(N1, OFFER, given())
+
+
+async def test_what_was_received_is_freed_when_the_connection_breaks() -> None:
+    """It may be most of a large store, and nodes seldom collect garbage."""
+    receiving, parts = Receiver(), weakref.WeakSet[Any]()
+
+    class Part:
+        chunk, finish, abort = receiving.chunk, receiving.finish, receiving.abort
+
+    def offered(sender: NodeId, offer: SnapshotOffer) -> IncomingSnapshot | None:
+        parts.add(part := Part())
+        return part
+
+    receiving.offered = offered  # type: ignore[method-assign]
+    encoder = StreamEncoder()
+    head = f"POST {SNAPSHOT_PATH} HTTP/1.1\r\nHost: localhost\r\nContent-Length: 1000000\r\n\r\n"
+    async with pair(receiving, limits=LinkLimits()) as (_, address):
+        _, writer = await asyncio.open_connection(*address.split(":"))
+        writer.write(head.encode() + encoder.head(hello(), OFFER) + encoder.chunks(CHUNKS))
+        await until(lambda: receiving.chunks == CHUNKS)
+        gc.disable()
+        try:
+            writer.transport.abort()
+            await until(lambda: receiving.ends)
+            assert not parts
+        finally:
+            gc.enable()

@@ -152,7 +152,8 @@ class _HttpCall(EtcdCall):
             self.end()
         except RaftkvError as error:
             self.abort(error)
-        except (ConnectionError, web.RequestPayloadError):
+        except (ConnectionError, web.RequestPayloadError) as error:
+            error.__traceback__ = None  # NB: aiohttp keeps the error, so the body would stay in a cycle
             if self.connection.transport is not None:
                 self.abort(BadRequest("the body can't be read"))
             self.end()
