@@ -263,7 +263,7 @@ class Dispatcher:
         return database
 
     async def _call(self, http: web.BaseRequest, method: str, match: Match) -> web.StreamResponse:
-        route, arrived_s = match.methods.get(method), asyncio.get_running_loop().time()
+        route = match.methods.get(method)
         database = await self._database_for(http, route)
         if http.rel_url.raw_fragment:
             # Ignoring it would change the key.
@@ -277,7 +277,7 @@ class Dispatcher:
             )
         if route.group.are_large:
             self._budget.check()
-        request = Request(self._context, database, http, route, match.arguments, arrived_s=arrived_s)
+        request = Request(self._context, database, http, route, match.arguments)
         if not route.ignores_query:
             http[RECORD].query = http.rel_url.raw_query_string
         leader = self._service.leader

@@ -85,11 +85,9 @@ class Request:
         http: web.BaseRequest,
         route: Route,
         in_path: Sequence[str],
-        *,
-        arrived_s: float,
     ) -> None:
-        """``database``: as the user may use it. ``arrived_s``: when its timeout began. Raises ``BadRequest``
-        or ``TooLarge`` for an invalid or unknown parameter.
+        """``database``: as the user may use it. Raises ``BadRequest`` or ``TooLarge`` for an invalid or
+        unknown parameter.
         """
         self.context = context
         self.database, self.limits = database, context.limits
@@ -110,7 +108,7 @@ class Request:
                 lines = ", ".join(self.headers.getall(parameter.name))  # RFC 9110 section 5.3
                 self._values[parameter.name] = parameter.parse(_encoded(lines), self.limits)
         self.timeout_s = timeout_s(self.limits, self._values.get("timeout"))
-        self.deadline = arrived_s + self.timeout_s
+        self.deadline = asyncio.get_running_loop().time() + self.timeout_s
 
     def _parse_query(self, query: str) -> None:
         known, seen = self.route.in_query, set()
@@ -253,11 +251,14 @@ class Request:
         """
         pieces: list[bytes] = []
         size_bytes = 0
-        while size_bytes <= max_bytes and (piece := await self.http.content.readany()):
-            self.hold(len(piece))
-            pieces.append(piece)
-            size_bytes += len(piece)
-        return b"".join(pieces)
+        try:
+            while size_bytes <= max_bytes and (piece := await self.http.content.readany()):
+                self.hold(len(piece))
+                pieces.append(piece)
+                size_bytes += len(piece)
+            return b"".join(pieces)
+        finally:  # NB: aiohttp keeps the error of a broken body, whose traceback has this frame: a cycle
+            pieces, piece = [], b""
 
     # -- responses -----------------------------------------------------------------------------------------
 

@@ -26,7 +26,7 @@ from raftkv.database.account_rows import NAME, User
 from raftkv.database.large_requests import TimeSlice
 from raftkv.database.passwords import MAX_CHARS, hashed
 from raftkv.database.usage import UserLimits
-from raftkv.errors import BadRequest, NotFound
+from raftkv.errors import BadRequest, NotFound, TimedOut
 
 routes = Routes("accounts")
 
@@ -115,6 +115,8 @@ async def put_user(request: Request) -> Response:
         if not _MIN_PASSWORD_CHARS <= len(password) <= MAX_CHARS:
             raise BadRequest(f"a password has {_MIN_PASSWORD_CHARS} to {MAX_CHARS} characters")
         stored = await asyncio.to_thread(hashed, password)
+        if asyncio.get_running_loop().time() >= request.deadline:
+            raise TimedOut("hashing the password took longer than the request's timeout: allow more time")
     limits = body.get("limits", {})
     if not isinstance(limits, dict):
         raise BadRequest("limits must be an object")

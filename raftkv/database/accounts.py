@@ -94,18 +94,17 @@ class Accounts:
 
     async def settle(self, deadline: float) -> None:
         """Return once it ``settles``. Raises as ``Service.barrier``."""
-        try:
-            if not self.settles():
-                await self.catch_up(deadline)
-        except NoQuorum as error:
-            error.detail += (
-                ". This node has restarted, and serves its data again once it has reached a leader"
-            )
-            raise
+        if not self.settles():
+            await self.catch_up(deadline)
 
     async def catch_up(self, deadline: float) -> None:
         """Return once this node knows all changes before the call. Raises as ``Service.barrier``."""
-        await self._database.service.barrier(deadline)
+        try:
+            await self._database.service.barrier(deadline)
+        except NoQuorum as error:
+            if not self.settles():
+                error.detail += ". This node has just started, and serves its data once it reaches a leader"
+            raise
         self._is_settled = True
         self.settles()
 

@@ -71,14 +71,16 @@ class Observer:
                 event = "Leader lost" if term == old_term else "An election has begun"
                 logger.info(event, previous_leader=old_leader, term=term)
 
-    def _look_at_leader(self, now_s: float) -> None:
-        """Warn once if this member has been without a leader for longer than elections take."""
+    def _look_at_leader(self, now_s: float, paused_s: float) -> None:
+        """Warn once if this member has long had no leader. Its own pauses do not count."""
         node = self._node
         if node.leader is not None or node.node_id not in node.membership.members:
             self._warn_at_s = None
         elif self._warn_at_s is None:
             self._warn_at_s = now_s + _LEADERLESS_TIMEOUTS * node.timing.election_timeout_max_ms / 1000
-        elif now_s >= self._warn_at_s:
+        elif now_s - paused_s < self._warn_at_s:
+            self._warn_at_s += paused_s
+        else:
             self._warn_at_s = inf
             logger.warning(
                 "No quorum: this node can't serve requests until a majority of the voters elects a leader",
@@ -101,7 +103,7 @@ class Observer:
         """A timer ran ``late_ms`` after it was due, because the event loop or the machine was busy."""
         self._histograms.loop_late.observe(late_ms / 1000)
         self._look_at_fitness()
-        self._look_at_leader(now_s)
+        self._look_at_leader(now_s, late_ms / 1000)
         if late_ms > max(self._unsafe_lag_ms, self._lag_warned_ms):
             self._lag_warned_ms = late_ms * 2
             logger.warning(

@@ -1,4 +1,4 @@
-"""A request's timeout includes the time in which a node that has just started learns of the users."""
+"""Timeouts of requests that wait for the users, or for the hash of a password."""
 
 from __future__ import annotations
 
@@ -6,31 +6,39 @@ import asyncio
 
 import pytest
 
+from raftkv.errors import NoQuorum
 from tests.api.accounts import ROOT_TOKEN, create_accounts
 from tests.api.client import Connection
 from tests.api.node import LoopThread, RestNode
 
 
 @pytest.mark.parametrize("root_token", [None, ROOT_TOKEN])
-def test_both_waits_end_within_the_timeout(loop_thread: LoopThread, root_token: str | None) -> None:
-    """Otherwise the client of a node that has started alone gives up before it learns the reason."""
+def test_a_node_that_has_started_alone_answers_in_time(
+    loop_thread: LoopThread, root_token: str | None
+) -> None:
+    """Otherwise its client gives up before it learns the reason."""
     node = RestNode(loop_thread, root_token=root_token)
     reader, accounts = create_accounts(node).headers["reader"], node.service.database.accounts
-    node.store.put(b"k", b"v", None)
     node.service.staleness, accounts._is_settled, accounts.is_open = None, False, False
-    barrier, deadlines, left_s = node.service.barrier, list[float](), list[float]()
+    allowed_s = []
 
-    async def slow_barrier(deadline: float, *, by_lease: bool = False) -> None:
-        loop = asyncio.get_running_loop()
-        deadlines.append(deadline)
-        left_s.append(deadline - loop.time())
-        await asyncio.wait([loop.create_future()], timeout=0.01)
-        await barrier(deadline)
+    async def barrier(deadline: float, *, by_lease: bool = False) -> None:
+        allowed_s.append(deadline - asyncio.get_running_loop().time())
+        raise NoQuorum("no quorum")
 
-    node.service.barrier = slow_barrier  # type: ignore[method-assign]
+    node.service.barrier = barrier  # type: ignore[method-assign]
     with Connection(node) as client:
-        assert client.request("GET", "/v1/kv/k?timeout=2s", reader).status == 200
+        reply = client.request("GET", "/v1/kv/k?timeout=2s&consistency=stale", reader)
     node.close()
-    for_users, for_read = deadlines
-    assert left_s[0] <= 2
-    assert for_read <= for_users
+    assert max(allowed_s) <= 2
+    assert (reply.status, "This node has just started" in reply.json["detail"]) == (503, True)
+
+
+def test_slow_hashing_is_not_blamed_on_the_cluster(node: RestNode) -> None:
+    with Connection(node) as client:
+        headers = [("Content-Type", "application/json")]
+        reply = client.request(
+            "PUT", "/v1/users/u?timeout=1ms", headers, b'{"password": "long enough, surely"}'
+        )
+    assert (reply.status, reply.json["outcome"]) == (504, "not_applied")
+    assert "hashing the password" in reply.json["detail"]
