@@ -83,7 +83,7 @@ class Observer:
         else:
             self._warn_at_s = inf
             logger.warning(
-                "No quorum: this node can't serve requests until a majority of the voters elects a leader",
+                "No quorum: writes and linearizable reads fail until a majority of the voters is reachable",
                 voters=list(node.membership.voters),
             )
 
