@@ -50,9 +50,9 @@ def partition_name(ctx: click.Context, parameter: click.Parameter, value: str) -
 def partitions(
     *, name: str, key: bytes | None, watch: bool, limit: int | None, cluster: Cluster, output: str
 ) -> None:
-    """Show how workers have divided the job NAME.
+    """Show how client processes share the work NAME.
 
-    Each partition of the job has one worker as its owner.
+    The work is divided into partitions. Each has one owner among the processes, which are called workers.
 
     With a KEY, show only the owner of its partition, with the fencing token.
 

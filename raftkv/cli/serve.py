@@ -163,8 +163,8 @@ def ms(value: str | float) -> float:
 @click.option(
     "--work-budget",
     default=8_000,
-    help="Limit on the cost of one transaction, from 8000 (about 330 small puts) to 100000. Larger "
-    "transactions delay other requests.",
+    help="Reject transactions that cost more than this. A small put costs about 24, a large one more. "
+    "From 8000 to 100000: raising it lets large transactions delay other requests.",
 )
 @click.option(
     "--quota-bytes",
