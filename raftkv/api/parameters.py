@@ -171,7 +171,7 @@ def parse_key(key: bytes, limits: ApiLimits) -> bytes:
         most = limits.max_key_bytes
         raise TooLarge(f"the key has {len(key)} bytes; at most {most} are allowed (--max-key-bytes)")
     if not key:
-        raise BadRequest("the key is empty: give one, as in /v1/kv/KEY (GET /v1/kv lists all keys)")
+        raise BadRequest("the key is empty. To see all keys, list them (with REST: GET /v1/kv)")
     if not key[0]:
         raise BadRequest("a key can't begin with a NUL byte")
     return key

@@ -137,7 +137,8 @@ class ClusterObserver:
         self._asked.add(endpoint)
         events = []
         if before.report is not None or first:
-            was = ", the leader," if self._leader is not None and before.node == self._leader[0] else ""
+            leads = self._leader is not None and (before.node, before.role) == (self._leader[0], "leader")
+            was = ", the leader," if leads else ""
             events.append(ClusterEvent(now_s, "lost", f"{before.name}{was} doesn't respond: {reason}"))
         return self._remembered(events + self._leadership(now_s))
 

@@ -59,6 +59,12 @@ def test_nothing_new_is_no_event(steady: Scene) -> None:
     assert len(steady.events) == 1
 
 
+def test_a_leader_that_has_stepped_down_is_not_called_the_leader(steady: Scene) -> None:
+    steady.see("n1", "follower", 3)
+    steady.lose("n1")
+    assert steady.events[-1] == "n1 doesn't respond: connection refused"
+
+
 def test_a_failover_from_loss_to_return(steady: Scene) -> None:
     steady.now_s += 0.25
     steady.lose("n1")
