@@ -15,11 +15,23 @@ from collections.abc import Callable
 from math import inf
 from typing import Any
 
+from mypy_extensions import mypyc_attr
+
 from raftkv.consensus.invariants import InvariantBroken
 from raftkv.consensus.messages import Envelope, InstallSnapshot
 from raftkv.consensus.node import ConsensusNode
 from raftkv.consensus.ready import Ready
-from raftkv.consensus.types import Change, Entry, EntryKind, Index, Membership, NodeId, SnapshotMeta, Term
+from raftkv.consensus.types import (
+    Change,
+    Entry,
+    EntryKind,
+    Index,
+    Mark,
+    Membership,
+    NodeId,
+    SnapshotMeta,
+    Term,
+)
 from raftkv.errors import Outcome, RaftkvError
 from raftkv.kv.interface import Exporting, Restoring, StateMachine
 from raftkv.replica.membership_changes import PendingMembershipChanges
@@ -36,6 +48,7 @@ from raftkv.replica.waiting import (
 from raftkv.replica.writes import PendingWrites, Route
 
 
+@mypyc_attr(allow_interpreted_subclasses=True)  # the simulator's, also in a compiled build
 class Replica:
     def __init__(
         self,
@@ -69,10 +82,10 @@ class Replica:
             answers=self._answers,
         )
         self._committed: deque[Entry] = deque()  # left for the next turn, as this one did enough work
-        self._reads, self._lease_reads = (
+        self._reads, self._lease_reads = [
             PendingReads(node, (incarnation << 32) + by_lease, by_lease=by_lease, resend_ms=limits.resend_ms)
             for by_lease in (False, True)
-        )
+        ]
         self._restoring: dict[SnapshotMeta, Restoring] = {}  # snapshots that were completed in this turn
         self._route: Route = (None, 0)  # the leader and term to which our requests were sent
         self._transfers = TransferRequests(node, incarnation << 32)
@@ -159,6 +172,10 @@ class Replica:
         # NB: this message means nothing without the snapshot itself, which comes separately: see ``install``.
         if not isinstance(envelope.message, InstallSnapshot):
             self.node.step(envelope)
+
+    def persisted(self, mark: Mark) -> bool:
+        """See ``ConsensusNode.persisted``."""
+        return self.node.persisted(mark)
 
     def peer_lost(self, peer: NodeId) -> None:
         self.node.peer_lost(peer)
@@ -279,4 +296,4 @@ class Replica:
             error = read_error(Outcome.NOT_APPLIED)
             self._answers += [(waiter.ticket, error) for waiter in group if matches(waiter)]
             group[:] = [waiter for waiter in group if not matches(waiter)]
-            self._expiry_due_ms = min([self._expiry_due_ms, *(waiter.deadline_ms for waiter in group)])
+            self._expiry_due_ms = min([self._expiry_due_ms, *[waiter.deadline_ms for waiter in group]])

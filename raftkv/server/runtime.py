@@ -48,6 +48,8 @@ _PROGRESS_EVENT_S = 15.0  # interval of the progress events of watches
 class NodeRuntime:
     """One node. ``run`` returns when it has stopped."""
 
+    replica_class = Replica
+
     def __init__(
         self,
         config: Config,
@@ -65,7 +67,7 @@ class NodeRuntime:
         self._stop_now = asyncio.Event()  # without finishing pending requests
         self._serving: bytes | None = None  # the shards of this group at the last turn
         self.histograms = NodeHistograms()
-        self._replica = Replica(
+        self._replica = self.replica_class(
             start.make_node(config, begin, environment, limits),
             begin.machine,
             incarnation=begin.incarnation,

@@ -14,6 +14,7 @@ from raftkv.consensus.types import Mark
 from raftkv.errors import RaftkvError, StartError
 from raftkv.kv.interface import Applied
 from raftkv.kv.machine import KvMachine
+from raftkv.replica.replica import Replica
 from raftkv.replica.waiting import Answer
 from raftkv.server.runtime import NodeRuntime
 from raftkv.sim.time_checks import check_lease, check_no_older_lease
@@ -39,18 +40,40 @@ class CheckedMachine(KvMachine):
         return applied
 
 
+class CheckedReplica(Replica):
+    """Has ``checker`` check each step of a turn."""
+
+    checker: CheckedNode
+
+    def take_ready(self) -> Ready:
+        ready = super().take_ready()
+        self.checker.check_ready(ready)
+        return ready
+
+    def persisted(self, mark: Mark) -> bool:
+        """NB: it may commit, and be paused before its next turn."""
+        changed = super().persisted(mark)
+        self.checker.check_leader(leases=False)
+        return changed
+
+    def apply(self, ready: Ready) -> list[Answer]:
+        self.checker.check_files()
+        answers = super().apply(ready)
+        self.checker.check_answers(ready, answers)
+        return answers
+
+
 class CheckedNode(NodeRuntime):
+    replica_class: type[Replica] = CheckedReplica
+
     def watch(self, server: SimServer) -> None:
         """Begin the checks. Must be called before ``run``."""
         self._server, self._sim = server, server.sim
         self._up_to_date: deque[tuple[float, int]] = deque(maxlen=50)  # (time, commit index)
         self.replica = self._replica
         self._consensus, self._has_leases = self.replica.node, bool(self._sim.plan.timing.lease_ms)
-        self._take_ready, self._apply = self.replica.take_ready, self.replica.apply
-        self.replica.take_ready = self._checked_take_ready  # type: ignore[method-assign]
-        self.replica.apply = self._checked_apply  # type: ignore[method-assign]
-        self._persisted = self._consensus.persisted
-        self._consensus.persisted = self._checked_persisted  # type: ignore[method-assign]
+        assert isinstance(self.replica, CheckedReplica)
+        self.replica.checker = self
 
     def _on_fatal(self, error: BaseException) -> None:
         """A node may only fail because of a bad disk, its removal, or a majority that rejects it."""
@@ -83,7 +106,7 @@ class CheckedNode(NodeRuntime):
         if must_not_vote and node.current_term != term:
             raise InvariantBroken(f"{node.node_id} hears the leader of term {term}, but joins an election")
         self._note_freshness()
-        self._check_leader(leases=is_about_leases)
+        self.check_leader(leases=is_about_leases)
 
     def _must_not_vote(self, envelopes: Sequence[Envelope]) -> bool:
         """Whether these only ask for votes, although the node hears its leader (thesis 4.2.3)."""
@@ -93,32 +116,24 @@ class CheckedNode(NodeRuntime):
         role = self._consensus.role
         return isinstance(role, Follower) and self._environment.clock() * 1000 < role.lease_until_ms
 
-    def _checked_take_ready(self) -> Ready:
-        ready = self._take_ready()
+    def check_ready(self, ready: Ready) -> None:
         self._note_freshness()
         self._sim.checks.turn_ended(self._consensus, ready)
-        self._check_leader(leases=True)
+        self.check_leader(leases=True)
         if ready.installed is not None:
             self._server.has_installed(ready.installed)
-        return ready
 
-    def _checked_persisted(self, mark: Mark) -> bool:
-        """NB: it may commit, and be paused before its next turn."""
-        changed = self._persisted(mark)
-        self._check_leader(leases=False)
-        return changed
-
-    def _checked_apply(self, ready: Ready) -> list[Answer]:
+    def check_files(self) -> None:
         if (path := self._server.files.written_twice) is not None:
             raise InvariantBroken(f"{self._server.name} has two writers of {path.name}")
-        answers = self._apply(ready)
+
+    def check_answers(self, ready: Ready, answers: list[Answer]) -> None:
         self._server.check_machine(whole=ready.installed is not None)
         for _, result in answers:
             if type(result) is tuple:
                 self._sim.checks.transfer_completed(self._server.name, result)
             elif ready.reads and not isinstance(result, RaftkvError):
                 self._sim.world.probes["read granted"] += 1
-        return answers
 
     def _note_freshness(self) -> None:
         up_to_date_ms = self._consensus.up_to_date_ms
@@ -131,7 +146,7 @@ class CheckedNode(NodeRuntime):
         required = [index for up_to_date_ms, index in self._up_to_date if up_to_date_ms <= claimed_ms]
         return self.replica.last_applied >= max(required, default=0)
 
-    def _check_leader(self, *, leases: bool) -> None:
+    def check_leader(self, *, leases: bool) -> None:
         """If it is the leader, check its cluster time, and perhaps the ``leases``."""
         server, node = self._server, self._consensus
         if isinstance(role := node.role, Leader) and server.node is self:

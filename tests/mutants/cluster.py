@@ -39,6 +39,7 @@ def scenario(**changes: Any) -> Callable[[Script], Scenario]:
 
 
 class _UncheckedNode(CheckedNode):
+    replica_class = NodeRuntime.replica_class
     _on_envelopes = NodeRuntime._on_envelopes
     _on_fatal = NodeRuntime._on_fatal
 

@@ -55,6 +55,7 @@ class _NoReference(Reference):
 class _Node(CheckedNode):
     """Reports to its cluster instead of being checked."""
 
+    replica_class = NodeRuntime.replica_class
     _on_envelopes = NodeRuntime._on_envelopes
 
     def watch(self, server: SimServer) -> None:
