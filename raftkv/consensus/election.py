@@ -263,7 +263,7 @@ class RaftElection:
             self._stand()
 
     def _result(self, votes: dict[NodeId, bool]) -> VoteResult:
-        return joint_result(count_votes(half, votes) for half in self._core.membership.halves)
+        return joint_result([count_votes(half, votes) for half in self._core.membership.halves])
 
     # -- the vote ------------------------------------------------------------------------------------------
 

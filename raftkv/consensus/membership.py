@@ -327,7 +327,7 @@ def _copy(
         Learner(each.node, each.promote, each.replaces if each.replaces in new_voters else None)
         for each in chosen
     )
-    members = {*new_voters, *old_voters, *(each.node for each in new_learners)}
+    members = {*new_voters, *old_voters, *[each.node for each in new_learners]}
     known = dict(current.addresses) if addresses is None else addresses
     started = dict(current.runs) if runs is None else runs
     return Membership(

@@ -53,7 +53,7 @@ class PendingReads:
     @property
     def groups(self) -> list[list[Waiter]]:
         """All waiting reads."""
-        groups = [self.waiting, *(waiters for _, waiters in self.granted)]
+        groups = [self.waiting, *[waiters for _, waiters in self.granted]]
         return [*groups, self.group.waiters] if self.group is not None else groups
 
     def requeue(self) -> None:

@@ -202,7 +202,7 @@ class PendingWrites:
                 del self._inflight[seq]  # later batches declare this with their low watermark
         left = self._commands.waiters()
         for batch in self._inflight.values():
-            left += (waiter for waiter in batch.waiters if waiter.ticket is not None)
+            left += [waiter for waiter in batch.waiters if waiter.ticket is not None]
         self.expiry_due_ms = min((waiter.deadline_ms for waiter in left), default=inf)
 
     def _fail(self, waiters: Iterable[Waiter], error: RaftkvError) -> None:
@@ -296,7 +296,7 @@ class PendingCommands:
     def remove_matching(self, matches: Callable[[Waiter], bool]) -> list[Waiter]:
         """Remove the matching commands, which will not be proposed, and return their waiters."""
         due = [waiter for _, waiter in self._commands if matches(waiter)]
-        self._commands = deque(each for each in self._commands if not matches(each[1]))
+        self._commands = deque([each for each in self._commands if not matches(each[1])])
         self.size_bytes = sum(len(command) for command, _ in self._commands)
         return due
 

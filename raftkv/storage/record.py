@@ -109,12 +109,14 @@ class Commit(NamedTuple):
     """
 
 
-def encode(salt: int, record_type: RecordType, group: int, fixed: bytes, data: bytes = b"") -> bytes:
-    """Encode a record. The payload, ``fixed`` and ``data``, must have 1 to ``MAX_PAYLOAD_BYTES`` bytes."""
+def encode(salt: int, record_type: int, group: int, fixed: bytes, data: bytes = b"") -> bytes:
+    """Encode a record of a ``RecordType``. The payload, ``fixed`` and ``data``, must have 1 to
+    ``MAX_PAYLOAD_BYTES`` bytes.
+    """
     return b"".join(_pieces(salt, record_type, group, fixed, data))
 
 
-def _pieces(salt: int, record_type: RecordType, group: int, fixed: bytes, data: bytes) -> tuple[bytes, ...]:
+def _pieces(salt: int, record_type: int, group: int, fixed: bytes, data: bytes) -> tuple[bytes, ...]:
     length = len(fixed) + len(data)
     if not 0 < length <= MAX_PAYLOAD_BYTES:
         raise ValueError(f"a record's payload must be 1-{MAX_PAYLOAD_BYTES} bytes, got {length}")
@@ -140,7 +142,7 @@ def _mask_for(payload: bytes) -> int:
 @cache
 def _mask_table(mask: int) -> bytes:
     """A table for ``bytes.translate`` that XORs with ``mask``. It is its own inverse."""
-    return bytes(byte ^ mask for byte in range(256))
+    return bytes([byte ^ mask for byte in range(256)])
 
 
 def encode_entry(salt: int, group: GroupId, entry: Entry) -> tuple[bytes, ...]:

@@ -7,6 +7,7 @@ from typing import Any
 
 import pytest
 
+from raftkv.consensus.clock import LeaderClock
 from raftkv.consensus.log import Log
 from raftkv.consensus.membership import encode_membership
 from raftkv.consensus.node import ConsensusNode
@@ -134,7 +135,7 @@ async def test_what_followers_acknowledged_is_remembered_by_their_directories() 
     process = Process("n1", "n2", "n3")
     progress = {N2: Progress(Index(1), last_contact_ms=0.0), N3: Progress(Index(1), last_contact_ms=0.0)}
     progress[N2].match_index, progress[N3].match_index = Index(30), Index(10)
-    process.node.role = Leader(progress, Index(1), 0.0, 0.0, clock=None)  # type: ignore[arg-type]
+    process.node.role = Leader(progress, Index(1), 0.0, 0.0, LeaderClock(0.0, 0.0))
     process.node.commit_index = Index(20)
     process.standing.check()
     process.node.role = Follower(None, 0.0)  # it leads no more, and knows it still

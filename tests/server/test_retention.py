@@ -6,6 +6,7 @@ from pathlib import Path
 
 import pytest
 
+from raftkv.consensus.clock import LeaderClock
 from raftkv.consensus.replication import Progress
 from raftkv.consensus.roles import Follower, Leader
 from raftkv.consensus.types import Index, NodeId
@@ -67,7 +68,7 @@ async def test_beyond_the_limit_only_the_slowest_gets_a_snapshot(tmp_path: Path)
 
 def leader(**members: Progress) -> Leader:
     progress = {NodeId(name): each for name, each in members.items()}
-    return Leader(progress, Index(1), 0.0, 0.0, None)  # type: ignore[arg-type]
+    return Leader(progress, Index(1), 0.0, 0.0, LeaderClock(0.0, 0.0))
 
 
 def test_only_members_that_make_progress_count() -> None:

@@ -7,6 +7,7 @@ from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager
 from dataclasses import replace
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any, cast
 
 from raftkv.consensus.ready import Ready
@@ -65,10 +66,10 @@ async def leader(
         await node.fill(1, 200, value_bytes=1000)
         await node.snapshots.take()
         ended: list[NodeId] = []
-        node.driver.snapshot_ended = ended.append  # type: ignore[method-assign]
+        driver = cast(Any, SimpleNamespace(snapshot_ended=ended.append))
         wire, reader = Wire(), ThreadWorker("test-reader")
         config = replace(node.core.config, snapshot_send_bytes_per_s=bytes_per_s)
-        core = replace(node.core, config=config, network=cast(Any, wire))
+        core = replace(node.core, config=config, driver=driver, network=cast(Any, wire))
         sender = SnapshotSender(core, node.snapshots, reader)
         yield node, sender, wire, ended
         sender.stop()

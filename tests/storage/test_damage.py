@@ -311,7 +311,7 @@ def test_a_newer_version_s_files_are_refused_as_such() -> None:
     files = small_log(write(entry(3)))
     path, data = last_segment(files)
     salt = decode_header(data, path).salt
-    unknown_type = encode(salt, 77, 0, b"from the future")  # type: ignore[arg-type]
+    unknown_type = encode(salt, 77, 0, b"from the future")
     unknown_kind = encode(salt, RecordType.ENTRY, 0, b"\4" + bytes(15) + b"\x63" + bytes(8))
     header = struct.pack("<IIIBBH", 12, google_crc32c.value(b"x" * 12), 0, RecordType.BOOT, 0, 1)
     unknown_flag = header + struct.pack("<I", google_crc32c.extend(salt, header)) + b"x" * 12

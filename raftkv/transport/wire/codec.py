@@ -15,7 +15,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import fields
 from operator import attrgetter
-from typing import Any, NamedTuple, cast, get_type_hints
+from typing import Any, NamedTuple, cast
 
 from raftkv.consensus import messages
 from raftkv.consensus.membership import check_address, decode_membership, encode_membership
@@ -305,10 +305,6 @@ def _read_status(value: Any) -> ChangeStatus:
     return _STATUSES[value]
 
 
-_READ = {bool: read_bool, str: read_text, NodeId | None: _read_target, ChangeStatus: _read_status}
-"""Readers for fields that aren't numbers, by their type."""
-
-
 class _Codec(NamedTuple):
     """How a kind of message is sent."""
 
@@ -318,12 +314,13 @@ class _Codec(NamedTuple):
     read: Callable[[list[Any]], messages.Message]  # ``fields`` unchecked values -> message, or WireError
 
 
-def _plain(message: type[Any]) -> _Codec:
-    """For a message whose fields are sent in the order of its class."""
-    types = get_type_hints(message)
+def _plain(message: type[Any], **readers: Callable[[Any], Any]) -> _Codec:
+    """For a message whose fields are sent in the order of its class. Those without a reader are numbers.
+    NB: the annotations can't tell, as mypyc changes them (findings/mypyc-dataclass-annotations.sh).
+    """
     names = [each.name for each in fields(message)]
-    others = [(at, _READ[types[name]]) for at, name in enumerate(names) if types[name] in _READ]
-    numbers = [at for at, name in enumerate(names) if types[name] not in _READ]
+    others = [(names.index(name), reader) for name, reader in readers.items()]
+    numbers = [at for at, name in enumerate(names) if name not in readers]
 
     def read(values: list[Any]) -> messages.Message:
         check_numbers([values[at] for at in numbers] if others else values)
@@ -337,27 +334,27 @@ def _plain(message: type[Any]) -> _Codec:
 
 _CODECS = {  # the numbers are sent to peers: never change or reuse them
     0: _plain(messages.PreVote),
-    1: _plain(messages.PreVoteReply),
-    2: _plain(messages.RequestVote),
-    3: _plain(messages.RequestVoteReply),
+    1: _plain(messages.PreVoteReply, granted=read_bool),
+    2: _plain(messages.RequestVote, transfer=read_bool),
+    3: _plain(messages.RequestVoteReply, granted=read_bool),
     4: _Codec(messages.AppendEntries, 4, _write_append_entries, _read_append_entries),
     5: _plain(messages.AppendEntriesReply),
     6: _plain(messages.AppendEntriesRefusal),
     7: _plain(messages.Heartbeat),
-    8: _plain(messages.HeartbeatReply),
+    8: _plain(messages.HeartbeatReply, unfit=read_text, is_slow=read_bool),
     9: _plain(messages.ReadIndex),
     10: _plain(messages.ReadIndexReply),
     11: _Codec(messages.Propose, 1, _write_propose, _read_propose),
-    12: _plain(messages.TransferLeadership),
+    12: _plain(messages.TransferLeadership, target=_read_target),
     13: _Codec(messages.TimeoutNow, 0, lambda message: (), lambda values: messages.TimeoutNow()),
     14: _Codec(messages.InstallSnapshot, 4, _write_install_snapshot, _read_install_snapshot),
     15: _Codec(messages.ChangeMembers, 7, _write_change_members, _read_change_members),
-    16: _plain(messages.ChangeMembersReply),
+    16: _plain(messages.ChangeMembersReply, status=_read_status, reason=read_text),
     17: _plain(messages.LeaseGrant),
     18: _plain(messages.LeaseRead),
-    19: _plain(messages.TransferRejected),
+    19: _plain(messages.TransferRejected, reason=read_text),
     20: _plain(messages.WouldPromise),
-    21: _plain(messages.Prepare),
+    21: _plain(messages.Prepare, transfer=read_bool),
     22: _Codec(messages.Promise, 6, _write_promise, _read_promise),
 }
 
