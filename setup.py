@@ -1,16 +1,46 @@
-"""Compiles the definitions of etcd's API when the package is built. All else is in pyproject.toml."""
+"""What is compiled when the package is built. All else is in pyproject.toml.
 
+The definitions of etcd's API always are. With ``RAFTKV_COMPILE=1``, mypyc also compiles consensus and
+replication to C: see docs/performance.md.
+"""
+
+import os
+from importlib.util import find_spec
 from pathlib import Path
 
 from grpc_tools import protoc
-from setuptools import setup
+from setuptools import Extension, setup
 from setuptools.command.build_py import build_py
 
 PROTO = Path("raftkv/etcd/proto")
 
+IS_COMPILED = os.environ.get("RAFTKV_COMPILE") == "1"
+MYPY = "mypy==2.5.0"  # after a change, run ./scripts/compiled
+
+# Only modules that the simulator runs, so that it can show that they behave as before. Not kv/ or api/:
+# compiled code checks types, and a client's command that raised TypeError would stop every node.
+_HOT = {
+    "": "histograms",
+    "consensus/": """backlog changes clock core election fitness follower heartbeats invariants lease log
+        membership messages node node_messages node_state paxos quorum reads ready replication resignation
+        roles runs transfer votes""",
+    "replica/": "membership_changes reads replica transfers waiting writes",
+    "server/": "driver observer",
+    "storage/": "record wal",
+    "transport/wire/": "codec frames",
+}
+HOT_MODULES = [package + name for package, names in _HOT.items() for name in names.split()]
+
 
 class Build(build_py):
     def run(self) -> None:
+        if IS_COMPILED and self.editable_mode:
+            raise SystemExit(
+                "An editable installation can't be compiled: it would ignore changes of the source files. "
+                "Unset RAFTKV_COMPILE, or use: pip install '.[server]'"
+            )
+        if IS_COMPILED and not self.distribution.ext_modules:
+            raise SystemExit(f"RAFTKV_COMPILE=1 without build isolation needs: pip install {MYPY}")
         super().run()
         target = PROTO if self.editable_mode else self.build_lib / PROTO
         target.mkdir(parents=True, exist_ok=True)
@@ -20,4 +50,19 @@ class Build(build_py):
             raise SystemExit(f"Can't compile the files in {PROTO}: see above")
 
 
-setup(cmdclass={"build_py": Build})
+def hot_modules() -> list[Extension]:
+    if not find_spec("mypyc"):  # installers first ask what the build needs, and then install it
+        return []
+    from mypyc.build import mypycify  # noqa: PLC0415
+
+    files = [f"raftkv/{name}.py" for name in HOT_MODULES]
+    # The tests check the types. Here, the packages that raftkv imports are missing.
+    options = ["--config-file=", "--no-site-packages", "--ignore-missing-imports", "--follow-imports=silent"]
+    level = os.environ.get("MYPYC_OPT_LEVEL", "3")
+    return mypycify([*options, *files], opt_level=level, debug_level="0", group_name="raftkv.hot")
+
+
+if IS_COMPILED:
+    setup(cmdclass={"build_py": Build}, setup_requires=[MYPY], ext_modules=hot_modules())
+else:
+    setup(cmdclass={"build_py": Build})

@@ -6,6 +6,8 @@ table with colours on a terminal, plain lines in a pipe, and JSON on request. An
 
 from __future__ import annotations
 
+from importlib.util import find_spec
+
 import click
 
 from raftkv import __version__
@@ -51,6 +53,7 @@ COMMANDS = {
     "bench": "raftkv.cli.bench:bench",
     "completion": "raftkv.cli.completion:completion",
 }
+_BUILD = " (compiled)" if find_spec("raftkv.hot__mypyc") else ""  # see setup.py
 
 
 @click.group(
@@ -59,7 +62,7 @@ COMMANDS = {
     context_settings={"help_option_names": ["-h", "--help"]},
     params=[config_option(from_environment=True)],
 )
-@click.version_option(__version__, prog_name="raftkv", message="%(prog)s %(version)s")
+@click.version_option(__version__ + _BUILD, prog_name="raftkv", message="%(prog)s %(version)s")
 def main() -> None:
     """A replicated, durable, linearizable key-value store.
 

@@ -13,13 +13,14 @@ import sys
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager
+from functools import partial
+from operator import ge, le
 from pathlib import Path
 from statistics import median
 from typing import NamedTuple
 
 from cases import LARGE, SMALL, Case
 from compare import run_h2load
-from compiled import build_compiled
 from document import environment, write_section
 from etcd import running_etcd_cluster
 from harness import DrillError, Host, make_directory, running_cluster, say
@@ -208,10 +209,11 @@ def row_of(measure: Measure, values: dict[str, list[float]]) -> str:
     for name, goal in measure.goals.items():
         others = values.get(name, [1] * len(values["new"]))
         ratio = ratio_of(values["new"], others)
-        is_met = ratio >= goal if measure.is_rate else ratio <= goal
-        verdict = "met" if is_met else "**missed**"
-        if not is_met and "compiled" in values:
-            verdict += f"; compiled {ratio_of(values['compiled'], others):.2f}"
+        is_met = partial(le if measure.is_rate else ge, goal)
+        verdict = "met" if is_met(ratio) else "**missed**"
+        if not is_met(ratio) and "compiled" in values:
+            compiled = ratio_of(values["compiled"], others)
+            verdict += f"; compiled {compiled:.2f}: {'met' if is_met(compiled) else 'missed'}"
         verdicts.append(f"{ratio:.2f}{name and f' × {name}'} (goal {goal:g}: {verdict})")
     return f"| {' | '.join([measure.name, *medians, '; '.join(verdicts)])} |"
 
@@ -231,7 +233,7 @@ async def run(options: argparse.Namespace) -> int:
             "floor": FLOOR,
         }
         if options.compiled:
-            programs["compiled"] = build_compiled(directory / "compiled")
+            programs["compiled"] = (str(build_revision("HEAD", directory / "compiled", compiled=True)),)
         columns = "old | new | compiled | floor | etcd's gRPC"
         rows = [f"| measure | {columns} | result |\n|---|{'---:|' * 5}---|"]
         say(rows[0])

@@ -1,4 +1,4 @@
-"""Build an older revision of raftkv from git, in its own virtual environment."""
+"""Build a revision of raftkv from git, in its own virtual environment."""
 
 from __future__ import annotations
 
@@ -12,8 +12,10 @@ REPOSITORY = Path(__file__).resolve().parents[2]
 BUILD_DEADLINE_S = 600.0
 
 
-def build_revision(revision: str, directory: Path) -> Path:
-    """Install ``revision`` in ``directory``, and return its ``raftkv`` command. Takes a minute or two."""
+def build_revision(revision: str, directory: Path, *, compiled: bool = False) -> Path:
+    """Install ``revision`` in ``directory``, and return its ``raftkv`` command. Takes a minute or two, and
+    two more if it is ``compiled`` (see setup.py).
+    """
     sources, environment = directory / "sources", directory / "environment"
     log = run_step("git", "-C", str(REPOSITORY), "log", "-1", "--format=%H %h of %as: %s", revision, "--")
     commit, _, name = log.decode().strip().partition(" ")
@@ -22,18 +24,17 @@ def build_revision(revision: str, directory: Path) -> Path:
     run_step("git", "-C", str(sources), "checkout", "--quiet", "--detach", commit)
     run_step(sys.executable, "-m", "venv", str(environment))
     run_step(
+        *("env", f"RAFTKV_COMPILE={compiled:d}"),
         *(str(environment / "bin/python"), "-m", "pip", "install", "-qq", "--disable-pip-version-check"),
         f"{sources}[server]",  # pip only warns if there is no such extra yet
     )
     return environment / "bin/raftkv"
 
 
-def run_step(*command: str, directory: Path | None = None) -> bytes:
+def run_step(*command: str) -> bytes:
     """Run a step of a build, and return its output."""
     try:
-        done = subprocess.run(
-            command, cwd=directory, capture_output=True, timeout=BUILD_DEADLINE_S, check=False
-        )
+        done = subprocess.run(command, capture_output=True, timeout=BUILD_DEADLINE_S, check=False)
     except (OSError, subprocess.TimeoutExpired) as problem:
         raise DrillError(f"{' '.join(command)}: {problem}") from problem
     if done.returncode:

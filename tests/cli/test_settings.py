@@ -9,6 +9,7 @@ from click.testing import CliRunner, Result
 
 from raftkv import __version__
 from raftkv.cli import main
+from tests.build import IS_COMPILED
 from tests.cli.stub import Stub, dead_url, running
 
 
@@ -22,7 +23,7 @@ def file(tmp_path: Path) -> Path:
 
 
 def test_version() -> None:
-    assert run("--version").output == f"raftkv {__version__}\n"
+    assert run("--version").output == f"raftkv {__version__}{' (compiled)' * IS_COMPILED}\n"
 
 
 def test_help_names_every_command_and_the_exit_codes() -> None:

@@ -145,6 +145,7 @@ def test_the_functions_of_the_short_guide_exist_and_are_short() -> None:
 
 
 @pytest.mark.deep
+@pytest.mark.interpreted
 async def test_the_page_lists_the_files_that_a_put_passes_through(tmp_path: Path) -> None:
     # Traced code is slow, and must not lose leadership for that.
     slow = {"election_timeout_min_ms": 5_000.0, "election_timeout_max_ms": 10_000.0}
