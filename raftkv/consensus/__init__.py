@@ -51,6 +51,8 @@ Differences from the paper
 Not included
 ------------
 Snapshots: this package only knows their position in the log. The caller creates, stores and sends them.
+
+In comments, labels such as (L9) are rows of docs/conformance.md, which names their tests.
 """
 
 from raftkv.consensus.invariants import InvariantBroken

@@ -39,8 +39,7 @@ class Following:
         core.splice(entries)
         covered = Index(request.prev_log_index + len(request.entries))
         # NB: while our disk hangs, an earlier promise already covers this. More of them would queue up
-        # without
-        # limit.
+        # without limit.
         if entries or not core.fitness.is_stalled(core.now_ms):
             core.promise(sender, AppendEntriesReply(covered))
         # NB: only up to what this request covers; our log after that may be another leader's (L3).

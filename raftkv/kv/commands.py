@@ -230,6 +230,8 @@ def _encode_condition(condition: Condition | None) -> tuple[int, tuple[int, ...]
 
 
 class BatchId(NamedTuple):
+    """The name of a batch (decision 0002). ``low``: the ``seq`` of its node's oldest unanswered batch."""
+
     node: str
     incarnation: int
     seq: int

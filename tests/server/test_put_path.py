@@ -16,6 +16,7 @@ from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from types import FrameType
+from typing import Any
 
 import pytest
 
@@ -28,7 +29,7 @@ from tests.server.virtual_time import advance, after
 PACKAGE = Path(raftkv.__file__).parent
 PAGE = PACKAGE.parent / "docs" / "architecture.md"
 MAX_FILES = 18
-MAX_GUIDE_LINES = 500
+MAX_GUIDE_LINES = 150
 PUTS = 20
 IDLE_MS = 1_000
 
@@ -123,25 +124,28 @@ async def traced_puts(node: Node, tracer: Tracer) -> list[str]:
     return list(dict.fromkeys(file for file, _, _ in often))
 
 
-def function_lengths(path: Path) -> dict[str, int]:
-    """The lines of each ``function`` and ``Class.method``."""
-    lines = {}
-    for top in ast.parse(path.read_text()).body:
-        owner, members = (f"{top.name}.", top.body) if isinstance(top, ast.ClassDef) else ("", [top])
-        for each in members:
-            if isinstance(each, ast.FunctionDef | ast.AsyncFunctionDef):
-                lines[owner + each.name] = (each.end_lineno or 0) - each.lineno + 1
-    return lines
+def function_lines(path: Path, name: str) -> list[str]:
+    """``name``: ``function`` or ``Class.method``."""
+    source = path.read_text()
+    found: Any = ast.parse(source)
+    for part in name.split("."):
+        (found,) = [each for each in found.body if getattr(each, "name", None) == part]
+    return source.splitlines()[found.lineno - 1 : found.end_lineno]
 
 
-def test_the_functions_of_the_short_guide_exist_and_are_short() -> None:
-    table = PAGE.read_text().partition("| step | file | functions |")[2].partition("\n\n")[0]
-    lines = [
-        function_lengths(PAGE.parent / file)[name]
-        for file, names in re.findall(r"\]\((.+?)\) \| (.+)", table)
-        for name in re.findall("`(.+?)`", names)
-    ]
-    assert 0 < sum(lines) <= MAX_GUIDE_LINES
+def code_of(line: str) -> str:
+    return line.partition("  # ")[0].strip()
+
+
+def test_the_guide_quotes_lines_of_the_code_in_their_order() -> None:
+    blocks = re.findall(r"```python\n(.+?)\n```", PAGE.with_name("put.md").read_text(), re.DOTALL)
+    quotes = [quote.splitlines() for block in blocks for quote in block.split("\n\n")]
+    for heading, *lines in quotes:
+        file, name = heading.removeprefix("# ").split(": ")
+        remaining = map(code_of, function_lines(PACKAGE / file, name))
+        for line in lines:
+            assert code_of(line) in remaining, f"docs/put.md: {name} no longer has: {line.strip()}"
+    assert 0 < sum(map(len, quotes)) <= MAX_GUIDE_LINES
 
 
 @pytest.mark.deep
