@@ -5,8 +5,10 @@ replication to C: see docs/performance.md.
 """
 
 import os
+import sysconfig
 from importlib.util import find_spec
 from pathlib import Path
+from shutil import which
 
 from grpc_tools import protoc
 from setuptools import Extension, setup
@@ -14,7 +16,7 @@ from setuptools.command.build_py import build_py
 
 PROTO = Path("raftkv/etcd/proto")
 
-IS_COMPILED = os.environ.get("RAFTKV_COMPILE") == "1"
+COMPILE = os.environ.get("RAFTKV_COMPILE") or "0"
 MYPY = "mypy==2.5.0"  # after a change, run ./scripts/compiled
 
 # Only modules that the simulator runs, so that it can show that they behave as before. Not kv/ or api/:
@@ -34,12 +36,12 @@ HOT_MODULES = [package + name for package, names in _HOT.items() for name in nam
 
 class Build(build_py):
     def run(self) -> None:
-        if IS_COMPILED and self.editable_mode:
+        if COMPILE == "1" and self.editable_mode:
             raise SystemExit(
                 "An editable installation can't be compiled: it would ignore changes of the source files. "
-                "Unset RAFTKV_COMPILE, or use: pip install '.[server]'"
+                "Unset RAFTKV_COMPILE, or install without --editable"
             )
-        if IS_COMPILED and not self.distribution.ext_modules:
+        if COMPILE == "1" and not self.distribution.ext_modules:
             raise SystemExit(f"RAFTKV_COMPILE=1 without build isolation needs: pip install {MYPY}")
         super().run()
         target = PROTO if self.editable_mode else self.build_lib / PROTO
@@ -48,6 +50,17 @@ class Build(build_py):
         options = [f"-I{PROTO}", "--include_imports", f"--descriptor_set_out={target / 'compiled.binpb'}"]
         if protoc.main(["protoc", *options, *sources]):
             raise SystemExit(f"Can't compile the files in {PROTO}: see above")
+
+
+def check_compiler() -> None:
+    """Fail now, and not after a minute of type checks."""
+    compiler = (os.environ.get("CC") or sysconfig.get_config_var("CC") or "cc").split()[0]
+    header = Path(sysconfig.get_path("include"), "Python.h")
+    advice = "On Debian and Ubuntu: apt install gcc python3-dev"
+    if not which(compiler):
+        raise SystemExit(f"RAFTKV_COMPILE=1 needs a C compiler, but {compiler} wasn't found. {advice}")
+    if not header.exists():
+        raise SystemExit(f"RAFTKV_COMPILE=1 needs {header}. {advice}")
 
 
 def hot_modules() -> list[Extension]:
@@ -62,7 +75,10 @@ def hot_modules() -> list[Extension]:
     return mypycify([*options, *files], opt_level=level, debug_level="0", group_name="raftkv.hot")
 
 
-if IS_COMPILED:
+if COMPILE == "0":
+    setup(cmdclass={"build_py": Build})
+elif COMPILE == "1":
+    check_compiler()
     setup(cmdclass={"build_py": Build}, setup_requires=[MYPY], ext_modules=hot_modules())
 else:
-    setup(cmdclass={"build_py": Build})
+    raise SystemExit(f"RAFTKV_COMPILE must be 0 or 1, not {COMPILE!r}")

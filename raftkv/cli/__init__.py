@@ -6,13 +6,12 @@ table with colours on a terminal, plain lines in a pipe, and JSON on request. An
 
 from __future__ import annotations
 
-from importlib.util import find_spec
-
 import click
 
 from raftkv import __version__
 from raftkv.cli.group import CommandGroup
 from raftkv.cli.settings import config_option
+from raftkv.compiled import IS_COMPILED
 
 COMMANDS = {
     "serve": "raftkv.cli.serve:serve",
@@ -53,7 +52,7 @@ COMMANDS = {
     "bench": "raftkv.cli.bench:bench",
     "completion": "raftkv.cli.completion:completion",
 }
-_BUILD = " (compiled)" if find_spec("raftkv.hot__mypyc") else ""  # see setup.py
+_BUILD = " (compiled)" if IS_COMPILED else ""
 
 
 @click.group(

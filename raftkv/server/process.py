@@ -13,6 +13,7 @@ from typing import Any
 
 from aiohttp.http_parser import HttpRequestParser, HttpRequestParserPy
 
+from raftkv.compiled import IS_COMPILED
 from raftkv.config import Config
 from raftkv.histograms import Histogram
 from raftkv.logs import get_logger
@@ -36,6 +37,8 @@ def serve(config: Config) -> None:
     """Run a node until it is stopped. Raises ``StartError`` if it can't start or fails."""
     raise_limit()
     sys.setswitchinterval(_SWITCH_INTERVAL_S)
+    if IS_COMPILED:
+        logger.info("Using the compiled build")
     if HttpRequestParser is HttpRequestParserPy:
         logger.warning("aiohttp's C extension is missing: requests are several times slower")
     runner = asyncio.run

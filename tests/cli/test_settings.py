@@ -9,7 +9,7 @@ from click.testing import CliRunner, Result
 
 from raftkv import __version__
 from raftkv.cli import main
-from tests.build import IS_COMPILED
+from raftkv.compiled import IS_COMPILED
 from tests.cli.stub import Stub, dead_url, running
 
 
