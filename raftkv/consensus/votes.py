@@ -29,5 +29,7 @@ def accepted_after(log: Log, request: PreVote | RequestVote, limits: Limits) -> 
         if not log.matches(shared, request.commit_term):
             return ()  # this log lacks a committed entry, so nothing after it is committed
     entries = log.slice(Index(shared + 1), limits.max_promise_bytes)
+    if not entries:  # only for a faulty candidate, whose commit index is beyond its log
+        return None
     is_whole = entries[-1].index == log.last_index and len(entries) <= limits.max_promise_entries
     return entries if is_whole else None

@@ -28,6 +28,7 @@ VOTER = (1, 2, 2, 4, 4)
         ((9, 3), (1, 1), 1, [2, 3, 4, 5]),
         ((3, 3), (1, 1), 2, None),  # what is between isn't there any more
         ((4, 3), (4, 3), 0, []),  # the voter lacks a committed entry
+        ((0, 0), (5, 4), 0, None),  # a faulty candidate: it has committed more than it has
     ],
 )
 def test_what_a_paxos_candidate_gets(
