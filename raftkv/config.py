@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, fields
 from pathlib import Path
 from urllib.parse import urlsplit
 
@@ -275,6 +275,9 @@ class Config:
         object.__setattr__(self, "root_token", token)
 
     def _check_limits(self) -> None:
+        for name in [each.name for each in fields(self) if each.type == "int"]:
+            if not isinstance(value := getattr(self, name), int):
+                raise BadConfig(f"{name} must be an int, got {value!r}")
         for limit in _SIZES:
             if getattr(self, limit) <= 0:
                 raise BadConfig(f"{limit} must be positive")

@@ -247,15 +247,15 @@ def decode_answer(data: bytes) -> Answer:
 def _founder(
     *, node: str, directory: str, address: str, founders: list[str], checksum: str, level: int
 ) -> Founder:
-    known = tuple(check_name(each) for each in founders)
+    known = tuple(_name(each) for each in founders)
     if type(level) is not int or not known or list(known) != sorted(set(known)) or node not in known:
         raise ValueError("a founder names all founders, sorted, and its level")
     text = _text(checksum)
-    return Founder(check_name(node), check_name(directory), check_address(address), known, text, level)
+    return Founder(_name(node), _name(directory), _address(address), known, text, level)
 
 
 def _rejected(*, cluster_id: str, reason: str, client_url: str, is_member: bool) -> FounderRejected:
-    return FounderRejected(check_name(cluster_id), _text(reason), _text(client_url), bool(is_member))
+    return FounderRejected(_name(cluster_id), _text(reason), _text(client_url), bool(is_member))
 
 
 def _beginning(
@@ -269,8 +269,16 @@ def _beginning(
     for kind, data in found:
         if kind is EntryKind.CONFIG:
             decode_membership(data)
-    known = {check_name(node): check_address(address) for node, address in contacts.items()}
-    return NewCluster(check_name(cluster_id), known, found, min_revision)
+    known = {_name(node): _address(address) for node, address in contacts.items()}
+    return NewCluster(_name(cluster_id), known, found, min_revision)
+
+
+def _name(value: Any) -> NodeId:
+    return check_name(_text(value))
+
+
+def _address(value: Any) -> str:
+    return check_address(_text(value))
 
 
 def _text(value: Any) -> str:

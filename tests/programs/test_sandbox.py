@@ -23,6 +23,7 @@ from typing import Any
 import pytest
 
 import raftkv
+from raftkv.sim.programs.sandbox import is_users
 from raftkv.testing import Sim, SimulationFailed, simulate
 
 once = simulate(seeds=1)
@@ -121,3 +122,8 @@ def test_real_things_fail_the_test_even_if_the_error_is_caught(
 
     with pytest.raises(SimulationFailed, match=f"NotSimulated: .*{told}"):
         run()
+
+
+def test_compiled_code_is_not_the_users() -> None:
+    assert is_users(__file__)
+    assert not is_users("raftkv/consensus/votes.py")  # as in its tracebacks

@@ -69,6 +69,10 @@ WRONG: list[tuple[str, Any, str]] = [
     ("snapshot_margin_bytes", -1, "snapshot_margin_bytes must not be negative"),
     *(("work_budget", value, "work_budget must be from 8000 to 100000") for value in (7_999, 100_001)),
     ("segment_bytes", 4095, "segment_bytes"),
+    *(
+        (name, 1e4, f"{name} must be an int")
+        for name in ("segment_bytes", "max_request_bytes", "work_budget")
+    ),
     ("history_changes", MAX_CHANGES + 1, f"history_changes must be at most {MAX_CHANGES}"),
     *((name, value, name) for name in ("segment_bytes", "max_key_bytes") for value in (0, -1)),
     *((name, value, name) for name in ("max_value_bytes", "max_request_bytes") for value in (0, -1)),

@@ -6,6 +6,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import json
 from collections.abc import Callable
 from random import Random
 
@@ -313,3 +314,12 @@ async def test_founders_with_other_lists_don_t_create_a_cluster() -> None:
     assert "lists other members (n1, n2, n3)" in n1.founders.waiting_for[n2.name]
     for each in (n1, n2, n3):
         await each.stop()
+
+
+@pytest.mark.parametrize("name", ["directory", "address"])
+def test_a_list_of_letters_is_no_text(name: str) -> None:
+    founder = {"node": "n1", "directory": "d", "address": "a:1", "founders": ["n1"], "checksum": ""}
+    answer = {"kind": "founder", "level": FEATURE_LEVEL, **founder}
+    assert isinstance(decode_answer(json.dumps(answer).encode()), Founder)
+    with pytest.raises(ValueError, match="text"):
+        decode_answer(json.dumps({**answer, name: ["a"]}).encode())

@@ -60,7 +60,8 @@ _TOOLS = frozenset(
 @cache
 def is_users(path: str) -> bool:
     """Whether a file is neither of raftkv, nor of the standard library, nor of an installed package."""
-    return not path.startswith((_PACKAGE, *_STANDARD_LIBRARY)) and "-packages" + os.sep not in path
+    others = (_PACKAGE, "raftkv/", *_STANDARD_LIBRARY)  # NB: compiled modules have relative paths
+    return not path.startswith(others) and "-packages" + os.sep not in path
 
 
 @contextmanager
