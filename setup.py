@@ -8,7 +8,7 @@ import os
 import sysconfig
 from importlib.util import find_spec
 from pathlib import Path
-from shutil import which
+from shutil import rmtree, which
 
 from grpc_tools import protoc
 from setuptools import Extension, setup
@@ -43,6 +43,7 @@ class Build(build_py):
             )
         if COMPILE == "1" and not self.distribution.ext_modules:
             raise SystemExit(f"RAFTKV_COMPILE=1 without build isolation needs: pip install {MYPY}")
+        rmtree(Path(self.build_lib, "raftkv"), ignore_errors=True)  # else an earlier build's modules stay
         super().run()
         target = PROTO if self.editable_mode else self.build_lib / PROTO
         target.mkdir(parents=True, exist_ok=True)
@@ -72,7 +73,11 @@ def hot_modules() -> list[Extension]:
     # The tests check the types. Here, the packages that raftkv imports are missing.
     options = ["--config-file=", "--no-site-packages", "--ignore-missing-imports", "--follow-imports=silent"]
     level = os.environ.get("MYPYC_OPT_LEVEL", "3")
-    return mypycify([*options, *files], opt_level=level, debug_level="0", group_name="raftkv.hot")
+    modules = mypycify([*options, *files], opt_level=level, debug_level="0", group_name="raftkv.hot")
+    for module in modules:
+        # Newer compilers may warn more. And floats must be rounded after each operation, as in Python.
+        module.extra_compile_args = [*module.extra_compile_args, "-Wno-error", "-ffp-contract=off"]
+    return modules
 
 
 if COMPILE == "0":
