@@ -43,7 +43,8 @@ class Build(build_py):
             )
         if COMPILE == "1" and not self.distribution.ext_modules:
             raise SystemExit(f"RAFTKV_COMPILE=1 without build isolation needs: pip install {MYPY}")
-        rmtree(Path(self.build_lib, "raftkv"), ignore_errors=True)  # else an earlier build's modules stay
+        if Path(self.build_lib).resolve() != Path.cwd():  # NB: or an earlier build's modules would stay
+            rmtree(Path(self.build_lib, "raftkv"), ignore_errors=True)
         super().run()
         target = PROTO if self.editable_mode else self.build_lib / PROTO
         target.mkdir(parents=True, exist_ok=True)
