@@ -21,17 +21,7 @@ from raftkv.consensus.invariants import InvariantBroken
 from raftkv.consensus.messages import Envelope, InstallSnapshot
 from raftkv.consensus.node import ConsensusNode
 from raftkv.consensus.ready import Ready
-from raftkv.consensus.types import (
-    Change,
-    Entry,
-    EntryKind,
-    Index,
-    Mark,
-    Membership,
-    NodeId,
-    SnapshotMeta,
-    Term,
-)
+from raftkv.consensus.types import Change, Entry, EntryKind, Index, Membership, NodeId, SnapshotMeta, Term
 from raftkv.errors import Outcome, RaftkvError
 from raftkv.kv.interface import Exporting, Restoring, StateMachine
 from raftkv.replica.membership_changes import PendingMembershipChanges
@@ -172,10 +162,6 @@ class Replica:
         # NB: this message means nothing without the snapshot itself, which comes separately: see ``install``.
         if not isinstance(envelope.message, InstallSnapshot):
             self.node.step(envelope)
-
-    def persisted(self, mark: Mark) -> bool:
-        """See ``ConsensusNode.persisted``."""
-        return self.node.persisted(mark)
 
     def peer_lost(self, peer: NodeId) -> None:
         self.node.peer_lost(peer)

@@ -170,7 +170,7 @@ class Driver:
         try:
             self._set_time()
             self._transport.send(self._promised.popleft())
-            if self._replica.persisted(ready.mark):
+            if self._replica.node.persisted(ready.mark):
                 self._wake()
         except Exception as error:
             self.fail(error)

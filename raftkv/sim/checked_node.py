@@ -10,7 +10,6 @@ from raftkv.consensus.invariants import InvariantBroken
 from raftkv.consensus.messages import Envelope, LeaseGrant, LeaseRead, RequestVote, TimeoutNow
 from raftkv.consensus.ready import Ready
 from raftkv.consensus.roles import Follower, Leader
-from raftkv.consensus.types import Mark
 from raftkv.errors import RaftkvError, StartError
 from raftkv.kv.interface import Applied
 from raftkv.kv.machine import KvMachine
@@ -50,12 +49,6 @@ class CheckedReplica(Replica):
         self.checker.check_ready(ready)
         return ready
 
-    def persisted(self, mark: Mark) -> bool:
-        """NB: it may commit, and be paused before its next turn."""
-        changed = super().persisted(mark)
-        self.checker.check_leader(leases=False)
-        return changed
-
     def apply(self, ready: Ready) -> list[Answer]:
         self.checker.check_files()
         answers = super().apply(ready)
@@ -74,6 +67,9 @@ class CheckedNode(NodeRuntime):
         self._consensus, self._has_leases = self.replica.node, bool(self._sim.plan.timing.lease_ms)
         assert isinstance(self.replica, CheckedReplica)
         self.replica.checker = self
+        assert server.disk is not None
+        # NB: a leader may commit then, and be paused before its next turn.
+        server.disk.on_durable = lambda: self._check_leader(leases=False)
 
     def _on_fatal(self, error: BaseException) -> None:
         """A node may only fail because of a bad disk, its removal, or a majority that rejects it."""
@@ -106,7 +102,7 @@ class CheckedNode(NodeRuntime):
         if must_not_vote and node.current_term != term:
             raise InvariantBroken(f"{node.node_id} hears the leader of term {term}, but joins an election")
         self._note_freshness()
-        self.check_leader(leases=is_about_leases)
+        self._check_leader(leases=is_about_leases)
 
     def _must_not_vote(self, envelopes: Sequence[Envelope]) -> bool:
         """Whether these only ask for votes, although the node hears its leader (thesis 4.2.3)."""
@@ -119,7 +115,7 @@ class CheckedNode(NodeRuntime):
     def check_ready(self, ready: Ready) -> None:
         self._note_freshness()
         self._sim.checks.turn_ended(self._consensus, ready)
-        self.check_leader(leases=True)
+        self._check_leader(leases=True)
         if ready.installed is not None:
             self._server.has_installed(ready.installed)
 
@@ -146,7 +142,7 @@ class CheckedNode(NodeRuntime):
         required = [index for up_to_date_ms, index in self._up_to_date if up_to_date_ms <= claimed_ms]
         return self.replica.last_applied >= max(required, default=0)
 
-    def check_leader(self, *, leases: bool) -> None:
+    def _check_leader(self, *, leases: bool) -> None:
         """If it is the leader, check its cluster time, and perhaps the ``leases``."""
         server, node = self._server, self._consensus
         if isinstance(role := node.role, Leader) and server.node is self:

@@ -73,6 +73,7 @@ class SimDisk:
         self._wal = wal
         self._path = wal.path
         self._on_failure = on_failure
+        self.on_durable: Call = lambda: None  # called when the node has learned that a write is durable
         self._queue: deque[tuple[Write | Index, Call]] = deque()
         self._syncing: tuple[list[Call], Index | None] | None = None
         self.is_busy = False  # writing, or waiting for an fsync
@@ -82,7 +83,7 @@ class SimDisk:
         self._reserve = Reserve(server.files, wal.path.parent)
 
     def write(self, write: Write, then: Call) -> None:
-        self._put(write, then)
+        self._put(write, partial(_call_all, [then, self.on_durable]))
 
     def drop_before(self, index: Index, then: Call) -> None:
         self._removable = max(self._removable, index)
