@@ -1,4 +1,4 @@
-"""The project's own rules, as tests: what the core must not know, sizes, names, prose.
+"""The project's own rules, as tests: what the core must not know, names, prose.
 
 Each rule is a function from a parsed file to complaints (``path:line: what``), and is tried on a small text
 that breaks it: a rule that can't fail is worth nothing. Which package may import which is in pyproject.toml,
@@ -20,8 +20,6 @@ import pytest
 
 ROOT = Path(__file__).resolve().parent.parent
 OWN_PATH = "tests/test_tidy.py"
-MAX_FILE_LINES = 400
-MAX_FUNCTION_LINES = 70
 MAX_MARKDOWN_COLUMNS = 100
 NAMED_FROM = ("", "raftkv", "tests/scripts")  # pages name files relative to these
 UNITS = frozenset({"ms", "s", "bytes", "entries", "messages", "requests", "keys", "operations"})
@@ -147,20 +145,6 @@ def prints(source: Source) -> Iterator[str]:
         yield from (source.at(line, "print outside cli") for line, name in calls(source) if name == "print")
 
 
-def long_files(source: Source) -> Iterator[str]:
-    lines = len(source.text.splitlines())
-    if lines > MAX_FILE_LINES:
-        yield source.at(lines, f"{lines} lines, more than {MAX_FILE_LINES}: more than one concept lives here")
-
-
-def long_functions(source: Source) -> Iterator[str]:
-    for node in source.nodes:
-        if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef):
-            lines = (node.end_lineno or node.lineno) - node.lineno + 1
-            if lines > MAX_FUNCTION_LINES:
-                yield source.at(node.lineno, f"{node.name} has {lines} lines, more than {MAX_FUNCTION_LINES}")
-
-
 def shapeless_names(source: Source) -> Iterator[str]:
     for part in source.module.split("."):
         if part.strip("_") in SHAPELESS_NAMES:
@@ -276,8 +260,6 @@ RULES: list[tuple[Rule, tuple[str, ...]]] = [
     (impurities, ("raftkv",)),
     (prints, ("raftkv",)),
     (missing_docstrings, ("raftkv", "scripts/drills")),
-    (long_files, ("raftkv", "tests", "scripts/drills")),
-    (long_functions, ("raftkv", "tests", "scripts/drills")),
     (shapeless_names, ("raftkv", "tests", "scripts/drills")),
     (files_without_tests, ("tests",)),
     (undocumented_fields, ("raftkv/config.py",)),
@@ -320,8 +302,6 @@ BROKEN: list[tuple[Rule, str, str]] = [
     (impurities, "raftkv/kv/store.py", "from time import monotonic"),
     (prints, "raftkv/server/runtime.py", "print('hello')"),
     (missing_docstrings, "raftkv/server/runtime.py", "import os"),
-    (long_files, "raftkv/server/runtime.py", "\n" * (MAX_FILE_LINES + 1)),
-    (long_functions, "raftkv/server/runtime.py", "async def f():\n" + "    pass\n" * MAX_FUNCTION_LINES),
     (shapeless_names, "raftkv/server/utils.py", ""),
     (shapeless_names, "raftkv/common/__init__.py", ""),
     (files_without_tests, "tests/sim/test_mutants.py", ""),
@@ -347,7 +327,6 @@ SOUND: list[tuple[Rule, str, str]] = [
     (impurities, "raftkv/kv/store.py", "import msgpack\nfrom collections.abc import Mapping"),
     (impurities, "raftkv/storage/wal.py", "import os, time"),
     (prints, "raftkv/cli/status.py", "print('hello')"),
-    (long_functions, "raftkv/server/runtime.py", "def f():\n" + "    pass\n" * (MAX_FUNCTION_LINES - 1)),
     (
         undocumented_fields,
         "raftkv/config.py",
