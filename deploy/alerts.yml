@@ -65,6 +65,11 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} is overloaded: it does its work {{ $value | humanizeDuration }} late."
+      - alert: RaftkvTaskFails
+        expr: increase(raftkv_task_failures_total[15m]) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: The background task {{ $labels.task }} of {{ $labels.instance }} has failed, and was restarted.
       - alert: RaftkvErrors
         expr: >-
           sum by (job) (rate(raftkv_request_errors_total{code=~"internal|no_quorum|overloaded|timeout"}[5m]))

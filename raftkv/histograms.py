@@ -74,4 +74,6 @@ class NodeHistograms:
     """Elections that this node started."""
     leader_changes: int = 0
     """Leader changes that this node observed."""
+    task_failures: dict[str, int] = field(default_factory=dict)
+    """Failures of background tasks, by the name of the task."""
     timeline: Timeline = field(default_factory=Timeline)

@@ -91,6 +91,12 @@ def _of_histograms(histograms: NodeHistograms) -> Iterator[Metric]:
         yield HistogramMetricFamily(PREFIX + name, description, buckets=buckets, sum_value=histogram.sum)
     yield _counter("elections", "Elections that this node started.", histograms.elections)
     yield _counter("leader_changes", "Changes of the leader that this node saw.", histograms.leader_changes)
+    yield _counter(
+        "task_failures",
+        "Failures of background tasks, which are restarted.",
+        histograms.task_failures,
+        by="task",
+    )
 
 
 def _buckets(histogram: Histogram) -> list[tuple[str, float]]:

@@ -50,9 +50,9 @@ class ShardLoad:
     async def read(self) -> list[Load]:
         """By shard. The sizes are at most a minute old, or older if counting takes longer than a second."""
         loop = asyncio.get_running_loop()
-        if self._counting is None and loop.time() >= self._count_again_at:
+        if (self._counting is None or self._counting.done()) and loop.time() >= self._count_again_at:
             self._counting = loop.create_task(self._count())
-        if self._counting is not None:
+        if self._counting is not None and not self._counting.done():
             await asyncio.wait({self._counting}, timeout=_WAIT_S)
         return [Load(requests, *size) for requests, size in zip(self.requests, self._sizes, strict=True)]
 
@@ -69,5 +69,4 @@ class ShardLoad:
                 after = key + b"\0"
             await let_others_run()
         self._sizes = list(zip(keys, sizes, strict=True))
-        self._counting = None
         self._count_again_at = asyncio.get_running_loop().time() + _KEPT_S

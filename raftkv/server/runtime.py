@@ -5,7 +5,8 @@ order. ``process`` runs it as a process, and ``embedding`` within another progra
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
+from functools import partial
 
 from raftkv.config import Config
 from raftkv.consensus.invariants import InvariantBroken
@@ -21,6 +22,7 @@ from raftkv.logs import get_logger
 from raftkv.replica.replica import Replica
 from raftkv.replica.waiting import ReplicaLimits
 from raftkv.server import start
+from raftkv.server.background import BackgroundTasks
 from raftkv.server.creation import Founder, admission, decode_answer, encode_answer
 from raftkv.server.driver import Driver
 from raftkv.server.environment import Environment, FrontEnd, Intervals, NodeCore, Peers
@@ -163,17 +165,9 @@ class NodeRuntime:
     async def run(self, on_open: Callable[[], None] = lambda: None) -> None:
         """Run until the node is stopped or fails (``StartError``). ``on_open``: when it accepts requests."""
         front_end = self._environment.front_end(self.database)
-        jobs = [
-            self._report_status(),
-            self._housekeeping.run(self._intervals.housekeeping_s),
-            self._space.run(self._intervals.disk_space_s),
-            *(self._send_progress(), self._warn_if_exposed(), self._move_shards()),
-        ]
-        if self._environment.certificates is not None:
-            jobs.append(self._environment.certificates.follow())
-        tasks = [asyncio.create_task(job) for job in jobs]
-        if self._config.root_token is not None:
-            tasks.append(asyncio.create_task(self._require_credentials()))
+        tasks = BackgroundTasks(self.histograms.task_failures, self._on_fatal)
+        for name, work in self._background_work().items():
+            tasks.start(name, work)
         try:
             self._members.start()
             await self._network.start()
@@ -194,8 +188,7 @@ class NodeRuntime:
             await self._stopping.wait()
             await self._shut_down(front_end)
         finally:
-            for task in tasks:
-                task.cancel()
+            tasks.stop()
             await self._members.stop()
             self._snapshots.stop()
             self._revisions.stop()
@@ -211,16 +204,31 @@ class NodeRuntime:
         if self._failure is not None:
             raise self._failure
 
+    def _background_work(self) -> dict[str, Callable[[], Awaitable[object]]]:
+        """The background tasks of this node, by name."""
+        intervals, space = self._intervals, self._space
+        work: dict[str, Callable[[], Awaitable[object]]] = {
+            "status_reports": self._report_status,
+            "housekeeping": partial(self._housekeeping.run, intervals.housekeeping_s),
+            "measure_disk_space": partial(space.repeat, space.measure, intervals.disk_space_s),
+            "free_disk_space": partial(space.repeat, space.make_room, intervals.disk_space_s),
+            "watch_progress": self._send_progress,
+            "exposure_warning": self._warn_if_exposed,
+            "mover": self._move_shards,
+        }
+        if self._environment.certificates is not None:
+            work["certificates"] = self._environment.certificates.follow
+        if self._config.root_token is not None:
+            work["require_credentials"] = self._require_credentials
+        return work
+
     async def _report_status(self) -> None:
         while True:
-            try:
-                self._network.publish(self.service.summary())
-                self._note_links()
-                self._members.check()
-                self._rejection.check()
-                self._comparison.compare(self._network.views())
-            except Exception:  # later reports may succeed
-                logger.exception("Status report failed")
+            self._network.publish(self.service.summary())
+            self._note_links()
+            self._members.check()
+            self._rejection.check()
+            self._comparison.compare(self._network.views())
             await asyncio.sleep(self._intervals.status_s)
 
     async def _send_progress(self) -> None:

@@ -91,11 +91,8 @@ class DiskSpace:
         self._freeing_until_s = 0.0
         self._reserved_bytes = self._min_free_bytes
 
-    async def run(self, interval_s: float) -> None:
-        """Run until cancelled."""
-        await asyncio.gather(self._repeat(self.measure, interval_s), self._repeat(self.make_room, interval_s))
-
-    async def _repeat(self, work: Callable[[], Awaitable[None]], interval_s: float) -> None:
+    async def repeat(self, work: Callable[[], Awaitable[None]], interval_s: float) -> None:
+        """Repeat ``measure`` or ``make_room``, until cancelled."""
         while True:
             try:
                 await work()

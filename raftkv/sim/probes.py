@@ -6,6 +6,7 @@ Nodes also log some of them. ``record_logs`` adds their log messages to the trac
 
 from __future__ import annotations
 
+import sys
 from asyncio import events
 from collections.abc import Mapping
 from contextlib import AbstractContextManager
@@ -15,6 +16,7 @@ from structlog import DropEvent
 from structlog.typing import EventDict
 
 from raftkv.logs import redirected
+from raftkv.server.background import TASK_FAILED
 from raftkv.sim.loop import VirtualLoop
 from raftkv.sim.plan import FAULTS
 from raftkv.sim.swarm import DISK_REPLACEMENTS, FOUNDER_FAULT, GRAY_FAULTS, MEMBER_CHANGE, TRIALS
@@ -130,6 +132,8 @@ def record_logs(world: World) -> AbstractContextManager[None]:
             world.note(" ".join([f"{name}: {event}", *(f"{key}={value}" for key, value in values.items())]))
             if event in LOGGED:
                 world.probes[event] += 1
+            if event == TASK_FAILED and (error := sys.exception()) is not None:
+                world.fail(error)  # a real node continues, but it is a bug
         raise DropEvent
 
     return redirected(note)

@@ -14,6 +14,7 @@ tests:
       - {series: 'raftkv_quota_bytes{job="raftkv", instance="n1"}', values: "+Inf+0x120"}
       - {series: 'raftkv_certificate_expiry_timestamp_seconds{job="raftkv", instance="n1"}', values: "700000x120"}
       - {series: 'raftkv_leader_changes_total{job="raftkv", instance="n1"}', values: "1x60 2x60"}
+      - {series: 'raftkv_task_failures_total{job="raftkv", instance="n1", task="mover"}', values: "0x120"}
       - {series: 'raftkv_fsync_seconds_bucket{job="raftkv", instance="n1", le="0.01"}', values: "0+99x120"}
       - {series: 'raftkv_fsync_seconds_bucket{job="raftkv", instance="n1", le="+Inf"}', values: "0+100x120"}
       - {series: 'raftkv_request_errors_total{job="raftkv", instance="n1", code="key_not_found"}', values: "0+50x120"}
@@ -34,6 +35,7 @@ tests:
       - {series: 'raftkv_quota_bytes{job="raftkv", instance="n1"}', values: "1000x120"}
       - {series: 'raftkv_certificate_expiry_timestamp_seconds{job="raftkv", instance="n1"}', values: "600000x120"}
       - {series: 'raftkv_leader_changes_total{job="raftkv", instance="n1"}', values: "0+1x120"}
+      - {series: 'raftkv_task_failures_total{job="raftkv", instance="n1", task="mover"}', values: "0x100 1x20"}
       - {series: 'raftkv_fsync_seconds_bucket{job="raftkv", instance="n1", le="0.1"}', values: "0+90x120"}
       - {series: 'raftkv_fsync_seconds_bucket{job="raftkv", instance="n1", le="1"}', values: "0+100x120"}
       - {series: 'raftkv_fsync_seconds_bucket{job="raftkv", instance="n1", le="+Inf"}', values: "0+100x120"}
@@ -58,3 +60,4 @@ tests:
           - {labels: '{alertname="RaftkvPeerDisconnected"}', value: 1}
           - {labels: '{alertname="RaftkvSlowDisk"}', value: 1}
           - {labels: '{alertname="RaftkvStoreNearQuota"}', value: 1}
+          - {labels: '{alertname="RaftkvTaskFails"}', value: 1}
