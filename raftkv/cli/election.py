@@ -7,7 +7,7 @@ import sys
 import click
 
 from raftkv.cli.cluster import Cluster
-from raftkv.cli.options import cluster_options, lease_option, limit_option, raw_bytes, raw_key
+from raftkv.cli.options import ParentCommand, cluster_options, lease_option, limit_option, raw_bytes, raw_key
 from raftkv.cli.output import Failure, print_json, printable, show
 from raftkv.cli.queues import QueueTarget, holder_cells, holding_options, run_while_held, show_holder, states
 from raftkv.client.locks import acquired, proclamation
@@ -26,7 +26,7 @@ def election() -> None:
     """Elect a leader among several processes."""
 
 
-@election.command(context_settings={"ignore_unknown_options": True})
+@election.command(cls=ParentCommand)
 @name_argument
 @click.argument("command", nargs=-1, type=click.UNPROCESSED)
 @click.option("--value", callback=raw_bytes, help="Value that the leader publishes, such as its address.")

@@ -7,12 +7,12 @@ import sys
 import click
 
 from raftkv.cli.cluster import Cluster
-from raftkv.cli.options import cluster_options, raw_key
+from raftkv.cli.options import ParentCommand, cluster_options, raw_key
 from raftkv.cli.queues import QueueTarget, holding_options, run_while_held, show_holder
 from raftkv.client.locks import this_process
 
 
-@click.command(context_settings={"ignore_unknown_options": True})
+@click.command(cls=ParentCommand)
 @click.argument("name", callback=raw_key)
 @click.argument("command", nargs=-1, type=click.UNPROCESSED)
 @click.option("--show", is_flag=True, help="Show the holder, and how many are waiting.")

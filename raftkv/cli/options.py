@@ -179,3 +179,20 @@ def with_cluster(timeout: str, what: str) -> Callable[[Callable[..., None]], Cal
 
 
 cluster_options = with_cluster("5s", "Give up after this time.")
+
+
+class ParentCommand(click.Command):
+    """A command that runs a child: its last argument ``command``. After ``--``, that is exactly what follows,
+    so that a missing or surplus argument can't change which program runs.
+    """
+
+    def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
+        after = args[args.index("--") + 1 :] if "--" in args else None
+        rest = super().parse_args(ctx, args)
+        if after is not None and not ctx.resilient_parsing:
+            command = ctx.params["command"]
+            if len(command) > len(after):
+                ctx.fail(f"Got the unexpected argument {command[0]!r} before --.")
+            if len(command) < len(after) and not after[0].startswith("-"):  # such a name needs the --
+                ctx.fail("Only COMMAND comes after --: an argument is missing before it.")
+        return rest

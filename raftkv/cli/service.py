@@ -13,7 +13,15 @@ import click
 
 from raftkv.cli.child import POLL_S, child, end_on_sigterm
 from raftkv.cli.cluster import Cluster
-from raftkv.cli.options import cluster_options, lease_option, limit_option, raw_bytes, raw_key, ttl_option
+from raftkv.cli.options import (
+    ParentCommand,
+    cluster_options,
+    lease_option,
+    limit_option,
+    raw_bytes,
+    raw_key,
+    ttl_option,
+)
 from raftkv.cli.output import (
     Failure,
     print_json,
@@ -50,7 +58,7 @@ def json_value(ctx: click.Context, parameter: click.Parameter, value: str | None
         raise click.BadParameter(f"{value!r} isn't valid JSON: {error}") from None
 
 
-@service.command(context_settings={"ignore_unknown_options": True})
+@service.command(cls=ParentCommand)
 @name_argument
 @click.argument("address")
 @click.argument("command", nargs=-1, type=click.UNPROCESSED)

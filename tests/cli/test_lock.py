@@ -235,3 +235,27 @@ def test_others_see_which_process_holds_it(node: RestNode) -> None:
         node.wait(lambda: queued(node) == 1)
         assert f"process {process.pid} on " in run(node, "lock", "job", "--show").output
         process.terminate()
+
+
+@pytest.mark.parametrize(
+    ("line", "said"),
+    [
+        ("lock --tll 2 job -- true", "No such option"),
+        ("lock job --tll 2 -- true", "No such option"),
+        ("election campaign --vale me cron -- true", "No such option"),
+        ("service register --tll 2 web host:80 -- true", "No such option"),
+        ("lock my job -- true", "unexpected argument 'job'"),
+        ("election campaign cron me -- true", "unexpected argument 'me'"),
+        ("service register web -- true now", "an argument is missing"),
+    ],
+)
+def test_a_mistake_before_the_command_is_a_usage_error(node: RestNode, line: str, said: str) -> None:
+    result = run(node, *line.split())
+    assert (result.exit_code, node.store.revision) == (2, 0)
+    assert said in result.stderr
+
+
+@pytest.mark.parametrize("line", ["lock job -- true --tll -- x", "lock job true", "lock -- -job true"])
+def test_ways_to_give_the_command(node: RestNode, line: str) -> None:
+    with started_command(node, *line.split()) as process:
+        assert process.wait(DEADLINE_S) == 0
