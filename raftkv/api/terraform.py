@@ -2,6 +2,9 @@
 
 They accept no other success than 200, repeat a request that got no response, and show the body of a 423 as
 the lock's holder.
+
+Their settings can send each request with any method, and those of another server may have been left over. So
+the method alone never decides that a state changes: the body must fit it, too.
 """
 
 from __future__ import annotations
@@ -17,7 +20,7 @@ from raftkv.api.request import Request, check_encoding
 from raftkv.api.response import Response, content_lines, lines_of
 from raftkv.api.routes import Body, Returns, Routes
 from raftkv.api.schema import Schema, text
-from raftkv.database.terraform import Locked, TerraformState
+from raftkv.database.terraform import Locked, TerraformState, is_lock
 from raftkv.errors import BadRequest, DiskFull, NotFound, NotHolder, QuotaExceeded
 
 routes = Routes("terraform", are_large=True)
@@ -28,6 +31,10 @@ _PATH = "/v1/terraform/{name}"
 _ID = string("ID", "The id of the lock that the client holds", text())
 _ANY: dict[str, Schema] = {JSON: {}}
 _DONE = (Returns("Done", {}), Returns("Another client holds the lock: what it sent", _ANY, status=423))
+_WRONG_METHOD = (
+    "Nothing was changed. Remove lock_method, unlock_method and update_method from the backend's settings: "
+    "raftkv uses their defaults"
+)
 _ERRORS = (*WRITE_ERRORS, NotHolder, DiskFull, QuotaExceeded)
 
 
@@ -36,6 +43,7 @@ _ERRORS = (*WRITE_ERRORS, NotHolder, DiskFull, QuotaExceeded)
 )
 async def get_state(request: Request) -> Response:
     """Read a state."""
+    await _require_no_body(request)
     if (data := await _state(request).read(request.hold)) is None:
         raise NotFound("there is no such state")
     headers = {"Content-MD5": await _digest(data), "Cache-Control": "no-store"}
@@ -49,12 +57,18 @@ async def put_state(request: Request) -> Response:
     data = await request.body(MAX_STATE_BYTES, "the state")
     if "Content-MD5" in request.headers and request.headers["Content-MD5"] != await _digest(data):
         raise BadRequest("the state doesn't match its Content-MD5: it was damaged on its way")
+    if len(data) <= _MAX_LOCK_BYTES and (not data.strip() or is_lock(data)):
+        raise BadRequest(f"the body is a lock, or empty, but POST writes a state. {_WRONG_METHOD}")
     return await _unless_locked(_state(request).write(data, request[_ID]))
 
 
 @routes.add(f"DELETE {_PATH}", STATE_NAME, _ID, TIMEOUT, returns=_DONE, errors=_ERRORS)
 async def delete_state(request: Request) -> Response:
-    """Delete a state."""
+    """Delete a state.
+
+    Lock it first, and send the lock's `ID`.
+    """
+    await _require_no_body(request)
     return await _unless_locked(_state(request).delete(request[_ID]))
 
 
@@ -78,6 +92,11 @@ async def unlock_state(request: Request) -> Response:
 
 def _state(request: Request) -> TerraformState:
     return TerraformState(request.database, request[STATE_NAME], request.timeout_s)
+
+
+async def _require_no_body(request: Request) -> None:
+    if await request.body(MAX_STATE_BYTES, "the body"):
+        raise BadRequest(f"{request.http.method} of a state takes no body. {_WRONG_METHOD}")
 
 
 async def _unless_locked(change: Awaitable[None]) -> Response:

@@ -100,6 +100,12 @@ class TerraformState:
             await self._change([], [encode_delete_range(self._parts + own, prefix_end(self._parts + own))])
 
     async def delete(self, holder: str) -> None:
+        """Raises ``NotHolder`` without the lock. NB: ``force-unlock`` with another server's ``unlock_method``
+        differs from a deletion in nothing else.
+        """
+        if not holder:
+            await self._free_or_held_by(holder)
+            raise NotHolder("the state was not deleted: lock it first, and send the lock's ID")
         deletes = [encode_delete(self._state), encode_delete_range(self._parts, prefix_end(self._parts))]
         while not await self._change([await self._held_by(holder)], deletes):
             pass
@@ -137,6 +143,15 @@ class TerraformState:
         command = encode_txn(compares, then, [])
         result = await self._database.transact(command, deadline=self._deadline, adds_bytes=adds_bytes)
         return bool(result.succeeded)
+
+
+def is_lock(data: bytes) -> bool:
+    """Whether it is what a client sends to lock or unlock. No state has this field."""
+    try:
+        found = orjson.loads(data)
+    except ValueError:
+        return False
+    return isinstance(found, dict) and "ID" in found
 
 
 def _id_in(info: bytes) -> str | None:

@@ -71,7 +71,7 @@ ROWS: Mapping[str, Row] = {
     # -- states are below terraform/
     "POST /v1/terraform/{name}": Row("everywhere", body=b"{}"),
     "GET /v1/terraform/{name}": Row("everywhere", "/v1/terraform/none", status=404),
-    "DELETE /v1/terraform/{name}": Row("everywhere"),
+    "DELETE /v1/terraform/{name}": Row("everywhere", status=409),
     "LOCK /v1/terraform/{name}": Row("everywhere", "/v1/terraform/locked", {"ID": "1"}),
     "UNLOCK /v1/terraform/{name}": Row("everywhere"),
     # -- the cluster. For etcd's API, see tests/etcd/test_access.py
