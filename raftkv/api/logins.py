@@ -79,6 +79,9 @@ class Logins:
 
     def _has_root_token(self, http: web.BaseRequest) -> bool:
         scheme, _, token = http.headers.get(HEADER, "").partition(" ")
+        if scheme.lower() == "basic":
+            name, password = _parse_basic(token)
+            return name == ROOT and self._authentication.is_root(password)
         return scheme.lower() == "bearer" and self._authentication.is_root(token.strip())
 
     async def find(self, http: web.BaseRequest) -> UserDatabase:
@@ -110,10 +113,9 @@ class Logins:
         return self._remember(given[0], session)
 
     async def log_in(self, source: Source, password: str, timeout_s: float) -> tuple[str, UserDatabase]:
-        """A token for etcd's API. One of the user's own tokens counts as a password. Raises as ``find``."""
-        with suppress(Unauthenticated):
-            if (session := self._authentication.by_token(password)).user == source[1]:
-                return password, UserDatabase(self._database, session)
+        """A token for etcd's API: ``password`` itself, if that is one. Raises as ``find``."""
+        if (session := self._authentication.by_token_of(source[1], password)) is not None:
+            return password, UserDatabase(self._database, session)
         session = await self._authentication.by_password(source, password)
         token = await self._database.etcd_logins.create(
             session, asyncio.get_running_loop().time() + timeout_s

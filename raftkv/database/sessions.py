@@ -127,9 +127,19 @@ class Authentication:
         _ = session.access  # it may have expired
         return session
 
+    def by_token_of(self, user: str, text: str) -> Session | None:
+        """None unless ``text`` is a valid token of ``user``."""
+        try:
+            session = self.by_token(text)
+        except Unauthenticated:
+            return None
+        return session if session.user == user else None
+
     async def by_password(self, source: Source, password: str) -> Session:
-        """Raises ``TooManyLogins``, too."""
+        """One of the user's tokens counts as a password. Raises ``TooManyLogins``, too."""
         _, name = source
+        if (session := self.by_token_of(name, password)) is not None:
+            return session
         if not is_name(name):  # NB: it may be long, and failures are remembered by name
             raise Unauthenticated("the user or the password is wrong")
         mark = blake2b(f"{name}\0{password}".encode("utf-8", "surrogatepass"), key=self._key).digest()

@@ -15,7 +15,7 @@ from raftkv.certificate_names import NODE_URI, common_name
 from raftkv.database import passwords
 from raftkv.database.accounts import Accounts as Stored
 from raftkv.database.permissions import Action, Permission
-from raftkv.errors import TooManyLogins
+from raftkv.errors import NoQuorum, TooManyLogins
 from raftkv.kv.places import LOCK, Places, Queue
 from tests.api.accounts import HASHED, PASSWORD, ROOT_TOKEN, Accounts, basic, bearer, create_accounts
 from tests.api.client import Connection, Headers, request_bytes
@@ -184,6 +184,28 @@ def test_passwords(
     assert get(client, basic("reader", "new one")) == 200
     secured.run(stored(secured).put_user("reader", roles=None, password="", deadline=inf))
     assert get(client, basic("reader", "new one")) == 401
+
+
+def test_a_token_is_a_password_of_its_user(secured: RestNode, client: Connection, accounts: Accounts) -> None:
+    token = accounts.headers["everywhere"][0][1].removeprefix("Bearer ")
+    own = basic("everywhere", token)
+    assert [get(client, own), get(client, basic("root", ROOT_TOKEN))] == [200, 200]
+    assert client.request("LOCK", "/v1/terraform/prod", own, b'{"ID": "1"}').status == 200
+    assert client.request("GET", "/v1/users", own).status == 403
+    assert [get(client, basic("admin", token)), get(client, basic("admin", ROOT_TOKEN))] == [401, 401]
+    secured.run(stored(secured).delete_token(token.partition("~")[2].rpartition("~")[0], deadline=inf))
+    assert get(client, own) == 401
+
+
+def test_the_root_token_as_a_password_needs_no_quorum(
+    secured: RestNode, client: Connection, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def catch_up(deadline: float) -> None:
+        raise NoQuorum("no leader")
+
+    monkeypatch.setattr(stored(secured), "are_known", lambda for_write: False)
+    monkeypatch.setattr(stored(secured), "catch_up", catch_up)
+    assert client.request("GET", "/v1/kv/k?consistency=stale", basic("root", ROOT_TOKEN)).status == 200
 
 
 def test_failed_logins_are_throttled(
