@@ -112,6 +112,9 @@ class Config:
     tls_ca: Path | None = None
     """Certificates of the CAs that sign those of nodes and users, in PEM format."""
 
+    client_cert_auth: bool = False
+    """Reject clients without a certificate of ``tls_ca``, except for health probes. Set it on all nodes."""
+
     insecure: bool = False
     """Don't warn if other machines can connect without encryption or credentials."""
 
@@ -326,6 +329,8 @@ class Config:
     def _check_tls(self) -> None:
         if len({self.tls_cert is None, self.tls_key is None, self.tls_ca is None}) > 1:
             raise BadConfig("TLS needs all of --tls-cert, --tls-key and --tls-ca")
+        if self.client_cert_auth and not self.has_tls:
+            raise BadConfig("--client-cert-auth needs TLS: set --tls-cert, --tls-key and --tls-ca")
         for url in (*self.join, *filter(None, [self.advertise])):
             if self.has_tls and url.startswith("http://"):
                 raise BadConfig(f"with --tls-cert, the nodes' URLs begin with https://, got {url}")

@@ -94,9 +94,13 @@ spec:
             - {name: RAFTKV_TLS_KEY, value: /tls/tls.key}
             - {name: RAFTKV_TLS_CA, value: /tls/ca.crt}
             - {name: RAFTKV_ROOT_TOKEN_FILE, value: /root-token/root.token}
+            # "true": only clients with a certificate of the CA are served. The probes need none.
+            - {name: RAFTKV_CLIENT_CERT_AUTH, value: "false"}
             # For the commands that you run in the pod.
             - {name: RAFTKV_ENDPOINTS, value: "https://localhost:8000"}
             - {name: RAFTKV_CA, value: /tls/ca.crt}
+            - {name: RAFTKV_CERT, value: /tls/tls.crt}
+            - {name: RAFTKV_CERT_KEY, value: /tls/tls.key}
             - {name: RAFTKV_TOKEN_FILE, value: /root-token/root.token}
           ports:
             - {name: client, containerPort: 8000}

@@ -36,6 +36,7 @@ from raftkv.api import (
 )
 from raftkv.api.audit import RECORD, AuditLog, AuditRecord
 from raftkv.api.budget import SMALL_BYTES, ByteBudget
+from raftkv.api.client_certificates import certificate_required, is_probe
 from raftkv.api.connection import Connection
 from raftkv.api.fast_path import FastPath
 from raftkv.api.forwarding import Forwarding
@@ -191,6 +192,8 @@ class Dispatcher:
         try:
             if "Origin" in http.headers:
                 http[EXTRA_HEADERS] = self._guard.cors_headers(http.headers)
+            if cast(Connection, http.protocol).lacks_certificate and not is_probe(http):
+                raise certificate_required()
             if not match.methods and _ETCD_PATH.match(http.rel_url.raw_path):
                 await asyncio.shield(self.load_gateway())
                 return await self.gateway().handle(http)

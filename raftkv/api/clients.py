@@ -18,6 +18,7 @@ from heapq import nsmallest
 from typing import Any, NamedTuple, Protocol
 
 from raftkv.api.budget import ByteBudget
+from raftkv.api.client_certificates import has_certificate
 from raftkv.api.limits import ApiLimits
 from raftkv.api.response import problem
 from raftkv.errors import Overloaded
@@ -40,6 +41,7 @@ class ClientConnection(Protocol):
 
     has_sent_nothing: bool
     is_watcher: bool
+    lacks_certificate: bool
     unread_bytes: int
 
     @property
@@ -83,6 +85,7 @@ class Clients:
 
     def opened(self, connection: ClientConnection, transport: Any) -> None:
         self._transports[connection] = transport
+        connection.lacks_certificate = self._limits.client_cert_auth and not has_certificate(transport)
         if self._timer is None:
             self._timer = asyncio.get_running_loop().call_later(_CHECK_S, self._check)
 

@@ -41,6 +41,7 @@ _STATUS = record(
         "consensus": text(enum=["raft", "paxos"]),
         "staleness_ms": or_null(number()),
         "certificate_expires_s": or_null({"type": "number"}),
+        "client_cert_auth": FLAG,
         "uptime_s": {"type": "number"},
         "links": {"type": "object", "additionalProperties": record({"connected": FLAG})},
     },

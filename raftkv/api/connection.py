@@ -47,6 +47,7 @@ class Connection(web.RequestHandler):
         "has_ended",
         "has_sent_nothing",
         "is_watcher",
+        "lacks_certificate",
         "unread_bytes",
         "usage",
         "when_lost",
@@ -77,6 +78,7 @@ class Connection(web.RequestHandler):
         self._held_bytes = 0
         self._answered_s = float("inf")  # when the last request was, on the general path
         self.is_watcher = False
+        self.lacks_certificate = False  # although this node requires one
         self.usage: Usage | None = None  # of its user, who has limits
         self._fast_path = fast_path
         self._is_busy = False  # with a simple request
@@ -125,6 +127,8 @@ class Connection(web.RequestHandler):
         """Whether ``data`` is a simple request, which is being answered now. ``parsed``: its parsed form."""
         # NB: only while aiohttp is idle, and waits for the next request.
         if self._waiter is None or self._messages or self.writing_paused or self._close or self._force_close:
+            return False
+        if self.lacks_certificate:  # the general path rejects it
             return False
         self._is_busy = True
         if parsed is None:

@@ -30,6 +30,7 @@ class ApiLimits:
     max_watch_staleness_ms: float = 10_000.0  # without a leader for so long, a node ends its watches
     allow_host: tuple[str, ...] = ()
     allow_origin: tuple[str, ...] = ()
+    client_cert_auth: bool = False
 
     @property
     def max_txn_operations(self) -> int:

@@ -69,6 +69,7 @@ TLS_DIRECTORY = "tls"  # of a secured cluster
     is_flag=True,
     help="Encrypt all connections, and require credentials. Certificates and a token are created in DIR/tls.",
 )
+@click.option("--client-cert-auth", is_flag=True, help="Like --secure, and require client certificates, too.")
 @click.option("--logs", is_flag=True, help="Print the nodes' logs instead of writing them to files.")
 @click.pass_context
 def local(
@@ -80,6 +81,7 @@ def local(
     data_dir: Path,
     consensus: str | None,
     secure: bool,
+    client_cert_auth: bool,
     logs: bool,
 ) -> None:
     """Run a cluster on this machine until Ctrl-C.
@@ -93,9 +95,10 @@ def local(
     import raftkv.server  # noqa: F401, PLC0415 - raises if the nodes couldn't start
 
     directories = directories_of(data_dir, group_count, nodes)
+    secure = secure or client_cert_auth
     if not secure and (data_dir / TLS_DIRECTORY).exists():
         raise Failure(f"{data_dir} has a secured cluster: add --secure, or use another --data-dir")
-    access = secured(data_dir / TLS_DIRECTORY) if secure else NOT_SECURED
+    access = secured(data_dir / TLS_DIRECTORY, client_cert_auth=client_cert_auth) if secure else NOT_SECURED
     config = ctx.meta.get(CONFIG_META)
     groups = [
         plan_nodes(nodes, port + number * PORTS, directory, config, consensus, access=access, group=name)
@@ -159,7 +162,7 @@ def plan_nodes(
         # NB: as arguments, because an option in the environment or the file applies to all nodes.
         node.options = (f"--advertise={node.url}",)
         node.options += (f"--consensus={consensus}",) if consensus else ()
-        node.options += (f"--root-token-file={access.token}",) if access.token else ()
+        node.options += access.options
     return nodes
 
 

@@ -93,6 +93,11 @@ def ms(value: str | float) -> float:
     help="The CA that signs the certificates of nodes and users, in PEM format.",
 )
 @click.option(
+    "--client-cert-auth",
+    is_flag=True,
+    help="Reject clients without a certificate of the CA, except for health probes.",
+)
+@click.option(
     "--insecure",
     is_flag=True,
     help="Don't warn if other machines can connect without encryption or credentials.",

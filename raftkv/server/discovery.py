@@ -15,6 +15,7 @@ import orjson
 from aiohttp import web
 
 from raftkv import __version__
+from raftkv.api.client_certificates import certificate_required, has_certificate, is_probe
 from raftkv.api.response import Response, problem
 from raftkv.config import Config
 from raftkv.errors import BadRequest, NoQuorum, Unauthenticated
@@ -126,10 +127,13 @@ class _WaitingApi:
 
     async def answer(self, request: web.BaseRequest) -> web.StreamResponse:
         path = request.rel_url.raw_path
+        is_admitted = not self._config.client_cert_auth or has_certificate(request.transport)
+        if not (is_admitted or is_probe(request)):
+            return problem(certificate_required())
         if path == "/livez":
             return _json({"status": "ok", "node": self._config.node_id})
         if path == "/readyz":
-            is_root = self._is_root(request)  # others needn't know the members and their addresses
+            is_root = is_admitted and self._is_root(request)  # others needn't know the members' addresses
             details = (
                 waiting_status(self._config, self._founders) if is_root else {"node": self._config.node_id}
             )

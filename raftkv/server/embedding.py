@@ -87,10 +87,17 @@ class Node:
         return self._started.service.status()
 
     def client(self, **options: Any) -> AsyncClient:
-        """Create a client that uses this node, or another if it fails. ``options``: of ``AsyncClient``."""
-        if "user" not in options:
-            options.setdefault("token", self._config.root_token)
-        return AsyncClient(self.url, **{"ca": self._config.tls_ca, **options})
+        """Create a client that uses this node, or another if it fails. ``options``: of ``AsyncClient``.
+
+        Without a ``token``, ``user`` or ``cert``, it has the node's own credentials, an administrator's.
+        """
+        config = self._config
+        own: dict[str, Any] = {"ca": config.tls_ca}
+        if options.keys().isdisjoint({"token", "user", "cert"}):
+            own["token"] = config.root_token
+            if config.client_cert_auth:
+                own |= {"cert": config.tls_cert, "key": config.tls_key}
+        return AsyncClient(self.url, **own | options)
 
     @property
     def database(self) -> Database:

@@ -159,6 +159,7 @@ def limits_of(config: Config) -> ApiLimits:
         max_buffer_bytes=config.max_buffer_bytes,
         allow_host=config.known_hosts,
         allow_origin=config.allow_origin,
+        client_cert_auth=config.client_cert_auth,
     )
 
 

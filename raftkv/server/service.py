@@ -138,6 +138,7 @@ class NodeService:
         status = {
             **self.brief_status(),
             "certificate_expires_s": None if certificates is None else certificates.current.expires_s,
+            "client_cert_auth": self._config.client_cert_auth,
             "previous_cluster_ids": list(self.previous_cluster_ids),
             "rejected_by": self._rejection.rejected_by,
             "url": self._config.client_url,

@@ -46,7 +46,7 @@ _CONFIGURATION = ngh2.Configuration(
 class GrpcConnection(asyncio.Protocol):
     """A ``clients.ClientConnection``. ``client``: its address."""
 
-    has_sent_nothing = is_watcher = False
+    has_sent_nothing = is_watcher = lacks_certificate = False
 
     def __init__(self, server: EtcdServer, clients: Clients, client: str) -> None:
         self.client = client

@@ -10,6 +10,7 @@ from urllib.parse import urlencode
 
 from raftkv.api.audit import AuditLog, AuditRecord
 from raftkv.api.budget import SMALL_BYTES, ByteBudget
+from raftkv.api.client_certificates import CERTIFICATE_REQUIRED
 from raftkv.api.etcd import auth, keys, leases, locks, maintenance, members, watch
 from raftkv.api.etcd.calls import EtcdCall, number_of
 from raftkv.api.etcd.status import NO_LEADER, STOPPED, Code, Status, invalid, status_of, too_large
@@ -104,6 +105,8 @@ class EtcdServer:
 
     async def _handle(self, call: EtcdCall) -> Fields | None:
         method, database = call.method, self.database
+        if call.connection.lacks_certificate:
+            raise Status(Code.UNAUTHENTICATED, f"raftkv: {CERTIFICATE_REQUIRED}")
         if self._accounts.is_open or method.is_open:
             call.database = database
         elif not await self._find_user(call):

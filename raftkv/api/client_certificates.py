@@ -1,0 +1,39 @@
+"""``--client-cert-auth``: only clients with a certificate of the CA are served, and health probes.
+
+TLS verifies each certificate that a client shows. It doesn't demand one, because the probes of Kubernetes and
+of load balancers have none. So each front end rejects the requests of a connection without one, before it
+looks at any other credentials.
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+from aiohttp import web
+
+from raftkv.errors import Unauthenticated
+
+CERTIFICATE_REQUIRED = (
+    "this node requires a client certificate of its CA (--client-cert-auth): use --cert and --cert-key, or "
+    "cert= and key= in Python"
+)
+_PROBES = {
+    "GET": ("/livez", "/readyz", "/health"),
+    "HEAD": ("/livez", "/readyz", "/health"),
+    "OPTIONS": ("/", "*"),  # of HAProxy
+}
+
+
+def has_certificate(transport: Any) -> bool:
+    """Whether the client has shown one. ``transport``: None if the client is gone."""
+    return transport is not None and bool(transport.get_extra_info("peercert"))
+
+
+def is_probe(http: web.BaseRequest) -> bool:
+    return http.rel_url.raw_path in _PROBES.get(http.method, ())
+
+
+def certificate_required() -> Unauthenticated:
+    error = Unauthenticated(CERTIFICATE_REQUIRED)
+    error.headers["WWW-Authenticate"] = 'Bearer realm="raftkv"'  # for Basic, browsers ask for a password
+    return error
