@@ -16,6 +16,9 @@ FORWARDED = "Raftkv-Forwarded"
 response to the client: the name of the group that has answered.
 """
 
+SNAPSHOT_GROUP = "Raftkv-Snapshot-Group"
+"""A header of a snapshot that has only one group of a sharded store: the name of that group."""
+
 
 class KnownCluster:
     def __init__(self) -> None:

@@ -59,6 +59,7 @@ _HEADERS: dict[str, tuple[Schema, str]] = {
     "Raftkv-Version": (number(1), "How often the key was written since its creation"),
     "Raftkv-Lease": (LEASE_FIELD, "The lease that the key is attached to"),
     "Raftkv-Keys": (number(), "The number of keys in the snapshot"),
+    "Raftkv-Snapshot-Group": (text(), "In a sharded store: the only group that the snapshot contains"),
     "ETag": (
         text(pattern='^"[0-9]+(-[a-z]+)?"$'),
         "The key's `mod_revision` in quotes, with a suffix if the response isn't the raw value",

@@ -20,6 +20,7 @@ from raftkv.api.routes import STORE_HEADERS, Returns, Routes, json_only
 from raftkv.api.schema import component, number, record
 from raftkv.database.service import Backup
 from raftkv.errors import SnapshotFailed, TimedOut, TooManyRequests
+from raftkv.known_cluster import SNAPSHOT_GROUP
 from raftkv.logs import get_logger
 
 logger = get_logger(__name__)
@@ -58,11 +59,14 @@ async def take_snapshot(request: Request) -> Response:
     returns=Returns(
         "A snapshot file. Check that it is complete with `raftkv snapshot verify`",
         {_CONTENT_TYPE: {}},
-        (*STORE_HEADERS, "Raftkv-Keys", "Content-Disposition"),
+        (*STORE_HEADERS, "Raftkv-Keys", SNAPSHOT_GROUP, "Content-Disposition"),
     ),
 )
 async def download_snapshot(request: Request) -> web.StreamResponse:
-    """Download a backup."""
+    """Download a backup.
+
+    Of a sharded store, it has only this node's group. `raftkv backup` saves all groups.
+    """
     # A request that waits for a quorum isn't counted as a backup: it would block its own retries.
     await request.refresh()
     context = request.context
@@ -84,6 +88,8 @@ async def _send(request: Request, backup: Backup) -> web.StreamResponse:
     headers = common_headers(service, backup.revision, _CONTENT_TYPE, request.freshness)
     headers["Content-Disposition"] = f'attachment; filename="{backup.name}"'
     headers["Raftkv-Keys"] = str(backup.keys)
+    if (shards := request.database.sharding.shards) is not None:
+        headers[SNAPSHOT_GROUP] = shards.group
     headers["Cache-Control"] = "no-store"
     if request.http.method == "HEAD":
         return Response(headers)

@@ -61,8 +61,10 @@ def backup(
 
     FILE appears only when it is complete. "-" is standard output. Use raftkv restore to create a new cluster
     from it.
+
+    Of a sharded store, FILE contains all groups, whichever of them you ask. All must answer.
     """
-    from raftkv.cli import backup_files, backup_schedule  # noqa: PLC0415 - slow
+    from raftkv.cli import backup_download, backup_schedule  # noqa: PLC0415 - slow
 
     if keep is not None and every_s is None:
         raise click.UsageError("--keep needs --every")
@@ -75,7 +77,7 @@ def backup(
 
         def save(path: Path) -> None:
             with reported(cluster.endpoints):
-                backup_files.save(cluster.renewed(), path, consistency, output)
+                backup_download.save(cluster.renewed(), path, consistency, output)
 
         with signals_end_it() as end_if_told:
             backup_schedule.repeat(save, path, every_s, keep, end_if_told)
@@ -84,7 +86,7 @@ def backup(
             raise click.UsageError("A backup is binary. Give a FILE, or use a pipe.")
     else:
         _check_free(path, force=force)
-    backup_files.save(cluster, None if file == _STDOUT else path, consistency, output)
+    backup_download.save(cluster, None if file == _STDOUT else path, consistency, output)
 
 
 def _check_free(path: Path, *, force: bool) -> None:

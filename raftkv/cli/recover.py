@@ -8,7 +8,7 @@ import click
 
 from raftkv.cli.options import output_option
 from raftkv.cli.output import Failure, counted, print_json, start_errors_reported
-from raftkv.cli.restore import bump_revision_option
+from raftkv.cli.restore import NEXT_STEPS, bump_revision_option
 
 WARNING = """\
 Recovery replaces {node}'s cluster with a new one. Use it only if the majority is permanently lost.
@@ -70,13 +70,14 @@ def recover(
                 raise Failure(f"{data_dir}: the log of this node is empty, so there is nothing to recover")
             config = backup_files.founder_config(node_id, new_data_dir, cluster)
             cluster_id = backup_files.create_from(config, survivor, revision) if force_new_cluster else None
-    last = survivor.last
+    last, shards = survivor.last, survivor.machine.shards
     warning = WARNING.format(node=survivor.owner.node_id, index=last.index, term=last.term)
     if output == "json":
         print_json(
             {
                 "survivor": survivor.owner.node_id,
                 "lost_cluster_id": survivor.owner.cluster_id,
+                "group": None if shards is None else shards.group,
                 "last_index": last.index,
                 "last_term": last.term,
                 "current_term": survivor.current_term,
@@ -92,5 +93,7 @@ def recover(
         if cluster_id is not None:
             click.echo(f"{node_id} of the new cluster {cluster_id} starts with this data from {new_data_dir}")
             click.echo(f"It continues after revision {revision}")
+            if shards is not None:
+                click.echo(NEXT_STEPS.format(group=shards.group))
     if cluster_id is None:
         click.echo("Nothing was changed. To create the new cluster, add --force-new-cluster.", err=True)

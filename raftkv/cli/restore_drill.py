@@ -2,6 +2,9 @@
 
 The nodes run in this process, on free ports of the loopback interface. Keys that are attached to a lease
 aren't compared: they may be deleted as soon as the cluster runs.
+
+The groups of a sharded store are restored one after the other. They aren't confirmed, so they contact no
+other group.
 """
 
 from __future__ import annotations
@@ -14,13 +17,15 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from raftkv.cli.backup_files import first_revision, prepare_from_backup
+from raftkv.cli.backup_parts import GROUP_ROWS, BackupPart
 from raftkv.cli.output import Failure
 from raftkv.config import Config
 from raftkv.kv.row import lease_of
 from raftkv.kv.snapshot import SnapshotChecker
 from raftkv.server.embedding import Node, node_config
-from raftkv.storage.backup import BackupSummary, check_backup, open_backup
+from raftkv.storage.backup import BackupSummary, check_backup
 from raftkv.storage.disk import OsFiles
+from raftkv.storage.files import ReadFile
 from raftkv.testing.launcher import NodeProcess
 
 NODES = 3
@@ -34,26 +39,26 @@ class Content(NamedTuple):
     digest: str
 
 
-def restore_to_temporary_cluster(file: Path, summary: BackupSummary, output: str) -> dict[str, Any]:
-    """``file`` was checked, with the result ``summary``. Returns what was compared, as JSON. Raises
+def restore_to_temporary_cluster(part: BackupPart, summary: BackupSummary, output: str) -> dict[str, Any]:
+    """``part`` was checked, with the result ``summary``. Returns what was compared, as JSON. Raises
     ``Failure``, ``StartError`` and ``RaftkvError``.
     """
-    expected, revision = _content(file), first_revision(0, None)
+    expected, revision = _content(part.path, part.open()), first_revision(0, None)
     try:
         with tempfile.TemporaryDirectory(prefix="raftkv-restore-") as directory:
             configs = _configs(Path(directory))
             checksums = {
-                prepare_from_backup(config, file, summary, output, revision=revision, by_clock=True)
+                prepare_from_backup(config, part, summary, output, revision=revision, by_clock=True)
                 for config in configs
             }
             if len(checksums) > 1:
-                raise Failure(f"{file}: the members would start with different data")
+                raise Failure(f"{part.path}: the members would start with different data")
             restored = asyncio.run(_contents(configs))
     except OSError as error:
         raise Failure(f"the backup can't be restored here: {error}") from error
     for node, content in restored.items():
         if content != expected:
-            raise Failure(f"{file}: {node} of the restored cluster has other keys than the backup")
+            raise Failure(f"{part.path}: {node} of the restored cluster has other keys than the backup")
     return {"nodes": len(restored), "compared_keys": expected.keys, "keys_sha256": expected.digest}
 
 
@@ -90,14 +95,14 @@ async def _content_of(node: Node, config: Config) -> Content:
     finally:
         backup.close()
     try:
-        return await asyncio.to_thread(_content, path)
+        return await asyncio.to_thread(_content, path, OsFiles().open(path))
     finally:
         path.unlink()
 
 
-def _content(path: Path) -> Content:
+def _content(path: Path, file: ReadFile) -> Content:
     survey = _ContentChecker()
-    check_backup(path, open_backup(OsFiles(), path), survey.feed)
+    check_backup(path, file, survey.feed)
     survey.finish()
     return Content(survey.compared, survey.hash.hexdigest())
 
@@ -110,6 +115,6 @@ class _ContentChecker(SnapshotChecker):
 
     def _append(self, key: bytes, row: bytes) -> None:
         super()._append(key, row)
-        if not lease_of(row):
+        if not lease_of(row) and not key.startswith(GROUP_ROWS):
             self.compared += 1
             self.hash.update(b"%d %d " % (len(key), len(row)) + key + row)

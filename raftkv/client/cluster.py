@@ -12,7 +12,8 @@ from raftkv.client.encoding import name_path
 from raftkv.client.requests import Request, flag, json_request, query_of
 from raftkv.client.results import read
 from raftkv.durations import Duration
-from raftkv.errors import NoQuorum, RaftkvError
+from raftkv.errors import CrossShard, NoQuorum, RaftkvError
+from raftkv.known_cluster import SNAPSHOT_GROUP
 
 _MEMBERS = "/v1/cluster/members"
 _STALL_S = 30.0
@@ -188,11 +189,16 @@ class ClusterCalls(Calls):
 
     async def backup(self, *, timeout: Duration | None = None) -> AsyncGenerator[bytes]:
         """A backup for ``raftkv restore``, in pieces. Raises ``Unreachable`` if the connection breaks; what
-        was received is not a backup then.
+        was received is not a backup then. Raises ``CrossShard`` for a sharded store: use ``raftkv backup``.
         """
         request = Request("GET", "/v1/snapshot")
         _, response, first = await self._caller.download(request, stall_s=_STALL_S, timeout=timeout)
         with closing(response):
+            if group := response.headers.get(SNAPSHOT_GROUP.lower()):
+                raise CrossShard(
+                    f"the store is sharded, and this backup would only contain group {group}. Use the "
+                    "command raftkv backup, which saves all groups"
+                )
             yield first
             async for piece in response.pieces:
                 yield piece

@@ -13,8 +13,8 @@ from raftkv.consensus.membership import decode_membership
 from raftkv.consensus.types import SnapshotMeta
 from raftkv.errors import StartError
 from raftkv.kv.snapshot import UnknownVersion
-from raftkv.storage.files import Files, ReadFile
-from raftkv.storage.segment import EXIT_DAMAGED, FileOwner, disk_errors, newer
+from raftkv.storage.files import ReadFile
+from raftkv.storage.segment import EXIT_DAMAGED, FileOwner, newer
 from raftkv.storage.snapshot import MAGIC, DamagedSnapshotError, SnapshotReader
 
 _COMPRESSED = (b"\x1f\x8b", b"\x28\xb5\x2f\xfd", b"\xfd7zXZ", b"BZh")  # gzip, zstd, xz, bzip2
@@ -80,9 +80,9 @@ def check_backup(path: Path, file: ReadFile, feed: Callable[[bytes], None]) -> B
         raise BadBackup(path, error.offset, error.what) from error
 
 
-def backup_chunks(files: Files, path: Path, digest: str) -> Iterator[bytes]:
-    """The chunks of a checked backup. Raises ``BadBackup`` if the file no longer has this ``digest``."""
-    hashed = _Hashed(open_backup(files, path))
+def backup_chunks(path: Path, file: ReadFile, digest: str) -> Iterator[bytes]:
+    """The chunks of a checked backup. Raises ``BadBackup`` if ``file`` no longer has this ``digest``."""
+    hashed = _Hashed(file)
     try:
         with SnapshotReader(hashed, path) as reader:
             yield from reader
@@ -90,12 +90,6 @@ def backup_chunks(files: Files, path: Path, digest: str) -> Iterator[bytes]:
         raise BadBackup(path, error.offset, error.what) from error
     if hashed.digest != digest:
         raise BadBackup(path, 0, "the file was changed while it was read")
-
-
-def open_backup(files: Files, path: Path) -> ReadFile:
-    """Raises ``StartError`` (73, 74)."""
-    with disk_errors(path, "reading a backup"):
-        return files.open(path)
 
 
 class _Hashed:

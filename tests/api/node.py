@@ -186,7 +186,9 @@ class FakeService:
     def backup(self) -> Backup:
         if self.backup_error is not None:
             raise self.backup_error
-        return MachineBackup(OWNER, BACKED_UP, self.machine.export())
+        return MachineBackup(
+            FileOwner(node_id=OWNER.node_id, cluster_id=self.cluster_id), BACKED_UP, self.machine.export()
+        )
 
     def status(self) -> dict[str, Any]:
         return self.status_report

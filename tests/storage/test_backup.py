@@ -14,7 +14,7 @@ from raftkv.errors import StartError
 from raftkv.kv.machine import KvMachine
 from raftkv.kv.snapshot import SnapshotChecker
 from raftkv.sim.files import SimFiles
-from raftkv.storage.backup import BackupSummary, BadBackup, backup_chunks, check_backup, open_backup
+from raftkv.storage.backup import BackupSummary, BadBackup, backup_chunks, check_backup
 from raftkv.storage.segment import FileOwner
 from raftkv.storage.snapshot import SnapshotEncoder
 from tests.storage.samples import CLUSTER, NODE
@@ -46,7 +46,7 @@ def files_with(content: bytes, seed: int = 1) -> SimFiles:
 
 def checked(files: SimFiles) -> tuple[BackupSummary, SnapshotChecker]:
     survey = SnapshotChecker()
-    summary = check_backup(FILE, open_backup(files, FILE), survey.feed)
+    summary = check_backup(FILE, files.open(FILE), survey.feed)
     survey.finish()
     return summary, survey
 
@@ -110,7 +110,7 @@ def test_chunks_that_are_no_machines_are_refused_where_they_begin() -> None:
 def test_a_backup_that_changed_since_it_was_checked_is_refused() -> None:
     files = files_with(backup_of(machine().export()))
     summary, _ = checked(files)
-    assert b"".join(backup_chunks(files, FILE, summary.digest)) == b"".join(machine().export())
+    assert b"".join(backup_chunks(FILE, files.open(FILE), summary.digest)) == b"".join(machine().export())
     files.put(FILE, backup_of(machine(2_499).export()))
     with pytest.raises(BadBackup, match="the file was changed"):
-        list(backup_chunks(files, FILE, summary.digest))
+        list(backup_chunks(FILE, files.open(FILE), summary.digest))
