@@ -48,13 +48,13 @@ class Connection:
     async def request(
         self, method: str, target: str, timeout_s: float, headers: Mapping[str, str], body: bytes = b""
     ) -> Response:
-        """Raises NotSent or NoResponse."""
+        """Headers with an empty value are left out. Raises NotSent or NoResponse."""
         was_sent = False
         try:
             async with asyncio.timeout(timeout_s):
                 reader, writer = await self.open()
                 lines = [f"{method} {target} HTTP/1.1", f"Host: {self.host}:{self.port}"]
-                lines += [f"{name}: {value}" for name, value in {**credentials(), **headers}.items()]
+                lines += [f"{name}: {value}" for name, value in {**credentials(), **headers}.items() if value]
                 lines += [f"Content-Length: {len(body)}", "", ""]
                 was_sent = True
                 writer.write("\r\n".join(lines).encode() + body)

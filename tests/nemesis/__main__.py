@@ -13,12 +13,11 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from tests.cluster.disk_faults import mount_tmpfs, unmount, why_no_strace
-from tests.nemesis.network import RelayNetwork, why_no_namespaces
+from tests.nemesis.network import NamespaceNetwork, RelayNetwork, why_no_namespaces
 from tests.nemesis.plan import GROUP_FAULTS, ONE_GROUP, REQUIRED, Capability, Fault, Kind, Planner, Window
 from tests.nemesis.planted import NAMES
 from tests.nemesis.report import Report
 from tests.nemesis.round import CLIENT_VIOLATIONS, Settings, run_round
-from tests.nemesis.sharded_round import run_sharded_round
 from tests.nemesis.workloads import missing_coverage
 
 ROUND_S = 120.0
@@ -45,7 +44,9 @@ SELF_TEST = {
     "keepalives-ignored": (Kind.PAUSE,),  # after a restart, the node's state would differ, and it would exit
     "leases-never-expire": (Kind.KILL,),
     "locks-without-queue": (Kind.KILL,),
+    "permissions-ignored": (Kind.KILL,),
 }
+SELF_TEST_SECURED = frozenset({"permissions-ignored"})
 SELF_TEST_NODES = 3
 SELF_TEST_FAULT_S = 2.0
 SELF_TEST_START_S = 4.0  # the client processes must have started
@@ -79,7 +80,7 @@ def examine_machine(directory: Path, network: str) -> Machine:
     ]
     why = None if network == "relays" else why_no_namespaces()
     if why:
-        not_tested.append(f"partitions with iptables: {why}")
+        not_tested.append(f"partitions with iptables, and those between groups: {why}")
     capabilities = frozenset({Capability.STRACE, Capability.MOUNT} - reasons.keys())
     return Machine(capabilities, network != "relays" and not why, not_tested)
 
@@ -88,8 +89,8 @@ def run_all(options: argparse.Namespace, root: Path, machine: Machine) -> int:
     """Run all rounds and print the report. Return the exit code."""
     seconds = 60 * options.minutes
     count = max(MIN_ROUNDS, round(seconds / ROUND_S))
-    planner = Planner(options.seed, options.only or ONE_GROUP)
-    is_sharded = not GROUP_FAULTS.isdisjoint(options.only or ())
+    is_sharded = options.groups > 1
+    planner = Planner(options.seed, options.only or (list(Kind) if is_sharded else ONE_GROUP))
     total = Report(rounds=0)
     kept = []
     for number in range(count):
@@ -107,18 +108,17 @@ def run_all(options: argparse.Namespace, root: Path, machine: Machine) -> int:
             lease_ms=LEASES_MS[number % len(LEASES_MS)],
             consensus=options.consensus,
             secure=options.secure or SECURE[number % len(SECURE)],
-            is_sharded=is_sharded,
+            groups=options.groups,
         )
-        network_capabilities = frozenset() if settings.use_namespaces else RelayNetwork.capabilities
-        windows = planner.round(settings.nodes, seconds / count, settings.capabilities | network_capabilities)
+        network = NamespaceNetwork if settings.use_namespaces else RelayNetwork
+        windows = planner.round(settings.nodes, seconds / count, settings.capabilities | network.capabilities)
         report = run_one(settings, windows, f"round {number + 1} of {count}")
         total.add(report)
         if report.violations or options.keep:
             kept.append(directory)
         else:
             shutil.rmtree(directory)
-    if not is_sharded:
-        total.violations += missing_coverage(total.workloads)
+    total.violations += missing_coverage(total.workloads, is_sharded=is_sharded)
     say("\n" + total.table(machine.not_tested))
     if options.json is not None:
         document = {"seed": options.seed, **total.to_json(), "not_tested": machine.not_tested}
@@ -140,11 +140,10 @@ def run_one(settings: Settings, windows: Sequence[Window], title: str) -> Report
     network = "iptables" if settings.use_namespaces else "relays"
     faults = sum(len(window.faults) for window in windows)
     security = ", secured" if settings.secure else ""
-    say(f"{title}: {settings.nodes} nodes{security}, network faults by {network}, {faults} faults")
+    groups = f"{settings.groups} groups of " if settings.groups > 1 else ""
+    say(f"{title}: {groups}{settings.nodes} nodes{security}, network faults by {network}, {faults} faults")
     try:
-        report = asyncio.run(
-            (run_sharded_round if settings.is_sharded else run_round)(settings, windows, say)
-        )
+        report = asyncio.run(run_round(settings, windows, say))
     except AssertionError as error:
         report = Report(violations=[f"the round was aborted: {error}"])
     say(
@@ -162,7 +161,15 @@ def self_test(options: argparse.Namespace, root: Path, machine: Machine) -> int:
     for bug, kinds in SELF_TEST.items():
         directory = root / bug
         directory.mkdir()
-        settings = Settings(directory, options.seed, SELF_TEST_NODES, False, machine.capabilities, bug=bug)
+        settings = Settings(
+            directory,
+            options.seed,
+            SELF_TEST_NODES,
+            False,
+            machine.capabilities,
+            bug=bug,
+            secure=bug in SELF_TEST_SECURED,
+        )
         report = run_one(settings, [window_of(kinds)], f"bug {bug}")
         if not any(violation.startswith(CLIENT_VIOLATIONS) for violation in report.violations):
             missed.append(bug)
@@ -195,13 +202,14 @@ def parse_arguments(arguments: Sequence[str] | None) -> argparse.Namespace:
     parser.add_argument(
         "--nodes", choices=("3", "5", "mixed"), default="mixed", help="size of the clusters (default: mixed)"
     )
+    parser.add_argument("--groups", type=int, default=1, help="of nodes, which share the keys (default: 1)")
     parser.add_argument(
         "--consensus", choices=("raft", "paxos", "mixed"), default="raft", help="of the nodes (default: raft)"
     )
     parser.add_argument(
         "--secure",
         action="store_true",
-        help="use TLS and a token, and replace the certificates (default: in every second round)",
+        help="use TLS, users and tokens, and replace the certificates (default: in every second round)",
     )
     parser.add_argument(
         "--network",
@@ -227,8 +235,10 @@ def parse_arguments(arguments: Sequence[str] | None) -> argparse.Namespace:
     )
     parser.add_argument("--self-test", action="store_true", help="check that planted bugs are found")
     options = parser.parse_args(arguments)
-    if options.minutes <= 0 or options.clients < 1:
-        parser.error("--minutes and --clients must be positive")
+    if options.minutes <= 0 or options.clients < 1 or options.groups < 1:
+        parser.error("--minutes, --clients and --groups must be positive")
+    if options.groups == 1 and (kinds := GROUP_FAULTS.intersection(options.only or ())):
+        parser.error(f"{', '.join(sorted(kinds))}: only with --groups 2 or more")
     return options
 
 

@@ -19,12 +19,15 @@ from raftkv.verify.history import Outcome
 from tests.cluster.harness import Cluster
 from tests.nemesis.change_log import Change, ChangeLog
 from tests.nemesis.client import WorkloadClient
+from tests.nemesis.final_state import Data
 from tests.nemesis.request_log import PREFIX, Request, RevisionTimes, select
 
-ACCOUNTS = [f"{PREFIX}account/{number}" for number in range(6)]
-COUNTERS = [f"{PREFIX}counter/{number}" for number in range(2)]
-IDS = f"{PREFIX}done/"
+KEYS = f"{PREFIX}{{bank}}/"  # with a tag: a transaction needs keys of one shard
+ACCOUNTS = [f"{KEYS}account/{number}" for number in range(6)]
+COUNTERS = [f"{KEYS}counter/{number}" for number in range(2)]
+IDS = f"{KEYS}done/"
 INITIAL_BALANCE = 100
+TOTAL = INITIAL_BALANCE * len(ACCOUNTS)
 PAUSE_S = 0.04
 MAX_ATTEMPTS = 6
 RETRY_ANYWAY = 0.2  # probability of a retry after a response
@@ -42,7 +45,7 @@ def transaction(params: Mapping[str, Any]) -> dict[str, Any]:
     return {
         "if": [{"key": condition[0], "target": "mod_revision", "value": condition[1]}] if condition else [],
         "then": [*increments, {"put": {"key": id_key(params["id"]), "value": params["id"]}}],
-        "else": [{"get": {"prefix": f"{PREFIX}account/"}}],
+        "else": [{"get": {"prefix": f"{KEYS}account/"}}],
     }
 
 
@@ -71,6 +74,7 @@ async def create_accounts(cluster: Cluster) -> Request:
 
 
 class BankClient(WorkloadClient):
+    reads_history = True
     _transactions = 0
 
     async def run(self, stopping: asyncio.Event) -> None:
@@ -117,32 +121,69 @@ class BankClient(WorkloadClient):
         return request
 
     async def _read_accounts(self, last_seen: int) -> Request:
-        query = {"prefix": f"{PREFIX}account/"}
+        query = {"prefix": f"{KEYS}account/"}
         draw = self.rng.random()
         params: dict[str, Any] = {}
         if draw < 0.3:
             query["consistency"] = "stale"
             params["stale"] = True
-        elif draw < 0.5 and last_seen > 1:
+        elif draw < 0.5 and last_seen > 1 and self.reads_history:
             params["at"] = self.rng.randint(1, last_seen)
             query["revision"] = str(params["at"])
         return await self.send("total", "GET", "/v1/kv", query=query, params=params)
 
 
+class ShardedBankClient(BankClient):
+    reads_history = False  # revisions from before a move can't be read
+
+
 # -- checker -----------------------------------------------------------------------------------------------
 
 
-def check(requests: Sequence[Request], log: ChangeLog, times: RevisionTimes) -> list[str]:
-    """Return violations."""
+def check_responses(requests: Sequence[Request], data: Data) -> list[str]:
+    """Return the violations that show without the change log."""
+    violations = []
+    least, most = Counter[str](), Counter[str]()  # of the changes of each key
+    for name, attempts in _attempts_by_id(requests).items():
+        responses = [request.response for request in attempts if request.ok]
+        if any(response != responses[0] for response in responses):
+            violations.append(f"transaction {name} got different responses: {responses}")
+        keys = attempts[0].params["amounts"].keys()
+        if responses and responses[0]["succeeded"]:
+            least.update(keys)
+            most.update(keys)
+        elif not responses and any(request.outcome is Outcome.UNKNOWN for request in attempts):
+            most.update(keys)
+    final = {key: data.get(key.encode()) for key in (*ACCOUNTS, *COUNTERS)}
+    for key, item in final.items():
+        changes = item.version or 0 if item else 0
+        if not least[key] <= changes <= most[key]:
+            violations.append(f"{key} was changed {changes} times, not {least[key]} to {most[key]} times")
+    reads = [request for request in select(requests, "total") if request.ok]
+    totals = {
+        sum(int(item["value"]) for item in read.response["items"])
+        for read in reads
+        if read.response["items"] or not read.params  # an old state may be from before the accounts
+    }
+    totals.add(sum(int(item.value or 0) for key in ACCOUNTS if (item := final[key])))
+    return violations + [f"the total of all accounts is {total}" for total in sorted(totals - {TOTAL})]
+
+
+def _attempts_by_id(requests: Sequence[Request]) -> dict[str, list[Request]]:
     by_id: defaultdict[str, list[Request]] = defaultdict(list)
     for request in select(requests, "txn"):
         by_id[request.params["id"]].append(request)
+    return by_id
+
+
+def check(requests: Sequence[Request], log: ChangeLog, times: RevisionTimes) -> list[str]:
+    """Return the differences to the change log."""
     applied: defaultdict[str, list[int]] = defaultdict(list)
     for change in log.changes:
         if change.key.startswith(IDS) and change.value is not None:
             applied[change.value].append(change.revision)
     violations = []
-    for name, attempts in by_id.items():
+    for name, attempts in _attempts_by_id(requests).items():
         violations += [
             f"transaction {name} {what}" for what in _check_one(attempts, applied.pop(name, []), log, times)
         ]
@@ -163,8 +204,6 @@ def _check_one(
     first, responses = attempts[0], [request for request in attempts if request.ok]
     if len(revisions) > 1:
         return [f"was applied at {revisions}"]
-    if any(each.response != responses[0].response for each in responses):
-        return [f"got different responses: {[each.response for each in responses]}"]
     acknowledged = {each.revision for each in responses if each.response["succeeded"]}
     if acknowledged and acknowledged != set(revisions):
         return [f"was acknowledged at {acknowledged}, but applied at {revisions}"]
@@ -236,10 +275,6 @@ def _check_read(request: Request, log: ChangeLog, times: RevisionTimes) -> list[
         return []
     items, revision = request.response["items"], request.params.get("at", request.revision or 0)
     violations = [f"a read {what}" for what in _check_items(items, revision, log)]
-    total = sum(int(item["value"]) for item in items)
-    is_early = log.at(ACCOUNTS[0], revision) is None and request.params.keys() & {"at", "stale"}
-    if total != INITIAL_BALANCE * len(ACCOUNTS) and not is_early:
-        violations.append(f"the total of all accounts is {total} at revision {revision}")
     seen = times.highest_before(request.call)
     if not request.params and revision < seen:
         violations.append(f"a read returned revision {revision}, but {seen} was seen before the request")

@@ -3,10 +3,13 @@
 from __future__ import annotations
 
 import math
+from collections.abc import Sequence
+from types import ModuleType
 from typing import Any
 
-from raftkv.verify.history import Outcome
+from raftkv.verify.history import Item, Outcome
 from tests.nemesis.change_log import Change, ChangeLog
+from tests.nemesis.final_state import Data
 from tests.nemesis.request_log import Request, RevisionTimes, seen_revisions
 
 
@@ -32,6 +35,25 @@ def change_log(*changes: tuple[int, str, str | None] | tuple[int, str, str | Non
             created, version = (old.create_revision, old.version + 1) if old else (revision, 1)
             complete.append(Change(revision, key, value, created, version, *lease))
     return ChangeLog(complete)
+
+
+def final_data(log: ChangeLog) -> Data:
+    """The keys after the last change."""
+    changes = filter(None, (log.at(key, log.last_revision) for key in log.of_key))
+    return {
+        each.key.encode(): Item(
+            (each.value or "").encode(), each.create_revision, each.revision, each.version
+        )
+        for each in changes
+    }
+
+
+def all_violations(workload: ModuleType, requests: Sequence[Request], log: ChangeLog) -> list[str]:
+    """Of both checks of a workload."""
+    return [
+        *workload.check_responses(requests, final_data(log)),
+        *workload.check(requests, log, revision_times(*requests)),
+    ]
 
 
 def revision_times(*requests: Request) -> RevisionTimes:

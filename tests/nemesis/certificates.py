@@ -1,4 +1,4 @@
-"""The certificates of a round's nodes, which are replaced while the nodes run, and the clients' token."""
+"""The certificates of a round's nodes, which are replaced while the nodes run, and the root token."""
 
 from __future__ import annotations
 

@@ -44,19 +44,23 @@ class NodeState:
     linearizable: tuple[int, Data]
 
 
-async def read_final_state(cluster: Cluster) -> tuple[Data, History, list[str]]:
-    """Wait until all nodes have applied the same entries. Return the data, the operations that read it, and
-    violations. The data is empty if the nodes don't get there.
+async def read_final_state(groups: Sequence[Cluster]) -> tuple[Data, History, list[str]]:
+    """Wait until the nodes of each group have applied the same entries. Return the data, the operations that
+    read it, and violations. The data is empty if the nodes don't get there.
     """
+    nodes = [node for group in groups for node in group.nodes]
     try:
-        await _until_equal(cluster)
+        for group in groups:
+            await _until_equal(group)
         async with asyncio.timeout(SETTLE_DEADLINE_S):
-            states, operations = await _read_states(cluster.nodes)
+            states, operations = await _read_states(nodes)
     except (AssertionError, TimeoutError) as error:
-        statuses = {node.name: await cluster.status(node) for node in cluster.nodes}
+        statuses = {node.name: await groups[0].status(node) for node in nodes}
         return {}, [], [f"The nodes don't converge: {error}; {statuses}"]
-    violations = [*await check_members(cluster), *compare_states(states)]
-    return states[cluster.nodes[0].name].linearizable[1], operations, violations
+    if len(groups) > 1:  # each has its own revisions
+        states = {name: NodeState((0, s.stale[1]), (0, s.linearizable[1])) for name, s in states.items()}
+    violations = [violation for group in groups for violation in await check_members(group)]
+    return states[nodes[0].name].linearizable[1], operations, [*violations, *compare_states(states)]
 
 
 async def _until_equal(cluster: Cluster) -> None:
@@ -85,12 +89,12 @@ async def _read_states(nodes: Sequence[Node]) -> tuple[dict[str, NodeState], His
     history: History = []
     states: dict[str, NodeState] = {}
     for node in nodes:
-        stale = await list_all(node, history, stale=True)
-        states[node.name] = NodeState(stale, await list_all(node, history, stale=False))
+        stale = await _list_all(node, history, stale=True)
+        states[node.name] = NodeState(stale, await _list_all(node, history, stale=False))
     return states, history
 
 
-async def list_all(node: Node, history: History, *, stale: bool) -> tuple[int, Data]:
+async def _list_all(node: Node, history: History, *, stale: bool) -> tuple[int, Data]:
     """Add listings of single-key operations' keys to ``history``. Raises AssertionError if the node fails."""
     connection = Connection(node.host, node.port)
     items: dict[bytes, Item] = {}

@@ -1,6 +1,6 @@
-"""A store of several groups of nodes. Faults affect the nodes of any group, while shards move between them.
+"""A store of one or more groups of nodes. Faults affect any group, while shards move between them.
 
-- Each group has a ``Nemesis`` of its own, and hosts that nobody else uses until it is removed.
+- Each group has a ``Nemesis`` of its own, and hosts that no other group uses until it is removed.
 - One fault at a time adds and removes groups, and it keeps their number. Shards move at any time.
 - A change of the groups that isn't complete after ``MOVES_DEADLINE_S`` is a violation: no fault lasts that
   long.
@@ -27,20 +27,20 @@ from tests.nemesis.hosts import Host
 from tests.nemesis.http_client import EXTRA_TIMEOUT_S, UNAVAILABLE
 from tests.nemesis.membership import CHANGE_DEADLINE_S, Membership
 from tests.nemesis.nemesis import Nemesis
-from tests.nemesis.network import Network
+from tests.nemesis.network import Network, both_ways
 from tests.nemesis.pause import pause
 from tests.nemesis.plan import GROUP_FAULTS, Fault, Kind
 from tests.nemesis.single_key import draw_key
+from tests.nemesis.workloads import BUSY_KEYS
 
-HOME = "g1"
-GROUPS = 2  # between the faults that change their number
-MAX_GROUPS = 3
-MOVED_KEYS = 4  # whose shards one fault moves
+MOVED_KEYS = 3  # whose shards one fault moves: so many single keys, and as many of the other workloads
+ONE_WAY = 0.4  # probability that two groups are cut in one direction only
 ABORT = 0.3  # probability that a move is aborted
 NOT_FOUND, CONFLICT = 404, 409
 REQUEST_TIMEOUT_S = 3.0
 MOVES_DEADLINE_S = 120.0  # of many shards, on a busy machine
 POLL_S = 0.2
+FAULT_LOG = "faults.log"
 
 
 @dataclass(slots=True, eq=False)
@@ -63,15 +63,17 @@ class Groups:
         hosts: Sequence[Sequence[Host]],
         network: Network,
         session: aiohttp.ClientSession,
-        log: FaultLog,
+        directory: Path,
         *,
         seed: int,
+        small_disks: Sequence[Host],
         make_members: Callable[[Sequence[Host], str], Membership],
     ) -> None:
-        """``hosts``: for each of ``MAX_GROUPS``. ``make_members``: plans the nodes of a group; it gets the
-        first part of their names.
+        """``hosts``: for each group that can exist at one time. ``small_disks``: those with a small
+        filesystem. ``make_members``: plans the nodes of a group; it gets the first part of their names.
         """
-        self.log = log
+        self.log = FaultLog(directory / FAULT_LOG)
+        self._directory = directory
         self.groups: list[Group] = []  # the home cluster first
         self.members: list[Node] = []  # of all groups
         self._memberships: list[Membership] = []  # of all groups that there ever were
@@ -80,6 +82,7 @@ class Groups:
         self.skipped: Counter[str] = Counter()
         self.violations: list[str] = []
         self._hosts = list(hosts)
+        self._small_disks = small_disks
         self._network = network
         self._session = session
         self._make_members = make_members
@@ -87,15 +90,25 @@ class Groups:
         self._changing = asyncio.Lock()
         self._started = 0
 
-    # -- as ``Nemesis`` ------------------------------------------------------------------------------------
+    @property
+    def clusters(self) -> list[Cluster]:
+        """The home cluster first."""
+        return [group.cluster for group in self.groups]
+
+    @property
+    def membership_responses(self) -> Counter[str]:
+        return sum((membership.responses for membership in self._memberships), Counter())
+
+    # -- faults --------------------------------------------------------------------------------------------
 
     def check_processes(self) -> None:
         for group in self.groups:
             group.nemesis.check_processes()
 
     async def inject(self, fault: Fault) -> str | None:
+        """As ``Nemesis.inject``, in any group."""
         if fault.kind not in GROUP_FAULTS:
-            group = self._rng.choice(self.groups)
+            group = self._rng.choice([group for group in self.groups if group.has_joined])
             group.faults += 1
             try:
                 return await group.nemesis.inject(fault)
@@ -105,6 +118,8 @@ class Groups:
         match fault.kind:
             case Kind.MOVE_SHARD:
                 affected = await self._move_shards(fault)
+            case Kind.ISOLATE_GROUP | Kind.CUT_GROUPS:
+                affected = await self._partition(fault)
             case Kind.ADD_GROUP:
                 async with self._changing:
                     added = await self.add()
@@ -119,6 +134,19 @@ class Groups:
         self.log.write(f"end {fault.kind} {affected}")
         return affected
 
+    async def _partition(self, fault: Fault) -> str:
+        one, *others = self._rng.sample(self.groups, len(self.groups))
+        if fault.kind is Kind.CUT_GROUPS:
+            del others[1:]
+        pairs = both_ways(one.hosts, [host for other in others for host in other.hosts])
+        is_one_way = fault.kind is Kind.CUT_GROUPS and fault.severity < ONE_WAY
+        if is_one_way:
+            pairs = [(source, target) for source, target in pairs if source in one.hosts]
+        self._network.block(pairs, reset=fault.resets)
+        await pause(fault.duration_s)
+        self._network.unblock(pairs)
+        return f"{one.name}{'>' if is_one_way else '|'}{','.join(other.name for other in others)}"
+
     # -- groups --------------------------------------------------------------------------------------------
 
     def start(self) -> Group:
@@ -127,8 +155,8 @@ class Groups:
         self._started += 1
         name, hosts = f"g{self._started}", self._hosts.pop(0)
         membership = self._make_members(hosts, f"{name}-n")
-        cluster = Cluster(membership.members, self._session, Path())
-        nemesis = Nemesis(cluster, membership, self._network, (), self.log)
+        cluster = Cluster(membership.members, self._session, self._directory)
+        nemesis = Nemesis(cluster, membership, self._network, self._small_disks, self.log)
         nemesis.injected, nemesis.skipped, nemesis.violations = self.injected, self.skipped, self.violations
         group = Group(name, list(hosts), cluster, nemesis)
         nemesis.other_hosts = lambda: [
@@ -158,6 +186,7 @@ class Groups:
     async def add(self) -> str:
         """Start a group, and move its share of the shards there. Return its name."""
         group = self.start()
+        await group.cluster.leader(deadline_s=CHANGE_DEADLINE_S)
         urls = [node.url for node in group.cluster.nodes]
         await self._request("POST", "/v1/groups", {"name": group.name, "urls": urls})
         self.join(group)
@@ -183,9 +212,12 @@ class Groups:
 
     async def _move_shards(self, fault: Fault) -> str:
         """Move the shards of keys that clients use now."""
-        shards = {shard_of(draw_key(self._rng, time.monotonic())) for _ in range(MOVED_KEYS)}
+        keys = [draw_key(self._rng, time.monotonic()) for _ in range(MOVED_KEYS)]
+        keys += [key.encode() for key in self._rng.sample(BUSY_KEYS, MOVED_KEYS)]
+        shards = set(map(shard_of, keys))
         for shard in shards:
-            to = self._rng.choice(self.groups).name  # if it is being removed, the shard stays
+            # If the group is being removed, the shard stays.
+            to = self._rng.choice([group.name for group in self.groups if group.has_joined])
             await self._request("PUT", f"/v1/moves/{shard}", {"to": to})
         if fault.severity < ABORT:
             for shard in shards:

@@ -18,6 +18,7 @@ from dataclasses import dataclass, field
 from tests.cluster.harness import Cluster
 from tests.nemesis.change_log import ChangeLog
 from tests.nemesis.client import WorkloadClient
+from tests.nemesis.final_state import Data
 from tests.nemesis.http_client import kv_path
 from tests.nemesis.pause import pause
 from tests.nemesis.request_log import PREFIX, Request, RevisionTimes, select
@@ -53,7 +54,8 @@ class LeaseClient(WorkloadClient):
 
     async def _use_lease(self, key: str, ttl_ms: int, stopping: asyncio.Event) -> None:
         params: dict[str, object] = {"key": key, "ttl_ms": ttl_ms}
-        granted = await self.send("grant", "POST", "/v1/leases", {"ttl": f"{ttl_ms}ms"}, params=params)
+        grant = {"ttl": f"{ttl_ms}ms", "key": key}
+        granted = await self.send("grant", "POST", "/v1/leases", grant, params=params)
         if not granted.ok:
             return
         lease = granted.response["lease"]
@@ -113,10 +115,29 @@ class _Lease:
             yield f"{self.name} expired at least {self.valid_until - time:.3f} s early: {how}"
 
 
+def check_responses(requests: Sequence[Request], data: Data) -> list[str]:
+    """Return the violations that show without the change log. ``data``: after all leases have expired."""
+    early = [violation for lease in _leases(requests).values() for violation in lease.violations()]
+    left = [key.decode() for key in data if key.startswith(KEYS.encode())]
+    return early + [f"{key} exists after all leases have expired" for key in left]
+
+
 def check(requests: Sequence[Request], log: ChangeLog, times: RevisionTimes) -> list[str]:
-    """Return violations. ``log`` must end after all leases have expired."""
-    leases: defaultdict[object, _Lease] = defaultdict(_Lease)
+    """Return the differences to the change log."""
+    leases = _leases(requests)
+    for lease in leases.values():
+        lease.expired.clear()  # see ``check_responses``
     violations: list[str] = []
+    for request in select(requests, "put"):
+        violations += _check_put(request, leases, log, times)
+    for lease in leases.values():
+        violations += lease.violations()
+    return violations
+
+
+def _leases(requests: Sequence[Request]) -> defaultdict[object, _Lease]:
+    """By id."""
+    leases: defaultdict[object, _Lease] = defaultdict(_Lease)
     for request in select(requests, "grant", "put", "keepalive", "read", "revoke"):
         lease_id = request.response.get("lease") or request.params.get("lease")
         if lease_id is None:
@@ -129,12 +150,7 @@ def check(requests: Sequence[Request], log: ChangeLog, times: RevisionTimes) -> 
             lease.expired.append((request.end, f"{request.kind} returned {NO_SUCH_LEASE}"))
         elif request.ok and request.kind in ("grant", "keepalive"):
             lease.renew(request)
-    for request in select(requests, "put"):
-        violations += _check_put(request, leases, log, times)
-    for lease in leases.values():
-        violations += lease.violations()
-    left = [key for key in log.of_key if key.startswith(KEYS) and log.at(key, log.last_revision)]
-    return violations + [f"{key} exists after all leases have expired" for key in left]
+    return leases
 
 
 def _check_put(

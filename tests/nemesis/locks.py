@@ -13,6 +13,7 @@ token, and reject tokens that are older than the last writer's.
 from __future__ import annotations
 
 import asyncio
+import math
 from collections import Counter, defaultdict
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
@@ -21,6 +22,7 @@ from typing import Any
 from raftkv.verify.history import Outcome
 from tests.nemesis.change_log import ChangeLog
 from tests.nemesis.client import WorkloadClient
+from tests.nemesis.final_state import Data
 from tests.nemesis.pause import pause
 from tests.nemesis.request_log import PREFIX, Request, RevisionTimes, select
 
@@ -56,8 +58,8 @@ class LockClient(WorkloadClient):
     async def _acquire_with_lease(self, lock: str) -> Request:
         """The client must renew the lease while it waits, so it waits in several short requests."""
         params: dict[str, Any] = {"lock": lock, "ttl_ms": TTL_MS}
-        ttl = {"ttl": f"{TTL_MS}ms"}
-        request = await self.send("grant for a lock", "POST", "/v1/leases", ttl, params=params)
+        grant = {"ttl": f"{TTL_MS}ms", "key": lock}
+        request = await self.send("grant for a lock", "POST", "/v1/leases", grant, params=params)
         for _ in range(MAX_ATTEMPTS):
             if not request.ok:
                 break
@@ -119,7 +121,9 @@ class Hold:
 
 def holds_by_lock(requests: Sequence[Request]) -> dict[str, list[Hold]]:
     """Sorted by start."""
-    released = {request.params["token"]: request.call for request in select(requests, "release")}
+    released = {
+        (each.params["lock"], each.params["token"]): each.call for each in select(requests, "release")
+    }
     holds: defaultdict[str, list[Hold]] = defaultdict(list)
     for request in select(requests, "acquire", "renew lock"):
         if not request.ok:
@@ -130,25 +134,35 @@ def holds_by_lock(requests: Sequence[Request]) -> dict[str, list[Hold]]:
         else:
             token, renewed = request.params["token"], request.call
         expires = renewed + request.params["ttl_ms"] / 1000
-        end = min(expires, released.get(token, expires))
+        end = min(expires, released.get((request.params["lock"], token), expires))
         if request.end < end:
             holds[request.params["lock"]].append(Hold(request.end, end, token, request.client))
     return {lock: sorted(each) for lock, each in holds.items()}
 
 
-def check(requests: Sequence[Request], log: ChangeLog, times: RevisionTimes) -> list[str]:
-    """Return violations."""
+def check_responses(requests: Sequence[Request], data: Data) -> list[str]:
+    """Return the violations that show without the change log."""
     violations: list[str] = []
     holds = holds_by_lock(requests)
-    for lock, each in holds.items():
-        violations += _check_holds(lock, each)
-    owners: dict[int, str] = {}
+    owners: dict[tuple[str, int], str] = {}
     for request in select(requests, "acquire"):
-        token = request.response.get("fencing_token", 0)
-        if request.ok and owners.setdefault(token, request.client) != request.client:
-            violations.append(f"token {token} was granted twice")
+        lock, token = request.params["lock"], request.response.get("fencing_token", 0)
+        if request.ok and owners.setdefault((lock, token), request.client) != request.client:
+            violations.append(f"token {token} of lock {lock} was granted twice")
+    written = [request for request in select(requests, "fenced write") if request.ok]
+    for lock in LOCKS:
+        violations += _check_holds(lock, holds.get(lock, []))
+        writes = [request for request in written if request.params["lock"] == lock]
+        violations += _check_writes(lock, writes, holds.get(lock, []), data)
+    return violations
+
+
+def check(requests: Sequence[Request], log: ChangeLog, times: RevisionTimes) -> list[str]:
+    """Return the differences to the change log."""
+    violations: list[str] = []
     for request in select(requests, "fenced write"):
-        violations += _check_write(request, holds.get(request.params["lock"], []), log)
+        if request.ok and not request.response["succeeded"]:
+            violations += _check_logged(request, log)
     for lock in LOCKS:
         violations += _check_fenced_key(lock, log)
     return violations
@@ -166,15 +180,24 @@ def _check_holds(lock: str, holds: Sequence[Hold]) -> Iterator[str]:
             last = hold
 
 
-def _check_write(request: Request, holds: Sequence[Hold], log: ChangeLog) -> Iterator[str]:
-    if not request.ok:
-        return
+def _check_writes(lock: str, writes: Sequence[Request], holds: Sequence[Hold], data: Data) -> Iterator[str]:
+    accepted = [request for request in writes if not request.response["succeeded"]]
+    tokens = RevisionTimes((request.end, request.params["token"]) for request in accepted)
+    for request in writes:
+        token = request.params["token"]
+        if request.response["succeeded"]:  # the key has a larger token
+            for hold in holds:
+                if hold.token == token and hold.start <= request.call and request.end <= hold.end:
+                    yield f"lock {lock}: a write with a valid token was rejected: {hold}"
+        elif token < (highest := tokens.highest_before(request.call)):
+            yield f"lock {lock}: a write with token {token} was accepted after one with {highest}"
+    final = data.get(f"{FENCED_KEYS}{lock}".encode())
+    if (int(final.value or 0) if final else 0) < (highest := tokens.highest_before(math.inf)):
+        yield f"lock {lock}: the write with token {highest} is lost: found {final}"
+
+
+def _check_logged(request: Request, log: ChangeLog) -> Iterator[str]:
     token, lock = request.params["token"], request.params["lock"]
-    if request.response["succeeded"]:  # the key has a larger token
-        for hold in holds:
-            if hold.token == token and hold.start <= request.call and request.end <= hold.end:
-                yield f"lock {lock}: a write with a valid token was rejected: {hold}"
-        return
     found = [(change.key, change.value) for change in log.of_revision.get(request.revision or 0, [])]
     if found != [(f"{FENCED_KEYS}{lock}", f"{token:012}")]:
         yield f"a write with token {token} was acknowledged at {request.revision}, but found {found}"

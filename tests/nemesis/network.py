@@ -2,8 +2,8 @@
 root).
 
 Faults affect ordered pairs of hosts. Several faults may block the same pair; it works again when all are
-over. With relays, blocking (a, b) blocks the connections that a opens to b; with namespaces, all packets from
-a to b.
+over. With relays, blocking (a, b) blocks the connections that a opens to b's peer port; with namespaces,
+all packets from a to b.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ import math
 import os
 import shutil
 import subprocess
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import AsyncIterator, Iterable, Sequence
 from contextlib import asynccontextmanager
 from functools import partial
@@ -139,12 +139,13 @@ class NamespaceNetwork:
     and those of a container engine drop them.
     """
 
-    capabilities: frozenset[Capability] = frozenset()
+    capabilities = frozenset({Capability.CLIENT_PORTS})
 
     def __init__(self, prefix: str, hosts: Sequence[Host]) -> None:
         """``prefix``: a few characters with which the names of all namespaces begin."""
         self._prefix = prefix
         self._hosts = list(hosts)
+        self._verdicts: defaultdict[Pair, list[str]] = defaultdict(list)  # one for each fault
         # 10.x.y.0/24, with x and y from the process id, so that simultaneous runs don't collide.
         self._subnet = f"10.{200 + os.getpid() // 250 % 50}.{os.getpid() % 250}"
 
@@ -182,19 +183,28 @@ class NamespaceNetwork:
             _run(f"ip netns del {name}", check=False)
 
     def block(self, pairs: Sequence[Pair], *, reset: bool) -> None:
-        for source, target in pairs:
-            _run(f"{self._iptables(source, target, '-I')} {RESET if reset else DROP}")
+        for pair in pairs:
+            self._verdicts[pair].append(RESET if reset else DROP)
+        self._write_rules({target for _, target in pairs})
 
     def unblock(self, pairs: Sequence[Pair]) -> None:
         """Removes a rule of either kind: it doesn't matter which one stays."""
-        for source, target in pairs:
-            for verdict in (DROP, RESET):
-                if not _run(f"{self._iptables(source, target, '-D')} {verdict}", check=False):
-                    break
+        for pair in pairs:
+            self._verdicts[pair].pop()
+        self._write_rules({target for _, target in pairs})
 
-    def _iptables(self, source: Host, target: Host, action: str) -> str:
-        command = f"ip netns exec {self._namespace(target)} iptables"
-        return f"{command} -w {action} INPUT -s {source.ip} -p tcp -j"
+    def _write_rules(self, targets: Iterable[Host]) -> None:
+        """Replace all rules of these hosts."""
+        for target in targets:
+            rules = "".join(
+                f"-A INPUT -s {source.ip} -p tcp -j {verdict}\n"
+                for source in self._hosts
+                for verdict in self._verdicts[source, target]
+            )
+            _run(
+                f"ip netns exec {self._namespace(target)} iptables-restore -w",
+                text=f"*filter\n{rules}COMMIT\n",
+            )
 
     def slow(self, pairs: Sequence[Pair], delay_s: float, bytes_per_s: float) -> None:
         raise NotImplementedError("namespaces can't be slow")
@@ -230,8 +240,9 @@ def why_no_namespaces() -> str | None:
     return None
 
 
-def _run(command: str, *, check: bool = True) -> int:
-    done = subprocess.run(command.split(), capture_output=True, check=False)
+def _run(command: str, *, check: bool = True, text: str = "") -> int:
+    """``text``: its standard input."""
+    done = subprocess.run(command.split(), input=text.encode(), capture_output=True, check=False)
     if check and done.returncode:
         raise subprocess.CalledProcessError(done.returncode, command, done.stdout, done.stderr)
     return done.returncode

@@ -24,6 +24,7 @@ from raftkv.client.partitions import Partitions
 from raftkv.verify.history import Outcome
 from tests.cluster.access import CA_VARIABLE, TOKEN_VARIABLE, url_of
 from tests.nemesis.change_log import ChangeLog
+from tests.nemesis.final_state import Data
 from tests.nemesis.http_client import UnexpectedResponse
 from tests.nemesis.pause import pause
 from tests.nemesis.request_log import PREFIX, Recorder, Request, RevisionTimes, select
@@ -33,7 +34,7 @@ PARTITIONS = 8
 WORKERS = 3
 TTL_S = 1.5
 LOOK_S = 0.05
-FENCED_KEYS = f"{PREFIX}partition/"
+FENCED_KEYS = f"{PREFIX}partition/{{{NAME}}}/"  # in the shard of the partitions
 LIFE_S = (3.0, 12.0)  # of a worker
 
 
@@ -138,10 +139,15 @@ async def _write(client: AsyncClient, partitions: Partitions) -> None:
 # -- checker -------------------------------------------------------------------------------------------------
 
 
-def check(requests: Sequence[Request], log: ChangeLog, times: RevisionTimes) -> list[str]:
-    """Return violations."""
+def check_responses(requests: Sequence[Request], data: Data) -> list[str]:
+    """Return the violations that show without the change log."""
     spans = spans_by_partition(requests)
-    violations = [violation for partition, each in spans.items() for violation in _check(partition, each)]
+    return [violation for partition, each in spans.items() for violation in _check(partition, each)]
+
+
+def check(requests: Sequence[Request], log: ChangeLog, times: RevisionTimes) -> list[str]:
+    """Return the violations in the change log."""
+    violations = []
     for partition in range(PARTITIONS):
         tokens = [change.value or "" for change in log.of_key.get(f"{FENCED_KEYS}{partition}", [])]
         if tokens != sorted(tokens):

@@ -45,6 +45,8 @@ class Kind(StrEnum):
     MOVE_SHARD = "move-shard"  # move shards that are in use to other groups; perhaps abort that
     ADD_GROUP = "add-group"  # add a group of nodes, and balance the shards; then remove another
     REMOVE_GROUP = "remove-group"  # remove a group of nodes, and later add another
+    ISOLATE_GROUP = "isolate-group"  # partition a group of nodes from all others
+    CUT_GROUPS = "cut-groups"  # partition two groups of nodes from each other, perhaps in one direction
 
 
 class Capability(StrEnum):
@@ -53,6 +55,7 @@ class Capability(StrEnum):
     STRACE = "strace"  # inject faults into system calls
     MOUNT = "mount"  # mount a small filesystem
     SLOW_LINKS = "slow links"
+    CLIENT_PORTS = "client ports"  # block them, too: groups reach each other there
 
 
 REQUIRED = {
@@ -61,6 +64,8 @@ REQUIRED = {
     Kind.HUNG_DISK: Capability.STRACE,
     Kind.BAD_DISK: Capability.STRACE,
     Kind.FULL_DISK: Capability.MOUNT,
+    Kind.ISOLATE_GROUP: Capability.CLIENT_PORTS,
+    Kind.CUT_GROUPS: Capability.CLIENT_PORTS,
 }
 NETWORK_FAULTS = frozenset(
     {
@@ -76,11 +81,13 @@ NETWORK_FAULTS = frozenset(
 )
 MEMBERSHIP_FAULTS = frozenset({Kind.ADD_MEMBER, Kind.REMOVE_MEMBER, Kind.REPLACE_MEMBER, Kind.OLD_COPY})
 CLIENT_FAULTS = frozenset({Kind.LEAK, Kind.COSTLY})
-GROUP_FAULTS = frozenset({Kind.MOVE_SHARD, Kind.ADD_GROUP, Kind.REMOVE_GROUP})
+GROUP_FAULTS = frozenset(
+    {Kind.MOVE_SHARD, Kind.ADD_GROUP, Kind.REMOVE_GROUP, Kind.ISOLATE_GROUP, Kind.CUT_GROUPS}
+)
 """Only in rounds with several groups."""
 ONE_GROUP = frozenset(Kind) - GROUP_FAULTS
 # How often a kind is in the deck; default: 1.
-COPIES = {Kind.KILL: 2, Kind.PAUSE: 2, Kind.ISOLATE: 2, Kind.MOVE_SHARD: 3}
+COPIES = {Kind.KILL: 2, Kind.PAUSE: 2, Kind.ISOLATE: 2, Kind.MOVE_SHARD: 3, Kind.ISOLATE_GROUP: 2}
 MIN_BRIDGE_NODES = 5  # with three nodes, it would be the same as CUT_PAIR
 # With three nodes, a window has at most one such fault. After two, no majority would have disk space, and the
 # cluster would discard its history of changes. The checks need that history.

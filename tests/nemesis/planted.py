@@ -15,6 +15,7 @@ from unittest import mock
 
 from raftkv.cli import main as command_line
 from raftkv.database import queues
+from raftkv.database.sessions import Session
 from raftkv.kv.lease import Leases
 from raftkv.kv.places import Place
 from raftkv.server.driver import Driver
@@ -162,7 +163,13 @@ def leases_never_expire() -> AbstractContextManager[object]:
     return mock.patch.object(Leases, "first_ended", return_value=None)
 
 
+def permissions_ignored() -> AbstractContextManager[object]:
+    """Every user may use every single key."""
+    return mock.patch.object(Session, "require_key", return_value=None)
+
+
 BUGS = {
+    "permissions-ignored": permissions_ignored,
     "leases-never-expire": leases_never_expire,
     "lease-reads-without-lease": lease_reads_without_lease,
     "max-staleness-ignored": max_staleness_ignored,

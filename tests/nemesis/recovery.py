@@ -2,15 +2,15 @@
 node.
 
 Two limits of ``MAX_RECOVERY_S`` apply. The first node must respond within it after the repair. Every node
-must respond within it once its process and those of a majority serve. The time to start processes is measured
-separately, since it depends on the machine.
+must respond within it once its process and those of a majority of each group serve. The time to start
+processes is measured separately, since it depends on the machine.
 """
 
 from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
 from raftkv.verify.history import Get, History, Outcome, Put
@@ -46,9 +46,11 @@ class Recovery:
         return f"first {self.cluster_s:.2f} s; {nodes}"
 
 
-def recovery_of(served_s: Sequence[float], responded_s: Sequence[float], names: Sequence[str]) -> Recovery:
-    """From the times when each node served and responded, in seconds since the repair."""
-    majority_s = sorted(served_s)[len(served_s) // 2]
+def recovery_of(groups: Sequence[Mapping[str, tuple[float, float]]]) -> Recovery:
+    """From the times when each node of each group served and responded, in seconds since the repair."""
+    majority_s = max(sorted(group.values())[len(group) // 2][0] for group in groups)
+    names = [name for group in groups for name in group]
+    served_s, responded_s = zip(*(times for group in groups for times in group.values()), strict=True)
     responses_s = tuple(
         max(0.0, responded - max(served, majority_s))
         for served, responded in zip(served_s, responded_s, strict=True)
@@ -56,11 +58,11 @@ def recovery_of(served_s: Sequence[float], responded_s: Sequence[float], names: 
     return Recovery(min(responded_s), tuple(served_s), responses_s, tuple(names))
 
 
-async def measure_recovery(nodes: Sequence[Node], history: History) -> Recovery:
+async def measure_recovery(groups: Sequence[Sequence[Node]], history: History) -> Recovery:
     """Call it when all faults are repaired. Adds its operations to ``history``."""
-    times = await asyncio.gather(*(_probe(node, history) for node in nodes))
-    served_s, responded_s = zip(*times, strict=True)
-    return recovery_of(served_s, responded_s, [node.name for node in nodes])
+    nodes = [node for group in groups for node in group]
+    times = dict(zip(nodes, await asyncio.gather(*(_probe(node, history) for node in nodes)), strict=True))
+    return recovery_of([{node.name: times[node] for node in group} for group in groups])
 
 
 async def _probe(node: Node, history: History) -> tuple[float, float]:

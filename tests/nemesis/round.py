@@ -1,4 +1,4 @@
-"""One round: start a cluster and its clients, inject the planned faults, and check the results.
+"""One round: start a store and its clients, inject the planned faults, and check the results.
 
 Everything that is wrong becomes a line in ``Report.violations``, and the round continues, so that its history
 is complete. All processes, mounts and network namespaces are removed at the end.
@@ -14,9 +14,8 @@ import sys
 import time
 from collections.abc import AsyncIterator, Callable, Iterable, Mapping, Sequence
 from contextlib import AsyncExitStack, ExitStack, asynccontextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import Protocol
 
 import aiohttp
 
@@ -24,20 +23,19 @@ from raftkv import verify
 from raftkv.testing.launcher import kill_all
 from raftkv.verify import report as pictures
 from raftkv.verify import write_history
-from raftkv.verify.history import History
-from tests.cluster.access import tls
+from raftkv.verify.history import History, Listed, Operation
+from tests.cluster.access import TOKEN_VARIABLE, tls
 from tests.cluster.disk_faults import mount_tmpfs, unmount
-from tests.cluster.harness import DEADLINE_S, Cluster, Node
-from tests.nemesis import bank, leases, workloads
+from tests.cluster.harness import DEADLINE_S, Cluster
+from tests.nemesis import access, bank, leases, workloads
 from tests.nemesis.bad_clients import MAX_CONNECTIONS
 from tests.nemesis.certificates import Certificates
 from tests.nemesis.change_log import ChangeLog, check_history, read_change_logs
-from tests.nemesis.fault_log import FaultLog
 from tests.nemesis.final_state import Data, find_lost_writes, read_final_state
-from tests.nemesis.hosts import make_hosts
+from tests.nemesis.groups import Groups
+from tests.nemesis.hosts import Host, make_hosts
 from tests.nemesis.http_client import kv_path
 from tests.nemesis.membership import Membership
-from tests.nemesis.nemesis import Nemesis
 from tests.nemesis.network import Network, namespace_network, relay_network
 from tests.nemesis.pause import pause
 from tests.nemesis.plan import Capability, Fault, Window
@@ -48,7 +46,6 @@ from tests.nemesis.request_log import PREFIX, RevisionTimes, read_requests, seen
 SINGLE_KEY_PROCESSES = 2
 STOP_DEADLINE_S = 15.0
 SMALL_DISK = "96m"
-FAULT_LOG = "faults.log"
 REQUESTS = "requests.jsonl"
 FINAL_KEY = f"{PREFIX}the-end"
 # Small segments and frequent snapshots, so that a node that was down for a while needs a snapshot.
@@ -84,34 +81,35 @@ class Settings:
     bug: str | None = None
     lease_ms: int = 0  # option of the nodes
     consensus: str = "raft"  # a key of CONSENSUS
-    is_sharded: bool = False  # with several groups of nodes
-    secure: bool = False  # with TLS, and certificates that are replaced after each window
+    groups: int = 1  # of ``nodes`` each
+    secure: bool = False  # with users, TLS, and certificates that are replaced after each window
 
 
 async def run_round(settings: Settings, windows: Sequence[Window], say: Print) -> Report:
     report = Report()
     probes: History = []
     directory = settings.directory
-    processes = client_processes(settings)
-    async with _cluster(settings) as (cluster, nemesis):
-        for node in cluster.nodes:
-            nemesis.start(node)
-        requests = [await bank.create_accounts(cluster)]
+    async with _store(settings) as (store, certificates):
+        store.join(store.start())
+        home = store.clusters[0]
+        requests = [await bank.create_accounts(home)]
+        tokens = await access.create_users(home) if settings.secure else {}
+        while len(store.groups) < settings.groups:
+            await store.add()
+        processes = client_processes(settings, tokens)
         started = time.monotonic()
-        async with running_clients(processes, nemesis.membership, report):
+        async with running_clients(processes, store, report):
             for window in windows:
-                say(await run_window(window, nemesis, cluster.nodes, report, probes))
-                if nemesis.membership.certificates is not None:
-                    nemesis.membership.certificates.renew()
+                say(await run_window(window, store, report, probes))
+                if certificates is not None:
+                    certificates.renew()
         report.seconds = time.monotonic() - started
-        data, listings, log, violations = await _read_results(cluster)
-        nemesis.check_processes()
-    report.violations += [*nemesis.violations, *violations]
-    report.violations += [
-        f"log of {line}" for n in nemesis.membership.all_nodes for line in n.unexpected_output()
-    ]
-    report.faults, report.skipped = nemesis.injected, nemesis.skipped
-    report.membership = nemesis.membership.responses
+        data, listings, log, violations = await _read_results(store.clusters)
+        store.check_processes()
+    report.violations += [*store.violations, *violations]
+    report.violations += [f"log of {line}" for node in store.all_nodes for line in node.unexpected_output()]
+    report.faults, report.skipped = store.injected, store.skipped
+    report.membership = store.membership_responses
     history = [*read_histories(process.history for process in processes), *probes, *listings]
     requests += read_requests(directory / REQUESTS)
     report.operations.update((kind_of(o.action), outcome_of(o)) for o in history)
@@ -119,13 +117,17 @@ async def run_round(settings: Settings, windows: Sequence[Window], say: Print) -
     with (directory / "history.jsonl").open("w", encoding="utf-8") as file:
         file.writelines(write_history(history))
     started = time.monotonic()
-    report.violations += [f"{DATA}{line}" for line in find_lost_writes(history, data)] if data else []
-    if log is None:
-        return report
-    times = RevisionTimes(seen_revisions(history, requests))
-    report.violations += [f"{DATA}{line}" for line in check_history(log, history, times)]
-    report.violations += workloads.check(requests, log, times)
-    verdict = verify.check(history, timeout_s=VERIFY_TIMEOUT_S, others=log.workload_revisions())
+    if data:
+        report.violations += [f"{DATA}{line}" for line in find_lost_writes(history, data)]
+        report.violations += workloads.check_responses(requests, data)
+    if log is None:  # each key by itself
+        history = [_without_revision(operation) for operation in history]
+        verdict = verify.check(history, verify.KeyValue(), timeout_s=VERIFY_TIMEOUT_S)
+    else:
+        times = RevisionTimes(seen_revisions(history, requests))
+        report.violations += [f"{DATA}{line}" for line in check_history(log, history, times)]
+        report.violations += workloads.check(requests, log, times)
+        verdict = verify.check(history, timeout_s=VERIFY_TIMEOUT_S, others=log.workload_revisions())
     report.verify_s = time.monotonic() - started
     if not verdict:
         (directory / "picture.html").write_text(pictures.page(history, verdict), encoding="utf-8")
@@ -134,46 +136,37 @@ async def run_round(settings: Settings, windows: Sequence[Window], say: Print) -
     return report
 
 
-async def _read_results(cluster: Cluster) -> tuple[Data, History, ChangeLog | None, list[str]]:
+def _without_revision(operation: Operation) -> Operation:
+    """A page's revision is that of one of the groups. Without it, the page is a read of each of its keys."""
+    result = operation.result
+    return (
+        replace(operation, result=replace(result, revision=None)) if isinstance(result, Listed) else operation
+    )
+
+
+async def _read_results(groups: Sequence[Cluster]) -> tuple[Data, History, ChangeLog | None, list[str]]:
     """When all leases have expired, read the nodes' data and the change log. Return them, the operations that
-    this took, and violations. Data is empty, or the change log None, if the nodes don't provide it.
+    this took, and violations. Data is empty, or the change log None, if the nodes don't provide it. Several
+    groups have no change log.
     """
+    home = groups[0]
     try:
-        await leases.all_expired(cluster)
+        await leases.all_expired(home)
         path = f"{kv_path(FINAL_KEY)}?timeout=10s"
-        last = (await cluster.request("PUT", cluster.nodes[0], path)).body["revision"]
+        last = (await home.request("PUT", home.nodes[0], path)).body["revision"]
     except (AssertionError, aiohttp.ClientError, TimeoutError, KeyError) as error:
         return {}, [], None, [f"{UNAVAILABLE}{error!r}"]
-    data, operations, violations = await read_final_state(cluster)
-    if not data:
+    data, operations, violations = await read_final_state(groups)
+    if not data or len(groups) > 1:
         return data, operations, None, violations
     try:
-        log, differences = await read_change_logs(cluster.nodes, last)
+        log, differences = await read_change_logs(home.nodes, last)
     except AssertionError as error:
         return data, operations, None, [*violations, str(error)]
     return data, operations, log, [*violations, *(f"{DATA}{line}" for line in differences)]
 
 
-class Injector(Protocol):
-    """``Nemesis``, or ``groups.Groups``."""
-
-    log: FaultLog
-
-    async def inject(self, fault: Fault) -> str | None: ...
-
-    def check_processes(self) -> None: ...
-
-
-class Members(Protocol):
-    """``Membership``, or ``groups.Groups``."""
-
-    members: list[Node]
-    on_change: Callable[[], None]
-
-
-async def run_window(
-    window: Window, nemesis: Injector, nodes: Sequence[Node], report: Report, probes: History
-) -> str:
+async def run_window(window: Window, store: Groups, report: Report, probes: History) -> str:
     """Inject and repair all faults, measure the recovery, and pause. Return a summary."""
     started = time.monotonic()
     injected: list[str] = []
@@ -181,7 +174,7 @@ async def run_window(
     async def inject(fault: Fault) -> None:
         await pause(max(0.0, started + fault.start_s - time.monotonic()))
         try:
-            affected = await nemesis.inject(fault)
+            affected = await store.inject(fault)
         except (AssertionError, TimeoutError) as error:
             report.violations.append(f"{fault}: {error}")
             return
@@ -191,10 +184,10 @@ async def run_window(
     async with asyncio.TaskGroup() as group:
         for fault in window.faults:
             group.create_task(inject(fault))
-    nemesis.check_processes()
-    nemesis.log.write("all faults repaired")
-    recovery = await measure_recovery(nodes, probes)
-    nemesis.log.write(f"recovered: {recovery}")
+    store.check_processes()
+    store.log.write("all faults repaired")
+    recovery = await measure_recovery([cluster.nodes for cluster in store.clusters], probes)
+    store.log.write(f"recovered: {recovery}")
     load = os.getloadavg()[0]
     report.recoveries.append(recovery)
     report.loads.append(load)
@@ -210,15 +203,19 @@ async def run_window(
 
 
 @asynccontextmanager
-async def _cluster(settings: Settings) -> AsyncIterator[tuple[Cluster, Nemesis]]:
-    """Create hosts, network and nodes. The nodes aren't started."""
+async def _store(settings: Settings) -> AsyncIterator[tuple[Groups, Certificates | None]]:
+    """Create hosts and network. No node is started."""
     directory = settings.directory
-    hosts = make_hosts(directory, settings.nodes + 1)
+    # A group has a spare host, and a sharded store has spare hosts for another group.
+    size = settings.nodes + 1
+    hosts = make_hosts(directory, size * (settings.groups + 1 if settings.groups > 1 else 1))
+    slots = [hosts[first : first + size] for first in range(0, len(hosts), size)]
+    module = ("raftkv",) if settings.bug is None else ("tests.nemesis.planted", settings.bug)
     options = (*OPTIONS, "--lease-ms", str(settings.lease_ms))
-    membership = Membership(directory, hosts, options, CONSENSUS[settings.consensus])
     async with AsyncExitStack() as stack:
         # Two, because one host is usually unused, and members move from host to host.
-        small_disks = hosts[-2:] if Capability.MOUNT in settings.capabilities else []
+        can_mount = Capability.MOUNT in settings.capabilities
+        small_disks = [host for slot in slots for host in slot[-2:] if can_mount]
         for host in small_disks:
             host.disk = directory / f"small-{host.name}"
             assert mount_tmpfs(host.disk, SMALL_DISK) is None
@@ -228,18 +225,28 @@ async def _cluster(settings: Settings) -> AsyncIterator[tuple[Cluster, Nemesis]]
             network = await stack.enter_async_context(namespace_network(f"nm{os.getpid()}", hosts))
         else:
             network = await stack.enter_async_context(relay_network(hosts))
-        module = ("raftkv",) if settings.bug is None else ("tests.nemesis.planted", settings.bug)
-        if settings.secure:
-            membership.certificates = stack.enter_context(Certificates(directory, hosts))
-        membership.create_cluster(settings.nodes, module)
-        connector, timeout = (
-            aiohttp.TCPConnector(limit=0, ssl=tls() or True),
-            aiohttp.ClientTimeout(DEADLINE_S),
+        certificates = stack.enter_context(Certificates(directory, hosts)) if settings.secure else None
+
+        def make_members(hosts: Sequence[Host], prefix: str) -> Membership:
+            members = Membership(directory, hosts, options, CONSENSUS[settings.consensus], prefix)
+            members.certificates = certificates
+            members.create_cluster(settings.nodes, module)
+            return members
+
+        connector = aiohttp.TCPConnector(limit=0, ssl=tls() or True)
+        session = aiohttp.ClientSession(connector=connector, timeout=aiohttp.ClientTimeout(DEADLINE_S))
+        await stack.enter_async_context(session)
+        store = Groups(
+            slots,
+            network,
+            session,
+            directory,
+            seed=settings.seed,
+            small_disks=small_disks,
+            make_members=make_members,
         )
-        session = await stack.enter_async_context(aiohttp.ClientSession(connector=connector, timeout=timeout))
-        stack.callback(kill_all, membership.all_nodes)
-        cluster = Cluster(membership.members, session, directory)
-        yield cluster, Nemesis(cluster, membership, network, small_disks, FaultLog(directory / FAULT_LOG))
+        stack.callback(lambda: kill_all(store.all_nodes))
+        yield store, certificates
 
 
 @dataclass(frozen=True, slots=True)
@@ -247,14 +254,16 @@ class ClientProcess:
     module: str
     options: Mapping[str, str]
     history: Path
+    token: str  # "": the store isn't secured
 
     @property
     def log(self) -> Path:
         return self.history.with_suffix(".err")
 
 
-def client_processes(settings: Settings) -> list[ClientProcess]:
-    directory, seed = settings.directory, str(settings.seed)
+def client_processes(settings: Settings, tokens: Mapping[str, str]) -> list[ClientProcess]:
+    """``tokens``: by user, if the store is secured."""
+    directory, seed, token = settings.directory, str(settings.seed), tokens.get(access.WORKER, "")
     clients = str(max(1, settings.clients // SINGLE_KEY_PROCESSES))
     options = {"--seed": seed, "--pause-ms": str(settings.pause_ms), "--clients": clients}
     processes = [
@@ -262,23 +271,29 @@ def client_processes(settings: Settings) -> list[ClientProcess]:
             "tests.nemesis.single_key",
             {"--name": f"c{number}", **options},
             directory / f"clients-{number}.jsonl",
+            token,
         )
         for number in range(SINGLE_KEY_PROCESSES)
     ]
-    options = {"--seed": seed, "--requests": str(directory / REQUESTS)}
-    return [*processes, ClientProcess("tests.nemesis.workloads", options, directory / "workloads.jsonl")]
+    options = {"--seed": seed, "--requests": str(directory / REQUESTS), "--groups": str(settings.groups)}
+    if tokens:
+        options |= {"--admin-token": os.environ[TOKEN_VARIABLE], "--guest-token": tokens[access.GUEST]}
+    return [
+        *processes,
+        ClientProcess("tests.nemesis.workloads", options, directory / "workloads.jsonl", token),
+    ]
 
 
 @asynccontextmanager
 async def running_clients(
-    clients: Sequence[ClientProcess], membership: Members, report: Report
+    clients: Sequence[ClientProcess], store: Groups, report: Report
 ) -> AsyncIterator[None]:
     """Run client processes, and notify them of membership changes. At the end, let them finish."""
     with ExitStack() as stack:
         processes: list[asyncio.subprocess.Process] = []
 
         def addresses() -> str:
-            return ",".join(f"{node.host}:{node.port}" for node in membership.members)
+            return ",".join(f"{node.host}:{node.port}" for node in store.members)
 
         def notify() -> None:
             for process in processes:
@@ -292,13 +307,18 @@ async def running_clients(
             # NB: not a new session. Linux may share the cores equally among sessions, whatever the niceness
             # of their processes ("autogroup" in sched(7)).
             process = await asyncio.create_subprocess_exec(
-                *command, stdin=subprocess.PIPE, stdout=log, stderr=log, process_group=0
+                *command,
+                env={**os.environ, TOKEN_VARIABLE: client.token},
+                stdin=subprocess.PIPE,
+                stdout=log,
+                stderr=log,
+                process_group=0,
             )
             processes.append(process)
             stack.callback(_kill, process)
-        membership.on_change = notify
+        store.on_change = notify
         yield
-        membership.on_change = lambda: None
+        store.on_change = lambda: None
         for process, client in zip(processes, clients, strict=True):
             assert process.stdin is not None
             process.stdin.close()

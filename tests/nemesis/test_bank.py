@@ -7,13 +7,14 @@ from typing import Any
 import pytest
 
 from raftkv.verify.history import Outcome
-from tests.nemesis.bank import ACCOUNTS, INITIAL_BALANCE, check
-from tests.nemesis.builders import change_log, request, revision_times, unknown
+from tests.nemesis import bank
+from tests.nemesis.bank import ACCOUNTS, INITIAL_BALANCE
+from tests.nemesis.builders import all_violations, change_log, request, unknown
 from tests.nemesis.change_log import ChangeLog
 from tests.nemesis.request_log import Request
 
 SOURCE, TARGET = ACCOUNTS[0], ACCOUNTS[1]
-COUNTER = "w/counter/0"
+COUNTER = "w/{bank}/counter/0"
 SET_UP: dict[str, Any] = {"id": "set-up-0", "amounts": dict.fromkeys(ACCOUNTS, INITIAL_BALANCE)}
 TRANSFER: dict[str, Any] = {"id": "c.1-1", "amounts": {SOURCE: -5, TARGET: 5}, "if_unchanged": [SOURCE, 1]}
 COUNT: dict[str, Any] = {"id": "c.1-2", "amounts": {COUNTER: 1}}
@@ -21,12 +22,12 @@ REJECTED: dict[str, Any] = {"id": "c.1-3", "amounts": {SOURCE: -5, TARGET: 5}, "
 
 LOG = change_log(
     *((1, key, "100") for key in ACCOUNTS),
-    (1, "w/done/set-up", "set-up-0"),
+    (1, "w/{bank}/done/set-up", "set-up-0"),
     (2, SOURCE, "95"),
     (2, TARGET, "105"),
-    (2, "w/done/c.1", "c.1-1"),
+    (2, "w/{bank}/done/c.1", "c.1-1"),
     (3, COUNTER, "1"),
-    (3, "w/done/c.1", "c.1-2"),
+    (3, "w/{bank}/done/c.1", "c.1-2"),
 )
 
 
@@ -71,7 +72,7 @@ BOTH = [TRANSFERRED, COUNTED]
 
 
 def violations(*requests: Request, log: ChangeLog = LOG) -> list[str]:
-    return check([SETUP, *requests], log, revision_times(SETUP, *requests))
+    return all_violations(bank, [SETUP, *requests], log)
 
 
 @pytest.mark.parametrize(
@@ -93,12 +94,15 @@ def test_valid_requests(requests: list[Request]) -> None:
 @pytest.mark.parametrize(
     ("requests", "changes", "message"),
     [
-        (BOTH, [(4, COUNTER, "2"), (4, "w/done/c.1", "c.1-2")], "c.1-2 was applied at [3, 4]"),
+        (BOTH, [(4, COUNTER, "2"), (4, "w/{bank}/done/c.1", "c.1-2")], "c.1-2 was applied at [3, 4]"),
         (
             [*BOTH, unknown("txn", 3, params=REJECTED)],
-            [(4, SOURCE, "90"), (4, "w/done/c.1", "c.1-3")],
+            [(4, SOURCE, "90"), (4, "w/{bank}/done/c.1", "c.1-3")],
             "at revision 4, not",
         ),
+        (BOTH, [(4, COUNTER, "2")], "was changed 2 times, not 1 to 1 times"),
+        ([*BOTH, txn(3, {**COUNT, "id": "c.1-4"}, succeeded(4, (2, 2)))], [], "changed 1 times, not 2 to 2"),
+        (BOTH, [(4, SOURCE, "90")], "the total of all accounts is 595"),
         (BOTH, [(4, SOURCE, "90")], "revision 4 isn't of a transaction"),
         ([TRANSFERRED], [], "c.1-2 was never requested"),
         ([*BOTH, txn(3, REJECTED, succeeded(4))], [], "but applied at []"),
@@ -131,7 +135,7 @@ def test_invalid_requests(requests: list[Request], changes: list[tuple[int, str,
 
 def test_the_total_is_checked() -> None:
     """Even if the data matches the change log."""
-    lost = change_log(*((1, key, "100") for key in ACCOUNTS[1:]), (1, "w/done/set-up", "set-up-0"))
+    lost = change_log(*((1, key, "100") for key in ACCOUNTS[1:]), (1, "w/{bank}/done/set-up", "set-up-0"))
     rest = [{"key": key, "value": "100", "mod_revision": 1, "version": 1} for key in ACCOUNTS[1:]]
     read = request("total", 2, 3, response={"revision": 1, "items": rest})
     assert any("is 500" in violation for violation in violations(read, log=lost))

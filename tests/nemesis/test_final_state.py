@@ -98,10 +98,18 @@ def test_lost_writes(history: History, data: Data) -> None:
 def test_recovery_counts_once_the_node_and_a_majority_serve() -> None:
     """n1 was always up. n5 completed the majority, and n2 started last."""
     names = ("n1", "n2", "n5")
-    recovery = recovery_of([0.0, 4.0, 3.0], [3.5, 4.5, 3.25], names)
+    recovery = recovery_of([{"n1": (0.0, 3.5), "n2": (4.0, 4.5), "n5": (3.0, 3.25)}])
     assert recovery == Recovery(3.25, (0.0, 4.0, 3.0), (0.5, 0.5, 0.25), names)
     assert "n5 0.25 s (start 3.00 s)" in str(recovery)
-    assert recovery_of([0.0, 0.0, 6.0], [5.5, 0.5, 7.0], names).responses_s == (5.5, 0.5, 1.0)
+    assert recovery_of([{"n1": (0.0, 5.5), "n2": (0.0, 0.5), "n5": (6.0, 7.0)}]).responses_s == (
+        5.5,
+        0.5,
+        1.0,
+    )
+
+
+def test_recovery_counts_once_a_majority_of_each_group_serves() -> None:
+    assert recovery_of([{"a": (0.0, 4.5), "b": (0.0, 4.0)}, {"c": (4.0, 5.0)}]).responses_s == (0.5, 0.0, 1.0)
 
 
 @pytest.mark.parametrize(

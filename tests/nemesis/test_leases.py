@@ -8,7 +8,7 @@ import pytest
 
 from raftkv.verify.history import Outcome
 from tests.nemesis import leases, locks
-from tests.nemesis.builders import change_log, request, revision_times, unknown
+from tests.nemesis.builders import all_violations, change_log, request, unknown
 from tests.nemesis.change_log import ChangeLog
 from tests.nemesis.request_log import Request
 
@@ -44,7 +44,7 @@ def no_such_lease(what: str, at: float) -> Request:
     ids=["renewed", "expired", "revoked", "unknown keepalive", "unknown put", "put with TTL"],
 )
 def test_valid_leases(requests: list[Request]) -> None:
-    assert leases.check(requests, ENDED, revision_times(*requests)) == []
+    assert all_violations(leases, requests, ENDED) == []
 
 
 @pytest.mark.parametrize(
@@ -66,7 +66,7 @@ def test_valid_leases(requests: list[Request]) -> None:
     ids=["early", "later revision", "error", "revoked later", "TTL", "not deleted", "lost", "other lease"],
 )
 def test_invalid_leases(requests: list[Request], log: ChangeLog, message: str) -> None:
-    (violation,) = leases.check(requests, log, revision_times(*requests))
+    (violation,) = all_violations(leases, requests, log)
     assert message in violation
 
 
@@ -122,7 +122,7 @@ EMPTY = change_log()
     ids=["renewed", "released", "waited", "with a lease", "accepted writes", "rejected write"],
 )
 def test_valid_locks(requests: list[Request], log: ChangeLog) -> None:
-    assert locks.check(requests, log, revision_times(*requests)) == []
+    assert all_violations(locks, requests, log) == []
 
 
 @pytest.mark.parametrize(
@@ -140,10 +140,12 @@ def test_valid_locks(requests: list[Request], log: ChangeLog) -> None:
         ([acquired(1.0, 4, "a"), released(1.1, 4), acquired(1.3, 3, "b")], EMPTY, "don't grow"),
         ([acquired(1.0, 3, "a"), acquired(2.3, 3, "b")], EMPTY, "granted twice"),
         ([acquired(1.0, 3, "a"), wrote(1.3, 3, 5, rejected=True)], EMPTY, "valid token was rejected"),
+        ([wrote(1.3, 4, 6), wrote(1.5, 3, 5)], WRITTEN, "accepted after one with 4"),
+        ([wrote(1.3, 4, 6)], change_log((5, FENCE, f"{3:012}")), "token 4 is lost"),
         ([wrote(1.3, 3, 6)], WRITTEN, "was acknowledged at 6"),
         ([], change_log((5, FENCE, f"{4:012}"), (6, FENCE, f"{3:012}")), "was written with token"),
     ],
 )
 def test_invalid_locks(requests: list[Request], log: ChangeLog, message: str) -> None:
-    found = locks.check(requests, log, revision_times(*requests))
+    found = all_violations(locks, requests, log)
     assert any(message in violation for violation in found), found

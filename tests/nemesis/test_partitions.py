@@ -23,7 +23,7 @@ def seen(at: float, token: int, client: str, looked_s: float = 0.0) -> Request:
     ids=["one after the other", "paused"],
 )
 def test_valid_owners(requests: list[Request]) -> None:
-    assert partitions.check(requests, change_log(), revision_times()) == []
+    assert partitions.check_responses(requests, {}) == []
 
 
 @pytest.mark.parametrize(
@@ -37,7 +37,7 @@ def test_valid_owners(requests: list[Request]) -> None:
     ids=["overlap", "decreasing token", "same token", "long overlap"],
 )
 def test_invalid_owners(requests: list[Request]) -> None:
-    violations = partitions.check(requests, change_log(), revision_times())
+    violations = partitions.check_responses(requests, {})
     assert violations
     assert all("partition 3 has two owners" in violation for violation in violations)
 

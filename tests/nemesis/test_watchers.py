@@ -191,8 +191,9 @@ def test_levels() -> None:
 
 def test_missing_coverage() -> None:
     counts = Counter(dict.fromkeys(workloads.REQUIRED, 1))
-    assert workloads.missing_coverage(counts) == []
+    assert workloads.missing_coverage(counts, is_sharded=True) == []
+    assert len(workloads.missing_coverage(counts, is_sharded=False)) == len(workloads.REQUIRED_OF_ONE_GROUP)
     counts["locks acquired"] = 0
-    (violation,) = workloads.missing_coverage(counts)
+    (violation,) = workloads.missing_coverage(counts, is_sharded=True)
     assert "locks acquired" in violation
-    assert workloads.count([]).keys() >= set(workloads.REQUIRED)
+    assert workloads.count([]).keys() >= {*workloads.REQUIRED, *workloads.REQUIRED_OF_ONE_GROUP}

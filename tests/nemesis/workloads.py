@@ -1,10 +1,10 @@
-"""A process that runs all workloads beyond single keys: bank, leases, locks, partitions, watches and
-consistency levels.
+"""A process that runs all workloads beyond single keys: access, bank, leases, locks, partitions, watches and
+consistency levels. The last two compare revisions, so they need a store of one group.
 
 ``python -m tests.nemesis.workloads --nodes HOST:PORT,... --requests FILE --history FILE ...``. Its standard
 input works as in ``single_key``. When it ends, ``watchers.LAST`` is written, and the watchers read on until
-they receive it. ``check`` checks the requests afterwards, and ``missing_coverage`` makes sure that everything
-in ``REQUIRED`` has happened.
+they receive it. ``check_responses`` and ``check`` check the requests afterwards, and ``missing_coverage``
+makes sure that everything in ``REQUIRED`` has happened.
 """
 
 from __future__ import annotations
@@ -14,24 +14,27 @@ import asyncio
 import random
 import sys
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 
 from raftkv.verify import write_history
 from raftkv.verify.history import Operation
-from tests.nemesis import bank, leases, locks, partitions, read_levels, watchers
+from tests.nemesis import access, bank, leases, locks, partitions, read_levels, watchers
 from tests.nemesis.change_log import ChangeLog
 from tests.nemesis.client import WorkloadClient, follow_members, run_process
+from tests.nemesis.final_state import Data
 from tests.nemesis.http_client import kv_path
 from tests.nemesis.request_log import Request, RevisionTimes, to_json
 
 WATCHERS_DEADLINE_S = 10.0
-CLIENTS: dict[type[WorkloadClient], int] = {bank.BankClient: 4, leases.LeaseClient: 3, locks.LockClient: 4}
 LEVEL_CLIENTS = 4
 MAX_REPORTED = 5
 
-WORKLOADS = {
+# Workloads that are checked by their responses and the final data,
+ANY_STORE = {"access": access, "bank": bank, "leases": leases, "locks": locks, "partitions": partitions}
+# and by the change log, which only a single group has.
+ONE_GROUP = {
     "bank": bank,
     "leases": leases,
     "locks": locks,
@@ -39,13 +42,12 @@ WORKLOADS = {
     "levels": read_levels,
     "watches": watchers,
 }
+WORKLOADS = ANY_STORE | ONE_GROUP
 REQUIRED = (
     "transactions succeeded",
     "transactions not succeeded",
     "transactions retried",
     "totals read",
-    "events received",
-    "watches resumed on another node",
     "leases granted",
     "leases renewed",
     "keys with a TTL",
@@ -56,11 +58,20 @@ REQUIRED = (
     "partitions gained",
     "workers killed",
     "workers paused",
+    "refused: no credentials",
+    "refused: no permission",
+    "tokens revoked",
+)
+REQUIRED_OF_ONE_GROUP = (
+    "events received",
+    "watches resumed on another node",
     "lease reads",
     "bounded reads",
     "stale reads",
     "session reads",
 )
+# Each is in a shard that the workloads use all the time.
+BUSY_KEYS = (bank.KEYS, partitions.FENCED_KEYS, *locks.LOCKS)
 
 
 class LastKeyWriter(WorkloadClient):
@@ -90,25 +101,38 @@ async def run(options: argparse.Namespace) -> None:
         def rng(name: str) -> random.Random:
             return random.Random(f"{options.seed} {name}")
 
+        def client(kind: Callable[..., WorkloadClient], name: str, *arguments: str) -> WorkloadClient:
+            return kind(name, nodes, rng(name), record, *arguments)
+
+        is_sharded = options.groups > 1
+        banker = bank.ShardedBankClient if is_sharded else bank.BankClient
+        counts = {banker: 4, leases.LeaseClient: 3, locks.LockClient: 4}
+        clients = [
+            client(kind, f"{kind.__name__}.{n}") for kind, count in counts.items() for n in range(count)
+        ]
+        if options.admin_token:
+            clients += [
+                client(access.Intruder, "a client without credentials", ""),
+                client(access.Intruder, "a client without permission", options.guest_token),
+                client(access.FormerWorker, "a client with a revoked token", options.admin_token),
+            ]
         async with asyncio.TaskGroup() as watching:
-            for each in watchers.RANGES:
+            for each in () if is_sharded else watchers.RANGES:
                 name = f"watcher.{each}"
                 watching.create_task(run_watcher(watchers.Watcher(name, nodes, rng(name), record), stopping))
             async with asyncio.TaskGroup() as working:
-                for kind, count in CLIENTS.items():
-                    for number in range(count):
-                        name = f"{kind.__name__}.{number}"
-                        working.create_task(kind(name, nodes, rng(name), record).run(stopping))
+                for worker in clients:
+                    working.create_task(worker.run(stopping))
                 working.create_task(partitions.run_workers(nodes, rng("partitions"), record, stopping))
                 session = read_levels.Session()
-                for number in range(LEVEL_CLIENTS):
+                for number in range(0 if is_sharded else LEVEL_CLIENTS):
                     name = f"LevelClient.{number}"
-                    client = read_levels.LevelClient(
+                    reader = read_levels.LevelClient(
                         name, nodes, rng(name), record, record_operation=record_operation, session=session
                     )
-                    working.create_task(client.run(stopping))
+                    working.create_task(reader.run(stopping))
                 await follow_members(nodes, stopping)
-            await LastKeyWriter("last", nodes, rng("last"), record).run(stopping)
+            await client(LastKeyWriter, "last").run(stopping)
 
 
 async def run_watcher(watcher: watchers.Watcher, stopping: asyncio.Event) -> None:
@@ -121,13 +145,18 @@ async def run_watcher(watcher: watchers.Watcher, stopping: asyncio.Event) -> Non
     ending.cancel()
 
 
+def check_responses(requests: Sequence[Request], data: Data) -> list[str]:
+    """Return violations, which begin with the name of the workload. ``data``: at the end."""
+    return _named({name: workload.check_responses(requests, data) for name, workload in ANY_STORE.items()})
+
+
 def check(requests: Sequence[Request], log: ChangeLog, times: RevisionTimes) -> list[str]:
-    """Return violations, which begin with the name of the workload."""
-    return [
-        f"{name}: {violation}"
-        for name, workload in WORKLOADS.items()
-        for violation in workload.check(requests, log, times)[:MAX_REPORTED]
-    ]
+    """Return the further violations that the change log shows."""
+    return _named({name: workload.check(requests, log, times) for name, workload in ONE_GROUP.items()})
+
+
+def _named(violations: Mapping[str, Sequence[str]]) -> list[str]:
+    return [f"{name}: {violation}" for name, each in violations.items() for violation in each[:MAX_REPORTED]]
 
 
 def count(requests: Sequence[Request]) -> Counter[str]:
@@ -138,9 +167,10 @@ def count(requests: Sequence[Request]) -> Counter[str]:
     return counts
 
 
-def missing_coverage(counts: Counter[str]) -> list[str]:
-    """Return a violation for everything in ``REQUIRED`` that never happened in a run."""
-    return [f"not covered: {what}" for what in REQUIRED if not counts[what]]
+def missing_coverage(counts: Counter[str], *, is_sharded: bool) -> list[str]:
+    """Return a violation for everything that is required, but never happened in a run."""
+    required = REQUIRED + (() if is_sharded else REQUIRED_OF_ONE_GROUP)
+    return [f"not covered: {what}" for what in required if not counts[what]]
 
 
 def main() -> int:
@@ -151,6 +181,9 @@ def main() -> int:
     )
     parser.add_argument("--history", required=True, type=Path, help="output file for single-key operations")
     parser.add_argument("--seed", type=int, default=1)
+    parser.add_argument("--groups", type=int, default=1, help="of the store")
+    parser.add_argument("--admin-token", default="", help="of a secured store")
+    parser.add_argument("--guest-token", default="", help="of a secured store")
     options = parser.parse_args()
     return run_process(lambda: run(options))
 
