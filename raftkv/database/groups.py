@@ -143,19 +143,24 @@ class OwnGroup:
         found = await TimeSlice().collect(copying.pinned(self._machine))
         return sorted(set(shards).intersection(found))
 
-    async def changes(self, shards: Sequence[int], since: int, *, deadline: float) -> copying.Piece:
+    async def changes(self, shards: Sequence[int], since: Sequence[int], *, deadline: float) -> copying.Piece:
         return copying.read_changes(self._machine, frozenset(shards), since)
 
     async def freeze(
-        self, lot: Sequence[tuple[int, int]], since: int, *, deadline: float
-    ) -> tuple[copying.Piece, dict[str, Any]]:
-        """Stop serving shards, each with the epoch of its move. Returns what isn't copied yet:
-        ``changes``, and what isn't in rows. Raises ``WrongStep`` if another group may serve one of them.
+        self, lot: Sequence[tuple[int, int]], since: Sequence[int], copied_ms: int, *, deadline: float
+    ) -> tuple[copying.Piece, copying.Rest]:
+        """Stop serving shards, each with the epoch of its move. Returns the beginning of ``changes``
+        and of ``rest``. Raises ``WrongStep`` if another group may serve one of them.
         """
         await self.steps([(Step.FREEZE, *each) for each in lot], deadline=deadline)
         shards = frozenset(shard for shard, _ in lot)
-        rest = copying.read_rest(self._machine, dict(lot))
+        rest = copying.read_rest(self._machine, dict(lot), copied_ms)
         return copying.read_changes(self._machine, shards, since), rest
+
+    async def rest(
+        self, lot: Sequence[tuple[int, int]], copied_ms: int, after: Sequence[Any], *, deadline: float
+    ) -> copying.Rest:
+        return copying.read_rest(self._machine, dict(lot), copied_ms, after)
 
     async def left(
         self, shards: Sequence[int], after: bytes, *, deadline: float
@@ -268,7 +273,7 @@ class OwnGroup:
 _METHODS = {
     name: getattr(OwnGroup, name)
     for name in (
-        *("state", "table", "load", "steps", "pinned", "rows", "changes", "freeze", "left"),
+        *("state", "table", "load", "steps", "pinned", "rows", "changes", "freeze", "rest", "left"),
         *("page", "count", "leases", "batch", "accounts", "keep"),
     )
 }

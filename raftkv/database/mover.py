@@ -11,6 +11,7 @@ changed meanwhile, until that is little.
 from __future__ import annotations
 
 import asyncio
+from collections import Counter
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import partial
@@ -18,7 +19,8 @@ from typing import Any, NamedTuple
 
 from raftkv.database.groups import GroupApi, GroupState
 from raftkv.errors import RaftkvError, WrongStep
-from raftkv.kv.copying import Piece
+from raftkv.kv.copying import Piece, Rest
+from raftkv.kv.moves import piece_number
 from raftkv.kv.owners import Owner, Send, Table, confirmation, next_action, start
 from raftkv.kv.shards import Holding, Shards, Step
 from raftkv.logs import get_logger
@@ -45,8 +47,13 @@ class _Seen(NamedTuple):
 class _Copy:
     """What was copied of a lot."""
 
-    since: int  # later changes of the source aren't copied yet
-    pieces: dict[int, int] = field(default_factory=dict)  # by shard
+    id: int  # see ``piece_number``
+    began_ms: int  # the source's cluster time
+    since: Sequence[int]  # later changes of the source aren't copied yet: see ``read_changes``
+    pieces: Counter[int] = field(default_factory=Counter)  # by shard
+
+    def last_piece(self, shard: int) -> int:
+        return piece_number(self.id, self.pieces[shard])
 
 
 class Mover:
@@ -300,11 +307,13 @@ class _Lot:
         after: Any = b""
         while after is not None:
             left, after = await self._groups[name].call("left", lot, after, deadline=_deadline())
-            steps = [(Step.SWEEP, shard, epochs[shard], keys) for shard, keys in left.items()]
-            if after is None:
-                steps += [(Step.SWEEP, shard, epochs[shard], []) for shard in lot]
-            if steps:
+            if left:
+                steps = [(Step.SWEEP, shard, epochs[shard], keys) for shard, keys in left.items()]
                 await self._groups[name].call("steps", steps, deadline=_deadline())
+        while lot:  # each time, some leases without keys go. The step is rejected when nothing is left
+            steps = [(Step.SWEEP, shard, epochs[shard], []) for shard in lot]
+            rejected = await self._groups[name].call("steps", steps, deadline=_deadline())
+            lot = [shard for shard, why in zip(lot, rejected, strict=True) if not why]
 
     # -- copying -----------------------------------------------------------------------------------------
 
@@ -318,70 +327,78 @@ class _Lot:
         """Copy all rows, and then what changes meanwhile, until that is little."""
         if any(self._held(self._target, shard).pieces for shard in lot):
             raise WrongStep("another mover has copied a part of it")
-        after: Any = b""
-        copy: _Copy | None = None
-        while after is not None:
-            piece = await self._read("rows", lot, after)
-            copy = copy or _Copy(piece.revision, dict.fromkeys(lot, 0))
+        piece = await self._read("rows", lot, b"")
+        copy_id = int(asyncio.get_running_loop().time() * 1e6) % (1 << 30)  # no other mover begins just now
+        copy = _Copy(copy_id, piece.time_ms, (piece.revision, 0))
+        await self._import(self._steps_of(copy, piece))
+        while not piece.is_last:
+            piece = await self._read("rows", lot, piece.then)
             await self._import(self._steps_of(copy, piece))
-            after = piece.then
-        assert copy is not None
         self._copies.update(dict.fromkeys(lot, copy))
         for _ in range(_FEW_ROUNDS):
             if await self._catch_up(copy, lot) <= _FEW_CHANGES:
                 return
 
     async def _catch_up(self, copy: _Copy, lot: Sequence[int]) -> int:
-        """Copy what has changed since the last time. Returns how many keys."""
-        changed = 0
-        while True:
+        """Copy what has changed until now. Returns how many keys. NB: not until nothing is left: clients may
+        write faster than this copies.
+        """
+        changed, until = 0, None
+        while until is None or copy.since[0] < until:
             piece = await self._read("changes", lot, copy.since)
             await self._import(self._steps_of(copy, piece))
             changed += sum(map(len, piece.rows.values())) // 2
-            copy.since = piece.revision if piece.then is None else piece.then
-            if piece.then is None:
-                return changed
+            copy.since, until = piece.then, piece.revision if until is None else until
+        return changed
 
     async def _finish(self, lot: Sequence[int]) -> None:
         """Freeze the shards in the source, copy what has changed since, and activate them in the target.
-        No group serves them meanwhile, so this takes only one call to each group.
+        No group serves them meanwhile, so this takes only one call to each group, unless much is left.
         """
         copy = self._copies.get(lot[0])
         if copy is None or any(self._copies.get(shard) is not copy for shard in lot):
             raise WrongStep("another mover has copied it")
-        source, target = self._source, self._target
+        source = self._groups[self._source]
         epochs = [(shard, self._owners[shard].epoch) for shard in lot]
         began = asyncio.get_running_loop().time()
-        found, rest = await self._groups[source].call("freeze", epochs, copy.since, deadline=_deadline())
-        piece = Piece(*found)
+        changes, page = await source.call("freeze", epochs, copy.since, copy.began_ms, deadline=_deadline())
+        piece, rest = Piece(*changes), Rest(*page)
         steps = self._steps_of(copy, piece)
-        if piece.then is not None:
+        if not piece.is_last:
             await self._import(steps)
             copy.since, steps = piece.then, []
             await self._catch_up(copy, lot)
+        steps += [self._step(copy, shard, piece.revision, None, [], [], []) for shard in lot]
+        while True:
+            steps += [self._step(copy, shard, piece.revision, [], *others) for shard, *others in rest.pieces]
+            if rest.then is None:
+                break
+            await self._import(steps)
+            page = await source.call("rest", epochs, copy.began_ms, rest.then, deadline=_deadline())
+            rest, steps = Rest(*page), []
         for shard, epoch in epochs:
-            copy.pieces[shard] += 1
-            clients = rest["clients"] if shard == lot[0] else []  # they aren't of one shard
-            others = (rest["leases"][shard], rest["tokens"][shard], clients)
-            steps.append((Step.IMPORT, shard, epoch, copy.pieces[shard], piece.revision, None, *others))
-        for shard, epoch in epochs:
-            left_at = rest["left_at"][shard]
-            steps.append((Step.ACTIVATE, shard, epoch, copy.pieces[shard], left_at, rest["next_lease"]))
+            last = copy.last_piece(shard)
+            steps.append((Step.ACTIVATE, shard, epoch, last, *rest.frozen[shard], rest.next_lease))
         await self._import(steps)
         stopped_ms = round((asyncio.get_running_loop().time() - began) * 1000)
-        logger.info("Shards moved", shards=len(lot), source=source, target=target, stopped_ms=stopped_ms)
+        logger.info(
+            "Shards moved", shards=len(lot), source=self._source, target=self._target, stopped_ms=stopped_ms
+        )
 
     async def _read(self, method: str, lot: Sequence[int], begin: Any) -> Piece:
         return Piece(*await self._groups[self._source].call(method, list(lot), begin, deadline=_deadline()))
 
     def _steps_of(self, copy: _Copy, piece: Piece) -> list[tuple[Any, ...]]:
         """The steps that import ``piece``."""
-        steps: list[tuple[Any, ...]] = []
-        for shard, rows in piece.rows.items():
-            copy.pieces[shard] += 1
-            at = (shard, self._owners[shard].epoch, copy.pieces[shard])
-            steps.append((Step.IMPORT, *at, piece.revision, rows, piece.leases.get(shard, []), [], []))
-        return steps
+        return [
+            self._step(copy, shard, piece.revision, rows, piece.leases.get(shard, []), [], [])
+            for shard, rows in piece.rows.items()
+        ]
+
+    def _step(self, copy: _Copy, shard: int, *content: Any) -> tuple[Any, ...]:
+        """The step that imports the next piece of ``shard``."""
+        copy.pieces[shard] += 1
+        return (Step.IMPORT, shard, self._owners[shard].epoch, copy.last_piece(shard), *content)
 
     async def _import(self, steps: Sequence[Any]) -> None:
         """Apply ``steps`` in the target. Raises ``WrongStep`` unless all are applied."""

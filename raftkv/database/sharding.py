@@ -195,11 +195,11 @@ class Sharding:
         return 0 if self.shards is None or shard is None else self.shards.held[shard].since
 
     def left_at(self, start: bytes, end: bytes | None) -> int | None:
-        """The revision at which the shard of a range left this group; None: it is here."""
+        """The revision at which the shard of a range left this group; None: it is here; 0: not known."""
         shard = None if self.shards is None else _one_shard(start, end)
         if self.shards is None or shard is None or self.shards.serving[shard]:
             return None
-        return self.shards.held[shard].left_at
+        return self.shards.held[shard].frozen_at
 
     def hides(self) -> Callable[[bytes], bool] | None:
         """Tells rows that are here only because their shard is moving; None: there are none."""

@@ -1,36 +1,66 @@
 """Reads the content of shards in the group that they leave, in pieces that ``moves`` can import.
 
 First all rows are read, while the group serves and they change. Then what has changed since, until little is
-left. Each row is sent as it is when it is read: a later piece has it again if it changes.
+left. Each row is sent as it is when it is read: a later piece has it again if it changes. When the shards
+are frozen, the *rest* follows: what isn't in rows.
+
+A piece becomes an entry of the target's log. So it ends at ``PIECE_BYTES``, whatever it has. It is larger
+only by its last row or result, which has been part of an entry before.
 """
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Iterator, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from itertools import islice, takewhile
 from typing import Any, NamedTuple
 
 from raftkv.kv.client_tokens import pack_client
+from raftkv.kv.lease import HELD_MS, MAX_TIME_MS
 from raftkv.kv.moves import MAX_SWEPT
 from raftkv.kv.places import shard_of_row
-from raftkv.kv.row import lease_of
+from raftkv.kv.row import lease_of, mod_revision_of
 from raftkv.kv.shards import Stage
 from raftkv.kv.state import State
+from raftkv.kv.token import KEPT_MS
 
+PIECE_BYTES = 256 << 10
 _VISITED = 2_000  # rows or changes per piece: about a millisecond
-_PIECE_BYTES = 256 << 10
-_SWEPT_BYTES = 16 << 20  # freeing them takes a millisecond or two
+_SWEPT_BYTES = 16 << 20  # of rows: freeing them takes a millisecond or two
+_PAGE_BYTES = 4 << 20  # of the rest. NB: each page sorts all idempotency keys, so there should be few
+_ITEM_BYTES = 200  # what a lease or an idempotency key counts as, besides its result: it takes time, too
+_FINGERPRINT_BYTES = 16  # of a command, before its shard
+_LEASES, _TOKENS, _CLIENTS = range(3)
 
 
 class Piece(NamedTuple):
-    """``rows``: flat ``[key, row | None ...]`` by shard. ``leases``: their leases, ``[id, ttl_ms, own ...]``.
-    ``revision``: the store's. ``then``: where the next piece begins; None: this is the last.
+    """``rows``: flat ``[key, row | None ...]`` by shard. ``leases``: theirs, as ``moves`` imports them.
+    ``revision``, ``time_ms``: the store's. ``then``: where the next piece begins. ``is_last``: for now.
     """
 
     rows: dict[int, list[Any]]
     leases: dict[int, list[Any]]
     revision: int
+    time_ms: int
     then: Any
+    is_last: bool
+
+    @property
+    def size_bytes(self) -> int:
+        """Of the keys and rows that it adds."""
+        pairs = (pair for flat in self.rows.values() for pair in zip(flat[::2], flat[1::2], strict=True))
+        return sum(len(key) + len(row) for key, row in pairs if row is not None)
+
+
+class Rest(NamedTuple):
+    """A page of what isn't in rows. ``pieces``: each a shard, and its leases, idempotency keys and clients as
+    ``moves`` imports them. ``then``: where the next page begins; None: this is the last. ``frozen``: by
+    shard, the revision and the cluster time at which it was frozen.
+    """
+
+    pieces: list[tuple[int, list[Any], list[Any], list[Any]]]
+    then: Any
+    frozen: dict[int, tuple[int, int]]
+    next_lease: int
 
 
 class NotFrozen(Exception):
@@ -42,20 +72,16 @@ class Pinned(Exception):
 
 
 def read_rows(state: State, shards: Collection[int], after: bytes) -> Piece:
-    """Rows after the key ``after``. There may be none, and others later."""
+    """Rows from the key ``after`` on. There may be none, and others later."""
     found: list[tuple[bytes, bytes | None]] = []
     size_bytes = 0
-    key: bytes | None = None
-    for key, row in islice(state.store.rows(after, None), _VISITED):
+    for visited, (key, row) in enumerate(state.store.rows(after, None)):
+        if visited == _VISITED or size_bytes >= PIECE_BYTES:
+            return _piece(state, found, key, is_last=False)
         if shard_of_row(key) in shards:
             found.append((key, row))
-            size_bytes += len(row)
-            if size_bytes >= _PIECE_BYTES:
-                break
-    else:
-        if key is None or next(state.store.rows(key + b"\0", None), None) is None:
-            return _piece(state, found, None)
-    return _piece(state, found, key + b"\0")
+            size_bytes += len(key) + len(row)
+    return _piece(state, found, None, is_last=True)
 
 
 def pinned(state: State) -> Iterator[int | None]:
@@ -66,21 +92,24 @@ def pinned(state: State) -> Iterator[int | None]:
         yield from map(shard_of_row, state.store.leased(lease))
 
 
-def read_changes(state: State, shards: Collection[int], since: int) -> Piece:
-    """The keys that have changed after the revision ``since``, as they are now. Raises ``Compacted``."""
-    changed: dict[bytes, None] = {}
-    then, size_bytes = since, 0
-    for visited, (revision, key, _, row) in enumerate(state.store.changes_since(since)):
-        if revision != then and (visited >= _VISITED or size_bytes >= _PIECE_BYTES):
-            break
-        then = revision
-        if shard_of_row(key) in shards:
-            changed[key] = None
-            size_bytes += len(row or b"")
-    else:
-        then = state.store.revision
-    rows = [(key, state.store.row(key)) for key in changed]
-    return _piece(state, rows, None if then == state.store.revision else then)
+def read_changes(state: State, shards: Collection[int], since: Sequence[int]) -> Piece:
+    """The keys that have changed, as they are now. ``since``: a revision, and how many changes of the next
+    one are copied already: one revision may be too large for a piece. Raises ``Compacted``.
+    """
+    changed: dict[bytes, bytes | None] = {}
+    (complete, done), size_bytes = since, 0
+    for visited, (revision, key, _, _) in enumerate(islice(state.store.changes_since(complete), done, None)):
+        if revision != complete + 1:
+            complete, done = revision - 1, 0
+        if visited == _VISITED or size_bytes >= PIECE_BYTES:
+            return _piece(state, changed.items(), (complete, done), is_last=False)
+        done += 1
+        if key not in changed and shard_of_row(key) in shards:
+            row = state.store.row(key)
+            if row is None or mod_revision_of(row) <= revision:  # else it comes with its later change
+                changed[key] = row
+                size_bytes += len(key) + len(row or b"")
+    return _piece(state, changed.items(), (state.store.revision, 0), is_last=True)
 
 
 def read_left(
@@ -88,54 +117,76 @@ def read_left(
 ) -> tuple[dict[int, list[bytes]], bytes | None]:
     """Keys that are left in a group which their shards have left, by shard, and where to continue."""
     found: dict[int, list[bytes]] = {}
-    size_bytes = 0
+    keys_bytes = rows_bytes = 0
     for visited, (key, row) in enumerate(state.store.rows(after, None), 1):
         if (shard := shard_of_row(key)) in shards:
             assert shard is not None
             found.setdefault(shard, []).append(key)
-            size_bytes += len(row)
-        if visited == MAX_SWEPT or size_bytes >= _SWEPT_BYTES:
+            keys_bytes, rows_bytes = keys_bytes + len(key), rows_bytes + len(row)
+        if visited == MAX_SWEPT or keys_bytes >= PIECE_BYTES or rows_bytes >= _SWEPT_BYTES:
             return found, key + b"\0"
     return found, None
 
 
-def read_rest(state: State, shards: Mapping[int, int]) -> dict[str, Any]:
-    """What isn't in rows: idempotency keys with their results, and leases without keys. ``shards``: with the
-    epochs of their moves. Raises ``NotFrozen`` if anything may still change.
+def read_rest(state: State, shards: Mapping[int, int], copied_ms: int, after: Sequence[Any] = ()) -> Rest:
+    """What isn't in rows, or may be outdated there. ``shards``: with the epochs of their moves.
+    ``copied_ms``: when the first rows were read. ``after``: the ``then`` of the last page. Raises
+    ``NotFrozen`` if anything may still change.
     """
     assert state.shards is not None
     held = {shard: state.shards.held[shard] for shard in shards}
     if any((each.stage, each.epoch) != (Stage.FROZEN, shards[shard]) for shard, each in held.items()):
         raise NotFrozen("the source still serves it, or takes part in another move")
-    tokens: dict[int, list[Any]] = {shard: [] for shard in shards}
-    for token, (_, fingerprint, result) in state.tokens.rows():
+    frozen = {shard: (each.frozen_at, each.frozen_ms) for shard, each in held.items()}
+    pieces: list[tuple[int, list[Any], list[Any], list[Any]]] = []
+    filling: dict[int, tuple[list[Any], list[Any], list[Any]]] = {}  # by shard: the lists of its last piece
+    room_bytes, page_bytes = dict.fromkeys(shards, 0), 0
+    for place, shard, values, size_bytes in _rest(state, list(shards), copied_ms, tuple(after)):
+        if page_bytes >= _PAGE_BYTES:
+            return Rest(pieces, place, frozen, state.leases.next_id)
+        if room_bytes[shard] <= 0:
+            filling[shard], room_bytes[shard] = ([], [], []), PIECE_BYTES
+            pieces.append((shard, *filling[shard]))
+        filling[shard][place[0]].extend(values)
+        room_bytes[shard] -= _ITEM_BYTES + size_bytes
+        page_bytes += _ITEM_BYTES + size_bytes
+    return Rest(pieces, None, frozen, state.leases.next_id)
+
+
+def _rest(
+    state: State, shards: Sequence[int], copied_ms: int, start: tuple[Any, ...]
+) -> Iterator[tuple[tuple[Any, ...], int, Sequence[Any], int]]:
+    """The items from the place ``start`` on: each with its place, shard, values and size. Places are in the
+    same order on all nodes, whatever other shards do meanwhile.
+    """
+
+    def shard_of_result(fingerprint: bytes) -> int:
         # One that is older than the shards has no mark. It may belong to any of them, so the first brings it.
-        shard = fingerprint[-1] if fingerprint[_FINGERPRINT_BYTES:] else next(iter(shards))
-        if shard in tokens:
-            tokens[shard] += (token, fingerprint, result)
-    clients: list[Any] = []
-    for row in state.client_tokens.rows():
-        kept = tuple(
-            (seq, outcome)
-            for seq, outcome in row.outcomes
-            if not outcome.fingerprint[_FINGERPRINT_BYTES:] or outcome.fingerprint[-1] in shards
-        )
-        clients += pack_client(row._replace(outcomes=kept))
-    keys = state.store.keys_by_lease
-    leases = {shard: _lease_rows(state, state.leases.without_keys(shard, keys)) for shard in shards}
-    return {
-        "tokens": tokens,
-        "clients": clients,
-        "leases": leases,
-        "next_lease": state.leases.next_id,
-        "left_at": {shard: each.left_at for shard, each in held.items()},
-    }
+        return fingerprint[-1] if fingerprint[_FINGERPRINT_BYTES:] else shards[0]
+
+    wanted = frozenset(shards)
+    for shard in sorted(shard for shard in shards if (_LEASES, shard) >= start[:2]):
+        for lease in state.leases.of_shard(shard):
+            if (place := (_LEASES, shard, lease)) >= start:
+                _, ttl_ms, expires_ms, _ = values = _lease_values(state, lease)
+                is_renewed = expires_ms - ttl_ms >= copied_ms  # NB: a renewal changes no row
+                if is_renewed or not state.store.lease_size(lease):
+                    yield place, shard, values, 0
+    tokens = [row for row in state.tokens.rows() if shard_of_result(row[1].fingerprint) in wanted]
+    for token, (time_ms, fingerprint, result) in sorted(row for row in tokens if (_TOKENS, row[0]) >= start):
+        if (age_ms := state.time_ms - time_ms) < KEPT_MS:
+            stored = (token, age_ms, fingerprint, result)
+            yield (_TOKENS, token), shard_of_result(fingerprint), stored, len(token) + len(result)
+    for row in sorted(row for row in state.client_tokens.rows() if (_CLIENTS, row.client) >= start[:2]):
+        # A client isn't of one shard. Also without results, it tells which of its writes are settled.
+        kept = sorted(each for each in row.outcomes if shard_of_result(each[1].fingerprint) in wanted)
+        for at, seq in enumerate([seq for seq, _ in kept] or [0]):
+            if (_CLIENTS, row.client, seq) >= start or not kept:
+                packed = pack_client(row._replace(outcomes=tuple(kept[at : at + 1])))
+                yield (_CLIENTS, row.client, seq), shards[0], packed, len(packed[-1])
 
 
-_FINGERPRINT_BYTES = 16  # of a command, before its shard
-
-
-def _piece(state: State, found: Iterable[tuple[bytes, bytes | None]], then: Any) -> Piece:
+def _piece(state: State, found: Iterable[tuple[bytes, bytes | None]], then: Any, *, is_last: bool) -> Piece:
     rows: dict[int, list[Any]] = {}
     used: dict[int, set[int]] = {}
     first = _first(state)
@@ -147,8 +198,11 @@ def _piece(state: State, found: Iterable[tuple[bytes, bytes | None]], then: Any)
             if lease < first:
                 raise Pinned(f"{key!r} is attached to lease {lease}, which is older than the shards")
             used.setdefault(shard, set()).add(lease)
-    leased = {shard: _lease_rows(state, sorted(leases)) for shard, leases in used.items()}
-    return Piece(rows, leased, state.store.revision, then)
+    leased = {
+        shard: [value for lease in sorted(leases) for value in _lease_values(state, lease)]
+        for shard, leases in used.items()
+    }
+    return Piece(rows, leased, state.store.revision, state.time_ms, then, is_last)
 
 
 def _first(state: State) -> int:
@@ -156,6 +210,12 @@ def _first(state: State) -> int:
     return state.shards.first_lease
 
 
-def _lease_rows(state: State, leases: Iterable[int]) -> list[Any]:
-    known = ((lease, state.leases.get(lease)) for lease in leases)
-    return [value for lease, row in known if row is not None for value in (lease, row.ttl_ms, row.own)]
+def _lease_values(state: State, lease: int) -> tuple[int, int, int, bool]:
+    """Its id, its TTL, when it expires if its shard stays here and is never frozen, and ``own``."""
+    row = state.leases.get(lease)
+    assert row is not None
+    assert state.shards is not None
+    expires_ms = row.expires_ms
+    if expires_ms > MAX_TIME_MS:
+        expires_ms += state.shards.held[state.leases.shard_of(lease)].frozen_ms - HELD_MS
+    return lease, row.ttl_ms, max(0, expires_ms), row.own

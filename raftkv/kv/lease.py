@@ -1,9 +1,9 @@
 """Leases: keys attached to a lease are deleted when it expires, unless it is renewed. Leases run on cluster
 time, which stops while there is no leader, because then nobody can renew them.
 
-For the same reason, leases are *held* while their shard moves, during an import, and after a restore. When
-they *resume*, each has its whole TTL. There may be 200,000, so only the time is noted for the shard. Its
-leases are then ordered by their TTLs, until they are renewed.
+For the same reason, leases are *held* while their shard moves: they stand still, and *resume* with the time
+that they had left. After an import or a restore, that is their whole TTL. There may be 200,000, so neither
+visits them: each shard has one number that is added to the ends of all its leases.
 
 This module only knows when leases expire; the store knows their keys.
 """
@@ -23,18 +23,20 @@ MAX_TTL_MS = 100 * 365 * 24 * 3_600_000
 MAX_ETCD_TTL_MS = 9_000_000_000_000
 MAX_LEASES = 200_000
 NO_SHARD = -1  # the shard of leases in a store without shards, and of those that are older than the shards
-HELD_MS, HELD_WITHOUT_SHARD_MS = 1 << 62, 0  # instead of the time at which a lease expires
+# A held lease "expires" at HELD_MS plus the time that it has left. One without a shard has its whole TTL.
+HELD_MS, HELD_WITHOUT_SHARD_MS = 1 << 62, 1 << 63
+MAX_TIME_MS = HELD_MS // 2  # real times are nearer to 0. NB: one of another group may be negative here
 MIN_ID, MAX_ID = -(1 << 63), (1 << 63) - 1  # only etcd's API makes use of all of these
 MAX_OWN_ID = (1 << 53) - 1  # of other leases: exact also for JSON readers that only have floats
 MAX_CHOSEN_ID = 1 << 52  # chosen by clients; automatic ids continue after it, and must not run out
 
-_ROW = Struct("<QQ?")  # a ``Lease``
+_ROW = Struct("<Qq?")  # a ``Lease``, without the shift of its shard
 _END = Struct(">QQ")  # a time and an id, so that the order of the bytes is that of the numbers
 
 
 class Lease(NamedTuple):
     ttl_ms: int
-    expires_ms: int  # cluster time
+    expires_ms: int  # cluster time, or see ``HELD_MS``
     own: bool  # created for one key with a TTL; removed with that key
 
 
@@ -45,11 +47,11 @@ class Leases:
         self.due_ms = float("inf")  # cluster time; no lease expires before it
         self._leases = OrderedRows()  # by id
         self._by_shard: list[set[int]] = [set() for _ in range(SHARDS)]  # by their ids modulo 256
-        self._resumed_ms: dict[int, int] = {}  # by shard; HELD_MS: not yet
-        # Each lease is a key in one of these two.
-        self._ends = OrderedRows()  # when it expires, unless it was held since, and its id
-        self._ttls: dict[int, OrderedRows] = {}  # by shard: its TTL, and its id
-        self._first_ends: dict[int, tuple[int, int]] = {}  # of those by TTL that have resumed: time and id
+        self._shifts_ms: dict[int, int] = {}  # by shard, once it was held: added to the ends in its rows
+        # Each lease is a key in one of these two: the end in its row, and its id.
+        self._ends = OrderedRows()  # its shard had no shift when the row was written
+        self._shifted_ends: dict[int, OrderedRows] = {}  # by shard
+        self._due_ms: dict[int, int] = {}  # by shard: none of its ``_shifted_ends`` expires before it
 
     def __len__(self) -> int:
         return len(self._leases)
@@ -59,7 +61,7 @@ class Leases:
             return None
         key = _key(lease)
         row = self._leases.bucket(key).get(key)
-        return None if row is None else self._unpack(lease, row, self._resumed_ms)
+        return None if row is None else self._unpack(lease, row, self._shifts_ms)
 
     def grant(
         self, ttl_ms: int, time_ms: int, *, own: bool = False, lease: int = 0, shard: int | None = None
@@ -79,7 +81,9 @@ class Leases:
         known = self.get(lease)
         if known is None:
             return None
-        self._put(lease, renewed := Lease(known.ttl_ms, time_ms + known.ttl_ms, known.own))
+        renewed = Lease(known.ttl_ms, time_ms + known.ttl_ms, known.own)
+        if known.expires_ms != HELD_WITHOUT_SHARD_MS:
+            self._put(lease, renewed)
         return renewed
 
     def add(self, lease: int, row: Lease) -> None:
@@ -87,39 +91,44 @@ class Leases:
         self._by_shard[lease % SHARDS].add(lease)
         if lease <= MAX_CHOSEN_ID or self.first_sharded is not None:
             self.next_id = max(self.next_id, lease + 1)
-        if (shard := _held_with(lease, row.expires_ms)) is not None:
-            self.hold(shard)
         self._put(lease, row)
 
     def remove(self, lease: int) -> None:
         self._by_shard[lease % SHARDS].discard(lease)
         if (row := self._leases.remove(_key(lease))) is not None:
-            self._remove_end(lease, row)
+            self._remove_end(lease, _end_of(lease, row))
 
     def remove_own(self, leases: Iterable[int]) -> None:
         """Remove those of ``leases`` that were created for one key. Faster than ``remove`` for many."""
-        keys, ends = [], []
+        keys, ends = [], {}
         for lease in leases:
             row = self._leases.bucket(key := _key(lease)).get(key)
-            _, expires_ms, own = (0, 0, False) if row is None else _ROW.unpack(row)
-            if own and expires_ms in (HELD_MS, HELD_WITHOUT_SHARD_MS):
-                self.remove(lease)
-            elif own:
+            if row is not None and row[-1]:  # ``own``
                 self._by_shard[lease % SHARDS].discard(lease)
                 keys.append(key)
-                ends.append(_END.pack(expires_ms, lease - MIN_ID))
+                ends[lease] = _end_of(lease, row)
         self._leases.remove_all(keys)
-        self._ends.remove_all(ends)
+        for (lease, end), found in zip(ends.items(), self._ends.remove_all([*ends.values()]), strict=True):
+            if found is None:
+                self._shifted_ends[self.shard_of(lease)].remove(end)
 
     def first_ended(self, time_ms: int) -> int | None:
         """The lease that expired first by ``time_ms``. It stays until it is removed. None: none has."""
         while (first := _first_of(self._ends)) is not None and first[0] <= time_ms:
-            known = self.get(first[1])
-            assert known is not None
-            if known.expires_ms == first[0]:
+            if (shard := self.shard_of(first[1])) not in self._shifts_ms:
                 break
-            self._order_by_ttl(first[1], known)
-        self.due_ms, lease = min([first or (float("inf"), 0), *self._first_ends.values()])
+            self._ends.remove(_end(*first))
+            self._add_shifted_end(shard, *first)
+        candidates = [first or (float("inf"), 0)]
+        for shard, due_ms in list(self._due_ms.items()):
+            if due_ms > time_ms:
+                candidates.append((due_ms, 0))
+            elif (first := _first_of(self._shifted_ends[shard])) is None:
+                del self._due_ms[shard]
+            else:
+                self._due_ms[shard] = first[0] + self._shifts_ms[shard]
+                candidates.append((self._due_ms[shard], first[1]))
+        self.due_ms, lease = min(candidates)
         return lease if self.due_ms <= time_ms else None
 
     def page(self, after: int, limit: int) -> list[tuple[int, Lease]]:
@@ -137,104 +146,111 @@ class Leases:
         unused = self._by_shard[shard].difference(keys_by_lease)
         return sorted(lease for lease in unused if self.shard_of(lease) == shard)
 
+    def of_shard(self, shard: int) -> list[int]:
+        """The leases for ``shard``, in order."""
+        return self.without_keys(shard, {})
+
     def shard_of(self, lease: int) -> int:
         return NO_SHARD if self.first_sharded is None or lease < self.first_sharded else lease % SHARDS
 
     # -- holding them --------------------------------------------------------------------------------------
 
     def is_held(self, shard: int) -> bool:
-        return self._resumed_ms.get(shard) == HELD_MS
+        return self._shifts_ms.get(shard, 0) > MAX_TIME_MS
 
-    def hold(self, shard: int) -> None:
-        """The leases of ``shard`` don't expire until ``resume``."""
-        self._resumed_ms[shard] = HELD_MS
-        self._first_ends.pop(shard, None)
+    def hold(self, shard: int, time_ms: int) -> None:
+        """The leases of ``shard`` stand still from ``time_ms`` on, unless they do already."""
+        if not self.is_held(shard):
+            self._shifts_ms[shard] = self._shifts_ms.get(shard, 0) + HELD_MS - time_ms
+            self._due_ms.pop(shard, None)
 
     def hold_all(self) -> None:
-        """For a long time. This visits all leases: otherwise the first entry afterwards would."""
+        """Renew all leases, and hold them for a long time. This visits all of them."""
         for lease, row in self.rows():
-            self.hold(self.shard_of(lease))
-            self._order_by_ttl(lease, row)
+            is_sharded = self.shard_of(lease) != NO_SHARD
+            self._put(
+                lease, row._replace(expires_ms=HELD_MS + row.ttl_ms if is_sharded else HELD_WITHOUT_SHARD_MS)
+            )
 
     def resume(self, shard: int, time_ms: int) -> None:
-        """The whole TTL of each lease of ``shard`` counts from ``time_ms``."""
-        self._resumed_ms[shard] = time_ms
-        self._find_first_end(shard)
+        """If the leases of ``shard`` are held, the time that they have left counts from ``time_ms``."""
+        if self.is_held(shard):
+            self._shifts_ms[shard] += time_ms - HELD_MS
+            if shard in self._shifted_ends and (first := _first_of(self._shifted_ends[shard])) is not None:
+                self._note_end(shard, first[0])
 
     # -- the rows and their order --------------------------------------------------------------------------
 
     def _read(self, leases: OrderedRows, first: int) -> Iterator[tuple[int, Lease]]:
-        resumed_ms = self._resumed_ms.copy()
+        shifts_ms = self._shifts_ms.copy()
         rows = ((int.from_bytes(key) + MIN_ID, row) for key, row in leases.ascending(_key(first)))
-        return ((lease, self._unpack(lease, row, resumed_ms)) for lease, row in rows)
+        return ((lease, self._unpack(lease, row, shifts_ms)) for lease, row in rows)
 
-    def _unpack(self, lease: int, row: bytes, resumed_ms: Mapping[int, int]) -> Lease:
+    def _unpack(self, lease: int, row: bytes, shifts_ms: Mapping[int, int]) -> Lease:
         ttl_ms, expires_ms, own = _ROW.unpack(row)
-        if resumed_ms and (from_ms := resumed_ms.get(self.shard_of(lease))) is not None:
-            if from_ms == HELD_MS:
-                expires_ms = self._held_ms(lease)
-            elif expires_ms == HELD_MS or expires_ms < from_ms + ttl_ms:
-                expires_ms = from_ms + ttl_ms
+        if shifts_ms:
+            expires_ms += shifts_ms.get(shard := self.shard_of(lease), 0)
+            if shard == NO_SHARD and expires_ms > MAX_TIME_MS:
+                expires_ms = HELD_WITHOUT_SHARD_MS
         return Lease(ttl_ms, expires_ms, own)
 
-    def _held_ms(self, lease: int) -> int:
-        return HELD_WITHOUT_SHARD_MS if self.shard_of(lease) == NO_SHARD else HELD_MS
-
-    def _order_by_ttl(self, lease: int, row: Lease) -> None:
-        """It was held since it was last renewed."""
-        self._put(lease, Lease(row.ttl_ms, self._held_ms(lease), row.own))
-
     def _put(self, lease: int, row: Lease) -> None:
-        key, packed = _key(lease), _ROW.pack(*row)
+        ttl_ms, end_ms, own = row
+        # NB: a snapshot's leases are read before it is known whether there are shards. Held ones tell theirs.
+        shard, is_shifted = self.shard_of(lease), True
+        if end_ms > MAX_TIME_MS:
+            is_sharded = end_ms != HELD_WITHOUT_SHARD_MS
+            shard, end_ms = (lease % SHARDS, end_ms) if is_sharded else (NO_SHARD, HELD_MS + ttl_ms)
+            self.hold(shard, 0)
+        else:
+            is_shifted = shard in self._shifts_ms and not self.is_held(shard)
+        if is_shifted:
+            end_ms -= self._shifts_ms[shard]
+        key, packed = _key(lease), _ROW.pack(ttl_ms, end_ms, own)
         bucket = self._leases.bucket(key)
         if key in bucket:
-            self._remove_end(lease, bucket[key])
+            self._remove_end(lease, _end_of(lease, bucket[key]))
             bucket[key] = packed
         else:
             self._leases.add(key, packed)
-        if (shard := _held_with(lease, row.expires_ms)) is None:
-            self._ends.add(_END.pack(row.expires_ms, lease - MIN_ID), b"")
-            self.due_ms = min(self.due_ms, row.expires_ms)
-            return
-        if shard not in self._ttls:
-            self._ttls[shard] = OrderedRows()
-        self._ttls[shard].add(_END.pack(row.ttl_ms, lease - MIN_ID), b"")
-        if not self.is_held(shard):  # NB: ``_find_first_end`` would sort them again each time
-            end = self._resumed_ms[shard] + row.ttl_ms, lease
-            self._first_ends[shard] = min(end, self._first_ends.get(shard, end))
+        if is_shifted:
+            self._add_shifted_end(shard, end_ms, lease)
+        else:
+            self._ends.add(_end(end_ms, lease), b"")
+            self.due_ms = min(self.due_ms, end_ms)
 
-    def _remove_end(self, lease: int, row: bytes) -> None:
-        ttl_ms, expires_ms, _ = _ROW.unpack(row)
-        if (shard := _held_with(lease, expires_ms)) is None:
-            self._ends.remove(_END.pack(expires_ms, lease - MIN_ID))
-            return
-        self._ttls[shard].remove(_END.pack(ttl_ms, lease - MIN_ID))
-        if shard in self._first_ends and self._first_ends[shard][1] == lease:
-            self._find_first_end(shard)
+    def _add_shifted_end(self, shard: int, end_ms: int, lease: int) -> None:
+        if shard not in self._shifted_ends:
+            self._shifted_ends[shard] = OrderedRows()
+        self._shifted_ends[shard].add(_end(end_ms, lease), b"")
+        if not self.is_held(shard):
+            self._note_end(shard, end_ms)
 
-    def _find_first_end(self, shard: int) -> None:
-        self._first_ends.pop(shard, None)
-        if shard in self._ttls and (first := _first_of(self._ttls[shard])) is not None:
-            self._first_ends[shard] = end = self._resumed_ms[shard] + first[0], first[1]
-            self.due_ms = min(self.due_ms, end[0])
+    def _note_end(self, shard: int, end_ms: int) -> None:
+        expires_ms = end_ms + self._shifts_ms[shard]
+        self._due_ms[shard] = min(expires_ms, self._due_ms.get(shard, expires_ms))
+        self.due_ms = min(self.due_ms, expires_ms)
+
+    def _remove_end(self, lease: int, end: bytes) -> None:
+        if self._ends.remove(end) is None:
+            self._shifted_ends[self.shard_of(lease)].remove(end)
 
 
 def _key(lease: int) -> bytes:
     return (lease - MIN_ID).to_bytes(8)
 
 
+def _end(end_ms: int, lease: int) -> bytes:
+    return _END.pack(end_ms - MIN_ID, lease - MIN_ID)
+
+
+def _end_of(lease: int, row: bytes) -> bytes:
+    return _END.pack(_ROW.unpack(row)[1] - MIN_ID, lease - MIN_ID)
+
+
 def _first_of(ends: OrderedRows) -> tuple[int, int] | None:
-    """Its time or TTL, and its id."""
+    """Its end, and its id."""
     if (key := ends.first()) is None:
         return None
-    time_ms, number = _END.unpack(key)
-    return time_ms, number + MIN_ID
-
-
-def _held_with(lease: int, expires_ms: int) -> int | None:
-    """The shard that a row says it is held with; None: the row has a time. NB: a snapshot's leases are read
-    before it is known whether there are shards.
-    """
-    if expires_ms == HELD_WITHOUT_SHARD_MS:
-        return NO_SHARD
-    return lease % SHARDS if expires_ms == HELD_MS else None
+    end_ms, number = _END.unpack(key)
+    return end_ms + MIN_ID, number + MIN_ID

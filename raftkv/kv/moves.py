@@ -2,7 +2,7 @@
 
 A shard's rows keep their revisions, so entity tags and fencing tokens stay valid. The target's revision rises
 to the source's, so a key's revision never decreases. Leases stand still while they can't be renewed, and
-begin anew in the target.
+continue in the target with the time that they had left. Idempotency keys keep their age.
 """
 
 from __future__ import annotations
@@ -22,7 +22,9 @@ from raftkv.kv.shards import STATE_KEY, Holding, Shards, Stage, Step, advance
 from raftkv.kv.state import State
 from raftkv.kv.token import StoredResult
 
-MAX_SWEPT = 1_000  # keys in one SWEEP
+MAX_SWEPT = 1_000  # keys or leases in one SWEEP
+_MAX_TIME_MS = 1 << 48  # 9,000 years
+_PIECES_OF_A_COPY = 1 << 32
 _MAX_REVISION = 1 << 62  # NB: later ones couldn't be stored, and no node could start again
 
 
@@ -54,6 +56,13 @@ def execute(state: State, step: Any, arguments: Sequence[Any]) -> Result:
         state.store.put(STATE_KEY, state.shards.encode(), None)
         return Done(state.store.revision)
     return result
+
+
+def piece_number(copy: int, count: int) -> int:
+    """The number of the piece ``count``, from 1 on. ``copy``, below 2**30, tells it from those of other
+    movers: their pieces have the rows of other moments, and must not be mixed.
+    """
+    return copy * _PIECES_OF_A_COPY + count
 
 
 def load(state: State) -> None:
@@ -107,11 +116,12 @@ def _advance(state: State, step: Step, shard: int, epoch: int, rest: Sequence[An
     if step is Step.SWEEP:
         return _sweep(state, shard, epoch, rest)
     if step is Step.ACTIVATE:
-        pieces, left_at, next_lease = rest
+        pieces, left_at, left_ms, next_lease = rest
+        _check_numbers([left_ms], _MAX_TIME_MS)
         _check_numbers([left_at], _MAX_REVISION)
         _check_numbers([next_lease], MAX_OWN_ID)
         if pieces != held.pieces:
-            return _wrong(state, f"{held.pieces} of {pieces} pieces of shard {shard} are here")
+            return _wrong(state, f"shard {shard} has piece {held.pieces} as its last, not {pieces}")
     after = advance(held, step, epoch)
     if after is None:
         return _wrong(
@@ -121,42 +131,47 @@ def _advance(state: State, step: Step, shard: int, epoch: int, rest: Sequence[An
         state.store.revision = max(state.store.revision, left_at)
         state.leases.next_id = max(state.leases.next_id, next_lease)
         after = after._replace(left_at=left_at, since=state.store.revision)
+        state.leases.resume(shard, state.time_ms - left_ms)  # their ends are times of the source
     elif step is Step.FREEZE:
-        after = after._replace(left_at=state.store.revision)
-    if after.stage is Stage.SERVING and held.stage is not Stage.SERVING:
+        after = after._replace(frozen_at=state.store.revision, frozen_ms=state.time_ms)
+        state.leases.hold(shard, state.time_ms)
+    elif step is Step.THAW:
         state.leases.resume(shard, state.time_ms)
-    elif held.stage is Stage.SERVING and after.stage is not Stage.SERVING:
-        state.leases.hold(shard)
     shards.put(shard, after)
     return Done(state.store.revision)
 
 
 def _import(state: State, shard: int, epoch: int, rest: Sequence[Any]) -> Result:
-    """``rest``: the piece's number from 1 on, the source's revision, rows ``[key, row | nil ...]``, leases
-    ``[id, ttl_ms, own ...]``, idempotency keys ``[token, fingerprint, result ...]``, and those of clients
-    (``pack_client``). The last piece has nil instead of rows, and the leases without keys.
+    """``rest``: the ``piece_number``, the source's revision, rows ``[key, row | nil ...]``, leases
+    ``[id, ttl_ms, expires_ms, own ...]`` by the source's time, idempotency keys
+    ``[token, age_ms, fingerprint, result ...]``, and those of clients (``pack_client``).
+
+    The first piece after all rows has nil instead of them. Leases without keys come only from then on.
     """
     number, revision, flat, leases, tokens, clients = rest
     assert state.shards is not None
     held = state.shards.held[shard]
-    if held.stage is not Stage.STAGING or held.epoch != epoch or held.has_rows or number != held.pieces + 1:
+    _check_numbers([number], _MAX_REVISION)
+    is_next = number == held.pieces + 1 if held.pieces else number % _PIECES_OF_A_COPY == 1
+    if held.stage is not Stage.STAGING or held.epoch != epoch or held.has_rows or not is_next:
         return _wrong(state, f"shard {shard} doesn't expect piece {number} of move {epoch}")
     rows = list(_in_groups(flat or (), 2))
-    leased = {lease: Lease(ttl_ms, HELD_MS, bool(own)) for lease, ttl_ms, own in _in_groups(leases, 3)}
-    results = list(_in_groups(tokens, 3))
+    leased = {lease: Lease(ttl_ms, end_ms, bool(own)) for lease, ttl_ms, end_ms, own in _in_groups(leases, 4)}
+    results = list(_in_groups(tokens, 4))
     renewed = [_renewed(unpack_client(row), state.time_ms) for row in _in_groups(clients, 4)]
     _check_piece(state.shards, shard, revision, rows, leased)
-    if any([type(each) for each in result] != [str, bytes, bytes] for result in results):
+    if any([type(each) for each in result] != [str, int, bytes, bytes] for result in results):
         raise ValueError("not an idempotency key")
-    if flat is None:
-        _remove_leases_without_keys(state, shard)  # they may have ended meanwhile
+    _check_numbers([age_ms for _, age_ms, _, _ in results], _MAX_TIME_MS)
+    if flat is None:  # they may have ended meanwhile
+        for lease in state.leases.without_keys(shard, state.store.keys_by_lease):
+            state.leases.remove(lease)
     state.store.revision = max(state.store.revision, revision)
     for lease, lease_row in leased.items():
-        state.leases.add(lease, lease_row)
+        state.leases.add(lease, lease_row._replace(expires_ms=HELD_MS + lease_row.expires_ms))
     state.store.adopt(rows)
-    for token, fingerprint, result in results:
-        if state.tokens.get(token) is None:
-            state.tokens.add(token, StoredResult(state.time_ms, fingerprint, result))
+    for token, age_ms, fingerprint, result in results:
+        state.tokens.merge(token, StoredResult(state.time_ms - age_ms, fingerprint, result))
     for client in renewed:
         state.client_tokens.merge(client)
     state.shards.put(shard, held._replace(pieces=number))
@@ -174,6 +189,7 @@ def _check_piece(
     _check_numbers([revision], _MAX_REVISION)
     _check_numbers(leased, MAX_OWN_ID)
     _check_numbers([lease.ttl_ms for lease in leased.values()], MAX_TTL_MS)
+    _check_numbers([lease.expires_ms for lease in leased.values()], _MAX_TIME_MS)
     if any(shards.shard_of_lease(lease) != shard for lease in leased):
         raise ValueError("a lease of another shard")
     for key, row in rows:
@@ -199,14 +215,12 @@ def _sweep(state: State, shard: int, epoch: int, rest: Sequence[Any]) -> Result:
             if state.leases.shard_of(lease) == shard:
                 state.leases.remove(lease)
         return Done(state.store.revision)
-    _remove_leases_without_keys(state, shard)
-    state.shards.put(shard, held._replace(has_rows=False, pieces=0))
-    return Done(state.store.revision)
-
-
-def _remove_leases_without_keys(state: State, shard: int) -> None:
-    for lease in state.leases.without_keys(shard, state.store.keys_by_lease):
+    leases = state.leases.without_keys(shard, state.store.keys_by_lease)
+    for lease in leases[:MAX_SWEPT]:
         state.leases.remove(lease)
+    if len(leases) <= MAX_SWEPT:  # else this step must be repeated
+        state.shards.put(shard, held._replace(has_rows=False, pieces=0))
+    return Done(state.store.revision)
 
 
 def _renewed(row: ClientRow, time_ms: int) -> ClientRow:

@@ -53,7 +53,7 @@ class Step(IntEnum):
     STAGE = 3  # [shard, epoch]
     IMPORT = 4  # [shard, epoch, number, revision, rows, leases, tokens, clients]: see ``moves``
     FREEZE = 5  # [shard, epoch]
-    ACTIVATE = 6  # [shard, epoch, pieces, left_at, next_lease]: the last two as in the source
+    ACTIVATE = 6  # [shard, epoch, pieces, frozen_at, frozen_ms, next_lease]: the last three of the source
     REFUSE = 7  # [shard, epoch]
     THAW = 8  # [shard, epoch]
     DROP = 9  # [shard, epoch]
@@ -66,10 +66,12 @@ class Holding(NamedTuple):
 
     stage: Stage = Stage.NONE
     epoch: int = 0  # of the last move that it took part in
-    left_at: int = 0  # the revision at which it left its group; of a shard that is here, the former one
+    left_at: int = 0  # the revision at which it left its former group
     since: int = 0  # the revision at which it came
     has_rows: bool = False  # which must be swept before others are imported
-    pieces: int = 0  # imported
+    pieces: int = 0  # the number of the last one that was imported: see ``moves.piece_number``
+    frozen_at: int = 0  # the revision at which this group stopped serving it; 0: it serves, or doesn't know
+    frozen_ms: int = 0  # the cluster time then
 
 
 def advance(held: Holding, step: Step, epoch: int) -> Holding | None:
@@ -90,9 +92,9 @@ def advance(held: Holding, step: Step, epoch: int) -> Holding | None:
         ):
             return Holding(Stage.REFUSED, epoch, has_rows=held.has_rows or held.pieces > 0)
         case Step.THAW if (is_current and stage is Stage.FROZEN) or (is_newer and stage is Stage.SERVING):
-            return held._replace(stage=Stage.SERVING, epoch=epoch)
+            return held._replace(stage=Stage.SERVING, epoch=epoch, frozen_at=0, frozen_ms=0)
         case Step.DROP if is_current and stage is Stage.FROZEN:
-            return Holding(Stage.NONE, epoch, held.left_at, has_rows=True)
+            return held._replace(stage=Stage.NONE, has_rows=True)
         case _:
             return None
 

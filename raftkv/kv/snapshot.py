@@ -36,7 +36,7 @@ import msgpack
 
 from raftkv.kv.client_tokens import pack_client, unpack_client
 from raftkv.kv.history import History
-from raftkv.kv.lease import MAX_CHOSEN_ID, MAX_ID, Lease
+from raftkv.kv.lease import HELD_WITHOUT_SHARD_MS, MAX_CHOSEN_ID, MAX_ID, MAX_TIME_MS, Lease
 from raftkv.kv.levels import FEATURE_LEVEL, OLDEST_LEVEL
 from raftkv.kv.row import MAX_REVISION, check_row, lease_of
 from raftkv.kv.state import State
@@ -262,7 +262,8 @@ class Restore(Generic[Machine]):
             if not all(type(each) is int for each in (lease, ttl_ms, expires_ms)) or type(own) is not bool:
                 raise ValueError("not a lease")
             is_possible = 0 != lease <= MAX_ID and not leases.next_id <= lease <= MAX_CHOSEN_ID
-            if not is_possible or ttl_ms <= 0 or expires_ms < 0 or leases.get(lease) is not None:
+            has_times = 0 < ttl_ms < MAX_TIME_MS and -MAX_TIME_MS < expires_ms <= HELD_WITHOUT_SHARD_MS
+            if not is_possible or not has_times or leases.get(lease) is not None:
                 raise ValueError("a lease has invalid numbers")
             leases.add(lease, Lease(ttl_ms, expires_ms, own))
 

@@ -38,7 +38,7 @@ class TokenRejected(NamedTuple):
 
 
 class Tokens:
-    """Ordered by the time of the commands, oldest first."""
+    """Ordered by the time at which they were added. Only those of a shard that has moved here are older."""
 
     def __init__(self) -> None:
         # NB: not a dict, where finding the first element is slow after many deletions at the front.
@@ -52,6 +52,9 @@ class Tokens:
         """The stored result. None: the token is new; apply the command and ``add`` its result."""
         self._forget(time_ms)
         known = self._outcomes.get(token)
+        if known is not None and known.time_ms + KEPT_MS <= time_ms:
+            self._remove(token)
+            known = None
         if known is not None or self._bytes < MAX_BYTES:
             return known
         oldest = next(iter(self._outcomes.values()))
@@ -70,14 +73,25 @@ class Tokens:
         self._outcomes[token] = outcome
         self._bytes += len(token) + outcome.size_bytes
 
+    def merge(self, token: str, outcome: StoredResult) -> None:
+        """Store a result from another group, unless there is a newer one."""
+        known = self._outcomes.get(token)
+        if known is not None:
+            if known.time_ms >= outcome.time_ms:
+                return
+            self._remove(token)
+        self.add(token, outcome)
+
+    def _remove(self, token: str) -> None:
+        self._bytes -= len(token) + self._outcomes.pop(token).size_bytes
+
     def _forget(self, time_ms: int) -> None:
         """Remove tokens that have expired at ``time_ms``, a few at a time: more than are added meanwhile."""
         for _ in range(_FORGOTTEN):
             oldest = next(iter(self._outcomes.values()), None)
             if oldest is None or oldest.time_ms + KEPT_MS > time_ms:
                 return
-            token, outcome = self._outcomes.popitem(last=False)
-            self._bytes -= len(token) + outcome.size_bytes
+            self._remove(next(iter(self._outcomes)))
 
     def rows(self) -> list[tuple[str, StoredResult]]:
         """A copy of all tokens, in order."""

@@ -68,7 +68,7 @@ def test_the_steps_of_a_move() -> None:
         driven.do(encode_put(b"{tag}%d" % number, b"", ttl_ms=TTL_MS))
     most = MAX_CALLS + 5 * SHARDS  # the state of all shards is written
     assert _calls(driven, encode_step(Step.FREEZE, shard, 2)) < most
-    assert read_rest(driven.machine, {shard: 2})["leases"] == {shard: []}, "they are copied with their keys"
+    assert not read_rest(driven.machine, {shard: 2}, driven.time_ms + 1).pieces, "they go with their keys"
     driven.time_ms += TTL_MS // 2
     assert _calls(driven, encode_step(Step.THAW, shard, 2)) < most
     driven.time_ms += TTL_MS - 1

@@ -72,7 +72,7 @@ async def test_what_belongs_to_a_shard_moves_along() -> None:
     counted = await store.call("put", b"job", b"3", idempotency_key=by_client, lease=lease)
     queue = Queue(LOCK, b"job")
     await store.call("put", queue.key(b"1"), b"holder", ttl_ms=20_000)
-    home.time_ms = 9_000
+    home.time_ms = 9_000  # 2 s are left
     await store.admins[HOME].move(shard, "g2", store.deadline)
     await store.settle()
     assert store.owners(shard) == ["g2"]
@@ -83,11 +83,11 @@ async def test_what_belongs_to_a_shard_moves_along() -> None:
     assert await store.call("put", b"job", b"2", idempotency_key="once", lease=lease) == added
     assert await store.call("put", b"job", b"3", idempotency_key=by_client, lease=lease) == counted
     assert target.database.item(b"job").value == b"3"
-    target.time_ms += 9_999  # a lease ends no earlier than its time to live
+    target.time_ms += 1_999
     await target.require("shards")
     await store.call("put", b"other{job}", b"")
     assert target.database.lease(lease) is not None
-    target.time_ms += 2
+    target.time_ms += 1
     await store.call("put", b"other{job}", b"")
     assert target.database.lease(lease) is None
     assert target.database.item(b"job") is None

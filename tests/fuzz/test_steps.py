@@ -28,14 +28,14 @@ WRONG = (*NUMBERS, True, None, b"", b"k", "", "a", [], [1], [KEY, b"row"], [KEY,
 def step_of(rng: Random) -> list[Any]:
     """Usually one that is possible, and often with a wrong value."""
     epoch, piece = rng.randrange(1, 4), rng.randrange(1, 3)
-    leases, results = [LEASE, 1_000, False], ["once", b"f" * 17, b"r"]
+    leases, results = [LEASE, 1_000, 500, False], ["once", 9, b"f" * 17, b"r"]
     step: list[Any] = rng.choice(
         [
             [Step.BEGIN, "g1", "home", []],
             [Step.JOIN, "g2", "home", SHARDS],
             [Step.IMPORT, SHARD, epoch, piece, 5, [KEY, ROW], leases, results, CLIENT],
             [Step.IMPORT, SHARD, epoch, piece, 5, None, leases, [], []],
-            [Step.ACTIVATE, SHARD, epoch, piece, 9, 400 * SHARDS],
+            [Step.ACTIVATE, SHARD, epoch, piece, 9, rng.choice([0, 10**9]), 400 * SHARDS],
             [Step.SWEEP, SHARD, epoch, rng.choice([[], [KEY]])],
             [Step.CONFIRM, 0, [1] * SHARDS, b"\x02" * SHARDS],
             *([each, SHARD, epoch] for each in (Step.STAGE, Step.FREEZE, Step.REFUSE, Step.THAW, Step.DROP)),

@@ -23,7 +23,14 @@ def _restarted(rows: dict[int, Lease]) -> Leases:
 
 
 def _held(lease: int, ttl_ms: int) -> Lease:
-    return Lease(ttl_ms, HELD_WITHOUT_SHARD_MS if SHARD_OF[lease] == NO_SHARD else HELD_MS, lease in OWN)
+    """With its whole TTL."""
+    expires_ms = HELD_WITHOUT_SHARD_MS if SHARD_OF[lease] == NO_SHARD else HELD_MS + ttl_ms
+    return Lease(ttl_ms, expires_ms, lease in OWN)
+
+
+def _later(row: Lease, by_ms: int) -> Lease:
+    expires_ms = HELD_MS + row.ttl_ms if row.expires_ms == HELD_WITHOUT_SHARD_MS else row.expires_ms
+    return row._replace(expires_ms=expires_ms + by_ms)
 
 
 @pytest.mark.slow
@@ -39,7 +46,7 @@ def test_leases_end_as_if_each_were_held_and_resumed(steps: list[tuple[str, int,
     for step, lease, ttl_ms in steps:
         now_ms += ttl_ms if step == "wait" else ttl_ms // 20
         shard = SHARD_OF[lease]
-        of_shard = {each: row.ttl_ms for each, row in expected.items() if SHARD_OF[each] == shard}
+        of_shard = {each: row for each, row in expected.items() if SHARD_OF[each] == shard}
         if step == "grant" and shard in held:  # it is copied from elsewhere
             leases.add(lease, _held(lease, ttl_ms))
             expected[lease] = _held(lease, ttl_ms)
@@ -54,16 +61,16 @@ def test_leases_end_as_if_each_were_held_and_resumed(steps: list[tuple[str, int,
         elif step == "remove own":
             leases.remove_own([each for each in SHARD_OF if each >= lease])
             expected = {each: row for each, row in expected.items() if each < lease or not row.own}
-        elif step == "hold":
-            leases.hold(shard)
+        elif step == "hold" and shard != NO_SHARD:
+            leases.hold(shard, now_ms)
+            if shard not in held:
+                expected |= {each: _later(row, HELD_MS - now_ms) for each, row in of_shard.items()}
             held.add(shard)
-            expected |= {each: _held(each, its_ms) for each, its_ms in of_shard.items()}
         elif step == "resume":
             leases.resume(shard, now_ms)
+            if shard in held:
+                expected |= {each: _later(row, now_ms - HELD_MS) for each, row in of_shard.items()}
             held.discard(shard)
-            expected |= {
-                each: Lease(its_ms, now_ms + its_ms, each in OWN) for each, its_ms in of_shard.items()
-            }
         elif step == "restart":
             leases = _restarted(dict(leases.rows()))
         elif step == "restore":
@@ -86,7 +93,7 @@ def test_rows_are_those_of_the_moment() -> None:
     rows = leases.rows()
     leases.remove(first)
     leases.keep_alive(second, 50)
-    leases.hold(NO_SHARD)
+    leases.hold_all()
     assert dict(rows) == dict.fromkeys([first, second], Lease(100, 100, own=False))
 
 

@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from typing import Any
 
 from raftkv.database import mover as mover_module
 from raftkv.database.sharding import Sharding
 from raftkv.kv import copying as copying_module
 from raftkv.kv import moves as moves_module
+from raftkv.kv.copying import Rest
 from raftkv.kv.owners import Owner, Send, next_action
 from raftkv.kv.results import Result
 from raftkv.kv.ring import shard_of
@@ -34,8 +35,9 @@ def _any_epoch(held: Holding, step: Step, epoch: int) -> Holding | None:
 def _tokens_left_behind() -> Patch:
     original = copying_module.read_rest
 
-    def read_rest(state: State, shards: Mapping[int, int]) -> dict[str, Any]:
-        return original(state, shards) | {"tokens": {shard: [] for shard in shards}, "clients": []}
+    def read_rest(*arguments: Any) -> Rest:
+        rest = original(*arguments)
+        return rest._replace(pieces=[(shard, leases, [], []) for shard, leases, _, _ in rest.pieces])
 
     return copying_module, "read_rest", read_rest
 
