@@ -38,7 +38,7 @@ def _interval(ctx: click.Context, parameter: click.Parameter, value: str | None)
     "--keep",
     type=click.IntRange(min=1),
     metavar="N",
-    help="With --every: after each backup, delete all but the newest N.",
+    help="With --every: after each backup, delete all but the newest N of the same cluster.",
 )
 @click.option(
     "--consistency",

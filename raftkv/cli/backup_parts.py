@@ -33,6 +33,7 @@ from raftkv.kv.snapshot import SnapshotChecker
 from raftkv.storage.backup import BackupSummary, BadBackup, check_backup
 from raftkv.storage.files import ReadFile
 from raftkv.storage.segment import FORMAT_VERSION, disk_errors
+from raftkv.storage.snapshot import SnapshotReader
 
 GROUP_ROWS = b"\x00shards/"  # the prefix of the rows in which a group keeps its place in the store
 
@@ -113,6 +114,23 @@ def part_of(path: Path, file: IO[bytes], group: str | None) -> BackupPart:
             return part
         others.append(part.group)
     raise Failure(f"{path} has no group {group}. Its groups are {', '.join(others)}")
+
+
+class Origin(NamedTuple):
+    """The cluster that a part is from, and the last entry of its log that the part covers."""
+
+    cluster_id: str
+    last_index: int
+
+
+def origins_of(path: Path) -> dict[str, Origin]:
+    """By the names of the parts. Reads and checks only their headers. Raises ``StartError``."""
+    found = {}
+    with opened(path) as file:
+        for part in parts_of(path, file):
+            with SnapshotReader(part.open(), part.path) as reader:
+                found[part.group] = Origin(reader.owner.cluster_id, reader.meta.index)
+    return found
 
 
 def write_archive(parts: Iterable[BackupPart], sink: IO[bytes]) -> None:

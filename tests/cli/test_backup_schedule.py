@@ -11,11 +11,16 @@ from pathlib import Path
 import pytest
 
 from raftkv.cli import backup_schedule
-from raftkv.cli.backup_schedule import delete_oldest, due_in_s, next_path, repeat
+from raftkv.cli.backup_schedule import due_in_s, next_path, repeat, rotate
 from raftkv.cli.output import Failure
 from raftkv.cli.serve import signals_end_it
+from raftkv.consensus.types import Index, SnapshotMeta
+from raftkv.storage.segment import FileOwner
+from raftkv.storage.snapshot import SnapshotEncoder
+from tests.api.node import BACKED_UP, OWNER
 from tests.cli.stub import Stub, running
 from tests.cli.test_backup import content, run, sample
+from tests.cli.test_sharded_backup import archive
 
 NOON = datetime(2026, 3, 1, 12, tzinfo=UTC)
 HOUR_S = 3600.0
@@ -37,6 +42,20 @@ class Clock:
             raise Stopped
 
 
+def snapshot(cluster: str, index: int = 7) -> bytes:
+    """Of the cluster whose id is the digit ``cluster``, repeated."""
+    owner = FileOwner(cluster_id=cluster * 16, node_id=OWNER.node_id)
+    encoder = SnapshotEncoder(owner, SnapshotMeta(Index(index), BACKED_UP.term, 0))
+    return encoder.begin(b"") + encoder.end()
+
+
+def add(directory: Path, data: bytes | dict[str, bytes]) -> Path:
+    """The next backup in ``directory``: a snapshot, or those of several groups."""
+    path = next_path(directory, NOON)
+    path.write_bytes(data if isinstance(data, bytes) else archive(directory, **data).read_bytes())
+    return path
+
+
 def test_names_sort_by_time_even_if_the_clock_is_set_back(tmp_path: Path) -> None:
     first = next_path(tmp_path, NOON)
     assert first.name == "raftkv-20260301T120000Z.snap"
@@ -53,14 +72,48 @@ def test_the_next_one_is_due_an_interval_after_the_newest(tmp_path: Path) -> Non
 
 def test_only_the_oldest_backups_are_deleted(tmp_path: Path) -> None:
     others = {"raftkv-monday.snap", "raftkv-20200101T000000Z.snap.tmp", "a.snap", ".lock"}
-    times = [NOON + timedelta(hours=number) for number in range(5)]
-    for name in others | {time.strftime("raftkv-%Y%m%dT%H%M%SZ.snap") for time in times}:
-        (tmp_path / name).touch()
-    delete_oldest(tmp_path, None)
-    assert len(list(tmp_path.iterdir())) == 9
-    delete_oldest(tmp_path, 2)
-    kept = {"raftkv-20260301T150000Z.snap", "raftkv-20260301T160000Z.snap"}
-    assert {path.name for path in tmp_path.iterdir()} == others | kept
+    for name in others:
+        (tmp_path / name).write_bytes(snapshot("a"))
+    paths = [add(tmp_path, snapshot("a")) for _ in range(5)]
+    for keep, left in ((None, paths), (6, paths), (2, paths[-2:]), (1, paths[-1:])):
+        rotate(tmp_path, paths[-1], keep)
+        assert {path.name for path in tmp_path.iterdir()} == others | {path.name for path in left}
+
+
+A, B, C = snapshot("a"), snapshot("b"), snapshot("c")
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "warning"),
+    [
+        pytest.param(A, snapshot("a", 8), "", id="later"),
+        pytest.param(A, {"g1": A, "g2": B}, "", id="sharded since"),
+        pytest.param({"g1": A, "g2": B}, {"g2": B, "g1": A}, "", id="another group was asked"),
+        pytest.param({"g1": A, "g2": B}, {"g1": A, "g3": C}, "", id="groups added and removed"),
+        pytest.param(A, snapshot("b", 8), "of another cluster", id="created anew or restored"),
+        pytest.param(A, {"g1": B, "g2": C}, "of another cluster", id="sharded anew"),
+        pytest.param({"g1": A, "g2": B}, C, "of another cluster", id="a group created anew"),
+        pytest.param({"g1": A, "g2": B}, {"g1": A, "g2": C}, "of another cluster", id="a group restored"),
+        pytest.param({"g1": A, "g2": B}, {"g1": C, "g2": B}, "of another cluster", id="the home restored"),
+        pytest.param(A, snapshot("a", 6), "ahead of the new backup", id="a node that lags"),
+        pytest.param(A[:20] + b"\xff" + A[21:], A, "unreadable", id="damaged"),
+        pytest.param(b"", A, "unreadable", id="empty"),
+    ],
+)
+def test_a_backup_is_deleted_only_for_one_that_continues_it(
+    old: bytes | dict[str, bytes],
+    new: bytes | dict[str, bytes],
+    warning: str,
+    tmp_path: Path,
+    capsys: pytest.CaptureFixture[str],
+) -> None:
+    first = add(tmp_path, old)
+    for _ in range(3):
+        last = add(tmp_path, new)
+        rotate(tmp_path, last, 1)
+        said = capsys.readouterr().err
+        assert sorted(tmp_path.glob("raftkv-*")) == [first] * bool(warning) + [last]
+        assert (warning in said and first.name in said) if warning else not said
 
 
 def test_a_failure_is_reported_and_tried_again(
@@ -76,7 +129,7 @@ def test_a_failure_is_reported_and_tried_again(
         tries.append(f"{clock.now:%H:%M}")
         if len(tries) in (2, 3, 4):
             raise Failure("no quorum")
-        path.touch()
+        path.write_bytes(A)
 
     with pytest.raises(Stopped):
         repeat(save, tmp_path, HOUR_S, keep=2, end_if_told=lambda: None)
@@ -88,6 +141,25 @@ def test_a_failure_is_reported_and_tried_again(
     ]
     kept = [path.name for path in sorted(tmp_path.glob("raftkv-*"))]
     assert kept == ["raftkv-20260301T150700Z.snap", "raftkv-20260301T160700Z.snap"]
+
+
+def test_a_clock_that_was_ahead_delays_no_retry(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    clock = Clock(NOON + timedelta(hours=1.5))
+    monkeypatch.setattr(backup_schedule.time, "sleep", clock.sleep)
+    monkeypatch.setattr(backup_schedule, "_now", lambda: clock.now)
+    next_path(tmp_path, NOON + timedelta(days=365)).write_bytes(A)
+    tries: list[str] = []
+
+    def save(path: Path) -> None:
+        tries.append(f"{clock.now:%H:%M}")
+        if len(tries) == 1:
+            raise Failure("no quorum")
+        path.write_bytes(snapshot("a", 8))
+
+    with pytest.raises(Stopped):
+        repeat(save, tmp_path, HOUR_S, keep=1, end_if_told=lambda: None)
+    assert tries == ["13:00", "13:01"]
+    assert [path.read_bytes() for path in tmp_path.glob("raftkv-*")] == [snapshot("a", 8)]
 
 
 def test_it_runs_until_it_is_stopped(tmp_path: Path) -> None:
