@@ -43,6 +43,7 @@ from raftkv.errors import NoSuchLease as NoSuchLease
 from raftkv.errors import NotANumber as NotANumber
 from raftkv.errors import NotFound as NotFound
 from raftkv.errors import NotHolder as NotHolder
+from raftkv.errors import NotInStore as NotInStore
 from raftkv.errors import NotReached as NotReached
 from raftkv.errors import NumberTooLarge as NumberTooLarge
 from raftkv.errors import Outcome as Outcome

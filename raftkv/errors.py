@@ -42,6 +42,9 @@ class RaftkvError(Exception):
         self.headers = headers or {}
         self.result: object = None  # the state machine's, if it rejected the command
 
+    def __str__(self) -> str:
+        return self.detail  # NB: callers add to it
+
 
 class BadRequest(RaftkvError):
     status, code, title = 400, "bad_request", "Bad request"
@@ -184,6 +187,12 @@ class ShardMoved(RaftkvError):
 
     status, code, title = 503, "moved", "Shard is moving to another group"
     shard: int | None = None
+
+
+class NotInStore(RaftkvError):
+    """The node's group waits to be confirmed, or was removed or replaced. See docs/sharding.md."""
+
+    status, code, title = 503, "not_in_store", "Group is not a member of the store"
 
 
 class TooStale(RaftkvError):

@@ -66,6 +66,7 @@ if TYPE_CHECKING:
 
 
 _METHODS = frozenset({"GET", "HEAD", "PUT", "POST", "PATCH", "DELETE"})
+_OF_THE_CLUSTER = ("nodes", "members")  # the tags of routes that don't concern the other groups
 _ETCD_PATH = re.compile(r"/+v3(beta)?(/|$)|/(version|health)$")
 
 routes = Routes("nodes")
@@ -260,6 +261,8 @@ class Dispatcher:
             return self._database
         database = await self._logins.check(http, deadline, shows_state=shows_state)
         http[RECORD].database = database
+        if not (database.session.is_root or database.sharding.has_accounts):
+            database.sharding.require_member()  # the user may have been deleted since
         database.session.require_role()
         if database.session.usage is not None:
             count(database.session.usage, cast(Connection, http.protocol))
@@ -286,9 +289,12 @@ class Dispatcher:
         leader = self._service.leader
         if REDIRECT in route.parameters and request[REDIRECT] and leader != self._service.node_id:
             return _closed_if_body_may_follow(http, self._redirected(http, leader))
-        if self._database.sharding.shards is None:
-            return await route.handler(request)
-        return await self._forwarding.handle(request)
+        sharding = self._database.sharding
+        if sharding.shards is not None and sharding.shards.is_member:
+            return await self._forwarding.handle(request)
+        if not (route.group.tag in _OF_THE_CLUSTER or route.confirms_groups):
+            sharding.require_member()
+        return await route.handler(request)
 
     def _redirected(self, http: web.BaseRequest, leader: NodeId | None) -> Response:
         """307 to the leader's advertised URL. Raises ``NoQuorum`` if no leader is known."""

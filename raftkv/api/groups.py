@@ -8,8 +8,8 @@ from raftkv.api.parameters import TIMEOUT, WRITE_ERRORS, Errors, flag, integer, 
 from raftkv.api.request import Request
 from raftkv.api.response import Response, json_response
 from raftkv.api.routes import Routes, fields, json_only
-from raftkv.api.schema import array, component, record, text
-from raftkv.api.shards import TABLE, table_fields
+from raftkv.api.schema import FLAG, array, component, number, record, text
+from raftkv.api.shards import TABLE, TABLE_FIELDS, table_fields
 from raftkv.errors import BadRequest, ChangeRefused, NotFound
 from raftkv.kv.owners import Table
 from raftkv.kv.ring import SHARDS
@@ -18,6 +18,7 @@ routes = Routes("groups")
 
 _NAME = string("name", "The group's name", text(), location="path", component="GroupName")
 _SHARD = integer("shard", 0, SHARDS - 1, 0, "The shard", location="path", component="Shard")
+_URLS = array(text())
 _DRY_RUN = flag("dry_run", "Only return the table with the moves")
 _ERRORS: Errors = (NotFound, ChangeRefused, *WRITE_ERRORS)
 _CHANGED = json_only("The table after the change", TABLE)
@@ -26,7 +27,7 @@ _CHANGED = json_only("The table after the change", TABLE)
 @routes.add(
     "POST /v1/groups",
     TIMEOUT,
-    body=fields(component("NewGroup", record({"name": text(), "urls": array(text())}))),
+    body=fields(component("NewGroup", record({"name": text(), "urls": _URLS}))),
     returns=_CHANGED,
     errors=(ChangeRefused, *WRITE_ERRORS),
 )
@@ -36,9 +37,9 @@ async def add_group(request: Request) -> Response:
     It gets keys when you rebalance.
     """
     body = await request.document()
-    if not body["urls"]:
-        raise BadRequest("urls is empty: name at least one node of the group")
-    return _changed(await request.database.shard_admin.add(body["name"], body["urls"], request.deadline))
+    return _changed(
+        await request.database.shard_admin.add(body["name"], _urls(body["urls"]), request.deadline)
+    )
 
 
 @routes.add("DELETE /v1/groups/{name}", _NAME, TIMEOUT, returns=_CHANGED, errors=_ERRORS)
@@ -77,10 +78,48 @@ async def abort_move(request: Request) -> Response:
     return _changed(await request.database.shard_admin.abort(request[_SHARD], request.deadline))
 
 
-@routes.add("POST /v1/shards/confirm", TIMEOUT, returns=_CHANGED, errors=_ERRORS)
+@routes.add(
+    "POST /v1/shards/confirm",
+    TIMEOUT,
+    body=fields(
+        component(
+            "Confirmation",
+            record(optional={"replace": FLAG, "groups": {"type": "object", "additionalProperties": _URLS}}),
+        ),
+        required=False,
+    ),
+    returns=json_only(
+        "The table after the change",
+        component("Confirmed", record({**TABLE_FIELDS, "incomplete_shards": array(number(0, SHARDS - 1))})),
+    ),
+    errors=_ERRORS,
+    confirms_groups=True,
+)
 async def confirm_groups(request: Request) -> Response:
-    """After a restore of the home cluster: find out what the other groups have, and serve the rest."""
-    return _changed(await request.database.shard_admin.confirm(request.deadline))
+    """Have restored groups serve again.
+
+    Send it to the home cluster. `groups` has the URLs of the groups that are at new addresses, by name.
+    With `replace`, the restored groups take the places of the old ones, for good. Without it, all groups must
+    be restored ones, and they become a separate store.
+
+    `incomplete_shards` lack keys, as they were in another group when the backup was made.
+    """
+    admin, body = request.database.shard_admin, await request.document()
+    named = body.get("groups", {})
+    if not isinstance(named, dict):
+        raise BadRequest('groups must be an object, such as {"g2": ["http://10.0.0.4:8001"]}')
+    addresses = {str(name): _urls(urls) for name, urls in named.items()}
+    done = await admin.confirm(request.deadline, replace=body.get("replace", False), addresses=addresses)
+    return json_response({**table_fields(done.table), "incomplete_shards": done.incomplete})
+
+
+def _urls(given: object) -> list[str]:
+    """Of a group's nodes. Raises ``BadRequest``."""
+    if not isinstance(given, list) or not given:
+        raise BadRequest("name at least one node of the group, in a list of URLs")
+    if not all(isinstance(url, str) and url.startswith(("http://", "https://")) for url in given):
+        raise BadRequest("the URL of a node begins with http:// or https://")
+    return given
 
 
 def _changed(table: Table) -> Response:

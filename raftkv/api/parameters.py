@@ -23,6 +23,7 @@ from raftkv.errors import (
     KeyReleased,
     NoQuorum,
     NoSuchLease,
+    NotInStore,
     NotReached,
     RaftkvError,
     RevisionCompacted,
@@ -250,6 +251,7 @@ MIN_REVISION = integer(
         ShuttingDown,
         TooManyRequests,
         ShardMoved,
+        NotInStore,
         CrossShard,
     ),
 )
@@ -257,7 +259,7 @@ READ = (TIMEOUT, CONSISTENCY, MAX_STALENESS, MIN_REVISION)
 """The parameters of all reads. See ``Request.refresh``."""
 
 CLUSTER_ERRORS: Errors = (NoQuorum, TimedOut, ShuttingDown, TooManyRequests)  # of any change
-WRITE_ERRORS: Errors = (*CLUSTER_ERRORS, UpgradeUnfinished, ShardMoved, CrossShard, Importing)
+WRITE_ERRORS: Errors = (*CLUSTER_ERRORS, UpgradeUnfinished, ShardMoved, NotInStore, CrossShard, Importing)
 IDEMPOTENCY_KEY = header(
     "Idempotency-Key",
     "Makes the request safe to retry for an hour, at any node: it is applied once",

@@ -11,8 +11,8 @@ from raftkv.api.parameters import READ, TIMEOUT, WRITE_ERRORS
 from raftkv.api.request import Request
 from raftkv.api.response import Response
 from raftkv.api.routes import Routes, fields, structured
-from raftkv.api.schema import DELETED, Schema, array, component, record, text
-from raftkv.api.users import account_name, deleted
+from raftkv.api.schema import Schema, array, component, record, text
+from raftkv.api.users import ACCOUNT_DELETED, UNCONFIRMED, account_name, changed, deleted
 from raftkv.database import prefix_end
 from raftkv.database.account_rows import Role
 from raftkv.database.accounts import MAX_ROLE_PERMISSIONS
@@ -44,7 +44,7 @@ def _permission() -> Schema:
 
 
 _PERMISSIONS = array(component("Permission", _permission())) | {"maxItems": MAX_ROLE_PERMISSIONS}
-_ROLE = component("Role", record({"name": text(), "permissions": _PERMISSIONS}))
+_ROLE = component("Role", record({"name": text(), "permissions": _PERMISSIONS}, UNCONFIRMED))
 
 
 @routes.add(
@@ -94,20 +94,20 @@ async def put_role(request: Request) -> Response:
         )
     role = Role(name, tuple(_parse_permission(each) for each in given))
     is_new = await accounts.put_role(name, role.permissions, deadline=request.deadline)
-    return request.respond(_role_fields(role, request.form.fields), status=201 if is_new else 200)
+    return await changed(request, _role_fields(role, request.form.fields), status=201 if is_new else 200)
 
 
 @routes.add(
     "DELETE /v1/roles/{name}",
     _ROLE_NAME,
     TIMEOUT,
-    returns=structured("1, or 0 if it didn't exist", DELETED),
+    returns=structured("1, or 0 if it didn't exist", ACCOUNT_DELETED),
     errors=WRITE_ERRORS,
 )
 async def delete_role(request: Request) -> Response:
     """Delete a role. Its users lose its permissions."""
     accounts = request.database.accounts
-    return deleted(request, await accounts.delete_role(request[_ROLE_NAME], deadline=request.deadline))
+    return await deleted(request, await accounts.delete_role(request[_ROLE_NAME], deadline=request.deadline))
 
 
 def _parse_permission(given: Any) -> Permission:

@@ -113,6 +113,7 @@ class Route:
     ignores_query: bool = False
     is_open: bool = False  # it needs no credentials
     shows_state: bool = False  # of the node or its cluster, also without a quorum
+    confirms_groups: bool = False  # so it works in a group that isn't a member of its store
     defaults: dict[str, Any] = field(init=False)
     in_path: list[Parameter[Any]] = field(init=False)
     in_query: dict[str, Parameter[Any]] = field(init=False)

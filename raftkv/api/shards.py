@@ -23,7 +23,14 @@ routes = Routes("shards", are_large=True)
 
 _MAX_CALL_BYTES = 64 << 20  # all accounts, or all idempotency keys of 64 shards, need some megabytes
 _GROUP = record(
-    {"name": text(), "cluster_id": text(), "urls": array(text()), "shards": number(), "leaves": FLAG}
+    {
+        "name": text(),
+        "id": text(),
+        "cluster_id": text(),
+        "urls": array(text()),
+        "shards": number(),
+        "leaves": FLAG,
+    }
 )
 _SHARD = record(
     {
@@ -36,29 +43,28 @@ _SHARD = record(
     {"requests": number(), "keys": number(), "bytes": number()},
 )
 _LOAD = flag("load", "Also return how many requests, keys and bytes each shard has")
-TABLE = component(
-    "Shards",
-    record(
-        {
-            "home": text(),
-            "version": number(),
-            "first_lease": number(),
-            "groups": array(_GROUP),
-            "shards": array(_SHARD),
-        }
-    ),
-)
+TABLE_FIELDS = {
+    "store_id": text(),
+    "home": text(),
+    "version": number(),
+    "first_lease": number(),
+    "groups": array(_GROUP),
+    "shards": array(_SHARD),
+}
+TABLE = component("Shards", record(TABLE_FIELDS))
 
 
 def table_fields(table: Table) -> dict[str, Any]:
     owned = Counter(owner.group for owner in table.owners)
     return {
+        "store_id": table.store_id,
         "home": table.home,
         "version": table.version,
         "first_lease": table.first_lease,  # from there on, a lease's id modulo 256 is its shard
         "groups": [
             {
                 "name": name,
+                "id": group.id,
                 "cluster_id": group.cluster_id,
                 "urls": list(group.urls),
                 "shards": owned[name],
@@ -100,7 +106,8 @@ async def get_shards(request: Request) -> Response:
     service, table = request.database.service, request.database.sharding.table
     if table is None:  # the store isn't sharded
         url = service.client_url(service.node_id)
-        table = Table(HOME, {HOME: Group(service.cluster_id, (url,) if url else ())}, [Owner(HOME)] * SHARDS)
+        group = Group(service.cluster_id, service.cluster_id, (url,) if url else ())
+        table = Table(HOME, {HOME: group}, [Owner(HOME)] * SHARDS, service.cluster_id)
     fields = table_fields(table)
     if request[_LOAD] and request.database.sharding.shards is not None:
         loads = await request.database.shard_load(request.deadline)
@@ -115,6 +122,7 @@ async def get_shards(request: Request) -> Response:
     body=Body({MSGPACK: {}}),
     returns=Returns("The result", {MSGPACK: {}}),
     errors=(WrongStep,),
+    confirms_groups=True,
 )
 async def call(request: Request) -> Response:
     """For nodes of other groups only: read or change what this group has of moving shards."""

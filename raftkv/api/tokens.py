@@ -8,8 +8,8 @@ from raftkv.api.parameters import READ, TIMEOUT, WRITE_ERRORS, ttl_ms
 from raftkv.api.request import Request
 from raftkv.api.response import Response
 from raftkv.api.routes import Routes, fields, structured
-from raftkv.api.schema import DELETED, TTL_FIELD, array, component, number, or_null, record, text
-from raftkv.api.users import NAME_FIELD, account_name, deleted
+from raftkv.api.schema import TTL_FIELD, array, component, number, or_null, record, text
+from raftkv.api.users import ACCOUNT_DELETED, NAME_FIELD, UNCONFIRMED, account_name, changed, deleted
 from raftkv.database.account_rows import TOKEN_ID, Token
 from raftkv.database.large_requests import TimeSlice
 from raftkv.errors import BadRequest, NotFound
@@ -54,7 +54,7 @@ async def list_tokens(request: Request) -> Response:
     ),
     returns=structured(
         "Created. `token` is shown only now",
-        component("TokenCreated", record({**_TOKEN_FIELDS, "token": text()})),
+        component("TokenCreated", record({**_TOKEN_FIELDS, "token": text()}, UNCONFIRMED)),
         status=201,
     ),
     errors=(*WRITE_ERRORS, NotFound),
@@ -74,20 +74,20 @@ async def create_token(request: Request) -> Response:
         description=description,
         deadline=request.deadline,
     )
-    return request.respond({**_token_fields(token), "token": secret}, status=201)
+    return await changed(request, {**_token_fields(token), "token": secret}, status=201)
 
 
 @routes.add(
     "DELETE /v1/tokens/{id}",
     _TOKEN_ID,
     TIMEOUT,
-    returns=structured("1, or 0 if it didn't exist", DELETED),
+    returns=structured("1, or 0 if it didn't exist", ACCOUNT_DELETED),
     errors=WRITE_ERRORS,
 )
 async def delete_token(request: Request) -> Response:
     """Delete a token: it can't be used any more."""
     accounts = request.database.accounts
-    return deleted(request, await accounts.delete_token(request[_TOKEN_ID], deadline=request.deadline))
+    return await deleted(request, await accounts.delete_token(request[_TOKEN_ID], deadline=request.deadline))
 
 
 def _token_fields(token: Token) -> dict[str, Any]:

@@ -12,7 +12,6 @@ from raftkv.api.request import Request
 from raftkv.api.response import Response
 from raftkv.api.routes import Routes, fields, structured
 from raftkv.api.schema import (
-    DELETED,
     FLAG,
     array,
     check_fields,
@@ -55,8 +54,16 @@ NAME_FIELD = text(pattern=f"^{NAME}$")
 _USER_NAME = account_name("name", "UserName", "The user's name")
 _PASSWORD = text(minLength=_MIN_PASSWORD_CHARS, maxLength=MAX_CHARS)
 _LIMITS = component("UserLimits", record(optional=dict.fromkeys(UserLimits._fields, number(0, _MAX_LIMIT))))
+UNCONFIRMED = {
+    "unconfirmed_groups": array(text())
+    | {"description": "After a change in a sharded store: the groups that may not have applied it yet"}
+}
+ACCOUNT_DELETED = component(
+    "AccountDeleted", record({"deleted": number(), "revision": number()}, UNCONFIRMED)
+)
 _USER = component(
-    "User", record({"name": text(), "roles": array(text()), "has_password": FLAG, "limits": _LIMITS})
+    "User",
+    record({"name": text(), "roles": array(text()), "has_password": FLAG, "limits": _LIMITS}, UNCONFIRMED),
 )
 
 
@@ -125,20 +132,20 @@ async def put_user(request: Request) -> Response:
         name, roles=roles, password=stored, limits=limits, deadline=request.deadline
     )
     user = accounts.user(name) or User(name)  # NB: it may be deleted by now
-    return request.respond(_user_fields(user), status=201 if is_new else 200)
+    return await changed(request, _user_fields(user), status=201 if is_new else 200)
 
 
 @routes.add(
     "DELETE /v1/users/{name}",
     _USER_NAME,
     TIMEOUT,
-    returns=structured("1, or 0 if it didn't exist", DELETED),
+    returns=structured("1, or 0 if it didn't exist", ACCOUNT_DELETED),
     errors=WRITE_ERRORS,
 )
 async def delete_user(request: Request) -> Response:
     """Delete a user and its tokens."""
     accounts = request.database.accounts
-    return deleted(request, await accounts.delete_user(request[_USER_NAME], deadline=request.deadline))
+    return await deleted(request, await accounts.delete_user(request[_USER_NAME], deadline=request.deadline))
 
 
 def _user_fields(user: User) -> dict[str, Any]:
@@ -155,7 +162,8 @@ def _user_fields(user: User) -> dict[str, Any]:
     TIMEOUT,
     body=fields(component("CredentialsRule", record({"required": FLAG}))),
     returns=structured(
-        "Whether this node requires them now", component("Credentials", record({"required": FLAG}))
+        "Whether this node requires them now",
+        component("Credentials", record({"required": FLAG}, UNCONFIRMED)),
     ),
     errors=WRITE_ERRORS,
 )
@@ -171,9 +179,17 @@ async def require_credentials(request: Request) -> Response:
             "the cluster would have no administrator: first create a user with the permission admin"
         )
     await accounts.require_everywhere(request.deadline, required=required)
-    return request.respond({"required": accounts.required})
+    return await changed(request, {"required": accounts.required})
 
 
-def deleted(request: Request, existed: bool) -> Response:
+async def changed(request: Request, document: dict[str, Any], status: int = 200) -> Response:
+    """The response to a change of the accounts, once the other groups that can be reached have applied it."""
+    database = request.database
+    if database.sharding.is_home and (names := await database.shard_admin.copy_accounts(request.deadline)):
+        document = {**document, "unconfirmed_groups": names}
+    return request.respond(document, status=status)
+
+
+async def deleted(request: Request, existed: bool) -> Response:
     """The response to a deletion."""
-    return request.respond({"deleted": int(existed), "revision": request.database.revision})
+    return await changed(request, {"deleted": int(existed), "revision": request.database.revision})

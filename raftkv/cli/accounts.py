@@ -91,7 +91,7 @@ def set_user(
         body["password"] = click.prompt("Password", hide_input=True, confirmation_prompt=True, err=True)
     if changed := {limit: value for limit, value in limits.items() if value is not None}:
         body["limits"] = changed
-    done = cluster.call(json_request("PUT", name_path("/v1/users", name), body))
+    done = _change(cluster, json_request("PUT", name_path("/v1/users", name), body))
     limited = f"; limits: {text}" if (text := _limits_text(done)) else ""
     show(done, output, f"{name} has {_listed(done['roles'], 'the roles')}{limited}")
 
@@ -112,7 +112,7 @@ def set_rule(rule: str, cluster: Cluster, output: str) -> None:
 
     Nodes that are started with --root-token-file always require them.
     """
-    done = cluster.call(json_request("PUT", "/v1/credentials", {"required": rule == "required"}))
+    done = _change(cluster, json_request("PUT", "/v1/credentials", {"required": rule == "required"}))
     text = f"credentials are {rule}"
     if done["required"] and rule == "optional":
         text += ", but not at nodes with --root-token-file, such as the one that answered"
@@ -154,7 +154,7 @@ def set_role(name: str, permissions: Sequence[str], cluster: Cluster, output: st
     users with this role can see the state of the cluster, but no keys: this is enough for monitoring.
     """
     body = {"permissions": [_parse_permission(each) for each in permissions]}
-    done = cluster.call(json_request("PUT", name_path("/v1/roles", name), body))
+    done = _change(cluster, json_request("PUT", name_path("/v1/roles", name), body))
     texts = [_permission_text(each) for each in done["permissions"]]
     show(done, output, f"{name} has {_listed(texts, 'the permissions')}")
 
@@ -225,7 +225,7 @@ def list_tokens(cluster: Cluster, output: str) -> None:
 def create_token(name: str, ttl: str | None, description: str, cluster: Cluster, output: str) -> None:
     """Create a token for USER, and print it. It can't be shown again."""
     body = {"user": name, "description": description} | ({} if ttl is None else {"ttl": ttl})
-    made = cluster.call(json_request("POST", "/v1/tokens", body, repeatable=False))
+    made = _change(cluster, json_request("POST", "/v1/tokens", body, repeatable=False))
     show(made, output, made["token"])
 
 
@@ -244,8 +244,20 @@ def _date(unix_s: int | None) -> str:
 # -- common --------------------------------------------------------------------------------------------------
 
 
+def _change(cluster: Cluster, request: Request) -> dict[str, Any]:
+    """Make a change, and warn about the groups of a sharded store that don't have it yet."""
+    done = cluster.call(request)
+    if names := done.get("unconfirmed_groups"):
+        click.echo(
+            f"Warning: the change is stored, but not confirmed by {', '.join(names)}. Until the home cluster "
+            "reaches such a group, it accepts the former users, roles and tokens for its own keys.",
+            err=True,
+        )
+    return done
+
+
 def _delete(cluster: Cluster, output: str, path: str, what: str) -> None:
-    done = cluster.call(Request("DELETE", path))
+    done = _change(cluster, Request("DELETE", path))
     if not done["deleted"]:
         raise Failure(f"there is no {what}")
     show(done, output, f"deleted {what}")

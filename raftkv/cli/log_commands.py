@@ -26,7 +26,7 @@ _FIELDS = {  # by position, as described at each Opcode
     Opcode.ONCE: ("token", "fingerprint", "command"),
     Opcode.GRANT: ("lease", "ttl_ms"),
     Opcode.KEEP_ALIVE: ("lease",),
-    Opcode.SHARDS: ("step", "shard", "epoch"),
+    Opcode.SHARDS: ("home", "step", "shard", "epoch"),
     Opcode.REVOKE: ("lease",),
     Opcode.COMPACT: ("revision",),
     Opcode.ONCE_FOR_CLIENT: ("client", "seq", "low", "fingerprint", "command"),

@@ -149,14 +149,43 @@ def remove(group: str, no_wait: bool, cluster: Cluster, output: str) -> None:
     _print(changed if no_wait else settled(cluster, changed, left, output), output)
 
 
-@shards.command()
-@cluster_options
-def confirm(cluster: Cluster, output: str) -> None:
-    """Serve again after the home cluster was restored from a backup.
+def _addresses(ctx: click.Context, parameter: click.Parameter, given: tuple[str, ...]) -> dict[str, Any]:
+    pairs = [each.partition("=") for each in given]
+    if not all(name and urls for name, _, urls in pairs):
+        raise click.BadParameter("give a group's name and its URLs, such as g2=http://10.0.0.4:8001")
+    return {name: endpoint_list(ctx, parameter, urls) for name, _, urls in pairs}
 
-    It asks all other groups which shards they have now, and serves the rest. All of them must answer.
+
+@shards.command()
+@click.option("--replace", is_flag=True, help="The restored groups replace the old ones, for good.")
+@click.option(
+    "--group",
+    "groups",
+    multiple=True,
+    callback=_addresses,
+    metavar="NAME=URL,URL,...",
+    help="A group that is at new addresses. Can be repeated.",
+)
+@cluster_options
+def confirm(replace: bool, groups: dict[str, Any], cluster: Cluster, output: str) -> None:
+    """Have groups serve again that were restored from a backup.
+
+    Use the endpoints of the home cluster. All groups must be running.
+
+    With --replace, the restored groups take the places of the old ones, which can never serve again. The
+    groups that weren't restored keep their keys.
+
+    Without it, all groups must be restored ones. They become a separate store, as for a drill, and the old
+    store is not affected.
     """
-    _print(cluster.call(Request("POST", "/v1/shards/confirm")), output)
+    table = cluster.call(json_request("POST", "/v1/shards/confirm", {"replace": replace, "groups": groups}))
+    _print(table, output)
+    if incomplete := table["incomplete_shards"]:
+        click.echo(
+            f"Warning: keys are missing in {counted(len(incomplete), 'shard')} ({ranges(incomplete)}) that "
+            "moved after the backup was made. To get them back, restore all groups from one backup.",
+            err=True,
+        )
 
 
 # -- moves ---------------------------------------------------------------------------------------------------

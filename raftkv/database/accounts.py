@@ -337,15 +337,15 @@ class Accounts:
         command = encode_txn(compares, [*then, encode_increment(CHANGES, 1), encode_put(CHANGED, b"")], [])
         result: TxnResult = await self._database.execute(command, deadline=deadline, feature="transactions")
         if result.succeeded:
-            await self._reach_all(min(deadline, asyncio.get_running_loop().time() + _MAX_SPREAD_S))
+            await self.reach_all(deadline)
         return result.succeeded
 
-    async def _reach_all(self, until_s: float) -> None:
+    async def reach_all(self, deadline: float) -> None:
         """Return when all nodes that are connected to this one have applied what this one has. So a new token
-        can be used at any of them, and a deleted one at none.
+        can be used at any of them, and a deleted one at none. It waits for two seconds at most.
         """
         service, loop = self._database.service, asyncio.get_running_loop()
-        index = service.status().get("last_applied", 0)
+        index, until_s = service.status().get("last_applied", 0), min(deadline, loop.time() + _MAX_SPREAD_S)
         while any(
             peer.connected and (peer.status or {}).get("last_applied", 0) < index for peer in service.peers()
         ):

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
 
 import msgpack
 
-from raftkv.database.accounts import CHANGED
+from raftkv.database.accounts import CHANGED, REQUIRED
 from raftkv.database.large_requests import TimeSlice
 from raftkv.database.listing import RangeView
 from raftkv.database.shard_load import NO_LOAD, Load
@@ -29,18 +29,23 @@ from raftkv.kv.commands import (
     encode_txn,
 )
 from raftkv.kv.history import Compacted
+from raftkv.kv.lease import MIN_ID
 from raftkv.kv.machine import KvMachine
 from raftkv.kv.owners import TABLE_KEY, Table
-from raftkv.kv.owners import Group as TableGroup
 from raftkv.kv.results import pack_result
 from raftkv.kv.ring import SHARDS
-from raftkv.kv.shards import Shards, Step
+from raftkv.kv.row import FIRST_KEY, Item
+from raftkv.kv.shards import GroupStatus, Shards, Step
 from raftkv.kv.store import Store, prefix_end
+from raftkv.logs import get_logger
 
 if TYPE_CHECKING:
     from raftkv.database.database import Database
     from raftkv.database.reads import LeaseState
 
+logger = get_logger(__name__)
+
+NO_COPY = -1
 _ACCOUNTS = b"\x00auth/"
 _CHANGED_AT_ONCE, _BYTES_AT_ONCE = 100, 256 << 10  # users, roles and tokens: within the work budget
 
@@ -49,25 +54,19 @@ _decode_shards = lru_cache(maxsize=32)(Shards.decode)  # the mover asks every se
 
 
 class GroupState(NamedTuple):
-    """``name``: "" for a cluster without shards. ``held``: see ``Shards.encode``. ``version`` and
-    ``accounts_version``: of its copies of the home cluster's table and accounts.
-    """
+    """What a cluster says of itself."""
 
     cluster_id: str
     urls: tuple[str, ...]
-    name: str
-    held: bytes
+    held: bytes  # see ``Shards.encode``; b"": it has no shards
     restored_revision: int
+    # Of its copies of the table and the accounts. ``NO_COPY``: it has none of the home cluster that it obeys.
     version: int
     accounts_version: int
 
     def shards(self) -> Shards | None:
         """Read-only. None: it has none."""
-        return _decode_shards(self.held, self.restored_revision) if self.name else None
-
-    def update(self, group: TableGroup) -> TableGroup:
-        """``group`` with its current id and URLs."""
-        return group._replace(cluster_id=self.cluster_id, urls=tuple(self.urls) or group.urls)
+        return _decode_shards(self.held, self.restored_revision) if self.held else None
 
 
 class GroupApi(Protocol):
@@ -99,18 +98,15 @@ class OwnGroup:
 
     async def state(self, *, deadline: float) -> GroupState:
         """What the group has."""
-        database, shards = self._database, self._machine.shards
-        service, table = database.service, database.sharding.table
+        service, shards, copy = self._database.service, self._machine.shards, self._copy()
         members = service.status().get("members", [])
-        urls = tuple(url for member in members if (url := service.client_url(member)))
         return GroupState(
             service.cluster_id,
-            urls,
-            "" if shards is None else shards.group,
+            tuple(url for member in members if (url := service.client_url(member))),
             b"" if shards is None else shards.encode(),
             self._machine.store.restored_revision,
-            0 if table is None else table.version,
-            0 if table is None else table.accounts_version,
+            NO_COPY if copy is None else copy.version,
+            NO_COPY if copy is None else copy.accounts_version,
         )
 
     async def table(self, *, deadline: float) -> bytes:
@@ -118,16 +114,21 @@ class OwnGroup:
         table = self._database.sharding.table
         return b"" if table is None else table.encode()
 
+    async def is_empty(self, *, deadline: float) -> bool:
+        """Whether it has neither keys nor leases."""
+        has_keys = next(self._machine.store.rows(FIRST_KEY, None), None) is not None
+        return not (has_keys or self._machine.leases.page(MIN_ID - 1, 1))
+
     async def load(self, *, deadline: float) -> list[Load]:
         """Of each shard, as this node has counted it. Zero for those of other groups."""
         shards, loads = self._machine.shards, await self._database.sharding.load.read()
         serving = bytes(SHARDS) if shards is None else shards.serving
         return [load if is_here else NO_LOAD for load, is_here in zip(loads, serving, strict=True)]
 
-    async def steps(self, steps: Sequence[Sequence[Any]], *, deadline: float) -> list[str]:
-        """Apply steps of moves. Returns for each why it wasn't possible, or ""."""
+    async def steps(self, home: str, steps: Sequence[Sequence[Any]], *, deadline: float) -> list[str]:
+        """Apply steps that the incarnation ``home`` sends. Returns for each why it wasn't possible, or ""."""
         await self._database.service.require("shards", deadline)
-        proposed = [self._database.service.propose(encode_step(*step), deadline) for step in steps]
+        proposed = [self._database.service.propose(encode_step(home, *step), deadline) for step in steps]
         results = await asyncio.gather(*proposed, return_exceptions=True)
         for result in results:
             if isinstance(result, BaseException) and not isinstance(result, WrongStep):
@@ -147,12 +148,18 @@ class OwnGroup:
         return copying.read_changes(self._machine, frozenset(shards), since)
 
     async def freeze(
-        self, lot: Sequence[tuple[int, int]], since: Sequence[int], copied_ms: int, *, deadline: float
+        self,
+        home: str,
+        lot: Sequence[tuple[int, int]],
+        since: Sequence[int],
+        copied_ms: int,
+        *,
+        deadline: float,
     ) -> tuple[copying.Piece, copying.Rest]:
         """Stop serving shards, each with the epoch of its move. Returns the beginning of ``changes``
         and of ``rest``. Raises ``WrongStep`` if another group may serve one of them.
         """
-        await self.steps([(Step.FREEZE, *each) for each in lot], deadline=deadline)
+        await self.steps(home, [(Step.FREEZE, *each) for each in lot], deadline=deadline)
         shards = frozenset(shard for shard, _ in lot)
         rest = copying.read_rest(self._machine, dict(lot), copied_ms)
         return copying.read_changes(self._machine, shards, since), rest
@@ -241,49 +248,104 @@ class OwnGroup:
 
     # -- copies of what the home cluster has ----------------------------------------------------------------
 
-    async def accounts(self, known: int, *, deadline: float) -> tuple[int, list[tuple[bytes, bytes]]]:
-        """The users, roles and tokens, and their version. None of them if that is ``known``."""
+    async def accounts(self, *, deadline: float) -> tuple[int, list[tuple[bytes, bytes]]]:
+        """The version of the users, roles and tokens, and all their rows."""
         store = self._machine.store
-        if known == store.mod_revision(CHANGED):
-            return known, []
-        rows = store.page(_ACCOUNTS, prefix_end(_ACCOUNTS), len(store) or 1).items
-        return store.mod_revision(CHANGED), [(key, item.value) for key, item in rows]
+        rows = {key: item.value for key, item in _account_rows(store)}
+        if self._database.accounts.required:  # NB: the row of a root token may not be written yet
+            rows[REQUIRED] = b""
+        return store.mod_revision(CHANGED), list(rows.items())
+
+    async def accounts_version(self, *, deadline: float) -> int:
+        return self._machine.store.mod_revision(CHANGED)
 
     async def keep(
         self, table: bytes, accounts: Sequence[tuple[bytes, bytes]] | None, *, deadline: float
-    ) -> bool:
-        """Keep copies of the home cluster's table, and of its accounts if they have changed. Returns whether
-        they were newer.
+    ) -> None:
+        """Keep copies of the home cluster's table, and of its accounts unless they are None, where they are
+        newer. Returns when the nodes of this group have applied the accounts. Raises ``WrongStep`` if the
+        group obeys another home cluster.
         """
-        store, known, new = self._machine.store, self._database.sharding.table, Table.decode(table)
-        propose = self._database.service.propose
-        is_newer = (
-            known is None or new.version > known.version or new.accounts_version > known.accounts_version
-        )
-        if not is_newer:
-            return False
-        unchanged = Compare(TABLE_KEY, Target.MOD_REVISION, Relation.EQUAL, store.mod_revision(TABLE_KEY))
+        while not await self._try_to_keep(Table.decode(table), accounts, deadline):
+            pass
         if accounts is not None:
-            for some in _pages(_differences(store, accounts)):
-                await propose(encode_txn([unchanged], [*some, encode_put(CHANGED, b"")], []), deadline)
-        result = await propose(encode_txn([unchanged], [encode_put(TABLE_KEY, table)], []), deadline)
-        return bool(result.succeeded)
+            await self._database.accounts.reach_all(deadline)
+
+    async def _try_to_keep(
+        self, table: Table, accounts: Sequence[tuple[bytes, bytes]] | None, deadline: float
+    ) -> bool:
+        """Returns False if another change came in between. ``accounts``: of ``table.accounts_version``."""
+        store, shards, known = self._machine.store, self._machine.shards, self._copy()
+        if shards is None or shards.affiliation.home != table.author:
+            raise WrongStep("this cluster obeys another home cluster")
+        version = NO_COPY if known is None else known.accounts_version
+        changes: list[bytes] = []
+        if accounts is not None and table.accounts_version > version:
+            changes, version = _differences(store, accounts), table.accounts_version
+        newest = table if known is None or table.version > known.version else known
+        newest = newest._replace(accounts_version=version)
+        if newest == known:
+            return True
+        # Each command holds only if the table and the accounts are as they were after the one before. NB: so
+        # two copies that arrive together aren't mixed.
+        revisions = {key: store.mod_revision(key) for key in (TABLE_KEY, CHANGED)}
+        commands = [[*page, encode_put(CHANGED, b"")] for page in _pages(changes)]
+        for then in (*commands, [encode_put(TABLE_KEY, newest.encode())]):
+            unchanged = [
+                Compare(key, Target.MOD_REVISION, Relation.EQUAL, at) for key, at in revisions.items()
+            ]
+            result = await self._database.service.propose(encode_txn(unchanged, then, []), deadline)
+            if not result.succeeded:
+                return False
+            revisions[CHANGED] = result.revision
+        return True
+
+    def _copy(self) -> Table | None:
+        """The table, if it is from the home cluster that this group obeys."""
+        table, shards = self._database.sharding.table, self._machine.shards
+        is_current = table is not None and shards is not None and table.author == shards.affiliation.home
+        return table if is_current else None
+
+    async def fence(self, incarnation: str, *, deadline: float) -> None:
+        """Stop serving for good, if this is the ``incarnation`` that was replaced."""
+        if incarnation == self._database.service.cluster_id:
+            await self.steps("", [(Step.FENCE,)], deadline=deadline)
+            logger.error("Group was replaced by a restored one, and serves no client. Stop its nodes")
+
+    async def report(self, incarnation: str, urls: Sequence[str], *, deadline: float) -> GroupStatus:
+        """Another group says where it is. Returns what has become of it. Only the home cluster can tell that
+        it was removed, and notes its addresses.
+        """
+        sharding, table = self._database.sharding, self._copy()
+        if table is not None and incarnation in table.fenced:
+            return GroupStatus.REPLACED
+        sharding.require_member()
+        if table is None or not sharding.is_home:
+            return GroupStatus.MEMBER
+        if table.name_of(incarnation) is None:
+            return GroupStatus.REMOVED
+        await self._database.shard_admin.change_table(lambda now: now.located(incarnation, urls), deadline)
+        return GroupStatus.MEMBER
 
 
 _METHODS = {
     name: getattr(OwnGroup, name)
     for name in (
-        *("state", "table", "load", "steps", "pinned", "rows", "changes", "freeze", "rest", "left"),
-        *("page", "count", "leases", "batch", "accounts", "keep"),
+        *("state", "table", "is_empty", "load", "steps", "pinned", "rows", "changes", "freeze"),
+        *("rest", "left", "page", "count", "leases", "batch"),
+        *("accounts", "accounts_version", "keep", "report", "fence"),
     )
 }
+
+
+def _account_rows(store: Store) -> Sequence[tuple[bytes, Item]]:
+    return store.page(_ACCOUNTS, prefix_end(_ACCOUNTS), len(store) or 1).items
 
 
 def _differences(store: Store, accounts: Iterable[tuple[bytes, bytes]]) -> list[bytes]:
     """The encoded changes that turn this group's accounts into ``accounts``."""
     new = {key: value for key, value in accounts if key.startswith(_ACCOUNTS) and key != CHANGED}
-    rows = store.page(_ACCOUNTS, prefix_end(_ACCOUNTS), len(store) or 1).items
-    old = {key: item.value for key, item in rows if key != CHANGED}
+    old = {key: item.value for key, item in _account_rows(store) if key != CHANGED}
     deleted = [encode_delete(key) for key in old if key not in new]
     return deleted + [encode_put(key, value) for key, value in new.items() if old.get(key) != value]
 

@@ -12,17 +12,28 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import partial
-from typing import Any, NamedTuple
+from typing import Any
 
-from raftkv.database.groups import GroupApi, GroupState
+from raftkv.database.group_status import (
+    ChangeTable,
+    Groups,
+    Seen,
+    call_deadline,
+    confirm_waiting,
+    look,
+    publish,
+    save_owners,
+    send_step,
+    waits,
+)
 from raftkv.errors import RaftkvError, WrongStep
 from raftkv.kv.copying import Piece, Rest
 from raftkv.kv.moves import piece_number
-from raftkv.kv.owners import Owner, Send, Table, confirmation, next_action, start
-from raftkv.kv.shards import Holding, Shards, Step
+from raftkv.kv.owners import Owner, Send, Table, is_left_over, next_action, start
+from raftkv.kv.shards import GroupStatus, Holding, Step
 from raftkv.logs import get_logger
 
 logger = get_logger(__name__)
@@ -30,17 +41,8 @@ logger = get_logger(__name__)
 LOT = 32  # shards that move together. NB: with 64, no group serves them for twice as long
 _FEW_ROUNDS = 5  # of copying changes, before writes must wait
 _FEW_CHANGES = 200
-_CALL_S = 5.0
 _LOOK_S = 0.05  # for a change of the table
 _LOOKS = 20  # then the other groups are asked, too
-_Groups = Mapping[str, GroupApi]
-
-
-class _Seen(NamedTuple):
-    """What a group has said."""
-
-    state: GroupState
-    shards: Shards
 
 
 @dataclass(slots=True)
@@ -59,18 +61,16 @@ class _Copy:
 class Mover:
     def __init__(
         self,
-        groups: Callable[[], _Groups],
+        groups: Callable[[], Groups],
         read_table: Callable[[], Table | None],
-        change_table: Callable[[Callable[[Table], Table], float], Awaitable[object]],
+        change_table: ChangeTable,
     ) -> None:
-        """``groups``: all groups of the store, by name. ``read_table``: the home cluster's, with its version.
-        ``change_table``: applies a function to the current one, until a deadline.
-        """
+        """``groups``: all groups of the store, by name. ``read_table``: returns the home cluster's."""
         self._groups = groups
         self._read_table = read_table
         self._change_table = change_table
         self._copies: dict[int, _Copy] = {}  # by shard; those of a lot share one
-        self._warned = ""
+        self._warned: object = None
 
     async def run(self, may_move: Callable[[], bool]) -> None:
         """Run until cancelled. ``may_move``: whether this node leads the home cluster."""
@@ -83,11 +83,8 @@ class Mover:
                 try:
                     while may_move() and await self.round():
                         pass
-                    self._warned = ""
                 except RaftkvError as error:
-                    if (reason := error.detail) != self._warned:
-                        self._warned = reason
-                        logger.warning("Shards not moved, retrying", reason=reason)
+                    self._warn("Shards not moved, retrying", error.detail)
             for _ in range(_LOOKS):
                 await asyncio.sleep(_LOOK_S)
                 if may_move() and (now := self._read_table()) is not None and now.version != table_version:
@@ -99,67 +96,42 @@ class Mover:
         if table is None:
             return False
         groups = self._groups()
-        states = await self._look(groups)
-        if table.home not in states or not states[table.home].shards.is_confirmed:
-            return False  # it was restored: its table may be outdated
-        await self._publish(table, groups, states)
-        ready = frozenset(name for name, seen in states.items() if seen.shards.is_confirmed)
-        changed = self._confirmed(table, states) or self._started(table, ready)
-        if changed:
+        states = await look({table.home: groups[table.home]}, call_deadline())
+        if not _is_in_charge(table, states):
+            return False  # NB: a restored copy has the addresses of the live groups, and must not use them
+        states |= await look({name: groups[name] for name in groups if name != table.home}, call_deadline())
+        if any(seen.shards.affiliation.home != table.author for seen in states.values()):
+            await groups[table.home].call("fence", table.author, deadline=call_deadline())  # it was replaced
+            return False
+        if any(waits(table, name, seen.shards) for name, seen in states.items()):
+            missing = await confirm_waiting(groups, states, self._change_table, call_deadline())
+            if not missing:
+                return True
+            self._warn("Groups not confirmed, retrying", f"no answer from {', '.join(missing)}")
+        for name, error in (await publish(table, groups, states, call_deadline())).items():
+            logger.warning("Table and accounts not copied, retrying", group=name, reason=error.detail)
+        ready = frozenset(name for name, seen in states.items() if seen.shards.is_member)
+        if changed := self._started(table, ready) or _left_over(table, states, ready):
             await self._save(table, changed)
-            return True
-        if await self._confirm(table, groups, states):
             return True
         lot = self._next_lot(table, ready)
         if lot:
             owners = {shard: table.owners[shard] for shard in lot}
-            return await _Lot(self._copies, groups, states, owners).advance(partial(self._save, table))
-        return await self._tidy(table, states)
-
-    async def _look(self, groups: _Groups) -> dict[str, _Seen]:
-        """What the groups have; those that don't answer are left out."""
-        deadline = _deadline()
-        found = await asyncio.gather(
-            *(group.call("state", deadline=deadline) for group in groups.values()), return_exceptions=True
-        )
-        states: dict[str, _Seen] = {}
-        for name, state in zip(groups, found, strict=True):
-            if isinstance(state, RaftkvError):
-                logger.debug("Group doesn't answer", group=name, reason=state.detail)
-            elif isinstance(state, BaseException):
-                raise state
-            elif (shards := (known := GroupState(*state)).shards()) is not None:
-                states[name] = _Seen(known, shards)
-        return states
-
-    async def _publish(self, table: Table, groups: _Groups, states: Mapping[str, _Seen]) -> None:
-        """Give the other groups the current table and accounts."""
-        deadline = _deadline()
-        others = [(name, state) for name, (state, _) in states.items() if name != table.home]
-        known = min((state.accounts_version for _, state in others), default=0)
-        version, accounts = await groups[table.home].call("accounts", known, deadline=deadline)
-        copy = table._replace(accounts_version=version).encode()
-        for name, state in others:
-            if state.version >= table.version and state.accounts_version >= version:
-                continue
-            rows = None if state.accounts_version == version else accounts
-            try:
-                await groups[name].call("keep", copy, rows, deadline=deadline)
-            except RaftkvError as error:  # the next ones need it, too
-                logger.warning("Table and accounts not copied, retrying", group=name, reason=error.detail)
+            moving = _Lot(self._copies, groups, states, owners, table.author)
+            return await moving.advance(partial(self._save, table))
+        await self._tidy(table, groups, states)
+        return False
 
     async def _save(self, table: Table, owners: Mapping[int, Owner]) -> None:
-        """Store ``owners``, unless the table has others by now than when they were decided."""
+        await save_owners(self._change_table, table, owners, call_deadline())
 
-        def change(current: Table) -> Table:
-            is_same = {
-                shard: owner
-                for shard, owner in owners.items()
-                if current.owners[shard] == table.owners[shard]
-            }
-            return current.change(is_same)
-
-        await self._change_table(change, _deadline())
+    def _warn(self, message: str, reason: str) -> None:
+        """Log it, unless it was the last warning, and the table hasn't changed since."""
+        table = self._read_table()
+        warning = (message, reason, table and table.version)
+        if warning != self._warned:
+            self._warned = warning
+            logger.warning(message, reason=reason)
 
     # -- what begins -------------------------------------------------------------------------------------
 
@@ -187,51 +159,39 @@ class Mover:
         ]
         return [shard for *groups, shard in moving if groups == list(moving[0][:3])][:LOT]
 
-    async def _tidy(self, table: Table, states: Mapping[str, _Seen]) -> bool:
-        """Update the ids and URLs of groups, and remove those that shall leave, and own nothing any more."""
-        named = {name for owner in table.owners for name in owner if isinstance(name, str)}
-        groups = {
-            name: states[name].state.update(group) if name in states else group
-            for name, group in table.groups.items()
-            if name in named or not group.leaves
-        }
-        if groups != table.groups:
-            await self._change_table(
-                lambda current: (
-                    current._replace(groups=groups)
-                    if (current.groups, current.owners) == (table.groups, table.owners)
-                    else current
-                ),
-                _deadline(),
-            )
-        return False
+    async def _tidy(self, table: Table, groups: Groups, states: Mapping[str, Seen]) -> None:
+        """Remove the groups that shall leave and own nothing, and update the home cluster's addresses."""
+        gone = [name for name, group in table.groups.items() if group.leaves and name not in table.involved()]
+        for name in gone:
+            # One that doesn't answer learns it when it next reports.
+            if name in states and (own := states[name].shards.affiliation).status is not GroupStatus.REMOVED:
+                await send_step(
+                    groups[name], table.author, Step.LEAVE, own.changed_at, deadline=call_deadline()
+                )
+        after = table._replace(groups={name: each for name, each in table.groups.items() if name not in gone})
+        after = after.located(table.author, states[table.home].state.urls)
+        if after != table:
+            await self._change_table(lambda now: after if now == table else now, call_deadline())
 
-    # -- after a restore ---------------------------------------------------------------------------------
 
-    def _confirmed(self, table: Table, states: Mapping[str, _Seen]) -> dict[int, Owner]:
-        """The owners that must be stored before a restored group can be confirmed."""
-        changed: dict[int, Owner] = {}
-        for name, (_, shards) in states.items():
-            if not shards.is_confirmed:
-                for shard, owner in enumerate(table.owners):
-                    _, after = confirmation(owner, name, shards.held[shard])
-                    if after != owner:
-                        changed[shard] = after
-        return changed
+def _is_in_charge(table: Table, states: Mapping[str, Seen]) -> bool:
+    """Whether the home cluster is the incarnation in its table, and hasn't been replaced."""
+    own = states.get(table.home)
+    return (
+        own is not None
+        and own.state.cluster_id == table.author
+        and own.shards.affiliation.status is not GroupStatus.REPLACED
+    )
 
-    async def _confirm(self, table: Table, groups: _Groups, states: Mapping[str, _Seen]) -> bool:
-        """Tell restored groups what they own."""
-        deadline = _deadline()
-        for name, (state, shards) in states.items():
-            if shards.is_confirmed or name == table.home:
-                continue
-            pairs = zip(table.owners, shards.held, strict=True)
-            stages = bytes(confirmation(owner, name, held)[0] for owner, held in pairs)
-            step = (Step.CONFIRM, state.restored_revision, [owner.epoch for owner in table.owners], stages)
-            logger.warning("Group was restored: its shards are confirmed", group=name)
-            await groups[name].call("steps", [step], deadline=deadline)
-            return True
-        return False
+
+def _left_over(table: Table, states: Mapping[str, Seen], ready: frozenset[str]) -> dict[int, Owner]:
+    """The owners of shards of which another group has a part that no move takes care of."""
+    return {
+        shard: owner._replace(former=name)
+        for name in sorted(ready)
+        for shard, (owner, held) in enumerate(zip(table.owners, states[name].shards.held, strict=True))
+        if name != owner.group and not (owner.target or owner.former) and is_left_over(owner, held)
+    }
 
 
 def _is_ready(owner: Owner, ready: frozenset[str]) -> bool:
@@ -245,17 +205,20 @@ class _Lot:
     def __init__(
         self,
         copies: dict[int, _Copy],
-        groups: _Groups,
-        states: Mapping[str, _Seen],
+        groups: Groups,
+        states: Mapping[str, Seen],
         owners: Mapping[int, Owner],
+        home: str,
     ) -> None:
+        """``home``: the incarnation of the home cluster."""
+        self._home = home
         self._copies = copies
         self._groups = groups
         self._states = states
         self._owners = owners
         first = next(iter(owners.values()))
         self._source, self._target = first.group, first.target
-        self._deadline = _deadline()
+        self._deadline = call_deadline()
 
     def _held(self, name: str, shard: int) -> Holding:
         return self._states[name].shards.held[shard]
@@ -299,20 +262,20 @@ class _Lot:
 
     async def _send(self, name: str, step: Step, lot: Sequence[int]) -> None:
         steps = [(step, shard, self._owners[shard].epoch) for shard in lot]
-        await self._groups[name].call("steps", steps, deadline=self._deadline)
+        await self._groups[name].call("steps", self._home, steps, deadline=self._deadline)
 
     async def _sweep(self, name: str, lot: Sequence[int]) -> None:
         """Delete what is left of shards in a group that doesn't have them."""
         epochs = {shard: self._held(name, shard).epoch for shard in lot}
         after: Any = b""
         while after is not None:
-            left, after = await self._groups[name].call("left", lot, after, deadline=_deadline())
+            left, after = await self._groups[name].call("left", lot, after, deadline=call_deadline())
             if left:
                 steps = [(Step.SWEEP, shard, epochs[shard], keys) for shard, keys in left.items()]
-                await self._groups[name].call("steps", steps, deadline=_deadline())
+                await self._groups[name].call("steps", self._home, steps, deadline=call_deadline())
         while lot:  # each time, some leases without keys go. The step is rejected when nothing is left
             steps = [(Step.SWEEP, shard, epochs[shard], []) for shard in lot]
-            rejected = await self._groups[name].call("steps", steps, deadline=_deadline())
+            rejected = await self._groups[name].call("steps", self._home, steps, deadline=call_deadline())
             lot = [shard for shard, why in zip(lot, rejected, strict=True) if not why]
 
     # -- copying -----------------------------------------------------------------------------------------
@@ -361,7 +324,9 @@ class _Lot:
         source = self._groups[self._source]
         epochs = [(shard, self._owners[shard].epoch) for shard in lot]
         began = asyncio.get_running_loop().time()
-        changes, page = await source.call("freeze", epochs, copy.since, copy.began_ms, deadline=_deadline())
+        changes, page = await source.call(
+            "freeze", self._home, epochs, copy.since, copy.began_ms, deadline=call_deadline()
+        )
         piece, rest = Piece(*changes), Rest(*page)
         steps = self._steps_of(copy, piece)
         if not piece.is_last:
@@ -374,7 +339,7 @@ class _Lot:
             if rest.then is None:
                 break
             await self._import(steps)
-            page = await source.call("rest", epochs, copy.began_ms, rest.then, deadline=_deadline())
+            page = await source.call("rest", epochs, copy.began_ms, rest.then, deadline=call_deadline())
             rest, steps = Rest(*page), []
         for shard, epoch in epochs:
             last = copy.last_piece(shard)
@@ -386,7 +351,9 @@ class _Lot:
         )
 
     async def _read(self, method: str, lot: Sequence[int], begin: Any) -> Piece:
-        return Piece(*await self._groups[self._source].call(method, list(lot), begin, deadline=_deadline()))
+        return Piece(
+            *await self._groups[self._source].call(method, list(lot), begin, deadline=call_deadline())
+        )
 
     def _steps_of(self, copy: _Copy, piece: Piece) -> list[tuple[Any, ...]]:
         """The steps that import ``piece``."""
@@ -402,10 +369,10 @@ class _Lot:
 
     async def _import(self, steps: Sequence[Any]) -> None:
         """Apply ``steps`` in the target. Raises ``WrongStep`` unless all are applied."""
-        failed = await self._groups[self._target].call("steps", steps, deadline=_deadline()) if steps else ()
+        failed = (
+            await self._groups[self._target].call("steps", self._home, steps, deadline=call_deadline())
+            if steps
+            else ()
+        )
         if any(failed):
             raise WrongStep(next(filter(None, failed)))
-
-
-def _deadline() -> float:
-    return asyncio.get_running_loop().time() + _CALL_S

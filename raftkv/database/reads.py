@@ -56,7 +56,7 @@ class DatabaseReads:
         self._hub = hub
         self._machine = machine
         self._store = machine.store  # the same one for as long as the machine lives
-        self.sharding = Sharding(machine)
+        self.sharding = Sharding(machine, service.cluster_id)
 
     async def get(
         self, key: bytes, *, deadline: float, consistency: Consistency = LINEARIZABLE, revision: int = 0

@@ -6,36 +6,35 @@ from __future__ import annotations
 
 import asyncio
 import re
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from typing import TYPE_CHECKING
 
-from raftkv.database.groups import GroupApi, GroupState, OwnGroup
+from raftkv.database.group_status import ask_each, confirm_waiting, look, report, send_step
+from raftkv.database.groups import GroupApi, OwnGroup
+from raftkv.database.restoring import Confirmation, Confirmed, Connect, Found, inspect
 from raftkv.database.shard_load import NO_LOAD, Load, total
-from raftkv.errors import BadRequest, ChangeRefused, NotFound, Outcome, RaftkvError, WrongStep
+from raftkv.errors import BadRequest, ChangeRefused, NoQuorum, NotFound, Outcome, RaftkvError, WrongStep
 from raftkv.kv.commands import Compare, Relation, Target, encode_put, encode_txn
-from raftkv.kv.lease import MIN_ID
 from raftkv.kv.machine import KvMachine
-from raftkv.kv.owners import TABLE_KEY, Table, recovered
+from raftkv.kv.owners import TABLE_KEY, Table
 from raftkv.kv.owners import Group as TableGroup
 from raftkv.kv.ring import SHARDS, spread
-from raftkv.kv.row import FIRST_KEY
-from raftkv.kv.shards import Shards, Stage, Step
+from raftkv.kv.shards import GroupStatus, Step
 
 if TYPE_CHECKING:
     from raftkv.database.database import Database
 
 HOME = "g1"  # the name of the first group
 _LOAD_S = 3.0  # for all nodes to tell their load
+_COPY_S = 2.5  # for all groups to apply a change of the accounts
 _NAME = re.compile(r"[A-Za-z0-9._-]{1,32}")
 
 
 class ShardAdmin:
     """All methods raise as ``Database.execute``."""
 
-    def __init__(
-        self, database: Database, machine: KvMachine, connect: Callable[[Sequence[str], str], GroupApi]
-    ) -> None:
+    def __init__(self, database: Database, machine: KvMachine, connect: Connect) -> None:
         self._database = database
         self._store = machine.store
         self._connect = connect
@@ -43,12 +42,12 @@ class ShardAdmin:
 
     def groups(self) -> dict[str, GroupApi]:
         """All groups that this node knows."""
-        table, shards = self._database.sharding.table, self._database.sharding.shards
-        own = "" if shards is None else shards.group
-        known = {} if table is None else table.groups
+        table, shards = self.table(), self._database.sharding.shards
+        if table is None or shards is None:
+            return {}
         return {
-            name: self.own if name == own else self._connect(group.urls, group.cluster_id)
-            for name, group in known.items()
+            name: self.own if name == shards.group else self._connect(group.urls, table.identity(name))
+            for name, group in table.groups.items()
         }
 
     def table(self) -> Table | None:
@@ -58,8 +57,10 @@ class ShardAdmin:
     async def load(self, deadline: float) -> list[Load]:
         """Of each shard: the requests of all nodes together. Nodes that don't answer are left out."""
         table = self.table()
-        groups = [] if table is None else table.groups.values()
-        nodes = [self._connect([url], group.cluster_id) for group in groups for url in group.urls]
+        if table is None:
+            return [NO_LOAD] * SHARDS
+        groups = table.groups.items()
+        nodes = [self._connect([url], table.identity(name)) for name, group in groups for url in group.urls]
         deadline = min(deadline, asyncio.get_running_loop().time() + _LOAD_S)
         found = await asyncio.gather(
             *(node.call("load", deadline=deadline) for node in nodes), return_exceptions=True
@@ -90,64 +91,82 @@ class ShardAdmin:
     # -- groups ------------------------------------------------------------------------------------------
 
     async def add(self, name: str, urls: Sequence[str], deadline: float) -> Table:
-        """Add an empty cluster as the group ``name``. It owns nothing until ``rebalance``. Raises
-        ``ChangeRefused`` if it has keys, or belongs to another store.
+        """Add an empty cluster as the group ``name``. It owns nothing until ``rebalance``. For a group of the
+        store, this notes its addresses. Raises ``ChangeRefused`` if it has keys, or belongs to another store.
         """
         if _NAME.fullmatch(name) is None:
             raise BadRequest("the name of a group has 1 to 32 characters of A-Z a-z 0-9 . _ -")
-        group = self._connect(urls, "")
-        state = await self._check_new(name, urls, group, deadline)  # NB: ``_begin`` can't be undone
+        found = await self._check_new(name, urls, deadline)  # NB: ``_begin`` can't be undone
         table = await self._begin(deadline)
-        if state.shards() is None:
-            join = (Step.JOIN, name, table.groups[table.home].cluster_id, table.first_lease)
-            if why := (await group.call("steps", [join], deadline=deadline))[0]:
-                raise ChangeRefused(f"group {name} can't be added: {why}")
-        added = TableGroup(state.cluster_id, tuple(state.urls) or tuple(urls))
-        return await self.change_table(
-            lambda current: current._replace(groups={**current.groups, name: added}), deadline
-        )
+        cluster_id, joined = found.state.cluster_id, found.affiliation
+        try:
+            if joined is None:
+                join = (Step.JOIN, name, table.store_id, cluster_id, table.first_lease, 0)
+                await send_step(found.api, table.author, *join, deadline=deadline)
+            elif joined.status is GroupStatus.REMOVED:  # the home cluster may have been restored since
+                await send_step(
+                    found.api, table.author, Step.FOLLOW, table.store_id, joined.home, deadline=deadline
+                )
+        except WrongStep as error:
+            raise ChangeRefused(f"group {name} can't be added: {error.detail}") from None
+        added = TableGroup(cluster_id if joined is None else joined.group_id, cluster_id, found.urls)
 
-    async def _check_new(
-        self, name: str, urls: Sequence[str], group: GroupApi, deadline: float
-    ) -> GroupState:
-        """The state of a cluster that can be added. Raises as ``add``, and changes nothing."""
+        def change(table: Table) -> Table:
+            if table.groups.get(name, added).cluster_id != cluster_id:
+                raise ChangeRefused(f"there is another group {name} already: choose another name")
+            return table._replace(groups={**table.groups, name: added})
+
+        table = await self.change_table(change, deadline)
+        with suppress(RaftkvError):  # the mover continues it
+            await self._confirm_waiting(_halfway(deadline))
+        return table
+
+    async def _check_new(self, name: str, urls: Sequence[str], deadline: float) -> Found:
+        """A cluster that can be added. Raises as ``add``, and changes nothing."""
         own, where = self._database.service, ", ".join(urls)
         await own.barrier(deadline)
-        deadline = (asyncio.get_running_loop().time() + deadline) / 2  # the rest is for adding it
+        self._database.sharding.require_member()
         try:
-            state = GroupState(*await group.call("state", deadline=deadline))
-            is_used = not state.name and not await _is_empty(group, deadline)
+            found = await inspect(self._connect, urls, _halfway(deadline))
         except RaftkvError as error:
             # NB: it keeps its code, which tells whether to try again: the nodes may be starting.
             error.detail = f"nothing was changed: can't use {where}: {error.detail}"
             error.outcome = Outcome.NOT_APPLIED
             raise
-        table, joined = self.table(), state.shards()
+        table, cluster_id, joined = self.table(), found.state.cluster_id, found.affiliation
         known = (
             {HOME: own.cluster_id} if table is None else {n: g.cluster_id for n, g in table.groups.items()}
         )
-        if known.get(name, state.cluster_id) != state.cluster_id:
-            raise ChangeRefused(f"there is another group {name} already: choose another name")
-        is_known = any(state.cluster_id == each and name != other for other, each in known.items())
-        if is_known or state.cluster_id == own.cluster_id:
+        if cluster_id == own.cluster_id or any(cluster_id == each and name != n for n, each in known.items()):
             raise ChangeRefused("these nodes belong to a group of this store already")
-        if joined is not None and joined.home not in (own.cluster_id, *own.previous_cluster_ids):
-            raise ChangeRefused(f"these nodes are group {joined.group} of another store")
-        if joined is not None and joined.group != name:
-            raise ChangeRefused(f"these nodes are group {joined.group} of this store: add them by this name")
-        if is_used:
+        if joined is not None:
+            _check_joined(name, found, own.cluster_id, self._database.sharding.identity.store)
+        if known.get(name, cluster_id) != cluster_id:
+            raise ChangeRefused(
+                f"there is another group {name} already: choose another name. If it is lost, run "
+                f"raftkv shards confirm --replace --group {name}={','.join(urls)}"
+            )
+        if joined is None and not found.is_empty:
             raise ChangeRefused(f"the cluster at {where} has keys or leases: only an empty one can be added")
-        return state
+        return found
 
     async def _begin(self, deadline: float) -> Table:
         """The table; a new one if this is the first group."""
         await self._database.service.barrier(deadline)
         while (table := self._database.sharding.table) is None:
             state = await self.own.call("state", deadline=deadline)
-            begin = (Step.BEGIN, HOME, state.cluster_id, list(state.urls))
-            if why := (await self.own.call("steps", [begin], deadline=deadline))[0]:
-                raise ChangeRefused(f"no group can be added to this cluster: {why}")
+            try:
+                await send_step(self.own, state.cluster_id, Step.BEGIN, HOME, state.urls, deadline=deadline)
+            except WrongStep as error:
+                raise ChangeRefused(f"no group can be added to this cluster: {error.detail}") from None
         return table
+
+    async def _confirm_waiting(self, deadline: float) -> list[str]:
+        """As ``confirm_waiting``."""
+        groups = self.groups()
+        return await confirm_waiting(
+            groups, await look(groups, _halfway(deadline)), self.change_table, deadline
+        )
 
     async def remove(self, name: str, deadline: float) -> Table:
         """Move all shards away from a group, and then remove it."""
@@ -196,58 +215,76 @@ class ShardAdmin:
 
         return await self.change_table(change, deadline)
 
-    async def confirm(self, deadline: float) -> Table:
-        """After the home cluster was restored: find out what the other groups have, and serve the rest. All
-        of them must answer. Raises ``ChangeRefused``.
+    # -- restores, accounts and addresses ----------------------------------------------------------------
+
+    async def confirm(
+        self, deadline: float, *, replace: bool = False, addresses: Mapping[str, Sequence[str]] = {}
+    ) -> Confirmed:
+        """Have restored groups serve again: see ``restoring``. ``addresses``: of the groups that aren't where
+        the table says. Raises ``ChangeRefused``, and then nothing was changed.
         """
-        own = (await self.own.call("state", deadline=deadline)).shards()
-        table = self._database.sharding.table
-        if own is None or table is None:
-            raise NotFound("this store has a single group")
-        if own.is_confirmed:  # NB: a shard that moves now would be left without an owner
-            raise ChangeRefused("the home cluster serves its shards: there is nothing to confirm")
-        table = await self._latest(table, deadline)
-        states = {table.home: own}
-        for name, group in table.groups.items():
-            if name == table.home:
-                continue
-            try:
-                state = GroupState(
-                    *await self._connect(group.urls, group.cluster_id).call("state", deadline=deadline)
-                )
-                states[name] = Shards.decode(state.held, state.restored_revision)
-            except RaftkvError as error:
-                raise ChangeRefused(f"group {name} doesn't answer: {error.detail}") from None
-        owners = [
-            recovered(owner, table.home, {name: each.held[shard] for name, each in states.items()})
-            for shard, owner in enumerate(table.owners)
-        ]
-        after = await self.change_table(
-            lambda current: current._replace(groups=table.groups, owners=owners), deadline
+        ancestors = self._database.service.previous_cluster_ids
+        confirmation = Confirmation(self.own, self._connect, self.change_table, ancestors, replace=replace)
+        confirmed = await confirmation.decide(addresses, deadline)
+        try:
+            if missing := await self._confirm_waiting(deadline):
+                raise NoQuorum(f"there is no answer from {', '.join(missing)}")
+        except RaftkvError as error:
+            error.detail = f"the groups will serve as soon as all of them answer: {error.detail}"
+            error.outcome = Outcome.UNKNOWN
+            raise
+        return confirmed
+
+    async def copy_accounts(self, deadline: float) -> list[str]:
+        """Give all groups the current users, roles and tokens. Returns the names of those that have not
+        confirmed in time that their nodes have applied them. The mover keeps trying.
+        """
+        table, groups = self.table(), self.groups()
+        if table is None:
+            return []
+        deadline = min(_halfway(deadline), asyncio.get_running_loop().time() + _COPY_S)
+        try:
+            version, accounts = await self.own.call("accounts", deadline=deadline)
+        except RaftkvError:
+            return [name for name in groups if name != table.home]
+        copy = table._replace(accounts_version=version).encode()
+        others = ((name, group) for name, group in groups.items() if name != table.home)
+        calls = {name: group.call("keep", copy, accounts, deadline=deadline) for name, group in others}
+        return list((await ask_each(calls))[1])
+
+    async def report(self) -> None:
+        """As ``group_status.report``, unless this is the home cluster."""
+        table, shards = self.table(), self._database.sharding.shards
+        if table is not None and shards is not None and shards.group != table.home:
+            with suppress(RaftkvError):  # there will be another one
+                await report(table, shards.group, {**self.groups(), shards.group: self.own})
+
+
+def _check_joined(name: str, found: Found, home: str, store_id: str) -> None:
+    """Raises ``ChangeRefused`` unless a cluster that is a group already can be added. ``home``, ``store_id``:
+    of this one.
+    """
+    joined = found.affiliation
+    assert joined is not None
+    confirm = f"raftkv shards confirm --replace --group {joined.name}={','.join(found.urls)}"
+    if joined.status is GroupStatus.REPLACED:
+        raise ChangeRefused(f"these nodes were group {joined.name}, and were replaced for good")
+    if not joined.home:
+        raise ChangeRefused(f"these nodes are a restored group. If it replaces {joined.name}, run {confirm}")
+    if joined.store_id != store_id:
+        raise ChangeRefused(
+            f"these nodes are group {joined.name} of another store. If this cluster was restored to replace "
+            f"its home cluster, run {confirm}"
         )
-        stages = bytes(Stage.SERVING if owner.group == table.home else Stage.REFUSED for owner in owners)
-        restored = self._store.restored_revision
-        step = (Step.CONFIRM, restored, [owner.epoch for owner in owners], stages)
-        if why := (await self.own.call("steps", [step], deadline=deadline))[0]:
-            raise WrongStep(why)
-        return after
-
-    async def _latest(self, table: Table, deadline: float) -> Table:
-        """The latest copy of the table in any group: others may have joined or left since the backup."""
-        asked: set[str] = set()
-        while left := [name for name in table.groups if name not in (table.home, *asked)]:
-            asked.add(left[0])
-            group = table.groups[left[0]]
-            with suppress(RaftkvError):
-                copy = await self._connect(group.urls, group.cluster_id).call("table", deadline=deadline)
-                table = max(table, Table.decode(copy) if copy else table, key=lambda each: each.version)
-        return table
+    if joined.home != home and joined.status is not GroupStatus.REMOVED:
+        raise ChangeRefused(f"these nodes are group {joined.name} of another incarnation of the home cluster")
+    if joined.name != name:
+        raise ChangeRefused(f"these nodes are group {joined.name} of this store: add them by this name")
 
 
-async def _is_empty(group: GroupApi, deadline: float) -> bool:
-    _, keys = await group.call("count", FIRST_KEY, None, deadline=deadline)
-    _, leases = await group.call("leases", MIN_ID, 1, deadline=deadline)
-    return not (keys or leases)
+def _halfway(deadline: float) -> float:
+    """The deadline of a first part that may wait for a group which doesn't answer."""
+    return (asyncio.get_running_loop().time() + deadline) / 2
 
 
 def _spread(table: Table) -> Table:

@@ -13,13 +13,13 @@ from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
 import msgpack
 
 from raftkv.database.shard_load import ShardLoad
-from raftkv.errors import CrossShard, RevisionCompacted, ShardMoved
+from raftkv.errors import CrossShard, NotInStore, RevisionCompacted, ShardMoved
 from raftkv.kv.commands import Opcode
 from raftkv.kv.machine import KvMachine
-from raftkv.kv.owners import TABLE_KEY, Table
+from raftkv.kv.owners import TABLE_KEY, GroupIdentity, Table
 from raftkv.kv.places import shard_of_row
 from raftkv.kv.ring import shard_of
-from raftkv.kv.shards import SeveralShards, Shards, shard_of_range
+from raftkv.kv.shards import GroupStatus, SeveralShards, Shards, shard_of_range
 
 if TYPE_CHECKING:
     from raftkv.database.groups import GroupApi
@@ -47,8 +47,8 @@ class Forwarded(NamedTuple):
 class OtherGroups(Protocol):
     """Connections to the nodes of other groups."""
 
-    def connect(self, urls: Sequence[str], cluster_id: str) -> GroupApi:
-        """``urls``: of its nodes. ``cluster_id``: the group's, or one that it was restored from; "": any."""
+    def connect(self, urls: Sequence[str], identity: GroupIdentity | None) -> GroupApi:
+        """``urls``: of its nodes. Only the incarnation in ``identity`` may answer; None: any cluster."""
         ...
 
     async def send(self, url: str, request: Forwarded, deadline: float) -> Answer:
@@ -63,8 +63,9 @@ class OtherGroups(Protocol):
 class Sharding:
     """What this node knows of the groups."""
 
-    def __init__(self, machine: KvMachine) -> None:
+    def __init__(self, machine: KvMachine, cluster_id: str = "") -> None:
         self._machine = machine
+        self._cluster_id = cluster_id
         self._store = machine.store
         self.groups: Callable[[], Mapping[str, GroupApi]] = dict  # by name; none can be reached
         self._row: bytes | None = None  # that ``_table`` was decoded from
@@ -93,10 +94,41 @@ class Sharding:
         table, shards = self.table, self.shards
         return table is not None and shards is not None and table.home == shards.group
 
+    @property
+    def identity(self) -> GroupIdentity:
+        """Of this group."""
+        if self.shards is None:
+            return GroupIdentity("", "", self._cluster_id)
+        own = self.shards.affiliation
+        return GroupIdentity(own.store_id, own.group_id, self._cluster_id)
+
+    @property
+    def has_accounts(self) -> bool:
+        """Whether the users and tokens that this group has are its store's. Only members get changes."""
+        shards = self.shards
+        if shards is None or shards.is_member:
+            return True
+        return self.is_home and shards.affiliation.status is GroupStatus.WAITING
+
     def has_group(self, cluster_id: str) -> bool:
-        """Whether the store has a group with this id."""
+        """Whether this is a group of the store, or was one until it was restored."""
         table = self.table
-        return table is not None and any(cluster_id == each.cluster_id for each in table.groups.values())
+        return table is not None and (table.name_of(cluster_id) is not None or cluster_id in table.fenced)
+
+    def require_member(self) -> None:
+        """Raises ``NotInStore`` unless this group answers clients."""
+        shards = self.shards
+        if shards is not None and not shards.is_member:
+            raise NotInStore(shards.why_idle(), retry_after_ms=1000)
+
+    def check_sender(self, sender: GroupIdentity) -> None:
+        """Raises ``NotInStore`` unless both this group and ``sender`` are members of the same store."""
+        self.require_member()
+        table = self.table
+        name = None if table is None else table.name_of(sender.incarnation)
+        if table is None or name is None or table.identity(name) != sender:
+            detail = "the group that forwarded the request is not part of this store. Use another group"
+            raise NotInStore(detail, retry_after_ms=1000)
 
     async def silent_groups(self, deadline: float) -> list[str]:
         """The names of the groups that don't answer a linearizable read until then."""

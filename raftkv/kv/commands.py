@@ -210,9 +210,9 @@ def encode_compact(revision: int) -> bytes:
     return _pack(15, revision)
 
 
-def encode_step(step: int, *arguments: Any) -> bytes:
-    """A step of a move of a shard: see ``shards.Step``."""
-    return _pack(17, step, *arguments)
+def encode_step(home: str, step: int, *arguments: Any) -> bytes:
+    """A ``shards.Step``, sent by this incarnation of the home cluster."""
+    return _pack(17, home, step, *arguments)
 
 
 def _array(commands: Sequence[bytes]) -> list[bytes]:

@@ -313,8 +313,8 @@ class KvMachine(State):
                 return known or no_such_lease(lease, self.store.revision)
             case [Opcode.REVOKE, int(lease)]:
                 return self._revoke(lease)
-            case [Opcode.SHARDS, int(step), *arguments]:
-                return moves.execute(self, step, arguments)
+            case [Opcode.SHARDS, str(home), int(step), *arguments]:
+                return moves.execute(self, home, step, arguments)
             case _:
                 return self._execute_txn(command, work)
 

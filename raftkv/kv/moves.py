@@ -8,17 +8,16 @@ continue in the target with the time that they had left. Idempotency keys keep t
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from itertools import compress
 from typing import Any
 
+from raftkv.kv import affiliation
 from raftkv.kv.client_tokens import ClientRow, unpack_client
-from raftkv.kv.lease import HELD_MS, MAX_OWN_ID, MAX_TTL_MS, MIN_ID, NO_SHARD, Lease
-from raftkv.kv.owners import TABLE_KEY, Group, Owner, Table
+from raftkv.kv.lease import HELD_MS, MAX_OWN_ID, MAX_TTL_MS, Lease
 from raftkv.kv.places import shard_of_row
 from raftkv.kv.results import Done, Malformed, Reason, Rejected, Result
 from raftkv.kv.ring import SHARDS
-from raftkv.kv.row import FIRST_KEY, check_row, lease_of
-from raftkv.kv.shards import STATE_KEY, Holding, Shards, Stage, Step, advance
+from raftkv.kv.row import check_row, lease_of
+from raftkv.kv.shards import STATE_KEY, Shards, Stage, Step, advance
 from raftkv.kv.state import State
 from raftkv.kv.token import StoredResult
 
@@ -28,26 +27,23 @@ _PIECES_OF_A_COPY = 1 << 32
 _MAX_REVISION = 1 << 62  # NB: later ones couldn't be stored, and no node could start again
 
 
-def execute(state: State, step: Any, arguments: Sequence[Any]) -> Result:
-    """Execute ``[SHARDS, step, *arguments]``. A step that isn't possible any more is rejected: WRONG_STEP."""
+def execute(state: State, home: str, step: int, arguments: Sequence[Any]) -> Result:
+    """Execute ``[SHARDS, home, step, *arguments]``. A step that isn't possible any more is rejected:
+    WRONG_STEP.
+    """
     result: Result
     try:
-        match step, *arguments:
-            case [Step.BEGIN, str(group), str(home), list(urls)]:
-                first_lease = -(-state.leases.next_id // SHARDS) * SHARDS
-                result = _begin(state, group, home, first_lease, Holding(Stage.SERVING, 1, has_rows=True))
-                if isinstance(result, Done) and state.store.row(TABLE_KEY) is None:
-                    groups = {group: Group(home, tuple(map(str, urls)))}
-                    table = Table(group, groups, [Owner(group)] * SHARDS, first_lease)
-                    state.store.put(TABLE_KEY, table.encode(), None)
-            case [Step.JOIN, str(group), str(home), int(first_lease)] if 0 <= first_lease <= MAX_OWN_ID:
-                result = _begin(state, group, home, first_lease, Holding())
-            case [Step.CONFIRM, int(restored), list(epochs), bytes(owned)] if (
-                len(epochs) == len(owned) == SHARDS
-            ):
-                result = _confirm(state, restored, epochs, owned)
-            case [int(), int(shard), int(epoch), *rest] if 0 <= shard < SHARDS and epoch > 0:
-                result = _advance(state, Step(step), shard, epoch, rest)
+        match arguments:
+            case _ if step in affiliation.STEPS:
+                why = affiliation.execute(state, home, Step(step), arguments)
+                result = _wrong(state, why) if why else Done(state.store.revision)
+            case [int(shard), int(epoch), *rest] if 0 <= shard < SHARDS and epoch > 0:
+                is_obeyed = state.shards is not None and state.shards.obeys(home)
+                result = (
+                    _advance(state, Step(step), shard, epoch, rest)
+                    if is_obeyed
+                    else _wrong(state, "this cluster is no member of a store with that home cluster")
+                )
             case _:
                 result = Malformed("not a step of a move")
     except (ValueError, TypeError, OverflowError) as error:
@@ -71,45 +67,13 @@ def load(state: State) -> None:
     state.shards = None if item is None else Shards.decode(item.value, state.store.restored_revision)
     if state.shards is not None:
         state.leases.first_sharded = state.shards.first_lease
-        if not state.shards.is_confirmed:
+        if not state.shards.is_member:
             state.leases.hold_all()
-
-
-def _begin(state: State, group: str, home: str, first_lease: int, held: Holding) -> Result:
-    if state.shards is not None:
-        if (state.shards.group, state.shards.home) == (group, home):
-            return Done(state.store.revision)  # it was sent again: the response was lost
-        return _wrong(state, f"this is group {state.shards.group} already")
-    if not held.has_rows and next(state.store.rows(FIRST_KEY, None), None) is not None:
-        return _wrong(state, "this cluster has keys: only an empty one can join")
-    outermost = state.leases.page(MIN_ID - 1, 1) + state.leases.page(state.leases.next_id - 1, 1)
-    if any(not 0 < lease < state.leases.next_id for lease, _ in outermost):
-        return _wrong(state, "clients of etcd's API have leases here, and can't use a sharded store")
-    restored = state.store.restored_revision
-    state.shards = Shards(group, home, [held] * SHARDS, first_lease=first_lease, restored_revision=restored)
-    state.leases.first_sharded = first_lease
-    state.leases.next_id = max(state.leases.next_id, first_lease)
-    return Done(state.store.revision)
-
-
-def _confirm(state: State, restored: int, epochs: Sequence[int], stages: bytes) -> Result:
-    """The home cluster says what this group has since a restore. See ``owners.confirmation``."""
-    shards = state.shards
-    if shards is None or shards.is_confirmed or restored != state.store.restored_revision:
-        return _wrong(state, "this group doesn't wait for a confirmation")
-    for shard, (epoch, stage) in enumerate(zip(epochs, map(Stage, stages), strict=True)):
-        shards.put(shard, Holding(stage, epoch, restored, restored, has_rows=True))
-    shards.restored_revision, shards.is_confirmed = restored, True
-    shards.note_serving()
-    for shard in (NO_SHARD, *compress(range(SHARDS), shards.serving)):
-        state.leases.resume(shard, state.time_ms)
-    return Done(state.store.revision)
 
 
 def _advance(state: State, step: Step, shard: int, epoch: int, rest: Sequence[Any]) -> Result:
     shards = state.shards
-    if shards is None or not shards.is_confirmed:
-        return _wrong(state, "this group has no shards, or was restored and isn't confirmed yet")
+    assert shards is not None
     held = shards.held[shard]
     if step is Step.IMPORT:
         return _import(state, shard, epoch, rest)

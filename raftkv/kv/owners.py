@@ -6,7 +6,7 @@ Two movers at once do no harm.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import NamedTuple
 
 import msgpack
@@ -28,11 +28,29 @@ class Owner(NamedTuple):
     wanted: str = ""  # the group that it shall move to next; "": it stays
 
 
-class Group(NamedTuple):
-    """A group is recognized by its ``cluster_id``, not by its name. ``urls``: of its nodes, for clients."""
+class GroupIdentity(NamedTuple):
+    """What groups know each other by (decision 3701). A cluster without shards has only an incarnation."""
 
-    cluster_id: str
-    urls: tuple[str, ...]
+    store: str
+    group: str
+    incarnation: str  # its cluster id
+
+    def __str__(self) -> str:
+        return "/".join(self)
+
+    @staticmethod
+    def parse(text: str) -> GroupIdentity:
+        """The reverse of ``str``. Raises ValueError."""
+        store, group, incarnation = text.split("/")
+        return GroupIdentity(store, group, incarnation)
+
+
+class Group(NamedTuple):
+    """A group in the table."""
+
+    id: str
+    cluster_id: str  # its current incarnation
+    urls: tuple[str, ...]  # where its nodes were last known to be
     leaves: bool = False  # it is removed once it owns nothing
 
 
@@ -42,9 +60,24 @@ class Table(NamedTuple):
     home: str
     groups: Mapping[str, Group]
     owners: Sequence[Owner]  # one for each shard
-    first_lease: int = 0  # see ``Shards.first_lease``
+    store_id: str = ""
+    first_lease: int = 0  # see ``Affiliation.first_lease``
+    fenced: Sequence[str] = ()  # the incarnations that were replaced
     version: int = 0  # the home cluster's revision at which it was stored. There, 0 is stored
     accounts_version: int = 0  # of a copy: that of the users, roles and tokens that came with it
+
+    @property
+    def author(self) -> str:
+        """The incarnation of the home cluster that has written it."""
+        return self.groups[self.home].cluster_id
+
+    def identity(self, name: str) -> GroupIdentity:
+        group = self.groups[name]
+        return GroupIdentity(self.store_id, group.id, group.cluster_id)
+
+    def name_of(self, incarnation: str) -> str | None:
+        """The name of the group whose current incarnation this is."""
+        return next((name for name, group in self.groups.items() if group.cluster_id == incarnation), None)
 
     def encode(self) -> bytes:
         names = list(self.groups)
@@ -58,17 +91,28 @@ class Table(NamedTuple):
 
     @staticmethod
     def decode(data: bytes) -> Table:
-        home, groups, owners, *rest = msgpack.unpackb(data)
+        home, groups, owners, *rest = msgpack.unpackb(data, use_list=False)
         names: dict[int | None, str] = {at: name for at, (name, *_) in enumerate(groups)} | {None: ""}
         return Table(
             home,
-            {name: Group(cluster_id, tuple(urls), leaves) for name, cluster_id, urls, leaves in groups},
+            {name: Group(*fields) for name, *fields in groups},
             [
                 Owner(names[a], epoch, names[b], gives_up, names[c], names[d])
                 for a, epoch, b, gives_up, c, d in owners
             ],
             *rest,
         )
+
+    def involved(self) -> set[str]:
+        """The names of the groups that own a shard, or take part in a move."""
+        return {name for each in self.owners for name in (each.group, each.target, each.former, each.wanted)}
+
+    def located(self, incarnation: str, urls: Sequence[str]) -> Table:
+        """The table with these addresses of a group, unless there are none, or it has no such group."""
+        name = self.name_of(incarnation)
+        if name is None or not urls:
+            return self
+        return self._replace(groups={**self.groups, name: self.groups[name]._replace(urls=tuple(urls))})
 
     def change(self, changed: Mapping[int, Owner]) -> Table:
         return self._replace(owners=[changed.get(shard, self.owners[shard]) for shard in range(SHARDS)])
@@ -110,14 +154,27 @@ def next_action(owner: Owner, held: Callable[[str], Holding]) -> Send | Owner | 
 def _next_cleaning(owner: Owner, left: Holding) -> Send | Owner:
     if left.stage is Stage.FROZEN and left.epoch == owner.epoch:
         return Send(owner.former, Step.DROP)
+    if left.stage is Stage.STAGING and left.epoch <= owner.epoch:  # by a home cluster that was replaced
+        return Send(owner.former, Step.REFUSE)
     if left.has_rows and left.stage not in (Stage.FROZEN, Stage.SERVING):
         return Send(owner.former, Step.SWEEP)
     return owner._replace(former="")
 
 
+def is_left_over(owner: Owner, held: Holding) -> bool:
+    """Whether a group that doesn't own a shard has a part of it that must be deleted, as after a restore."""
+    match held.stage:
+        case Stage.FROZEN:
+            return held.epoch == owner.epoch
+        case Stage.STAGING:
+            return held.epoch <= owner.epoch
+        case _:
+            return held.has_rows and held.stage is not Stage.SERVING
+
+
 def confirmation(owner: Owner, name: str, held: Holding) -> tuple[Stage, Owner]:
-    """After a restore of the group ``name``: what it has of a shard from now on, and the owner, which must be
-    stored before. ``held``: what it had according to the backup.
+    """What the group ``name`` has of a shard once it is confirmed, and the owner, which must be stored
+    before. ``held``: what it has now, such as from a backup.
     """
     if not owner.target:
         return Stage.SERVING if name == owner.group else Stage.REFUSED, owner
@@ -127,20 +184,23 @@ def confirmation(owner: Owner, name: str, held: Holding) -> tuple[Stage, Owner]:
     return Stage.SERVING if name == owner.target and was_activated else Stage.REFUSED, owner
 
 
-def recovered(owner: Owner, home: str, held: Mapping[str, Holding]) -> Owner:
-    """The owner of a shard after a restore of the home cluster, by what all groups have of it. Others may be
-    restored, too, and have it from before it moved: the last one to have it is its owner.
+def recovered(owner: Owner, home: str, held: Mapping[str, Holding], live: Collection[str]) -> Owner:
+    """The owner of a shard after a restore of the home cluster, by what all groups have of it.
+
+    ``live``: the groups that weren't restored. One of them that serves the shard keeps it. Others may have it
+    from before it moved: the last one to have it is its owner.
     """
     epoch = max(owner.epoch, *(each.epoch for each in held.values()))
     having = {
-        (each.epoch, each.stage is Stage.SERVING): name
+        (name in live and each.stage is Stage.SERVING, each.epoch, each.stage is Stage.SERVING): name
         for name, each in held.items()
-        if each.stage is Stage.SERVING or (each.stage is Stage.FROZEN and each.epoch == epoch)
+        if each.is_complete
     }
-    if not having or (last := having[max(having)]) == home:
-        return Owner(home, epoch)
-    if held[last].stage is Stage.FROZEN:  # it was moving to the home cluster
-        return Owner(last, epoch, home, gives_up=True)
+    if not having:
+        return Owner(owner.group if owner.group in held and owner.group not in live else home, epoch)
+    last = having[max(having)]
+    if last in live and held[last].stage is Stage.FROZEN:  # it is thawed as after any move that was refused
+        return Owner(last, held[last].epoch, home, gives_up=True)
     return Owner(last, epoch)  # NB: other groups only take part in later moves than their last one
 
 

@@ -9,8 +9,8 @@ commands may arrive late, repeatedly, and in any order::
 Two groups never serve the same shard: the source has stopped before the target is activated, and continues
 only when the target has refused. ``tests/kv/test_moves.py`` tries every order of steps.
 
-After a restore, a group serves nothing until the home cluster has confirmed what it owns (CONFIRM): the
-shards may have moved on since the backup.
+Only a group that the home cluster has confirmed serves anything (``GroupStatus``). Each step names the
+incarnation of the home cluster that sends it, and a group obeys only the one that it follows (decision 3701).
 """
 
 from __future__ import annotations
@@ -45,11 +45,20 @@ class Stage(IntEnum):
 _STAGES = tuple(Stage)
 
 
-class Step(IntEnum):
-    """Commands ``[17, step, ...]``. The numbers are stored in logs."""
+class GroupStatus(IntEnum):
+    """Of a group in its store. The numbers are stored."""
 
-    BEGIN = 1  # [group, cluster_id, urls]: this group owns all shards, and keeps the table
-    JOIN = 2  # [group, home, first_lease]: this group owns none. Only without keys
+    WAITING = 0  # it has joined or was restored, and the home cluster has not confirmed it yet
+    MEMBER = 1
+    REMOVED = 2  # until it is added again
+    REPLACED = 3  # by another incarnation, for good
+
+
+class Step(IntEnum):
+    """Commands ``[17, home, step, ...]``. ``home``: the incarnation that sends it. The numbers are stored."""
+
+    BEGIN = 1  # [group, urls]: this cluster is ``home``. It owns all shards, and keeps the table
+    JOIN = 2  # [group, store_id, group_id, first_lease, revision]: only without keys. It owns no shard
     STAGE = 3  # [shard, epoch]
     IMPORT = 4  # [shard, epoch, number, revision, rows, leases, tokens, clients]: see ``moves``
     FREEZE = 5  # [shard, epoch]
@@ -58,7 +67,11 @@ class Step(IntEnum):
     THAW = 8  # [shard, epoch]
     DROP = 9  # [shard, epoch]
     SWEEP = 10  # [shard, epoch, [key ...]]: delete rows that are left of it; without keys: there are none
-    CONFIRM = 11  # [restored_revision, [epoch ...], stages]: after a restore; a byte per shard, its ``Stage``
+    CONFIRM = 11  # [changed_at, [epoch ...], stages]: become a member; a byte per shard, its ``Stage``
+    FOLLOW = 12  # [store_id, former]: obey ``home`` instead of ``former``, which is "" after a restore
+    LEAVE = 13  # [changed_at]: the group is removed
+    FENCE = 14  # []: another incarnation has replaced this one. Any may say so
+    TAKE_OVER = 15  # [table]: this cluster is ``home``, restored from a backup that is older than the shards
 
 
 class Holding(NamedTuple):
@@ -72,6 +85,11 @@ class Holding(NamedTuple):
     pieces: int = 0  # the number of the last one that was imported: see ``moves.piece_number``
     frozen_at: int = 0  # the revision at which this group stopped serving it; 0: it serves, or doesn't know
     frozen_ms: int = 0  # the cluster time then
+
+    @property
+    def is_complete(self) -> bool:
+        """Whether the group has all of the shard, as it was at some time."""
+        return self.stage in (Stage.SERVING, Stage.FROZEN)
 
 
 def advance(held: Holding, step: Step, epoch: int) -> Holding | None:
@@ -99,58 +117,59 @@ def advance(held: Holding, step: Step, epoch: int) -> Holding | None:
             return None
 
 
+class Affiliation(NamedTuple):
+    """What a group is in its store."""
+
+    name: str
+    store_id: str
+    group_id: str
+    home: str  # the incarnation of the home cluster that it obeys; "": it was restored, and obeys none yet
+    status: GroupStatus
+    first_lease: int = 0  # ids from there on tell their shard
+    restored_revision: int = 0  # of the store when ``home`` was set. Another one tells of a restore
+    changed_at: int = 0  # the revision of the last change, so that a step can't be applied to a later state
+
+
 class Shards:
     """The shards of this group. ``serving``: a byte for each shard, 1 if this group serves it."""
 
-    def __init__(
-        self,
-        group: str,
-        home: str,
-        held: Sequence[Holding],
-        *,
-        first_lease: int = 0,
-        restored_revision: int = 0,
-    ) -> None:
-        """``home``: the id of the cluster that keeps the table, when this group joined. ``first_lease``: ids
-        from there on tell their shard. ``restored_revision``: of the restore after which this was confirmed;
-        0: none.
-        """
-        self.group = group
-        self.home = home
+    def __init__(self, affiliation: Affiliation, held: Sequence[Holding]) -> None:
         self.held = list(held)  # change it with ``put``
         self._packed = [msgpack.packb(each) for each in held]
-        self.first_lease = first_lease
-        self.restored_revision = restored_revision
-        self.is_confirmed = True
-        self.serving = bytes(SHARDS)
-        self.note_serving()
+        self.affiliate(affiliation)
+
+    def affiliate(self, affiliation: Affiliation) -> None:
+        self.affiliation = affiliation
+        self.group, self.first_lease = affiliation.name, affiliation.first_lease
+        self.is_member = affiliation.status is GroupStatus.MEMBER
+        self.serving = bytes(self.is_member and each.stage is Stage.SERVING for each in self.held)
+
+    def obeys(self, home: str) -> bool:
+        """Whether this incarnation of the home cluster may move its shards."""
+        return self.is_member and self.affiliation.home == home
 
     def put(self, shard: int, held: Holding) -> None:
         self.held[shard] = held
         self._packed[shard] = msgpack.packb(held)
-        serves = self.is_confirmed and held.stage is Stage.SERVING
+        serves = self.is_member and held.stage is Stage.SERVING
         self.serving = self.serving[:shard] + bytes([serves]) + self.serving[shard + 1 :]
-
-    def note_serving(self) -> None:
-        """Call this when ``is_confirmed`` has changed."""
-        self.serving = bytes(self.is_confirmed and each.stage is Stage.SERVING for each in self.held)
 
     def encode(self) -> bytes:
         # NB: this runs for each step of each shard that moves, while no group serves it.
-        head = (self.group, self.home, self.first_lease, self.restored_revision)
-        return b"".join([msgpack.packb(head), *self._packed])
+        return b"".join([msgpack.packb(self.affiliation), *self._packed])
 
     @staticmethod
     def decode(data: bytes, restored_revision: int) -> Shards:
         """``restored_revision``: the store's."""
         unpacker = msgpack.Unpacker()
         unpacker.feed(data)
-        (group, home, first_lease, restored), *rows = unpacker
-        held = [Holding(_STAGES[stage], *rest) for stage, *rest in rows]
-        shards = Shards(group, home, held, first_lease=first_lease, restored_revision=restored)
-        shards.is_confirmed = restored == restored_revision
-        shards.note_serving()
-        return shards
+        head, *rows = unpacker
+        affiliation = Affiliation(*head)
+        if affiliation.restored_revision == restored_revision:
+            affiliation = affiliation._replace(status=GroupStatus(affiliation.status))
+        else:
+            affiliation = affiliation._replace(home="", status=GroupStatus.WAITING)
+        return Shards(affiliation, [Holding(_STAGES[stage], *rest) for stage, *rest in rows])
 
     def shard_of_lease(self, lease: int) -> int | None:
         """None: it is older than the shards, and its keys may be in any."""
@@ -229,10 +248,28 @@ class Shards:
         return None if revision < held.left_at else max(revision, held.since)
 
     def moved(self, shard: int, revision: int) -> Rejected:
-        detail = f"shard {shard} isn't served by group {self.group}"
-        if not self.is_confirmed:
-            detail = f"group {self.group} was restored, and the home cluster has not confirmed its shards yet"
+        detail = f"shard {shard} isn't served by group {self.group}" if self.is_member else self.why_idle()
         return Rejected(Reason.MOVED, detail, revision)
+
+    def why_idle(self) -> str:
+        """Why a group that isn't a member serves nothing, and what to do."""
+        match self.affiliation.status:
+            case GroupStatus.REMOVED:
+                return f"group {self.group} was removed from the store. Use the nodes of another group"
+            case GroupStatus.REPLACED:
+                return (
+                    f"this cluster was group {self.group}, and a restored one has replaced it. Use the nodes "
+                    "of that one, and stop these"
+                )
+            case _ if self.affiliation.home:
+                return (
+                    f"group {self.group} waits for the home cluster to confirm it. All groups must be running"
+                )
+            case _:
+                return (
+                    f"group {self.group} was restored, and serves nothing until you run raftkv shards "
+                    "confirm at the home cluster"
+                )
 
 
 class SeveralShards(Exception):

@@ -23,6 +23,7 @@ from raftkv.client.tls import TlsSettings
 from raftkv.database.groups import GroupApi
 from raftkv.database.sharding import Answer, Forwarded
 from raftkv.errors import NoQuorum, Outcome, TimedOut
+from raftkv.kv.owners import GroupIdentity
 
 CALLS_PATH = "/v1/shards/calls"
 _MSGPACK = {"Content-Type": "application/msgpack", "Accept": "application/msgpack"}
@@ -44,7 +45,8 @@ class HttpGroups:
         self._connections = Connections(tls, limit=max_connections - max_connections // 4)
         self._groups: dict[tuple[str, ...], _HttpGroup] = {}
 
-    def connect(self, urls: Sequence[str], cluster_id: str) -> GroupApi:
+    def connect(self, urls: Sequence[str], identity: GroupIdentity | None) -> GroupApi:
+        cluster_id = "" if identity is None else identity.incarnation
         known = self._groups.get((cluster_id, *urls))
         if known is None:
             caller = Caller(

@@ -14,6 +14,7 @@ from raftkv.consensus.messages import Envelope
 from raftkv.consensus.ready import Ready
 from raftkv.consensus.types import GroupId, Limits, NodeId
 from raftkv.database import Database
+from raftkv.database.group_status import REPORT_S
 from raftkv.database.mover import Mover
 from raftkv.errors import RaftkvError, StartError, TimedOut
 from raftkv.histograms import NodeHistograms
@@ -215,6 +216,7 @@ class NodeRuntime:
             "watch_progress": self._send_progress,
             "exposure_warning": self._warn_if_exposed,
             "mover": self._move_shards,
+            "group_reports": self._report_group,
         }
         if self._environment.certificates is not None:
             work["certificates"] = self._environment.certificates.follow
@@ -252,6 +254,13 @@ class NodeRuntime:
         admin, sharding = self.database.shard_admin, self.database.sharding
         mover = Mover(admin.groups, admin.table, admin.change_table)
         await mover.run(lambda: sharding.is_home and self.service.leader == self._config.node_id)
+
+    async def _report_group(self) -> None:
+        """While this node leads another group of a sharded store."""
+        while self._other_groups is not None:
+            await asyncio.sleep(REPORT_S)
+            if self.service.leader == self._config.node_id:
+                await self.database.shard_admin.report()
 
     async def _warn_if_exposed(self) -> None:
         """NB: without a token of its own, only a node that is up to date knows whether one is required."""

@@ -12,6 +12,7 @@ import msgpack
 from raftkv.database.groups import GroupApi, unpack_call
 from raftkv.database.sharding import Answer, Forwarded
 from raftkv.errors import NoQuorum, RaftkvError
+from raftkv.kv.owners import GroupIdentity
 from raftkv.sim.loop import settle
 from raftkv.sim.server import SimServer
 from raftkv.sim.world import World
@@ -77,7 +78,7 @@ class SimOtherGroups:
         self._network = network
         self._server = server
 
-    def connect(self, urls: Sequence[str], cluster_id: str) -> GroupApi:
+    def connect(self, urls: Sequence[str], identity: GroupIdentity | None) -> GroupApi:
         return _Link(self._network, self._server, urls)
 
     async def send(self, url: str, request: Forwarded, deadline: float) -> Answer:

@@ -27,6 +27,7 @@ from raftkv.errors import (
     NotANumber,
     NotFound,
     NotHolder,
+    NotInStore,
     NotReached,
     NumberTooLarge,
     Outcome,
@@ -106,6 +107,7 @@ STATUS = {
     DiskFull: (507, "disk_full"),
     CrossShard: (400, "cross_shard"),
     ShardMoved: (503, "moved"),
+    NotInStore: (503, "not_in_store"),
     Importing: (409, "importing"),
     WrongStep: (409, "wrong_step"),
 }

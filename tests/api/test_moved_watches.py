@@ -60,7 +60,7 @@ def test_a_watch_ends_after_the_last_change_before_the_move(
     async def write_and_freeze() -> None:  # before the stream can send anything
         for number in range(20):
             await service.database.put(KEY.encode(), b"%d" % number, deadline=inf)
-        await service.propose(encode_step(Step.FREEZE, SHARD, 9))
+        await service.propose(encode_step(service.cluster_id, Step.FREEZE, SHARD, 9))
 
     groups.home.run(write_and_freeze())
     seen = []
@@ -117,7 +117,7 @@ def test_a_watch_of_all_keys_ends_when_the_store_gets_a_second_group(loop_thread
 
     async def begin() -> None:
         await node.service.require("shards")
-        await node.service.propose(encode_step(Step.BEGIN, "g1", "home", []))
+        await node.service.propose(encode_step("home", Step.BEGIN, "g1", []))
         node.service.hub.beat()
 
     try:

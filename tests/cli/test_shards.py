@@ -163,7 +163,11 @@ def test_what_is_impossible_is_said(groups: Groups) -> None:
         (("move", "0", "g3"), "there is no group 'g3'"),
         (("remove", "g1"), "g1 is the home cluster: it can't be removed"),
         (("add", "g3", url_of(groups.other)), "these nodes belong to a group of this store already"),
-        (("confirm",), "the home cluster serves its shards: there is nothing to confirm"),
+        (
+            ("confirm",),
+            "no group was restored, so there is nothing to confirm. If one is at new addresses, name "
+            "them with --group NAME=URLS",
+        ),
     ):
         result = run(groups.home, "shards", *arguments)
         assert (result.exit_code, result.output) == (1, f"Error: {message}\n")

@@ -63,14 +63,14 @@ def test_a_backup_of_an_import_gives_each_lease_its_ttl() -> None:
 
 def test_the_steps_of_a_move() -> None:
     driven, shard = Driven(), shard_of(b"{tag}")
-    driven.do(encode_step(Step.BEGIN, "g1", "home", []))
+    driven.do(encode_step("home", Step.BEGIN, "g1", []))
     for number in LEASES:
         driven.do(encode_put(b"{tag}%d" % number, b"", ttl_ms=TTL_MS))
     most = MAX_CALLS + 5 * SHARDS  # the state of all shards is written
-    assert _calls(driven, encode_step(Step.FREEZE, shard, 2)) < most
+    assert _calls(driven, encode_step("home", Step.FREEZE, shard, 2)) < most
     assert not read_rest(driven.machine, {shard: 2}, driven.time_ms + 1).pieces, "they go with their keys"
     driven.time_ms += TTL_MS // 2
-    assert _calls(driven, encode_step(Step.THAW, shard, 2)) < most
+    assert _calls(driven, encode_step("home", Step.THAW, shard, 2)) < most
     driven.time_ms += TTL_MS - 1
     driven.do(encode_tick())
     assert (len(driven.machine.leases), driven.machine.due_ms) == (len(LEASES), driven.time_ms + 1)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Sequence
-from typing import Any
+from typing import Any, NamedTuple
 
 from raftkv.database.groups import GroupApi
 from raftkv.database.mover import Mover
@@ -12,56 +12,82 @@ from raftkv.database.shard_admin import HOME, ShardAdmin
 from raftkv.errors import NoQuorum, ShardMoved
 from raftkv.kv.founding import founding_chunks
 from raftkv.kv.machine import KvMachine
-from raftkv.kv.owners import Table
-from raftkv.kv.snapshot import read_head
+from raftkv.kv.owners import GroupIdentity, Table
 from tests.api.node import FakeService
 
 _MAX_ROUNDS = 2_000
 
 
-class Link:
-    """A connection to a group. ``fails`` decides before and after each call whether it is lost."""
+class Backup(NamedTuple):
+    chunks: list[bytes]
+    clusters: list[str]  # that it is from, and the ancestors
 
-    def __init__(self, store: ShardedStore, name: str) -> None:
+
+class Link:
+    """A connection to the cluster at an address. ``fails`` decides before and after each call whether it is
+    lost.
+    """
+
+    def __init__(self, store: ShardedStore, address: str, identity: GroupIdentity | None) -> None:
         self._store = store
-        self._name = name
+        self._address = address
+        self._identity = identity
 
     async def call(self, method: str, *arguments: Any, deadline: float) -> Any:
-        if self._store.fails():
+        store, address = self._store, self._address
+        if store.fails() or address not in store.services or address in store.cut_off:
             raise NoQuorum("no connection")
-        result = await self._store.admins[self._name].own.call(method, *arguments, deadline=deadline)
+        if self._identity is not None and self._identity.incarnation != store.services[address].cluster_id:
+            raise NoQuorum(f"another cluster is at {address}")
+        result = await store.admins[address].own.call(method, *arguments, deadline=deadline)
         await asyncio.sleep(0)
-        if self._store.fails():
+        if store.fails():
             raise NoQuorum("the connection is lost")
         return result
 
 
 class ShardedStore:
-    def __init__(self, names: Sequence[str] = (HOME, "g2", "g3")) -> None:
-        self.services = {name: FakeService(cluster_id=f"cluster of {name}") for name in names}
-        self.admins = {
-            name: ShardAdmin(service.database, service.machine, self.connect)
-            for name, service in self.services.items()
-        }
-        self.fails = lambda: False
+    """``services`` and ``admins``: by address, which at first is the group's name."""
 
-    def restore(self, name: str, backup: Sequence[bytes]) -> None:
-        """Replace a group by a new cluster with this snapshot of it."""
-        machine = KvMachine()
+    def __init__(self, names: Sequence[str] = (HOME, "g2", "g3")) -> None:
+        self.services: dict[str, FakeService] = {}
+        self.admins: dict[str, ShardAdmin] = {}
+        self.fails = lambda: False
+        self.cut_off: set[str] = set()  # addresses that no other group reaches
+        self._restores = 0
+        for name in names:
+            self.start(name, FakeService(cluster_id=f"cluster of {name}"))
+
+    def start(self, address: str, service: FakeService) -> None:
+        """Run a cluster at ``address``, instead of the one that may be there."""
+        service.client_url = lambda node: address
+        service.status_report = {"members": [service.node_id]}
+        self.services[address] = service
+        service.database._shard_admin = ShardAdmin(service.database, service.machine, self.connect)
+        self.admins[address] = service.database.shard_admin
+
+    def stop(self, address: str) -> FakeService:
+        del self.admins[address]
+        return self.services.pop(address)
+
+    def backup(self, address: str) -> Backup:
+        service = self.services[address]
+        return Backup(list(service.machine.export()), [service.cluster_id, *service.previous_cluster_ids])
+
+    def restore(self, address: str, backup: Backup) -> None:
+        """Start a new cluster from a backup."""
+        machine, self._restores = KvMachine(), self._restores + 1
         restoring = machine.restorer()
-        for chunk in founding_chunks(backup, read_head(backup[0]).revision + 1_000):
+        for chunk in founding_chunks(backup.chunks, self._restores * 1_000_000):
             restoring.feed(chunk)
         restoring.finish()
-        former = self.services[name].cluster_id
-        service = self.services[name] = FakeService(
-            machine=machine,
-            cluster_id=f"restored {former}",
-            previous_cluster_ids=[former],
+        cluster_id = f"restored cluster {self._restores}"
+        self.start(
+            address, FakeService(machine=machine, cluster_id=cluster_id, previous_cluster_ids=backup.clusters)
         )
-        self.admins[name] = ShardAdmin(service.database, machine, self.connect)
 
-    def connect(self, urls: Sequence[str], cluster_id: str) -> GroupApi:
-        return Link(self, urls[0])
+    def connect(self, urls: Sequence[str], identity: GroupIdentity | None) -> GroupApi:
+        return Link(self, urls[0], identity)
 
     @property
     def deadline(self) -> float:
@@ -74,11 +100,10 @@ class ShardedStore:
         for name in list(self.services)[1:]:
             await self.admins[HOME].add(name, [name], self.deadline)
 
-    def mover(self) -> Mover:
-        admin = self.admins[HOME]
-        return Mover(
-            lambda: {name: Link(self, name) for name in self.table.groups}, admin.table, admin.change_table
-        )
+    def mover(self, home: str = HOME) -> Mover:
+        """``home``: its address. Calls to it can be lost, too."""
+        admin = self.admins[home]
+        return Mover(lambda: admin.groups() | {HOME: Link(self, home, None)}, admin.table, admin.change_table)
 
     @property
     def table(self) -> Table:
@@ -86,9 +111,9 @@ class ShardedStore:
         assert table is not None
         return table
 
-    async def settle(self) -> None:
-        """Have a mover move what shall move."""
-        mover = self.mover()
+    async def settle(self, home: str = HOME) -> None:
+        """Have the mover at this address move what shall move."""
+        mover = self.mover(home)
         for _ in range(_MAX_ROUNDS):
             if not await mover.round():
                 return

@@ -115,11 +115,11 @@ async def test_leases_stand_still_until_a_restored_group_is_confirmed() -> None:
     old = (await store.services[HOME].database.grant_lease(5_000, deadline=store.deadline)).lease
     await store.begin()
     await store.call("put", KEY, b"", ttl_ms=5_000)
-    store.restore(HOME, list(store.services[HOME].machine.export()))
+    store.restore(HOME, store.backup(HOME))
     home = store.services[HOME]
     home.time_ms = 100_000
     await home.propose(encode_tick())
-    await store.admins[HOME].confirm(store.deadline)
+    await store.admins[HOME].confirm(store.deadline, replace=True)
     home.time_ms += 4_999
     await home.propose(encode_tick())
     assert await store.call("get", KEY) is not None
@@ -157,7 +157,7 @@ async def test_idempotency_keys_from_before_the_shards_are_copied_once() -> None
     await store.begin()
     sizes_bytes = []
 
-    async def note(steps: Any) -> None:
+    async def note(home: str, steps: Any) -> None:
         sizes_bytes.append(len(msgpack.packb(steps)))
 
     before_each(store, "g2", "steps", note)
@@ -204,10 +204,9 @@ async def test_accounts_are_only_read_when_they_have_changed() -> None:
     await move(store, "g3")
     for name in ("g2", "g3"):
         assert (store.services[name].database.accounts.user("ann") is None) is (name == "g2")
-    own = store.admins[HOME].own
-    version, rows = await own.call("accounts", 0, deadline=store.deadline)
-    assert len(rows) == 3
-    assert await own.call("accounts", version, deadline=store.deadline) == (version, [])
+    store.cut_off = {"g2"}
+    before_each(store, HOME, "accounts", fail)
+    await store.settle()
 
 
 @in_virtual_time
@@ -221,8 +220,10 @@ async def test_a_list_has_no_rows_that_are_still_being_copied() -> None:
     page = asyncio.create_task(own.call("page", FIRST_KEY, None, *[None] * 7, deadline=store.deadline))
     await asyncio.sleep(0)
     row = pack_row(b"", 1, 1, 1, None)
-    await service.propose(encode_step(Step.STAGE, OTHER, 9))
-    await service.propose(encode_step(Step.IMPORT, OTHER, 9, 1, 1, [b"{%d}" % TAG, row], [], [], []))
+    await service.propose(encode_step(store.table.author, Step.STAGE, OTHER, 9))
+    await service.propose(
+        encode_step(store.table.author, Step.IMPORT, OTHER, 9, 1, 1, [b"{%d}" % TAG, row], [], [], [])
+    )
     with pytest.raises(ShardMoved):
         await page
     hidden = await own.call("count", FIRST_KEY, None, deadline=store.deadline)
@@ -239,13 +240,13 @@ async def test_it_learns_of_groups_that_have_joined_since() -> None:
         await service.require("shards")
     await store.admins[HOME].add("g2", ["g2"], store.deadline)
     await store.call("put", KEY, b"in the backup")
-    backup = list(store.services[HOME].machine.export())
+    backup = store.backup(HOME)
     await store.admins[HOME].add("g3", ["g3"], store.deadline)
     await move(store, "g3")
     await store.call("put", KEY, b"newer")
     store.restore(HOME, backup)
     await store.settle()
-    await store.admins[HOME].confirm(store.deadline)
+    await store.admins[HOME].confirm(store.deadline, replace=True)
     await store.settle()
     assert store.owners(SHARD) == ["g3"]
     assert (await store.call("get", KEY)).value == b"newer"
@@ -256,11 +257,13 @@ async def test_a_shard_can_move_after_moves_that_the_home_cluster_has_forgotten(
     store = ShardedStore()
     await store.begin()
     await move(store, "g2")
-    backup = list(store.services[HOME].machine.export())
+    backup = store.backup(HOME)
     forgotten = store.table.owners[SHARD].epoch + 3
-    await store.admins["g3"].own.call("steps", [(Step.REFUSE, SHARD, forgotten)], deadline=store.deadline)
+    await store.admins["g3"].own.call(
+        "steps", store.table.author, [(Step.REFUSE, SHARD, forgotten)], deadline=store.deadline
+    )
     store.restore(HOME, backup)
-    await store.admins[HOME].confirm(store.deadline)
+    await store.admins[HOME].confirm(store.deadline, replace=True)
     await move(store, "g3")
 
 
@@ -273,8 +276,8 @@ async def test_what_an_unfinished_copy_has_left_is_removed() -> None:
     row = store.services[HOME].machine.store.row(KEY)
     revision = store.services[HOME].machine.store.revision
     steps = [(Step.STAGE, SHARD, 2), (Step.IMPORT, SHARD, 2, 1, revision, [KEY, row], [], [], [])]
-    assert await own.call("steps", steps, deadline=store.deadline) == ["", ""]
-    await own.call("steps", [(Step.STAGE, SHARD, 3)], deadline=store.deadline)
+    assert await own.call("steps", store.table.author, steps, deadline=store.deadline) == ["", ""]
+    await own.call("steps", store.table.author, [(Step.STAGE, SHARD, 3)], deadline=store.deadline)
     shards = store.services["g2"].machine.shards
     assert shards is not None
     assert shards.held[SHARD].has_rows

@@ -186,8 +186,10 @@ async def test_a_group_may_be_asked_to_join_again() -> None:
     """... because the response was lost."""
     own = ShardedStore().admins["g2"].own
     for group, answer in (("g2", ""), ("g2", ""), ("g3", "this is group g2 already")):
-        step = (Step.JOIN, group, "home", 0)
-        assert await own.call("steps", [step], deadline=asyncio.get_running_loop().time() + 60) == [answer]
+        step = (Step.JOIN, group, "store", "group", 0, 0)
+        assert await own.call("steps", "home", [step], deadline=asyncio.get_running_loop().time() + 60) == [
+            answer
+        ]
 
 
 @in_virtual_time
@@ -197,67 +199,6 @@ async def test_a_transaction_across_shards() -> None:
     with pytest.raises(CrossShard, match="with a tag"):
         await store.call("delete_range", b"a", b"b")
     await store.call("delete_range", b"{a}", b"{a}z")
-
-
-@in_virtual_time
-async def test_a_restored_group_serves_what_the_home_cluster_confirms() -> None:
-    store, staying, leaving = ShardedStore(), shard_of(b"stays"), shard_of(b"leaves")
-    await store.begin()
-    for key in (b"stays", b"leaves"):
-        await store.admins[HOME].move(shard_of(key), "g2", store.deadline)
-    await store.settle()
-    for key in (b"stays", b"leaves"):
-        await store.call("put", key, b"in the backup")
-    backup = list(store.services["g2"].machine.export())
-    await store.call("put", b"leaves", b"newer")
-    await store.admins[HOME].move(leaving, "g3", store.deadline)
-    await store.settle()
-    store.restore("g2", backup)
-    assert (store.owners(staying), store.owners(leaving)) == ([], ["g3"])
-    await store.settle()
-    assert (store.owners(staying), store.owners(leaving)) == (["g2"], ["g3"])
-    assert (await store.call("get", b"stays")).value == b"in the backup"
-    assert (await store.call("get", b"leaves")).value == b"newer"
-    assert store.table.groups["g2"].cluster_id.startswith("restored")
-
-
-@in_virtual_time
-async def test_a_restored_home_cluster_learns_what_has_moved_since() -> None:
-    store, staying, leaving = ShardedStore(), shard_of(b"stays"), shard_of(b"leaves")
-    await store.begin()
-    for key in (b"stays", b"leaves"):
-        await store.call("put", key, b"in the backup")
-    backup = list(store.services[HOME].machine.export())
-    await store.admins[HOME].move(leaving, "g2", store.deadline)
-    await store.settle()
-    await store.call("put", b"leaves", b"newer")
-    store.restore(HOME, backup)
-    await store.settle()
-    assert (store.owners(staying), store.owners(leaving)) == ([], ["g2"])
-    await store.admins[HOME].confirm(store.deadline)
-    await store.settle()
-    assert (store.owners(staying), store.owners(leaving)) == ([HOME], ["g2"])
-    assert (await store.call("get", b"stays")).value == b"in the backup"
-    assert (await store.call("get", b"leaves")).value == b"newer"
-
-
-@in_virtual_time
-async def test_if_several_backups_have_a_shard_the_latest_owner_gets_it() -> None:
-    """All groups are restored, each from another moment."""
-    store, shard = ShardedStore(), shard_of(b"key")
-    await store.begin()
-    backups = {}
-    for name in ("g3", "g2", HOME):
-        await store.admins[HOME].move(shard, name, store.deadline)
-        await store.settle()
-        await store.call("put", b"key", name.encode())
-        backups[name] = list(store.services[name].machine.export())
-    for name, backup in backups.items():
-        store.restore(name, backup)
-    await store.admins[HOME].confirm(store.deadline)
-    await store.settle()
-    assert store.owners(shard) == [HOME]
-    assert (await store.call("get", b"key")).value == HOME.encode()
 
 
 @in_virtual_time
@@ -285,6 +226,6 @@ async def test_a_store_never_has_shards_without_a_table() -> None:
     store = ShardedStore()
     home = store.services[HOME]
     await home.require("shards")
-    await home.propose(encode_step(Step.BEGIN, HOME, home.cluster_id, ["http://n1:8001"]))
-    assert store.table.groups[HOME] == Group(home.cluster_id, ("http://n1:8001",))
+    await home.propose(encode_step(home.cluster_id, Step.BEGIN, HOME, ["http://n1:8001"]))
+    assert store.table.groups[HOME] == Group(home.cluster_id, home.cluster_id, ("http://n1:8001",))
     assert {owner.group for owner in store.table.owners} == {HOME}

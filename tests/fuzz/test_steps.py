@@ -11,6 +11,7 @@ from raftkv.kv.client_tokens import ClientRow, pack_client
 from raftkv.kv.commands import BatchId, encode_delete, encode_grant, encode_level, encode_put, encode_step
 from raftkv.kv.levels import FEATURE_LEVEL
 from raftkv.kv.machine import KvMachine
+from raftkv.kv.owners import Group, Owner, Table
 from raftkv.kv.ring import SHARDS, shard_of
 from raftkv.kv.row import pack_row
 from raftkv.kv.shards import Step
@@ -21,26 +22,33 @@ SHARD = shard_of(KEY)
 LEASE = 300 * SHARDS + SHARD
 ROW = pack_row(b"v", 1, 1, 1, None, LEASE)
 CLIENT = pack_client(ClientRow("0" * 32, 5, 1, ()))
+TABLE = Table("g1", {"g1": Group("group", "former", ())}, [Owner("g1")] * SHARDS, "store", SHARDS)
 NUMBERS = (-1, 0, 1, 2, SHARDS, 1 << 62, (1 << 64) - 1, 1.5, float("inf"), float("nan"))
 WRONG = (*NUMBERS, True, None, b"", b"k", "", "a", [], [1], [KEY, b"row"], [KEY, None], {}, b"\x09" * SHARDS)
 
 
-def step_of(rng: Random) -> list[Any]:
+def step_of(rng: Random, changed_at: int) -> list[Any]:
     """Usually one that is possible, and often with a wrong value."""
     epoch, piece = rng.randrange(1, 4), rng.randrange(1, 3)
     leases, results = [LEASE, 1_000, 500, False], ["once", 9, b"f" * 17, b"r"]
     step: list[Any] = rng.choice(
         [
-            [Step.BEGIN, "g1", "home", []],
-            [Step.JOIN, "g2", "home", SHARDS],
+            [Step.BEGIN, "g1", []],
+            [Step.JOIN, "g2", "store", "group", SHARDS, rng.choice([0, 9])],
+            [Step.TAKE_OVER, TABLE.encode()],
+            [Step.FOLLOW, "another store", "home"],
+            [Step.LEAVE, changed_at],
+            [Step.CONFIRM, changed_at, [1] * SHARDS, b"\x04" * SHARDS],
             [Step.IMPORT, SHARD, epoch, piece, 5, [KEY, ROW], leases, results, CLIENT],
             [Step.IMPORT, SHARD, epoch, piece, 5, None, leases, [], []],
             [Step.ACTIVATE, SHARD, epoch, piece, 9, rng.choice([0, 10**9]), 400 * SHARDS],
             [Step.SWEEP, SHARD, epoch, rng.choice([[], [KEY]])],
-            [Step.CONFIRM, 0, [1] * SHARDS, b"\x02" * SHARDS],
+            [Step.CONFIRM, changed_at, [1] * SHARDS, b"\x02" * SHARDS],
             *([each, SHARD, epoch] for each in (Step.STAGE, Step.FREEZE, Step.REFUSE, Step.THAW, Step.DROP)),
         ]
     )
+    if rng.random() < 0.01:
+        return [Step.FENCE]
     if rng.random() < 0.5:
         at = rng.randrange(1, len(step))
         if isinstance(step[at], list) and step[at] and rng.random() < 0.7:
@@ -60,7 +68,10 @@ def test_wrong_steps_do_no_harm(seed: int) -> None:
         machine, command = KvMachine(), encode_level(FEATURE_LEVEL)
         for seq in range(1, 40):
             machine.apply(seq * 700, machine.encode_batch(BatchId("n1", 1, seq, seq), [command]))
-            command = encode_step(*step_of(rng)) if rng.random() < 0.8 else rng.choice(others)
+            changed_at = 0 if machine.shards is None else machine.shards.affiliation.changed_at
+            command = (
+                encode_step("home", *step_of(rng, changed_at)) if rng.random() < 0.8 else rng.choice(others)
+            )
         chunks = list(machine.export())
         restoring = KvMachine().restorer()
         for chunk in chunks:

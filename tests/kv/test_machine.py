@@ -183,7 +183,7 @@ def test_malformed(command: Any) -> None:
 @pytest.mark.parametrize("command", BROKEN, ids=repr)
 def test_malformed_in_a_store_with_several_groups(command: Any) -> None:
     machine = started()
-    steps = [encode_level(FEATURE_LEVEL), encode_step(Step.BEGIN, "g1", "home", [])]
+    steps = [encode_level(FEATURE_LEVEL), encode_step("home", Step.BEGIN, "g1", [])]
     *_, result = apply(machine, 2, *steps, msgpack.packb(command))
     assert isinstance(result, Malformed)
 

@@ -45,9 +45,9 @@ def _tokens_left_behind() -> Patch:
 def _revision_not_raised() -> Patch:
     original = moves_module.execute
 
-    def execute(state: State, step: Any, arguments: Any) -> Result:
+    def execute(state: State, home: str, step: Any, arguments: Any) -> Result:
         before = state.store.revision
-        result = original(state, step, arguments)
+        result = original(state, home, step, arguments)
         if step in (Step.IMPORT, Step.ACTIVATE) and state.store.revision > before + 1:
             state.store.revision = before + 1
         return result
