@@ -2,6 +2,7 @@
 
 | key | value |
 |---|---|
+| ``partitions/{NAME}/count`` | the number of partitions that the live workers use |
 | ``partitions/{NAME}/table`` | JSON: for each partition, the worker that is to own it |
 | ``partitions/{NAME}/workers/WORKER`` | what the worker shows to others |
 | ``partitions/{NAME}/owned/NUMBER`` | empty; its create revision is the owner's fencing token |
@@ -32,6 +33,15 @@ class PartitionTable:
         return f"{self.prefix}table"
 
     @property
+    def count_key(self) -> str:
+        return f"{self.prefix}count"
+
+    @property
+    def worker_range(self) -> tuple[str, str]:
+        """The start and the end of the keys of all workers."""
+        return f"{self.prefix}workers/", f"{self.prefix}workers0"
+
+    @property
     def revision(self) -> int:
         """At which the table was last changed; 0: there is none."""
         item = self._items.get(self.key)
@@ -46,7 +56,7 @@ class PartitionTable:
     @property
     def workers(self) -> dict[str, bytes]:
         """The live workers, and what they show to others."""
-        start = f"{self.prefix}workers/"
+        start, _ = self.worker_range
         return {
             key.removeprefix(start): self._items[key].value for key in self._items if key.startswith(start)
         }

@@ -6,6 +6,7 @@ match the live workers corrects it, so that as few partitions as possible move (
 - To own a partition is to have created its key. This fails while the key exists: until the former owner has
   deleted it, or its lease has expired. So the table only says who is to own a partition, and a worker may use
   an old one without harm.
+- The first worker sets the number of partitions. Others can only register with the same number.
 - A worker decides only between two steps of its loop, by comparing the keys with what it owns. So an
   interrupted step loses nothing: the next one finds the same keys.
 - A worker that can't renew its lease is told that its partitions are lost while a third of the TTL is left.
@@ -28,9 +29,19 @@ from raftkv.client.errors import LeaseLost
 from raftkv.client.kv import KvCalls
 from raftkv.client.leases import KeptLease, LeaseCalls, starting
 from raftkv.client.locks import this_process
-from raftkv.client.operations import Compare, CreateRevision, Delete, ModRevision, Put, Txn, absent
+from raftkv.client.operations import (
+    Compare,
+    CreateRevision,
+    Delete,
+    Get,
+    ModRevision,
+    Put,
+    Txn,
+    Value,
+    absent,
+)
 from raftkv.client.partition_table import PartitionTable, prefix_of
-from raftkv.client.results import Holder, PartitionChange, TxnResult
+from raftkv.client.results import Holder, Item, PartitionChange, TxnResult
 from raftkv.client.tasks import Background
 from raftkv.client.view import TEMPORARY_STATUS, View
 from raftkv.durations import Duration, limit
@@ -174,7 +185,6 @@ class Partitions(Background):
         await self._join()
         try:
             await self._view.start()
-            self._assigned()
         except BaseException:
             await asyncio.shield(self.stop())
             raise
@@ -196,14 +206,7 @@ class Partitions(Background):
     def _assigned(self) -> list[str]:
         """For each partition, the worker that is to own it; "": none yet."""
         assigned = self._table.assigned
-        if len(assigned) == self.count:
-            return assigned
-        if assigned and len(self._table.workers) > 1:
-            raise BadRequest(
-                f"{self.name!r} is divided into {len(assigned)} partitions, not {self.count}. To change the "
-                "number, stop all workers first"
-            )
-        return [""] * self.count
+        return assigned if len(assigned) == self.count else [""] * self.count
 
     @property
     def _safe_until(self) -> float:
@@ -271,12 +274,25 @@ class Partitions(Background):
         return max(done, default=None)
 
     async def _join(self) -> int:
-        """Register as a new worker, which owns nothing yet."""
+        """Register as a new worker, which owns nothing yet. Raises ``BadRequest``."""
         if self._kept is not None:
             await self._kept.stop()
-        kept = KeptLease(LeaseCalls(self._caller), self._ttl, self._table.key)
+        table, count = self._table, str(self.count)
+        kept = KeptLease(LeaseCalls(self._caller), self._ttl, table.key)
         async with starting(kept):
-            joined = await self._kv.put(self._table.worker_key(kept.id), self._value, lease=kept.id)
+            register = Put(table.worker_key(kept.id), self._value, lease=kept.id)
+            as_first = Txn((CreateRevision(*table.worker_range) == 0,), (Put(table.count_key, count),))
+            if_equal = Txn((Value(table.count_key) == count,), (register,), (Get(table.count_key),))
+            joined = await self._kv.commit(Txn(then=(as_first, if_equal)))
+            _, registered = joined.results
+            assert isinstance(registered, TxnResult)
+            if not registered.succeeded:
+                (theirs,) = registered.results
+                used = theirs.text if isinstance(theirs, Item) else "another number of"
+                raise BadRequest(
+                    f"{self.name!r} is divided into {used} partitions, not {count}. To change the "
+                    "number, stop all workers first. A worker that was killed counts until its TTL is over"
+                )
         self._kept = kept
         return joined.revision
 

@@ -281,6 +281,23 @@ async def test_all_workers_use_the_same_number() -> None:
         await crew.until(lambda: len(other.owned) == COUNT + 1)
 
 
+@pytest.mark.parametrize("counts", [(6, 6, 6), (24, 24, 24), (6, 24, 6, 24)])
+@in_quick_time
+async def test_workers_that_start_together_can_change_the_number(counts: tuple[int, ...]) -> None:
+    async with working(1) as crew:
+        await crew.leave(*crew.tasks)
+        workers = await asyncio.gather(*map(crew.join, counts))
+        await crew.until(lambda: any(worker.owned for worker in workers))
+        chosen = next(count for worker, count in zip(workers, counts, strict=True) if worker.owned)
+        for worker, count in zip(workers, counts, strict=True):
+            if count != chosen:
+                with pytest.raises(BadRequest, match=f"divided into {chosen} partitions, not {count}"):
+                    await crew.tasks.pop(worker)
+                await worker.cut_off()
+        share = chosen // counts.count(chosen)
+        await crew.until(lambda: all(len(worker.owned) == share for worker in crew.tasks))
+
+
 @in_quick_time
 async def test_nothing_moves_during_a_round() -> None:
     async with (
