@@ -149,8 +149,8 @@ async def get_key(request: Request) -> Response:
         form, variant = IN_JSON if request[_FORMAT] == "json" else None, ""
     condition = read_condition(request, variant)
     freshness = await request.refresh()
-    if not await _has_changed(request):
-        lines = common_lines(database.service, database.revision) + freshness_lines(freshness)
+    if (unchanged_at := await _unchanged_at(request)) is not None:
+        lines = common_lines(database.service, unchanged_at) + freshness_lines(freshness)
         return Response(lines, status=304)
     item = database.item(key, request[REVISION] or 0)
     if item is None:
@@ -166,22 +166,27 @@ async def get_key(request: Request) -> Response:
     return Response(content_lines(content_type) + lines, item.value)
 
 
-async def _has_changed(request: Request) -> bool:
-    """Whether the key changes after ``since`` within ``wait``; True without ``wait``. Also False if this node
-    stops meanwhile: the client should continue at another.
+async def _unchanged_at(request: Request) -> int | None:
+    """None if the key changes after ``since`` within ``wait``, and without ``wait``. Else the revision from
+    which the client can go on waiting. That is returned early if this node stops.
     """
     wait_ms, since = request[_WAIT], request[_SINCE]
     if wait_ms is None:
         if since is not None:
             raise BadRequest("since requires wait: how long to wait for a change")
-        return True
+        return None
     if request[REVISION] is not None:
         raise BadRequest("give revision or wait: what was stored at a revision doesn't change")
     database = request.database
     database.check_watches(request.limits.max_watches)
     until = asyncio.get_running_loop().time() + wait_ms / 1000
-    since = database.revision if since is None else since
-    return await request.while_connected(database.wait_for_change(request[KEY], since, until=until))
+    after = database.revision if since is None else since
+
+    async def wait() -> int | None:
+        # NB: the revision is read in the same step as the last look at the key.
+        return None if await database.wait_for_change(request[KEY], after, until=until) else database.revision
+
+    return await request.while_connected(wait())
 
 
 def content_type_of(headers: MultiMapping[str]) -> str | None:

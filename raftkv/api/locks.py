@@ -20,6 +20,7 @@ from raftkv.api.parameters import (
     WRITE,
     Parameter,
     duration,
+    flag,
     integer,
     lease_id,
     parse_name,
@@ -57,6 +58,11 @@ _WAIT = duration(
     3_600_000,
     "How long to wait in the queue, up to an hour. Default: don't wait",
     component="QueueWait",
+)
+_KEEP_PLACE = flag(
+    "keep_place",
+    "With `lease` and `wait`: stay in the queue if the wait ends or the connection closes. Repeat the "
+    "request to go on waiting",
 )
 _HOLDER_LEASE = lease_id("lease", None, "The holder's lease", component="HolderLease")
 _FENCING_TOKEN = integer("fencing_token", 1, MAX_REVISION, None, "The holder's fencing token")
@@ -122,7 +128,14 @@ async def get_lock(request: Request) -> Response:
 
 
 @routes.add(
-    "POST /v1/locks/{name}", LOCK_NAME, _WAIT, *WRITE, body=_CANDIDATE, returns=_ACQUIRED, errors=_ERRORS
+    "POST /v1/locks/{name}",
+    LOCK_NAME,
+    _WAIT,
+    _KEEP_PLACE,
+    *WRITE,
+    body=_CANDIDATE,
+    returns=_ACQUIRED,
+    errors=_ERRORS,
 )
 async def acquire_lock(request: Request) -> Response:
     """Acquire the lock, or wait for it in the queue."""
@@ -161,6 +174,7 @@ async def get_election(request: Request) -> Response:
     "POST /v1/elections/{name}",
     ELECTION_NAME,
     _WAIT,
+    _KEEP_PLACE,
     *WRITE,
     body=_CANDIDATE,
     returns=_ACQUIRED,
@@ -269,7 +283,9 @@ async def _acquire(request: Request, queue: Queue) -> Response:
     body = await request.document()
     lease, lasts_ms = lease_or_ttl(body)
     value = bytes_of(body, "value") or b""
-    candidate = QueueRequest(value, lease, lasts_ms, request[IDEMPOTENCY_KEY])
+    if request[_KEEP_PLACE] and not (lease and request[_WAIT]):
+        raise BadRequest('keep_place requires wait, and a "lease" that the client renews')
+    candidate = QueueRequest(value, lease, lasts_ms, request[IDEMPOTENCY_KEY], request[_KEEP_PLACE])
     acquired = request.database.queues.acquire(
         queue, candidate, wait_ms=request[_WAIT] or 0, timeout_ms=request.timeout_s * 1000
     )

@@ -33,7 +33,7 @@ from raftkv.api.routes import Route
 from raftkv.api.schema import check_fields, field_names
 from raftkv.database import Consistency, Database, Freshness
 from raftkv.database.large_requests import LARGE_BYTES, TimeSlice
-from raftkv.errors import BadRequest, TooLarge, Unauthenticated, UnsupportedMediaType
+from raftkv.errors import BadRequest, RequestTimeout, TooLarge, Unauthenticated, UnsupportedMediaType
 from raftkv.known_cluster import HEADER
 
 T = TypeVar("T")
@@ -213,8 +213,9 @@ class Request:
         return document
 
     async def body(self, max_bytes: int, name: str, option: str = "") -> bytes:
-        """Raises ``TooLarge``, ``BadRequest`` if it doesn't arrive before the deadline or can't be read, and
-        ``Overloaded`` if there is no memory for it. ``option``: the one that sets ``max_bytes``.
+        """Raises ``TooLarge``, ``RequestTimeout`` if it doesn't arrive before the deadline, ``BadRequest`` if
+        it can't be read, and ``Overloaded`` if there is no memory for it. ``option``: the one that sets
+        ``max_bytes``.
         """
         if self._body is None:
             self._body = await self._receive(max_bytes, name, f" ({option})" if option else "")
@@ -238,7 +239,7 @@ class Request:
                 if self.database.session is None and self.database.accounts.required:
                     raise Unauthenticated("this cluster has begun to require credentials meanwhile")
         except TimeoutError:
-            raise BadRequest("the body did not arrive within the request's timeout") from None
+            raise RequestTimeout("the body did not arrive within the request's timeout") from None
         except web.RequestPayloadError as error:
             raise BadRequest(f"the body can't be read: {' '.join(str(error).split())[:200]}") from None
         if len(body) > max_bytes:

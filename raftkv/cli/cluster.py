@@ -26,6 +26,8 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 
+PATIENCE_S = 60.0  # how long a command that waits or follows looks for another node
+
 
 class Cluster:
     """Its calls raise ``RaftkvError``, after ``timeout_s`` at the latest. For one thread."""
@@ -84,6 +86,14 @@ class Cluster:
 
     def get(self, path: str, **parameters: str | int | None) -> dict[str, Any]:
         return self.call(Request("GET", path, query_of(**parameters)))
+
+    def poll(self, path: str) -> dict[str, Any]:
+        """As ``get``, for a command that waits for a change. It outlasts restarts, and asks the next node
+        each time: one that is cut off would never show the change.
+        """
+        endpoints = self._first.endpoints
+        endpoints.leave(endpoints.current)
+        return self.call(Request("GET", path, wait_s=max(0.0, PATIENCE_S - self.timeout_s)))
 
     def steps(self, items: AsyncIterator[T]) -> Steps[T]:
         """``items``, which use the ``caller``, as a blocking iterator. Close it."""

@@ -9,8 +9,16 @@ import click
 from raftkv.cli.cluster import Cluster
 from raftkv.cli.options import ParentCommand, cluster_options, lease_option, limit_option, raw_bytes, raw_key
 from raftkv.cli.output import Failure, print_json, printable, show
-from raftkv.cli.queues import QueueTarget, holder_cells, holding_options, run_while_held, show_holder, states
-from raftkv.client.locks import acquired, proclamation
+from raftkv.cli.queues import (
+    QueueTarget,
+    holder_cells,
+    holding_options,
+    run_while_held,
+    show_holder,
+    states,
+    wait_with_lease,
+)
+from raftkv.client.locks import proclamation
 from raftkv.client.requests import Request, query_of
 
 name_argument = click.argument("name", callback=raw_key)
@@ -54,7 +62,7 @@ def campaign(
         raise click.UsageError("Give a COMMAND to run, after --, or use --lease.")
     if lease is None:
         sys.exit(run_while_held(cluster, queue, command, ttl_s=ttl_s, wait_s=wait_s, value=value))
-    held = cluster.run(acquired(cluster.caller, queue.path, lease, wait_s, value))
+    held = wait_with_lease(cluster, queue, lease, wait_s, value)
     show(held, output, f"lease {lease} holds {queue} (fencing token {held.get('fencing_token')})")
 
 

@@ -8,7 +8,7 @@ import sys
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
-from itertools import groupby, islice
+from itertools import islice
 from typing import Any
 
 import click
@@ -20,8 +20,8 @@ from raftkv.cli.output import Failure, print_json, print_rows, printable
 from raftkv.cli.watch import following
 from raftkv.client.encoding import name_path, read_field
 from raftkv.client.leases import KeptLease, LeaseCalls
-from raftkv.client.locks import acquired
-from raftkv.client.requests import Query
+from raftkv.client.locks import acquired, acquired_while_kept
+from raftkv.client.requests import Query, Request, query_of
 from raftkv.errors import LockHeld, RaftkvError
 
 MIN_TTL_S = 0.1  # of a lease
@@ -68,12 +68,7 @@ def states(
     Ctrl-C ends it.
     """
     with following(cluster, path, query, has_ids=False) as events:
-        yield from islice(different(event for event in events if event["event"] == kind), limit)
-
-
-def different(events: Iterator[dict[str, Any]]) -> Iterator[dict[str, Any]]:
-    """Without repetitions: after a reconnection, the stream begins with the current state."""
-    return (event for event, _ in groupby(events))
+        yield from islice((event for event in events if event["event"] == kind), limit)
 
 
 # -- a command that runs while its process is the first in the queue ----------------------------------------
@@ -109,7 +104,7 @@ def run_while_held(
     was_lost = False
     try:
         cluster.run(lease.start())
-        held = _acquire(cluster, queue, lease.id, wait_s, value)
+        held = _acquire(cluster, queue, lease, wait_s, value)
         code = _run(lease, command, int(held["fencing_token"]))
         if code is None:
             was_lost = True
@@ -124,13 +119,31 @@ def run_while_held(
                 click.echo(f"Can't release {queue} ({error}). It expires within {ttl_s:g} s", err=True)
 
 
-def _acquire(cluster: Cluster, queue: QueueTarget, lease: int, wait_s: float, value: bytes) -> dict[str, Any]:
-    """See ``acquired``. On a terminal, it says that it waits."""
+def wait_with_lease(
+    cluster: Cluster, queue: QueueTarget, lease: int, wait_s: float, value: bytes
+) -> dict[str, Any]:
+    """See ``acquired``. ``lease`` outlives this process, so giving up includes leaving the queue."""
+    end_on_sigterm()
+    try:
+        return cluster.run(acquired(cluster.caller, queue.path, lease, wait_s, value))
+    except (LockHeld, KeyboardInterrupt, SystemExit):
+        try:
+            if wait_s:
+                cluster.call(Request("DELETE", queue.path, query_of(lease=lease)))
+        except RaftkvError as error:
+            click.echo(f"Can't leave the queue ({error}). Lease {lease} may still get {queue}", err=True)
+        raise
+
+
+def _acquire(
+    cluster: Cluster, queue: QueueTarget, lease: KeptLease, wait_s: float, value: bytes
+) -> dict[str, Any]:
+    """See ``acquired_while_kept``. On a terminal, it says that it waits."""
     if wait_s and sys.stderr.isatty():
         with suppress(LockHeld):
-            return cluster.run(acquired(cluster.caller, queue.path, lease, 0.0, value))
+            return cluster.run(acquired(cluster.caller, queue.path, lease.id, 0.0, value))
         click.echo(f"Waiting for {queue}, for up to {wait_s:g} s", err=True)
-    return cluster.run(acquired(cluster.caller, queue.path, lease, wait_s, value))
+    return cluster.run(acquired_while_kept(cluster.caller, queue.path, lease, wait_s, value, what=queue))
 
 
 def _run(lease: KeptLease, command: tuple[str, ...], token: int) -> int | None:

@@ -115,7 +115,9 @@ def snapshot() -> None:
 @with_cluster("1m", "How long to wait. Then the node continues, and the exit code is 3.")
 def take(cluster: Cluster, output: str) -> None:
     """Let the first endpoint write a snapshot to its disk now."""
-    done = Cluster(cluster.endpoints[:1], cluster.timeout_s).call(Request("POST", "/v1/snapshot"))
+    done = Cluster(cluster.endpoints[:1], cluster.timeout_s).call(
+        Request("POST", "/v1/snapshot", is_patient=True)
+    )
     text = f"up to entry {done.get('index')} of term {done.get('term')}, {done.get('bytes'):,} bytes"
     show(done, output, text)
 

@@ -230,12 +230,12 @@ def abort(shard: int, cluster: Cluster, output: str) -> None:
 
 def settled(cluster: Cluster, table: Table, left: Callable[[Table], int], output: str) -> Table:
     """Wait until ``left`` of the table is 0, with a progress bar. ``table``: the first that counts."""
-    version, before = table["version"], left(table)
+    before = left(table)
     try:
         with bar("shards", before, output, short=1) as advance:
             while before:
                 time.sleep(LOOK_S)
-                table = _table(cluster, version)
+                table = _table(cluster, table["version"])
                 now = left(table)
                 advance(before - now)
                 before = now
@@ -250,7 +250,7 @@ def settled(cluster: Cluster, table: Table, left: Callable[[Table], int], output
 def _table(cluster: Cluster, version: int = 0) -> Table:
     """A table that has at least this version: other groups get it a moment after it has changed."""
     while True:
-        table = cluster.get("/v1/shards")
+        table = cluster.poll("/v1/shards") if version else cluster.get("/v1/shards")
         if not {"home", "version", "groups", "shards"} <= table.keys():
             raise Failure("the response does not list the shards: is this a raftkv node?")
         if table["version"] >= version:

@@ -11,7 +11,7 @@ from raftkv.cli.cluster import Cluster
 from raftkv.cli.options import cluster_options, once_option
 from raftkv.cli.output import ExitCode, print_json, printable
 from raftkv.client.encoding import read_field
-from raftkv.client.requests import JSON, Request
+from raftkv.client.requests import operations
 
 
 @click.command()
@@ -105,4 +105,4 @@ def _items(result: Mapping[str, Any]) -> list[Mapping[str, Any]]:
 
 
 def _submit(cluster: Cluster, path: str, file: BinaryIO, token: str | None) -> dict[str, Any]:
-    return cluster.call(Request("POST", path, headers=JSON, body=file.read(), is_write=True, key=token))
+    return cluster.call(operations(path, file.read(), idempotency_key=token))

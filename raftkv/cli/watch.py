@@ -9,14 +9,13 @@ from typing import Any
 
 import click
 
-from raftkv.cli.cluster import Cluster
+from raftkv.cli.cluster import PATIENCE_S, Cluster
 from raftkv.cli.options import cluster_options, limit_option, raw_bytes
 from raftkv.cli.output import Failure, on_terminal, print_json, printable
 from raftkv.client.encoding import read_field
 from raftkv.client.requests import Query, flag, query_of
 from raftkv.errors import RevisionCompacted
 
-PATIENCE_S = 60.0  # how long to look for another node
 COLOURS = {"put": "green", "delete": "red"}
 
 

@@ -1,8 +1,8 @@
 """Sends requests without asyncio, whose import would take a quarter of the time of ``raftkv get``.
 
 It runs the same coroutines as ``caller`` does, from ``retries`` and ``http1``. Here their I/O blocks, so they
-never suspend, and need no event loop. Only for ``http://``, not for HEAD requests, and each attempt opens a
-new connection.
+never suspend, and need no event loop. Only for ``http://``, not for HEAD requests, and each attempt has a
+thread and a new connection.
 """
 
 from __future__ import annotations
@@ -10,43 +10,88 @@ from __future__ import annotations
 import selectors
 import socket
 import time
-from collections.abc import Mapping
+from collections.abc import Callable, Coroutine, Mapping
 from contextlib import ExitStack, suppress
+from queue import Empty, SimpleQueue
 from threading import Thread
-from typing import Any
+from typing import Any, Generic, TypeVar
 from urllib.parse import urlsplit
 
 from raftkv.client import http1
+from raftkv.client.attempts import Attempt, Running
 from raftkv.client.requests import Reply, Request
 from raftkv.client.retries import BaseCaller
+
+T = TypeVar("T")
 
 
 class BlockingCaller(BaseCaller):
     def call_and_wait(self, request: Request) -> Reply:
         """The result of ``call``."""
-        try:
-            self.call(request).send(None)
-        except StopIteration as done:
-            reply: Reply = done.value
-            return reply
-        raise AssertionError("a blocking call must not wait for an event loop")
+        return _result_of(self.call(request))
 
     def _time(self) -> float:
         return time.monotonic()
 
-    async def _sleep(self, pause_s: float) -> None:
-        time.sleep(pause_s)  # noqa: ASYNC251 - there is no event loop
+    def _running(self, discard: Callable[[T], None]) -> Running[T]:
+        return _Threads()  # its results hold no connections
 
     async def _send(
-        self, request: Request, endpoint: str, timeout_s: float
+        self, request: Request, endpoint: str, timeout_s: float, attempt: Attempt | None
     ) -> tuple[int, Mapping[str, str], bytes]:
-        deadline = time.monotonic() + timeout_s
+        now, pieces = time.monotonic(), []
         data = http1.request_head(request, endpoint) + (request.body or b"")
-        with _connect(endpoint, deadline) as connection:
-            reader = _Reader(connection, data, deadline)
+        with _connect(endpoint, now + (timeout_s if attempt is None else attempt.connect_s)) as connection:
+            reader = _Reader(connection, data, now + timeout_s)
             status, headers, _ = await http1.response_head(reader)
-            pieces = [piece async for piece in http1.response_body(reader, status, headers)]
+            async for piece in http1.response_body(reader, status, headers):
+                pieces.append(piece)
+                if attempt is not None:
+                    attempt.note_progress()
             return status, headers, b"".join(pieces)
+
+
+def _result_of(work: Coroutine[Any, Any, T]) -> T:
+    try:
+        work.send(None)
+    except StopIteration as done:
+        result: T = done.value
+        return result
+    raise AssertionError("a blocking call must not wait for an event loop")
+
+
+class _Threads(Generic[T]):
+    """``attempts.Running``, with a thread for each attempt."""
+
+    def __init__(self) -> None:
+        self._count = 0
+        self._ended: SimpleQueue[tuple[Attempt, T] | BaseException] = SimpleQueue()
+
+    def __len__(self) -> int:
+        return self._count
+
+    def start(self, attempt: Attempt, work: Coroutine[Any, Any, T]) -> None:
+        def run() -> None:
+            try:
+                self._ended.put((attempt, _result_of(work)))
+            except BaseException as error:
+                self._ended.put(error)
+
+        self._count += 1
+        Thread(target=run, daemon=True).start()
+
+    async def next(self, timeout_s: float) -> tuple[Attempt, T] | None:
+        try:
+            ended = self._ended.get(timeout=None if timeout_s == float("inf") else max(0.0, timeout_s))
+        except Empty:
+            return None
+        self._count -= 1
+        if isinstance(ended, BaseException):
+            raise ended
+        return ended
+
+    def abandon(self) -> None:
+        """Each thread ends at its attempt's time limit, or with the process."""
 
 
 class _Reader:

@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncGenerator, Mapping
+from collections.abc import AsyncGenerator, Callable, Coroutine, Mapping
 from contextlib import closing
-from typing import Any, NamedTuple
+from typing import Any, Generic, NamedTuple, TypeVar
 
+from raftkv.client.attempts import Attempt, Running
 from raftkv.client.connections import Connections, Response
 from raftkv.client.credentials import Credentials
 from raftkv.client.discovery import EndpointDiscovery
@@ -14,13 +15,15 @@ from raftkv.client.endpoints import Endpoints
 from raftkv.client.errors import Unreachable, read_error
 from raftkv.client.http1 import NoReply, NotSent
 from raftkv.client.requests import Query, Reply, Request
-from raftkv.client.retries import BaseCaller, above_zero, server_timeout
+from raftkv.client.retries import BaseCaller, above_zero
 from raftkv.client.tls import TlsSettings
 from raftkv.durations import Duration
 from raftkv.errors import (
     RaftkvError,
 )
 from raftkv.known_cluster import HEADER
+
+T = TypeVar("T")
 
 
 class Download(NamedTuple):
@@ -68,13 +71,13 @@ class Caller(BaseCaller):
     def _time(self) -> float:
         return asyncio.get_running_loop().time()
 
-    async def _sleep(self, pause_s: float) -> None:
-        await asyncio.sleep(pause_s)
+    def _running(self, discard: Callable[[T], None]) -> Running[T]:
+        return _Tasks(discard)
 
     async def _send(
-        self, request: Request, endpoint: str, timeout_s: float
+        self, request: Request, endpoint: str, timeout_s: float, attempt: Attempt | None
     ) -> tuple[int, Mapping[str, str], bytes]:
-        return await self._connected().exchange(request, endpoint, timeout_s)
+        return await self._connected().exchange(request, endpoint, timeout_s, attempt)
 
     def _connected(self) -> Connections:
         """The connections of the event loop that runs now. The previous loop has ended, or belongs to another
@@ -134,10 +137,10 @@ class Caller(BaseCaller):
     ) -> Download:
         """A successful response of the first node that starts to send one within the timeout. Close it."""
 
-        async def begin(request: Request, endpoint: str, share_s: float) -> Download | RaftkvError:
-            timed = request._replace(query=(*request.query, *server_timeout(request, share_s)))
+        async def begin(attempt: Attempt) -> Download | RaftkvError:
+            endpoint = attempt.endpoint
             try:
-                response = await self.open(endpoint, timed, head_s=share_s, stall_s=stall_s)
+                response = await self.open(endpoint, attempt.request, head_s=attempt.limit_s, stall_s=stall_s)
             except RaftkvError as error:
                 return error
             try:
@@ -149,7 +152,40 @@ class Caller(BaseCaller):
                 raise
 
         timeout_s = self.timeout_s if timeout is None else above_zero(timeout)
-        return await self.first_success(request, timeout_s, begin)
+        return await self.first_success(request, timeout_s, begin, discard=lambda late: late.response.close())
+
+
+class _Tasks(Generic[T]):
+    """``attempts.Running``, with a task for each attempt."""
+
+    def __init__(self, discard: Callable[[T], None]) -> None:
+        self._discard = discard
+        self._tasks: dict[asyncio.Task[T], Attempt] = {}
+
+    def __len__(self) -> int:
+        return len(self._tasks)
+
+    def start(self, attempt: Attempt, work: Coroutine[Any, Any, T]) -> None:
+        self._tasks[asyncio.create_task(work)] = attempt
+
+    async def next(self, timeout_s: float) -> tuple[Attempt, T] | None:
+        if self._tasks:
+            limit_s = None if timeout_s == float("inf") else timeout_s
+            await asyncio.wait(self._tasks, timeout=limit_s, return_when=asyncio.FIRST_COMPLETED)
+        else:
+            await asyncio.sleep(timeout_s)
+        task = next((each for each in self._tasks if each.done()), None)
+        return None if task is None else (self._tasks.pop(task), task.result())
+
+    def abandon(self) -> None:
+        for task in self._tasks:
+            if not task.get_loop().is_closed():
+                task.cancel()
+                task.add_done_callback(self._ended)
+
+    def _ended(self, task: asyncio.Task[T]) -> None:
+        if not task.cancelled() and task.exception() is None:
+            self._discard(task.result())
 
 
 class Calls:

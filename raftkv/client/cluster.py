@@ -184,7 +184,7 @@ class ClusterCalls(Calls):
         """Write a snapshot to the disk of the node that responds. Raises ``SnapshotFailed``, or ``TimedOut``
         if it isn't durable in time. In that case, the node continues.
         """
-        document = await self._json(Request("POST", "/v1/snapshot"), timeout)
+        document = await self._json(Request("POST", "/v1/snapshot", is_patient=True), timeout)
         return SnapshotTaken(int(document["index"]), int(document["term"]), int(document["bytes"]))
 
     async def backup(self, *, timeout: Duration | None = None) -> AsyncGenerator[bytes]:

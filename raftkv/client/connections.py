@@ -14,6 +14,7 @@ from typing import NamedTuple
 from urllib.parse import urlsplit
 from weakref import WeakSet
 
+from raftkv.client.attempts import Attempt
 from raftkv.client.forks import disconnect, notify_after_fork
 from raftkv.client.http1 import (
     CLOSED,
@@ -138,24 +139,38 @@ class Connections:
         notify_after_fork(self)
 
     async def exchange(
-        self, request: Request, endpoint: str, timeout_s: float
+        self, request: Request, endpoint: str, timeout_s: float, attempt: Attempt | None = None
     ) -> tuple[int, Mapping[str, str], bytes]:
-        """Status, headers and body of the response. Raises ``NotSent`` or ``NoReply``."""
-        deadline = asyncio.get_running_loop().time() + timeout_s
-        with closing(await self.open(request, endpoint, head_s=timeout_s)) as response:
+        """Status, headers and body of the response. ``attempt``: limits the time to connect, and is told of
+        progress. Raises ``NotSent`` or ``NoReply``.
+        """
+        deadline, pieces = asyncio.get_running_loop().time() + timeout_s, []
+        connect_s = None if attempt is None else attempt.connect_s
+        with closing(await self.open(request, endpoint, head_s=timeout_s, connect_s=connect_s)) as response:
             try:
                 async with asyncio.timeout_at(deadline):
-                    return response.status, response.headers, await response.read()
+                    async for piece in response.pieces:
+                        pieces.append(piece)
+                        if attempt is not None:
+                            attempt.note_progress()
             except TimeoutError:
                 raise NoReply(NO_REPLY_IN_TIME) from None
+            return response.status, response.headers, b"".join(pieces)
 
     async def open(
-        self, request: Request, endpoint: str, *, head_s: float, stall_s: float | None = None
+        self,
+        request: Request,
+        endpoint: str,
+        *,
+        head_s: float,
+        connect_s: float | None = None,
+        stall_s: float | None = None,
     ) -> Response:
-        """The response, as soon as its head arrives, within ``head_s``. Then each piece of the body may take
-        ``stall_s``. Raises ``NotSent`` or ``NoReply``.
+        """The response, as soon as its head arrives, within ``head_s``. Of that, connecting may take
+        ``connect_s``. Then each piece of the body may take ``stall_s``. Raises ``NotSent`` or ``NoReply``.
         """
-        deadline = asyncio.get_running_loop().time() + head_s
+        now = asyncio.get_running_loop().time()
+        deadline = now + head_s
         # NB: the node may close an idle connection at any time, so only repeatable requests use one.
         was_sent = False
         while request.repeatable and (idle := self._take_idle(endpoint)) is not None:
@@ -164,7 +179,7 @@ class Connections:
             except Closed:
                 was_sent = True
         try:
-            connection = await self._connect(endpoint, deadline)
+            connection = await self._connect(endpoint, deadline if connect_s is None else now + connect_s)
             return await self._send(request, endpoint, connection, deadline, stall_s)
         except (NotSent, Overloaded) as error:
             if was_sent and request.method not in ("GET", "HEAD"):  # the node may have applied it, and died

@@ -59,10 +59,10 @@ def error_from(document: Mapping[str, Any], status: int, sender: str) -> RaftkvE
     code = str(document.get("code", ""))
     made = _classes().get(code, RaftkvError)
     detail = document.get("detail") or document.get("title")
-    fallback = (
-        f"{sender} answered with HTTP status {status}. Check that this is the client port of a raftkv node, "
-        "not its peer port"
-    )
+    advice = "Check that this is the client port of a raftkv node, not its peer port"
+    if status in (502, 503, 504):
+        advice = "A proxy may have answered for it: check that the proxy reaches the nodes, and its timeouts"
+    fallback = f"{sender} answered with HTTP status {status}. {advice}"
     leader, retry_after_ms = document.get("leader"), document.get("retry_after_ms")
     # A response without an outcome isn't from a node: it may be a proxy's 502.
     default = Outcome.UNKNOWN if status >= 500 else Outcome.NOT_APPLIED

@@ -12,10 +12,10 @@ from typing import Unpack
 
 from raftkv.client import requests
 from raftkv.client.caller import Calls
-from raftkv.client.encoding import Data, Key, data_bytes, duration_text
+from raftkv.client.encoding import Data, Key, data_bytes
 from raftkv.client.errors import read_error
 from raftkv.client.operations import Increment, Operation, Txn, TxnParts, checked
-from raftkv.client.requests import ReadOptions, Request, json_request, query_of
+from raftkv.client.requests import ReadOptions, Reply, json_bytes, json_request, query_of
 from raftkv.client.results import (
     BatchResult,
     DeleteResult,
@@ -36,7 +36,6 @@ from raftkv.durations import Duration, seconds
 from raftkv.errors import BadRequest, KeyNotFound
 
 _SCAN_ITEMS = 500  # a page
-_LONGEST_POLL_S = 50.0  # nodes reject longer ones
 
 
 class KvCalls(Calls):
@@ -56,9 +55,8 @@ class KvCalls(Calls):
         self, key: Key, *, timeout: Duration | None = None, **freshness: Unpack[ReadOptions]
     ) -> ReadResult:
         """Like ``get``, but also returns the node's revision and how stale the data may be."""
-        found = await self._read(requests.get(key, requests.freshness(**freshness)), timeout)
-        assert found is not None  # only polls get a 304
-        return found
+        request = requests.get(key, requests.freshness(**freshness))
+        return _found(await self._caller.call(request._replace(absent_ok=True), timeout))
 
     async def poll(
         self, key: Key, *, since: int | None = None, wait: Duration = 30.0, timeout: Duration | None = None
@@ -72,24 +70,15 @@ class KvCalls(Calls):
         loop = asyncio.get_running_loop()
         deadline = loop.time() + seconds(wait)
         while True:
-            left_s = min(_LONGEST_POLL_S, max(0.001, deadline - loop.time()))
-            polled = requests.get(key, query_of(wait=duration_text(left_s), since=since))
-            found = await self._read(polled._replace(wait_s=left_s), timeout)
-            # NB: a node that stops reports too early that nothing has changed.
-            if found is not None or loop.time() >= deadline:
-                return found
-
-    async def _read(self, request: Request, timeout: Duration | None) -> ReadResult | None:
-        """None for 304."""
-        reply = await self._caller.call(request._replace(absent_ok=True), timeout)
-        if reply.status == 304:
-            return None
-        if reply.status != 404:
-            return read_result(reply.headers, read_item(reply.json()))
-        error = read_error(reply)
-        if not isinstance(error, KeyNotFound):
-            raise error
-        return read_result(reply.headers, None)
+            # Without a revision, a change between two attempts would be missed. So first only ask for that.
+            wait_s = 0.0 if since is None else max(0.0, deadline - loop.time())
+            request = requests.get(key, query_of(since=since))._replace(wait_s=wait_s, polls=True)
+            reply = await self._caller.call(request._replace(absent_ok=True), timeout)
+            if reply.status != 304:
+                return _found(reply)
+            if loop.time() >= deadline:
+                return None
+            since = max(since or 0, read_result(reply.headers, None).revision)
 
     async def put(
         self,
@@ -255,8 +244,9 @@ class KvCalls(Calls):
         self, txn: Txn, *, idempotency_key: str | None = None, timeout: Duration | None = None
     ) -> TxnResult:
         """Apply one branch of ``txn`` completely, in one revision, or nothing."""
-        request = json_request("POST", "/v1/txn", txn.fields(), is_write=True, key=idempotency_key)
-        return read_txn(await self._json(request._replace(about=txn.first_key), timeout))
+        body = json_bytes(txn.fields())
+        request = requests.operations("/v1/txn", body, idempotency_key=idempotency_key, about=txn.first_key)
+        return read_txn(await self._json(request, timeout))
 
     async def batch(
         self,
@@ -267,7 +257,7 @@ class KvCalls(Calls):
     ) -> BatchResult:
         """Apply independent operations, in order, with one request."""
         ops = [each.document() for each in checked(operations)]
-        request = json_request("POST", "/v1/batch", {"ops": ops}, is_write=True, key=idempotency_key)
+        request = requests.operations("/v1/batch", json_bytes({"ops": ops}), idempotency_key=idempotency_key)
         return read_batch(await self._json(request, timeout))
 
     async def compact(self, revision: int, *, timeout: Duration | None = None) -> int:
@@ -286,3 +276,13 @@ class TxnBuilder(TxnParts):
     ) -> TxnResult:
         """See ``AsyncClient.commit``."""
         return await self.calls.commit(self.txn, idempotency_key=idempotency_key, timeout=timeout)
+
+
+def _found(reply: Reply) -> ReadResult:
+    """What the response to the read of a key says."""
+    if reply.status != 404:
+        return read_result(reply.headers, read_item(reply.json()))
+    error = read_error(reply)
+    if not isinstance(error, KeyNotFound):
+        raise error
+    return read_result(reply.headers, None)

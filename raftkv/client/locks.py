@@ -17,7 +17,7 @@ from types import TracebackType
 from typing import Any, Self
 
 from raftkv.client.caller import Caller, Calls
-from raftkv.client.encoding import Data, data_bytes, duration_text, field, name_path, read_field
+from raftkv.client.encoding import Data, data_bytes, field, name_path, read_field
 from raftkv.client.errors import LockLost
 from raftkv.client.leases import KeptLease, LeaseCalls
 from raftkv.client.operations import Compare, CreateRevision
@@ -26,8 +26,6 @@ from raftkv.client.results import Holder, LockInfo, read_holder
 from raftkv.client.streams import follow
 from raftkv.durations import Duration, limit
 from raftkv.errors import LockHeld
-
-_LONG_S = 600.0  # one request waits no longer
 
 
 class Held:
@@ -118,28 +116,15 @@ class Held:
         kept = self._kept = KeptLease(LeaseCalls(self._caller), self._ttl, self.name)
         try:
             await kept.start()
-            granted = await self._granted(kept)
+            value = this_process() if self._value is None else self._value
+            path = name_path(self._path, self.name)
+            granted = await acquired_while_kept(self._caller, path, kept, self._wait_s, value, what=self)
             self._key, self._token = read_field(granted, "key"), int(granted["fencing_token"])
         except BaseException:
             self._kept = None
             await asyncio.shield(kept.stop())
             raise
         return self._token
-
-    async def _granted(self, kept: KeptLease) -> dict[str, Any]:
-        value = this_process() if self._value is None else self._value
-        path = name_path(self._path, self.name)
-        waiting = asyncio.create_task(acquired(self._caller, path, kept.id, self._wait_s, value))
-        losing = asyncio.create_task(kept.wait_lost())
-        try:
-            await asyncio.wait({waiting, losing}, return_when=asyncio.FIRST_COMPLETED)
-            if not waiting.done() or (kept.lost and not waiting.exception()):  # the response may be old
-                raise LockLost(f"the place in the queue for {self} was lost: {kept.why_lost}")
-            return waiting.result()
-        finally:
-            for task in (waiting, losing):
-                task.cancel()
-            await asyncio.gather(waiting, losing, return_exceptions=True)
 
     async def release(self) -> None:
         """Release it, so that the next client gets it. If no node responds, it is released when its lease
@@ -169,21 +154,38 @@ async def acquired(
 ) -> dict[str, Any]:
     """Wait until ``lease`` holds the lock or leadership at ``path``. Returns its ``fencing_token`` and
     ``key``. Raises ``LockHeld`` after ``wait_s``, and ``NoSuchLease``.
+
+    NB: the lease keeps its place in the queue, also after an error. To give up, revoke or release it.
     """
     loop = asyncio.get_running_loop()
     deadline = float("inf") if wait_s is None else loop.time() + wait_s
-    document = {"lease": lease, **(field("value", value) if value else {})}
+    # NB: without an idempotency key: a repeated request finds the place of its lease.
+    request = json_request("POST", path, {"lease": lease, **(field("value", value) if value else {})})
+    if wait_s != 0:
+        request = request._replace(query=query_of(keep_place=True), polls=True)
     while True:
-        left_s = min(_LONG_S, max(0.0, deadline - loop.time()))
-        query = (("wait", duration_text(left_s)),) if left_s >= 0.001 else ()
-        # NB: without an idempotency key: a repeated request keeps the place of its lease.
         try:
-            return (
-                await caller.call(json_request("POST", path, document, query=query, wait_s=left_s))
-            ).json()
+            return (await caller.call(request._replace(wait_s=max(0.0, deadline - loop.time())))).json()
         except LockHeld:
-            if left_s < _LONG_S:
+            if loop.time() >= deadline:
                 raise
+
+
+async def acquired_while_kept(
+    caller: Caller, path: str, kept: KeptLease, wait_s: float | None, value: bytes, *, what: object
+) -> dict[str, Any]:
+    """As ``acquired``, but raises ``LockLost`` as soon as the lease is lost. ``what``: names the lock."""
+    waiting = asyncio.create_task(acquired(caller, path, kept.id, wait_s, value))
+    losing = asyncio.create_task(kept.wait_lost())
+    try:
+        await asyncio.wait({waiting, losing}, return_when=asyncio.FIRST_COMPLETED)
+        if not waiting.done() or (kept.lost and not waiting.exception()):  # the response may be old
+            raise LockLost(f"the place in the queue for {what} was lost: {kept.why_lost}")
+        return waiting.result()
+    finally:
+        for task in (waiting, losing):
+            task.cancel()
+        await asyncio.gather(waiting, losing, return_exceptions=True)
 
 
 def proclamation(path: str, lease: int, value: bytes) -> Request:

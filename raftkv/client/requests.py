@@ -40,7 +40,9 @@ class Request(NamedTuple):
     is_write: bool = False  # accepts an idempotency key
     key: str | None = None  # the idempotency key; None: the client's own, if it uses them
     repeatable: bool = True  # safe to send twice
-    wait_s: float = 0.0  # how long the node may wait on purpose, in addition to the timeout
+    wait_s: float = 0.0  # how long the call may wait on purpose, before its timeout begins
+    polls: bool = False  # accepts ?wait=: the node does the waiting
+    is_patient: bool = False  # a node gets all of the timeout: what it gives up can't be had from another
     timed: bool = True  # accepts ?timeout=
     absent_ok: bool = False  # 404 is a response like others
     waits_for_start: bool = False  # also while no node has ever answered
@@ -65,6 +67,11 @@ class Reply(NamedTuple):
                 outcome=Outcome.UNKNOWN,
             )
         return document
+
+    @property
+    def lacks_results(self) -> bool:
+        """Whether it answers a repeated transaction or batch whose results were too large to be kept."""
+        return (json_object(self.body) or {}).get("results", ()) is None
 
 
 def json_request(method: str, path: str, document: Any, **fields: Any) -> Request:
@@ -108,6 +115,13 @@ def put(
     query = query_of(if_revision=if_revision, if_absent=flag(if_absent), ttl=lifetime, lease=lease)
     headers = {} if content_type is None else {"Content-Type": content_type}
     return Request("PUT", key_path(key), query, headers, value, is_write=True, key=idempotency_key)
+
+
+def operations(
+    path: str, body: bytes, *, idempotency_key: str | None = None, about: bytes | None = None
+) -> Request:
+    """A transaction or a batch. ``body``: in JSON."""
+    return Request("POST", path, (), JSON, body, True, idempotency_key, is_patient=True, about=about)
 
 
 def delete(key: Key, *, if_revision: int | None = None, idempotency_key: str | None = None) -> Request:

@@ -6,8 +6,11 @@ Rules:
 - Reads, and writes with an idempotency key, are retried at the next node until there is a response or the
   timeout is over. Writes without a key are retried only if they were certainly not applied.
 - An error that every node would return (400, 404, 409, 412 ...) is raised at once.
-- Each attempt gets half of the remaining time, and at first only seconds, so that a node that hangs leaves
-  time for the others.
+- No attempt is given up before the timeout: a slow node can't be told from one that hangs. If a node is
+  silent for its share of the time (half of the rest, and at first only seconds), the next one is asked, too.
+  The first complete response counts.
+- A request that waits on purpose has its timeout after the wait. Until then, every attempt has the whole
+  timeout. A node waits only for seconds: the caller repeats a request whose response is "not yet".
 - A write isn't sent again just before the timeout: a late response would make its outcome unknown.
 - An error's outcome is ``unknown`` if any node may have received the write.
 - Clusters are never mixed. A node of another cluster rejects the request (``known_cluster``), and the next
@@ -18,14 +21,16 @@ Rules:
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Awaitable, Callable, Mapping
-from typing import TYPE_CHECKING, TypeVar
+from collections.abc import Callable, Coroutine, Mapping
+from math import inf
+from typing import TYPE_CHECKING, Any, Generic, TypeVar
 
+from raftkv.client.attempts import LEAST_SHARE_S, Attempt, Running, plan
 from raftkv.client.credentials import Credentials
 from raftkv.client.endpoints import Endpoints
 from raftkv.client.errors import MAYBE_DONE, Unreachable, other_cluster, read_error
 from raftkv.client.http1 import NoReply, NotSent
-from raftkv.client.requests import Query, Reply, Request
+from raftkv.client.requests import Reply, Request
 from raftkv.durations import Duration, seconds
 from raftkv.errors import (
     NoSuccessor,
@@ -46,15 +51,10 @@ T = TypeVar("T")
 IDEMPOTENCY_KEY = "Idempotency-Key"
 _HEADER, _FORWARDED = HEADER.lower(), FORWARDED.lower()
 
-_LEAST_SHARE_S = 0.5  # less than that is not halved any more
-_FIRST_SHARE_S = 2.0  # twice that in the second round, and so on
 _LAST_WRITE_S = 0.25  # a write needs this much time for another attempt, or a tenth of a short timeout
-_MAX_DOUBLINGS = 20
-_MAX_GRACE_S = 0.5  # how much longer the client waits than the node
-_MAX_SERVER_TIMEOUT_MS = 60_000  # nodes reject a longer ?timeout=
 _PAUSES_S = (0.05, 0.1, 0.2, 0.4)  # after each round of all nodes; the last from then on
 _WRONG_ROUNDS = 4  # of all endpoints, after which they count as wrong if nothing listens at any of them
-_ELSEWHERE = frozenset({REFUSED, 429, 502, 503, 504})  # another node, or the same one later, may succeed
+_ELSEWHERE = frozenset({REFUSED, 408, 429, 502, 503, 504})  # another node, or the same one later, may succeed
 _EVERYWHERE = (TooManyKeys, TooManyLeases, TooManyLogins, NoSuccessor)  # not with these, though
 
 
@@ -114,65 +114,28 @@ class BaseCaller(ABC):
         self,
         request: Request,
         timeout_s: float,
-        attempt: Callable[[Request, str, float], Awaitable[T | RaftkvError]],
+        send: Callable[[Attempt], Coroutine[Any, Any, T | RaftkvError]],
         *,
-        retry_s: float = float("inf"),
+        retry_s: float = inf,
+        discard: Callable[[T], None] = lambda result: None,
     ) -> T:
-        """The first result of ``attempt(request, endpoint, time limit)`` that isn't an error. ``retry_s``:
-        how long after the first attempt it may be repeated if its outcome is unknown.
+        """The first result of ``send`` that isn't an error. ``retry_s``: how long after the first attempt it
+        may be repeated if its outcome is unknown. ``discard`` gets the results that come too late.
         """
-        deadline, repeatable_until = self._time() + timeout_s + request.wait_s, self._time() + retry_s
-        unknown: RaftkvError | None = None
-        answered: RaftkvError | None = None  # more useful than that the last node is unreachable
-        tried, failures = 0, ""
-        foreign: set[str] = set()
-        while True:
-            endpoints, asked_for = self.discovery.endpoints_for(request), self.cluster.id
-            endpoint = endpoints.current
-            share_s = _share_s(request, deadline - self._time(), tried, len(endpoints))
-            result = await attempt(request, endpoint, share_s)
-            if not isinstance(result, RaftkvError):
-                self.discovery.begin()
-                return result
-            error = result
-            if error.outcome == Outcome.UNKNOWN and request.method != "GET":
-                unknown = error
-            if error.status == REFUSED:
-                if self.cluster.follow(asked_for, error.extra):
-                    self.discovery.refresh()
-                    continue
-                foreign.add(endpoint)
-                error = other_cluster(endpoint, self.cluster.id, error)
-                if foreign.issuperset(endpoints.all):
-                    raise unknown or error
-            may_help = error.status in _ELSEWHERE and not isinstance(error, _EVERYWHERE)
-            if not may_help and not isinstance(error, Unreachable):
-                # These aren't recorded for the idempotency key: an earlier attempt may still succeed.
-                if unknown is not None and (error.status == 507 or isinstance(error, TooManyKeys)):
-                    error.outcome = Outcome.UNKNOWN
-                raise error
-            if unknown is not None and not (request.repeatable and self._time() < repeatable_until):
-                raise unknown
-            if answered is None or not isinstance(error, WrongCluster):
-                answered = answered if isinstance(error, Unreachable) else error
-            if tried < len(endpoints) or share_s > _LEAST_SHARE_S:  # else it may just have had no time
-                failures = endpoints.failures
-            endpoints.leave(endpoint)
-            tried += 1
-            self.discovery.refresh()
-            pause_s = _pause_s(error, tried, len(endpoints))
-            is_unapplied_write = request.method != "GET" and unknown is None
-            needed_s = min(_LAST_WRITE_S, timeout_s / 10) if is_unapplied_write else 0.0
-            is_over = self._time() + pause_s + needed_s >= deadline
-            is_hopeless = tried >= _WRONG_ROUNDS * len(endpoints) and endpoints.are_wrong
-            if is_over or (is_hopeless and not request.waits_for_start):
-                raise unknown or answered or Unreachable(failures)
-            await self._sleep(pause_s)
-
-    async def _try(self, request: Request, endpoint: str, share_s: float) -> Reply | RaftkvError:
-        asked_for = self.cluster.id
+        running: Running[T | RaftkvError] = self._running(
+            lambda result: None if isinstance(result, RaftkvError) else discard(result)
+        )
         try:
-            reply = await self.exchange(request, endpoint, share_s, more=server_timeout(request, share_s))
+            result = await _Call(self, request, running, timeout_s, retry_s).run(send)
+        finally:
+            running.abandon()
+        self.discovery.begin()
+        return result
+
+    async def _try(self, attempt: Attempt) -> Reply | RaftkvError:
+        request, endpoint, asked_for = attempt.request, attempt.endpoint, self.cluster.id
+        try:
+            reply = await self.exchange(request, endpoint, attempt.limit_s, attempt)
         except NotSent as error:
             return Unreachable(f"{endpoint}: {error}")
         except NoReply as error:
@@ -187,11 +150,12 @@ class BaseCaller(ABC):
             return reply
         return read_error(reply)
 
-    async def exchange(self, request: Request, endpoint: str, timeout_s: float, *, more: Query = ()) -> Reply:
-        """One attempt at one node: its response, whatever the status. Raises ``NotSent`` or ``NoReply``."""
-        sent = self._addressed(request, more)
+    async def exchange(
+        self, request: Request, endpoint: str, timeout_s: float, attempt: Attempt | None = None
+    ) -> Reply:
+        """The response of one node, whatever the status. Raises ``NotSent`` or ``NoReply``."""
         try:
-            status, headers, body = await self._send(sent, endpoint, timeout_s)
+            status, headers, body = await self._send(self._addressed(request), endpoint, timeout_s, attempt)
         except (NotSent, NoReply) as error:
             self.endpoints.failed(endpoint, error)
             raise
@@ -200,43 +164,139 @@ class BaseCaller(ABC):
             self.discovery.note_forwarded()
         return Reply(endpoint, status, headers, body)
 
-    def _addressed(self, request: Request, more: Query = ()) -> Request:
+    def _addressed(self, request: Request) -> Request:
         cluster = {HEADER: self.cluster.id} if self.cluster.id else {}
         once = {} if request.key is None else {IDEMPOTENCY_KEY: request.key}
         headers = {**request.headers, **once, **self.credentials.headers(), **cluster}
-        return request._replace(query=(*request.query, *more), headers=headers)
+        return request._replace(headers=headers)
 
     @abstractmethod
     def _time(self) -> float:
         """Monotonic, in seconds."""
 
     @abstractmethod
-    async def _sleep(self, pause_s: float) -> None: ...
+    def _running(self, discard: Callable[[T], None]) -> Running[T]:
+        """For a new call. ``discard`` gets the results of abandoned attempts."""
 
     @abstractmethod
     async def _send(
-        self, request: Request, endpoint: str, timeout_s: float
+        self, request: Request, endpoint: str, timeout_s: float, attempt: Attempt | None
     ) -> tuple[int, Mapping[str, str], bytes]:
         """Status, headers and body of the response. Raises ``NotSent`` or ``NoReply``."""
 
 
-def server_timeout(request: Request, share_s: float) -> Query:
-    """The node gives up a little earlier than the client, so that the client learns the reason."""
-    if not request.timed:
-        return ()
-    grace_s = min(_MAX_GRACE_S, share_s / 5)
-    server_ms = min(max(1, round((share_s - request.wait_s - grace_s) * 1000)), _MAX_SERVER_TIMEOUT_MS)
-    return (("timeout", f"{server_ms}ms"),)
+class _Call(Generic[T]):
+    """One call, from its first attempt to its result."""
 
+    def __init__(
+        self,
+        caller: BaseCaller,
+        request: Request,
+        running: Running[T | RaftkvError],
+        timeout_s: float,
+        retry_s: float,
+    ) -> None:
+        self._caller, self._request, self._running, self._timeout_s = caller, request, running, timeout_s
+        self._time = caller._time
+        self._next_at = now = self._time()  # when the next attempt starts; inf: none is planned
+        self._waits_until = now + request.wait_s
+        self._deadline = self._waits_until + timeout_s
+        self._repeatable_until = now + retry_s if request.repeatable else -inf
+        self._latest: Attempt | None = None  # until it has failed, or is overdue
+        self._endpoints = caller.endpoints  # of the latest attempt
+        self._asked_for: dict[Attempt, str] = {}  # the cluster
+        self._tried = 0
+        self._foreign: set[str] = set()  # endpoints of other clusters
+        self._unknown: RaftkvError | None = None
+        self._answered: RaftkvError | None = None  # more useful than that the last node is unreachable
+        self._failures = ""
 
-def _share_s(request: Request, left_s: float, tried: int, nodes: int) -> float:
-    """Time limit of the next attempt."""
-    if left_s <= _LEAST_SHARE_S or request.wait_s:
-        return left_s
-    if not request.repeatable or nodes == 1:
-        return left_s / 2
-    doublings = min(tried // nodes, _MAX_DOUBLINGS)  # a watch may try for days
-    return min(left_s / 2, _FIRST_SHARE_S * 2.0**doublings)
+    async def run(self, send: Callable[[Attempt], Coroutine[Any, Any, T | RaftkvError]]) -> T:
+        while self._running or self._next_at < inf:
+            if self._time() >= self._next_at:
+                attempt = self._begin()
+                self._running.start(attempt, send(attempt))
+            latest = self._latest if self._request.repeatable else None
+            ended = await self._running.next((latest.overdue_at if latest else self._next_at) - self._time())
+            if ended is None:
+                if latest is not None and self._time() >= latest.overdue_at:
+                    self._move_on(latest, None)
+            elif isinstance(result := ended[1], RaftkvError):
+                self._failed(ended[0], result)
+            else:
+                return await self._most_complete(result)
+        raise self._unknown or self._answered or Unreachable(self._failures)
+
+    def _begin(self) -> Attempt:
+        request, now = self._request, self._time()
+        endpoints = self._endpoints = self._caller.discovery.endpoints_for(request)
+        attempt = self._latest = plan(
+            request,
+            endpoints.current,
+            self._time,
+            wait_s=max(0.0, self._waits_until - now),
+            left_s=min(self._timeout_s, self._deadline - now),
+            rounds=self._tried // len(endpoints) if request.repeatable and len(endpoints) > 1 else None,
+            running=len(self._running),
+        )
+        self._next_at, self._asked_for[attempt] = inf, self._caller.cluster.id
+        return attempt
+
+    async def _most_complete(self, result: T) -> T:
+        """Only the attempt that has applied a large transaction or batch gets its results."""
+        while self._running and isinstance(result, Reply) and result.lacks_results:
+            ended = await self._running.next(inf)
+            if ended is not None and not isinstance(ended[1], RaftkvError):
+                result = ended[1]
+        return result
+
+    def _failed(self, attempt: Attempt, error: RaftkvError) -> None:
+        """Raises the error that ends the call, if any."""
+        caller, asked_for = self._caller, self._asked_for.pop(attempt)
+        if error.outcome == Outcome.UNKNOWN and self._request.method != "GET":
+            self._unknown = error
+        if error.status == REFUSED:
+            if caller.cluster.follow(asked_for, error.extra):
+                caller.discovery.refresh()
+                if attempt is self._latest:
+                    self._latest, self._next_at = None, self._time()
+                return
+            self._foreign.add(attempt.endpoint)
+            error = other_cluster(attempt.endpoint, caller.cluster.id, error)
+            if self._foreign.issuperset(self._endpoints.all):
+                error.outcome = Outcome.UNKNOWN if self._may_be_applied else error.outcome
+                raise self._unknown or error
+        may_help = error.status in _ELSEWHERE and not isinstance(error, _EVERYWHERE)
+        if not may_help and not isinstance(error, Unreachable):
+            # These aren't recorded for the idempotency key: another attempt may still succeed.
+            if self._may_be_applied and (error.status == 507 or isinstance(error, TooManyKeys)):
+                error.outcome = Outcome.UNKNOWN
+            raise error
+        if not isinstance(error, Unreachable if self._answered is None else Unreachable | WrongCluster):
+            self._answered = error
+        if self._tried < len(self._endpoints) or attempt.share_s > LEAST_SHARE_S or not self._failures:
+            self._failures = self._endpoints.failures  # else it may just have had no time
+        if attempt is self._latest:
+            self._move_on(attempt, error.retry_after_ms)
+
+    @property
+    def _may_be_applied(self) -> bool:
+        return self._unknown is not None or (self._request.method != "GET" and len(self._running) > 0)
+
+    def _move_on(self, attempt: Attempt, retry_after_ms: int | None) -> None:
+        """The latest attempt has failed, or is overdue. Plan the next one, if there is time for it."""
+        request, endpoints, self._latest = self._request, self._endpoints, None
+        if self._may_be_applied and self._time() >= self._repeatable_until:
+            return
+        endpoints.leave(attempt.endpoint)
+        self._tried += 1
+        self._caller.discovery.refresh()
+        next_at = self._time() + _pause_s(retry_after_ms, self._tried, len(endpoints))
+        is_unapplied_write = request.method != "GET" and self._unknown is None
+        needed_s = min(_LAST_WRITE_S, self._timeout_s / 10) if is_unapplied_write else 0.0
+        is_hopeless = self._tried >= _WRONG_ROUNDS * len(endpoints) and endpoints.are_wrong
+        if next_at + needed_s < self._deadline and (request.waits_for_start or not is_hopeless):
+            self._next_at = next_at
 
 
 def above_zero(timeout: Duration) -> float:
@@ -252,10 +312,10 @@ def _write_keys() -> WriteKeys:
     return WriteKeys()
 
 
-def _pause_s(error: RaftkvError, tried: int, nodes: int) -> float:
+def _pause_s(retry_after_ms: int | None, tried: int, nodes: int) -> float:
     """0 until every node was tried; then a pause, or the node's own ``retry_after_ms`` if that is shorter."""
     rounds, rest = divmod(tried, nodes)
     if rest:
         return 0.0
     pause_s = _PAUSES_S[min(rounds, len(_PAUSES_S)) - 1]
-    return pause_s if error.retry_after_ms is None else min(pause_s, error.retry_after_ms / 1000)
+    return pause_s if retry_after_ms is None else min(pause_s, retry_after_ms / 1000)

@@ -12,19 +12,18 @@ import asyncio
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Mapping
 from contextlib import aclosing, closing
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, NamedTuple
 
+from raftkv.client.attempts import Attempt
 from raftkv.client.caller import Caller
 from raftkv.client.connections import Response
 from raftkv.client.encoding import json_object
 from raftkv.client.errors import BadAnswer, Unreachable, error_from
 from raftkv.client.requests import Query, Request
-from raftkv.client.retries import server_timeout
 from raftkv.errors import RaftkvError
 
 # A restored cluster has always compacted this, so the client reads everything again.
 _BEFORE_ALL = "0"
-_HEAD_S = 5.0  # how long a node may take to begin its response
 _STALL_S = 30.0  # without any data, heartbeats included: then another node is used
 _PAUSES_S = (0.0, 0.05, 0.1, 0.2, 0.5)
 
@@ -46,6 +45,15 @@ class EventGroup:
     events: tuple[ServerEvent, ...]
 
 
+class _Opened(NamedTuple):
+    """A stream that begins after the event ``last_id`` of ``cluster``; None: as its query says."""
+
+    endpoint: str
+    response: Response
+    cluster: str
+    last_id: str | None
+
+
 async def follow(
     caller: Caller,
     path: str,
@@ -57,7 +65,7 @@ async def follow(
     on_moved: Callable[[str], None] = lambda reason: None,
 ) -> AsyncGenerator[EventGroup]:
     """Endless. ``start``: a part of the query that is sent until there is an id to resume from. ``has_ids``
-    False: each event is complete in itself, and a broken stream starts again.
+    False: each event is a complete state, and is left out if it equals the one before.
 
     Raises ``RaftkvError`` for an error that every node would return, and for an event ``compacted``. Raises
     the same if the cluster was restored, because old ids mean nothing there. Also raises it if no node
@@ -67,29 +75,30 @@ async def follow(
     last_id: str | None = None
     cluster = caller.cluster.id  # that ``start`` and ``last_id`` are of
 
-    async def begin(request: Request, endpoint: str, share_s: float) -> tuple[str, Response] | RaftkvError:
-        nonlocal cluster, last_id
-        if cluster and cluster != caller.cluster.id and has_ids and (start or last_id is not None):
-            last_id = _BEFORE_ALL
-        cluster = caller.cluster.id  # NB: another request may follow a restored cluster during this one
-        if last_id is None:
-            request = request._replace(query=(*query, *start))
+    async def begin(attempt: Attempt) -> _Opened | RaftkvError:
+        request, asked_for, after = attempt.request, caller.cluster.id, last_id
+        if cluster and cluster != asked_for and has_ids and (start or after is not None):
+            after = _BEFORE_ALL
+        if after is None:
+            request = request._replace(query=(*request.query, *start))
         else:
-            request = request._replace(headers={**request.headers, "Last-Event-ID": last_id})
-        head_s = min(share_s, _HEAD_S)
-        request = request._replace(query=(*request.query, *server_timeout(request, head_s)))
+            request = request._replace(headers={**request.headers, "Last-Event-ID": after})
+        head_s = min(attempt.limit_s, _STALL_S)
         try:
-            response = await caller.open(endpoint, request, head_s=head_s, stall_s=_STALL_S)
+            response = await caller.open(attempt.endpoint, request, head_s=head_s, stall_s=_STALL_S)
         except RaftkvError as error:
             # An internal error of this node: another one may do it.
             return Unreachable(error.detail) if error.status == RaftkvError.status else error
-        cluster = cluster or caller.cluster.id  # the first one to answer
-        return endpoint, response
+        # NB: another request may have followed a restored cluster during this one.
+        return _Opened(attempt.endpoint, response, asked_for or caller.cluster.id, after)
 
     request = Request("GET", path, query, {"Accept": "text/event-stream"})
-    timeout_s, breaks = caller.timeout_s, 0  # since the last event
+    breaks = 0  # since the last event
+    state: tuple[ServerEvent, ...] = ()  # the last one that was delivered, if there are no ids
     while True:
-        endpoint, response = await caller.first_success(request, timeout_s, begin)
+        endpoint, response, cluster, last_id = await caller.first_success(
+            request, caller.timeout_s, begin, discard=lambda late: late.response.close()
+        )
         reason = "the connection ended"
         try:
             with closing(response):
@@ -98,11 +107,15 @@ async def follow(
                         _raise_if_compacted(group)
                         breaks, last_id = 0, group.id or last_id
                         reason = str(group.events[-1].data.get("end", reason))
-                        yield group
+                        if has_ids or group.events[-1].name == "progress":
+                            yield group
+                        elif group.events != state:  # each connection begins with the current state
+                            state = group.events
+                            yield group
         except Unreachable as error:
             reason = error.detail
         on_moved(reason)
-        timeout_s = patience_s
+        request = request._replace(wait_s=max(0.0, patience_s - caller.timeout_s))
         endpoints = caller.discovery.endpoints_for(request)
         endpoints.leave(endpoint)
         caller.discovery.refresh()

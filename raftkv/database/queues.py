@@ -11,6 +11,8 @@ Rules:
 - A waiter that gives up deletes its place. A place that was requested by name (by its lease, or with an
   idempotency key) can be requested again, on any node, and keeps its position. Only the last request for it
   may delete it.
+- With ``keeps_place``, the end of a request isn't the end of the wait: the place stays until it is released,
+  or its lease ends. So a client can wait with many short requests. Only the first of them writes.
 """
 
 from __future__ import annotations
@@ -77,6 +79,7 @@ class QueueRequest:
     lease: int = 0
     ttl_ms: int = 0
     idempotency_key: str | None = None
+    keeps_place: bool = False  # only with a ``lease``
     check: Callable[[], None] = lambda: None
 
 
@@ -120,7 +123,7 @@ class Queues:
         write and each confirmation. A place that its lease or idempotency key has already is returned again.
 
         If cancelled, it gives the place up. Raises ``LockHeld`` (it has no place then), and ``NoSuchLease``
-        if the lease doesn't exist or has expired.
+        if the lease doesn't exist or has expired. With ``keeps_place``, it never gives the place up.
         """
         key = queue.key(_suffix_of(candidate))
         if not wait_ms:
@@ -215,26 +218,38 @@ class Queues:
         self, queue: Queue, key: bytes, candidate: QueueRequest, wait_ms: float, timeout_ms: float
     ) -> Place:
         end_s = _after(wait_ms)
-        result: PutResult = await self._request(queue, candidate, _encode_put(key, candidate), timeout_ms)
+        lease, revision = await self._enter(queue, key, candidate, timeout_ms)
         first = Places(self._store, queue).first
-        if first and first.lease == result.lease and first.key != key:
+        if first and first.lease == lease and first.key != key:
             # It was acquired with a ttl, whose lease comes back now: it must not wait for itself.
-            await self._leave(key, result.revision, timeout_ms)
+            await self._leave(key, revision, timeout_ms)
             return first
-        waiter = _Waiter(self._database, self._hub, queue, key, result.lease, candidate=candidate)
+        waiter = _Waiter(self._database, self._hub, queue, key, lease, candidate=candidate)
         try:
             granted = await waiter.turn(end_s, timeout_ms)
         except (RaftkvError, asyncio.CancelledError) as error:  # cancelled: the client is gone
-            goes_on = isinstance(error, ShuttingDown) and candidate.lease
+            goes_on = candidate.keeps_place or (isinstance(error, ShuttingDown) and candidate.lease)
             is_denied = isinstance(error, PermissionDenied | Unauthenticated)
             may_return = candidate.idempotency_key is not None or goes_on or isinstance(error, NoSuchLease)
             if is_denied or not may_return:
-                self._leave_later(key, result.revision)
+                self._leave_later(key, revision)
             raise
         if granted is not None:
             return granted
-        await self._leave(key, result.revision, timeout_ms)
+        if not candidate.keeps_place:
+            await self._leave(key, revision, timeout_ms)
         raise held(queue, Places(self._store, queue).first, " and was not released in time")
+
+    async def _enter(
+        self, queue: Queue, key: bytes, candidate: QueueRequest, timeout_ms: float
+    ) -> tuple[int, int]:
+        """Get a place, or find it again. Returns its lease, and the revision of its last write."""
+        if candidate.keeps_place and Places(self._store, queue).at(key):
+            await self._database.service.barrier(_after(timeout_ms))
+            if (own := self.places(queue).at(key)) and own.value == candidate.value:
+                return own.lease, own.mod_revision
+        result: PutResult = await self._request(queue, candidate, _encode_put(key, candidate), timeout_ms)
+        return result.lease, result.revision
 
     async def _leave(self, key: bytes, mod_revision: int, timeout_ms: float) -> None:
         """Delete the place, unless it was requested again since ``mod_revision``."""
@@ -288,7 +303,7 @@ class _Waiter:
             self._check()  # NB: a change of permissions wakes it
             own, before = self._look()
             if before is None and not waited:
-                return own  # as of the write that made it
+                return own  # as of the write that made it, or the read that found it
             if before is None:
                 try:
                     await self._confirm(timeout_ms)

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Iterable
+from contextlib import suppress
 from typing import Any, NamedTuple
 
 from raftkv.database.consistency import (
@@ -167,7 +168,7 @@ class DatabaseReads:
 
     async def wait_for_change(self, key: bytes, since: int, *, until: float) -> bool:
         """Whether ``key`` is put or deleted after the revision ``since``, and before the time ``until``.
-        False, too, if the node stops meanwhile.
+        False, too, if the node stops meanwhile. False means that it is unchanged up to the current revision.
         Raises ``RevisionCompacted`` if ``since`` is of the cluster that this one was restored from, and
         ``ShardMoved``.
         """
@@ -185,19 +186,19 @@ class DatabaseReads:
             since = self._store.revision  # NB: it hasn't changed since: no need to search the history
         try:
             with Watch(self._hub, key, key + b"\0", since) as watch:
-                async with asyncio.timeout_at(until):
-                    while not watch.has_ended:
-                        self.sharding.require_range(watch.start, watch.end)
-                        pulled = watch.pull()
-                        if pulled.changes:
-                            return True
-                        if pulled.more:
-                            await asyncio.sleep(0)
-                        else:
-                            await watch.wait()
-                    return False
-        except TimeoutError:
-            return False
+                while True:
+                    self.sharding.require_range(watch.start, watch.end)
+                    pulled = watch.pull()
+                    if pulled.changes:
+                        return True
+                    if pulled.more:
+                        await asyncio.sleep(0)
+                    elif watch.has_ended or asyncio.get_running_loop().time() >= until:
+                        return False
+                    else:
+                        with suppress(TimeoutError):
+                            async with asyncio.timeout_at(until):
+                                await watch.wait()
         except Compacted:  # it can't be known any more: the client should read again
             return True
 

@@ -184,7 +184,7 @@ def test_a_chunk_that_breaks_while_the_body_is_awaited(node: RestNode) -> None:
         client.send(request_bytes("PUT", "/v1/kv/a?timeout=50ms", CHUNKED, b"3\r\nabc\r\n"))
         assert other.request("GET", "/livez").status == 200
         client.send(b"no size\r\n")
-        refused(client, 400, "bad_request")
+        refused(client, 408, "request_timeout")
     assert len(node.store) == 0
 
 
@@ -193,7 +193,7 @@ def test_a_chunk_that_breaks_while_the_body_is_awaited(node: RestNode) -> None:
 def test_a_body_that_does_not_come_in_time(node: RestNode, method: str, headers: Headers) -> None:
     with Connection(node) as client:
         client.send(request_bytes(method, "/v1/kv/a?timeout=20ms", headers))
-        refused(client, 400, "bad_request", method)
+        refused(client, 408, "request_timeout", method)
         assert client.is_closed()
     assert len(node.store) == 0
 

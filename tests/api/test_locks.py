@@ -258,3 +258,24 @@ def test_a_look_is_as_fresh_as_any_read(node: RestNode, client: Connection, path
     assert client.request("GET", f"{path}/x").status == 503
     assert client.request("GET", f"{path}/x?consistency=stale").status == 200
     assert client.request("DELETE", f"{path}/x?lease=1").status == 503
+
+
+@BOTH
+def test_a_kept_place_outlasts_its_requests(
+    node: RestNode, client: Connection, path: str, kind: bytes, holder: str
+) -> None:
+    first, queue = acquire(client, f"{path}/job"), Queue(kind, b"job")
+    body = json.dumps({"lease": client.request("POST", "/v1/leases", body=TTL).json["lease"]}).encode()
+    keeping = f"{path}/job?wait=1ms&keep_place=true"
+    assert client.request("POST", keeping, body=body).json["code"] == "lock_held"
+    (_, place), revision = Places(node.store, queue), node.store.revision
+    assert client.request("POST", keeping, body=body).json["code"] == "lock_held"
+    assert node.store.revision == revision
+    client.request("DELETE", f"{path}/job?lease={first['lease']}")
+    assert acquire(client, keeping, body)["fencing_token"] == place.token
+
+
+@pytest.mark.parametrize(("query", "body"), [("&wait=1s", TTL), ("", b'{"lease": 1}')])
+def test_keeping_a_place_requires_a_lease_and_a_wait(client: Connection, query: str, body: bytes) -> None:
+    reply = client.request("POST", f"/v1/locks/job?keep_place=true{query}", body=body)
+    assert (reply.status, reply.json["code"]) == (400, "bad_request")

@@ -86,3 +86,16 @@ def test_a_node_that_stops_has_nobody_wait(node: RestNode, client: Connection) -
 def test_a_wrong_wait(client: Connection, query: str) -> None:
     reply = client.request("GET", f"/v1/kv/a?{query}")
     assert (reply.status, reply.json["code"]) == (400, "bad_request")
+
+
+def test_a_wait_that_ends_has_looked_at_all_changes_up_to_its_revision(
+    client: Connection, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The client continues from that revision."""
+    monkeypatch.setattr("raftkv.kv.watch._SCANNED", 1)
+    client.request("GET", "/v1/kv/none?wait=1ms")
+    since = put(client, "a")
+    for _ in range(300):
+        put(client, "other")
+    client.request("DELETE", "/v1/kv/a")
+    assert client.request("GET", f"/v1/kv/a?wait=1ms&since={since}").status == 404

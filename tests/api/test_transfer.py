@@ -54,7 +54,7 @@ def test_a_large_body_in_chunks_is_refused(node: RestNode, client: Connection) -
 def test_a_body_that_does_not_come(node: RestNode, client: Connection) -> None:
     client.send(b"POST /v1/cluster/leader?timeout=50ms HTTP/1.1\r\nHost: x\r\nContent-Length: 9\r\n\r\n{")
     reply = client.reply("POST")
-    assert reply.status == 400
+    assert reply.status == 408
     assert reply.json["detail"] == "the body did not arrive within the request's timeout"
 
 

@@ -9,7 +9,6 @@ from pathlib import Path
 
 import pytest
 
-from raftkv.cli.queues import different
 from raftkv.database import QueueRequest
 from raftkv.errors import NoQuorum
 from raftkv.kv.places import ELECTION, Places, Queue
@@ -115,11 +114,6 @@ def test_no_quorum_and_an_unknown_outcome_have_codes_of_their_own(node: RestNode
         assert run(node, "election", "resign", "cron", "--lease", lease).exit_code == 3
 
 
-def test_a_state_that_another_node_begins_with_is_not_printed_again() -> None:
-    one, two = {"event": "leader", "leader": 1}, {"event": "leader", "leader": None}
-    assert list(different(iter([one, one, two, two, one]))) == [one, two, one]
-
-
 def test_leaders_are_followed(node: RestNode) -> None:
     with started(node, "election", "observe", "cron", "--limit", "3") as process:
         assert says(process) == b"no leader\n"
@@ -130,3 +124,22 @@ def test_leaders_are_followed(node: RestNode) -> None:
         assert process.returncode == 0
     event = json.loads(run(node, "election", "observe", "cron", "--limit", "1", "--output", "json").output)
     assert event == {"event": "leader", "name": "cron", "leader": None}
+
+
+def test_a_lease_leaves_the_queue_when_its_wait_is_over(node: RestNode) -> None:
+    lead(node, b"other")
+    run(node, "lease", "grant", "1h", "--id", "7")
+    assert run(node, "election", "campaign", "cron", "--lease", "7", "--wait", "20ms").exit_code == 1
+    assert queued(node) == 1
+
+
+@pytest.mark.cluster
+@pytest.mark.parametrize("how", [signal.SIGINT, signal.SIGTERM])
+def test_a_lease_leaves_the_queue_when_its_command_is_stopped(node: RestNode, how: int) -> None:
+    lead(node, b"other")
+    run(node, "lease", "grant", "1h", "--id", "7")
+    with started(node, "election", "campaign", "cron", "--lease", "7") as process:
+        node.wait(lambda: queued(node) == 2)
+        process.send_signal(how)
+        assert process.wait(DEADLINE_S) != 0
+    assert queued(node) == 1

@@ -22,6 +22,7 @@ from raftkv.kv.ring import shard_of
 from tests.api.node import LoopThread
 from tests.api.test_groups import Groups, url_of
 from tests.cli.run_commands import DEADLINE_S, run, says, started
+from tests.client.stub import Answer, Stub, problem
 from tests.logs import capture_logs
 
 WIDTH = 55  # of all columns but the nodes
@@ -153,9 +154,28 @@ def test_earlier_tables_of_other_nodes_do_not_count(monkeypatch: pytest.MonkeyPa
         {"home": "g1", "groups": [], "version": version, "shards": [{"wanted": wanted, "moves_to": None}]}
         for version, wanted in ((5, "g2"), (4, None), (5, "g2"), (6, None))
     ]
-    cluster = SimpleNamespace(get=lambda _: tables.pop(0))
+    cluster = SimpleNamespace(poll=lambda _: tables.pop(0))
     first = tables.pop(0)
     assert settled(cast(Cluster, cluster), first, lambda table: moving(table, [0]), "json")["version"] == 6
+
+
+async def test_a_wait_outlasts_an_outage_and_a_node_that_is_cut_off() -> None:
+    def table(version: int, wanted: str | None) -> dict[str, object]:
+        return {
+            "home": "g1",
+            "groups": [],
+            "version": version,
+            "shards": [{"wanted": wanted, "moves_to": None}],
+        }
+
+    outage = [problem(502, "")] * 5  # with the pauses between them, longer than the timeout
+    async with (
+        Stub([*outage, Answer(table(5, "g2"))], lists_shards=False) as cut_off,
+        Stub([*outage, Answer(table(5, "g2")), Answer(table(6, None))], lists_shards=False) as other,
+    ):
+        cluster = Cluster([cut_off.url, other.url], 0.5)
+        waiting = asyncio.to_thread(settled, cluster, table(5, "g2"), lambda each: moving(each, [0]), "json")
+        assert (await asyncio.wait_for(waiting, DEADLINE_S))["version"] == 6
 
 
 def test_what_is_impossible_is_said(groups: Groups) -> None:

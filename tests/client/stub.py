@@ -4,12 +4,15 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field
 from types import TracebackType
 from typing import Any, Self
 
 import orjson
 from aiohttp import web
+
+from tests.server.virtual_time import advance
 
 DEADLINE_S = 10.0
 
@@ -30,10 +33,19 @@ class Stream:
     ends: bool = True
 
 
+@dataclass(frozen=True)
+class Slow:
+    """``answer``, after ``head_s`` of virtual time. Its body comes in ten pieces, which take ``body_s``."""
+
+    answer: Answer
+    head_s: float = 0.0
+    body_s: float = 0.0
+
+
 LOST = "lost"  # the connection is closed without an answer
 HANGS = "hangs"  # until the client gives up
 
-Step = Answer | Stream | str
+Step = Answer | Slow | Stream | str
 
 
 def problem(status: int, code: str, outcome: str = "not_applied", **extra: Any) -> Answer:
@@ -60,6 +72,7 @@ class Stub:
     members: list[str] = field(default_factory=list)
     leader: str = ""
     shards: Mapping[str, Any] = field(default_factory=dict)
+    lists_shards: bool = True  # else the script answers /v1/shards
     requests: list[Request] = field(default_factory=list)
     asked: list[str] = field(default_factory=list)  # the paths of other requests
     _runner: web.ServerRunner | None = None
@@ -85,7 +98,7 @@ class Stub:
             await runner.cleanup()
 
     async def _handle(self, request: web.BaseRequest) -> web.StreamResponse:
-        if request.path in ("/v1/cluster", "/v1/shards"):
+        if request.path == "/v1/cluster" or (request.path == "/v1/shards" and self.lists_shards):
             self.asked.append(request.path)
             members = {"members": [{"url": url} for url in self.members], "leader_url": self.leader or None}
             return web.Response(body=orjson.dumps(members if request.path == "/v1/cluster" else self.shards))
@@ -100,6 +113,8 @@ class Stub:
         match step:
             case Answer():
                 return self._response(step)
+            case Slow():
+                return await _slowly(request, step)
             case Stream(text, ends):
                 return await _streamed(request, text, ends, {"Raftkv-Cluster": self.cluster})
             case "hangs":
@@ -113,6 +128,21 @@ class Stub:
         if self.cluster:
             headers["Raftkv-Cluster"] = self.cluster
         return web.Response(body=orjson.dumps(answer.document), status=answer.status, headers=headers)
+
+
+async def _slowly(request: web.BaseRequest, slow: Slow) -> web.StreamResponse:
+    await advance(slow.head_s * 1000)
+    response = web.StreamResponse(
+        status=slow.answer.status, headers={"Content-Type": slow.answer.content_type}
+    )
+    body = orjson.dumps(slow.answer.document)
+    with suppress(ConnectionError):
+        await response.prepare(request)
+        for piece in range(10):
+            await response.write(body[len(body) * piece // 10 : len(body) * (piece + 1) // 10])
+            if slow.body_s:
+                await advance(slow.body_s * 100)
+    return response
 
 
 async def _streamed(

@@ -10,6 +10,7 @@ from typing import NoReturn
 import pytest
 
 from raftkv import AsyncClient, Client, Outcome, RaftkvError, Unreachable
+from raftkv.client.attempts import Attempt
 from raftkv.client.caller import Caller
 from raftkv.client.endpoints import Endpoints
 from raftkv.client.errors import BadAnswer
@@ -157,14 +158,14 @@ async def test_a_watch_survives_any_number_of_attempts(monkeypatch: pytest.Monke
     monkeypatch.setattr("raftkv.client.retries._PAUSES_S", (0.0,))
     attempts = 0
 
-    async def attempt(request: Request, endpoint: str, share_s: float) -> str | RaftkvError:
+    async def attempt(_: Attempt) -> str | RaftkvError:
         nonlocal attempts
         attempts += 1
         return "done" if attempts > 2_500 else Unreachable("no answer")
 
     async with AsyncClient("http://127.0.0.1:1,http://127.0.0.1:2", learn=False) as client:
-        request = Request("GET", "/v1/watch")
-        assert await client._caller.first_success(request, float("inf"), attempt) == "done"
+        request = Request("GET", "/v1/watch", wait_s=float("inf"))
+        assert await client._caller.first_success(request, 10.0, attempt) == "done"
 
 
 async def test_too_many_leases_are_reported_at_once() -> None:
@@ -317,7 +318,7 @@ async def test_a_node_gives_up_a_backup_before_its_client_does() -> None:
 async def test_a_last_attempt_without_time_does_not_hide_the_reason(monkeypatch: pytest.MonkeyPatch) -> None:
     reasons = []
 
-    async def reject(self: Caller, request: Request, endpoint: str, timeout_s: float) -> NoReturn:
+    async def reject(self: Caller, request: Request, endpoint: str, timeout_s: float, _: Attempt) -> NoReturn:
         await advance(1000 * min(timeout_s, 0.5))
         reasons.append("certificate rejected" if timeout_s > 0.5 else "no connection in time")
         raise NotSent(reasons[-1])
@@ -333,9 +334,11 @@ async def test_a_last_attempt_without_time_does_not_hide_the_reason(monkeypatch:
 async def test_a_write_is_not_sent_again_with_only_milliseconds_left(monkeypatch: pytest.MonkeyPatch) -> None:
     """Its response would come too late, and the outcome would be unknown."""
 
-    async def reject(self: Caller, request: Request, endpoint: str, share_s: float) -> RaftkvError:
-        await advance(1000 * min(share_s, 0.02))
-        return NoQuorum("no leader") if share_s > 0.02 else Unreachable("late", outcome=Outcome.UNKNOWN)
+    async def reject(self: Caller, attempt: Attempt) -> RaftkvError:
+        await advance(1000 * min(attempt.limit_s, 0.02))
+        return (
+            NoQuorum("no leader") if attempt.limit_s > 0.02 else Unreachable("late", outcome=Outcome.UNKNOWN)
+        )
 
     monkeypatch.setattr(Caller, "_try", reject)
     async with AsyncClient(NOBODY, learn=False) as client:

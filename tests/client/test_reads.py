@@ -48,8 +48,8 @@ async def test_a_poll_goes_on_where_a_node_gives_up_early() -> None:
         found = await client.poll("k", since=6, wait=3600.0)
         assert found is not None
         assert (found.item, found.revision) == (ITEM, 9)
-        assert [request.query["since"] for request in node.requests] == ["6"] * 3
-        assert node.requests[0].query["wait"] == "50000ms"
+        assert [request.query["since"] for request in node.requests] == ["6", "9", "9"]
+        assert node.requests[0].query["wait"] == "5000ms"
 
 
 async def test_a_poll_ends_without_a_change() -> None:

@@ -1,0 +1,91 @@
+"""The attempts of one call, and their time limits. ``retries`` has the rules. Must not import asyncio."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Coroutine
+from dataclasses import dataclass
+from typing import Any, Protocol, TypeVar
+
+from raftkv.client.requests import Request
+
+T = TypeVar("T")
+
+LEAST_SHARE_S = 0.5  # less than that is not halved any more
+MAX_WAIT_S = 5.0  # of one attempt: then a node that hangs is noticed, and proxies see no idle connection
+
+_FIRST_SHARE_S = 2.0  # twice that in the second round, and so on
+_MAX_DOUBLINGS = 20  # a watch may try for days
+_LARGE_BYTES = 64 << 10
+_SLOW_LINK_BYTES_PER_S = 125_000  # 1 Mbit/s
+_MAX_GRACE_S = 0.5  # how much longer the client waits than the node
+_MAX_NODE_TIMEOUT_MS = 60_000  # nodes reject a longer ?timeout=
+
+
+@dataclass(eq=False, slots=True)
+class Attempt:
+    """One request to one node. Durations are in seconds."""
+
+    endpoint: str
+    request: Request  # with its ?timeout= and ?wait=
+    share_s: float  # how long the node may be silent, beyond its wait, before another node is asked
+    limit_s: float  # after which the attempt ends
+    overdue_at: float  # when its share is over, by the ``clock``
+    clock: Callable[[], float]
+
+    def note_progress(self) -> None:
+        """A part of the response has arrived."""
+        self.overdue_at = self.clock() + self.share_s
+
+    @property
+    def connect_s(self) -> float:
+        """How long connecting may take. A request that can't be repeated can only move on before that."""
+        return self.limit_s if self.request.repeatable else self.share_s
+
+
+class Running(Protocol[T]):
+    """The attempts of a call that haven't ended. They run concurrently."""
+
+    def __len__(self) -> int: ...
+
+    def start(self, attempt: Attempt, work: Coroutine[Any, Any, T]) -> None: ...
+
+    async def next(self, timeout_s: float) -> tuple[Attempt, T] | None:
+        """An attempt that has ended, and its result; None after ``timeout_s``. Raises what it has raised."""
+        ...
+
+    def abandon(self) -> None:
+        """The call is over."""
+        ...
+
+
+def plan(
+    request: Request,
+    endpoint: str,
+    clock: Callable[[], float],
+    *,
+    wait_s: float,
+    left_s: float,
+    rounds: int | None,
+    running: int,
+) -> Attempt:
+    """The next attempt. ``wait_s``: what is left of the call's wait. ``left_s``: of its timeout, which only
+    runs after the wait. ``rounds``: how often all nodes were tried; None: there is no other node to ask soon.
+    ``running``: the number of earlier attempts that share the link with this one.
+    """
+    wait_s, size_bytes = min(wait_s, MAX_WAIT_S) if request.polls else 0.0, len(request.body or b"")
+    is_large = size_bytes > _LARGE_BYTES
+    share_s = left_s if left_s <= LEAST_SHARE_S else left_s / 2
+    if rounds is not None and left_s > LEAST_SHARE_S:
+        sending_s = (running + 1) * size_bytes / _SLOW_LINK_BYTES_PER_S
+        share_s = min(share_s, _FIRST_SHARE_S * 2.0 ** min(rounds, _MAX_DOUBLINGS) + sending_s)
+    query = request.query
+    if request.polls:
+        query += (("wait", f"{max(1, round(wait_s * 1000))}ms"),)
+    if request.timed:
+        # NB: a node's timeout includes the time in which it receives the body.
+        node_s = left_s if is_large or (request.is_patient and request.repeatable) else share_s
+        node_s -= min(_MAX_GRACE_S, node_s / 5)  # so that the client learns why the node gives up
+        query += (("timeout", f"{max(1, round(min(node_s * 1000, _MAX_NODE_TIMEOUT_MS)))}ms"),)
+    return Attempt(
+        endpoint, request._replace(query=query), share_s, wait_s + left_s, clock() + wait_s + share_s, clock
+    )
