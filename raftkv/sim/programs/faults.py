@@ -20,6 +20,7 @@ from raftkv.durations import seconds
 from raftkv.sim.plan import ScheduledFault
 from raftkv.sim.programs.host import ProgramLoop
 from raftkv.sim.programs.processes import Process
+from raftkv.sim.programs.sockets import Manner, Proxy
 from raftkv.sim.server import SimServer
 from raftkv.sim.world import Call
 
@@ -36,9 +37,12 @@ _KINDS = {  # by occasion
     "request": ("lose_request", "lose_response", "delay_request"),  # to a service
 }
 _COUNTS = (0, 0, 1, 1, 2, 3)  # of faults for each kind of occasion
+_WITH_PROXY = 1 / 3  # of the seeds
 _LAST_OCCASIONS = (10, 100, 1000)
 _MAX_RENEWED_TTL_MS = 3_600_000.0
 _TIMEOUT_MS = 10_000.0  # of clients
+_IDLE_S = (2, 4, 15, 30, 60)  # after which a proxy ends a connection
+_PROXIES: dict[Manner, str] = {"closes": "closes", "drops": "silently drops", "answers": "answers 504 on"}
 
 
 class ProgramFaults:
@@ -60,6 +64,8 @@ class ProgramFaults:
             for _ in range(random.choice(_COUNTS)):
                 count = int(random.choice(_LAST_OCCASIONS) ** random.random())
                 drawn[occasion, count] = random.choice(kinds), random.getrandbits(32)
+        if random.random() < _WITH_PROXY:
+            drawn["start", 1] = "proxy", random.getrandbits(32)
         for number, (when, fault) in enumerate(drawn.items(), 1):
             if only is None or number in only:
                 self._due[when] = ScheduledFault(number, 0.0, *fault)
@@ -68,6 +74,8 @@ class ProgramFaults:
         for (occasion, _), fault in self._due.items():
             if occasion == "time":
                 self._world.after(_share(fault) * duration_ms, partial(self._strike, fault, None))
+            elif occasion == "start":
+                self._world.after(0.0, partial(self._strike, fault, None))
 
     @property
     def are_repaired(self) -> bool:
@@ -199,6 +207,13 @@ class ProgramFaults:
 
         self._world.tell(host.name, f"has a slow network: {delays_ms[host.name]:.0f} ms each way")
         self._later(speed_up)
+
+    def _proxy(self, _: Process) -> None:
+        """NB: it isn't an outage, and stays to the end of the run."""
+        random = self._random
+        idle_s, manner = random.choice(_IDLE_S), random.choice(tuple(_PROXIES))
+        self._run.sockets.proxy = Proxy(self._run.processes, idle_s * 1000, manner)
+        self._world.tell("", f"A proxy {_PROXIES[manner]} connections that are idle for {idle_s} s")
 
     # -- nodes ---------------------------------------------------------------------------------------------
 

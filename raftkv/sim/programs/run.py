@@ -36,9 +36,10 @@ from raftkv.sim.world import World
 Test = Callable[[Sim], Awaitable[object]]
 
 MAX_EVENTS = 2_000_000
+_IDLE_EVENTS_PER_S = 200  # don't count: what the nodes and a dozen clients need to wait
 MAX_CLOCK_READS = 1_000_000  # within one step
 _TIMEOUT_DURATIONS = 10  # for a test function or a check, in multiples of the duration
-_MAX_SLEEP_MS = 2 * 3_600_000.0  # a longer sleep means "for ever"
+_MAX_SLEEP_MS = 2 * 3_600_000.0  # a longer sleep means "for ever", unless it is within the duration
 _DURATION_MS = 60_000.0
 _MAX_PERIOD_MS = 900_000.0  # a sleep up to this extends the duration
 _POLL_MS = 100.0
@@ -167,7 +168,10 @@ class ProgramRun:
         while not is_done() and world.now_ms < deadline_ms:
             world.run(min(deadline_ms, world.now_ms + _POLL_MS))
             self.faults.have_ended |= world.now_ms >= self._faults_end_ms
-            if world.events > MAX_EVENTS:
+            if (
+                world.events
+                > MAX_EVENTS + _IDLE_EVENTS_PER_S * min(world.now_ms, 2 * self.duration_ms) / 1000
+            ):
                 advice = "Let endless loops pause with await asyncio.sleep(1), or lower duration="
                 raise RunFailure("busy", f"The run takes more than {MAX_EVENTS:,} steps. {advice}")
 
@@ -203,7 +207,7 @@ class ProgramRun:
                 self._faults_end_ms += 2 * for_ms - self.duration_ms
                 self.duration_ms = 2 * for_ms
         self.faults.trigger_step(loop, max(0.0, min(for_ms, self._faults_end_ms - now_ms)))
-        if for_ms <= _MAX_SLEEP_MS and now_ms <= self.duration_ms:
+        if for_ms <= max(_MAX_SLEEP_MS, self.duration_ms) and now_ms <= self.duration_ms:
             self._sleeps_end_ms = max(self._sleeps_end_ms, now_ms + for_ms)
 
     def read_clock(self, loop: HostLoop) -> float:

@@ -2,6 +2,7 @@
 
 Data arrives completely and in order. While a host is cut off, its data waits, as if it were retransmitted.
 When a process ends, the other ends see their connections close. Buffers have no limit.
+A ``Proxy`` may stand between the processes and the nodes.
 """
 
 from __future__ import annotations
@@ -9,14 +10,29 @@ from __future__ import annotations
 import asyncio
 import errno
 from collections import Counter, deque
-from collections.abc import Callable
+from collections.abc import Callable, Container
+from dataclasses import dataclass
 from functools import partial
-from typing import Any
+from typing import Any, Literal
 
 from raftkv.sim.loop import VirtualLoop, settle
 from raftkv.sim.world import Call, World
 
+Manner = Literal["closes", "drops", "answers"]
+
 _MIN_DELAY_MS, _MEAN_DELAY_MS = 0.5, 1.0
+
+
+@dataclass(frozen=True, slots=True)
+class Proxy:
+    """It ends the connections of ``hosts`` that were idle for ``idle_ms``. It "closes" them, or "drops" them
+    without telling either end, as a firewall does. Or it "answers" as nginx does: with 504 if a request waits
+    for its response, and with 502 if the node is down.
+    """
+
+    hosts: Container[str]
+    idle_ms: float
+    manner: Manner
 
 
 class Sockets:
@@ -27,6 +43,7 @@ class Sockets:
         self.slow_ms: dict[str, float] = {}  # additional delay, by host
         self.open: dict[_Socket, None] = {}
         self.waiting: dict[_Pipe, None] = {}  # for the end of a cut
+        self.proxy: Proxy | None = None  # for new connections
 
     def delay_ms(self, one: str, other: str) -> float:
         slow_ms = self.slow_ms.get(one, 0.0) + self.slow_ms.get(other, 0.0)
@@ -50,16 +67,19 @@ class Sockets:
         """As ``create_connection``. Raises ``ConnectionRefusedError``."""
         there, back = _Pipe(self, loop.name, host), _Pipe(self, host, loop.name)
         own, accepted = _Socket(self, loop, there), loop.create_future()
+        proxy = self.proxy if self.proxy is not None and loop.name in self.proxy.hosts else None
 
         def arrive() -> None:
             server, make_protocol = self.listeners.get(host, (None, asyncio.Protocol))
             error = None
-            if server is None or server.is_closed():
-                error = ConnectionRefusedError(errno.ECONNREFUSED, "Connection refused")
-            else:  # NB: even if the process is paused
+            if server is not None and not server.is_closed():  # NB: even if the process is paused
                 other = own.peer = _Socket(self, server, back)
                 other.peer = own
                 server.post(lambda: other.begin(make_protocol()))
+            elif proxy is not None and proxy.manner == "answers":
+                back.send(partial(own.end_with, _error_page("502 Bad Gateway")))
+            else:
+                error = ConnectionRefusedError(errno.ECONNREFUSED, "Connection refused")
             back.send(partial(loop.post, settle, accepted, None, error))
 
         there.send(arrive)
@@ -69,7 +89,14 @@ class Sockets:
         except BaseException:
             own.abort()
             raise
+        if proxy is not None:
+            own.end_when_idle(proxy)
         return own, protocol
+
+
+def _error_page(status: str) -> bytes:
+    page = f"<html><body><h1>{status}</h1></body></html>"
+    return f"HTTP/1.1 {status}\r\nContent-Type: text/html\r\nConnection: close\r\n\r\n{page}".encode()
 
 
 class _Pipe:
@@ -102,11 +129,13 @@ class _Socket(asyncio.Transport):
         super().__init__({"peername": (outgoing.hosts[1], 0)})
         self.loop = loop
         self.peer: _Socket | None = None
+        self._world = sockets.world
         self._open = sockets.open
         self._outgoing = outgoing
         self._protocol = asyncio.Protocol()
         self._arrived: deque[bytes] = deque()  # b"": the end
         self._is_reading = True
+        self._written_ms = self._received_ms = sockets.world.now_ms  # the last time
         self._open[self] = None
 
     def begin(self, protocol: asyncio.Protocol) -> None:
@@ -115,12 +144,37 @@ class _Socket(asyncio.Transport):
 
     def write(self, data: Any) -> None:
         if data and not self.is_closing():
+            self._written_ms = self._world.now_ms
             self._outgoing.send(partial(self._arrive, bytes(data)))
 
     def _arrive(self, data: bytes) -> None:
         if self.peer is not None:
-            self.peer._arrived.append(data)
-            self.peer.loop.post(self.peer._read)
+            self.peer._receive(data)
+
+    def _receive(self, data: bytes) -> None:
+        self._received_ms = self._world.now_ms
+        self._arrived.append(data)
+        self.loop.post(self._read)
+
+    def end_with(self, data: bytes) -> None:
+        """Receive ``data``, if any, and then the end of the connection."""
+        if data:
+            self._receive(data)
+        self._receive(b"")
+
+    def end_when_idle(self, proxy: Proxy) -> None:
+        """For the client's end."""
+        peer, idle_at_ms = self.peer, max(self._written_ms, self._received_ms) + proxy.idle_ms
+        if peer is None or self.is_closing():
+            return
+        if self._world.now_ms < idle_at_ms:
+            self._world.at(idle_at_ms, partial(self.end_when_idle, proxy))
+            return
+        self.peer = peer.peer = None
+        if proxy.manner != "drops":
+            answers = proxy.manner == "answers" and self._written_ms > self._received_ms
+            self.end_with(_error_page("504 Gateway Time-out") if answers else b"")
+            peer.end_with(b"")
 
     def _read(self) -> None:
         while self._arrived and self._is_reading and not self.is_closing():
