@@ -49,6 +49,7 @@ from raftkv.api.response import EXTRA_HEADERS, Response, Traffic
 from raftkv.api.routes import Match, Route, Router, Routes, json_only
 from raftkv.consensus.types import NodeId
 from raftkv.database import Database
+from raftkv.database.usage import require_share
 from raftkv.errors import (
     BadRequest,
     MethodNotAllowed,
@@ -60,6 +61,7 @@ from raftkv.errors import (
     ShuttingDown,
     Unauthenticated,
 )
+from raftkv.kv.fair_share import FairShares
 
 if TYPE_CHECKING:
     from raftkv.api.etcd.gateway import Gateway
@@ -109,6 +111,7 @@ class Dispatcher:
         self._audit = audit
         self._context = Context(limits, audit)
         self._router = Router(ROUTES)
+        self._in_progress = FairShares()  # requests. A connection with one is never closed to make room
         self._loading: asyncio.Future[None] | None = None
         self._guard = Guard(database, limits.allow_host, limits.allow_origin)
         self.traffic = Traffic(service.histograms, audit)
@@ -289,12 +292,15 @@ class Dispatcher:
         leader = self._service.leader
         if REDIRECT in route.parameters and request[REDIRECT] and leader != self._service.node_id:
             return _closed_if_body_may_follow(http, self._redirected(http, leader))
-        sharding = self._database.sharding
-        if sharding.shards is not None and sharding.shards.is_member:
-            return await self._forwarding.handle(request)
-        if not (route.group.tag in _OF_THE_CLUSTER or route.confirms_groups):
-            sharding.require_member()
-        return await route.handler(request)
+        user, most = database.user, self._context.limits.max_connections
+        require_share(self._in_progress, user, most, "requests in progress (--max-connections)")
+        with self._in_progress.holding(user):
+            sharding = self._database.sharding
+            if sharding.shards is not None and sharding.shards.is_member:
+                return await self._forwarding.handle(request)
+            if not (route.group.tag in _OF_THE_CLUSTER or route.confirms_groups):
+                sharding.require_member()
+            return await route.handler(request)
 
     def _redirected(self, http: web.BaseRequest, leader: NodeId | None) -> Response:
         """307 to the leader's advertised URL. Raises ``NoQuorum`` if no leader is known."""

@@ -21,6 +21,7 @@ from raftkv.api.invalid import MAX_HEAD_BYTES, MAX_HEADER_BYTES, MAX_LINE_BYTES,
 from raftkv.api.response import Response, problem
 from raftkv.database.usage import Usage
 from raftkv.errors import RequestTimeout
+from raftkv.kv.fair_share import NO_USER
 
 if TYPE_CHECKING:
     from raftkv.api.fast_path import FastPath
@@ -41,6 +42,7 @@ class Connection(web.RequestHandler):
         "_early",
         "_fast_path",
         "_held_bytes",
+        "_holder",
         "_is_busy",
         "clients",
         "handling",
@@ -76,6 +78,7 @@ class Connection(web.RequestHandler):
         self.has_sent_nothing = True  # its client has never sent anything
         self.unread_bytes = 0
         self._held_bytes = 0
+        self._holder = NO_USER  # of these bytes
         self._answered_s = float("inf")  # when the last request was, on the general path
         self.is_watcher = False
         self.lacks_certificate = False  # although this node requires one
@@ -265,10 +268,10 @@ class Connection(web.RequestHandler):
 
     # -- memory --------------------------------------------------------------------------------------------
 
-    def hold(self, size_bytes: int) -> None:
-        """Count ``size_bytes`` of the current request's body. Raises ``Overloaded``."""
-        self.clients.budget.check()
-        self.clients.budget.add(size_bytes)
+    def hold(self, size_bytes: int, user: str = NO_USER) -> None:
+        """Count ``size_bytes`` of the current request, which is ``user``'s. Raises as ``ByteBudget.hold``."""
+        self.clients.budget.hold(user, size_bytes)
+        self._holder = user
         self._held_bytes += size_bytes
 
     def begin(self) -> None:
@@ -279,7 +282,7 @@ class Connection(web.RequestHandler):
         """The current request is answered: stop counting its body."""
         self._answered_s = self._loop.time()
         if self._held_bytes:
-            self.clients.budget.add(-self._held_bytes)
+            self.clients.budget.release(self._holder, self._held_bytes)
             self._held_bytes = 0
 
     def pause_writing(self) -> None:

@@ -8,7 +8,6 @@ from collections.abc import Coroutine, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from http import HTTPStatus
-from secrets import token_hex
 from typing import Any, TypedDict, TypeVar
 from urllib.parse import unquote_to_bytes
 
@@ -33,6 +32,7 @@ from raftkv.api.routes import Route
 from raftkv.api.schema import check_fields, field_names
 from raftkv.database import Consistency, Database, Freshness
 from raftkv.database.large_requests import LARGE_BYTES, TimeSlice
+from raftkv.database.queues import place_id
 from raftkv.errors import BadRequest, RequestTimeout, TooLarge, Unauthenticated, UnsupportedMediaType
 from raftkv.known_cluster import HEADER
 
@@ -146,9 +146,9 @@ class Request:
         return {"deadline": self.deadline, "idempotency_key": self[IDEMPOTENCY_KEY]}
 
     def identify(self) -> None:
-        """Give it an idempotency key, if it accepts one and the client hasn't sent any."""
+        """Give it a ``place_id``, if it accepts an idempotency key and the client hasn't sent any."""
         if IDEMPOTENCY_KEY in self.route.parameters and self[IDEMPOTENCY_KEY] is None:
-            self._values[IDEMPOTENCY_KEY.name] = f"node-{token_hex(16)}"
+            self._values[IDEMPOTENCY_KEY.name] = place_id()
 
     # -- reading -------------------------------------------------------------------------------------------
 
@@ -183,7 +183,7 @@ class Request:
     def hold(self, size_bytes: int) -> None:
         """Count so many bytes towards the byte budget until the response. Raises ``Overloaded``."""
         connection: Any = self.http.protocol
-        connection.hold(size_bytes)
+        connection.hold(size_bytes, self.database.user)
 
     def note(self, command: bytes) -> None:
         """The request applies ``command``: for the audit log."""

@@ -30,6 +30,7 @@ _FIELDS = {  # by position, as described at each Opcode
     Opcode.REVOKE: ("lease",),
     Opcode.COMPACT: ("revision",),
     Opcode.ONCE_FOR_CLIENT: ("client", "seq", "low", "fingerprint", "command"),
+    Opcode.AS_USER: ("user", "command"),
 }
 _BYTES = ("key", "value", "start", "end")
 _ETCD_FIELDS = {  # the first ones
@@ -166,8 +167,9 @@ def _words(command: Mapping[str, Any]) -> Iterator[str]:
     if op == "unknown":
         yield f"unknown {command['command']}"
         return
-    if "command" in command:  # an idempotency key only wraps the command that matters
-        yield f"once: {in_words([command['command']])}"
+    if "command" in command:  # a user or an idempotency key only wraps the command that matters
+        wrapper = f"as {printable(str(command['user']).encode())}" if "user" in command else "once"
+        yield f"{wrapper}: {in_words([command['command']])}"
         return
     yield f"etcd {command['kind']}" if op == "etcd" else op.replace("_", " ")
     for name in ("key", "start", "end"):

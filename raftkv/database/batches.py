@@ -12,16 +12,16 @@ from typing import Any, NamedTuple
 import msgpack
 
 from raftkv.database.database import Database
+from raftkv.database.fingerprint import fingerprint_of
 from raftkv.database.large_requests import let_others_run, pause_if_large, read_bytes, within_read_limit
 from raftkv.errors import Outcome, RaftkvError, ShardMoved
 from raftkv.kv.client_tokens import client_token, parse_token
 from raftkv.kv.commands import Opcode, encode_batch_of
 from raftkv.kv.results import BatchResult, Reason, Rejected, unpack_result
-from raftkv.kv.ring import SHARDS, shard_of
+from raftkv.kv.ring import shard_of
 from raftkv.kv.shards import SeveralShards
 from raftkv.kv.work import MAX_READ_BYTES
 
-_MAX_PARTS = 10_000
 _PAUSE_S = 0.005  # while a shard is served by no group
 
 
@@ -107,8 +107,8 @@ async def _sorted_by_shard(parts: Sequence[BatchPart]) -> tuple[Sequence[BatchPa
 async def _apply_by_shard(
     database: Database, part: bytes, deadline: float, idempotency_key: str | None
 ) -> BatchResult:
-    """Have each group apply the operations for its shards. Each shard has an idempotency key of its own,
-    because the shard may move before the batch is repeated.
+    """Have each group apply the operations for its shards. Each shard's are a command of their own, as
+    the shard may move before the batch is repeated. All have the key and the fingerprint of ``part``.
     """
     sharding, loop = database.sharding, asyncio.get_running_loop()
     shards = sharding.shards
@@ -121,7 +121,7 @@ async def _apply_by_shard(
             waiting.setdefault(shards.shard_of(command) or 0, {})[position] = msgpack.packb(command)
         except SeveralShards as error:
             results[position] = Rejected(Reason.CROSS_SHARD, str(error), database.revision)
-    revision = 0
+    revision, fingerprint = 0, None if idempotency_key is None else fingerprint_of(part)
     while waiting:
         table, groups = sharding.table, sharding.groups()
         if table is None or loop.time() >= deadline:
@@ -132,10 +132,11 @@ async def _apply_by_shard(
             is_here = shards.serving[shard]
             by_group.setdefault(shards.group if is_here else owner.group, []).append(shard)
         for name, chunks in by_group.items():
-            keys = [_key_in_shard(idempotency_key, shard) for shard in chunks]
-            sent = [(list(waiting[chunk].values()), key) for chunk, key in zip(chunks, keys, strict=True)]
+            sent = [list(waiting[chunk].values()) for chunk in chunks]
             try:
-                found = await groups[name].call("batch", sent, deadline=deadline)
+                found = await groups[name].call(
+                    "batch", sent, idempotency_key, fingerprint, deadline=deadline
+                )
             except RaftkvError as error:
                 if revision:  # other groups have applied a part
                     error.outcome = Outcome.UNKNOWN
@@ -168,13 +169,3 @@ def _key_of(idempotency_key: str | None, number: int) -> str | None:
     # NB: as if of another client, so that it is released by the client's next batch, not after an hour.
     client = sha256(f"{number} {token.client}".encode()).hexdigest()[: len(token.client)]
     return client_token(client, token.seq, token.low)
-
-
-def _key_in_shard(idempotency_key: str | None, shard: int) -> str | None:
-    """The idempotency key of a part's operations in one shard."""
-    token = None if idempotency_key is None else parse_token(idempotency_key)
-    if token is None:
-        return _key_of(idempotency_key, 1 + _MAX_PARTS + shard)
-    # NB: as if of one other client for all shards: a group remembers a limited number of clients.
-    client = sha256(f"shards {token.client}".encode()).hexdigest()[: len(token.client)]
-    return client_token(client, token.seq * SHARDS + shard, token.low * SHARDS)

@@ -5,6 +5,8 @@ Rules:
 - A ``deadline`` is a time of the event loop's clock in seconds: ``loop.time() + 5``.
 - Every failure raises a ``RaftkvError`` whose ``outcome`` says whether the operation may have been applied.
 - With an ``idempotency_key``, a write that is repeated within an hour, on any node, is applied only once.
+- A write's ``user`` is the one whose idempotency key it is, and in whose share its leases count
+  (``kv/fair_share.py``). ``UserDatabase`` gives it.
 - Hot paths have no layers at run time: a plain ``put`` returns the future of the node's driver.
 """
 
@@ -12,13 +14,13 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Sequence
-from hashlib import sha256
 from typing import Any
 
 from raftkv.database.accounts import Accounts
 from raftkv.database.deletions import Range, check_deletion
 from raftkv.database.etcd.logins import EtcdLogins
 from raftkv.database.etcd.operations import EtcdOperations
+from raftkv.database.fingerprint import fingerprint_of
 from raftkv.database.queues import Queues
 from raftkv.database.reads import DatabaseReads
 from raftkv.database.rejections import condition_failed
@@ -31,6 +33,7 @@ from raftkv.errors import BadRequest, ConditionFailed, DiskFull, QuotaExceeded
 from raftkv.kv.commands import (
     Condition,
     ConditionKind,
+    encode_as_user,
     encode_compact,
     encode_delete,
     encode_delete_range,
@@ -40,6 +43,7 @@ from raftkv.kv.commands import (
     encode_put,
     encode_revoke,
 )
+from raftkv.kv.fair_share import NO_USER, FairShares
 from raftkv.kv.machine import KvMachine
 from raftkv.kv.results import (
     CompactResult,
@@ -52,7 +56,6 @@ from raftkv.kv.results import (
 from raftkv.kv.watch import Hub
 
 _MAX_KEY_CHARS = 256  # of an idempotency key
-_FINGERPRINT_BYTES = 16
 _LOOK_S = 0.1  # how often a write that waits for space checks whether there is some
 _WRITING_SHARE = 0.25  # of its time that is left for the write itself then
 _COPIES = 3  # of what is written: in the log, and in the next snapshot twice, as the past is in it
@@ -85,10 +88,16 @@ class Database(DatabaseReads):
             self.sharding.groups = self._shard_admin.groups
         self._accounts = Accounts(self, machine.store, hub, root_token)
         self.write_space = WriteSpace()
+        self.watch_shares = FairShares()  # of users' watches: ``UserDatabase`` counts them
         self.queues = Queues(self, machine.store, hub)
         self.etcd = EtcdOperations(self, self, machine)
         self.etcd_logins = EtcdLogins(self, machine)
         self._quota_bytes = quota_bytes or float("inf")
+
+    @property
+    def user(self) -> str:
+        """Whose database it is; ``NO_USER`` for the node's own."""
+        return NO_USER if self.session is None else self.session.user
 
     @property
     def quota_bytes(self) -> float:
@@ -124,6 +133,7 @@ class Database(DatabaseReads):
         lease: int = 0,
         ttl_ms: int = 0,
         idempotency_key: str | None = None,
+        user: str = NO_USER,
     ) -> Awaitable[PutResult]:
         """Set ``key``. ``if_revision``: only if the key is at this revision (0: doesn't exist), or meets this
         condition. ``lease``: delete the key with this lease; or ``ttl_ms``: after this time.
@@ -144,7 +154,7 @@ class Database(DatabaseReads):
         command = encode_put(key, value, content_type, condition, lease=lease, ttl_ms=ttl_ms)
         feature = "leases" if lease or ttl_ms else None
         return self._execute_if(
-            condition, command, deadline, idempotency_key, feature=feature, adds_bytes=adds_bytes
+            condition, command, deadline, idempotency_key, user=user, feature=feature, adds_bytes=adds_bytes
         )
 
     def delete(
@@ -154,10 +164,13 @@ class Database(DatabaseReads):
         deadline: float,
         if_revision: int | Condition | None = None,
         idempotency_key: str | None = None,
+        user: str = NO_USER,
     ) -> Awaitable[DeleteResult]:
         """Delete ``key``, if it exists. Parameters and errors are those of ``put``."""
         condition = _condition(if_revision)
-        return self._execute_if(condition, encode_delete(key, condition), deadline, idempotency_key)
+        return self._execute_if(
+            condition, encode_delete(key, condition), deadline, idempotency_key, user=user
+        )
 
     async def delete_range(
         self,
@@ -167,15 +180,16 @@ class Database(DatabaseReads):
         deadline: float,
         limit: int = 0,
         idempotency_key: str | None = None,
+        user: str = NO_USER,
     ) -> DeleteResult:
         """Delete the keys from ``start`` to before ``end`` (None: to the last), at one revision. ``limit``:
         only the first so many; 0: all. Raises ``TooCostly`` if they are too many for one request.
         """
         if not limit:
-            await check_deletion(self, self._machine, [(start, end)], deadline, idempotency_key)
+            await check_deletion(self, self._machine, [(start, end)], deadline, idempotency_key, user=user)
         command = encode_delete_range(start, end, limit)
         deleted: DeleteResult = await self.execute(
-            command, deadline=deadline, idempotency_key=idempotency_key, feature="transactions"
+            command, deadline=deadline, idempotency_key=idempotency_key, user=user, feature="transactions"
         )
         return deleted
 
@@ -190,6 +204,8 @@ class Database(DatabaseReads):
         adds_bytes: int,
         deletes: Sequence[Range] = (),
         idempotency_key: str | None = None,
+        user: str = NO_USER,
+        fingerprint: bytes | None = None,
     ) -> Any:
         """Apply a transaction or batch, encoded by ``kv.commands``. ``adds_bytes``: of the keys and values
         that it may store. ``deletes``: ranges that it deletes in any case.
@@ -198,21 +214,25 @@ class Database(DatabaseReads):
         as ``execute``.
         """
         if deletes:
-            await check_deletion(self, self._machine, deletes, deadline, idempotency_key)
+            await check_deletion(self, self._machine, deletes, deadline, idempotency_key, user=user)
         return await self.execute(
             command,
             deadline=deadline,
             idempotency_key=idempotency_key,
+            user=user,
             feature="transactions",
             adds_bytes=adds_bytes,
+            fingerprint=fingerprint,
         )
 
     def compact(
-        self, revision: int, *, deadline: float, idempotency_key: str | None = None
+        self, revision: int, *, deadline: float, idempotency_key: str | None = None, user: str = NO_USER
     ) -> Awaitable[CompactResult]:
         """Forget what was before ``revision``, which can still be read itself."""
         command = encode_compact(revision)
-        return self.execute(command, deadline=deadline, idempotency_key=idempotency_key, feature="history")
+        return self.execute(
+            command, deadline=deadline, idempotency_key=idempotency_key, user=user, feature="history"
+        )
 
     async def execute(
         self,
@@ -220,14 +240,16 @@ class Database(DatabaseReads):
         *,
         deadline: float,
         idempotency_key: str | None = None,
+        user: str = NO_USER,
         feature: str | None = None,
         adds_bytes: int = 0,
-        request: bytes | None = None,
+        fingerprint: bytes | None = None,
     ) -> Any:
         """Apply any encoded command, and return the state machine's result.
 
         ``feature``: of ``kv.levels.FEATURES``, what the command needs. ``adds_bytes``: how much it may store.
-        ``request``: what identifies a repeated request, if the command isn't the same each time.
+        ``fingerprint``: ``fingerprint_of`` the request, if the command is only a part of it, or isn't the
+        same each time.
 
         Raises ``TokenReused`` if ``idempotency_key`` belongs to another request, ``ShardMoved``,
         ``CrossShard``, and as ``Service.propose``.
@@ -235,10 +257,12 @@ class Database(DatabaseReads):
         if self._machine.shards is not None:
             self.sharding.take_command(command)
         if idempotency_key is not None:
-            command = _applied_once(command, idempotency_key, request)
+            command = _applied_once(command, idempotency_key, fingerprint)
             feature = feature or "tokens"
+        if user != NO_USER and feature is not None:  # without one, it has no key and grants no lease
+            command, feature = encode_as_user(user, command), "users' shares"
         if adds_bytes and not self._admits(adds_bytes):
-            await self._wait_for_room(adds_bytes, deadline, idempotency_key)
+            await self._wait_for_room(adds_bytes, deadline, idempotency_key, user)
         if feature is not None:
             await self.service.require(feature, deadline)
         return await self.service.propose(command, deadline)
@@ -259,9 +283,9 @@ class Database(DatabaseReads):
                 raise
             raise condition_failed(refused.mod_revision, refused.revision, condition) from None
 
-    def has_applied(self, idempotency_key: str | None) -> bool:
+    def has_applied(self, idempotency_key: str | None, user: str = NO_USER) -> bool:
         """Whether this node has applied a write with this key, and remembers it."""
-        return idempotency_key is not None and self._machine.knows(idempotency_key)
+        return idempotency_key is not None and self._machine.knows(user, idempotency_key)
 
     # -- the quota, and disk space ---------------------------------------------------------------------------
 
@@ -272,7 +296,9 @@ class Database(DatabaseReads):
         """
         return self._store.size_bytes + adds_bytes <= self._quota_bytes and self.write_space.take(adds_bytes)
 
-    async def _wait_for_room(self, adds_bytes: int, deadline: float, idempotency_key: str | None) -> None:
+    async def _wait_for_room(
+        self, adds_bytes: int, deadline: float, idempotency_key: str | None, user: str
+    ) -> None:
         """Return once a write that ``_admits`` denied may be done after all: this node may not have known yet
         that keys were deleted, or that the write is applied already; and space may be being freed.
 
@@ -281,7 +307,7 @@ class Database(DatabaseReads):
         loop = asyncio.get_running_loop()
         give_up_at = deadline - (deadline - loop.time()) * _WRITING_SHARE
         await self.service.barrier(deadline)
-        if self.has_applied(idempotency_key):
+        if self.has_applied(idempotency_key, user):
             return
         size_bytes = self._store.size_bytes
         if size_bytes + adds_bytes > self._quota_bytes:
@@ -311,34 +337,37 @@ class Database(DatabaseReads):
         lease: int = 0,
         key: bytes | None = None,
         idempotency_key: str | None = None,
+        user: str = NO_USER,
     ) -> Awaitable[LeaseResult]:
         """A new lease. ``lease``: its id; 0: the next free one. ``key``: in a sharded store, one of the keys
         that it is for. Raises ``LeaseExists``, ``TooManyLeases``.
         """
         command = encode_grant(ttl_ms, lease, key if self._machine.shards is not None else None)
-        return self.execute(command, deadline=deadline, idempotency_key=idempotency_key, feature="leases")
+        return self.execute(
+            command, deadline=deadline, idempotency_key=idempotency_key, user=user, feature="leases"
+        )
 
     def renew_lease(self, lease: int, *, deadline: float) -> Awaitable[LeaseResult]:
         """Restart the lease's time to live. Raises ``NoSuchLease``."""
         return self.execute(encode_keep_alive(lease), deadline=deadline, feature="leases")
 
     def revoke_lease(
-        self, lease: int, *, deadline: float, idempotency_key: str | None = None
+        self, lease: int, *, deadline: float, idempotency_key: str | None = None, user: str = NO_USER
     ) -> Awaitable[RevokeResult]:
         """End the lease now, and delete its keys. Raises ``NoSuchLease``."""
         command = encode_revoke(lease)
-        return self.execute(command, deadline=deadline, idempotency_key=idempotency_key, feature="leases")
+        return self.execute(
+            command, deadline=deadline, idempotency_key=idempotency_key, user=user, feature="leases"
+        )
 
 
-def _applied_once(command: bytes, key: str, request: bytes | None) -> bytes:
-    """See ``kv/once.py``. ``request``: what identifies a repetition, if not the command itself. Raises
-    ``BadRequest``.
-    """
+def _applied_once(command: bytes, key: str, fingerprint: bytes | None) -> bytes:
+    """See ``kv/once.py``. Raises ``BadRequest``."""
     if not key or len(key) > _MAX_KEY_CHARS or not (key.isascii() and key.isprintable()):
         raise BadRequest(
             f"Idempotency-Key must be 1 to {_MAX_KEY_CHARS} printable ASCII characters, such as a UUID"
         )
-    return encode_once(key, sha256(request or command).digest()[:_FINGERPRINT_BYTES], command)
+    return encode_once(key, fingerprint or fingerprint_of(command), command)
 
 
 def _condition(if_revision: int | Condition | None) -> Condition | None:

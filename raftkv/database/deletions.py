@@ -24,12 +24,14 @@ async def check_deletion(
     ranges: Sequence[Range],
     deadline: float,
     idempotency_key: str | None,
+    *,
+    user: str,
 ) -> None:
     """Raises ``TooCostly`` if ``ranges`` hold more keys than one request can delete."""
     if _can_delete(machine, ranges):
         return
     await database.service.barrier(deadline)  # keys may have been deleted that this node still has
-    if not _can_delete(machine, ranges) and not database.has_applied(idempotency_key):
+    if not _can_delete(machine, ranges) and not database.has_applied(idempotency_key, user):
         keys = sum(machine.store.count(*each) for each in KeySet(ranges))
         raise TooCostly(
             f"{keys} keys are too many to delete atomically: the limit is about "

@@ -208,10 +208,15 @@ class OwnGroup:
         return self._serving(), self._database.leases(after, limit)
 
     async def batch(
-        self, chunks: Sequence[tuple[Sequence[bytes], str | None]], *, deadline: float
+        self,
+        chunks: Sequence[Sequence[bytes]],
+        key: str | None,
+        fingerprint: bytes | None,
+        *,
+        deadline: float,
     ) -> list[bytes]:
-        """Apply chunks of operations, each with its idempotency key. Returns for each its packed
-        ``BatchResult``; b"" if its shard has moved.
+        """Apply the operations of a batch, in a chunk for each shard. ``key``, ``fingerprint``: of the whole
+        batch. Returns for each chunk its packed ``BatchResult``; b"" if its shard has moved.
         """
         applied = [
             self._database.transact(
@@ -219,8 +224,9 @@ class OwnGroup:
                 deadline=deadline,
                 adds_bytes=sum(map(len, commands)),
                 idempotency_key=key,
+                fingerprint=fingerprint,
             )
-            for commands, key in chunks
+            for commands in chunks
         ]
         results = await asyncio.gather(*applied, return_exceptions=True)
         for result in results:

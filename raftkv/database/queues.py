@@ -13,18 +13,22 @@ Rules:
   may delete it.
 - With ``keeps_place``, the end of a request isn't the end of the wait: the place stays until it is released,
   or its lease ends. So a client can wait with many short requests. Only the first of them writes.
+- A request without an idempotency key stores none, so it never depends on room in their table.
 """
 
 from __future__ import annotations
 
 import asyncio
+import re
 import secrets
 from collections.abc import Callable
 from dataclasses import dataclass
 from hashlib import sha256
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, cast
 
+from raftkv.database.fingerprint import fingerprint_of
 from raftkv.database.rejections import text_or_base64
+from raftkv.database.usage import require_share
 from raftkv.errors import (
     ConditionFailed,
     LockHeld,
@@ -33,6 +37,7 @@ from raftkv.errors import (
     Outcome,
     PermissionDenied,
     RaftkvError,
+    ShardMoved,
     ShuttingDown,
     TimedOut,
     TooCostly,
@@ -49,6 +54,7 @@ from raftkv.kv.commands import (
     encode_range,
     encode_txn,
 )
+from raftkv.kv.fair_share import NO_USER, FairShares
 from raftkv.kv.places import ELECTION, LOCK, Place, Places, Queue
 from raftkv.kv.results import DeleteResult, PutResult, TxnResult
 from raftkv.kv.store import Store
@@ -66,13 +72,14 @@ MAX_SERVICE_BYTES = 1 << 20
 _LEAVE_TIMEOUT_MS = 10_000.0
 _MAX_SHOWN_BYTES = 512  # of a holder's value, to others who want its place
 _RETRY_S = 0.2  # after a confirmation that found no majority
+_PLACE_ID = re.compile("place:[0-9a-f]{32}")
 _NOTHING = encode_txn([Compare(LOCK, Target.EXISTS, Relation.EQUAL, 1)], [], [])  # no key is called that
 
 
 @dataclass(frozen=True, slots=True)
 class QueueRequest:
     """A request for a place, with an existing ``lease``, or with a new one of ``ttl_ms``. ``check`` raises an
-    error once its client may no longer wait.
+    error once its client may no longer wait. ``idempotency_key``: its client's, or a ``place_id``.
     """
 
     value: bytes = b""
@@ -80,7 +87,24 @@ class QueueRequest:
     ttl_ms: int = 0
     idempotency_key: str | None = None
     keeps_place: bool = False  # only with a ``lease``
+    user: str = NO_USER
     check: Callable[[], None] = lambda: None
+
+    @property
+    def has_place_id(self) -> bool:
+        return _PLACE_ID.fullmatch(self.idempotency_key or "") is not None
+
+    @property
+    def stored_key(self) -> str | None:
+        """The idempotency key that its client has sent."""
+        return None if self.has_place_id else self.idempotency_key
+
+
+def place_id() -> str:
+    """Stands in for the idempotency key of a request without one, if a node may have to repeat the request:
+    a place moves along with its shard. It only names the place, and isn't stored.
+    """
+    return f"place:{secrets.token_hex(16)}"
 
 
 class Queues:
@@ -90,7 +114,7 @@ class Queues:
         self._hub = hub
         self._database = database
         self._store = store
-        self._waiting = 0
+        self._waiting = FairShares()
         self._leaving: set[asyncio.Task[None]] = set()
 
     def places(self, queue: Queue) -> Places:
@@ -128,15 +152,13 @@ class Queues:
         key = queue.key(_suffix_of(candidate))
         if not wait_ms:
             return await self._try(queue, key, candidate, timeout_ms)
-        if self._waiting >= MAX_WAITING:
+        if self._waiting.total >= MAX_WAITING:
             raise TooManyRequests(
-                f"{self._waiting} requests wait for locks on this node; ask another", retry_after_ms=1000
+                f"{MAX_WAITING} requests wait for locks on this node; ask another", retry_after_ms=1000
             )
-        self._waiting += 1
-        try:
+        require_share(self._waiting, candidate.user, MAX_WAITING, "requests that may wait for locks")
+        with self._waiting.holding(candidate.user):
             return await self._queue_up(queue, key, candidate, wait_ms, timeout_ms)
-        finally:
-            self._waiting -= 1
 
     async def release(
         self,
@@ -146,6 +168,7 @@ class Queues:
         lease: int = 0,
         token: int = 0,
         idempotency_key: str | None = None,
+        user: str = NO_USER,
     ) -> DeleteResult:
         """Delete the place with this ``lease``, or with this fencing ``token``. It needn't be the first."""
         await self._database.service.barrier(deadline)
@@ -156,8 +179,9 @@ class Queues:
             _NOTHING if place is None else _encode_leave(place),
             deadline=deadline,
             idempotency_key=idempotency_key,
+            user=user,
             feature="leases",
-            request=b"release %b%d %d" % (queue.prefix, lease, token),
+            fingerprint=fingerprint_of(b"release %b%d %d" % (queue.prefix, lease, token)),
         )
         return DeleteResult(int(left.succeeded), left.revision)
 
@@ -169,19 +193,21 @@ class Queues:
         *,
         deadline: float,
         idempotency_key: str | None = None,
+        user: str = NO_USER,
     ) -> Place:
         """Change the value of the first place, which must have this ``lease``. Raises ``NotHolder``."""
         await self._database.service.barrier(deadline)
         first = self.places(queue).first
         own = first if first and first.lease == lease else None
-        if own or self._database.has_applied(idempotency_key):
+        if own or self._database.has_applied(idempotency_key, user):
             result: TxnResult = await self._database.execute(
                 _encode_proclaim(own, value) if own else _NOTHING,
                 deadline=deadline,
                 idempotency_key=idempotency_key,
+                user=user,
                 feature="leases",
                 adds_bytes=len(queue.prefix) + len(value),
-                request=b"proclaim %b%d " % (queue.prefix, lease) + value,
+                fingerprint=fingerprint_of(b"proclaim %b%d " % (queue.prefix, lease) + value),
             )
             if result.succeeded:
                 assert result.results is not None  # without the value, it is small enough to be kept
@@ -207,7 +233,8 @@ class Queues:
         return await self._database.execute(
             command,
             deadline=_after(timeout_ms),
-            idempotency_key=candidate.idempotency_key,
+            idempotency_key=candidate.stored_key,
+            user=candidate.user,
             feature="leases",
             adds_bytes=len(queue.prefix) + len(candidate.value),
         )
@@ -230,7 +257,8 @@ class Queues:
         except (RaftkvError, asyncio.CancelledError) as error:  # cancelled: the client is gone
             goes_on = candidate.keeps_place or (isinstance(error, ShuttingDown) and candidate.lease)
             is_denied = isinstance(error, PermissionDenied | Unauthenticated)
-            may_return = candidate.idempotency_key is not None or goes_on or isinstance(error, NoSuchLease)
+            is_gone = isinstance(error, NoSuchLease | ShardMoved)
+            may_return = candidate.stored_key is not None or goes_on or is_gone
             if is_denied or not may_return:
                 self._leave_later(key, revision)
             raise
@@ -248,8 +276,24 @@ class Queues:
             await self._database.service.barrier(_after(timeout_ms))
             if (own := self.places(queue).at(key)) and own.value == candidate.value:
                 return own.lease, own.mod_revision
-        result: PutResult = await self._request(queue, candidate, _encode_put(key, candidate), timeout_ms)
+        result = await self._take_place(queue, key, candidate, timeout_ms)
         return result.lease, result.revision
+
+    async def _take_place(
+        self, queue: Queue, key: bytes, candidate: QueueRequest, timeout_ms: float
+    ) -> PutResult:
+        """Put the candidate's place. One that it has already keeps its position, and its lease."""
+        command = _encode_put(key, candidate)
+        if candidate.lease or not candidate.has_place_id:
+            return cast(PutResult, await self._request(queue, candidate, command, timeout_ms))
+        lease = 0  # that the place is known to have; 0: it doesn't exist
+        while True:
+            put = encode_put(key, candidate.value, lease=lease) if lease else command
+            txn = encode_txn([Compare(key, Target.LEASE, Relation.EQUAL, lease)], [put], [encode_get(key)])
+            (result,) = (await self._request(queue, candidate, txn, timeout_ms)).results
+            if isinstance(result, PutResult):
+                return result
+            lease = 0 if result.item is None else result.item.lease
 
     async def _leave(self, key: bytes, mod_revision: int, timeout_ms: float) -> None:
         """Delete the place, unless it was requested again since ``mod_revision``."""
@@ -347,12 +391,14 @@ class _Waiter:
     async def _changed(self, keys: list[bytes], until_s: float) -> None:
         event, hub = asyncio.Event(), self._hub
         watchers = [hub.watch_key(key, None, event.set) for key in keys]
+        hub.for_queues += len(watchers)
         try:
             async with asyncio.timeout_at(until_s):
                 await event.wait()
         except TimeoutError:
             return
         finally:
+            hub.for_queues -= len(watchers)
             for watcher in watchers:
                 hub.remove(watcher)
         if hub.is_closed:
@@ -369,7 +415,8 @@ def _suffix_of(candidate: QueueRequest) -> bytes:
     if candidate.lease:
         return b"%016x" % candidate.lease
     if candidate.idempotency_key is not None:
-        return b"t" + sha256(candidate.idempotency_key.encode()).hexdigest()[:32].encode()
+        name = candidate.user + "\n" + candidate.idempotency_key  # another user's key names another place
+        return b"t" + sha256(name.encode()).hexdigest()[:32].encode()
     return b"r" + secrets.token_hex(16).encode()
 
 

@@ -152,7 +152,7 @@ class DatabaseReads:
         """
         if self._hub.is_closed:
             raise ShuttingDown("this node is stopping; watch on another", retry_after_ms=100)
-        if len(self._hub) >= most:
+        if len(self._hub) - self._hub.for_queues >= most:
             raise TooManyRequests(f"this node has {most} watches; ask another", retry_after_ms=1000)
 
     def close_watches(self) -> None:

@@ -1,6 +1,7 @@
 """How much a user may use a node: requests per second, connections and watches.
 
-Each node counts for itself, and only for users who have limits.
+Each node counts for itself, and only for users who have limits. Every user also has only a share of what the
+node has room for: ``require_share``.
 """
 
 from __future__ import annotations
@@ -10,8 +11,17 @@ from contextlib import contextmanager
 from typing import NamedTuple
 
 from raftkv.errors import UserLimit
+from raftkv.kv.fair_share import NO_USER, FairShares, share_used_up
 
 _SPARE_STREAMS = 8  # beyond the limit of watches
+
+
+def require_share(shares: FairShares, user: str, capacity: int, what: str) -> None:
+    """Raises ``UserLimit`` if ``user`` has its share of something that this node limits, such as "watches".
+    The caller checks the limit itself.
+    """
+    if user != NO_USER and not shares.admits(user, capacity):
+        raise UserLimit(f"{share_used_up(user, what)}: ask another node", retry_after_ms=1000)
 
 
 class UserLimits(NamedTuple):

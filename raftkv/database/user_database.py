@@ -9,7 +9,7 @@ Checks use the state of this node at the time of the operation: for a read, that
 from __future__ import annotations
 
 from collections.abc import Awaitable
-from contextlib import nullcontext
+from contextlib import ExitStack, nullcontext
 from dataclasses import replace
 from typing import Any
 
@@ -26,13 +26,14 @@ from raftkv.database.reads import LeaseState, Statistics
 from raftkv.database.sessions import Session
 from raftkv.database.shard_admin import ShardAdmin
 from raftkv.database.shard_load import Load
+from raftkv.database.usage import require_share
 from raftkv.database.user_service import UserService
 from raftkv.database.watching import Pulled, Watch
 from raftkv.errors import LockHeld
+from raftkv.kv.fair_share import NO_USER
 from raftkv.kv.places import Place, Places, Queue
 from raftkv.kv.results import CompactResult, DeleteResult, LeaseResult, PutResult, RevokeResult
 from raftkv.kv.row import MAX_REVISION, Item
-from raftkv.kv.watch import Hub
 
 READ, WRITE, WATCH = Action.READ, Action.WRITE, Action.WATCH
 
@@ -61,15 +62,17 @@ class UserDatabase(Database):
             return self._all.put(key, value, deadline=deadline, content_type=content_type)
         if lease := options.get("lease"):
             self._require_lease(WRITE, lease)
-        return self._all.put(key, value, deadline=deadline, content_type=content_type, **options)
+        return self._all.put(
+            key, value, deadline=deadline, content_type=content_type, user=self.session.user, **options
+        )
 
     def delete(self, key: bytes, **options: Any) -> Awaitable[DeleteResult]:
         self.session.require_key(WRITE, key)
-        return self._all.delete(key, **options)
+        return self._all.delete(key, user=self.session.user, **options)
 
     async def delete_range(self, start: bytes, end: bytes | None, **options: Any) -> DeleteResult:
         self.session.require(WRITE, start, end)
-        return await self._all.delete_range(start, end, **options)
+        return await self._all.delete_range(start, end, user=self.session.user, **options)
 
     def authorize(self, command: bytes) -> None:
         if self.session.access.is_admin:
@@ -81,14 +84,16 @@ class UserDatabase(Database):
                 self._require_lease(action, lease)
             else:
                 self.session.require(action, start, end)
+        if not self.session.access.has_any(READ):  # even a command without keys takes room in the log
+            self.session.require_any(WRITE)
 
     async def transact(self, command: bytes, **options: Any) -> Any:
         self.authorize(command)
-        return await self._all.transact(command, **options)
+        return await self._all.transact(command, user=self.session.user, **options)
 
     async def execute(self, command: bytes, **options: Any) -> Any:
         self.authorize(command)
-        return await self._all.execute(command, **options)
+        return await self._all.execute(command, user=self.session.user, **options)
 
     def item(self, key: bytes, revision: int = 0) -> Item | None:
         self.session.require_key(READ, key)
@@ -99,23 +104,23 @@ class UserDatabase(Database):
         return self._all.view(start, end, revision)
 
     def watch(self, start: bytes, end: bytes | None, after: int | None = None) -> Watch:
-        return UserWatch(self._all._hub, self.session, start, end, after)
+        return UserWatch(self._all, self.session, start, end, after)
 
     async def wait_for_change(self, key: bytes, since: int, *, until: float) -> bool:
         self.session.require_key(WATCH, key)
-        usage = self.session.usage
-        with nullcontext() if usage is None else usage.watching():
+        usage, shares = self.session.usage, self._all.watch_shares
+        with nullcontext() if usage is None else usage.watching(), shares.holding(self.session.user):
             return await self._all.wait_for_change(key, since, until=until)
 
     async def compact(self, revision: int, **options: Any) -> CompactResult:
         self.session.require_admin()
-        return await self._all.compact(revision, **options)
+        return await self._all.compact(revision, user=self.session.user, **options)
 
     # -- leases: using one needs the permissions for all of its keys ---------------------------------------
 
     async def grant_lease(self, ttl_ms: int, **options: Any) -> LeaseResult:
         self.session.require_any(WRITE)
-        return await self._all.grant_lease(ttl_ms, **options)
+        return await self._all.grant_lease(ttl_ms, user=self.session.user, **options)
 
     async def renew_lease(self, lease: int, *, deadline: float) -> LeaseResult:
         self._require_lease(WRITE, lease)
@@ -125,7 +130,7 @@ class UserDatabase(Database):
         if not self.session.access.is_admin:
             await self._all.service.barrier(deadline)  # this node may not know all of its keys yet
         self._require_lease(WRITE, lease)
-        return await self._all.revoke_lease(lease, deadline=deadline, **options)
+        return await self._all.revoke_lease(lease, deadline=deadline, user=self.session.user, **options)
 
     def lease(self, lease: int) -> LeaseState | None:
         self._require_lease(READ, lease)
@@ -198,12 +203,13 @@ class UserDatabase(Database):
 
     def check_watches(self, most: int) -> None:
         self._all.check_watches(most)
+        require_share(self._all.watch_shares, self.session.user, most, "watches")
 
     async def require_history(self, after: int, deadline: float) -> None:
         await self._all.require_history(after, deadline)
 
-    def has_applied(self, idempotency_key: str | None) -> bool:
-        return self._all.has_applied(idempotency_key)
+    def has_applied(self, idempotency_key: str | None, user: str = NO_USER) -> bool:
+        return self._all.has_applied(idempotency_key, self.session.user)
 
 
 class UserWatch(Watch):
@@ -211,10 +217,10 @@ class UserWatch(Watch):
     reserved keys, such as a service's instances, is read when it changes. So watching it needs ``read``, too.
     """
 
-    __slots__ = ("_usage",)
+    __slots__ = ("_counted", "_usage")
 
     def __init__(
-        self, hub: Hub, session: Session, start: bytes, end: bytes | None, after: int | None
+        self, database: Database, session: Session, start: bytes, end: bytes | None, after: int | None
     ) -> None:
         def check() -> None:
             session.require(WATCH, start, end)
@@ -233,12 +239,15 @@ class UserWatch(Watch):
         self._usage = session.usage
         if self._usage is not None:
             self._usage.watch(self)
-        super().__init__(hub, start, end, after)
+        super().__init__(database._hub, start, end, after)
+        self._counted = ExitStack()
+        self._counted.enter_context(database.watch_shares.holding(session.user))
         unchecked_pull, unchecked_skip = self.pull, self.skip
         self.pull, self.skip = pull, skip
 
     def close(self) -> None:
         super().close()
+        self._counted.close()
         if self._usage is not None:
             self._usage.unwatch(self)
 
@@ -267,8 +276,9 @@ class UserQueues(Queues):
         def check() -> None:
             self._session.require_key(WRITE, queue.name)
 
+        own = replace(candidate, user=self._session.user, check=check)
         try:
-            return await self._all.acquire(queue, replace(candidate, check=check), **options)
+            return await self._all.acquire(queue, own, **options)
         except LockHeld:
             if self._session.access.permits_key(READ, queue.name):
                 raise
@@ -276,8 +286,8 @@ class UserQueues(Queues):
 
     async def release(self, queue: Queue, **options: Any) -> DeleteResult:
         self._session.require_key(WRITE, queue.name)
-        return await self._all.release(queue, **options)
+        return await self._all.release(queue, user=self._session.user, **options)
 
     async def proclaim(self, queue: Queue, lease: int, value: bytes, **options: Any) -> Place:
         self._session.require_key(WRITE, queue.name)
-        return await self._all.proclaim(queue, lease, value, **options)
+        return await self._all.proclaim(queue, lease, value, user=self._session.user, **options)

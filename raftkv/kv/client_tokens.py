@@ -16,8 +16,10 @@ from typing import Any, NamedTuple
 
 import msgpack
 
+from raftkv.kv.fair_share import FairShares, share_used_up
 from raftkv.kv.results import Reason
-from raftkv.kv.token import StoredResult, TokenRejected
+from raftkv.kv.stored_result import StoredResult
+from raftkv.kv.token import TokenRejected, name_in, user_of
 
 KEPT_MS = 600_000
 MAX_RETRY_MS = KEPT_MS // 2
@@ -31,7 +33,7 @@ _MAX_DIGITS = 15
 
 
 class ClientToken(NamedTuple):
-    client: str
+    client: str  # its id; in the table, its name (see ``token``)
     seq: int
     low: int  # every write below it is settled; 0 < low <= seq < low + MAX_SPAN
 
@@ -71,9 +73,10 @@ class ClientRow(NamedTuple):
 
 
 class _Client:
-    __slots__ = ("low", "outcomes", "used_ms")
+    __slots__ = ("low", "outcomes", "used_ms", "user")
 
-    def __init__(self, used_ms: int, low: int) -> None:
+    def __init__(self, user: str, used_ms: int, low: int) -> None:
+        self.user = user
         self.used_ms = used_ms
         self.low = low
         self.outcomes: dict[int, StoredResult] = {}
@@ -84,10 +87,15 @@ class ClientTokens:
 
     def __init__(self) -> None:
         self._clients: OrderedDict[str, _Client] = OrderedDict()
-        self._bytes = 0
+        self._count = FairShares()
+        self._bytes = FairShares()
 
     def __len__(self) -> int:
         return len(self._clients)
+
+    def named(self, user: str, token: ClientToken) -> ClientToken:
+        """What the other methods take for ``user``'s token."""
+        return ClientToken(name_in(self._clients, self._count, user, token.client), token.seq, token.low)
 
     def get(self, token: ClientToken) -> StoredResult | None:
         known = self._clients.get(token.client)
@@ -106,10 +114,12 @@ class ClientTokens:
                 return TokenRejected(Reason.KEY_RELEASED, detail)
             if token.seq in known.outcomes:
                 return known.outcomes[token.seq]
-        if self._bytes >= MAX_BYTES or (known is None and len(self._clients) >= MAX_CLIENTS):
-            detail = "too many clients are writing, or have written in the last minutes; try again later"
-            return TokenRejected(Reason.TOO_MANY_CLIENTS, detail)
-        return None
+        user = user_of(token.client)
+        if self._bytes.admits(user, MAX_BYTES) and (known or self._count.admits(user, MAX_CLIENTS)):
+            return None
+        why = f": {share_used_up(user, 'space for them')}" if self._count[user] else ""
+        detail = f"too many clients are writing, or have written in the last minutes{why}; try again later"
+        return TokenRejected(Reason.TOO_MANY_CLIENTS, detail)
 
     def _release(self, known: _Client, low: int) -> None:
         if low <= known.low:
@@ -119,16 +129,27 @@ class ClientTokens:
         else:
             settled = [seq for seq in known.outcomes if seq < low]
         for seq in settled:
-            self._bytes -= known.outcomes.pop(seq).size_bytes
+            self._bytes.add(known.user, -known.outcomes.pop(seq).size_bytes)
         known.low = low
 
     def add(self, token: ClientToken, outcome: StoredResult) -> None:
-        """``token`` was looked up before, and is new."""
-        known = self._clients.get(token.client)
+        """See ``token.Tokens``. ``token`` was looked up before."""
+        self._store(self._client(token.client, outcome.time_ms, token.low), token.seq, outcome)
+
+    def _client(self, name: str, used_ms: int, low: int) -> _Client:
+        """The entry of a client. The numbers are for a new one."""
+        known = self._clients.get(name)
         if known is None:
-            known = self._clients[token.client] = _Client(outcome.time_ms, token.low)
-        known.outcomes[token.seq] = outcome
-        self._bytes += outcome.size_bytes
+            known = self._clients[name] = _Client(user_of(name), used_ms, low)
+            self._count.add(known.user, 1)
+        return known
+
+    def _store(self, client: _Client, seq: int, outcome: StoredResult) -> None:
+        if (known := client.outcomes.get(seq)) is not None:
+            self._bytes.add(client.user, -known.size_bytes)
+            outcome = known.joined(outcome)
+        client.outcomes[seq] = outcome
+        self._bytes.add(client.user, outcome.size_bytes)
 
     def _forget(self, time_ms: int) -> None:
         """Remove clients that have been idle for too long, a few at a time."""
@@ -137,7 +158,8 @@ class ClientTokens:
             if client is None or client.used_ms + KEPT_MS > time_ms:
                 return
             self._clients.popitem(last=False)
-            self._bytes -= sum(outcome.size_bytes for outcome in client.outcomes.values())
+            self._count.add(client.user, -1)
+            self._bytes.add(client.user, -sum(outcome.size_bytes for outcome in client.outcomes.values()))
 
     def rows(self) -> list[ClientRow]:
         """A copy of all entries, in order."""
@@ -150,25 +172,21 @@ class ClientTokens:
         """Add one of ``rows``, in the same order. Raises ValueError if it is invalid."""
         if row.client in self._clients or row.low < 1 or row.used_ms < 0:
             raise ValueError("a client entry has invalid numbers")
-        known = self._clients[row.client] = _Client(row.used_ms, row.low)
+        known = self._client(row.client, row.used_ms, row.low)
         for seq, outcome in row.outcomes:
             if seq in known.outcomes or not row.low <= seq:
                 raise ValueError("a client entry has invalid writes")
-            known.outcomes[seq] = outcome
-            self._bytes += outcome.size_bytes
+            self._store(known, seq, outcome)
 
     def merge(self, row: ClientRow) -> None:
         """Add a client's entry from another group, used now. The client may have written here, too."""
-        known = self._clients.get(row.client)
-        if known is None:
-            known = self._clients[row.client] = _Client(row.used_ms, row.low)
+        known = self._client(row.client, row.used_ms, row.low)
         known.used_ms = row.used_ms
         self._clients.move_to_end(row.client)
         self._release(known, row.low)
         for seq, outcome in row.outcomes:
-            if seq >= known.low and seq not in known.outcomes:
-                known.outcomes[seq] = outcome
-                self._bytes += outcome.size_bytes
+            if seq >= known.low:
+                self._store(known, seq, outcome)
 
 
 def pack_client(row: ClientRow) -> tuple[str, int, int, bytes]:
@@ -195,6 +213,6 @@ def unpack_client(values: tuple[Any, ...]) -> ClientRow:
 def _outcome(values: tuple[Any, ...]) -> tuple[int, StoredResult]:
     match values:
         case [int(seq), int(time_ms), bytes(fingerprint), bytes(result)] if type(seq) is type(time_ms) is int:
-            return seq, StoredResult(time_ms, fingerprint, result)
+            return seq, StoredResult(time_ms, fingerprint, result).checked()
         case _:
             raise ValueError("not the stored result of a write")

@@ -49,6 +49,7 @@ class Opcode(IntEnum):
     ONCE_FOR_CLIENT = 16  # [16, client, seq, low, fingerprint, command]: see ``client_tokens``
     SHARDS = 17  # [17, step, ...]: see ``shards``
     ETCD = 18  # [18, [step, ...]]: see ``etcd.commands``
+    AS_USER = 19  # [19, user, command]: its idempotency key and its new leases are this user's
 
 
 REVERSE, KEYS_ONLY = 1, 2  # flags of a RANGE
@@ -190,6 +191,11 @@ def encode_once(token: str, fingerprint: bytes, command: bytes) -> bytes:
     if by_client is not None:
         return b"\x96\x10" + b"".join(map(_packer.pack, (*by_client, fingerprint))) + command
     return b"\x94\x0b" + bytes(_packer.pack(token)) + bytes(_packer.pack(fingerprint)) + command
+
+
+def encode_as_user(user: str, command: bytes) -> bytes:
+    """The state machine checks no permissions: see ``fair_share`` for what it does with ``user``."""
+    return b"\x93\x13" + bytes(_packer.pack(user)) + command
 
 
 def encode_grant(ttl_ms: int, lease: int = 0, key: bytes | None = None) -> bytes:

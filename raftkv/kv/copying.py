@@ -28,7 +28,6 @@ _VISITED = 2_000  # rows or changes per piece: about a millisecond
 _SWEPT_BYTES = 16 << 20  # of rows: freeing them takes a millisecond or two
 _PAGE_BYTES = 4 << 20  # of the rest. NB: each page sorts all idempotency keys, so there should be few
 _ITEM_BYTES = 200  # what a lease or an idempotency key counts as, besides its result: it takes time, too
-_FINGERPRINT_BYTES = 16  # of a command, before its shard
 _LEASES, _TOKENS, _CLIENTS = range(3)
 
 
@@ -159,12 +158,7 @@ def _rest(
     """The items from the place ``start`` on: each with its place, shard, values and size. Places are in the
     same order on all nodes, whatever other shards do meanwhile.
     """
-
-    def shard_of_result(fingerprint: bytes) -> int:
-        # One that is older than the shards has no mark. It may belong to any of them, so the first brings it.
-        return fingerprint[-1] if fingerprint[_FINGERPRINT_BYTES:] else shards[0]
-
-    wanted = frozenset(shards)
+    wanted = dict.fromkeys(shards)
     for shard in sorted(shard for shard in shards if (_LEASES, shard) >= start[:2]):
         for lease in state.leases.of_shard(shard):
             if (place := (_LEASES, shard, lease)) >= start:
@@ -172,14 +166,17 @@ def _rest(
                 is_renewed = expires_ms - ttl_ms >= copied_ms  # NB: a renewal changes no row
                 if is_renewed or not state.store.lease_size(lease):
                     yield place, shard, values, 0
-    tokens = [row for row in state.tokens.rows() if shard_of_result(row[1].fingerprint) in wanted]
-    for token, (time_ms, fingerprint, result) in sorted(row for row in tokens if (_TOKENS, row[0]) >= start):
+    tokens = [
+        (name, first, stored)
+        for name, stored in state.tokens.rows()
+        if (first := stored.first_of(wanted)) is not None and (_TOKENS, name) >= start
+    ]
+    for name, shard, (time_ms, fingerprint, result) in sorted(tokens):
         if (age_ms := state.time_ms - time_ms) < KEPT_MS:
-            stored = (token, age_ms, fingerprint, result)
-            yield (_TOKENS, token), shard_of_result(fingerprint), stored, len(token) + len(result)
+            yield (_TOKENS, name), shard, (name, age_ms, fingerprint, result), len(name) + len(result)
     for row in sorted(row for row in state.client_tokens.rows() if (_CLIENTS, row.client) >= start[:2]):
         # A client isn't of one shard. Also without results, it tells which of its writes are settled.
-        kept = sorted(each for each in row.outcomes if shard_of_result(each[1].fingerprint) in wanted)
+        kept = sorted(each for each in row.outcomes if each[1].first_of(wanted) is not None)
         for at, seq in enumerate([seq for seq, _ in kept] or [0]):
             if (_CLIENTS, row.client, seq) >= start or not kept:
                 packed = pack_client(row._replace(outcomes=tuple(kept[at : at + 1])))
@@ -210,12 +207,12 @@ def _first(state: State) -> int:
     return state.shards.first_lease
 
 
-def _lease_values(state: State, lease: int) -> tuple[int, int, int, bool]:
-    """Its id, its TTL, when it expires if its shard stays here and is never frozen, and ``own``."""
+def _lease_values(state: State, lease: int) -> tuple[int, int, int, Any]:
+    """Its id, its TTL, when it expires if its shard stays here and is never frozen, and its origin."""
     row = state.leases.get(lease)
     assert row is not None
     assert state.shards is not None
     expires_ms = row.expires_ms
     if expires_ms > MAX_TIME_MS:
         expires_ms += state.shards.held[state.leases.shard_of(lease)].frozen_ms - HELD_MS
-    return lease, row.ttl_ms, max(0, expires_ms), row.own
+    return lease, row.ttl_ms, max(0, expires_ms), row.origin

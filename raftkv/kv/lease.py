@@ -13,8 +13,9 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Mapping
 from itertools import islice
 from struct import Struct
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
+from raftkv.kv.fair_share import NO_USER, FairShares
 from raftkv.kv.ordered import OrderedRows
 from raftkv.kv.ring import SHARDS
 
@@ -30,7 +31,7 @@ MIN_ID, MAX_ID = -(1 << 63), (1 << 63) - 1  # only etcd's API makes use of all o
 MAX_OWN_ID = (1 << 53) - 1  # of other leases: exact also for JSON readers that only have floats
 MAX_CHOSEN_ID = 1 << 52  # chosen by clients; automatic ids continue after it, and must not run out
 
-_ROW = Struct("<Qq?")  # a ``Lease``, without the shift of its shard
+_ROW = Struct("<Qq?")  # a ``Lease``, without the shift of its shard; its user follows
 _END = Struct(">QQ")  # a time and an id, so that the order of the bytes is that of the numbers
 
 
@@ -38,11 +39,29 @@ class Lease(NamedTuple):
     ttl_ms: int
     expires_ms: int  # cluster time, or see ``HELD_MS``
     own: bool  # created for one key with a TTL; removed with that key
+    user: str = NO_USER  # that was granted it. This only says in which share it counts, and permits nothing
+
+    @property
+    def origin(self) -> bool | tuple[bool, str]:
+        """``own`` and ``user`` as one value, in snapshots and moves."""
+        return self.own if self.user == NO_USER else (self.own, self.user)
+
+    @staticmethod
+    def of(ttl_ms: int, expires_ms: int, origin: Any) -> Lease:
+        """Raises ValueError if ``origin`` is invalid."""
+        match origin:
+            case bool(own):
+                return Lease(ttl_ms, expires_ms, own)
+            case [bool(own), str(user)]:
+                return Lease(ttl_ms, expires_ms, own, user)
+            case _:
+                raise ValueError("not a lease")
 
 
 class Leases:
     def __init__(self) -> None:
         self.next_id = 1
+        self.shares = FairShares()  # of their number
         self.first_sharded: int | None = None  # from this id on, an id modulo 256 is the lease's shard
         self.due_ms = float("inf")  # cluster time; no lease expires before it
         self._leases = OrderedRows()  # by id
@@ -64,7 +83,14 @@ class Leases:
         return None if row is None else self._unpack(lease, row, self._shifts_ms)
 
     def grant(
-        self, ttl_ms: int, time_ms: int, *, own: bool = False, lease: int = 0, shard: int | None = None
+        self,
+        ttl_ms: int,
+        time_ms: int,
+        *,
+        own: bool = False,
+        lease: int = 0,
+        shard: int | None = None,
+        user: str = NO_USER,
     ) -> int:
         """Grant a lease from ``time_ms`` on, and return its id. ``lease``: an unused id; 0: choose one.
         ``shard``: that it is for.
@@ -73,7 +99,7 @@ class Leases:
             is_sharded = self.first_sharded is not None
             lease = -(-self.next_id // SHARDS) * SHARDS + (shard or 0) if is_sharded else self.next_id
             self.next_id = lease + 1
-        self.add(lease, Lease(ttl_ms, time_ms + ttl_ms, own))
+        self.add(lease, Lease(ttl_ms, time_ms + ttl_ms, own, user))
         return lease
 
     def keep_alive(self, lease: int, time_ms: int) -> Lease | None:
@@ -81,7 +107,7 @@ class Leases:
         known = self.get(lease)
         if known is None:
             return None
-        renewed = Lease(known.ttl_ms, time_ms + known.ttl_ms, known.own)
+        renewed = Lease(known.ttl_ms, time_ms + known.ttl_ms, known.own, known.user)
         if known.expires_ms != HELD_WITHOUT_SHARD_MS:
             self._put(lease, renewed)
         return renewed
@@ -96,6 +122,7 @@ class Leases:
     def remove(self, lease: int) -> None:
         self._by_shard[lease % SHARDS].discard(lease)
         if (row := self._leases.remove(_key(lease))) is not None:
+            self.shares.add(_user_in(row), -1)
             self._remove_end(lease, _end_of(lease, row))
 
     def remove_own(self, leases: Iterable[int]) -> None:
@@ -103,8 +130,9 @@ class Leases:
         keys, ends = [], {}
         for lease in leases:
             row = self._leases.bucket(key := _key(lease)).get(key)
-            if row is not None and row[-1]:  # ``own``
+            if row is not None and row[_ROW.size - 1]:  # ``own``
                 self._by_shard[lease % SHARDS].discard(lease)
+                self.shares.add(_user_in(row), -1)
                 keys.append(key)
                 ends[lease] = _end_of(lease, row)
         self._leases.remove_all(keys)
@@ -187,15 +215,15 @@ class Leases:
         return ((lease, self._unpack(lease, row, shifts_ms)) for lease, row in rows)
 
     def _unpack(self, lease: int, row: bytes, shifts_ms: Mapping[int, int]) -> Lease:
-        ttl_ms, expires_ms, own = _ROW.unpack(row)
+        ttl_ms, expires_ms, own = _ROW.unpack_from(row)
         if shifts_ms:
             expires_ms += shifts_ms.get(shard := self.shard_of(lease), 0)
             if shard == NO_SHARD and expires_ms > MAX_TIME_MS:
                 expires_ms = HELD_WITHOUT_SHARD_MS
-        return Lease(ttl_ms, expires_ms, own)
+        return Lease(ttl_ms, expires_ms, own, _user_in(row))
 
     def _put(self, lease: int, row: Lease) -> None:
-        ttl_ms, end_ms, own = row
+        ttl_ms, end_ms, own, user = row
         # NB: a snapshot's leases are read before it is known whether there are shards. Held ones tell theirs.
         shard, is_shifted = self.shard_of(lease), True
         if end_ms > MAX_TIME_MS:
@@ -206,9 +234,11 @@ class Leases:
             is_shifted = shard in self._shifts_ms and not self.is_held(shard)
         if is_shifted:
             end_ms -= self._shifts_ms[shard]
-        key, packed = _key(lease), _ROW.pack(ttl_ms, end_ms, own)
+        key, packed = _key(lease), _ROW.pack(ttl_ms, end_ms, own) + user.encode()
         bucket = self._leases.bucket(key)
+        self.shares.add(user, 1)
         if key in bucket:
+            self.shares.add(_user_in(bucket[key]), -1)
             self._remove_end(lease, _end_of(lease, bucket[key]))
             bucket[key] = packed
         else:
@@ -245,7 +275,11 @@ def _end(end_ms: int, lease: int) -> bytes:
 
 
 def _end_of(lease: int, row: bytes) -> bytes:
-    return _END.pack(_ROW.unpack(row)[1] - MIN_ID, lease - MIN_ID)
+    return _END.pack(_ROW.unpack_from(row)[1] - MIN_ID, lease - MIN_ID)
+
+
+def _user_in(row: bytes) -> str:
+    return row[_ROW.size :].decode()
 
 
 def _first_of(ends: OrderedRows) -> tuple[int, int] | None:

@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 OLDEST_LEVEL = 1  # assumed for a release that reports none
-FEATURE_LEVEL = 7
+FEATURE_LEVEL = 8
 
 FEATURES: Mapping[str, int] = {
     "history": 2,
@@ -21,5 +21,6 @@ FEATURES: Mapping[str, int] = {
     "etcd": 5,
     "costs of writes": 6,  # see ``work.costs_at``
     "costs of deletions": 7,
+    "users' shares": 8,  # of tables
 }
 """The level that introduced each feature. Features that aren't listed have existed since the first level."""

@@ -14,6 +14,7 @@ from raftkv.kv.client_tokens import ClientToken, is_sound
 from raftkv.kv.commands import BatchId, Opcode, decode_batch, encode_batch
 from raftkv.kv.etcd import execution, importing
 from raftkv.kv.etcd.state import Import
+from raftkv.kv.fair_share import NO_USER
 from raftkv.kv.history import History
 from raftkv.kv.interface import Applied
 from raftkv.kv.levels import FEATURE_LEVEL, FEATURES, OLDEST_LEVEL
@@ -57,10 +58,10 @@ from raftkv.kv.work import (
 _PUT = int(Opcode.PUT)
 _GET = int(Opcode.GET)
 _DELETE = int(Opcode.DELETE)
-_ONCE = (Opcode.ONCE, Opcode.ONCE_FOR_CLIENT)
+_WRAPPERS = (Opcode.AS_USER, Opcode.ONCE, Opcode.ONCE_FOR_CLIENT)
 _STEP = [Opcode.SHARDS]  # of a move
-_NOT_IN_BATCH = tuple(map(int, (Opcode.BATCH, Opcode.LEVEL, Opcode.SHARDS, Opcode.ETCD, *_ONCE)))
-_NESTED = [[each] for each in _ONCE]
+_NOT_IN_BATCH = tuple(map(int, (Opcode.BATCH, Opcode.LEVEL, Opcode.SHARDS, Opcode.ETCD, *_WRAPPERS)))
+_NESTED = [[each] for each in _WRAPPERS]
 _FREED_BUCKETS = 8  # per batch; takes about half a millisecond
 
 
@@ -303,6 +304,11 @@ class KvMachine(State):
                 list(inner),
             ] if inner[:1] not in _NESTED and is_sound(ClientToken(client, seq, low)):
                 return execute_once(self, ClientToken(client, seq, low), fingerprint, inner, self._execute)
+            case [Opcode.AS_USER, str(user), list(inner)] if inner[:1] not in ([Opcode.AS_USER], _STEP):
+                self.user = user
+                result = self._execute(inner)
+                self.user = NO_USER
+                return result
             case [Opcode.TICK]:
                 return Done(self.store.revision)
             case [Opcode.COMPACT, int(revision)]:
@@ -346,7 +352,7 @@ class KvMachine(State):
                 return Malformed("a level that this machine doesn't have")
 
     def _execute_txn(self, command: list[Any], work: Work) -> Result:
-        txn = OpenTxn(self.store, self.leases, self.time_ms, work)
+        txn = OpenTxn(self.store, self.leases, self.time_ms, work, self.user)
         try:
             match command:
                 case [Opcode.GRANT, int(lease), int(ttl_ms), *key]:

@@ -19,7 +19,7 @@ from raftkv.kv.ring import SHARDS
 from raftkv.kv.row import check_row, lease_of
 from raftkv.kv.shards import STATE_KEY, Shards, Stage, Step, advance
 from raftkv.kv.state import State
-from raftkv.kv.token import StoredResult
+from raftkv.kv.stored_result import StoredResult
 
 MAX_SWEPT = 1_000  # keys or leases in one SWEEP
 _MAX_TIME_MS = 1 << 48  # 9,000 years
@@ -107,7 +107,7 @@ def _advance(state: State, step: Step, shard: int, epoch: int, rest: Sequence[An
 
 def _import(state: State, shard: int, epoch: int, rest: Sequence[Any]) -> Result:
     """``rest``: the ``piece_number``, the source's revision, rows ``[key, row | nil ...]``, leases
-    ``[id, ttl_ms, expires_ms, own ...]`` by the source's time, idempotency keys
+    ``[id, ttl_ms, expires_ms, origin ...]`` by the source's time, idempotency keys
     ``[token, age_ms, fingerprint, result ...]``, and those of clients (``pack_client``).
 
     The first piece after all rows has nil instead of them. Leases without keys come only from then on.
@@ -120,13 +120,16 @@ def _import(state: State, shard: int, epoch: int, rest: Sequence[Any]) -> Result
     if held.stage is not Stage.STAGING or held.epoch != epoch or held.has_rows or not is_next:
         return _wrong(state, f"shard {shard} doesn't expect piece {number} of move {epoch}")
     rows = list(_in_groups(flat or (), 2))
-    leased = {lease: Lease(ttl_ms, end_ms, bool(own)) for lease, ttl_ms, end_ms, own in _in_groups(leases, 4)}
+    leased = {lease: Lease.of(*values) for lease, *values in _in_groups(leases, 4)}
     results = list(_in_groups(tokens, 4))
     renewed = [_renewed(unpack_client(row), state.time_ms) for row in _in_groups(clients, 4)]
     _check_piece(state.shards, shard, revision, rows, leased)
     if any([type(each) for each in result] != [str, int, bytes, bytes] for result in results):
         raise ValueError("not an idempotency key")
     _check_numbers([age_ms for _, age_ms, _, _ in results], _MAX_TIME_MS)
+    stored = [
+        (name, StoredResult(state.time_ms - age_ms, *rest).checked()) for name, age_ms, *rest in results
+    ]
     if flat is None:  # they may have ended meanwhile
         for lease in state.leases.without_keys(shard, state.store.keys_by_lease):
             state.leases.remove(lease)
@@ -134,8 +137,8 @@ def _import(state: State, shard: int, epoch: int, rest: Sequence[Any]) -> Result
     for lease, lease_row in leased.items():
         state.leases.add(lease, lease_row._replace(expires_ms=HELD_MS + lease_row.expires_ms))
     state.store.adopt(rows)
-    for token, age_ms, fingerprint, result in results:
-        state.tokens.merge(token, StoredResult(state.time_ms - age_ms, fingerprint, result))
+    for name, result in stored:
+        state.tokens.merge(name, result)
     for client in renewed:
         state.client_tokens.merge(client)
     state.shards.put(shard, held._replace(pieces=number))

@@ -6,9 +6,11 @@ from collections.abc import Callable
 from typing import Any, cast
 
 from raftkv.kv.client_tokens import ClientToken
-from raftkv.kv.results import Reason, Rejected, Result, pack_for_retry, unpack_result
+from raftkv.kv.commands import Opcode
+from raftkv.kv.results import BatchResult, Reason, Rejected, Result, pack_for_retry
 from raftkv.kv.state import State
-from raftkv.kv.token import StoredResult, TokenRejected
+from raftkv.kv.stored_result import StoredResult
+from raftkv.kv.token import TokenRejected
 
 
 def execute_once(
@@ -18,21 +20,27 @@ def execute_once(
     command: list[Any],
     execute: Callable[[list[Any]], Result],
 ) -> Result:
-    """The result of ``command``, or the stored one if it was executed before."""
+    """The result of ``command``, or the stored one if it was executed before. In a sharded store, a batch is
+    executed once in each shard: see ``stored_result``.
+    """
     table: Any = state.tokens if isinstance(token, str) else state.client_tokens
-    known = table.look_up(token, state.time_ms)
+    name = table.named(state.user, token)
+    known = table.look_up(name, state.time_ms)
     revision = state.store.revision
     if isinstance(known, TokenRejected):
         return Rejected(*known, revision)
-    if known is None:
-        result = execute(command)
+    shard = None if state.shards is None else state.shards.shard_of(command)
+    batch_shard = (shard or 0) if state.shards is not None and command[:1] == [Opcode.BATCH] else None
+    if known is not None:
+        if not known.fingerprint.startswith(fingerprint):
+            detail = "this idempotency key was already used for a different request"
+            return Rejected(Reason.TOKEN_REUSED, detail, revision)
+        if (stored := known.for_retry(batch_shard)) is not None or batch_shard is None:
+            return cast(Result, stored)
+    result = execute(command)
+    if batch_shard is None:
         kept = pack_for_retry(result, state.store.revision)
-        # In a sharded store, the fingerprint ends with the shard: the result moves along with it.
-        shard = None if state.shards is None else state.shards.shard_of(command)
-        mark = b"" if shard is None else bytes([shard])
-        table.add(token, StoredResult(state.time_ms, fingerprint + mark, kept))
-        return result
-    if not known.fingerprint.startswith(fingerprint):
-        detail = "this idempotency key was already used for a different request"
-        return Rejected(Reason.TOKEN_REUSED, detail, revision)
-    return cast(Result, unpack_result(known.result))
+        table.add(name, StoredResult.of_command(state.time_ms, fingerprint, shard, kept))
+    elif isinstance(result, BatchResult):  # else none of its operations was executed
+        table.add(name, StoredResult.of_batch(state.time_ms, fingerprint, batch_shard, result))
+    return result

@@ -191,6 +191,8 @@ class Shards:
         match command:
             case [Opcode.BATCH, list()] if not is_stored:
                 return None  # each of its commands is checked by itself
+            case [Opcode.AS_USER, _, [int(opcode), *_] as inner] if opcode != Opcode.AS_USER:
+                return self._object(inner, revision, is_stored=is_stored)
             case [Opcode.ONCE | Opcode.ONCE_FOR_CLIENT, *_, list(inner)] if not is_stored:
                 return self._object(inner, revision, is_stored=True)
         try:

@@ -10,8 +10,8 @@ Every chunk is a flat msgpack array. A state machine of level 1 is written in ve
 
 Later levels are written in version 3: the first chunk has all of ``Head``, and between 2 and 3 there are
 
-- leases, ordered by id: ``[id, ttl_ms, expires_ms, own ...]``,
-- idempotency keys, oldest first: ``[token, time_ms, fingerprint, result ...]``,
+- leases, ordered by id: ``[id, ttl_ms, expires_ms, origin ...]`` (see ``Lease.origin``),
+- idempotency keys, oldest first: ``[name, time_ms, fingerprint, result ...]``,
 - clients with their idempotency keys, longest idle first: ``[client, used_ms, low, outcomes ...]``, where
   ``outcomes`` is a msgpack array ``[seq, time_ms, fingerprint, result ...]``,
 - the history, oldest first: ``[begun_ms, revision, key, new, old ...]``. ``begun_ms`` is the time when a
@@ -41,7 +41,7 @@ from raftkv.kv.levels import FEATURE_LEVEL, OLDEST_LEVEL
 from raftkv.kv.row import MAX_REVISION, check_row, lease_of
 from raftkv.kv.state import State
 from raftkv.kv.store_snapshot import MAX_PIECE_ROWS
-from raftkv.kv.token import StoredResult
+from raftkv.kv.stored_result import StoredResult
 
 VERSION = 4
 PLAIN_VERSION = 3  # without a state of etcd's API
@@ -144,7 +144,7 @@ def _beyond_rows(machine: State, history: History) -> tuple[dict[str, int], Iter
         "restored_revision": machine.store.restored_revision,
         "clients": len(clients),
     }
-    lease_rows = ((lease, *row) for lease, row in leases)
+    lease_rows = ((lease, row.ttl_ms, row.expires_ms, row.origin) for lease, row in leases)
     token_rows = ((token, *outcome) for token, outcome in tokens)
     client_rows = map(pack_client, clients)
     return head, chain(
@@ -258,14 +258,14 @@ class Restore(Generic[Machine]):
 
     def _take_leases(self, chunk: bytes) -> None:
         leases = self._machine.leases
-        for lease, ttl_ms, expires_ms, own in self._rows_of(chunk, "leases"):
-            if not all(type(each) is int for each in (lease, ttl_ms, expires_ms)) or type(own) is not bool:
+        for lease, ttl_ms, expires_ms, origin in self._rows_of(chunk, "leases"):
+            if not all(type(each) is int for each in (lease, ttl_ms, expires_ms)):
                 raise ValueError("not a lease")
             is_possible = 0 != lease <= MAX_ID and not leases.next_id <= lease <= MAX_CHOSEN_ID
             has_times = 0 < ttl_ms < MAX_TIME_MS and -MAX_TIME_MS < expires_ms <= HELD_WITHOUT_SHARD_MS
             if not is_possible or not has_times or leases.get(lease) is not None:
                 raise ValueError("a lease has invalid numbers")
-            leases.add(lease, Lease(ttl_ms, expires_ms, own))
+            leases.add(lease, Lease.of(ttl_ms, expires_ms, origin))
 
     def _take_tokens(self, chunk: bytes) -> None:
         tokens = self._machine.tokens
@@ -275,7 +275,7 @@ class Restore(Generic[Machine]):
                 raise ValueError("not an idempotency key")
             if tokens.get(token) is not None:
                 raise ValueError("an idempotency key is repeated")
-            tokens.add(token, StoredResult(time_ms, fingerprint, result))
+            tokens.add(token, StoredResult(time_ms, fingerprint, result).checked())
 
     def _take_clients(self, chunk: bytes) -> None:
         for row in self._rows_of(chunk, "clients"):

@@ -5,6 +5,7 @@ from __future__ import annotations
 from raftkv.kv.client_tokens import ClientTokens, parse_token
 from raftkv.kv.commands import Sessions
 from raftkv.kv.etcd.state import EtcdState
+from raftkv.kv.fair_share import NO_USER
 from raftkv.kv.lease import Leases
 from raftkv.kv.levels import OLDEST_LEVEL
 from raftkv.kv.shards import Shards
@@ -25,12 +26,13 @@ class State:
         self.etcd = EtcdState()
         self.level = OLDEST_LEVEL
         self.time_ms = 0  # cluster time of the last batch
+        self.user = NO_USER  # of the command that is being executed, so it isn't in snapshots
 
-    def knows(self, token: str) -> bool:
+    def knows(self, user: str, token: str) -> bool:
         """Whether a command with this idempotency key was applied, and its result is still stored."""
-        by_client = parse_token(token)
-        known = self.tokens.get(token) if by_client is None else self.client_tokens.get(by_client)
-        return known is not None
+        if (by_client := parse_token(token)) is None:
+            return self.tokens.get(self.tokens.named(user, token)) is not None
+        return self.client_tokens.get(self.client_tokens.named(user, by_client)) is not None
 
     @property
     def due_ms(self) -> float:

@@ -11,6 +11,7 @@ from typing import Any
 
 from raftkv.kv.commands import KEYS_ONLY, REVERSE, Condition, ConditionKind, Opcode, Target
 from raftkv.kv.compare import compare_error, range_holds, row_holds
+from raftkv.kv.fair_share import NO_USER, share_used_up
 from raftkv.kv.lease import MAX_CHOSEN_ID, MAX_LEASES, MAX_TTL_MS, MIN_TTL_MS, Leases
 from raftkv.kv.places import shard_of_row
 from raftkv.kv.results import (
@@ -68,7 +69,9 @@ def no_such_lease(lease: int, revision: int) -> Rejected:
 class OpenTxn:
     """Commit it at most once. Methods raise ``TxnFailed`` and ``BudgetExceeded``; then call ``roll_back``."""
 
-    def __init__(self, store: Store, leases: Leases, time_ms: int, work: Work) -> None:
+    def __init__(self, store: Store, leases: Leases, time_ms: int, work: Work, user: str = NO_USER) -> None:
+        """``user``: the leases that it grants are this one's."""
+        self._user = user
         self._store = store
         self._work, self._costs = work, work.costs
         self._leases = leases
@@ -284,13 +287,15 @@ class OpenTxn:
 
     def add_lease(self, ttl_ms: int, *, own: bool = False, lease: int = 0, key: bytes | None = None) -> int:
         """``grant``, with an id and a TTL that were checked."""
-        if len(self._leases) >= MAX_LEASES:
-            raise TxnFailed(self._rejected(Reason.TOO_MANY_LEASES, f"there are {MAX_LEASES} leases already"))
+        user, shares = self._user, self._leases.shares
+        if not shares.admits(user, MAX_LEASES):
+            why = share_used_up(user, "leases") if shares[user] else f"there are {MAX_LEASES} leases already"
+            raise TxnFailed(self._rejected(Reason.TOO_MANY_LEASES, why))
         if lease and self._leases.get(lease) is not None:
             raise TxnFailed(self._rejected(Reason.LEASE_EXISTS, f"there is a lease {lease} already"))
         self._work.spend(GRANT)
         shard = None if key is None else shard_of_row(key)
-        granted = self._leases.grant(ttl_ms, self._time_ms, own=own, lease=lease, shard=shard)
+        granted = self._leases.grant(ttl_ms, self._time_ms, own=own, lease=lease, shard=shard, user=user)
         self._granted.append(granted)
         return granted
 

@@ -126,6 +126,7 @@ class Hub:
         self._noted = _Noted()
         self._late_changes = store.late_changes
         self.beats = 0
+        self.for_queues = 0  # watchers of requests that wait for locks, which have a limit of their own
         self.is_closed = False
         self._watchers: dict[Watcher, None] = {}
         self._keys: dict[bytes, dict[Watcher, None]] = {}

@@ -58,6 +58,7 @@ class ModelLease(NamedTuple):
     ttl_ms: int
     expires_ms: int
     own: bool  # it belongs to one key, and ends with it
+    user: str
 
 
 class ModelSummary(NamedTuple):
@@ -93,6 +94,7 @@ class StoreModel:
         self._limit = 0  # steps per command
         self._worked = 0  # steps of the entry so far
         self._budget = _UNLIMITED
+        self._user = ""
         self._pending: dict[bytes, KeyVersion] = {}
         self._written: list[bytes] = []
 
@@ -166,6 +168,11 @@ class StoreModel:
                 return BatchResult(results, self.keys.revision)
             case [Opcode.ONCE | Opcode.ONCE_FOR_CLIENT, *_]:
                 return self._execute_once(command)
+            case [Opcode.AS_USER, user, inner]:
+                self._user = user
+                result = self.execute(inner)
+                self._user = ""
+                return result
             case [Opcode.COMPACT, upto]:
                 if upto > revision:
                     return self._rejected(Reason.FUTURE_REVISION)
@@ -174,8 +181,8 @@ class StoreModel:
             case [Opcode.KEEP_ALIVE | Opcode.REVOKE, lease] if lease not in self._leases:
                 return self._rejected(Reason.NO_SUCH_LEASE)
             case [Opcode.KEEP_ALIVE, lease]:
-                ttl_ms, _, own = self._leases[lease]
-                renewed = ModelLease(ttl_ms, self._time_ms + ttl_ms, own)
+                ttl_ms = self._leases[lease].ttl_ms
+                renewed = self._leases[lease]._replace(expires_ms=self._time_ms + ttl_ms)
                 self._leases = {**self._leases, lease: renewed}
                 return LeaseResult(lease, ttl_ms, renewed.expires_ms)
             case [Opcode.REVOKE, lease]:
@@ -191,6 +198,7 @@ class StoreModel:
 
     def _execute_once(self, command: Sequence[Any]) -> Result:
         fingerprint, inner = command[-2:]
+        command = [command[0], self.known.name_of(command, self._user), *command[2:]]
         known = self.known.look_up(command, self._time_ms)
         if known is RELEASED:
             return self._rejected(Reason.KEY_RELEASED)
@@ -316,7 +324,7 @@ class StoreModel:
         self._budget.spend(GRANT)
         lease = lease or self._next_lease
         self._next_lease = max(self._next_lease, lease + 1)
-        self._leases = {**self._leases, lease: ModelLease(ttl_ms, self._time_ms + ttl_ms, own)}
+        self._leases = {**self._leases, lease: ModelLease(ttl_ms, self._time_ms + ttl_ms, own, self._user)}
         return lease
 
     # -- the state that the current command sees -----------------------------------------------------------

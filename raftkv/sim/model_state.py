@@ -99,6 +99,14 @@ class KnownResults:
         self.tokens: list[tuple[str, int, bytes, Any]] = []  # (token, time, fingerprint, result)
         self.clients: dict[str, ClientResults] = {}  # NB: copied before each change, as snapshots share it
 
+    def name_of(self, command: Sequence[Any], user: str) -> str:
+        """Of its key or client. Users don't share any, but one without a user is the same for all."""
+        names = [each[0] for each in self.tokens] if command[0] == Opcode.ONCE else list(self.clients)
+        key = command[1]
+        own = f"{user}\n{key}" if user else key
+        same = sorted(name for name in names if name == key or (not user and name.endswith(f"\n{key}")))
+        return same[0] if same and own not in names else own
+
     def look_up(self, command: Sequence[Any], time_ms: int) -> Any:
         """(fingerprint, result) of the previous command with the same key, None, or ``RELEASED``."""
         if command[0] == Opcode.ONCE:

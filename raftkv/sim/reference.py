@@ -157,7 +157,10 @@ def _decode_snapshot(chunks: Iterable[bytes]) -> StateParts:
     level, time_ms, compacted, checksum, next_lease, leases, tokens, changes, _, clients = more or _LEVEL_1
     if (version, level) not in {(1, 1), (PLAIN_VERSION, FEATURE_LEVEL)}:
         raise InvariantBroken(f"a snapshot of version {version} has feature level {level}")
-    rows = {lease: tuple(row) for lease, *row in _rows(found, 4, leases)}
+    rows = {
+        lease: (ttl_ms, expires_ms, *(origin if isinstance(origin, list) else (origin, "")))
+        for lease, ttl_ms, expires_ms, origin in _rows(found, 4, leases)
+    }
     by_token = [
         (token, at_ms, fingerprint, unpack_result(result))
         for token, at_ms, fingerprint, result in _rows(found, 4, tokens)

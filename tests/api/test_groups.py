@@ -281,11 +281,7 @@ def test_a_client_with_batches_for_all_shards_counts_as_one(groups: Groups) -> N
         assert first.json["results"] == again.json["results"]
         for node in (groups.home, groups.other):
             (client,) = node.service.machine.client_tokens.rows()
-            assert len(client.outcomes) == (1 if node is groups.other else len({*map(shard_of_put, puts)}))
-
-
-def shard_of_put(put: dict[str, Any]) -> int:
-    return shard_of(put["put"]["key"].encode())
+            assert len(client.outcomes) == 1
 
 
 def test_nothing_is_written_while_nothing_moves(groups: Groups) -> None:

@@ -31,6 +31,7 @@ from raftkv.kv.commands import (
     Opcode,
     Relation,
     Target,
+    encode_as_user,
     encode_batch,
     encode_batch_of,
     encode_compact,
@@ -152,6 +153,7 @@ def test_every_command_is_shown() -> None:
             "batch [delete a; delete a; delete a; delete a; and 1 more]"
         ),
         encode_once("token", b"f", encode_delete(b"a")): "once: delete a",
+        encode_as_user("shop", encode_delete(b"a")): "as shop: delete a",
         encode_grant(5000): "grant ttl_ms=5000",
         encode_keep_alive(7): "keep alive lease=7",
         encode_revoke(7): "revoke lease=7",

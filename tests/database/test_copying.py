@@ -226,7 +226,7 @@ async def test_an_idempotency_key_keeps_its_age() -> None:
     await move(store, "g2")
     await pass_time(store, "g2", 999)
     assert await store.call("put", KEY, b"", idempotency_key="once") == first
-    assert restored(store.services["g2"].machine).knows("once")
+    assert restored(store.services["g2"].machine).knows("", "once")
     await pass_time(store, "g2", 1)
     second = await store.call("put", KEY, b"", idempotency_key="once")
     assert second.revision > first.revision

@@ -54,6 +54,7 @@ DATABASE: dict[str, Any] = {
     "shard_load": (inf,),
     "statistics": (),
     "transact": (PUT, {"adds_bytes": 1, **SOON}),
+    "user": None,
     "view": (b"a", None),
     "wait_for_change": (b"k", 0, {"until": inf}),
     "watch": (b"k", b"l"),

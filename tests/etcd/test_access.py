@@ -171,3 +171,29 @@ def test_a_lease_is_checked_once(node: RestNode, rpc: Grpc, monkeypatch: pytest.
     monkeypatch.setattr(node.service.database, "leased_keys", lambda lease: checked.append(lease) or [])
     rpc("Txn", success=[{"request_put": {"key": b"k%d" % at, "lease": 1}} for at in range(9)])
     assert checked == [1]
+
+
+def test_logins_in_quick_succession_enter_the_log_once(node: RestNode, rpc: Grpc) -> None:
+    rpc("AuthEnable")
+    names = ["reader", "writer"] * 3
+    tokens = {rpc("Authenticate", name=name, password="pw").token for name in names}
+    assert len(tokens) == len(node.service.machine.etcd.logins) == 2
+    log_in(rpc, "root")
+    rpc("UserChangePassword", name="reader", password="new")
+    assert rpc("Authenticate", name="reader", password="new").token not in tokens
+
+
+@pytest.mark.parametrize("node", [{"max_watches": 4}], indirect=True)
+def test_a_user_has_a_share_of_streams_and_leases(rpc: Grpc, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("raftkv.kv.txn.MAX_LEASES", 4)
+    rpc("AuthEnable")
+    log_in(rpc, "both")
+    leases = [rpc("LeaseGrant", TTL=600).ID for _ in range(2)]
+    streams = [rpc.stream("Watch", {"create_request": KEY}) for _ in range(2)]
+    assert all(next(each).created for each in streams)
+    assert "share of the streams" in error_of(rpc, "Watch", {"create_request": KEY})
+    assert "share of the leases" in error_of(rpc, "LeaseGrant", {"TTL": 600})
+    log_in(rpc, "writer")
+    assert rpc("LeaseGrant", TTL=600).ID not in leases
+    log_in(rpc, "reader")
+    assert not error_of(rpc, "Watch", {"create_request": KEY})

@@ -78,6 +78,7 @@ def test_numbers_on_disk_stay_what_they_are() -> None:
         "REVOKE": 14,
         "COMPACT": 15,
         "ONCE_FOR_CLIENT": 16,
+        "AS_USER": 19,
         "SHARDS": 17,
         "ETCD": 18,
     }

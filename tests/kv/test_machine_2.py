@@ -118,7 +118,7 @@ def compare(machine: KvMachine, model: Model, random: Random) -> None:
     store = machine.store
     assert store.revision == model.revision
     assert {key: _row(item) for key, item in store.page(b"", None, 100).items} == model.now
-    assert {lease: tuple(row) for lease, row in machine.leases.rows()} == model.leases
+    assert {lease: row[:3] for lease, row in machine.leases.rows()} == model.leases
     assert store.history is not None
     oldest = store.history.compacted
     after = random.randint(oldest, model.revision)
@@ -146,7 +146,13 @@ def derived(machine: KvMachine) -> Any:
     while history._gone:  # it gives memory back in small steps
         history.free_some()
     return (
-        (len(store), store.size_bytes, store.emptied_leases, len(machine.tokens), machine.tokens._bytes),
+        (
+            len(store),
+            store.size_bytes,
+            store.emptied_leases,
+            len(machine.tokens),
+            machine.tokens._bytes.total,
+        ),
         {lease: store.leased(lease) for lease in dict(machine.leases.rows())},
         (len(history), history.size_bytes, history.last_revision, history.checksum, history.time_ms),
         [history.compactable(keep, before_ms) for keep in (0, 5, 50) for before_ms in (0, 100, 1 << 40)],

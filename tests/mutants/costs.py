@@ -8,7 +8,8 @@ from typing import Any
 from raftkv.kv.client_tokens import ClientRow, ClientToken, ClientTokens
 from raftkv.kv.machine import KvMachine
 from raftkv.kv.results import Result
-from raftkv.kv.token import StoredResult, TokenRejected
+from raftkv.kv.stored_result import StoredResult
+from raftkv.kv.token import TokenRejected
 from raftkv.kv.txn import OpenTxn
 from raftkv.kv.work import BudgetExceeded, Work
 from raftkv.replica.writes import PendingCommands

@@ -20,7 +20,8 @@ from raftkv.kv.range_reader import RangeReader
 from raftkv.kv.results import Result, unpack_result
 from raftkv.kv.row import item_of
 from raftkv.kv.store import Item, Overlay, Store
-from raftkv.kv.token import StoredResult, Tokens
+from raftkv.kv.stored_result import StoredResult
+from raftkv.kv.token import Tokens
 from raftkv.kv.txn import OpenTxn
 from raftkv.server.housekeeping import Housekeeping
 from raftkv.sim.checked_node import CheckedMachine

@@ -14,7 +14,8 @@ from raftkv.consensus.transfer import Transfers
 from raftkv.consensus.types import NodeId, Run
 from raftkv.database import consistency as consistency_module
 from raftkv.database import reads as reads_module
-from raftkv.kv.token import KEPT_MS, StoredResult, TokenRejected, Tokens
+from raftkv.kv.stored_result import StoredResult
+from raftkv.kv.token import KEPT_MS, TokenRejected, Tokens
 from raftkv.kv.txn import OpenTxn
 from raftkv.server import founders as founders_module
 from raftkv.server.creation import Founder, missing

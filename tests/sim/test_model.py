@@ -12,6 +12,7 @@ from raftkv.kv.commands import (
     Compare,
     Relation,
     Target,
+    encode_as_user,
     encode_batch_of,
     encode_compact,
     encode_delete,
@@ -65,6 +66,11 @@ STEPS = (  # (cluster time, command): each changes something
     (270, encode_once(client_token(CLIENT, 1, 1), b"print", encode_increment(b"n", 1))),  # late
     (280, encode_delete_range(b"", None, 2)),
     (290, encode_delete_range(b"", None)),
+    (300, encode_as_user("ada", encode_once("hers", b"print", encode_grant(500)))),
+    (310, encode_as_user("bob", encode_once("hers", b"other", encode_put(b"i", b"z", ttl_ms=500)))),
+    (320, encode_once("hers", b"print", encode_grant(500))),  # credentials have become optional
+    (330, encode_as_user("ada", COUNT)),  # and required
+    (340, encode_as_user("ada", encode_once(client_token("0" * 32, 1, 1), b"print", encode_grant(500)))),
 )  # fmt: skip
 
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-from collections import Counter
 from time import perf_counter
 from typing import Any
 from urllib.parse import urlencode
@@ -23,6 +22,7 @@ from raftkv.database.large_requests import LARGE_BYTES, in_batches, pause_if_lar
 from raftkv.errors import Outcome, PermissionDenied, RaftkvError, TooManyRequests, Unauthenticated
 from raftkv.etcd.messages import Fields, Message
 from raftkv.kv.etcd.commands import encode
+from raftkv.kv.fair_share import FairShares, share_used_up
 from raftkv.logs import get_logger
 
 logger = get_logger(__name__)
@@ -69,8 +69,8 @@ class EtcdServer:
         self.time = self._loop.time
         self._accounts = database.accounts
         self._audit = audit
-        self._waiting: dict[EtcdCall, None] = {}
-        self._waiting_counts = Counter[bool]()  # by whether they are reads
+        self._waiting: dict[EtcdCall, str] = {}
+        self._waiting_counts = FairShares(), FairShares()  # by ``is_read``
         self._strangers: dict[EtcdCall, None] = {}  # calls without credentials that wait for their client
         self._timer: asyncio.TimerHandle | None = None
 
@@ -234,20 +234,21 @@ class EtcdServer:
         is_read = call.method.is_read
         if self.traffic.is_draining:
             raise Status(Code.UNAVAILABLE, STOPPED)
-        if self._waiting_counts[is_read] >= self.limits.max_watches:
+        if self._waiting_counts[is_read].total >= self.limits.max_watches:
             raise Status(Code.UNAVAILABLE, "raftkv: this node has too many streams (--max-watches)")
+        if not self._waiting_counts[is_read].admits(call.database.user, self.limits.max_watches):
+            raise Status(Code.UNAVAILABLE, f"raftkv: {share_used_up(call.database.user, 'streams')}")
         if call.usage is not None:
             if not call.usage.maybe_open_stream(is_read, call):
                 raise Status(Code.UNAVAILABLE, "raftkv: the user has too many streams (--max-watches)")
             if rate := call.usage.limits.requests_per_s:  # requests that wait for it count in the byte budget
                 call.max_waiting_bytes = SMALL_BYTES + rate * _WAITING_BYTES
-        self._waiting[call] = None
-        self._waiting_counts[is_read] += 1
+        user = self._waiting[call] = call.database.user
+        self._waiting_counts[is_read].add(user, 1)
         self._timer = self._timer or self._loop.call_later(_CHECK_S, self._check)
 
     def _forget_waiting(self, call: EtcdCall) -> None:
-        del self._waiting[call]
-        self._waiting_counts[call.method.is_read] -= 1
+        self._waiting_counts[call.method.is_read].add(self._waiting.pop(call), -1)
         if call.usage is not None:
             call.usage.close_stream(call.method.is_read, call)
 

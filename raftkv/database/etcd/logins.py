@@ -1,12 +1,16 @@
 """The tokens that etcd's clients get for a password. Every node accepts them, until they were unused there
 for an hour, or the password changes. Only their digests enter the log.
+
+Logins of a user that follow each other closely get the same token. So a user that logs in again and again,
+even one without permissions, neither fills the log nor pushes the tokens of others out of their table.
 """
 
 from __future__ import annotations
 
+import asyncio
 from hashlib import sha256
 from secrets import token_urlsafe
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 
 from raftkv.database.sessions import Session
 from raftkv.kv.etcd.commands import EtcdStep, encode
@@ -17,20 +21,32 @@ if TYPE_CHECKING:
 
 PREFIX = "login."
 MAX_IDLE_MS = 3_600_000
+_SAME_TOKEN_S = 5.0  # NB: not for long. A node that lacks the token only learns of a new one
+
+
+class _Issued(NamedTuple):
+    token: str
+    password: bytes  # see ``Login``
+    at_s: float  # the event loop's time
 
 
 class EtcdLogins:
     def __init__(self, database: Database, machine: KvMachine) -> None:
         self._database = database
         self._machine = machine
+        self._latest: dict[str, _Issued] = {}  # by user
 
     async def create(self, session: Session, deadline: float) -> str:
         """A token for a user whose password was just checked."""
         _ = session.access  # NB: the password may have changed while it was being checked
-        token = PREFIX + token_urlsafe(24)
-        command = encode([EtcdStep.LOGIN, _digest(token), session.user, self._password(session.user)])
-        await self._database.execute(command, deadline=deadline, feature="etcd")
-        return token
+        user, password, now_s = session.user, self._password(session.user), asyncio.get_running_loop().time()
+        issued = self._latest.get(user)
+        if issued is None or issued.password != password or now_s - issued.at_s >= _SAME_TOKEN_S:
+            issued = self._latest[user] = _Issued(PREFIX + token_urlsafe(24), password, now_s)
+        if not self.use(issued.token):
+            command = encode([EtcdStep.LOGIN, _digest(issued.token), user, password])
+            await self._database.execute(command, deadline=deadline, feature="etcd")
+        return issued.token
 
     def use(self, token: str) -> bool:
         """Whether this node knows the token. If so, its hour begins again."""

@@ -199,7 +199,8 @@ class EtcdOperations:
         if self._session is not None:
             self._session.require_any(Action.WRITE)
         command = encode([EtcdStep.GRANT, lease or randbits(62) | _LARGE_ID, ttl_ms])
-        granted: LeaseResult = await self._all.execute(command, deadline=deadline)
+        user = self._database.user
+        granted: LeaseResult = await self._all.execute(command, deadline=deadline, user=user, feature="etcd")
         return granted
 
     async def lease_ids(self) -> list[int]:

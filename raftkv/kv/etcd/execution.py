@@ -21,7 +21,7 @@ def execute(state: State, operation: Any, work: Work) -> Result:
     store, etcd = state.store, state.etcd
     if state.shards is not None:
         return Rejected(Reason.CROSS_SHARD, SHARDED, store.revision)
-    txn = EtcdTxn(store, state.leases, state.time_ms, work)
+    txn = EtcdTxn(store, state.leases, state.time_ms, work, state.user)
     match operation:
         case [EtcdStep.TXN | EtcdStep.PUT | EtcdStep.DELETE, *_]:
             result = txn.run(txn.choose(operation))

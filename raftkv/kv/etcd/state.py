@@ -43,6 +43,8 @@ class Import:
     def objection(self, command: Any, revision: int) -> Rejected | None:
         """Why ``command`` can't be executed while this runs: all revisions belong to etcd."""
         match command:
+            case [Opcode.AS_USER, _, [int(opcode), *_] as inner] if opcode != Opcode.AS_USER:
+                return self.objection(inner, revision)
             case [Opcode.LEVEL | Opcode.TICK | Opcode.COMPACT, *_]:
                 return None
             case [Opcode.ETCD, [EtcdStep.IMPORT | EtcdStep.LOGIN | EtcdStep.ALARM, *_]]:

@@ -1,0 +1,12 @@
+"""Tells a retry from another request with the same idempotency key. See ``kv/stored_result.py``."""
+
+from __future__ import annotations
+
+from hashlib import sha256
+
+from raftkv.kv.stored_result import FINGERPRINT_BYTES
+
+
+def fingerprint_of(request: bytes) -> bytes:
+    """``request``: an encoded command, or whatever else is equal in each retry."""
+    return sha256(request).digest()[:FINGERPRINT_BYTES]

@@ -1,0 +1,59 @@
+"""The rule for every bounded table that users share: a user gets more only while it has less than is free.
+
+So one user fills at most half of a table, the next one half of the rest, and a user that has little finds
+room. Nothing has to be configured, and nothing is evicted (decision 3731).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+
+NO_USER = ""  # of all requests if credentials aren't required, and of a node's own. It may fill a table
+
+
+class FairShares:
+    """How much each user has of one table, in the table's unit."""
+
+    def __init__(self) -> None:
+        self.total = 0
+        self._by_user: dict[str, int] = {}  # only those that have something
+
+    def __getitem__(self, user: str) -> int:
+        return self._by_user.get(user, 0)
+
+    def users(self) -> list[str]:
+        """Those that have something, sorted."""
+        return sorted(self._by_user)
+
+    def add(self, user: str, amount: int) -> None:
+        """``amount`` is negative for what is given back."""
+        self.total += amount
+        if user == NO_USER:
+            return
+        if held := self[user] + amount:
+            self._by_user[user] = held
+        else:
+            self._by_user.pop(user, None)
+
+    @contextmanager
+    def holding(self, user: str) -> Iterator[None]:
+        """Within the block, ``user`` has one more."""
+        self.add(user, 1)
+        try:
+            yield
+        finally:
+            self.add(user, -1)
+
+    def admits(self, user: str, capacity: int) -> bool:
+        """Whether ``user`` may have more of a table that has room for ``capacity``."""
+        if self[user] < capacity - self.total:
+            return True
+        # Shards that move may bring more than half for one user. That must not lock the others out.
+        excess = max(0, max(self._by_user.values(), default=0) - (capacity + 1) // 2)
+        return self[user] < capacity - self.total + excess
+
+
+def share_used_up(user: str, what: str) -> str:
+    """For an error. ``what``: such as "leases"."""
+    return f"user {user} has its share of the {what}, and the rest is kept for other users"
