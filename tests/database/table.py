@@ -26,6 +26,8 @@ TIMEOUT_MS = 1_000.0  # of each write and confirmation
 
 
 class Table:
+    cluster_id = "0" * 16
+
     def __init__(self) -> None:
         self.machine = KvMachine()
         self.hub = Hub(self.machine.store, asyncio.get_running_loop().call_soon)
