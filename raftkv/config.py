@@ -22,7 +22,7 @@ from raftkv.addresses import (
 )
 from raftkv.consensus.types import NodeId, Timing
 from raftkv.kv.work import MAX_WORK, WRITTEN, steps_of
-from raftkv.tokens import read_token
+from raftkv.tokens import read_tokens
 
 __all__ = ["EXIT_CONFIG", "Address", "Config", "parse_allowed", "parse_cluster", "parse_join"]
 
@@ -119,7 +119,7 @@ class Config:
     """Don't warn if other machines can connect without encryption or credentials."""
 
     root_token_file: Path | None = None
-    """File with an administrator's token. With it, clients must authenticate, at all nodes."""
+    """File with the administrator's tokens, one per line. With it, clients must authenticate at all nodes."""
 
     audit_log: Path | None = None
     """File to which a line of JSON is added for each request of a client."""
@@ -224,9 +224,6 @@ class Config:
     log_format: str = "auto"
     """``json`` (one object for each line), ``console`` (text), or ``auto``: console on a terminal."""
 
-    root_token: str | None = field(init=False, repr=False)
-    """The content of ``root_token_file``."""
-
     timing: Timing = field(init=False)
     """The protocol's timeouts, from the fields above."""
 
@@ -250,7 +247,7 @@ class Config:
                 raise BadConfig(f"--cluster gives {other} and {name} the same address {address}")
         self._check_advertised()
         self._check_tls()
-        self._read_root_token()
+        self._check_root_tokens()
         check_allowed(self.allow_host, self.allow_origin)
         self._check_limits()
         for option, choices in _CHOICES.items():
@@ -270,12 +267,12 @@ class Config:
             raise BadConfig(str(error)) from None
         object.__setattr__(self, "timing", timing)
 
-    def _read_root_token(self) -> None:
+    def _check_root_tokens(self) -> None:
         try:
-            token = None if self.root_token_file is None else read_token(self.root_token_file)
+            if self.root_token_file is not None:
+                read_tokens(self.root_token_file)
         except ValueError as error:
             raise BadConfig(f"--root-token-file: {error}") from None
-        object.__setattr__(self, "root_token", token)
 
     def _check_limits(self) -> None:
         for name in [each.name for each in fields(self) if each.type == "int"]:

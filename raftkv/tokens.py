@@ -10,15 +10,17 @@ MAX_CHARS = 1024
 _TOKEN = re.compile(r"[A-Za-z0-9._~+/-]+=*")  # as RFC 6750 allows them in a header
 
 
-def read_token(path: str | Path) -> str:
-    """The token in a file, without the white space around it. Raises ``ValueError`` with a reason."""
+def read_tokens(path: str | Path) -> tuple[str, ...]:
+    """The tokens in a file, one in each line, and at least one. Raises ``ValueError`` with a reason."""
     try:
-        text = Path(path).read_text("utf-8").strip()
+        text = Path(path).read_text("utf-8")
     except (OSError, UnicodeDecodeError) as error:
         reason = getattr(error, "strerror", None) or "it isn't text"
         raise ValueError(f"cannot read the token in {path}: {reason}") from None
-    check_token(text, f"the token in {path}")
-    return text
+    tokens = tuple(filter(None, map(str.strip, text.splitlines())))
+    for token in tokens or ("",):
+        check_token(token, f"the token in {path}")
+    return tokens
 
 
 def check_token(text: str, what: str = "the token") -> None:

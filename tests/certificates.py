@@ -6,14 +6,23 @@ import atexit
 import os
 import shutil
 import tempfile
+from datetime import UTC, datetime, timedelta
 from functools import cache
+from ipaddress import ip_address
 from pathlib import Path
 
+from cryptography import x509
+from cryptography.hazmat.primitives import hashes
+from cryptography.hazmat.primitives.asymmetric import ec
+from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
+
+from raftkv.certificate_names import NODE_URI
 from raftkv.testing.certificates import Issued, TrialCa
 from raftkv.transport.tls.certificates import TlsFiles
 from raftkv.transport.tls.reloading import Certificates
 
 HOST = "127.0.0.1"
+DAY_S = 86_400
 
 
 @cache
@@ -47,3 +56,43 @@ def certificates(issued: Issued | None = None) -> Certificates:
 
 def files_of(issued: Issued) -> TlsFiles:
     return TlsFiles(issued.certificate, issued.key, issued.ca)
+
+
+class Minimal:
+    """A certificate with only the extensions that it can't do without, as a plain ``openssl`` makes them. The
+    name ``node`` makes it a node's, and one that ends with ``ca`` a CA. ``valid_s``: from and to, after now.
+    """
+
+    def __init__(
+        self, name: str, issuer: Minimal | None = None, valid_s: tuple[float, float] = (-DAY_S, 90 * DAY_S)
+    ) -> None:
+        self._key = ec.generate_private_key(ec.SECP256R1())
+        self._name = x509.Name.from_rfc4514_string(f"CN={name}")
+        issuer = issuer or self
+        begins, expires = (datetime.now(UTC) + timedelta(seconds=each) for each in valid_s)
+        extensions: list[x509.ExtensionType] = [
+            x509.BasicConstraints(name.endswith("ca"), None),
+            x509.SubjectKeyIdentifier.from_public_key(self._key.public_key()),
+            x509.AuthorityKeyIdentifier.from_issuer_public_key(issuer._key.public_key()),
+        ]
+        if name == "node":
+            names = [x509.IPAddress(ip_address(HOST)), x509.UniformResourceIdentifier(NODE_URI)]
+            extensions.append(x509.SubjectAlternativeName(names))
+        builder = x509.CertificateBuilder(
+            issuer._name, self._name, self._key.public_key(), x509.random_serial_number(), begins, expires
+        )
+        for each in extensions:
+            builder = builder.add_extension(each, critical=False)
+        self.pem = builder.sign(issuer._key, hashes.SHA256()).public_bytes(Encoding.PEM)
+        self.key = self._key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption())
+        self.expires_s = int(expires.timestamp())
+
+
+def install(directory: Path, chain: list[Minimal], cas: list[Minimal]) -> TlsFiles:
+    """Write the files of ``chain[0]``, or replace them."""
+    directory.mkdir(exist_ok=True)
+    files = TlsFiles(directory / "tls.crt", directory / "tls.key", directory / "ca.crt")
+    files.certificate.write_bytes(b"".join(each.pem for each in chain))
+    files.key.write_bytes(chain[0].key)
+    files.ca.write_bytes(b"".join(each.pem for each in cas))
+    return files

@@ -119,7 +119,7 @@ def _of_status(status: Mapping[str, Any]) -> Iterator[Metric]:
     if (expires_s := status.get("certificate_expires_s")) is not None:
         yield _gauge(
             "certificate_expiry_timestamp_seconds",
-            "When the TLS certificate expires, in Unix time.",
+            "When the TLS certificate or one of its CAs expires, in Unix time.",
             expires_s,
         )
     waiting = {**status["waiting"], "disk": status["disk"]["waiting"]}

@@ -106,7 +106,7 @@ def ms(value: str | float) -> float:
     "--root-token-file",
     type=click.Path(path_type=Path),
     metavar="FILE",
-    help="Turn on authentication. FILE has the administrator's token.",
+    help="Turn on authentication. FILE has the administrator's token, or one per line.",
 )
 @click.option(
     "--audit-log",

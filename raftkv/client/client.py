@@ -76,7 +76,7 @@ class AsyncClient(
         ca: File | None = None,
         cert: File | None = None,
         key: File | None = None,
-        token: str | None = None,
+        token: File | None = None,
         user: str | None = None,
         password: str | None = None,
     ) -> None:
@@ -90,7 +90,8 @@ class AsyncClient(
         None: those in ``RAFTKV_CA``, ``RAFTKV_CERT`` and ``RAFTKV_CERT_KEY``.
 
         ``token``, or ``user`` and ``password``: for a cluster that requires credentials. None: the token in
-        ``RAFTKV_TOKEN``, or in the file that ``RAFTKV_TOKEN_FILE`` names.
+        ``RAFTKV_TOKEN``, or in the file that ``RAFTKV_TOKEN_FILE`` names. A ``Path`` as the ``token`` is such
+        a file. All files may be replaced while the client is in use.
 
         Raises ``ValueError`` for an invalid endpoint.
         """

@@ -30,12 +30,13 @@ from raftkv.client.http1 import (
     response_head,
 )
 from raftkv.client.requests import Request
-from raftkv.client.tls import Tls, TlsSettings, why_no_tls
+from raftkv.client.tls import CurrentContext, Tls, TlsSettings, why_no_tls
 from raftkv.errors import Overloaded
 
 _REJECTED_CERTIFICATE = frozenset(
     {
         "TLSV1_ALERT_UNKNOWN_CA",
+        "TLSV1_ALERT_DECRYPT_ERROR",  # its CA has the name of one that the node trusts
         "SSLV3_ALERT_BAD_CERTIFICATE",
         "SSLV3_ALERT_UNSUPPORTED_CERTIFICATE",
         "SSLV3_ALERT_CERTIFICATE_EXPIRED",
@@ -44,6 +45,11 @@ _REJECTED_CERTIFICATE = frozenset(
 )
 _REQUIRED_CERTIFICATE = "TLSV13_ALERT_CERTIFICATE_REQUIRED"  # which only peer ports send
 _MAX_IDLE_S = 15.0  # nodes close idle connections later than that
+_LOOK_S = 1.0  # for new certificates, while connections are reused
+
+
+class _CertificateRejected(TlsFailed):
+    """The node doesn't accept this client's."""
 
 
 def too_many_connections() -> Overloaded:
@@ -72,6 +78,7 @@ class _Connection(asyncio.StreamReader):
 
     transport: asyncio.WriteTransport
     idle_since_s = 0.0  # 0: in use
+    context: ssl.SSLContext | None = None  # the current one when it was opened
     tls_error: ssl.SSLError | None = None  # that ended it
 
     def feed_eof(self) -> None:
@@ -125,12 +132,15 @@ class _Protocol(asyncio.StreamReaderProtocol):
 class Connections:
     """For one event loop: ``loop``, None once they are abandoned."""
 
-    def __init__(self, tls: TlsSettings | None = None, *, limit: int = 0) -> None:
+    def __init__(self, tls: TlsSettings | CurrentContext | None = None, *, limit: int = 0) -> None:
         """``tls``: None: as in the environment. ``limit``: of open connections, for a node that must keep
         file descriptors free; requests beyond it wait, then raise ``Overloaded``. 0: none.
         """
         self._limit = limit
-        self._tls = Tls(tls or TlsSettings.of())
+        self._current_context = tls if callable(tls) else Tls(tls or TlsSettings.of()).context
+        self._context: ssl.SSLContext | None = None
+        self._accepted: ssl.SSLContext | None = None  # the last one with which a node has responded
+        self._looked_s = 0.0
         self.loop: asyncio.AbstractEventLoop | None = asyncio.get_running_loop()
         self._all: WeakSet[_Connection] = WeakSet()
         self._open: WeakSet[_Connection] = WeakSet()  # or being opened
@@ -179,28 +189,55 @@ class Connections:
             except Closed:
                 was_sent = True
         try:
-            connection = await self._connect(endpoint, deadline if connect_s is None else now + connect_s)
-            return await self._send(request, endpoint, connection, deadline, stall_s)
+            connect_by = deadline if connect_s is None else now + connect_s
+            return await self._send_on_new(request, endpoint, connect_by, deadline, stall_s)
         except (NotSent, Overloaded) as error:
             if was_sent and request.method not in ("GET", "HEAD"):  # the node may have applied it, and died
                 raise Closed(CLOSED) from error
             raise
 
+    async def _send_on_new(
+        self, request: Request, endpoint: str, connect_by: float, deadline: float, stall_s: float | None
+    ) -> Response:
+        """If the node rejects a new certificate, the former one is tried: the node may lack the new CA yet,
+        or its clock may be behind.
+        """
+        tls = self._look() if endpoint.startswith("https:") else None
+        try:
+            connection = await self._connect(endpoint, tls, connect_by)
+            response = await self._send(request, endpoint, connection, deadline, stall_s)
+        except _CertificateRejected:
+            former = self._accepted
+            if not (tls and former and former is not tls and _cas_of(former) <= _cas_of(tls)):
+                raise  # NB: a CA that was removed must not be trusted again
+            connection = await self._connect(endpoint, former, connect_by)
+            return await self._send(request, endpoint, connection, deadline, stall_s)
+        self._accepted = tls
+        return response
+
+    def _look(self) -> ssl.SSLContext:
+        """The current context. Raises ``BadRequest`` if there is none."""
+        self._context, self._looked_s = self._current_context(), asyncio.get_running_loop().time()
+        return self._context
+
     def _take_idle(self, endpoint: str) -> _Connection | None:
+        now_s = asyncio.get_running_loop().time()
+        if self._context is not None and now_s - self._looked_s >= _LOOK_S:
+            self._look()
         while idle := self._idle.get(endpoint):
             found = idle.pop()
-            is_fresh = asyncio.get_running_loop().time() - found.idle_since_s < _MAX_IDLE_S
+            is_fresh = now_s - found.idle_since_s < _MAX_IDLE_S and found.context is self._context
             if is_fresh and not found.transport.is_closing():
                 found.idle_since_s = 0.0
                 return found
             found.transport.abort()
         return None
 
-    async def _connect(self, endpoint: str, deadline: float) -> _Connection:
+    async def _connect(self, endpoint: str, tls: ssl.SSLContext | None, deadline: float) -> _Connection:
         parts, loop = urlsplit(endpoint), asyncio.get_running_loop()
-        tls = self._tls.context() if parts.scheme == "https" else None
         await self._make_room(deadline)
         connection = _Connection(limit=PIECE_BYTES, loop=loop)
+        connection.context = self._context
         protocol = _Protocol(connection, partial(self._forget, connection))
         self._open.add(connection)
         try:
@@ -264,7 +301,7 @@ class Connections:
             if refused is not None and refused.reason == _REQUIRED_CERTIFICATE:
                 raise TlsFailed("this port is for other nodes: use the one for clients") from None
             if refused is not None and refused.reason in _REJECTED_CERTIFICATE:
-                raise TlsFailed(
+                raise _CertificateRejected(
                     f"the node rejects this client's certificate: {why_no_tls(refused)}"
                 ) from None
             if isinstance(error, TimeoutError):
@@ -306,3 +343,7 @@ class Connections:
         still_open = (each.transport for each in self._all if not each.transport.is_closing())
         disconnect(transport.get_extra_info("socket").fileno() for transport in still_open)
         self.abandon()
+
+
+def _cas_of(context: ssl.SSLContext) -> set[bytes]:
+    return set(context.get_ca_certs(binary_form=True))

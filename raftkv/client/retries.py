@@ -6,6 +6,7 @@ Rules:
 - Reads, and writes with an idempotency key, are retried at the next node until there is a response or the
   timeout is over. Writes without a key are retried only if they were certainly not applied.
 - An error that every node would return (400, 404, 409, 412 ...) is raised at once.
+- While a token's file is being replaced, a rejected request is retried with its other tokens.
 - No attempt is given up before the timeout: a slow node can't be told from one that hangs. If a node is
   silent for its share of the time (half of the rest, and at first only seconds), the next one is asked, too.
   The first complete response counts.
@@ -39,6 +40,7 @@ from raftkv.errors import (
     TooManyKeys,
     TooManyLeases,
     TooManyLogins,
+    Unauthenticated,
     WrongCluster,
 )
 from raftkv.known_cluster import FORWARDED, HEADER, REFUSED, KnownCluster
@@ -167,7 +169,7 @@ class BaseCaller(ABC):
     def _addressed(self, request: Request) -> Request:
         cluster = {HEADER: self.cluster.id} if self.cluster.id else {}
         once = {} if request.key is None else {IDEMPOTENCY_KEY: request.key}
-        headers = {**request.headers, **once, **self.credentials.headers(), **cluster}
+        headers = {**self.credentials.headers(), **request.headers, **once, **cluster}
         return request._replace(headers=headers)
 
     @abstractmethod
@@ -210,6 +212,7 @@ class _Call(Generic[T]):
         self._unknown: RaftkvError | None = None
         self._answered: RaftkvError | None = None  # more useful than that the last node is unreachable
         self._failures = ""
+        self._other_tokens = caller.credentials.alternatives()
 
     async def run(self, send: Callable[[Attempt], Coroutine[Any, Any, T | RaftkvError]]) -> T:
         while self._running or self._next_at < inf:
@@ -255,6 +258,11 @@ class _Call(Generic[T]):
         caller, asked_for = self._caller, self._asked_for.pop(attempt)
         if error.outcome == Outcome.UNKNOWN and self._request.method != "GET":
             self._unknown = error
+        is_rejected = isinstance(error, Unauthenticated) and attempt is self._latest
+        if is_rejected and (other := next(self._other_tokens, None)):
+            self._request = self._request._replace(headers={**self._request.headers, **other})
+            self._latest, self._next_at = None, self._time()
+            return
         if error.status == REFUSED:
             if caller.cluster.follow(asked_for, error.extra):
                 caller.discovery.refresh()
@@ -269,7 +277,7 @@ class _Call(Generic[T]):
         may_help = error.status in _ELSEWHERE and not isinstance(error, _EVERYWHERE)
         if not may_help and not isinstance(error, Unreachable):
             # These aren't recorded for the idempotency key: another attempt may still succeed.
-            if self._may_be_applied and (error.status == 507 or isinstance(error, TooManyKeys)):
+            if self._may_be_applied and (error.status in (401, 403, 507) or isinstance(error, TooManyKeys)):
                 error.outcome = Outcome.UNKNOWN
             raise error
         if not isinstance(error, Unreachable if self._answered is None else Unreachable | WrongCluster):

@@ -71,7 +71,7 @@ class Client(Described):
         ca: File | None = None,
         cert: File | None = None,
         key: File | None = None,
-        token: str | None = None,
+        token: File | None = None,
         user: str | None = None,
         password: str | None = None,
     ) -> None:

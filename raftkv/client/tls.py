@@ -4,16 +4,20 @@ from __future__ import annotations
 
 import os
 import ssl
-from pathlib import Path
+from collections.abc import Callable
 from typing import NamedTuple
 
+from raftkv.client.credentials import Stamp, stamp_of
 from raftkv.errors import BadRequest
+from raftkv.tls_contexts import new_context
 
 CA_VARIABLE = "RAFTKV_CA"
 CERT_VARIABLE = "RAFTKV_CERT"
 KEY_VARIABLE = "RAFTKV_CERT_KEY"
 
 File = str | os.PathLike[str]
+CurrentContext = Callable[[], ssl.SSLContext]
+"""Returns the same context until the certificates are replaced."""
 
 
 class TlsSettings(NamedTuple):
@@ -43,13 +47,12 @@ class Tls:
     def __init__(self, settings: TlsSettings) -> None:
         self._settings = settings
         self._context: ssl.SSLContext | None = None
-        self._stamp: list[tuple[int, int, int]] = []
+        self._stamp: list[Stamp] = []
 
     def context(self) -> ssl.SSLContext:
         """Raises ``BadRequest`` if a file can't be used."""
         try:
-            found = [Path(name).stat() for name in self._settings if name]
-            stamp = [(each.st_ino, each.st_size, each.st_mtime_ns) for each in found]
+            stamp = [stamp_of(name) for name in self._settings if name]
             if self._context is None or stamp != self._stamp:
                 self._context, self._stamp = self._load(), stamp
         except OSError as error:  # which ssl.SSLError is, too
@@ -61,8 +64,7 @@ class Tls:
 
     def _load(self) -> ssl.SSLContext:
         ca, cert, key = self._settings
-        context = ssl.create_default_context(cafile=ca or None)
-        context.minimum_version = ssl.TLSVersion.TLSv1_2
+        context = new_context(ssl.SSLContext, ca)
         if cert:
             context.load_cert_chain(cert, key or None, _no_password)
         return context

@@ -61,9 +61,8 @@ class Accounts:
     Writes raise as ``Database.execute``.
     """
 
-    def __init__(self, database: Database, store: Store, hub: Hub, root_token: str | None) -> None:
-        """``root_token``: of a node that requires credentials from its first request."""
-        self.root_digest = None if root_token is None else sha256(root_token.encode()).digest()
+    def __init__(self, database: Database, store: Store, hub: Hub, root_tokens: Sequence[str]) -> None:
+        """``root_tokens``: of a node that requires credentials from its first request."""
         self.required = True  # whether clients must authenticate, as far as this node knows
         self.is_open = False  # whether they needn't, for certain
         self.version = 0  # changes with every change
@@ -74,13 +73,18 @@ class Accounts:
         self._access: dict[str, Access] = {}  # by user
         self._usage: dict[str, Usage] = {}
         hub.note(CHANGED, self._renew)
+        self.set_root_tokens(root_tokens)
+
+    def set_root_tokens(self, tokens: Sequence[str]) -> None:
+        """Accept these from now on. The sessions and watches of the former ones end."""
+        self.root_digests = [_digest(token) for token in tokens]
         self._renew()
 
     def _renew(self) -> None:
         """Something has changed."""
         self.version += 1
         self._access.clear()
-        self.required = self.root_digest is not None or self._store.row(REQUIRED) is not None
+        self.required = bool(self.root_digests) or self._store.row(REQUIRED) is not None
         self.is_open = self._is_settled and not self.required
         self._hub.beat()  # watches check their permissions
 

@@ -72,11 +72,11 @@ class Database(DatabaseReads):
         hub: Hub,
         *,
         quota_bytes: int = 0,
-        root_token: str | None = None,
+        root_tokens: Sequence[str] = (),
         other_groups: OtherGroups | None = None,
     ) -> None:
         """``machine``: the node's. ``quota_bytes``: more keys and values aren't stored; 0: no limit.
-        ``root_token``: clients must authenticate, and this is an administrator's token. ``other_groups``:
+        ``root_tokens``: clients must authenticate, and these are an administrator's. ``other_groups``:
         None: this node can't reach any.
         """
         super().__init__(service, machine, hub)
@@ -86,7 +86,7 @@ class Database(DatabaseReads):
         if other_groups is not None:
             self._shard_admin = ShardAdmin(self, machine, other_groups.connect)
             self.sharding.groups = self._shard_admin.groups
-        self._accounts = Accounts(self, machine.store, hub, root_token)
+        self._accounts = Accounts(self, machine.store, hub, root_tokens)
         self.write_space = WriteSpace()
         self.watch_shares = FairShares()  # of users' watches: ``UserDatabase`` counts them
         self.queues = Queues(self, machine.store, hub)

@@ -104,15 +104,14 @@ class Authentication:
         self._key = token_bytes(32)
 
     def is_root(self, token: str) -> bool:
-        """Whether it is the root token of this node, which is valid whatever the accounts are."""
-        root = self._accounts.root_digest
+        """Whether it is a root token of this node, which is valid whatever the accounts are."""
         given = sha256(token.encode("utf-8", "surrogateescape")).digest()
-        return root is not None and compare_digest(given, root)
+        return any(compare_digest(given, root) for root in self._accounts.root_digests)
 
     def by_token(self, text: str) -> Session:
         accounts = self._accounts
         if self.is_root(text):
-            return Session(accounts, ROOT, "the root token", lambda: True, is_root=True)
+            return Session(accounts, ROOT, "the root token", lambda: self.is_root(text), is_root=True)
         match = _TOKEN.fullmatch(text)
         token = None if match is None else accounts.token(match[1])
         if not (match and token and compare_digest(sha256(match[2].encode()).digest(), token.digest)):

@@ -21,9 +21,9 @@ from raftkv.config import Config
 from raftkv.errors import BadRequest, NoQuorum, Unauthenticated
 from raftkv.server.founders import Founders
 from raftkv.server.real import client_acceptor, listen
+from raftkv.server.secrets import Secrets
 from raftkv.transport.port import PeerPort, ask
 from raftkv.transport.socket import failure_of, new_session
-from raftkv.transport.tls.reloading import Certificates
 
 _CLUSTER_TIMEOUT_S = 5.0
 _FOUNDER_TIMEOUT_S = 2.0
@@ -47,24 +47,22 @@ class Discovery(Protocol):
 
 
 @asynccontextmanager
-async def http_discovery(
-    config: Config, certificates: Certificates | None = None
-) -> AsyncIterator[Discovery]:
-    following = None if certificates is None else asyncio.create_task(certificates.follow())
+async def http_discovery(config: Config, secrets: Secrets | None = None) -> AsyncIterator[Discovery]:
+    """``secrets``: None: they are loaded here."""
+    secrets = secrets or await Secrets.load(config)
+    following = asyncio.create_task(secrets.follow())
     try:
         async with new_session() as session:
-            yield _HttpDiscovery(config, session, certificates)
+            yield _HttpDiscovery(config, session, secrets)
     finally:
-        if following is not None:
-            following.cancel()
+        following.cancel()
 
 
 class _HttpDiscovery:
-    def __init__(
-        self, config: Config, session: aiohttp.ClientSession, certificates: Certificates | None
-    ) -> None:
+    def __init__(self, config: Config, session: aiohttp.ClientSession, secrets: Secrets) -> None:
         self._config = config
-        self._certificates = certificates
+        self._secrets = secrets
+        self._certificates = secrets.certificates
         self._session = session
 
     async def ask_founder(self, address: str, question: bytes) -> bytes:
@@ -74,8 +72,8 @@ class _HttpDiscovery:
     async def ask_cluster(self, url: str) -> bytes:
         timeout = aiohttp.ClientTimeout(_CLUSTER_TIMEOUT_S)
         tls = True if self._certificates is None else self._certificates.current.outgoing
-        token = self._config.root_token
-        headers = {} if token is None else {"Authorization": f"Bearer {token}"}
+        tokens = self._secrets.root_tokens()
+        headers = {"Authorization": f"Bearer {tokens[0]}"} if tokens else {}
         advice = "" if self._certificates else f". {_TLS_ADVICE}"
         with _as_os_errors(advice):
             async with self._session.get(
@@ -94,7 +92,7 @@ class _HttpDiscovery:
     @asynccontextmanager
     async def open_to(self, founders: Founders) -> AsyncIterator[None]:
         port = PeerPort(founders.answer, self._certificates)
-        server = web.Server(_WaitingApi(self._config, founders).answer, access_log=None)
+        server = web.Server(_WaitingApi(self._config, self._secrets, founders).answer, access_log=None)
         clients = client_acceptor(server, self._certificates)
         address = self._config.peer_listen
         await port.open(address.host, address.port, shutdown_timeout_s=_GOODBYE_S)
@@ -121,8 +119,9 @@ def _as_os_errors(certificate_advice: str = "") -> Iterator[None]:
 class _WaitingApi:
     """Answers at the client port until the node starts."""
 
-    def __init__(self, config: Config, founders: Founders) -> None:
+    def __init__(self, config: Config, secrets: Secrets, founders: Founders) -> None:
         self._config = config
+        self._secrets = secrets
         self._founders = founders
 
     async def answer(self, request: web.BaseRequest) -> web.StreamResponse:
@@ -149,9 +148,9 @@ class _WaitingApi:
 
     def _is_root(self, request: web.BaseRequest) -> bool:
         """Whether the request has the root token, or needs none."""
-        token = self._config.root_token
+        tokens = self._secrets.root_tokens()
         given = request.headers.get("Authorization", "").encode("utf-8", "surrogateescape")
-        return token is None or compare_digest(given, f"Bearer {token}".encode())
+        return not tokens or any(compare_digest(given, f"Bearer {token}".encode()) for token in tokens)
 
 
 def waiting_status(config: Config, founders: Founders) -> dict[str, Any]:

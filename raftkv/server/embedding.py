@@ -22,8 +22,9 @@ from raftkv.kv.machine import KvMachine
 from raftkv.server import joining, start
 from raftkv.server.discovery import http_discovery, waiting_status
 from raftkv.server.founders import Founders
-from raftkv.server.real import RealEnvironment, certificates_of
+from raftkv.server.real import RealEnvironment
 from raftkv.server.runtime import NodeRuntime
+from raftkv.server.secrets import Secrets
 from raftkv.storage.datadir import lock_data_dir
 from raftkv.storage.disk import OsFiles
 
@@ -94,7 +95,8 @@ class Node:
         config = self._config
         own: dict[str, Any] = {"ca": config.tls_ca}
         if options.keys().isdisjoint({"token", "user", "cert"}):
-            own["token"] = config.root_token
+            if config.root_token_file is not None:
+                own["token"] = config.root_token_file
             if config.client_cert_auth:
                 own |= {"cert": config.tls_cert, "key": config.tls_key}
         return AsyncClient(self.url, **own | options)
@@ -191,13 +193,13 @@ class Node:
                 opened.set_result(None)
 
         files, config = OsFiles(), self._config
-        certificates = certificates_of(config)
+        secrets = await Secrets.load(config)
         lock = lock_data_dir(files, config.data_dir)
         try:
-            identity = await joining.enter(config, files, http_discovery(config, certificates), on_waiting)
+            identity = await joining.enter(config, files, http_discovery(config, secrets), on_waiting)
             machine = KvMachine() if self._guest is None else HostMachine(self._guest)
             begin = await joining.to_its_end(lambda: start.read(config, files, identity, machine))
-            self._process = NodeRuntime(config, begin, RealEnvironment(config, certificates))
+            self._process = NodeRuntime(config, begin, RealEnvironment(config, secrets))
             await self._process.run(on_open)
         finally:
             lock.release()

@@ -18,6 +18,7 @@ from raftkv.kv.machine import KvMachine
 from raftkv.ports import PeerView, Storage, Transport
 from raftkv.replica.replica import Replica
 from raftkv.server.driver import Driver
+from raftkv.server.secrets import Secrets
 from raftkv.storage.disk import DiskStatistics
 from raftkv.storage.identity import NodeIdentity
 from raftkv.storage.wal import Wal
@@ -107,9 +108,7 @@ class Environment(Protocol):
     def random(self) -> Random: ...
 
     @property
-    def certificates(self) -> Certificates | None:
-        """None: without TLS."""
-        ...
+    def secrets(self) -> Secrets: ...
 
     def clock(self) -> float:
         """The current time in seconds, on the event loop's clock. NB: leases need the time of the call.

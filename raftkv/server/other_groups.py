@@ -6,7 +6,7 @@ A node identifies itself with its certificate, and with its root token if it has
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Any
 
 import msgpack
@@ -19,7 +19,7 @@ from raftkv.client.endpoints import Endpoints
 from raftkv.client.errors import Unreachable
 from raftkv.client.http1 import NoReply, NotSent
 from raftkv.client.requests import Request
-from raftkv.client.tls import TlsSettings
+from raftkv.client.tls import CurrentContext, TlsSettings
 from raftkv.database.groups import GroupApi
 from raftkv.database.sharding import Answer, Forwarded
 from raftkv.errors import NoQuorum, Outcome, TimedOut
@@ -34,15 +34,18 @@ _STALL_S = 60.0  # without a byte of the response; watches report their progress
 class HttpGroups:
     """``database.sharding.OtherGroups``."""
 
-    def __init__(self, tls: TlsSettings, root_token: str | None, max_connections: int) -> None:
-        """``tls``: this node's certificate. ``max_connections``: to all groups together."""
-        self._tls = tls
-        self._credentials = Credentials(root_token or "")
+    def __init__(
+        self, tls: CurrentContext | None, root_tokens: Callable[[], Sequence[str]], max_connections: int
+    ) -> None:
+        """``tls``: has this node's certificate, if any. ``max_connections``: to all groups together."""
+        self._has_certificate = tls is not None
+        self._credentials = Credentials(root_tokens)
+        settings = tls or TlsSettings()
         # Calls that move shards have their own. Streams stay open, so they get only a part of the rest.
         self._max_streams = max_connections // 2
         self._streams: set[object] = set()
-        self._for_calls = Connections(tls, limit=max_connections // 4)
-        self._connections = Connections(tls, limit=max_connections - max_connections // 4)
+        self._for_calls = Connections(settings, limit=max_connections // 4)
+        self._connections = Connections(settings, limit=max_connections - max_connections // 4)
         self._groups: dict[tuple[str, ...], _HttpGroup] = {}
 
     def connect(self, urls: Sequence[str], identity: GroupIdentity | None) -> GroupApi:
@@ -54,7 +57,6 @@ class HttpGroups:
                 5,
                 learn=False,
                 idempotent=False,
-                tls=self._tls,
                 credentials=self._credentials,
                 connections=self._for_calls,
             )
@@ -64,9 +66,9 @@ class HttpGroups:
 
     async def send(self, url: str, request: Forwarded, deadline: float) -> Answer:
         headers = dict(request.headers)
-        if request.user and (self._tls.cert or self._credentials.headers()):
+        if request.user and (self._has_certificate or self._credentials.headers()):
             headers |= {ACTING_USER: request.user, **self._credentials.headers()}
-        elif self._tls.cert:  # NB: without this header, the certificate would make it an administrator's
+        elif self._has_certificate:  # NB: without this header, it would be an administrator's
             headers[ACTING_USER] = ""
         is_repeatable = request.method in ("GET", "HEAD") or "Idempotency-Key" in headers
         sent = Request(

@@ -19,8 +19,9 @@ from raftkv.histograms import Histogram
 from raftkv.logs import get_logger
 from raftkv.server import joining, start
 from raftkv.server.discovery import http_discovery
-from raftkv.server.real import RealEnvironment, certificates_of, raise_limit
+from raftkv.server.real import RealEnvironment, raise_limit
 from raftkv.server.runtime import NodeRuntime
+from raftkv.server.secrets import Secrets
 from raftkv.storage.datadir import lock_data_dir
 from raftkv.storage.disk import OsFiles
 
@@ -50,12 +51,12 @@ def serve(config: Config) -> None:
 
 
 async def _serve(config: Config) -> None:
-    files, certificates = OsFiles(), certificates_of(config)
-    if certificates is not None:
-        asyncio.get_running_loop().add_signal_handler(signal.SIGHUP, certificates.reload)
+    files, secrets = OsFiles(), await Secrets.load(config)
+    if secrets.files:
+        asyncio.get_running_loop().add_signal_handler(signal.SIGHUP, secrets.reload)
     lock = lock_data_dir(files, config.data_dir)
     try:
-        entering = asyncio.ensure_future(joining.enter(config, files, http_discovery(config, certificates)))
+        entering = asyncio.ensure_future(joining.enter(config, files, http_discovery(config, secrets)))
         signals = StopSignals(lambda _: entering.cancel())
         with suppress(asyncio.CancelledError):
             identity = await entering
@@ -63,7 +64,7 @@ async def _serve(config: Config) -> None:
             return
         gc.disable()  # the loaded data isn't garbage: searching it would double the time
         begin = start.read(config, files, identity)
-        process = NodeRuntime(config, begin, RealEnvironment(config, certificates))
+        process = NodeRuntime(config, begin, RealEnvironment(config, secrets))
         signals.stop = process.stop
         # The loaded data lives as long as the process, so exclude it from garbage collection.
         gc.collect()

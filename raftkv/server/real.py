@@ -11,12 +11,12 @@ from contextlib import suppress
 from random import Random
 
 from raftkv.api import ApiLimits, AuditLog, RestServer
-from raftkv.client.tls import TlsSettings
-from raftkv.config import EXIT_CONFIG, Address, Config
+from raftkv.config import Address, Config
 from raftkv.database import Database
 from raftkv.errors import StartError
 from raftkv.logs import get_logger
 from raftkv.server.other_groups import HttpGroups
+from raftkv.server.secrets import Secrets
 from raftkv.server.worker import ThreadWorker
 from raftkv.storage.datadir import Reserve
 from raftkv.storage.disk import Disk, OsFiles
@@ -25,7 +25,6 @@ from raftkv.storage.wal import Wal
 from raftkv.transport.acceptor import TcpAcceptor
 from raftkv.transport.events import PeerEvents
 from raftkv.transport.network import PeerNetwork
-from raftkv.transport.tls.certificates import CertificateError, TlsFiles
 from raftkv.transport.tls.listener import MAX_HANDSHAKES
 from raftkv.transport.tls.reloading import Certificates
 from raftkv.transport.wire.reports import Hello
@@ -38,9 +37,9 @@ _GOODBYE_S = 1.0  # for connections to end by themselves
 class RealEnvironment:
     """``server.environment.Environment``."""
 
-    def __init__(self, config: Config, certificates: Certificates | None = None) -> None:
+    def __init__(self, config: Config, secrets: Secrets) -> None:
         self._config = config
-        self.certificates = certificates
+        self.secrets = secrets
         self.random = Random()  # noqa: S311 - for timeouts; ids come from the operating system
         self.clock = time.monotonic
 
@@ -67,33 +66,20 @@ class RealEnvironment:
             listen=(config.peer_listen.host, config.peer_listen.port),
             hints={peer: str(address) for peer, address in config.cluster.items()},
             rng=self.random,
-            certificates=self.certificates,
+            certificates=self.secrets.certificates,
         )
 
     def worker(self, name: str) -> ThreadWorker:
         return ThreadWorker(name)
 
     def other_groups(self) -> HttpGroups:
-        config = self._config
-        files = (config.tls_ca, config.tls_cert, config.tls_key)
-        tls = TlsSettings(*("" if each is None else str(each) for each in files))
-        return HttpGroups(
-            tls, config.root_token, max_forwarded(config.max_connections, has_tls=config.has_tls)
-        )
+        config, certificates = self._config, self.secrets.certificates
+        tls = None if certificates is None else lambda: certificates.current.outgoing
+        most = max_forwarded(config.max_connections, has_tls=config.has_tls)
+        return HttpGroups(tls, self.secrets.root_tokens, most)
 
     def front_end(self, database: Database) -> RestFrontEnd:
-        return RestFrontEnd(self._config, database, self.certificates)
-
-
-def certificates_of(config: Config) -> Certificates | None:
-    """None: without TLS. Raises ``StartError`` (78)."""
-    if config.tls_cert is None or config.tls_key is None or config.tls_ca is None:
-        return None
-    try:
-        host = config.peer_host
-        return Certificates(TlsFiles(config.tls_cert, config.tls_key, config.tls_ca), host)
-    except CertificateError as error:
-        raise StartError(str(error), EXIT_CONFIG) from None
+        return RestFrontEnd(self._config, database, self.secrets.certificates)
 
 
 def client_acceptor(

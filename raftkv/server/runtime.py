@@ -102,7 +102,7 @@ class NodeRuntime:
             network=self._network,
             clock=environment.clock,
             histograms=self.histograms,
-            certificates=environment.certificates,
+            certificates=environment.secrets.certificates,
         )
         self._make_parts(core, begin)
 
@@ -159,9 +159,10 @@ class NodeRuntime:
             core.machine,
             self._hub,
             quota_bytes=core.config.quota_bytes,
-            root_token=core.config.root_token,
+            root_tokens=self._environment.secrets.root_tokens(),
             other_groups=self._other_groups,
         )
+        self._environment.secrets.on_new_root_tokens = self.database.accounts.set_root_tokens
 
     async def run(self, on_open: Callable[[], None] = lambda: None) -> None:
         """Run until the node is stopped or fails (``StartError``). ``on_open``: when it accepts requests."""
@@ -218,9 +219,9 @@ class NodeRuntime:
             "mover": self._move_shards,
             "group_reports": self._report_group,
         }
-        if self._environment.certificates is not None:
-            work["certificates"] = self._environment.certificates.follow
-        if self._config.root_token is not None:
+        if self._environment.secrets.files:
+            work["secrets"] = self._environment.secrets.follow
+        if self._config.root_token_file is not None:
             work["require_credentials"] = self._require_credentials
         return work
 

@@ -16,6 +16,7 @@ from raftkv.config import Config
 from raftkv.database import Database
 from raftkv.database.sharding import OtherGroups
 from raftkv.server.environment import FrontEnd
+from raftkv.server.secrets import Secrets
 from raftkv.sim.disk import THREAD_MS, SimDisk
 from raftkv.sim.loop import settle
 from raftkv.sim.peers import SimPeers
@@ -110,11 +111,10 @@ class SimFrontEnd:
 class SimEnvironment:
     """The environment of the current process of ``server``."""
 
-    certificates = None
-
     def __init__(self, server: SimServer, config: Config) -> None:
         self._server = server
         self._config = config
+        self.secrets = Secrets(config)
         self.random = server.sim.world.random
         self.clock = server.loop.time
 

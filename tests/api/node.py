@@ -109,8 +109,9 @@ class FakeService:
 
     def __post_init__(self) -> None:
         self.hub = Hub(self.machine.store, lambda work: asyncio.get_running_loop().call_soon(work))
+        tokens = [self.root_token] if self.root_token else []
         self.database = Database(
-            self, self.machine, self.hub, root_token=self.root_token, other_groups=self.other_groups
+            self, self.machine, self.hub, root_tokens=tokens, other_groups=self.other_groups
         )
 
     def _note(self, deadline: float) -> None:

@@ -11,7 +11,6 @@ from typing import Any
 import pytest
 
 from raftkv import Client
-from raftkv.client.tls import TlsSettings
 from raftkv.database.mover import Mover
 from raftkv.kv.ring import shard_of
 from raftkv.server.other_groups import HttpGroups
@@ -39,7 +38,7 @@ class Groups:
 
     def _node(self, cluster_id: str, root_token: str | None) -> RestNode:
         async def connect() -> HttpGroups:
-            return HttpGroups(TlsSettings(), root_token, 64)
+            return HttpGroups(None, lambda: (root_token,) if root_token else (), 64)
 
         node = RestNode(
             self._thread,

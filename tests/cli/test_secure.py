@@ -53,10 +53,11 @@ def test_wrong_names_and_a_missing_package_are_said(tmp_path: Path, monkeypatch:
 
 
 @pytest.mark.cluster
-def test_the_printed_commands_reach_a_secure_cluster(tmp_path: Path) -> None:
+@pytest.mark.parametrize("option", ["--secure", "--client-cert-auth"])
+def test_the_printed_commands_reach_a_secure_cluster(tmp_path: Path, option: str) -> None:
     first = free_ports(1)[0]
     with subprocess.Popen(
-        [sys.executable, "-m", "raftkv", "local", "--secure", "--nodes", "1", "--port", str(first)],
+        [sys.executable, "-m", "raftkv", "local", option, "--nodes", "1", "--port", str(first)],
         cwd=tmp_path,
         env={**os.environ, "PYTHONPATH": str(ROOT)},
         stdout=subprocess.PIPE,
@@ -71,6 +72,9 @@ def test_the_printed_commands_reach_a_secure_cluster(tmp_path: Path) -> None:
                 for line in lines
             ]
             assert outputs[1].stdout == b"hello"
+            only_token = re.sub(r" --(cert|key) \S+", "", lines[1])
+            answer = subprocess.run(only_token, shell=True, capture_output=True, check=True).stdout
+            assert (b"requires a client certificate" in answer) is (option == "--client-cert-auth")
             status = re.search(r"^  (.* status) --watch(.*)", told, re.MULTILINE)
             assert status is not None
             done = subprocess.run(

@@ -351,3 +351,12 @@ async def test_a_write_is_not_sent_again_with_only_milliseconds_left(monkeypatch
 async def test_a_write_with_a_short_timeout_still_tries_the_next_node() -> None:
     async with Stub([PUT]) as node, AsyncClient([NOBODY, node.url], timeout=0.2) as client:
         assert (await client.put("k", "v")).revision == 7
+
+
+@in_connected_time
+@pytest.mark.parametrize("denied", [(401, "unauthenticated"), (403, "permission_denied")])
+async def test_credentials_may_be_revoked_after_an_earlier_attempt(denied: tuple[int, str]) -> None:
+    async with Stub([LOST, problem(*denied)]) as node, AsyncClient(node.url) as client:
+        with pytest.raises(RaftkvError, match=denied[1]) as caught:
+            await client.put("k", "v")
+        assert caught.value.outcome == Outcome.UNKNOWN

@@ -146,5 +146,4 @@ def test_a_node_without_its_token_does_not_start(tmp_path: Path, content: str | 
 
 def test_a_configuration_does_not_show_the_token(tmp_path: Path, token_file: Path) -> None:
     (config,) = configs(tmp_path, 1, root_token_file=token_file)
-    assert config.root_token == ROOT_TOKEN
     assert ROOT_TOKEN not in repr(config)

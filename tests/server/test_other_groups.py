@@ -9,12 +9,12 @@ import pytest
 from raftkv.api.logins import ACTING_USER
 from raftkv.client.http1 import NotSent
 from raftkv.client.requests import Request
-from raftkv.client.tls import TlsSettings
 from raftkv.database.sharding import Forwarded
 from raftkv.errors import NoQuorum, Outcome, Overloaded, TimedOut
 from raftkv.server.other_groups import HttpGroups
 from raftkv.server.real import max_connections, max_forwarded
 from raftkv.testing.launcher import free_ports
+from tests.certificates import certificates
 
 PUT = Forwarded("PUT", "/v1/kv/a", {}, b"1")
 
@@ -29,7 +29,7 @@ async def test_errors_say_that_the_group_is_unavailable() -> None:
         writer.close()
 
     asked = 0
-    groups, deadline = HttpGroups(TlsSettings(), None, 64), asyncio.get_running_loop().time() + 10
+    groups, deadline = HttpGroups(None, tuple, 64), asyncio.get_running_loop().time() + 10
     nobody = f"http://127.0.0.1:{free_ports(1)[0]}"
     with pytest.raises(NoQuorum) as refused:
         await groups.send(nobody, PUT, deadline)
@@ -49,7 +49,7 @@ async def test_errors_say_that_the_group_is_unavailable() -> None:
 
 
 async def test_a_new_cluster_may_have_the_urls_of_a_removed_one() -> None:
-    groups = HttpGroups(TlsSettings(), None, 64)
+    groups = HttpGroups(None, tuple, 64)
     first = groups.connect(["http://a"], "")
     first.caller.cluster.hear("the removed one")  # type: ignore[attr-defined]
     assert groups.connect(["http://a"], "").caller.cluster.id == ""  # type: ignore[attr-defined]
@@ -58,7 +58,7 @@ async def test_a_new_cluster_may_have_the_urls_of_a_removed_one() -> None:
 
 async def test_a_node_without_a_user_is_no_administrator(monkeypatch: pytest.MonkeyPatch) -> None:
     """Clients may need no credentials in its group, but in the other one."""
-    groups, sent = HttpGroups(TlsSettings(cert="node.pem"), None, 64), []
+    groups, sent = HttpGroups(lambda: certificates().current.outgoing, tuple, 64), []
 
     async def note(request: Request, *_: object, **__: object) -> None:
         sent.append(request.headers)
@@ -83,7 +83,7 @@ async def test_connections_are_limited() -> None:
         writer.write(b"HTTP/1.1 200 OK\r\n" + rest)
 
     now = asyncio.get_running_loop().time
-    groups, deadline = HttpGroups(TlsSettings(), None, 4), now() + 60
+    groups, deadline = HttpGroups(None, tuple, 4), now() + 60
     watch, get = (Forwarded("GET", path, {}, b"") for path in ("/v1/watch", "/v1/kv/a"))
     async with await asyncio.start_server(respond, "127.0.0.1", 0) as server:
         url = f"http://127.0.0.1:{server.sockets[0].getsockname()[1]}"

@@ -37,6 +37,7 @@ def log_lines() -> Iterator[Lines]:
 def unchecked(issued: Issued, monkeypatch: pytest.MonkeyPatch) -> Certificates:
     """Certificates that a node wouldn't load."""
     sound = {"notBefore": "Jan  1 00:00:00 2020 GMT", "notAfter": "Jan  1 00:00:00 2099 GMT"}
+    sound |= {"issuer": "", "subject": ""}
     with monkeypatch.context() as patch:
         patch.setattr("raftkv.transport.tls.certificates._try", lambda *_: sound)
         return certificates(issued)

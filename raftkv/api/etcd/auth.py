@@ -55,7 +55,7 @@ async def enable(call: EtcdCall, request: Message) -> Fields:
 
 @method(f"{_AUTH}.AuthDisable", "auth/disable")
 async def disable(call: EtcdCall, request: Message) -> Fields:
-    if call.database.accounts.root_digest is not None:
+    if call.database.accounts.root_digests:
         raise Status(Code.FAILED_PRECONDITION, "raftkv: first restart the nodes without --root-token-file")
     await call.database.accounts.require_everywhere(call.deadline, required=False)
     return {"header": call.header()}

@@ -6,15 +6,20 @@ certificate that peers would reject is found at the start, or isn't loaded when 
 
 from __future__ import annotations
 
+import re
 import ssl
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 from raftkv.certificate_names import NODE_URI, Certificate, common_name, is_node
 from raftkv.errors import one_line
+from raftkv.tls_contexts import new_context
+from raftkv.transport.tls.verified import Authorities, NodeContext, VerifiedConnections
 
 _STEPS = 8  # of a handshake; it takes three
+_PEM = re.compile(rb"-----BEGIN [A-Z ]*CERTIFICATE-----([^-]*)")
+_NOT_YET_VALID = "certificate is not yet valid"
 
 
 @dataclass(frozen=True, slots=True)
@@ -26,20 +31,45 @@ class TlsFiles:
     ca: Path
 
 
-class CertificateError(Exception):
+class CertificateError(ValueError):
     """The files can't be used. The message is one line with the reason."""
+
+
+class NotYetValid(CertificateError):
+    """By this machine's clock."""
+
+
+class Validity(NamedTuple):
+    """Of the certificate with this common name, in Unix time."""
+
+    name: str
+    begins_s: float
+    expires_s: float
 
 
 @dataclass(frozen=True, slots=True)
 class Contexts:
-    clients: ssl.SSLContext  # for connections from clients, whose certificates are optional
-    peers: ssl.SSLContext  # for connections from nodes
-    outgoing: ssl.SSLContext  # for connections to nodes
-    begins_s: float  # when the node's certificate becomes valid, in Unix time
-    expires_s: float
+    clients: NodeContext  # for connections from clients, whose certificates are optional
+    peers: NodeContext  # for connections from nodes
+    outgoing: NodeContext  # for connections to nodes
+    chain: tuple[Validity, ...]  # the node's certificate, and the CAs that it depends on
+
+    @property
+    def first_to_expire(self) -> Validity:
+        return min(self.chain, key=lambda each: each.expires_s)
+
+    @property
+    def begins_s(self) -> float:
+        """When the whole chain becomes valid, in Unix time."""
+        return max(each.begins_s for each in self.chain)
+
+    @property
+    def expires_s(self) -> float:
+        return self.first_to_expire.expires_s
 
 
 _ADVICE = {
+    _NOT_YET_VALID: "Check this machine's clock",
     "unable to get local issuer certificate": "--tls-ca must contain the CA that signed it",
     "unsuitable certificate purpose": "A node's needs the extended key usages serverAuth and clientAuth",
 }
@@ -58,38 +88,38 @@ class _ToNode(ssl.SSLObject):
             )
 
 
-def load(files: TlsFiles, host: str = "") -> Contexts:
-    """``host``: the name or address at which other nodes reach this one; "" if it isn't known. Raises
-    ``CertificateError``.
+def load(files: TlsFiles, host: str = "", connections: VerifiedConnections | None = None) -> Contexts:
+    """``host``: the name or address at which other nodes reach this one; "" if it isn't known.
+    ``connections``: gets those that are made with the contexts. Raises ``CertificateError``.
     """
-    for path in (files.certificate, files.key, files.ca):
-        try:
-            path.read_bytes()
-        except OSError as error:
-            raise CertificateError(f"can't read {path}: {error.strerror}") from None
-    clients = _context(files, ssl.Purpose.CLIENT_AUTH)
+    try:
+        *_, cas = (path.read_bytes() for path in (files.certificate, files.key, files.ca))
+        clients, peers, outgoing = (_context(files, is_server=each) for each in (True, True, False))
+        outgoing.sslobject_class = _ToNode
+        chain = _chain(files, _try(files, peers, outgoing, host), clients)
+    except OSError as error:
+        raise CertificateError(f"can't read {error.filename or 'the TLS files'}: {error.strerror}") from None
     clients.verify_mode = ssl.CERT_OPTIONAL
     # Only gRPC is served over HTTP/2, and its clients offer nothing else. So HTTP/1.1 is preferred.
     clients.set_alpn_protocols(["http/1.1", "h2"])
-    peers = _context(files, ssl.Purpose.CLIENT_AUTH)
-    peers.verify_mode = ssl.CERT_REQUIRED
-    outgoing = _context(files, ssl.Purpose.SERVER_AUTH)
-    outgoing.sslobject_class = _ToNode
-    own = _try(files, peers, outgoing, host)
-    times = (ssl.cert_time_to_seconds(own[name]) for name in ("notBefore", "notAfter"))
-    return Contexts(clients, peers, outgoing, *times)
+    authorities = Authorities(
+        frozenset(b"".join(each.split()) for each in _PEM.findall(cas)),
+        tuple(_validity(each).expires_s for each in peers.get_ca_certs()),
+    )
+    connections = connections or VerifiedConnections()
+    for context in (clients, peers, outgoing):
+        context.authorities, context.connections = authorities, connections
+    return Contexts(clients, peers, outgoing, tuple(map(_validity, chain)))
 
 
-def _context(files: TlsFiles, purpose: ssl.Purpose) -> ssl.SSLContext:
+def _context(files: TlsFiles, *, is_server: bool) -> NodeContext:
     def ask_for_password() -> str:  # otherwise OpenSSL would ask at the terminal
         raise CertificateError(f"{files.key} is encrypted: store the key without a password")
 
     try:
-        context = ssl.create_default_context(purpose, cafile=files.ca)
+        context = new_context(NodeContext, files.ca, is_server=is_server)
     except ssl.SSLError:
         raise CertificateError(f"{files.ca} has no certificate in PEM format") from None
-    context.minimum_version = ssl.TLSVersion.TLSv1_2
-    context.options |= ssl.OP_NO_RENEGOTIATION
     try:
         context.load_cert_chain(files.certificate, files.key, ask_for_password)
     except ssl.SSLError as error:
@@ -102,25 +132,63 @@ def _context(files: TlsFiles, purpose: ssl.Purpose) -> ssl.SSLContext:
 
 def _try(files: TlsFiles, peers: ssl.SSLContext, outgoing: ssl.SSLContext, host: str) -> Certificate:
     """Connect the node to itself. Returns its certificate."""
-    outgoing.check_hostname = bool(host)
-    there, back = ssl.MemoryBIO(), ssl.MemoryBIO()
-    client = outgoing.wrap_bio(back, there, server_hostname=host or None)
-    server = peers.wrap_bio(there, back, server_side=True)
     try:
-        for _ in range(_STEPS):
-            for end in (client, server):
-                try:
-                    end.do_handshake()
-                except ssl.SSLWantReadError:
-                    continue
+        return _shake_hands(peers, outgoing, host)
     except ssl.SSLError as error:
         reason = reason_of(error)
         advice = f". {_ADVICE[reason]}" if reason in _ADVICE else ""
-        raise CertificateError(f"{files.certificate} can't be used: {reason}{advice}") from None
-    finally:
-        outgoing.check_hostname = True
+        kind = NotYetValid if reason == _NOT_YET_VALID else CertificateError
+        raise kind(f"{files.certificate} can't be used: {reason}{advice}") from None
+
+
+def _shake_hands(of_server: ssl.SSLContext, of_client: ssl.SSLContext, host: str = "") -> Certificate:
+    """In memory. Returns the server's certificate. Raises ``ssl.SSLError``."""
+    of_client.check_hostname = bool(host)
+    there, back = ssl.MemoryBIO(), ssl.MemoryBIO()
+    client = of_client.wrap_bio(back, there, server_hostname=host or None)
+    of_client.check_hostname = True
+    server = of_server.wrap_bio(there, back, server_side=True)
+    for _ in range(_STEPS):
+        for end in (client, server):
+            try:
+                end.do_handshake()
+            except ssl.SSLWantReadError:
+                continue
     found: Any = client.getpeercert()
     return dict(found)
+
+
+def _chain(files: TlsFiles, own: Certificate, server: ssl.SSLContext) -> list[Certificate]:
+    """``own``, and the CAs in the files that it depends on. Python doesn't show them before 3.13, so they are
+    found by their names. ``server``: a context with ``own``.
+    """
+
+    def verifies(ca: bytes) -> bool:
+        trusting = new_context(ssl.SSLContext, None)
+        trusting.load_verify_locations(cadata=ca)
+        trusting.load_cert_chain(files.certificate, files.key)
+        try:
+            return bool(_shake_hands(server, trusting))
+        except ssl.SSLError:
+            return False
+
+    known = new_context(ssl.SSLContext, files.ca)
+    known.load_verify_locations(files.certificate)
+    cas: dict[bytes, Certificate] = dict(zip(known.get_ca_certs(True), known.get_ca_certs(), strict=True))
+    chain = [own]
+    while chain[-1]["issuer"] != chain[-1]["subject"]:
+        named = [each for each, ca in cas.items() if ca["subject"] == chain[-1]["issuer"]]
+        if not named:
+            break
+        if len(named) > 1:  # while a CA is being replaced, the old and the new one may have the same name
+            named = list(filter(verifies, named)) or named
+        chain.append(max((cas.pop(each) for each in named), key=lambda ca: _validity(ca).expires_s))
+    return chain
+
+
+def _validity(certificate: Certificate) -> Validity:
+    begins_s, expires_s = (ssl.cert_time_to_seconds(certificate[name]) for name in ("notBefore", "notAfter"))
+    return Validity(common_name(certificate), begins_s, expires_s)
 
 
 def reason_of(error: BaseException) -> str:

@@ -14,6 +14,8 @@ from collections.abc import Iterable
 from contextlib import suppress
 from typing import Any, Protocol
 
+from raftkv.transport.tls.verified import NodeContext
+
 _MAX_RECORD_BYTES = 16_384
 _PASS_BYTES = 1 << 20  # are encrypted in one pass of the event loop, which takes a millisecond or two
 _HANDSHAKE = 0x16  # the first byte of every TLS connection
@@ -111,6 +113,8 @@ class TlsConnection(asyncio.Transport, asyncio.Protocol):
         self._socket.resume_reading()
         try:
             self._tls.do_handshake()
+            if isinstance(self._context, NodeContext):
+                self._context.connections.add(self, self._context.authorities)
         except ssl.SSLWantReadError:
             self.flush()
             return
@@ -185,6 +189,8 @@ class TlsConnection(asyncio.Transport, asyncio.Protocol):
 
     def connection_lost(self, exc: Exception | None) -> None:
         self._is_open = False
+        if isinstance(self._context, NodeContext):
+            self._context.connections.discard(self)
         if self._protocol is not None:
             self._protocol.connection_lost(self._error or exc)
         else:

@@ -1,0 +1,80 @@
+"""The secrets of a node: its certificates and its root tokens. Their files may be replaced while it runs."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any, Self
+
+from raftkv.config import EXIT_CONFIG, Config
+from raftkv.errors import StartError
+from raftkv.logs import get_logger
+from raftkv.secret_files import SecretFiles
+from raftkv.tokens import read_tokens
+from raftkv.transport.tls.certificates import NotYetValid, TlsFiles
+from raftkv.transport.tls.reloading import Certificates
+
+logger = get_logger(__name__)
+
+_RETRY_S = 1.0
+_MAX_RETRIES = 60  # at the start, for a certificate that isn't valid yet
+
+
+class Secrets:
+    def __init__(self, config: Config) -> None:
+        """Raises ValueError if a file can't be used."""
+        self.certificates: Certificates | None = None  # None: without TLS
+        self.on_new_root_tokens: Callable[[tuple[str, ...]], None] = lambda tokens: None
+        self._root_tokens: _RootTokens | None = None
+        if config.tls_cert and config.tls_key and config.tls_ca:
+            files = TlsFiles(config.tls_cert, config.tls_key, config.tls_ca)
+            self.certificates = Certificates(files, config.peer_host)
+        if config.root_token_file is not None:
+            self._root_tokens = _RootTokens(config.root_token_file, self)
+        self.files: list[SecretFiles[Any]] = [each for each in (self.certificates, self._root_tokens) if each]
+
+    @classmethod
+    async def load(cls, config: Config) -> Self:
+        """Waits up to a minute for a certificate that isn't valid yet. Raises ``StartError`` (78)."""
+        retries = 0
+        while True:
+            try:
+                return cls(config)
+            except ValueError as error:
+                if not isinstance(error, NotYetValid) or retries == _MAX_RETRIES:
+                    raise StartError(str(error), EXIT_CONFIG) from None
+                if not retries:
+                    logger.warning("Waiting for the certificate to become valid", reason=str(error))
+            retries += 1
+            await asyncio.sleep(_RETRY_S)
+
+    def root_tokens(self) -> tuple[str, ...]:
+        """All are accepted, and the first is sent to other nodes. Empty without ``--root-token-file``."""
+        return () if self._root_tokens is None else self._root_tokens.current
+
+    def reload(self) -> None:
+        """Load them now (SIGHUP)."""
+        for each in self.files:
+            each.reload()
+
+    async def follow(self) -> None:
+        """Load them again whenever they change, until cancelled."""
+        async with asyncio.TaskGroup() as tasks:
+            for each in self.files:
+                tasks.create_task(each.follow())
+
+
+class _RootTokens(SecretFiles[tuple[str, ...]]):
+    def __init__(self, path: Path, secrets: Secrets) -> None:
+        self._path = path
+        self._secrets = secrets
+        super().__init__("root tokens", [path])
+
+    def _load(self) -> tuple[str, ...]:
+        return read_tokens(self._path)
+
+    def _use(self, loaded: tuple[str, ...]) -> None:
+        self.current = loaded
+        self._secrets.on_new_root_tokens(loaded)
+        logger.info("Loaded the new root tokens", tokens=len(loaded))

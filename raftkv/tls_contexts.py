@@ -1,0 +1,35 @@
+"""Creates every TLS context of raftkv, so that all accept the same certificates on every Python.
+
+``ssl.create_default_context`` doesn't: since Python 3.13, it rejects CAs that lack optional extensions, such
+as that of a plain ``openssl req -x509``. Before, it rejected a CA that isn't a root. raftkv accepts both, as
+Go and so etcd do.
+"""
+
+from __future__ import annotations
+
+import ssl
+from pathlib import Path
+from typing import TypeVar
+
+Context = TypeVar("Context", bound=ssl.SSLContext)
+
+
+def new_context(kind: type[Context], ca: str | Path | None, *, is_server: bool = False) -> Context:
+    """A context that requires a certificate from the other end, and as a client checks its host name.
+
+    ``ca``: a file with the CAs to trust, in PEM format; "": the system's; None: none yet. Raises OSError,
+    which ``ssl.SSLError`` is, too.
+    """
+    context = kind(ssl.PROTOCOL_TLS_SERVER if is_server else ssl.PROTOCOL_TLS_CLIENT)
+    context.minimum_version = ssl.TLSVersion.TLSv1_2
+    context.options |= ssl.OP_NO_RENEGOTIATION
+    context.verify_mode = ssl.CERT_REQUIRED
+    context.verify_flags = ssl.VERIFY_X509_TRUSTED_FIRST | ssl.VERIFY_X509_PARTIAL_CHAIN
+    if is_server:  # a resumed session skips the verification of the client's certificate
+        context.options |= ssl.OP_NO_TICKET
+        context.num_tickets = 0
+    if ca:
+        context.load_verify_locations(ca)
+    elif ca is not None:
+        context.load_default_certs()
+    return context
