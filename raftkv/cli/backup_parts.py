@@ -39,7 +39,6 @@ GROUP_ROWS = b"\x00shards/"  # the prefix of the rows in which a group keeps its
 
 _DIRECTORY, _SUFFIX = "groups/", ".snap"
 _TAR_MAGIC, _TAR_MAGIC_AT = b"ustar", 257  # a snapshot has zeros there
-_COMPLETE = (Stage.SERVING, Stage.FROZEN)
 
 
 class BackupPart(NamedTuple):
@@ -203,7 +202,7 @@ class CheckedPart(NamedTuple):
         """As JSON. ``shards``: those whose keys count; None: all that it has completely."""
         summary, survey = self
         if shards is None:
-            shards = [shard for shard, held in enumerate(self.held) if held.stage in _COMPLETE]
+            shards = [shard for shard, held in enumerate(self.held) if held.is_complete]
         return {
             "format": FORMAT_VERSION,  # others can't be read
             "group": self.group,
@@ -272,7 +271,7 @@ def describe_store(parts: Sequence[CheckedPart]) -> dict[str, Any]:
 
 
 def _home_table(parts: Sequence[CheckedPart]) -> Table:
-    """Raises ``Incomplete`` unless it lists exactly the clusters that the parts are from."""
+    """Raises ``Incomplete`` unless it lists exactly the clusters that the parts are from, and all serve."""
     table = next((part.survey.table for part in parts if part.survey.is_home), None)
     if table is None:
         raise Incomplete("there is no part for the home cluster")
@@ -284,6 +283,8 @@ def _home_table(parts: Sequence[CheckedPart]) -> Table:
         cluster_id = part.summary.source.cluster_id
         if expected.pop(str(part.group), None) != cluster_id:
             raise Incomplete(f"the home cluster doesn't list cluster {cluster_id} as group {part.group}")
+        if part.survey.shards is not None and not part.survey.shards.is_member:  # its shards may be outdated
+            raise Incomplete(f"group {part.group} wasn't confirmed by the home cluster")
     return table
 
 
@@ -294,7 +295,7 @@ def source_of(held: Sequence[Holding], table_epoch: int) -> int | None:
     A group that serves a shard has all its writes. A frozen copy has them unless the target of the move began
     to serve earlier. Then the target's part serves the shard, or else there was a later move.
     """
-    having = [at for at, each in enumerate(held) if each.stage in _COMPLETE]
+    having = [at for at, each in enumerate(held) if each.is_complete]
     last = max(having, key=lambda at: (held[at].epoch, held[at].stage is Stage.SERVING), default=None)
     if last is None or any(each.stage is Stage.SERVING for each in held):
         return last

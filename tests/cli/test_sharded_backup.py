@@ -16,9 +16,12 @@ from raftkv import Client
 from raftkv.cli import backup_download
 from raftkv.cli.backup_parts import source_of
 from raftkv.errors import CrossShard
+from raftkv.kv.founding import founding_chunks
 from raftkv.kv.shards import Holding, Stage
+from raftkv.storage.segment import FileOwner
+from raftkv.storage.snapshot import SnapshotEncoder
 from tests.api.accounts import ROOT_TOKEN
-from tests.api.node import FakeService, LoopThread, RestNode
+from tests.api.node import BACKED_UP, OWNER, FakeService, LoopThread, RestNode
 from tests.api.test_groups import KEY, SHARD, Groups, url_of
 from tests.cli.test_backup import backup, restore, run, started
 from tests.database.sharded import ShardedStore
@@ -240,6 +243,16 @@ def test_verify_needs_all_groups_and_shards(groups: Groups, tmp_path: Path) -> N
     ):
         result = run("snapshot", "verify", archive(tmp_path, **parts))
         assert (result.exit_code, problem in result.output) == (1, True), result.output
+
+
+def test_a_group_that_waits_for_its_confirmation_covers_nothing(groups: Groups, tmp_path: Path) -> None:
+    """The home cluster lists a restored group before it tells it which shards it still owns."""
+    service = groups.other.service
+    encoder = SnapshotEncoder(FileOwner(cluster_id=service.cluster_id, node_id=OWNER.node_id), BACKED_UP)
+    pieces = [encoder.begin(b""), *map(encoder.chunk, founding_chunks(service.machine.export(), 10**6))]
+    path = archive(tmp_path, g1=snapshot_of(groups.home), g2=b"".join([*pieces, encoder.end()]))
+    result = run("snapshot", "verify", path)
+    assert (result.exit_code, "group g2 wasn't confirmed" in result.output) == (1, True)
 
 
 def test_damage_is_found_and_spares_the_parts_before_it(file: Path, tmp_path: Path) -> None:
