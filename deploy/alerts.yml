@@ -8,6 +8,12 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: No node of {{ $labels.job }} has a leader. Writes and linearizable reads fail.
+      - alert: RaftkvLogStuck
+        expr: max by (job) (raftkv_log_stuck) == 1
+        for: 15s
+        labels: {severity: critical}
+        annotations:
+          summary: The leader of {{ $labels.job }} can't commit its entries. Writes time out.
       - alert: RaftkvNodeDown
         expr: up{job="raftkv"} == 0
         for: 1m

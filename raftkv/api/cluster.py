@@ -38,6 +38,7 @@ _STATUS = record(
         **dict.fromkeys(("previous_cluster_ids", "members", "voters", "learners", "outgoing"), array(text())),
         **dict.fromkeys(("term", "commit_index", "last_applied", "last_index", "revision", "keys"), number()),
         **dict.fromkeys(("log", "snapshot", "disk"), _OBJECT),
+        "log_stuck": FLAG,
         "consensus": text(enum=["raft", "paxos"]),
         "staleness_ms": or_null(number()),
         "certificate_expires_s": or_null({"type": "number"}),
@@ -72,7 +73,10 @@ _CHECKS = record(
 )
 _READINESS = component(
     "Readiness",
-    record({"status": text(enum=["ready", "stopping", "no quorum"]), "node": text()}, {"checks": _CHECKS}),
+    record(
+        {"status": text(enum=["ready", "stopping", "no quorum", "log stuck"]), "node": text()},
+        {"checks": _CHECKS},
+    ),
 )
 
 
@@ -193,7 +197,11 @@ async def get_liveness(request: Request) -> Response:
     is_open=True,
 )
 async def get_readiness(request: Request) -> Response:
-    """Check whether this node can serve requests."""
+    """Check whether this node can serve requests.
+
+    It can't without a quorum, or while the log is stuck: the leader has committed none of its new entries for
+    five seconds.
+    """
     service = request.database.service
     try:
         await service.barrier(asyncio.get_running_loop().time() + _READY_TIMEOUT_S)
@@ -201,8 +209,8 @@ async def get_readiness(request: Request) -> Response:
     except NoQuorum:
         has_quorum = False
     # It still serves while it stops, but should get no new requests.
-    ready = has_quorum and not service.stopping
-    status = "ready" if ready else "stopping" if service.stopping else "no quorum"
+    problems = {"stopping": service.stopping, "no quorum": not has_quorum, "log stuck": service.is_log_stuck}
+    status = next((problem for problem, holds in problems.items() if holds), "ready")
     body: dict[str, Any] = {"status": status, "node": service.node_id}
     if request[_VERBOSE]:
         body["checks"] = {
@@ -210,4 +218,4 @@ async def get_readiness(request: Request) -> Response:
             "leader": service.leader,
             "links": {peer.node: peer.connected for peer in service.peers()},
         }
-    return json_response(body, 200 if ready else 503)
+    return json_response(body, 200 if status == "ready" else 503)

@@ -114,6 +114,7 @@ def _of_status(status: Mapping[str, Any]) -> Iterator[Metric]:
     if status["staleness_ms"] is not None:
         yield _gauge("staleness_seconds", "How old a stale read may be.", status["staleness_ms"] / 1000)
     yield _gauge("disk_full", "1 if this node is short of disk space.", status.get("disk_full", False))
+    yield _gauge("log_stuck", "1 if the leader can't commit its entries.", status.get("log_stuck", False))
     differs = status["alarm"] is not None
     yield _gauge("data_differs", "1 if this node's data differs from another member's.", differs)
     if (expires_s := status.get("certificate_expires_s")) is not None:

@@ -89,6 +89,8 @@ def summary(views: Sequence[NodeView]) -> Text:
     text = f"Leader {leader.name}, term {leader.number('term')}. {linked} of {members} nodes up: "
     if spare < 0:
         return Text(f"{text}no quorum", style="bold red")
+    if leader.report is not None and leader.report.get("log_stuck"):
+        return Text(f"{text}the log is stuck, and writes time out", style="bold red")
     tolerated = (
         f"tolerates {spare} more failure{'s' * (spare > 1)}" if spare else "no further failure is tolerated"
     )

@@ -12,7 +12,7 @@ from collections.abc import Sequence
 from raftkv.consensus.core import Core
 from raftkv.consensus.replication import Replication
 from raftkv.consensus.roles import Leader
-from raftkv.consensus.types import EntryKind, NodeId
+from raftkv.consensus.types import MAX_ENTRY_BYTES, EntryKind, NodeId
 
 
 class Backlog:
@@ -30,6 +30,8 @@ class Backlog:
         log, progress = self._core.log, leader.progress[sender]
         progress.forget_asked(log.boundary.index)
         for batch in batches:
+            if len(batch) > MAX_ENTRY_BYTES:  # no correct node sends it
+                continue
             is_appended = any(log.slice(index, 0, index)[0].data == batch for index in progress.asked)
             if is_appended or (sender, batch) in leader.backlog:
                 continue

@@ -23,7 +23,7 @@ from raftkv.consensus.messages import (
 )
 from raftkv.consensus.quorum import Ordered, joint_value
 from raftkv.consensus.roles import Leader
-from raftkv.consensus.types import Entry, EntryKind, Index, NodeId, Timing
+from raftkv.consensus.types import MAX_ENTRY_BYTES, Entry, EntryKind, Index, NodeId, Timing
 
 
 class Mode(Enum):
@@ -189,6 +189,8 @@ class Replication:
     def append(self, leader: Leader, kind: EntryKind, data: bytes) -> Index:
         """Append an entry of this term to our log, stamped with cluster time. ``end_turn`` sends it."""
         core = self._core
+        if len(data) > MAX_ENTRY_BYTES:
+            raise InvariantBroken(f"an entry of {len(data)} bytes couldn't be replicated")
         time_ms = leader.cluster_time_ms(core.now_ms)
         entry = Entry(Index(core.log.last_index + 1), core.current_term, kind, time_ms, data)
         core.log.append(entry)

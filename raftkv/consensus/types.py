@@ -23,6 +23,13 @@ Index = NewType("Index", int)
 """A position in the log; the first entry has index 1, 0 means "before the log"."""
 
 
+MAX_ENTRY_BYTES = 20 << 20
+"""Of an entry's data. A larger one might never reach the followers, and no later entry could be committed.
+
+It must fit into a link's queue (32 MiB) behind the batches that are in flight (8 MiB).
+"""
+
+
 class EntryKind(IntEnum):
     """The content of an entry. The values are stored and sent: never renumber them."""
 

@@ -50,8 +50,9 @@ class Service(Protocol):
     def propose(self, command: bytes, deadline: float) -> Awaitable[Any]:
         """Replicate an encoded command. Returns the state machine's result, once applied *on this node*.
 
-        Raises what ``rejections.rejection`` returns if the state machine rejects the command, and otherwise a
-        ``RaftkvError`` whose ``outcome`` says whether the command may have been applied.
+        Raises ``TooLarge`` at once if the command couldn't be replicated, what ``rejections.rejection``
+        returns if the state machine rejects it, and otherwise a ``RaftkvError`` whose ``outcome`` says
+        whether the command may have been applied.
         """
         ...
 
@@ -88,6 +89,11 @@ class Service(Protocol):
         """Everything acknowledged anywhere earlier than so many ms ago is certainly applied on this node;
         None: it has never asked.
         """
+        ...
+
+    @property
+    def is_log_stuck(self) -> bool:
+        """Whether the leader has had entries for seconds, and none was applied: writes time out."""
         ...
 
     def cluster_time(self) -> tuple[int, bool]:

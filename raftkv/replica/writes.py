@@ -18,8 +18,8 @@ from typing import Any
 
 from raftkv.consensus.node import ConsensusNode
 from raftkv.consensus.roles import Leader
-from raftkv.consensus.types import NodeId
-from raftkv.errors import Outcome, RaftkvError, TimedOut
+from raftkv.consensus.types import MAX_ENTRY_BYTES, NodeId
+from raftkv.errors import Outcome, RaftkvError, TimedOut, TooLarge
 from raftkv.kv.commands import BatchId
 from raftkv.kv.interface import Applied, StateMachine
 from raftkv.kv.results import Postponed
@@ -31,6 +31,7 @@ Route = tuple[NodeId | None, int]
 
 _BATCH_WORK = MAX_WORK // POSTPONING_SHARE  # steps; with a larger --work-budget, more would fit
 _SMALL_BYTES = 1 << 10
+MAX_COMMAND_BYTES = MAX_ENTRY_BYTES - (1 << 10)  # a large one is alone in its batch, after the batch's id
 
 
 class PendingWrites:
@@ -76,7 +77,14 @@ class PendingWrites:
         return sum([len(batch.data) for batch in self._inflight.values()])
 
     def propose(self, command: bytes, ticket: Any, deadline_ms: float) -> None:
-        """Replicate ``command``, and answer ``ticket`` when it is applied here. Raises TooManyRequests."""
+        """Replicate ``command``, and answer ``ticket`` when it is applied here. Every command of a node
+        passes here. Raises ``TooLarge`` and ``TooManyRequests``.
+        """
+        if len(command) > MAX_COMMAND_BYTES:
+            raise TooLarge(
+                f"The write was not applied: it has {len(command)} bytes, and at most {MAX_COMMAND_BYTES} can "
+                "be replicated at once. Split it"
+            )
         self._commands.add(command, Waiter(ticket, deadline_ms))
         self.expiry_due_ms = min(self.expiry_due_ms, deadline_ms)
 

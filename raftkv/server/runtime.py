@@ -29,6 +29,7 @@ from raftkv.server.driver import Driver
 from raftkv.server.environment import Environment, FrontEnd, Intervals, NodeCore, Peers
 from raftkv.server.exposure import warn_if_exposed
 from raftkv.server.housekeeping import Housekeeping
+from raftkv.server.log_monitor import LogMonitor
 from raftkv.server.members import MemberTracker
 from raftkv.server.rejection import RejectionMonitor
 from raftkv.server.revisions import RevisionWaiters
@@ -144,6 +145,7 @@ class NodeRuntime:
         self._space = DiskSpace(core, self._snapshots.own, self._space_worker, self._on_space)
         self._housekeeping = Housekeeping(core)
         self._comparison = StateComparison(core, self._on_fatal)
+        self._log_monitor = LogMonitor(core)
         self.service = NodeService(
             core,
             members=self._members,
@@ -152,6 +154,7 @@ class NodeRuntime:
             housekeeping=self._housekeeping,
             comparison=self._comparison,
             revisions=self._revisions,
+            log_monitor=self._log_monitor,
         )
         self._other_groups = self._environment.other_groups()
         self.database = Database(
@@ -227,6 +230,7 @@ class NodeRuntime:
 
     async def _report_status(self) -> None:
         while True:
+            self._log_monitor.check(self._intervals.status_s)
             self._network.publish(self.service.summary())
             self._note_links()
             self._members.check()

@@ -12,6 +12,7 @@ from raftkv.errors import Outcome, TimedOut
 from raftkv.server.backup import MachineBackup, backup_of
 from raftkv.server.environment import NodeCore
 from raftkv.server.housekeeping import Housekeeping, own_report
+from raftkv.server.log_monitor import LogMonitor
 from raftkv.server.members import MemberTracker
 from raftkv.server.observer import role_name
 from raftkv.server.rejection import RejectionMonitor, committed_members
@@ -34,6 +35,7 @@ class NodeService:
         housekeeping: Housekeeping,
         comparison: StateComparison,
         revisions: RevisionWaiters,
+        log_monitor: LogMonitor,
     ) -> None:
         driver = core.driver
         self.node_id = core.config.node_id
@@ -48,6 +50,7 @@ class NodeService:
         self._rejection = rejection
         self._snapshots = snapshots
         self._comparison = comparison
+        self._log_monitor = log_monitor
         self.stopping = False
         self.own_space = OwnSpace()
         self._started_s = asyncio.get_running_loop().time()
@@ -73,6 +76,10 @@ class NodeService:
     @property
     def term(self) -> int:
         return self._replica.node.current_term
+
+    @property
+    def is_log_stuck(self) -> bool:
+        return self._log_monitor.is_stuck
 
     def cluster_time(self) -> tuple[int, bool]:
         node = self._replica.node
@@ -113,6 +120,7 @@ class NodeService:
             "level": self._machine.level,
             **self.own_space.report(),
             **self._comparison.report(),
+            **self._log_monitor.report(),
             **own_report(),
             **committed_members(node),
         }

@@ -96,6 +96,7 @@ class FakeService:
     snapshot_error: BaseException | None = None
     term: int = 2
     stopping: bool = False
+    is_log_stuck: bool = False
     timeouts_ms: list[int] = field(default_factory=list)  # until each deadline that it was given
     commands: list[bytes] = field(default_factory=list)
     status_report: dict[str, Any] = field(default_factory=dict)

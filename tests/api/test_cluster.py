@@ -81,6 +81,13 @@ def test_readiness_asks_a_majority(node: RestNode, client: Connection, query: st
         assert unready.json["checks"] == {"quorum": False, "leader": "n2", "links": {"n2": True}}
 
 
+def test_a_node_whose_log_is_stuck_is_not_ready(node: RestNode, client: Connection) -> None:
+    node.service.is_log_stuck = True
+    reply = client.request("GET", "/readyz?verbose")
+    assert (reply.status, reply.json["status"], reply.json["checks"]["quorum"]) == (503, "log stuck", True)
+    assert [client.request("GET", path).status for path in ("/health", "/livez")] == [503, 200]
+
+
 def test_a_node_that_was_told_to_stop_is_not_ready_though_it_serves(
     node: RestNode, client: Connection
 ) -> None:

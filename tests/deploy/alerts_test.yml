@@ -10,6 +10,7 @@ tests:
       - {series: 'raftkv_peer_connected{job="raftkv", instance="n1", peer="n2"}', values: "1x60 0x4 1x60"}
       - {series: 'raftkv_data_differs{job="raftkv", instance="n1"}', values: "0x120"}
       - {series: 'raftkv_disk_full{job="raftkv", instance="n1"}', values: "0x120"}
+      - {series: 'raftkv_log_stuck{job="raftkv", instance="n1"}', values: "0x120"}
       - {series: 'raftkv_store_bytes{job="raftkv", instance="n1"}', values: "1000x120"}
       - {series: 'raftkv_quota_bytes{job="raftkv", instance="n1"}', values: "+Inf+0x120"}
       - {series: 'raftkv_certificate_expiry_timestamp_seconds{job="raftkv", instance="n1"}', values: "700000x120"}
@@ -31,6 +32,7 @@ tests:
       - {series: 'raftkv_peer_connected{job="raftkv", instance="n1", peer="n2"}', values: "0x120"}
       - {series: 'raftkv_data_differs{job="raftkv", instance="n1"}', values: "1x120"}
       - {series: 'raftkv_disk_full{job="raftkv", instance="n1"}', values: "1x120"}
+      - {series: 'raftkv_log_stuck{job="raftkv", instance="n1"}', values: "1x120"}
       - {series: 'raftkv_store_bytes{job="raftkv", instance="n1"}', values: "950x120"}
       - {series: 'raftkv_quota_bytes{job="raftkv", instance="n1"}', values: "1000x120"}
       - {series: 'raftkv_certificate_expiry_timestamp_seconds{job="raftkv", instance="n1"}', values: "600000x120"}
@@ -53,6 +55,7 @@ tests:
           - {labels: '{alertname="RaftkvDiskFull"}', value: 1}
           - {labels: '{alertname="RaftkvErrors"}', value: 1}
           - {labels: '{alertname="RaftkvLeaderChanges"}', value: 1}
+          - {labels: '{alertname="RaftkvLogStuck"}', value: 1}
           - {labels: '{alertname="RaftkvNoQuorum"}', value: 1}
           - {labels: '{alertname="RaftkvNodeDown"}', value: 1}
           - {labels: '{alertname="RaftkvNodeWithoutLeader"}', value: 1}

@@ -86,6 +86,7 @@ class Gateway:
         try:
             if http.query.get("serializable") != "true":
                 await server.service.barrier(server.time() + _HEALTH_TIMEOUT_S)
+                reason = "RAFT LOG STUCK" if server.service.is_log_stuck else ""
         except RaftkvError:
             reason = "RAFT NO LEADER"
         for _, kind in server.database.etcd.alarms:

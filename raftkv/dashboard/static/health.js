@@ -73,6 +73,9 @@ function verdict() {
     ...new Set(nodes.map((node) => node.isUp && node.alarm)),
   ].filter(Boolean);
   if (spare < 0) return ["bad", "No leader.", "Writes wait for an election.", ...problems];
+  if (leader.log_stuck) {
+    return ["bad", `The log is stuck: ${leader.name} can't commit its entries.`, "Writes time out.", ...problems];
+  }
   const writable = spare - full.filter((node) => node.votes && working.includes(node)).length;
   if (writable < 0) {
     const text = `Only ${quorum + writable} of ${voters.length} nodes can write to disk, and ${quorum} are needed.`;
