@@ -49,12 +49,19 @@ class StreamSource(Protocol):
         """Where to resume after all events that were taken."""
         ...
 
+    @property
+    def revision(self) -> int:
+        """The revision up to which all events were taken."""
+        ...
+
     def begin(self) -> list[StreamEvent]:
         """The first events."""
         ...
 
     def take(self) -> TakenEvents:
-        """What has happened since. Takes no longer than some milliseconds. Raises ``Compacted``."""
+        """What has happened since. Takes no longer than some milliseconds. Raises ``Compacted`` and
+        ``ShardMoved``.
+        """
         ...
 
 
@@ -69,6 +76,7 @@ class States:
     def __init__(self, request: Request, watch: Watch, name: str, read: Callable[[], dict[str, Any]]) -> None:
         self.watch = watch
         self._events = request.context.events
+        self.revision = watch.position
         self._name = name
         self._read = read
         self._last = b""
@@ -78,7 +86,8 @@ class States:
 
     def take(self) -> TakenEvents:
         self.watch.skip()
-        at = (self.watch.start, self.watch.position)
+        self.revision = self.watch.position
+        at = (self.watch.start, self.revision)
         event = self._events.get(at, lambda: StreamEvent(self._name, None, self._read()))
         if (encoded := event.encoded(NDJSON)) == self._last:
             return TakenEvents([])
@@ -134,7 +143,7 @@ class _Sender:
             await self._run(source)
         except (PermissionDenied, Unauthenticated, ShardMoved, CrossShard) as error:  # since the stream began
             why = _MOVED if isinstance(error, ShardMoved) else error.detail
-            end = {"revision": source.watch.position, "end": why}
+            end = {"revision": source.revision, "end": why}
             await self._write([StreamEvent("progress", source.id, end)])
 
     async def _run(self, source: StreamSource) -> None:
@@ -149,7 +158,7 @@ class _Sender:
                 return
             why = self._why_it_ends(watch, more=taken.more)  # NB: the shard may move during the write
             has_sent = await self._write_all(taken.events)
-            progress = {"revision": watch.position}
+            progress = {"revision": source.revision}
             if why is not None:
                 await self._write([StreamEvent("progress", source.id, {**progress, "end": why})])
                 return

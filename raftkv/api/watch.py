@@ -154,6 +154,10 @@ class Changes:
     def id(self) -> str:
         return self._point.id
 
+    @property
+    def revision(self) -> int:
+        return self._point.revision
+
     def begin(self) -> list[StreamEvent]:
         return [StreamEvent("progress", self._point.id, {"revision": self._point.revision})]
 
@@ -161,14 +165,15 @@ class Changes:
         came_at = self._sharding.came_at(self.watch.start, self.watch.end)
         if came_at != self._came_at:  # the shard was away, and has returned before this stream could end
             raise Compacted(came_at)
-        pulled = self.watch.pull()
+        # NB: never beyond the move. Where the shard is now, later revisions have other changes.
+        left_at = self._sharding.left_at(self.watch.start, self.watch.end)
+        until = MAX_REVISION if left_at is None else left_at
+        pulled = self.watch.pull(until)
         events = self._events_after(self._point, pulled.changes)
-        position, left_at = self.watch.position, self._sharding.left_at(self.watch.start, self.watch.end)
-        if left_at is not None and not pulled.more:
-            position = left_at  # later revisions have other numbers where the shard is now
+        position = until if left_at is not None and not pulled.more else min(self.watch.position, until)
         if position > self._point.revision:
             self._point = Point(position)
-        return TakenEvents(events, pulled.more)
+        return TakenEvents(events, pulled.more and position < until)
 
     def _events_after(self, point: Point, changes: Sequence[Change]) -> Iterator[StreamEvent]:
         for revision, together in groupby(changes, key=lambda change: change[0]):

@@ -172,16 +172,16 @@ class DatabaseReads:
         Raises ``RevisionCompacted`` if ``since`` is of the cluster that this one was restored from, and
         ``ShardMoved``.
         """
-        try:
-            since = self.sharding.revision(key, key + b"\0", since)
-        except RevisionCompacted:
-            check_same_history(self._store, since)
-            return True  # it is from before the shard moved: the client should read again
+        self.sharding.require_range(key, key + b"\0")
         check_same_history(self._store, since)
         await self.service.require("history", until)
-        changed_at = self._store.mod_revision(key)
+        changed_at = self._store.mod_revision(key)  # NB: a move doesn't change it
         if changed_at > since:
             return True
+        try:
+            since = since if changed_at else self.sharding.revision(key, key + b"\0", since)
+        except RevisionCompacted:
+            return True  # it may have been deleted in the former group: the client should read again
         if changed_at and since < self._store.revision:
             since = self._store.revision  # NB: it hasn't changed since: no need to search the history
         try:

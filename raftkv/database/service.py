@@ -68,7 +68,8 @@ class Service(Protocol):
     def reached(self, revision: int, deadline: float) -> Awaitable[None]:
         """Return once this node has applied ``revision``.
 
-        Raises ``NotReached``, ``TooManyRequests`` or ``ShuttingDown``.
+        Raises ``NotReached``, ``TooManyRequests`` or ``ShuttingDown``; ``ShardMoved`` if any shard comes or
+        leaves meanwhile.
         """
         ...
 

@@ -87,6 +87,10 @@ class UserService:
         return self._all.term
 
     @property
+    def is_log_stuck(self) -> bool:
+        return self._all.is_log_stuck
+
+    @property
     def stopping(self) -> bool:
         return self._all.stopping
 

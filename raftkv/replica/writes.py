@@ -82,8 +82,8 @@ class PendingWrites:
         """
         if len(command) > MAX_COMMAND_BYTES:
             raise TooLarge(
-                f"The write was not applied: it has {len(command)} bytes, and at most {MAX_COMMAND_BYTES} can "
-                "be replicated at once. Split it"
+                f"The write was not applied: it has {len(command)} bytes, and at most {MAX_COMMAND_BYTES} "
+                "can be replicated at once. Split it"
             )
         self._commands.add(command, Waiter(ticket, deadline_ms))
         self.expiry_due_ms = min(self.expiry_due_ms, deadline_ms)

@@ -9,7 +9,7 @@ import heapq
 from collections.abc import Callable
 from itertools import count
 
-from raftkv.errors import NotReached, ShuttingDown, TooManyRequests
+from raftkv.errors import NotReached, RaftkvError, ShardMoved, ShuttingDown, TooManyRequests
 
 MAX_WAITING = 20_000  # beyond it 429
 
@@ -30,7 +30,9 @@ class RevisionWaiters:
         return len(self._waiting) - self._gone
 
     async def reached(self, revision: int, deadline: float) -> None:
-        """Wait for ``revision``. Raises ``NotReached``, ``TooManyRequests`` or ``ShuttingDown``."""
+        """Wait for ``revision``. Raises ``NotReached``, ``ShardMoved``, ``TooManyRequests`` or
+        ``ShuttingDown``.
+        """
         if self._revision() >= revision:
             return
         if len(self) >= self._max_waiting:
@@ -71,9 +73,16 @@ class RevisionWaiters:
             else:
                 waiter.set_result(None)
 
+    def shards_changed(self) -> None:
+        """Have all waiting reads check their shards again: their revisions may be of another group."""
+        self._fail(lambda: ShardMoved("a shard has moved while this read was waiting", retry_after_ms=10))
+
     def stop(self) -> None:
         """Fail all waiting reads."""
+        self._fail(lambda: ShuttingDown("this node is stopping; ask another", retry_after_ms=1000))
+
+    def _fail(self, error: Callable[[], RaftkvError]) -> None:
         for _, _, waiter in self._waiting:
             if not waiter.done():
-                waiter.set_exception(ShuttingDown("this node is stopping; ask another", retry_after_ms=1000))
+                waiter.set_exception(error())
         self._waiting, self._gone = [], 0

@@ -361,6 +361,8 @@ class NodeRuntime:
         self._revisions.after_turn()
         shards = self.database.sharding.shards
         if shards is not None and shards.serving is not self._serving:
+            if shards.serving != self._serving:
+                self._revisions.shards_changed()
             self._serving = shards.serving
             self._hub.beat()  # watches and waiting requests check whether their keys are still here
 

@@ -179,13 +179,12 @@ def test_requests_that_wait_go_on_in_the_other_group(groups: Groups) -> None:
 
 
 def test_a_poll_since_a_revision_from_before_a_move(groups: Groups) -> None:
-    """It can't be known whether the key has changed since, so the client gets its value."""
+    """It can't be known when the key was deleted, so the client is told that it is gone."""
     groups.ask(groups.home, "PUT", f"/v1/kv/{KEY}", b"1")
     since = groups.home.store.revision
-    groups.ask(groups.home, "PUT", "/v1/kv/other", b"")
+    groups.ask(groups.home, "DELETE", f"/v1/kv/{KEY}")
     groups.move("g2")
-    found = groups.ask(groups.home, "GET", f"/v1/kv/{KEY}?wait=10s&since={since}")
-    assert (found.status, found.body) == (200, b"1")
+    assert groups.ask(groups.home, "GET", f"/v1/kv/{KEY}?wait=10s&since={since}").status == 404
 
 
 def test_users_are_the_same_in_all_groups(loop_thread: LoopThread) -> None:

@@ -12,7 +12,7 @@ from urllib.request import urlopen
 import pytest
 
 from raftkv.api import streams
-from raftkv.kv.commands import encode_step
+from raftkv.kv.commands import encode_put, encode_step
 from raftkv.kv.shards import Step
 from tests.api.node import DEADLINE_S, LoopThread, RestNode
 from tests.api.stream import Stream
@@ -70,36 +70,106 @@ def test_a_watch_ends_after_the_last_change_before_the_move(
     assert seen == [str(number) for number in range(20)]
 
 
-def test_a_slow_watcher_gets_all_changes_before_the_move(
-    groups: Groups, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    write, may_write = streams._Sender._write, asyncio.Event()
-    waiting: list[object] = []
+class SlowClients:
+    """Streams hang when they have written a put, until ``catch_up``."""
 
-    async def slowly(sender: Any, events: Any) -> None:
-        if any(each.name == "put" for each in events):
-            waiting.append(events)
-            await may_write.wait()
-        await write(sender, events)
+    def __init__(self, node: RestNode, monkeypatch: pytest.MonkeyPatch) -> None:
+        self._node, self._may_write, self._hangs = node, asyncio.Event(), False
+        write = streams._Sender._write
 
-    monkeypatch.setattr(streams._Sender, "_write", slowly)
-    stream = Stream(groups.home, f"?key={KEY}")
-    groups.ask(groups.home, "PUT", f"/v1/kv/{KEY}", b"1")
-    groups.home.wait(lambda: bool(waiting))
-    groups.ask(groups.home, "PUT", f"/v1/kv/{KEY}", b"2")
-    groups.move("g2")
-    groups.home.run(_set(may_write))
+        async def slowly(sender: Any, events: Any) -> None:
+            await write(sender, events)
+            if any(each.name == "put" for each in events):
+                self._hangs = True
+                await self._may_write.wait()
+
+        monkeypatch.setattr(streams._Sender, "_write", slowly)
+
+    def fall_behind(self) -> None:
+        self._node.wait(lambda: self._hangs)
+
+    def catch_up(self) -> None:
+        async def allow() -> None:
+            self._may_write.set()
+
+        self._node.run(allow())
+
+
+def to_its_end(stream: Stream) -> list[dict[str, Any]]:
     events = []
-    while not stream.is_closed():
-        events += stream.events()
-    stream.close()
-    assert [event["value"] for event in events if event["event"] == "put"] == ["1", "2"]
-    with closing(Stream(groups.other, f"?key={KEY}", [("Last-Event-ID", events[-1]["id"])])) as resumed:
+    with closing(stream):
+        while not stream.is_closed():
+            events += stream.events()
+    return events
+
+
+def values(events: list[dict[str, Any]]) -> list[str]:
+    return [event["value"] for event in events if event["event"] == "put"]
+
+
+def put(groups: Groups, value: str, key: str = KEY) -> int:
+    revision: int = groups.ask(groups.home, "PUT", f"/v1/kv/{key}", value.encode()).json["revision"]
+    return revision
+
+
+@pytest.mark.parametrize("owners", [["g1", "g2"], ["g2", "g1"]])
+def test_a_slow_watcher_gets_all_changes(
+    groups: Groups, monkeypatch: pytest.MonkeyPatch, owners: list[str]
+) -> None:
+    """... although the former group goes on, and has more revisions than the stream reads at once."""
+    monkeypatch.setattr("raftkv.kv.watch._SCANNED", 3)
+    source, target = ({"g1": groups.home, "g2": groups.other}[name] for name in owners)
+    groups.move(owners[0])
+    clients, stream = SlowClients(source, monkeypatch), Stream(source, f"?key={KEY}")
+    put(groups, "1")
+    clients.fall_behind()
+    put(groups, "2")
+    groups.move(owners[1])
+    for _ in range(50):
+        source.run(source.service.propose(encode_put(b"\0of the group", b"")))
+    first = put(groups, "3")
+    clients.catch_up()
+    events = to_its_end(stream)
+    assert values(events) == ["1", "2"]
+    assert int(events[-1]["id"]) == events[-1]["revision"] < first
+    with closing(Stream(target, f"?key={KEY}", [("Last-Event-ID", events[-1]["id"])])) as resumed:
         assert resumed.status == 200
+        assert values(resumed.events() + resumed.events()) == ["3"]
 
 
-async def _set(event: asyncio.Event) -> None:
-    event.set()
+@pytest.mark.parametrize("owners", [["g2", "g1"], ["g2", "g1", "g2"]], ids=["back", "back and away"])
+def test_a_slow_watcher_is_told_of_changes_that_were_made_elsewhere(
+    groups: Groups, monkeypatch: pytest.MonkeyPatch, owners: list[str]
+) -> None:
+    clients, stream = SlowClients(groups.home, monkeypatch), Stream(groups.home, f"?key={KEY}")
+    put(groups, "first")
+    clients.fall_behind()
+    for owner in owners:
+        groups.move(owner)
+        put(groups, f"in {owner}")
+    clients.catch_up()
+    events = to_its_end(stream)
+    assert (values(events), events[-1]["event"]) == (["first"], "compacted")
+
+
+def test_a_move_that_is_aborted_keeps_the_history(groups: Groups) -> None:
+    first, _ = put(groups, "1"), put(groups, "2")
+    service = groups.home.service
+    for step in (Step.FREEZE, Step.THAW):
+        groups.home.run(service.propose(encode_step(service.cluster_id, step, SHARD, 9)))
+    assert groups.ask(groups.home, "GET", f"/v1/kv/{KEY}?revision={first}").body == b"1"
+    with closing(Stream(groups.home, f"?key={KEY}&from={first}")) as stream:
+        assert stream.status == 200
+        assert values(stream.events() + stream.events()) == ["1", "2"]
+
+
+def test_a_long_poll_still_waits_after_a_move(groups: Groups) -> None:
+    first = put(groups, "1")
+    second = put(groups, "2")
+    put(groups, "", "later")
+    groups.move("g2")
+    answers = [groups.ask(groups.other, "GET", f"/v1/kv/{KEY}?wait=1ms&since={at}") for at in (first, second)]
+    assert [answer.status for answer in answers] == [200, 304]
 
 
 def test_watches_of_elections_end_when_their_shard_moves(groups: Groups) -> None:

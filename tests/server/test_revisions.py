@@ -3,11 +3,17 @@
 from __future__ import annotations
 
 import asyncio
+from pathlib import Path
 
 import pytest
 
-from raftkv.errors import NotReached, Outcome, ShuttingDown, TooManyRequests
+from raftkv import Node
+from raftkv.database.consistency import Consistency
+from raftkv.errors import NotReached, Outcome, ShardMoved, ShuttingDown, TooManyRequests
+from raftkv.kv.ring import shard_of
+from raftkv.kv.shards import Step
 from raftkv.server.revisions import RevisionWaiters
+from tests.server.test_embedding import configs
 from tests.server.virtual_time import after, in_virtual_time, settle
 
 
@@ -94,3 +100,17 @@ async def test_a_node_that_stops_says_so() -> None:
     machine.waiters.stop()
     with pytest.raises(ShuttingDown):
         await waiting
+
+
+@pytest.mark.slow
+async def test_a_read_stops_waiting_when_its_shard_leaves(tmp_path: Path) -> None:
+    """Its revision is one of the shard's new group, and this node has only now learned of the move."""
+    (config,) = configs(tmp_path, 1)
+    async with Node(config) as node:
+        database, own = node.database, node.database.shard_admin.own
+        await own.call("steps", "home", [(Step.BEGIN, "g1", [])], deadline=after(60_000))
+        fresh = Consistency("stale", min_revision=1_000)
+        reading = asyncio.create_task(database.get(b"k", deadline=after(20_000), consistency=fresh))
+        await own.call("steps", "home", [(Step.FREEZE, shard_of(b"k"), 2)], deadline=after(60_000))
+        with pytest.raises(ShardMoved):
+            await reading
