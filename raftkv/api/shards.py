@@ -39,6 +39,7 @@ _SHARD = record(
         "epoch": number(),
         "moves_to": or_null(text()),
         "wanted": or_null(text()),
+        "refusal": or_null(text()),
     },
     {"requests": number(), "keys": number(), "bytes": number()},
 )
@@ -79,6 +80,7 @@ def table_fields(table: Table) -> dict[str, Any]:
                 "epoch": owner.epoch,
                 "moves_to": owner.target or None,
                 "wanted": owner.wanted if owner.wanted != owner.group and owner.wanted else None,
+                "refusal": owner.refusal or None,
             }
             for shard, owner in enumerate(table.owners)
         ],

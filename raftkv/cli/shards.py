@@ -84,7 +84,10 @@ def show(watch: bool, limit: int | None, cluster: Cluster, output: str) -> None:
     separated by tabs.
     """
     if not watch:
-        _print(_table(cluster), output)
+        _print(table := _table(cluster), output)
+        if output == "table" and not on_terminal():  # the other formats have them
+            for line in _refusal_lines(table):
+                click.echo(line, err=True)
         return
     with suppress(KeyboardInterrupt):
         _follow(_changes(cluster), limit, output)
@@ -144,9 +147,11 @@ def remove(group: str, no_wait: bool, cluster: Cluster, output: str) -> None:
 
     def left(table: Table) -> int:
         is_there = any(each["name"] == group for each in table["groups"])
-        return max(is_there, sum(each["group"] == group for each in table["shards"]))
+        owned = [each["shard"] for each in table["shards"] if each["group"] == group]
+        refused = sum(map(len, _refusals(table, owned).values()))
+        return len(owned) - refused if refused else max(is_there, len(owned))
 
-    _print(changed if no_wait else settled(cluster, changed, left, output), output)
+    _print(changed if no_wait else _completed(cluster, changed, left, output), output)
 
 
 def _addresses(ctx: click.Context, parameter: click.Parameter, given: tuple[str, ...]) -> dict[str, Any]:
@@ -201,7 +206,7 @@ def rebalance(dry_run: bool, no_wait: bool, cluster: Cluster, output: str) -> No
     if dry_run and output == "table":
         _print_moves(changed)
     else:
-        _print(changed if no_wait or dry_run else settled(cluster, changed, moving, output), output)
+        _print(changed if no_wait or dry_run else _completed(cluster, changed, moving, output), output)
 
 
 @shards.command()
@@ -213,7 +218,7 @@ def move(shard: int, group: str, no_wait: bool, cluster: Cluster, output: str) -
     """Move SHARD, a number from 0 to 255, to GROUP."""
     changed = cluster.call(json_request("PUT", f"/v1/moves/{shard}", {"to": group}))
     if not no_wait:
-        changed = settled(cluster, changed, lambda table: moving(table, [shard]), output)
+        changed = _completed(cluster, changed, lambda table: moving(table, [shard]), output, [shard])
         if (owner := changed["shards"][shard]["group"]) != group:
             raise Failure(f"the move was aborted: shard {shard} is in group {owner}")
     _print(changed, output)
@@ -242,6 +247,37 @@ def settled(cluster: Cluster, table: Table, left: Callable[[Table], int], output
     except KeyboardInterrupt:
         raise Failure("not waiting any longer. The shards still move: see raftkv shards --watch") from None
     return table
+
+
+def _completed(
+    cluster: Cluster,
+    table: Table,
+    left: Callable[[Table], int],
+    output: str,
+    shards: Collection[int] = range(SHARDS),
+) -> Table:
+    """As ``settled``, but fails if a move is refused that ``table`` asks for one of ``shards``."""
+    asked = [shard for shard in shards if moving(table, [shard])]
+    table = settled(cluster, table, left, output)
+    if lines := _refusal_lines(table, asked):
+        raise Failure("\n".join([*lines, "Then repeat this command."]))
+    return table
+
+
+def _refusals(table: Table, shards: Collection[int]) -> dict[str, list[int]]:
+    """Those of ``shards`` that stay because their last move was refused, by the reason."""
+    found = defaultdict[str, list[int]](list)
+    for shard in shards:
+        if (refusal := table["shards"][shard]["refusal"]) and not moving(table, [shard]):
+            found[refusal].append(shard)
+    return found
+
+
+def _refusal_lines(table: Table, shards: Collection[int] = range(SHARDS)) -> list[str]:
+    return [
+        f"{counted(len(refused), 'shard')} ({ranges(refused)}) did not move, because {refusal}."
+        for refusal, refused in _refusals(table, shards).items()
+    ]
 
 
 # -- the table -----------------------------------------------------------------------------------------------
@@ -290,7 +326,7 @@ def _view(table: Table) -> Group:
     from rich.console import Group  # noqa: PLC0415 - it is slow to import
 
     shown = rich_table(COLUMNS, _rows(table), styles=STYLES, whole=COLUMNS[:-1])
-    return Group(shown, f"\n{_summary(table)}")
+    return Group(shown, f"\n{_summary(table)}", *_refusal_lines(table))
 
 
 def _rows(table: Table) -> list[list[str]]:

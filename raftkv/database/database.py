@@ -58,6 +58,7 @@ from raftkv.kv.watch import Hub
 _MAX_KEY_CHARS = 256  # of an idempotency key
 _LOOK_S = 0.1  # how often a write that waits for space checks whether there is some
 _WRITING_SHARE = 0.25  # of its time that is left for the write itself then
+_MOVES_SHARE = 0.9  # of the quota: beyond it, the alert for a full store is raised
 _COPIES = 3  # of what is written: in the log, and in the next snapshot twice, as the past is in it
 _LOOKS = 4  # a node may know only what was free a look ago: then a quarter at a time is the most that is safe
 
@@ -295,6 +296,19 @@ class Database(DatabaseReads):
         NB: writes under way aren't counted in the quota yet: the store may exceed it by their size.
         """
         return self._store.size_bytes + adds_bytes <= self._quota_bytes and self.write_space.take(adds_bytes)
+
+    async def admit_moved(self, adds_bytes: int, deadline: float) -> None:
+        """Return once so many bytes of a shard that moves here may be written. Raises as a write does, but
+        earlier: the rest of the quota is for clients, whose writes must not fail because of a move.
+        """
+        size_bytes = self._store.size_bytes + adds_bytes
+        if size_bytes > _MOVES_SHARE * self._quota_bytes:
+            raise QuotaExceeded(
+                f"the group would hold at least {size_bytes} bytes, and moves fill it only to "
+                f"{_MOVES_SHARE:.0%} of its quota of {self._quota_bytes}"
+            )
+        if not self._admits(adds_bytes):
+            await self._wait_for_room(adds_bytes, deadline, None, NO_USER)
 
     async def _wait_for_room(
         self, adds_bytes: int, deadline: float, idempotency_key: str | None, user: str

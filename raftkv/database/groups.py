@@ -31,6 +31,7 @@ from raftkv.kv.commands import (
 from raftkv.kv.history import Compacted
 from raftkv.kv.lease import MIN_ID
 from raftkv.kv.machine import KvMachine
+from raftkv.kv.moves import added_bytes
 from raftkv.kv.owners import TABLE_KEY, Table
 from raftkv.kv.results import pack_result
 from raftkv.kv.ring import SHARDS
@@ -126,8 +127,12 @@ class OwnGroup:
         return [load if is_here else NO_LOAD for load, is_here in zip(loads, serving, strict=True)]
 
     async def steps(self, home: str, steps: Sequence[Sequence[Any]], *, deadline: float) -> list[str]:
-        """Apply steps that the incarnation ``home`` sends. Returns for each why it wasn't possible, or ""."""
+        """Apply steps that the incarnation ``home`` sends. Returns for each why it wasn't possible, or "".
+        Raises ``QuotaExceeded`` or ``DiskFull``, and applies none, if there is no room for their rows.
+        """
         await self._database.service.require("shards", deadline)
+        if adds_bytes := sum(map(added_bytes, steps)):
+            await self._database.admit_moved(adds_bytes, deadline)
         proposed = [self._database.service.propose(encode_step(home, *step), deadline) for step in steps]
         results = await asyncio.gather(*proposed, return_exceptions=True)
         for result in results:

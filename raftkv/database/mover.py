@@ -29,7 +29,7 @@ from raftkv.database.group_status import (
     send_step,
     waits,
 )
-from raftkv.errors import RaftkvError, WrongStep
+from raftkv.errors import DiskFull, QuotaExceeded, RaftkvError, WrongStep
 from raftkv.kv.copying import Piece, Rest
 from raftkv.kv.moves import piece_number
 from raftkv.kv.owners import Owner, Send, Table, is_left_over, next_action, start
@@ -41,6 +41,10 @@ logger = get_logger(__name__)
 LOT = 32  # shards that move together. NB: with 64, no group serves them for twice as long
 _FEW_ROUNDS = 5  # of copying changes, before writes must wait
 _FEW_CHANGES = 200
+# Why a move is refused. NB: the table may have one for each shard.
+_PINNED = "keys are attached to leases from before the second group: wait until these end"
+_NEAR_QUOTA = "{} would be too near its quota: delete keys there, or raise its --quota-bytes"
+_NO_DISK_SPACE = "the disks of {} are nearly full: delete keys there, or enlarge them"
 _LOOK_S = 0.05  # for a change of the table
 _LOOKS = 20  # then the other groups are asked, too
 
@@ -246,8 +250,10 @@ class _Lot:
                 case Step.SWEEP:
                     await self._sweep(sends[lot[0]].group, lot)
                 case Step.FREEZE:
-                    if pinned := await self._pinned(lot):
-                        await save(pinned)
+                    if pinned := await self._groups[self._source].call(
+                        "pinned", lot, deadline=self._deadline
+                    ):
+                        await save(self._refused(pinned, _PINNED))
                         return True
                     await self._copy_all(lot)
                     await self._finish(lot)
@@ -255,10 +261,24 @@ class _Lot:
                     await self._finish(lot)
                 case _:
                     await self._send(sends[lot[0]].group, step, lot)
+        except (QuotaExceeded, DiskFull) as error:
+            refusal = _NEAR_QUOTA if isinstance(error, QuotaExceeded) else _NO_DISK_SPACE
+            await save(self._refused(lot, refusal.format(self._target), detail=error.detail))
         except WrongStep as error:  # pinned, or the changes are compacted, or another mover has copied a part
             logger.warning("Move given up", shards=lot, reason=error.detail)
             await save({shard: self._owners[shard]._replace(gives_up=True) for shard in lot})
         return True
+
+    def _refused(self, lot: Sequence[int], refusal: str, **details: str) -> dict[int, Owner]:
+        """The owners of shards that stay until the operator moves them again."""
+        logger.warning("Move refused", shards=lot, target=self._target, reason=refusal, **details)
+        return {
+            shard: owner._replace(
+                gives_up=True, wanted="" if owner.wanted == owner.target else owner.wanted, refusal=refusal
+            )
+            for shard, owner in self._owners.items()
+            if shard in lot
+        }
 
     async def _send(self, name: str, step: Step, lot: Sequence[int]) -> None:
         steps = [(step, shard, self._owners[shard].epoch) for shard in lot]
@@ -279,12 +299,6 @@ class _Lot:
             lot = [shard for shard, why in zip(lot, rejected, strict=True) if not why]
 
     # -- copying -----------------------------------------------------------------------------------------
-
-    async def _pinned(self, lot: Sequence[int]) -> dict[int, Owner]:
-        """The owners of shards that must stay, because of leases that are older than the shards."""
-        if pinned := await self._groups[self._source].call("pinned", lot, deadline=self._deadline):
-            logger.warning("Shards stay: keys are attached to leases from before", shards=pinned)
-        return {shard: self._owners[shard]._replace(gives_up=True, wanted="") for shard in pinned}
 
     async def _copy_all(self, lot: Sequence[int]) -> None:
         """Copy all rows, and then what changes meanwhile, until that is little."""

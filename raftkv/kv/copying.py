@@ -43,12 +43,6 @@ class Piece(NamedTuple):
     then: Any
     is_last: bool
 
-    @property
-    def size_bytes(self) -> int:
-        """Of the keys and rows that it adds."""
-        pairs = (pair for flat in self.rows.values() for pair in zip(flat[::2], flat[1::2], strict=True))
-        return sum(len(key) + len(row) for key, row in pairs if row is not None)
-
 
 class Rest(NamedTuple):
     """A page of what isn't in rows. ``pieces``: each a shard, and its leases, idempotency keys and clients as

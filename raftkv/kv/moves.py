@@ -61,6 +61,15 @@ def piece_number(copy: int, count: int) -> int:
     return copy * _PIECES_OF_A_COPY + count
 
 
+def added_bytes(step: Sequence[Any]) -> int:
+    """The size of the keys and rows that ``[step, *arguments]`` stores. Raises ValueError or TypeError."""
+    match step:
+        case [Step.IMPORT, _, _, _, _, [*flat], *_]:
+            return sum(len(key) + len(row) for key, row in _in_groups(flat, 2) if row is not None)
+        case _:
+            return 0
+
+
 def load(state: State) -> None:
     """Read ``state.shards`` from the store, after a snapshot was installed."""
     item = state.store.get(STATE_KEY)

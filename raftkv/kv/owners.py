@@ -26,6 +26,7 @@ class Owner(NamedTuple):
     gives_up: bool = False  # the move is being undone
     former: str = ""  # a group that may still have rows of it
     wanted: str = ""  # the group that it shall move to next; "": it stays
+    refusal: str = ""  # why its last move was refused, in a few words for the operator; "": it wasn't
 
 
 class GroupIdentity(NamedTuple):
@@ -83,8 +84,8 @@ class Table(NamedTuple):
         names = list(self.groups)
         number = {name: at for at, name in enumerate(names)} | {"": None}
         owners = [
-            (number[a], epoch, number[b], gives_up, number[c], number[d])
-            for a, epoch, b, gives_up, c, d in self.owners
+            (number[a], epoch, number[b], gives_up, number[c], number[d], refusal)
+            for a, epoch, b, gives_up, c, d, refusal in self.owners
         ]
         groups = [(name, *self.groups[name]) for name in names]
         return bytes(msgpack.packb((self.home, groups, owners, *self[3:])))
@@ -97,8 +98,8 @@ class Table(NamedTuple):
             home,
             {name: Group(*fields) for name, *fields in groups},
             [
-                Owner(names[a], epoch, names[b], gives_up, names[c], names[d])
-                for a, epoch, b, gives_up, c, d in owners
+                Owner(names[a], epoch, names[b], gives_up, names[c], names[d], refusal)
+                for a, epoch, b, gives_up, c, d, refusal in owners
             ],
             *rest,
         )
@@ -131,7 +132,7 @@ def next_action(owner: Owner, held: Callable[[str], Holding]) -> Send | Owner | 
 
     Before FREEZE and ACTIVATE, what the target lacks must be copied.
     """
-    group, epoch, target, gives_up, former, _ = owner
+    group, epoch, target, gives_up, former, *_ = owner
     if not target:
         return _next_cleaning(owner, held(former)) if former else None
     there, here = held(target), held(group)
@@ -139,7 +140,7 @@ def next_action(owner: Owner, held: Callable[[str], Holding]) -> Send | Owner | 
         return Owner(target, epoch, former=group, wanted=owner.wanted)
     if there.epoch == epoch and there.stage is Stage.REFUSED:
         has_thawed = here.stage is Stage.SERVING and here.epoch == epoch
-        stays = Owner(group, epoch, former=target, wanted=owner.wanted)
+        stays = Owner(group, epoch, former=target, wanted=owner.wanted, refusal=owner.refusal)
         return stays if has_thawed else Send(group, Step.THAW)
     if gives_up:
         return Send(target, Step.REFUSE)
@@ -206,7 +207,7 @@ def recovered(owner: Owner, home: str, held: Mapping[str, Holding], live: Collec
 
 def start(owner: Owner) -> Owner:
     """``owner`` as the move to the wanted group begins, if it may begin now."""
-    group, epoch, target, _, former, wanted = owner
+    group, epoch, target, _, former, wanted, _ = owner
     if target or former or wanted in ("", group):
         return owner
     return Owner(group, epoch + 1, wanted, wanted=wanted)

@@ -221,7 +221,7 @@ class SimStore:
             if group.machine.shards is not None
         }
         return all(
-            owner == Owner(owner.group, owner.epoch, wanted=owner.wanted)
+            owner == Owner(owner.group, owner.epoch, wanted=owner.wanted, refusal=owner.refusal)
             and owner.wanted in ("", owner.group)
             and serving[owner.group][shard]
             for shard, owner in enumerate(table.owners)

@@ -107,12 +107,18 @@ class FakeService:
     histograms: NodeHistograms = field(default_factory=NodeHistograms)
     root_token: str | None = None
     other_groups: OtherGroups | None = None
+    quota_bytes: int = 0
 
     def __post_init__(self) -> None:
         self.hub = Hub(self.machine.store, lambda work: asyncio.get_running_loop().call_soon(work))
         tokens = [self.root_token] if self.root_token else []
         self.database = Database(
-            self, self.machine, self.hub, root_tokens=tokens, other_groups=self.other_groups
+            self,
+            self.machine,
+            self.hub,
+            quota_bytes=self.quota_bytes,
+            root_tokens=tokens,
+            other_groups=self.other_groups,
         )
 
     def _note(self, deadline: float) -> None:

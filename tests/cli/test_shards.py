@@ -87,6 +87,26 @@ def test_the_groups_and_their_shards(groups: Groups, thread: LoopThread) -> None
         }
 
 
+@pytest.mark.parametrize("command", [("move", "200", "g2"), ("rebalance",), ("remove", "g2")], ids=" ".join)
+def test_a_move_that_is_refused(
+    groups: Groups, thread: LoopThread, monkeypatch: pytest.MonkeyPatch, command: tuple[str, ...]
+) -> None:
+    key = next(key for key in map(str, range(10_000)) if shard_of(key.encode()) == 200)
+    groups.ask(groups.home, "PUT", f"/v1/kv/{key}", b"")
+    full, name = (groups.home, "g1") if "remove" in command else (groups.other, "g2")
+    reason = f"did not move, because {name} would be too near its quota"
+    with mover(groups, thread):
+        if "remove" in command:
+            assert run(groups.home, "shards", "move", "200", "g2").exit_code == 0
+        monkeypatch.setattr(full.service.database, "_quota_bytes", 100)
+        refused = run(groups.home, "shards", *command)
+        assert (refused.exit_code, reason in refused.output) == (1, True), refused.output
+        assert reason in run(groups.home, "shards").output
+        monkeypatch.undo()
+        assert run(groups.home, "shards", *command).exit_code == 0
+        assert reason not in run(groups.home, "shards").output
+
+
 def test_a_narrow_terminal_shows_the_whole_ring(groups: Groups) -> None:
     table = json.loads(run(groups.home, "shards", "--output", "json").output)
     table["groups"][0]["urls"] *= 3

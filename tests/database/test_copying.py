@@ -12,6 +12,7 @@ from raftkv.errors import NoQuorum
 from raftkv.kv import copying, moves
 from raftkv.kv.commands import encode_put, encode_tick, encode_txn
 from raftkv.kv.token import KEPT_MS
+from tests.api.node import FakeService
 from tests.database.sharded import ShardedStore
 from tests.database.test_kept_promises import KEY, SHARD, before_each, move, restored
 from tests.server.virtual_time import in_virtual_time
@@ -44,7 +45,8 @@ def remaining_ms(store: ShardedStore, name: str, lease: int) -> int | None:
 def small_pieces(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(copying, "PIECE_BYTES", PIECE_BYTES)
     monkeypatch.setattr(copying, "_PAGE_BYTES", 3 * PIECE_BYTES)
-    monkeypatch.setattr(moves, "MAX_SWEPT", 50)
+    for module in (copying, moves):
+        monkeypatch.setattr(module, "MAX_SWEPT", 50)
 
 
 async def move_in_pieces(store: ShardedStore, during: Any = None, before: str = "freeze") -> None:
@@ -152,6 +154,51 @@ async def test_the_pieces_of_two_movers_are_not_mixed() -> None:
     before_each(store, HOME, "freeze", interfere)
     await move(store, "g2")
     assert (await store.call("get", KEY)).value == b"new"
+
+
+# -- room in the target ------------------------------------------------------------------------------------
+
+
+@pytest.mark.usefixtures("small_pieces")
+@pytest.mark.parametrize("before", ["rows", "freeze"])
+@in_virtual_time
+async def test_a_move_that_would_fill_the_target_is_refused(before: str) -> None:
+    """The target's clients can write meanwhile."""
+    store, keys = ShardedStore((HOME, "g2")), [b"{job}%d" % number for number in range(100)]
+    store.start("g2", target := FakeService(cluster_id="small", quota_bytes=100_000))
+    await store.begin()
+    waiting, sizes_bytes = keys.copy(), []
+
+    async def write(*_: Any) -> None:
+        while waiting:
+            await store.call("put", waiting.pop(), bytes(1_000))
+
+    async def measure(*_: Any) -> None:
+        sizes_bytes.append(target.machine.store.size_bytes)
+
+    before_each(store, HOME, before, write)
+    before_each(store, "g2", "steps", measure)
+    await store.admins[HOME].move(SHARD, "g2", store.deadline)
+    await store.settle()
+    assert store.owners(SHARD) == [HOME]
+    assert "g2 would be too near its quota" in store.table.owners[SHARD].refusal
+    assert 80_000 < max(sizes_bytes) < 91_000
+    assert target.machine.store.count(b"{job}", b"{job}~") == 0
+
+    await store.call("delete_range", b"{job}5", b"{job}~")
+    await move(store, "g2")
+    assert store.table.owners[SHARD].refusal == ""
+
+
+@in_virtual_time
+async def test_a_move_to_full_disks_is_refused() -> None:
+    store = await begun()
+    await store.call("put", KEY, b"")
+    store.services["g2"].database.write_space.renew(0, 1, 0, is_freeing=False)
+    await store.admins[HOME].move(SHARD, "g2", store.deadline)
+    await store.settle()
+    assert store.owners(SHARD) == [HOME]
+    assert "the disks of g2 are nearly full" in store.table.owners[SHARD].refusal
 
 
 # -- lifetimes -----------------------------------------------------------------------------------------------

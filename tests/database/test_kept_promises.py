@@ -140,6 +140,7 @@ async def test_keys_with_older_leases_stay_and_others_move() -> None:
     await store.admins[HOME].move(SHARD - 1, "g2", store.deadline)
     await store.settle()
     assert (store.owners(SHARD), store.owners(SHARD - 1)) == ([HOME], ["g2"])
+    assert "leases from before" in store.table.owners[SHARD].refusal
     await store.call("revoke_lease", lease)
     await move(store, "g2")
     with pytest.raises(CrossShard, match="at least"):  # nobody can make such leases later

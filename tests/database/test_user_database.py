@@ -87,6 +87,7 @@ SERVICE: dict[str, Any] = {
     "staleness_ms": None,
     "status": (),
     "stopping": None,
+    "is_log_stuck": None,
     "take_snapshot": (inf,),
     "term": None,
     "transfer": (None, inf),
