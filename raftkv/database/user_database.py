@@ -112,6 +112,10 @@ class UserDatabase(Database):
         with nullcontext() if usage is None else usage.watching(), shares.holding(self.session.user):
             return await self._all.wait_for_change(key, since, until=until)
 
+    async def admit_moved(self, adds_bytes: int, deadline: float) -> None:
+        self.session.require_admin()
+        await self._all.admit_moved(adds_bytes, deadline)
+
     async def compact(self, revision: int, **options: Any) -> CompactResult:
         self.session.require_admin()
         return await self._all.compact(revision, user=self.session.user, **options)

@@ -28,6 +28,7 @@ SOON = {"deadline": inf}
 # The arguments of each operation. None: it is open to all users, as it shows and changes nothing.
 DATABASE: dict[str, Any] = {
     "accounts": (),
+    "admit_moved": (1, inf),
     "all_leases": (0, 9),
     "authorize": (PUT,),
     "check_watches": None,
