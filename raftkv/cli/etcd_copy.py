@@ -17,6 +17,7 @@ import click
 import msgpack
 
 from raftkv.cli.cluster import Cluster
+from raftkv.cli.etcd_protection import Protection, lost_protection, protection_of
 from raftkv.cli.etcd_source import Source, SourceError
 from raftkv.cli.output import Failure, printable
 from raftkv.cli.polling import exchange
@@ -71,6 +72,7 @@ class Copy:
         self.leases: dict[int, int] = {}  # TTLs in seconds
         self.requires_credentials = False
         self.missing: list[str] = []  # what wasn't imported, and why
+        self.warnings: list[str] = []  # where the copy is less protected than etcd
         self._cluster, self._output = cluster, output
         self._id, self._number = 1 + secrets.randbits(62), 0
         self._compacted = 0
@@ -86,15 +88,31 @@ class Copy:
             with opened(file, "the snapshot of etcd") as snapshot:
                 yield snapshot
 
-    def load(self, snapshot: EtcdSnapshot) -> None:
+    def load(self, snapshot: EtcdSnapshot, source: Source | None = None) -> None:
+        """``source``: of the snapshot; None: a file."""
         self._accounts = snapshot
         while self._send(Part.BEGIN):
             pass
+        self._warn_if_less_protected(snapshot, source)
         self._compact(snapshot.compacted)
         self._set_leases(snapshot.leases)
         with bar("changes imported", snapshot.count, self._output) as advance:
             self._add(snapshot.versions(), advance)
         self._send(Part.FOLLOW)
+
+    def _warn_if_less_protected(self, snapshot: EtcdSnapshot, source: Source | None) -> None:
+        """Before any key is copied, so that the operator can still stop it."""
+        of_connections = () if source is None else (source.requires_certificates(), source.encrypts)
+        etcd, own = Protection(snapshot.requires_credentials, *of_connections), protection_of(self._cluster)
+        self.warnings = lost_protection(etcd, own)
+        for warning in self.warnings:
+            click.echo(f"Warning: {warning}.", err=True)
+        if etcd.requires_credentials and not own.requires_credentials:
+            click.echo(
+                "Warning: etcd requires credentials, but raftkv doesn't until the import is finished. To "
+                "protect it meanwhile, start its nodes with --root-token-file.",
+                err=True,
+            )
 
     def finish(self) -> None:
         self._send(Part.FINISH)
@@ -187,7 +205,7 @@ class Copy:
         self._add(versions)
         return bool(versions)
 
-    # -- users and roles: they come last, because changing them takes revisions ----------------------------
+    # -- users and roles: they come last, because they may change in etcd until then ---------------------
 
     def copy_accounts(self, snapshot: EtcdSnapshot, *, may_exist: bool) -> None:
         """``may_exist``: an earlier attempt has created some of them."""

@@ -36,7 +36,7 @@ class Source:
 
     def __init__(self, urls: Sequence[str], tls: TlsSettings, user: str, password: str) -> None:
         self._urls = list(urls)
-        self._tls = Tls(tls)
+        self._settings, self._tls = tls, Tls(tls)
         self._login = {"name": user, "password": password} if user else None
         self._token = ""
         self._cluster_id = 0
@@ -66,6 +66,22 @@ class Source:
             for each in self._call("Lease.LeaseLeases", "lease/leases").leases
         }
         return {lease: ttl for lease, ttl in ttls.items() if ttl}
+
+    @property
+    def encrypts(self) -> bool:
+        return self._urls[0].startswith("https:")
+
+    def requires_certificates(self) -> bool:
+        """Whether the member that has just responded rejects a client without one."""
+        if not (self.encrypts and self._settings.cert):
+            return False
+        stranger = Source(self._urls, TlsSettings(self._settings.ca), "", "")
+        try:
+            with closing(stranger._connect(self._urls[0])) as connection:
+                connection.request("GET", "/version")
+                return connection.getresponse().status != 200
+        except (OSError, HTTPException):
+            return True
 
     def has_accounts(self) -> bool:
         return bool(

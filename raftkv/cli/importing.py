@@ -84,7 +84,7 @@ def from_cluster(
             if only_users:
                 _add_users(copy, snapshot, output)
                 return
-            copy.load(snapshot)
+            copy.load(snapshot, source)
         if follow:
             for number in (signal.SIGINT, signal.SIGTERM):
                 signal.signal(number, lambda *_: switch.set())
@@ -127,8 +127,13 @@ def _report(copy: Copy, output: str) -> None:
     )
     if copy.requires_credentials:
         text += "\nLike etcd, it requires credentials now."
+    text += "".join(f"\nWarning: {warning}." for warning in copy.warnings)
     fields = {f"{noun}s": number for noun, number in counts.items()}
-    show({"revision": copy.revision, **fields, "missing": copy.missing}, output, text)
+    show(
+        {"revision": copy.revision, **fields, "missing": copy.missing, "warnings": copy.warnings},
+        output,
+        text,
+    )
     _check_complete(copy)
 
 

@@ -33,7 +33,7 @@ from raftkv.kv.commands import (
     encode_txn,
 )
 from raftkv.kv.results import TxnResult
-from raftkv.kv.row import item_of
+from raftkv.kv.row import ACCOUNTS, item_of
 from raftkv.kv.store import Store, prefix_end
 from raftkv.kv.watch import Hub
 from raftkv.kv.work import MAX_DELETED
@@ -41,11 +41,10 @@ from raftkv.kv.work import MAX_DELETED
 if TYPE_CHECKING:
     from raftkv.database.database import Database
 
-_PREFIX = b"\x00auth/"
-USER, ROLE, TOKEN = _PREFIX + b"user/", _PREFIX + b"role/", _PREFIX + b"token/"
-REQUIRED = _PREFIX + b"required"  # exists if all nodes must authenticate clients
-CHANGED = _PREFIX + b"changed"
-CHANGES = _PREFIX + b"changes"  # their number
+USER, ROLE, TOKEN = ACCOUNTS + b"user/", ACCOUNTS + b"role/", ACCOUNTS + b"token/"
+REQUIRED = ACCOUNTS + b"required"  # exists if all nodes must authenticate clients
+CHANGED = ACCOUNTS + b"changed"
+CHANGES = ACCOUNTS + b"changes"  # their number
 
 MAX_ROLE_PERMISSIONS = 1_000
 MAX_USER_PERMISSIONS = 3_000  # in all roles. They are merged at the user's first request after any change
@@ -330,6 +329,10 @@ class Accounts:
         return await self._change([delete, *more], deadline, [_exists(kind, name)])
 
     def _unchanged(self, kind: bytes, name: str) -> Compare:
+        if self._database.etcd.is_importing:  # changes take no revision then, but they are counted
+            if counted := self._store.get(CHANGES):
+                return Compare(CHANGES, Target.VALUE, Relation.EQUAL, counted.value)
+            kind, name = CHANGES, ""
         key = kind + name.encode()
         return Compare(key, Target.MOD_REVISION, Relation.EQUAL, self._store.mod_revision(key))
 

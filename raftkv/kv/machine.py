@@ -362,7 +362,10 @@ class KvMachine(State):
                     return execution.execute(self, operation, work)
                 case _:
                     result = txn.execute(command)
-            txn.commit()
+            if self.etcd.last_import.is_running:
+                txn.commit_without_revision()
+            else:
+                txn.commit()
         except TxnFailed as failure:
             txn.roll_back()
             return failure.result

@@ -25,6 +25,7 @@ from struct import Struct
 from typing import NamedTuple
 
 FIRST_KEY = b"\x01"  # smaller ones are reserved
+ACCOUNTS = b"\x00auth/"  # the prefix of users, roles and tokens
 MAX_REVISION = (1 << 63) - 1  # never reached; snapshots with larger ones are rejected
 
 _HEADER = Struct("<QQQI")

@@ -58,6 +58,7 @@ class Store:
         self.restored_revision = 0
         self.history: History | None = None  # None: no history is kept
         self.late_changes = 0  # how often an import has added to a revision that watchers may have passed
+        self.unseen_changes = 0  # how often accounts may have changed without a new revision
         self.size_bytes = 0  # keys and rows
         self._rows = OrderedRows()
         self._open_snapshots: list[StoreSnapshot] = []
@@ -299,6 +300,7 @@ class Store:
         self.restored_revision = other.restored_revision
         self._rows, self.keys_by_lease, self.places = other._rows, other.keys_by_lease, other.places
         self._open_snapshots = []
+        self.unseen_changes += 1
         return former
 
     def append(self, key: bytes, row: bytes) -> None:

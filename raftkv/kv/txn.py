@@ -97,6 +97,17 @@ class OpenTxn:
         if self._changes:
             self._store.take(self._changes)
 
+    def commit_without_revision(self) -> None:
+        """For accounts during an import, when all revisions are etcd's. Its rows seem to be created at the
+        current one.
+        """
+        store = self._store
+        store.adopt(
+            (key, row and pack_row(item_of(row).value, store.revision, store.revision, 1, None))
+            for key, row in self._changes.items()
+        )
+        store.unseen_changes += bool(self._changes)
+
     def roll_back(self) -> None:
         for lease in self._granted:
             self._leases.remove(lease)

@@ -124,7 +124,7 @@ class Hub:
         self._call_soon = call_soon
         self.revision = store.revision  # all changes up to here have been checked
         self._noted = _Noted()
-        self._late_changes = store.late_changes
+        self._late_changes, self._unseen_changes = store.late_changes, store.unseen_changes
         self.beats = 0
         self.for_queues = 0  # watchers of requests that wait for locks, which have a limit of their own
         self.is_closed = False
@@ -216,6 +216,9 @@ class Hub:
         if self._late_changes != self.store.late_changes:
             self._late_changes = self.store.late_changes
             self.beat()
+        if self._unseen_changes != self.store.unseen_changes:
+            self._unseen_changes = self.store.unseen_changes
+            self._noted.then()
         if revision == self.revision:
             return
         after, self.revision = self.revision, revision

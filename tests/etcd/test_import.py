@@ -55,7 +55,8 @@ def following(source: Server, endpoints: str, *options: str) -> Iterator[subproc
     with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True) as process:
         try:
             assert process.stdout is not None
-            assert "Following etcd" in (line := process.stdout.readline()), line
+            line = next(each for each in process.stdout if not each.startswith("Warning: "))
+            assert "Following etcd" in line, line
             yield process
         finally:
             process.kill()

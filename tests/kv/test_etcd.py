@@ -8,7 +8,15 @@ from typing import Any
 import pytest
 
 from raftkv.kv import history
-from raftkv.kv.commands import BatchId, encode_grant, encode_put, encode_tick
+from raftkv.kv.commands import (
+    BatchId,
+    encode_delete_range,
+    encode_grant,
+    encode_increment,
+    encode_put,
+    encode_tick,
+    encode_txn,
+)
 from raftkv.kv.etcd.commands import EtcdStep, encode
 from raftkv.kv.etcd.importing import ANY_IMPORT, Part
 from raftkv.kv.etcd.ranges import Query
@@ -161,3 +169,27 @@ def test_the_documented_numbers_of_keys_are_deleted_at_once(
     for number in range(keys):
         driven.do(encode_put(b"session/%05d" % number, b"", ttl_ms=ttl_ms))
     assert driven.do(encode([EtcdStep.DELETE, b"s", b"t", with_previous, 0])).count == keys
+
+
+def test_only_accounts_change_during_an_import_and_take_no_revision() -> None:
+    driven, user, counter = Driven(), b"\0auth/user/ada", b"\0auth/changes"
+    driven.do(encode(part(driven, Part.BEGIN)))
+    driven.do(encode(part(driven, Part.CHANGES, change(2, b"a"))))
+    lagging, noted = restored(driven.machine), []
+    hub = Hub(lagging.store, lambda work: None)
+    hub.note(counter, lambda: noted.append(lagging.store.get(user)))
+    for value in (b"1", b"2", b"3"):
+        assert driven.do(
+            encode_txn([], [encode_put(user, value), encode_increment(counter, 1)], [])
+        ).succeeded
+    for other in (encode_put(b"a", b""), encode_delete_range(user, b"b"), encode_put(user, b"", ttl_ms=500)):
+        for then, otherwise in (([encode_put(user, b""), other], []), ([encode_put(user, b"")], [other])):
+            assert driven.do(encode_txn([], then, otherwise)).reason == Reason.IMPORTING
+    store = driven.machine.store
+    assert (store.revision, len(store.history), store.get(counter).value) == (2, 1, b"3")
+    restoring = lagging.restorer()  # a follower that gets them in a snapshot notices them, too
+    for chunk in chunks_of(driven.machine):
+        restoring.feed(chunk)
+    restoring.finish()
+    hub.look()
+    assert [item.value for item in noted] == [b"3"]

@@ -39,6 +39,7 @@ _AUDITED = frozenset(
 _AUDITED_RANGE = frozenset({"key", "range_end"})  # of a permission
 _MAX_AUDITED_CHARS = 4 << 10
 _WAITING_BYTES = 1 << 10  # for each request per second that a user may send
+_AUTH = "/etcdserverpb.Auth/"  # it also works during an import: credentials can always be revoked
 _CHECK_S = 0.5
 _NO_LEADER_MS = 3_000  # as in etcd
 
@@ -115,7 +116,7 @@ class EtcdServer:
             raise Status(Code.UNAVAILABLE, NO_LEADER)
         if not database.etcd.is_ready() and not method.shows_state:
             await database.etcd.prepare(call.deadline)
-            if database.etcd.is_loading:
+            if database.etcd.is_loading and not method.grpc_path.startswith(_AUTH):
                 raise Status(Code.UNAVAILABLE, "raftkv: the import from etcd isn't complete yet")
         if method.waits:
             self._admit_waiting(call)

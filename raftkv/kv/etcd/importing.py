@@ -1,7 +1,8 @@
 """Fills an empty store with etcd's keys, history and leases, at etcd's own revisions.
 
 An import has a random id, and consists of numbered parts. So a part can be sent again, and one of an earlier
-attempt changes nothing. From BEGIN to FINISH the store accepts no other writes, and no lease expires.
+attempt changes nothing. From BEGIN to FINISH the store accepts no other writes, and no lease expires. Only
+users, roles and tokens can change, so that credentials can be revoked. That takes no revision.
 """
 
 from __future__ import annotations

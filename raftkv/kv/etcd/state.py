@@ -10,6 +10,7 @@ from typing import Any
 from raftkv.kv.commands import Opcode
 from raftkv.kv.etcd.commands import EtcdStep
 from raftkv.kv.results import Reason, Rejected
+from raftkv.kv.row import ACCOUNTS
 
 MAX_ALARMS = 100
 MAX_LOGINS = 100_000
@@ -49,6 +50,8 @@ class Import:
                 return None
             case [Opcode.ETCD, [EtcdStep.IMPORT | EtcdStep.LOGIN | EtcdStep.ALARM, *_]]:
                 return None
+            case [Opcode.TXN, _, list(then), []] if then and all(map(_changes_accounts, then)):
+                return None  # it takes no revision
             case _:
                 return Rejected(Reason.IMPORTING, self.advice, revision)
 
@@ -60,6 +63,17 @@ class Import:
             "this cluster is a read-only copy of etcd. To switch over, stop raftkv import with Ctrl-C. If it "
             "no longer runs: raftkv import finish"
         )
+
+
+def _changes_accounts(operation: Any) -> bool:
+    """Whether it only changes users, roles or tokens, without any lease."""
+    match operation:
+        case [Opcode.PUT, bytes(key), _, None, None] | [Opcode.DELETE | Opcode.INCREMENT, bytes(key), _]:
+            return key.startswith(ACCOUNTS)
+        case [Opcode.DELETE_RANGE, bytes(start), bytes(end), *_]:
+            return start.startswith(ACCOUNTS) and end.startswith(ACCOUNTS)
+        case _:
+            return False
 
 
 @dataclass(slots=True)
