@@ -54,7 +54,9 @@ class Cluster:
 
     def renewed(self) -> Cluster:
         """The same without what this one has learned: it uses another cluster if the first was restored."""
-        return Cluster(self.endpoints, self.timeout_s)
+        renewed = Cluster(self.endpoints, self.timeout_s)
+        renewed._first.credentials = self._first.credentials  # they know the former token of a replaced file
+        return renewed
 
     @property
     def endpoints(self) -> tuple[str, ...]:

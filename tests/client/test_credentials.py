@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 
 from raftkv import AsyncClient, BadRequest
+from raftkv.cli.cluster import Cluster
 from raftkv.client.credentials import Credentials
 
 TOKEN, OTHER = "0123456789abcdef0123", "3210fedcba9876543210"
@@ -55,3 +56,15 @@ def test_a_copied_client_has_them_but_does_not_show_them() -> None:
     client = AsyncClient("http://127.0.0.1:1", user="ada", password="secret")
     assert sent(copy.copy(client)._caller.credentials) == sent(client._caller.credentials)
     assert "secret" not in repr(client)
+
+
+def test_a_scheduled_command_remembers_its_former_token(
+    monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
+    (file := tmp_path / "token").write_text(TOKEN)
+    monkeypatch.setenv("RAFTKV_TOKEN_FILE", str(file))
+    cluster = Cluster(["http://127.0.0.1:1"], 1)
+    assert sent(cluster.renewed().caller.credentials) == f"Bearer {TOKEN}"
+    file.write_text(f"{OTHER}\n")
+    tried = [each["Authorization"].split()[1] for each in cluster.renewed().caller.credentials.alternatives()]
+    assert tried == [OTHER, TOKEN, OTHER]
