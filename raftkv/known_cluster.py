@@ -12,12 +12,22 @@ HEADER = "Raftkv-Cluster"
 REFUSED = 421  # the status of a node that belongs to another cluster
 
 FORWARDED = "Raftkv-Forwarded"
-"""A header of requests that a node forwards to another group of the store: the id of its cluster. In the
-response to the client: the name of the group that has answered.
+"""A header of the requests that a node forwards to another group of the store: the address of the client. In
+the response to the client: the name of the group that has answered.
 """
 
 SNAPSHOT_GROUP = "Raftkv-Snapshot-Group"
 """A header of a snapshot that has only one group of a sharded store: the name of that group."""
+
+# Other headers between the groups of a store (decision 1801).
+SENDER = "Raftkv-Sender"  # of each request and response: the identity of its group
+RECEIVER = "Raftkv-Receiver"  # the identity of the group that a request is for
+NODE_TOKEN = "Raftkv-Node-Token"  # noqa: S105 - proves that a node forwards the request. It gives no rights
+CERTIFIED = "Raftkv-Certified"  # the name in the client certificate that the forwarding node has verified
+REQUEST_ID = "Raftkv-Request-Id"  # the same in each attempt of a request that waits
+WHOLE_BATCH = "Raftkv-Batch"  # of a part of a batch: what its idempotency key stands for
+MOVED = "raftkv-moved"  # of a response: this group doesn't serve the shard
+SHARDS_SERVED = "Raftkv-Shards"  # of a part of a list: ``Shards.serving``, in hex
 
 
 class KnownCluster:

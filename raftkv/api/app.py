@@ -44,7 +44,7 @@ from raftkv.api.guard import Guard
 from raftkv.api.limits import ApiLimits
 from raftkv.api.logins import STATE_TIMEOUT_S, Logins, count
 from raftkv.api.parameters import REDIRECT
-from raftkv.api.request import Context, Request, timeout_before_login_s, timeout_s
+from raftkv.api.request import Context, Request, timeout_before_login_s
 from raftkv.api.response import EXTRA_HEADERS, Response, Traffic
 from raftkv.api.routes import Match, Route, Router, Routes, json_only
 from raftkv.consensus.types import NodeId
@@ -61,6 +61,7 @@ from raftkv.errors import (
     ShuttingDown,
     Unauthenticated,
 )
+from raftkv.known_cluster import CERTIFIED, FORWARDED, SENDER
 from raftkv.kv.fair_share import FairShares
 
 if TYPE_CHECKING:
@@ -109,13 +110,13 @@ class Dispatcher:
         self._database = database
         self._logins = Logins(database)
         self._audit = audit
-        self._context = Context(limits, audit)
         self._router = Router(ROUTES)
         self._in_progress = FairShares()  # requests. A connection with one is never closed to make room
         self._loading: asyncio.Future[None] | None = None
         self._guard = Guard(database, limits.allow_host, limits.allow_origin)
         self.traffic = Traffic(service.histograms, audit)
-        self._forwarding = Forwarding(database, self.traffic, timeout_s(limits))
+        self.forwarding = Forwarding(database, self.traffic)
+        self._context = Context(limits, self.forwarding, audit)
         self.fast_path = FastPath(
             database,
             limits,
@@ -123,7 +124,7 @@ class Dispatcher:
             logins=self._logins,
             traffic=self.traffic,
             budget=budget,
-            forwarding=self._forwarding,
+            forwarding=self.forwarding,
         )
 
     def load_gateway(self) -> asyncio.Future[None]:
@@ -157,7 +158,7 @@ class Dispatcher:
         began_s, path = perf_counter(), http.rel_url.raw_path
         connection.handling = asyncio.current_task()
         match = self._router.find(path)
-        http[RECORD] = AuditRecord(connection.client, http.method, path)
+        http[RECORD] = AuditRecord(self._logins.client_of(http), http.method, path)
         response: web.StreamResponse | None = None
         try:
             response = await self._respond(http, match)
@@ -196,7 +197,9 @@ class Dispatcher:
         try:
             if "Origin" in http.headers:
                 http[EXTRA_HEADERS] = self._guard.cors_headers(http.headers)
-            if cast(Connection, http.protocol).lacks_certificate and not is_probe(http):
+            if SENDER in http.headers:
+                http[EXTRA_HEADERS] = {SENDER: str(self._database.sharding.identity)}
+            if self._lacks_certificate(http) and not is_probe(http):
                 raise certificate_required()
             if not match.methods and _ETCD_PATH.match(http.rel_url.raw_path):
                 await asyncio.shield(self.load_gateway())
@@ -217,6 +220,12 @@ class Dispatcher:
             raise  # the client is gone
         except Exception as error:
             return self.traffic.failed(error, http.method, http.path)
+
+    def _lacks_certificate(self, http: web.BaseRequest) -> bool:
+        """Whether the client has none, although this node requires one. A forwarding node's doesn't count."""
+        is_missing = FORWARDED in http.headers and CERTIFIED not in http.headers
+        connection = cast(Connection, http.protocol)
+        return connection.lacks_certificate or (is_missing and self._context.limits.client_cert_auth)
 
     def _check_memory(self, http: web.BaseRequest) -> None:
         """Before a large response: thousands of requests may have been admitted while there was room."""
@@ -296,8 +305,8 @@ class Dispatcher:
         require_share(self._in_progress, user, most, "requests in progress (--max-connections)")
         with self._in_progress.holding(user):
             sharding = self._database.sharding
-            if sharding.shards is not None and sharding.shards.is_member:
-                return await self._forwarding.handle(request)
+            if sharding.shards is None or sharding.shards.is_member:
+                return await self.forwarding.handle(request)
             if not (route.group.tag in _OF_THE_CLUSTER or route.confirms_groups):
                 sharding.require_member()
             return await route.handler(request)

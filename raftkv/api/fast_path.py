@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import asyncio
 import re
+from collections.abc import Callable
 from time import perf_counter
 from typing import TYPE_CHECKING, Any, NamedTuple
 
@@ -19,12 +20,12 @@ from aiohttp import HttpVersion11
 from raftkv.api.budget import ByteBudget
 from raftkv.api.connection import HEAD_END, Connection, length_of
 from raftkv.api.fast_reads import FastReads
-from raftkv.api.forwarding import Forwarding, user_of
+from raftkv.api.forwarding import Forwarding
 from raftkv.api.guard import Guard
 from raftkv.api.kv import content_type_of, envelope_form, shows_pages
 from raftkv.api.limits import ApiLimits
-from raftkv.api.logins import ACTING_USER, Logins, count
 from raftkv.api.logins import HEADER as AUTHORIZATION
+from raftkv.api.logins import Logins, count, user_headers
 from raftkv.api.parameters import IDEMPOTENCY_KEY
 from raftkv.api.request import timeout_s
 from raftkv.api.response import KEY_PATH, KEY_ROUTE, Response, Traffic, lines_of, path_of, put_response
@@ -33,7 +34,7 @@ from raftkv.database.consistency import CURRENT
 from raftkv.database.sharding import Forwarded
 from raftkv.database.user_database import UserDatabase
 from raftkv.errors import RaftkvError, ShardMoved
-from raftkv.known_cluster import HEADER
+from raftkv.known_cluster import CERTIFIED, FORWARDED, HEADER, RECEIVER, SENDER
 from raftkv.kv.ring import shard_of
 
 if TYPE_CHECKING:
@@ -54,6 +55,7 @@ _UNUSUAL = (  # headers that change how a request is handled
     "Origin",
     "Sec-Fetch-Site",
     IDEMPOTENCY_KEY.name,
+    *(CERTIFIED, FORWARDED, RECEIVER, SENDER),
 )
 _MAX_BODY_BYTES = 128 << 10  # larger bodies seldom arrive in one piece, and aiohttp may pause reading them
 _MAX_CALL_BYTES = 32 << 10  # of etcd's API. NB: they don't count towards the byte budget while they wait
@@ -67,9 +69,8 @@ class _Head(NamedTuple):
     method: str
     body_bytes: int
     content_type: str | None = None  # of a value
-    has_credentials: bool = False
-    database: UserDatabase | None = None  # of the user that they belong to
-    token: str = ""  # for etcd's API
+    authorization: str | None = None  # the header
+    database: UserDatabase | None = None  # of the user that it belongs to
 
 
 class FastPath:
@@ -99,7 +100,7 @@ class FastPath:
         self._max_key_bytes = limits.max_key_bytes
         self._max_body_bytes = min(_MAX_BODY_BYTES, limits.max_value_bytes)
         self._sharding = database.sharding
-        self.forwarding = forwarding
+        self._forwarding = forwarding
         self.gateway: Gateway | None = None  # once it is loaded
         self._heads: dict[bytes, _Head] = {}  # by the method and all lines after the first
         self._known_s = float("-inf")  # when the accounts were last known for a write
@@ -114,27 +115,40 @@ class FastPath:
             traffic,
             barrier=lambda: service.barrier(self.deadline()),
             freshness=lambda: CURRENT,
-            forwarding=self.forwarding,
+            forward=self.forward,
         )
         leased = FastReads(
             database,
             traffic,
             barrier=lambda: service.barrier(self.deadline(), by_lease=True),
             freshness=lambda: Freshness("lease", None),
-            forwarding=self.forwarding,
+            forward=self.forward,
         )
         stale = FastReads(
             database,
             traffic,
             barrier=None,
             freshness=lambda: Freshness("stale", service.staleness_ms()),
-            forwarding=self.forwarding,
+            forward=self.forward,
         )
         return {None: linearizable, b"lease": leased, b"stale": stale}
 
     def deadline(self) -> float:
         """The deadline of a request that arrives now."""
         return self.time() + self.timeout_s
+
+    def forward(
+        self,
+        moved: ShardMoved,
+        request: Forwarded,
+        key: bytes,
+        began_s: float,
+        answer: Callable[[Response], None],
+    ) -> None:
+        """See ``Forwarding.answer_later``. ``began_s``: when the request arrived, by ``perf_counter``."""
+        self._forwarding.answer_later(
+            moved, request, key, self.deadline() - (perf_counter() - began_s), answer
+        )
 
     def take(self, connection: Connection, message: Any, payload: Any, whole: bytes | None) -> bool:
         """Handle a parsed request, and call ``connection.answer`` later. Returns False if it needs the
@@ -182,9 +196,11 @@ class FastPath:
             return False
         if (head := self._head_of(message)) is None:
             return False
-        if whole is not None and (self._accounts.is_open or self._logins.knows_etcd_token(head.token)):
+        if whole is not None and (
+            self._accounts.is_open or self._logins.knows_etcd_token(head.authorization or "")
+        ):
             self._remember(whole, head)
-        gateway.take(connection, path, head.token, payload.read_nowait())
+        gateway.take(connection, path, head.authorization or "", payload.read_nowait())
         return True
 
     def _take_unparsed_call(self, connection: Connection, data: bytes) -> bool:
@@ -195,7 +211,7 @@ class FastPath:
         head = self._heads.get(line[1] + data[line.end() : body_at])
         if head is None or len(data) != body_at + head.body_bytes:
             return False
-        gateway.take(connection, line[2], head.token, data[body_at:])
+        gateway.take(connection, line[2], head.authorization or "", data[body_at:])
         return True
 
     def _head_of(self, message: Any) -> _Head | None:
@@ -203,10 +219,10 @@ class FastPath:
         if message.should_close or message.version != HttpVersion11 or message.chunked:
             return None
         headers = message.headers
-        if headers.get(ACTING_USER) or any(header in headers for header in _UNUSUAL):
-            return None  # NB: a node's own credentials are an administrator's
+        if any(header in headers for header in _UNUSUAL):
+            return None
         size = length_of(headers)
-        user = (True, self._logins.known(headers)) if AUTHORIZATION in headers else (False, None)
+        user = headers.get(AUTHORIZATION), self._logins.known(headers)
         try:
             self._guard.check(message)
             if message.method == "GET":
@@ -215,7 +231,7 @@ class FastPath:
             if message.method == "PUT" and size is not None:
                 return _Head("PUT", size, content_type_of(headers), *user)
             if message.method == "POST" and size is not None and size <= _MAX_CALL_BYTES:
-                return _Head("POST", size, token=headers.get(AUTHORIZATION, ""))
+                return _Head("POST", size, None, headers.get(AUTHORIZATION))
         except RaftkvError:  # the general path reports it
             pass
         return None
@@ -246,7 +262,7 @@ class FastPath:
             self._known_s = now_s if is_write else self._known_s
         found = head.database
         try:
-            if not head.has_credentials:
+            if head.authorization is None:
                 found = self._logins.of_certificate(connection.transport)
             if found is None:
                 return None
@@ -280,15 +296,15 @@ class FastPath:
     ) -> None:
         self.traffic.begun += 1
         if head.method == "PUT":
-            _Write(self, connection, database, key).begin(body, head.content_type)
+            _Write(self, connection, database, key).begin(body, head)
         else:
-            self._reads[level].add(connection, database, key)
+            self._reads[level].add(connection, database, key, head.authorization)
 
 
 class _Write:
     """A PUT in progress."""
 
-    __slots__ = ("_began_s", "_connection", "_content_type", "_database", "_fast_path", "_key", "_value")
+    __slots__ = ("_began_s", "_connection", "_database", "_fast_path", "_head", "_key", "_value")
 
     def __init__(self, fast_path: FastPath, connection: Connection, database: Database, key: bytes) -> None:
         self._fast_path = fast_path
@@ -297,11 +313,11 @@ class _Write:
         self._key = key
         self._began_s = perf_counter()
 
-    def begin(self, value: bytes, content_type: str | None) -> None:
-        fast_path, self._value, self._content_type = self._fast_path, value, content_type
+    def begin(self, value: bytes, head: _Head) -> None:
+        fast_path, self._value, self._head = self._fast_path, value, head
         try:
             result = self._database.put(
-                self._key, value, deadline=fast_path.deadline(), content_type=content_type
+                self._key, value, deadline=fast_path.deadline(), content_type=head.content_type
             )
             if not isinstance(result, asyncio.Future):  # NB: rare, and ensure_future is slow to find out
                 result = asyncio.ensure_future(result)
@@ -313,10 +329,12 @@ class _Write:
     def _done(self, result: asyncio.Future[Any]) -> None:
         try:
             response = put_response(self._fast_path.service, {"key": self._key.decode()}, result.result())
-        except ShardMoved as error:  # meanwhile
-            headers = {} if self._content_type is None else {"Content-Type": self._content_type}
-            moved = Forwarded("PUT", path_of(self._key), headers, self._value, user_of(self._database))
-            self._fast_path.forwarding.answer_later(error, moved, self._key, self._answer)
+        except ShardMoved as moved:  # meanwhile
+            content_type = self._head.content_type
+            headers = user_headers(self._connection, self._head.authorization)
+            headers |= {} if content_type is None else {"Content-Type": content_type}
+            request = Forwarded("PUT", path_of(self._key), headers, self._value)
+            self._fast_path.forward(moved, request, self._key, self._began_s, self._answer)
             return
         except Exception as error:
             response = self._failed(error)

@@ -13,7 +13,7 @@ from time import perf_counter
 
 from raftkv.api.budget import SMALL_BYTES
 from raftkv.api.connection import Connection
-from raftkv.api.forwarding import Forwarding, user_of
+from raftkv.api.logins import user_headers
 from raftkv.api.response import (
     KEY_ROUTE,
     Response,
@@ -30,7 +30,7 @@ from raftkv.errors import ShardMoved
 
 METHOD = "GET"
 
-_Reads = list[tuple[Connection, Database, bytes]]
+_Reads = list[tuple[Connection, Database, bytes, str | None]]
 
 
 class FastReads:
@@ -43,26 +43,28 @@ class FastReads:
         *,
         barrier: Callable[[], Awaitable[None]] | None,
         freshness: Callable[[], Freshness],
-        forwarding: Forwarding,
+        forward: Callable[[ShardMoved, Forwarded, bytes, float, Callable[[Response], None]], None],
     ) -> None:
         """``barrier``: what they wait for; None: only for each other, since alternating between reading
         requests and writing responses takes a third longer (docs/performance.md). ``freshness``: of a
-        response that is created now.
+        response that is created now. ``forward``: see ``FastPath.forward``.
         """
         self._database = database
         self._traffic = traffic
         self._barrier = barrier
         self._freshness = freshness
-        self._forwarding = forwarding
+        self._forward = forward
         self._arrived: _Reads = []
         self._began_s = 0.0
 
-    def add(self, connection: Connection, database: Database, key: bytes) -> None:
-        """Respond to ``connection`` with the value of ``key``. ``database``: its user's."""
+    def add(self, connection: Connection, database: Database, key: bytes, authorization: str | None) -> None:
+        """Respond to ``connection`` with the value of ``key``. ``database``: of the user with the header
+        ``authorization``.
+        """
         if not self._arrived:
             self._began_s = perf_counter()
             asyncio.get_running_loop().call_soon(self._start)
-        self._arrived.append((connection, database, key))
+        self._arrived.append((connection, database, key, authorization))
 
     def _start(self) -> None:
         # NB: a barrier doesn't cover writes that are acknowledged after it was requested: all reads that wait
@@ -89,7 +91,7 @@ class FastReads:
         freshness = self._freshness()
         service, revision = self._database.service, self._database.revision
         head = value_head(service, revision, freshness)
-        for connection, database, key in reads:
+        for connection, database, key, authorization in reads:
             try:
                 item = database.item(key)
                 if item is None:
@@ -97,11 +99,12 @@ class FastReads:
                 if len(item.value) > SMALL_BYTES:  # earlier reads may have used up the memory
                     connection.clients.budget.check()
                 response = Response(f"{content_lines(item.content_type)}{head}{item_lines(item)}", item.value)
-            except ShardMoved as error:  # meanwhile
+            except ShardMoved as moved:  # meanwhile
                 path = f"{path_of(key)}?consistency={freshness.level}"
                 answer = partial(traffic.answer, connection, method=METHOD, key=key, database=database)
-                moved = Forwarded(METHOD, path, {}, b"", user_of(database))
-                self._forwarding.answer_later(error, moved, key, answer)
+                headers = user_headers(connection, authorization)
+                request = Forwarded(METHOD, path, headers, b"", is_repeatable=True)
+                self._forward(moved, request, key, began_s, answer)
                 continue
             except Exception as error:
                 response = traffic.failed(error, METHOD, path_of(key))
@@ -111,6 +114,6 @@ class FastReads:
     def _fail(self, reads: _Reads, began_s: float, error: Exception) -> None:
         """Call it in the ``except`` block."""
         traffic = self._traffic
-        for connection, database, key in reads:
+        for connection, database, key, _ in reads:
             traffic.answer(connection, traffic.failed(error, METHOD, path_of(key)), METHOD, key, database)
         traffic.timed(METHOD, KEY_ROUTE, began_s, len(reads))

@@ -111,6 +111,13 @@ def envelope(key: bytes, item: Item, fields: Fields = text_or_base64) -> dict[st
     }
 
 
+def item_in(document: Mapping[str, Any]) -> Item:
+    """The item in an ``envelope`` of msgpack. Of a key without its value, an empty one."""
+    get = document.get
+    revisions = get("create_revision", 0), get("mod_revision", 0), get("version", 0)
+    return Item(get("value", b""), *revisions, get("content_type"), get("lease") or 0)
+
+
 def form_of(headers: MultiMapping[str]) -> Form:
     """The format that a client accepts for the response; by default, that of its own body."""
     offers = (MSGPACK, JSON) if media_type(headers) == MSGPACK else (JSON, MSGPACK)

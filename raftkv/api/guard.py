@@ -2,7 +2,7 @@
 
 **Clusters.** Each response has its cluster's id in ``Raftkv-Cluster``, and clients send it with their next
 requests. So no client mixes two clusters, even if its endpoints belong to another one now: a new cluster, or
-a restored copy.
+a restored copy. Requests between the groups of a store name their sender and their receiver (decision 3701).
 
 **Web pages.** Browsers may only send requests for the members' own pages, and for sites that are allowed.
 
@@ -33,7 +33,8 @@ from raftkv.api.response import Headers, Response
 from raftkv.dashboard import origins_of
 from raftkv.database import Database, Service
 from raftkv.errors import BadRequest, CrossSite, UnknownHost, WrongCluster
-from raftkv.known_cluster import HEADER
+from raftkv.known_cluster import FORWARDED, HEADER, RECEIVER, SENDER
+from raftkv.kv.owners import GroupIdentity
 
 ANY = "*"
 EXPOSED = (  # headers that pages may read, in addition to a few standard ones
@@ -75,6 +76,8 @@ class Guard:
             self._is_allowed(headers.get("Origin")) or _is_link(message)
         ):
             raise _cross_site(headers.get("Origin"))
+        if FORWARDED in headers or RECEIVER in headers:
+            self._check_groups(headers)
         service = self._service
         known = headers.get(HEADER, service.cluster_id)
         if known != service.cluster_id and not self._sharding.has_group(known):
@@ -83,6 +86,17 @@ class Guard:
                 f"this node belongs to cluster {service.cluster_id}, not to {headers[HEADER][:64]!r}",
                 extra={"cluster_id": service.cluster_id, "previous_cluster_ids": previous},
             )
+
+    def _check_groups(self, headers: MultiMapping[str]) -> None:
+        """Of a request from another group. The calls of moves name their authors themselves."""
+        try:
+            sender, receiver = (GroupIdentity.parse(headers.get(name, "")) for name in (SENDER, RECEIVER))
+        except ValueError:
+            raise BadRequest(f"a request between groups names them in {SENDER} and {RECEIVER}") from None
+        if receiver.incarnation != (own := self._sharding.identity).incarnation:
+            raise WrongCluster(f"this node belongs to {own}, not to {str(receiver)[:200]}")
+        if FORWARDED in headers:
+            self._sharding.check_sender(sender)
 
     def _check_host(self, host: str) -> None:
         name = _name_of(host)

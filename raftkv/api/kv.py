@@ -186,7 +186,9 @@ async def _unchanged_at(request: Request) -> int | None:
         # NB: the revision is read in the same step as the last look at the key.
         return None if await database.wait_for_change(request[KEY], after, until=until) else database.revision
 
-    return await request.while_connected(wait())
+    if (unchanged_at := await request.while_connected(wait())) is None:
+        database.sharding.require_watched(request[KEY], after)  # else the next group would wait again
+    return unchanged_at
 
 
 def content_type_of(headers: MultiMapping[str]) -> str | None:

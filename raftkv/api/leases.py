@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from operator import itemgetter
 from typing import Any
 
 from raftkv.api.form import bytes_of
@@ -14,6 +15,7 @@ from raftkv.api.parameters import (
     integer,
     ttl_ms,
 )
+from raftkv.api.parts import read_parts
 from raftkv.api.request import Request
 from raftkv.api.response import Response
 from raftkv.api.routes import Routes, fields, structured
@@ -54,13 +56,16 @@ _STATE = {"lease": LEASE_FIELD, "ttl_ms": number(), "remaining_ms": number(), "e
 )
 async def list_leases(request: Request) -> Response:
     """List leases."""
-    await request.refresh()
     limit = request[_LIMIT]
-    found = await request.database.all_leases(request[_AFTER], limit + 1)
-    more, found = len(found) > limit, found[:limit]
-    return request.respond(
-        {"leases": [_fields(each) for each in found], "after": found[-1].lease if more else None}
-    )
+
+    async def read() -> tuple[list[dict[str, Any]], bool]:
+        found = request.database.leases(request[_AFTER], limit + 1)
+        return [_fields(each) for each in found[:limit]], len(found) > limit
+
+    parts = await read_parts(request, read, lambda page: (page["leases"], page["after"] is not None))
+    found = sorted((each for leases, _ in parts for each in leases), key=itemgetter("lease"))
+    more, found = len(found) > limit or any(more for _, more in parts), found[:limit]
+    return request.respond({"leases": found, "after": found[-1]["lease"] if more else None})
 
 
 @routes.add(
@@ -134,6 +139,7 @@ async def revoke_lease(request: Request) -> Response:
     body=fields(record(), required=False),
     returns=structured("Renewed", component("KeptAlive", record({"lease": LEASE_FIELD, "ttl_ms": number()}))),
     errors=WRITE_ERRORS,
+    is_repeatable=True,
 )
 async def keep_lease_alive(request: Request) -> Response:
     """Renew a lease."""

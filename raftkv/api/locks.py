@@ -4,8 +4,9 @@ value. How both work is in ``database/queues.py``.
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from itertools import islice
-from operator import attrgetter
+from operator import attrgetter, itemgetter
 from typing import Any
 
 from aiohttp import web
@@ -26,6 +27,7 @@ from raftkv.api.parameters import (
     parse_name,
     ttl_ms,
 )
+from raftkv.api.parts import read_parts
 from raftkv.api.request import Request
 from raftkv.api.response import Response
 from raftkv.api.routes import Routes, fields, structured
@@ -66,6 +68,15 @@ _KEEP_PLACE = flag(
 )
 _HOLDER_LEASE = lease_id("lease", None, "The holder's lease", component="HolderLease")
 _FENCING_TOKEN = integer("fencing_token", 1, MAX_REVISION, None, "The holder's fencing token")
+_UNCHANGED = integer(
+    "if_revision",
+    1,
+    MAX_REVISION,
+    0,
+    "Only if the place was last requested or changed at this revision",
+    component="PlaceRevision",
+)
+_RELEASE = (_HOLDER_LEASE, _FENCING_TOKEN, _UNCHANGED, *WRITE)
 _ONLY: Parameter[bytes | None] = Parameter(
     "name",
     "List only this one",
@@ -77,6 +88,7 @@ _ONLY: Parameter[bytes | None] = Parameter(
 )
 _MAX_PLACES = 1_000
 _TOKEN = attrgetter("token")
+_Queues = tuple[dict[bytes, list[Place]], bool]  # places by name, and whether there are more
 
 LEASE_OR_TTL: Schema = {"oneOf": [{"required": ["lease"]}, {"required": ["ttl"]}]}
 _FIELDS = record(optional={"ttl": TTL_FIELD, "lease": LEASE_FIELD}, optional_data={"value": text()})
@@ -142,7 +154,7 @@ async def acquire_lock(request: Request) -> Response:
     return await _acquire(request, Queue(LOCK, request[LOCK_NAME]))
 
 
-@routes.add("DELETE /v1/locks/{name}", LOCK_NAME, _HOLDER_LEASE, _FENCING_TOKEN, *WRITE, returns=_RELEASED)
+@routes.add("DELETE /v1/locks/{name}", LOCK_NAME, *_RELEASE, returns=_RELEASED)
 async def release_lock(request: Request) -> Response:
     """Release the lock, or leave the queue. Requires `lease` or `fencing_token`."""
     return await _release(request, Queue(LOCK, request[LOCK_NAME]))
@@ -208,9 +220,7 @@ async def proclaim(request: Request) -> Response:
     return _respond_with_place(request, queue, place)
 
 
-@election_routes.add(
-    "DELETE /v1/elections/{name}", ELECTION_NAME, _HOLDER_LEASE, _FENCING_TOKEN, *WRITE, returns=_RELEASED
-)
+@election_routes.add("DELETE /v1/elections/{name}", ELECTION_NAME, *_RELEASE, returns=_RELEASED)
 async def resign(request: Request) -> Response:
     """Resign, or leave the queue. Requires `lease` or `fencing_token`."""
     return await _release(request, Queue(ELECTION, request[ELECTION_NAME]))
@@ -257,18 +267,29 @@ async def _show_queue(request: Request, queue: Queue, holder: str) -> Response:
 
 
 async def _list_queues(request: Request, kind: bytes, plural: str) -> Response:
-    await request.refresh()
-    database, fields, more = request.database, request.form.fields, False
-    queues: dict[bytes, list[Place]] = {}
-    if (only := request[_ONLY]) is None:
-        page = await database.view(kind, prefix_end(kind)).page(_MAX_PLACES)
+    database, fields = request.database, request.form.fields
+
+    async def read() -> _Queues:
+        page = await database.view(kind, prefix_end(kind), partial=True).page(_MAX_PLACES)
+        queues: dict[bytes, list[Place]] = {}
         for key, item in page.items:
             place = Place(key, item.lease, item.create_revision, item.mod_revision, item.value)
             queues.setdefault(key[len(kind) :].partition(b"\0")[0], []).append(place)
-        if (more := page.rest is not None) and queues:
+        if page.rest is not None and queues:
             queues.popitem()  # its holder may be on the next page
-    elif queued := database.queues.places(Queue(kind, only)):
-        queues[only], more = list(islice(queued, _MAX_PLACES)), len(queued) > _MAX_PLACES
+        return queues, page.rest is not None
+
+    def decode(part: dict[str, Any]) -> _Queues:
+        return {each["name"]: list(map(_place_in, each["queue"])) for each in part[plural]}, part["more"]
+
+    if (only := request[_ONLY]) is None:
+        queues, more = _first_queues(await read_parts(request, read, decode))
+    else:
+        queue = Queue(kind, only)
+        database.sharding.require_range(queue.prefix, queue.end)
+        await request.refresh()
+        queued = database.queues.places(queue)
+        queues, more = {only: list(islice(queued, _MAX_PLACES))} if queued else {}, len(queued) > _MAX_PLACES
     listed = [
         {
             **fields("name", name),
@@ -279,13 +300,31 @@ async def _list_queues(request: Request, kind: bytes, plural: str) -> Response:
     return request.respond({plural: listed, "more": more, "revision": database.revision})
 
 
+def _first_queues(parts: Sequence[_Queues]) -> _Queues:
+    """As many of all groups' queues as one response may have, by name."""
+    found: dict[bytes, list[Place]] = {}
+    count = 0
+    for name, places in sorted((each for queues, _ in parts for each in queues.items()), key=itemgetter(0)):
+        if (count := count + len(places)) > _MAX_PLACES:
+            return found, True
+        found[name] = places
+    return found, any(more for _, more in parts)
+
+
+def _place_in(holder: dict[str, Any]) -> Place:
+    """As much of a place as ``_holder_fields`` shows."""
+    return Place(b"", holder["lease"], holder["fencing_token"], 0, holder["value"])
+
+
 async def _acquire(request: Request, queue: Queue) -> Response:
     body = await request.document()
     lease, lasts_ms = lease_or_ttl(body)
     value = bytes_of(body, "value") or b""
     if request[_KEEP_PLACE] and not (lease and request[_WAIT]):
         raise BadRequest('keep_place requires wait, and a "lease" that the client renews')
-    candidate = QueueRequest(value, lease, lasts_ms, request[IDEMPOTENCY_KEY], request[_KEEP_PLACE])
+    candidate = QueueRequest(
+        value, lease, lasts_ms, request[IDEMPOTENCY_KEY], request[_KEEP_PLACE], request_id=request.id
+    )
     acquired = request.database.queues.acquire(
         queue, candidate, wait_ms=request[_WAIT] or 0, timeout_ms=request.timeout_s * 1000
     )
@@ -297,7 +336,7 @@ async def _release(request: Request, queue: Queue) -> Response:
     if (lease is None) == (token is None):
         raise BadRequest("give either ?lease= or ?fencing_token=")
     result = await request.database.queues.release(
-        queue, lease=lease or 0, token=token or 0, **request.write_options
+        queue, lease=lease or 0, token=token or 0, if_revision=request[_UNCHANGED], **request.write_options
     )
     return request.respond({"deleted": result.deleted, "revision": result.revision})
 

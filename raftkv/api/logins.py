@@ -1,4 +1,6 @@
 """Whose request it is: the ``Authorization`` header says it, or else the connection's client certificate.
+A request that another group forwards has its user's header, or the name that a node has read in the user's
+certificate. The node's own certificate gives it no rights.
 
 A user's database is remembered by the header, so that a client pays for its login once. It stays correct: a
 session always has the current permissions, and knows when its credentials have ended.
@@ -11,13 +13,15 @@ import binascii
 from base64 import b64decode
 from collections.abc import Callable
 from contextlib import nullcontext, suppress
-from typing import Any
+from dataclasses import replace
+from typing import Any, cast
+from urllib.parse import quote, unquote
 
 from aiohttp import web
 from multidict import MultiMapping
 
 from raftkv.api.connection import Connection
-from raftkv.certificate_names import common_name, is_node
+from raftkv.certificate_names import NODE_URI, common_name, is_node
 from raftkv.database import Database
 from raftkv.database.accounts import ROOT
 from raftkv.database.etcd.logins import PREFIX as LOGIN_PREFIX
@@ -26,12 +30,12 @@ from raftkv.database.sessions import Authentication, Session
 from raftkv.database.usage import Usage
 from raftkv.database.user_database import UserDatabase
 from raftkv.errors import RaftkvError, Unauthenticated
+from raftkv.known_cluster import CERTIFIED, FORWARDED, NODE_TOKEN
 
 HEADER = "Authorization"
-ACTING_USER = "Raftkv-User"
-"""Of a request that a node of another group forwards: who has sent it to that node; "": it doesn't know."""
 
 STATE_TIMEOUT_S = 0.5  # how long a request that shows the state waits for the latest users and tokens
+_MAX_NODE_TOKENS = 16  # a node has several while the root token is replaced
 _MAX_KNOWN = 10_000
 _OF_ETCD = "\n"  # before a token that only etcd's API accepts: no header can have it
 
@@ -40,7 +44,7 @@ class Logins:
     def __init__(self, database: Database) -> None:
         self._database = database
         self._authentication = Authentication(database.accounts)
-        # By what is in the header; a certificate's name after a NUL; a user that a node acts for after two.
+        # By what is in the header; a certificate's name after a NUL; two for a node's.
         self._known: dict[str, UserDatabase] = {}
 
     def known(self, headers: MultiMapping[str]) -> UserDatabase | None:
@@ -54,7 +58,10 @@ class Logins:
         """The database of the user that a client certificate names; None: there is no certificate. Raises
         ``Unauthenticated``.
         """
-        name = common_name(transport.get_extra_info("peercert"))
+        return self._of_name(common_name(transport.get_extra_info("peercert")))
+
+    def _of_name(self, name: str) -> UserDatabase | None:
+        """``name``: in a verified certificate; "": there is none."""
         return self._find_or_check(f"\0{name}", self._authentication.by_certificate, name) if name else None
 
     async def check(self, http: web.BaseRequest, deadline: float, *, shows_state: bool) -> UserDatabase:
@@ -64,7 +71,25 @@ class Logins:
         is_write = http.method not in ("GET", "HEAD", "OPTIONS")
         if not self._database.accounts.are_known(for_write=is_write) and self._depends_on_accounts(http):
             await self.catch_up(deadline, shows_state=shows_state)
-        return await self.find(http)
+        database = await self.find(http)
+        if self.is_forwarded_by_node(http):  # that node counts the user's requests
+            return UserDatabase(self._database, replace(database.session, is_counted=False))
+        return database
+
+    def is_forwarded_by_node(self, http: web.BaseRequest) -> bool:
+        """Whether a node has forwarded the request, as its certificate or the root token proves."""
+        if FORWARDED not in http.headers:
+            return False
+        tokens = http.headers.get(NODE_TOKEN, "").split()[:_MAX_NODE_TOKENS]
+        return is_node(_certificate(http.transport)) or any(map(self._authentication.is_root, tokens))
+
+    def client_of(self, http: web.BaseRequest) -> str:
+        """The address of the client, also of a forwarded request."""
+        return (
+            http.headers[FORWARDED]
+            if self.is_forwarded_by_node(http)
+            else cast(Connection, http.protocol).client
+        )
 
     async def catch_up(self, deadline: float, *, shows_state: bool) -> None:
         """``Accounts.catch_up``. ``shows_state``: without a quorum, what this node knows is enough."""
@@ -74,7 +99,7 @@ class Logins:
     def _depends_on_accounts(self, http: web.BaseRequest) -> bool:
         """False for the root token, and without credentials."""
         if HEADER not in http.headers:
-            return http.transport is not None and bool(http.transport.get_extra_info("peercert"))
+            return CERTIFIED in http.headers or bool(_certificate(http.transport))
         return not self._has_root_token(http)
 
     def _has_root_token(self, http: web.BaseRequest) -> bool:
@@ -87,11 +112,13 @@ class Logins:
     async def find(self, http: web.BaseRequest) -> UserDatabase:
         """The database of the user that sends ``http``. Raises ``Unauthenticated`` and ``TooManyLogins``."""
         given = http.headers.getall(HEADER, ())
-        is_sent_by_node = http.transport is not None and is_node(http.transport.get_extra_info("peercert"))
-        if http.headers.get(ACTING_USER, ROOT if is_sent_by_node else ""):
-            return self._of_node(http, is_sent_by_node=is_sent_by_node)
+        if CERTIFIED in http.headers and not self.is_forwarded_by_node(http):
+            raise Unauthenticated(f"only nodes may send {CERTIFIED}, with requests that they forward")
+        name = http.headers.get(CERTIFIED) if FORWARDED in http.headers else _certified(http.transport)
+        if name == NODE_URI:
+            return self._find_or_check("\0\0", self._authentication.by_node)
         if not given:
-            found = None if http.transport is None else self.of_certificate(http.transport)
+            found = self._of_name(unquote(name or ""))
             if found is None:
                 raise Unauthenticated(
                     "this cluster requires credentials: send a token, or a user and a password"
@@ -107,7 +134,7 @@ class Logins:
                 session = self._authentication.by_token(credentials.strip())
             case "basic":
                 name, password = _parse_basic(credentials)
-                session = await self._authentication.by_password((http.remote or "", name), password)
+                session = await self._authentication.by_password((self.client_of(http), name), password)
             case _:
                 raise Unauthenticated(f"{HEADER} must be: Bearer TOKEN, or Basic with a user and a password")
         return self._remember(given[0], session)
@@ -144,26 +171,39 @@ class Logins:
         _ = found.session.access
         return found
 
-    def _of_node(self, http: web.BaseRequest, *, is_sent_by_node: bool) -> UserDatabase:
-        """The database of the user that another node acts for; without one, an administrator's."""
-        if not (is_sent_by_node or self._has_root_token(http)):
-            raise Unauthenticated(
-                f"only nodes may send {ACTING_USER}: with their certificate, or the root token"
-            )
-        user = http.headers.get(ACTING_USER, ROOT)
-        return self._find_or_check(f"\0\0{user}", self._authentication.by_node, user)
-
-    def _find_or_check(self, credentials: str, check: Callable[[str], Session], user: str) -> UserDatabase:
+    def _find_or_check(self, credentials: str, check: Callable[..., Session], *user: str) -> UserDatabase:
         known = self._known.get(credentials)
         if known is not None and known.session.is_valid:
             return known
-        return self._remember(credentials, check(user))
+        return self._remember(credentials, check(*user))
 
     def _remember(self, credentials: str, session: Session) -> UserDatabase:
         if len(self._known) >= _MAX_KNOWN:
             self._known.clear()
         found = self._known[credentials] = UserDatabase(self._database, session)
         return found
+
+
+def user_headers(connection: Connection, authorization: str | None) -> dict[str, str]:
+    """The headers that tell another group whose request it is, and what it has shown to prove that."""
+    headers = {FORWARDED: connection.client}
+    if authorization:
+        headers[HEADER] = authorization
+    if (name := _certified(connection.transport)) is not None:
+        headers[CERTIFIED] = name
+    return headers
+
+
+def _certified(transport: Any) -> str | None:
+    """The name in the client's certificate, percent-encoded; ``NODE_URI`` for a node; None: it has none."""
+    if not (certificate := _certificate(transport)):
+        return None
+    return NODE_URI if is_node(certificate) else quote(common_name(certificate), safe="")
+
+
+def _certificate(transport: Any) -> Any:
+    """The client's, if it has shown one."""
+    return None if transport is None else transport.get_extra_info("peercert")
 
 
 def count(usage: Usage, connection: Connection) -> None:

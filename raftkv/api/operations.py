@@ -28,7 +28,7 @@ from raftkv.api.schema import (
     text,
 )
 from raftkv.database import prefix_end
-from raftkv.database.batches import BatchPart
+from raftkv.database.batches import PART_OPERATIONS, BatchPart
 from raftkv.database.deletions import Range
 from raftkv.errors import BadRequest, TooCostly, TooLarge
 from raftkv.kv import work
@@ -72,7 +72,7 @@ _RELATIONS = {
 }
 _MAX_ITEMS = 1_000
 # A part of a batch is followed by the next one at once. So it may do less than a single command.
-_PART_STEPS, _PART_OPERATIONS = work.MAX_WORK // 5, 200
+_PART_STEPS = work.MAX_WORK // 5
 
 
 class Encoder:
@@ -118,8 +118,8 @@ class Encoder:
 
     def batch(self, documents: Sequence[Mapping[str, Any]]) -> Iterator[BatchPart]:
         """Encode independent operations, in parts that delay other requests only briefly."""
-        for start in range(0, len(documents) or 1, _PART_OPERATIONS):
-            some = documents[start : start + _PART_OPERATIONS]
+        for start in range(0, len(documents) or 1, PART_OPERATIONS):
+            some = documents[start : start + PART_OPERATIONS]
             if (puts := self._plain_puts(some)) is not None:
                 yield BatchPart(encode_puts(puts), len(some))
                 continue

@@ -105,6 +105,8 @@ def _outcome(
 ) -> dict[str, Any]:
     """``{"get": {...}}`` and the like, or ``{"error": {"code", "detail"}}``."""
     match result:
+        case dict():  # of another group
+            return result
         case GetResult():
             key = bytes_of(requested, "key") or b""
             return {name: {"item": None if result.item is None else envelope(key, result.item, fields)}}

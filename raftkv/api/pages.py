@@ -6,7 +6,7 @@ import base64
 import binascii
 from typing import Any, NamedTuple
 
-from raftkv.api.form import Fields, envelope
+from raftkv.api.form import Fields, envelope, item_in
 from raftkv.api.limits import ApiLimits
 from raftkv.api.operations import key_range
 from raftkv.api.parameters import (
@@ -20,11 +20,12 @@ from raftkv.api.parameters import (
     integer,
     raw,
 )
+from raftkv.api.parts import read_parts
 from raftkv.api.request import Request
 from raftkv.api.response import Response
 from raftkv.api.routes import Routes, structured
 from raftkv.api.schema import ENVELOPE, FLAG, KEY_ONLY, array, component, number, or_null, record, ref, text
-from raftkv.database.listing import Listing
+from raftkv.database.listing import Listing, merged
 from raftkv.errors import BadRequest, TooLarge
 from raftkv.kv.work import MAX_DELETED
 
@@ -55,6 +56,15 @@ class Cursor(NamedTuple):
         if data[:1] not in (b"F", b"R") or len(data) < 9:
             raise BadRequest("the cursor is invalid; start again without it")
         return Cursor(data[9:], data[:1] == b"R", int.from_bytes(data[1:9], "big"))
+
+
+class _Part(NamedTuple):
+    """A page, or one group's part of it."""
+
+    found: Listing
+    keys: int  # in the whole range, if they are counted
+    revision: int
+    is_kept: bool  # whether the next page can be of the same revision
 
 
 _LIMIT = integer(
@@ -120,34 +130,47 @@ async def list_keys(request: Request) -> Response:
         raise BadRequest(f"the cursor belongs to a listing of revision {cursor.revision}")
     if cursor is not None and cursor.reverse != reverse:
         raise BadRequest("the cursor belongs to a listing in the other direction")
-    await request.refresh()
-    view = request.database.view(start, end, revision)
-    found = Listing([], [], None)
-    if limit:
-        found = await view.page(
-            limit,
-            bound=None if cursor is None else _within(cursor, start, end),
-            reverse=reverse,
-            delimiter=request[_DELIMITER] or b"",
-            prefix=request[PREFIX] or b"",
-            max_bytes=None if keys_only else _MAX_PAGE_BYTES,
-            keys_only=keys_only,
-        )
+    max_bytes = None if keys_only else _MAX_PAGE_BYTES
+
+    async def read() -> _Part:
+        view = request.database.view(start, end, revision, partial=True)
+        found = Listing([], [], None)
+        if limit:
+            found = await view.page(
+                limit,
+                bound=None if cursor is None else _within(cursor, start, end),
+                reverse=reverse,
+                delimiter=request[_DELIMITER] or b"",
+                prefix=request[PREFIX] or b"",
+                max_bytes=max_bytes,
+                keys_only=keys_only,
+            )
+        return _Part(found, await view.count() if request[_COUNT] else 0, view.revision, view.is_kept)
+
+    if request.database.sharding.spans_groups(start, end):
+        parts = await read_parts(request, read, lambda page: _part_in(page, request.limits))
+        found = merged([part.found for part in parts], limit, max_bytes, reverse=reverse)
+        # Later pages are of later revisions.
+        whole = _Part(found, sum(part.keys for part in parts), parts[0].revision, is_kept=False)
+    else:
+        await request.refresh()
+        whole = await read()
+    found = whole.found
     fields = request.form.fields_for(found.size_bytes)
     next_cursor: str | None = None
     if found.rest is not None:
-        next_cursor = Cursor(found.rest, reverse, view.revision if view.is_kept else 0).encode()
+        next_cursor = Cursor(found.rest, reverse, whole.revision if whole.is_kept else 0).encode()
     page: dict[str, Any] = {
         "items": [
             fields("key", key) if keys_only else envelope(key, item, fields) for key, item in found.items
         ],
         "cursor": next_cursor,
-        "revision": view.revision,
+        "revision": whole.revision,
     }
     if request[_DELIMITER] is not None:
         page["prefixes"] = [_prefix(folder, request.form.fields) for folder in found.folders]
     if request[_COUNT]:
-        page["count"] = await view.count()
+        page["count"] = whole.keys
     return await request.respond_large(page, request.database.revision, found.size_bytes)
 
 
@@ -177,6 +200,14 @@ async def delete_keys(request: Request) -> Response:
     if request[_DELETED_LIMIT]:
         deleted["more"] = result.more
     return request.respond(deleted, result.revision)
+
+
+def _part_in(page: dict[str, Any], limits: ApiLimits) -> _Part:
+    """Of another group's response."""
+    items = [(each["key"], item_in(each)) for each in page["items"]]
+    rest = None if page["cursor"] is None else Cursor.parse(page["cursor"].encode(), limits).bound
+    found = Listing(items, page.get("prefixes", []), rest)
+    return _Part(found, page.get("count", 0), page["revision"], is_kept=False)
 
 
 def _within(cursor: Cursor, start: bytes, end: bytes | None) -> bytes:

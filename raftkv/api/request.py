@@ -8,8 +8,10 @@ from collections.abc import Coroutine, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from http import HTTPStatus
-from typing import Any, TypedDict, TypeVar
-from urllib.parse import unquote_to_bytes
+from secrets import token_hex
+from string import punctuation
+from typing import TYPE_CHECKING, Any, TypedDict, TypeVar
+from urllib.parse import quote, unquote_to_bytes
 
 from aiohttp import web
 from multidict import MultiMapping
@@ -24,6 +26,7 @@ from raftkv.api.parameters import (
     KEY,
     MAX_STALENESS,
     MIN_REVISION,
+    REDIRECT,
     TIMEOUT,
     Parameter,
 )
@@ -32,14 +35,24 @@ from raftkv.api.routes import Route
 from raftkv.api.schema import check_fields, field_names
 from raftkv.database import Consistency, Database, Freshness
 from raftkv.database.large_requests import LARGE_BYTES, TimeSlice
-from raftkv.database.queues import place_id
-from raftkv.errors import BadRequest, RequestTimeout, TooLarge, Unauthenticated, UnsupportedMediaType
-from raftkv.known_cluster import HEADER
+from raftkv.errors import (
+    BadRequest,
+    RequestTimeout,
+    ShardMoved,
+    TooLarge,
+    Unauthenticated,
+    UnsupportedMediaType,
+)
+from raftkv.known_cluster import FORWARDED, HEADER, REQUEST_ID
+
+if TYPE_CHECKING:
+    from raftkv.api.forwarding import Forwarding
 
 T = TypeVar("T")
 
 MAX_DOCUMENT_BYTES = 4096  # of most routes
 _BAD_PERCENT = re.compile(rb"%(?![0-9A-Fa-f]{2})")
+_WAIT, _SINCE = "wait", "since"  # parameters of requests that wait
 _NODE_SHARE = 0.95  # of the timeout: the response must arrive before the client gives up
 
 
@@ -48,6 +61,7 @@ class Context:
     """What the requests of one node share."""
 
     limits: ApiLimits
+    forwarding: Forwarding
     audit: AuditLog | None = None
     events: SharedEvents[StreamEvent] = field(default_factory=SharedEvents)
     backups: int = 0  # being sent
@@ -60,13 +74,17 @@ class WriteOptions(TypedDict):
 
 class Request:
     """``request[LIMIT]`` is the value of a declared parameter, or its default. ``deadline``: of the event
-    loop's clock. ``http``: aiohttp's request.
+    loop's clock, as are ``wait_until``, when its ``wait`` ends (None: it has none), and ``answer_by``, the
+    deadline including that. ``http``: aiohttp's request.
     """
 
     __slots__ = (
         "_body",
         "_form",
+        "_id",
+        "_overridden",
         "_values",
+        "answer_by",
         "context",
         "database",
         "deadline",
@@ -76,6 +94,7 @@ class Request:
         "limits",
         "route",
         "timeout_s",
+        "wait_until",
     )
 
     def __init__(
@@ -96,6 +115,8 @@ class Request:
         self.freshness: Freshness | None = None  # of what was read, after ``refresh``
         self._body: bytes | None = None  # once it was read
         self._form: Form | None = None
+        self._id = ""
+        self._overridden: dict[str, object] = {}
         self._values = dict(route.defaults)
         for parameter, value in zip(route.in_path, in_path, strict=True):
             if "/" in value and parameter is not KEY:
@@ -108,7 +129,10 @@ class Request:
                 lines = ", ".join(self.headers.getall(parameter.name))  # RFC 9110 section 5.3
                 self._values[parameter.name] = parameter.parse(_encoded(lines), self.limits)
         self.timeout_s = timeout_s(self.limits, self._values.get("timeout"))
-        self.deadline = asyncio.get_running_loop().time() + self.timeout_s
+        now_s, wait_s = asyncio.get_running_loop().time(), (self._values.get(_WAIT) or 0) / 1000
+        self.deadline = now_s + self.timeout_s
+        self.wait_until = now_s + wait_s if wait_s else None
+        self.answer_by = self.deadline + wait_s
 
     def _parse_query(self, query: str) -> None:
         known, seen = self.route.in_query, set()
@@ -136,19 +160,47 @@ class Request:
         return value
 
     @property
-    def answer_by(self) -> float:
-        """The deadline of its response: the client may allow it to wait for something."""
-        return self.deadline + (self._values.get("wait") or 0) / 1000
-
-    @property
     def write_options(self) -> WriteOptions:
         """The parameters ``WRITE``, as the writes of a ``Database`` take them."""
         return {"deadline": self.deadline, "idempotency_key": self[IDEMPOTENCY_KEY]}
 
-    def identify(self) -> None:
-        """Give it a ``place_id``, if it accepts an idempotency key and the client hasn't sent any."""
-        if IDEMPOTENCY_KEY in self.route.parameters and self[IDEMPOTENCY_KEY] is None:
-            self._values[IDEMPOTENCY_KEY.name] = place_id()
+    # -- between groups ------------------------------------------------------------------------------------
+
+    @property
+    def is_forwarded(self) -> bool:
+        """Whether it comes from another group, and is only for this group's shards."""
+        return FORWARDED in self.headers
+
+    @property
+    def id(self) -> str:
+        """Random, and the same in each group that the request is forwarded to."""
+        if not self._id:
+            given = self.headers.get(REQUEST_ID, "") if self.is_forwarded else ""
+            self._id = quote(_encoded(given)) or token_hex(16)
+        return self._id
+
+    @property
+    def remaining_query(self) -> str:
+        """Its query for another group: see ``Forwarded.path``."""
+        left_out = {TIMEOUT.name, REDIRECT.name, *self._overridden, _WAIT if self.wait_until else ""}
+        given = filter(None, self.http.rel_url.raw_query_string.split("&"))
+        kept = [part for part in given if part.partition("=")[0] not in left_out]
+        added = [f"{name}={value}" for name, value in self._overridden.items() if value is not None]
+        return quote(_encoded("&".join(kept + added)), safe=punctuation)
+
+    def override(self, parameter: Parameter[Any], value: int | None) -> None:
+        """Change a parameter of the query, here and in other groups. None: its default."""
+        self._overridden[parameter.name] = value
+        self._values[parameter.name] = parameter.default if value is None else value
+
+    def resume(self, moved: ShardMoved) -> None:
+        """Prepare another attempt after ``moved``: a request that waits continues where it was."""
+        if self.wait_until is None:
+            return
+        wait_s = max(0.001, self.wait_until - asyncio.get_running_loop().time())
+        self._values[_WAIT], self.deadline = wait_s * 1000, self.answer_by - wait_s
+        if isinstance(since := moved.extra.pop(_SINCE, None), int):
+            self.override(self.route.in_query[_SINCE], since)
 
     # -- reading -------------------------------------------------------------------------------------------
 
@@ -263,12 +315,12 @@ class Request:
 
     # -- responses -----------------------------------------------------------------------------------------
 
-    def open_response(self, headers: Headers) -> web.StreamResponse:
+    def open_response(self, headers: Headers, status: int = HTTPStatus.OK) -> web.StreamResponse:
         """A response that is sent in pieces. ``prepare`` it first."""
         if self.context.audit is not None:
-            self.context.audit.write(self.http[RECORD], HTTPStatus.OK)
+            self.context.audit.write(self.http[RECORD], status)
         cluster = {HEADER: self.database.service.cluster_id}
-        return web.StreamResponse(headers=headers | cluster | self.http.get(EXTRA_HEADERS, {}))
+        return web.StreamResponse(status=status, headers=headers | cluster | self.http.get(EXTRA_HEADERS, {}))
 
     @property
     def form(self) -> Form:

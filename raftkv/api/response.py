@@ -25,6 +25,7 @@ from raftkv.api.schema import ERROR_CODE, LEASE_FIELD, component, number, or_nul
 from raftkv.database import Database, Freshness, Service
 from raftkv.errors import KeyNotFound, Outcome, RaftkvError, ShardMoved
 from raftkv.histograms import NodeHistograms
+from raftkv.known_cluster import MOVED
 from raftkv.kv.results import PutResult
 from raftkv.kv.row import Item
 from raftkv.logs import get_logger
@@ -38,8 +39,6 @@ _standard_logger = logging.getLogger(__name__)
 KEY_PATH = "/v1/kv/"
 KEY_ROUTE = "/v1/kv/{key}"
 PROBLEM_JSON = "application/problem+json"
-MOVED = "raftkv-moved"
-"""A header of responses that say that this group doesn't serve the shard (``forwarding``)."""
 
 Headers = dict[str, str]
 """By name. A name always has the same upper and lower case."""

@@ -114,6 +114,7 @@ class Route:
     is_open: bool = False  # it needs no credentials
     shows_state: bool = False  # of the node or its cluster, also without a quorum
     confirms_groups: bool = False  # so it works in a group that isn't a member of its store
+    is_repeatable: bool = False  # a write that does no harm if it is applied twice
     defaults: dict[str, Any] = field(init=False)
     in_path: list[Parameter[Any]] = field(init=False)
     in_query: dict[str, Parameter[Any]] = field(init=False)

@@ -85,6 +85,7 @@ class RestServer(web.Server):
         traffic, loop = self._dispatcher.traffic, asyncio.get_running_loop()
         traffic.is_draining = True
         self._database.close_watches()
+        self._dispatcher.forwarding.drain()
         if (gateway := self._dispatcher.fast_path.gateway) is not None:
             gateway.server.drain()
         for client in self.clients.all():

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import replace
+from heapq import merge
 from typing import Any
 
 import orjson
@@ -12,6 +13,7 @@ from aiohttp import web
 from raftkv.api.form import IN_JSON
 from raftkv.api.locks import LEASE_OR_TTL, lease_or_ttl
 from raftkv.api.parameters import INSTANCE_ID, READ, SERVICE_NAME, WRITE, flag, parse_name
+from raftkv.api.parts import read_parts
 from raftkv.api.request import Request
 from raftkv.api.response import Response
 from raftkv.api.routes import Routes, fields, structured
@@ -72,14 +74,17 @@ _EVENTS = states("InstancesEvent", "instances", record({"instances": _INSTANCES}
 )
 async def list_services(request: Request) -> Response:
     """List services that have instances."""
-    await request.refresh()
-    view = request.database.view(SERVICE, prefix_end(SERVICE))
-    # Instances are keys below their service's name, which ends with a NUL byte (``kv/places.py``).
-    folders = (await view.page(None, prefix=SERVICE, delimiter=b"\0")).folders
-    names = await TimeSlice().collect(
-        request.form.fields("name", each[len(SERVICE) : -1]) for each in folders
-    )
-    return request.respond({"services": names, "revision": view.revision}, view.revision)
+
+    async def read() -> tuple[list[bytes], int]:
+        view = request.database.view(SERVICE, prefix_end(SERVICE), partial=True)
+        # Instances are keys below their service's name, which ends with a NUL byte (``kv/places.py``).
+        folders = (await view.page(None, prefix=SERVICE, delimiter=b"\0")).folders
+        return [each[len(SERVICE) : -1] for each in folders], view.revision
+
+    parts = await read_parts(request, read, lambda part: ([each["name"] for each in part["services"]], 0))
+    found, revision = merge(*(names for names, _ in parts)), parts[0][1]
+    names = await TimeSlice().collect(request.form.fields("name", name) for name in found)
+    return request.respond({"services": names, "revision": revision}, revision)
 
 
 @routes.add(

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections import Counter
 from typing import Any
 
@@ -15,13 +16,15 @@ from raftkv.api.routes import Body, Returns, Routes, json_only
 from raftkv.api.schema import FLAG, array, component, number, or_null, record, text
 from raftkv.database.groups import unpack_call
 from raftkv.database.shard_admin import HOME
-from raftkv.errors import WrongStep
+from raftkv.database.shard_load import NO_LOAD, Load, total
+from raftkv.errors import RaftkvError, WrongStep
 from raftkv.kv.owners import Group, Owner, Table
 from raftkv.kv.ring import SHARDS
 
 routes = Routes("shards", are_large=True)
 
 _MAX_CALL_BYTES = 64 << 20  # all accounts, or all idempotency keys of 64 shards, need some megabytes
+_LOAD_S = 3.0  # for all nodes to tell their load
 _GROUP = record(
     {
         "name": text(),
@@ -112,10 +115,25 @@ async def get_shards(request: Request) -> Response:
         table = Table(HOME, {HOME: group}, [Owner(HOME)] * SHARDS, service.cluster_id)
     fields = table_fields(table)
     if request[_LOAD] and request.database.sharding.shards is not None:
-        loads = await request.database.shard_load(request.deadline)
+        loads = await (request.database.shard_load() if request.is_forwarded else _load(request, table))
         for shard, load in zip(fields["shards"], loads, strict=True):
             shard.update(load._asdict())
     return json_response(fields)
+
+
+async def _load(request: Request, table: Table) -> list[Load]:
+    """Of each shard: the requests of all nodes together. Nodes that don't answer are left out."""
+    request.deadline = min(request.deadline, asyncio.get_running_loop().time() + _LOAD_S)
+
+    async def of_node(group: str, url: str) -> list[Load]:
+        try:
+            found, _ = await request.context.forwarding.ask(request, group, urls=[url])
+        except RaftkvError:
+            return [NO_LOAD] * SHARDS
+        return [Load(*(shard[name] for name in Load._fields)) for shard in found["shards"]]
+
+    asked = (of_node(name, url) for name, group in table.groups.items() for url in group.urls)
+    return [total(loads) for loads in zip([NO_LOAD] * SHARDS, *await asyncio.gather(*asked), strict=True)]
 
 
 @routes.add(

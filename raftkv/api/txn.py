@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
+from raftkv.api.batches import ShardedBatch
 from raftkv.api.operations import OPERATION, TRANSACTION, Encoder
 from raftkv.api.outcomes import RESULT, name_keys, outcomes, txn_outcome
 from raftkv.api.parameters import WRITE
@@ -97,12 +98,20 @@ async def batch(request: Request) -> Response:
         parts.append(part)
         if len(parts) > 1:
             await let_others_run()
-    result = await apply_batch(
-        request.database, parts, adds_bytes=encoder.adds_bytes, **request.write_options
-    )
+    outcome: dict[str, Any] = {}
+    if request.database.sharding.shards is None:
+        result = await apply_batch(
+            request.database, parts, adds_bytes=encoder.adds_bytes, **request.write_options
+        )
+    else:
+        sharded = ShardedBatch(request, operations)
+        result = await sharded.apply(parts)
+        if request.is_forwarded:
+            outcome["moved"] = sharded.moved
+    outcome["revision"] = result.revision
     kept, size_bytes = (None, 0) if result.results is None else within_read_limit(result.results)
     if kept is None:
-        return await _respond(request, {"revision": result.revision, "results": None}, 0)
+        return await _respond(request, {**outcome, "results": None}, 0)
     results: list[Any] = []
     for start in range(0, len(operations), _OUTCOMES_AT_ONCE):
         if start:
@@ -110,7 +119,7 @@ async def batch(request: Request) -> Response:
         some = slice(start, start + _OUTCOMES_AT_ONCE)
         results += outcomes(operations[some], kept[some], request.form.fields_for(size_bytes))
     await pause_if_large(size_bytes)
-    return await _respond(request, {"revision": result.revision, "results": results}, size_bytes)
+    return await _respond(request, {**outcome, "results": results}, size_bytes)
 
 
 async def _respond(request: Request, outcome: dict[str, Any], size_bytes: int) -> Response:

@@ -117,6 +117,7 @@ async def watch(request: Request) -> web.StreamResponse:
     Requires `key`, `prefix`, `start` or `end`. An empty `prefix` selects all keys.
     """
     start, end = _range_of(request)
+    request.database.sharding.require_range(start, end)
     request.database.check_watches(request.limits.max_watches)
     await request.refresh()
     first = request[_FROM] or request.database.revision + 1

@@ -3,31 +3,46 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Sequence
+from collections import deque
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import suppress
 from hashlib import sha256
-from itertools import islice
-from operator import itemgetter
+from itertools import chain, starmap
 from typing import Any, NamedTuple
 
-import msgpack
-
 from raftkv.database.database import Database
-from raftkv.database.fingerprint import fingerprint_of
-from raftkv.database.large_requests import let_others_run, pause_if_large, read_bytes, within_read_limit
+from raftkv.database.large_requests import (
+    LARGE_BYTES,
+    let_others_run,
+    pause_if_large,
+    read_bytes,
+    within_read_limit,
+)
 from raftkv.errors import Outcome, RaftkvError, ShardMoved
 from raftkv.kv.client_tokens import client_token, parse_token
-from raftkv.kv.commands import Opcode, encode_batch_of
-from raftkv.kv.results import BatchResult, Reason, Rejected, unpack_result
-from raftkv.kv.ring import shard_of
-from raftkv.kv.shards import SeveralShards
+from raftkv.kv.results import BatchResult, Reason, Rejected
 from raftkv.kv.work import MAX_READ_BYTES
 
-_PAUSE_S = 0.005  # while a shard is served by no group
+PART_OPERATIONS = 200
 
 
 class BatchPart(NamedTuple):
     command: bytes
     operations: int
+
+
+class BatchKey(NamedTuple):
+    """The idempotency key of a batch in a sharded store. It is the same for any group that applies a part of
+    it, because any shard may move before the batch is repeated (decision 3732).
+    """
+
+    key: str
+    fingerprint: bytes  # of the whole batch
+    first_parts: Mapping[int, int]  # by shard: the number of its first part, among those of the whole batch
+
+    def of_part(self, shard: int, number: int) -> str | None:
+        """Shards with few operations share one, as one part of a single group would hold them."""
+        return _key_of(self.key, self.first_parts.get(shard, 0) + number)
 
 
 async def apply_batch(
@@ -44,34 +59,25 @@ async def apply_batch(
     Raises as ``Database.transact``. If earlier parts were applied, the error's outcome is "unknown", and its
     detail says how many operations that were.
     """
-    is_sharded = database.sharding.shards is not None
-    if len(parts) > 1 or is_sharded:
+    if len(parts) > 1:
         for part in parts:
             database.authorize(part.command)  # all of them before the first is applied
-    order = None
-    if len(parts) > 1 and is_sharded:
-        parts, order = await _sorted_by_shard(parts)
     results: list[Any] | None = []
     applied = revision = total_bytes = 0
     for number, part in enumerate(parts):
         if number:
             await let_others_run()  # even if the result was there at once
-        key = _key_of(idempotency_key, number)
         try:
-            if is_sharded:
-                result = await _apply_by_shard(database, part.command, deadline, key)
-            else:
-                result = await database.transact(
-                    part.command,
-                    deadline=deadline,
-                    adds_bytes=adds_bytes if number == 0 else 0,  # there was room for all
-                    idempotency_key=key,
-                )
+            result = await database.transact(
+                part.command,
+                deadline=deadline,
+                adds_bytes=adds_bytes if number == 0 else 0,  # there was room for all
+                idempotency_key=_key_of(idempotency_key, number),
+            )
         except RaftkvError as error:
             if applied:
                 error.outcome = Outcome.UNKNOWN
-                which = "" if order else "the batch's first "
-                error.detail += f" ({which}{applied} operations were applied)"
+                error.detail += f" (the batch's first {applied} operations were applied)"
             raise
         applied += part.operations
         revision = max(revision, result.revision)
@@ -80,79 +86,85 @@ async def apply_batch(
         if results is not None and total_bytes > MAX_READ_BYTES:  # don't keep what can't be returned
             results, total_bytes = within_read_limit(results)
         await pause_if_large(size_bytes)
-    if order and results is not None:
-        results = [result for _, result in sorted(zip(order, results, strict=True))]
     return BatchResult(None if results is None else tuple(results), revision)
 
 
-async def _sorted_by_shard(parts: Sequence[BatchPart]) -> tuple[Sequence[BatchPart], list[int] | None]:
-    """Parts of the same sizes, and the former position of each operation. Each shard in a part costs a
-    command, so there should be few. Unchanged unless all operations cost the same.
+async def apply_in_shards(
+    database: Database,
+    parts: Mapping[int, Sequence[BatchPart]],
+    *,
+    deadline: float,
+    adds_bytes: int,
+    key: BatchKey | None,
+) -> tuple[dict[int, list[Any]], int]:
+    """As ``apply_batch``, with the parts of each shard.
+
+    Returns the results by shard, and the last revision. A result is None if it was too large to keep. Those
+    of a shard that has moved end early: the other operations weren't applied.
     """
-    found: list[tuple[int, int, bytes]] = []
-    for part in parts:
-        for command in msgpack.unpackb(part.command)[1]:
-            match command:
-                case [Opcode.PUT, key, _, _, None] | [Opcode.DELETE, key, None] | [Opcode.GET, key]:
-                    found.append((shard_of(key), len(found), msgpack.packb(command)))
-                case _:
-                    return parts, None
-        await let_others_run()
-    found.sort(key=itemgetter(0))
-    commands = (command for _, _, command in found)
-    regrouped = [BatchPart(encode_batch_of(list(islice(commands, size))), size) for _, size in parts]
-    return regrouped, [position for _, position, _ in found]
+
+    def key_of(shard: int, number: int) -> str | None:
+        return None if key is None else key.of_part(shard, number)
+
+    async def apply(shard: int, number: int) -> BatchResult | None:
+        """None: the shard has moved."""
+        with suppress(ShardMoved):
+            result: BatchResult = await database.transact(
+                parts[shard][number].command,
+                deadline=deadline,
+                adds_bytes=0,
+                idempotency_key=key_of(shard, number),
+                fingerprint=None if key is None else key.fingerprint,
+            )
+            return None if any(map(_has_moved, result.results or ())) else result
+        return None
+
+    for part in chain.from_iterable(parts.values()):
+        with suppress(ShardMoved):
+            database.authorize(part.command)  # all of them before the first is applied
+    if adds_bytes:
+        await database.require_room(adds_bytes, deadline, key_of(next(iter(parts)), 0))
+    results: dict[int, list[Any]] = {shard: [] for shard in parts}
+    pending = deque((shard, 0) for shard in parts)
+    revision = total_bytes = 0
+    while pending:
+        together = list(_next_parts(pending, parts))
+        found = await asyncio.gather(*starmap(apply, together), return_exceptions=True)
+        _raise_first(found, is_begun=any(results.values()))
+        for (shard, number), result in zip(together, found, strict=True):
+            if isinstance(result, BatchResult):
+                kept, size_bytes = within_read_limit(result.results or (), total_bytes)
+                results[shard] += kept or [None] * parts[shard][number].operations
+                revision, total_bytes = max(revision, result.revision), total_bytes + size_bytes
+                if number + 1 < len(parts[shard]):
+                    pending.append((shard, number + 1))
+                await pause_if_large(size_bytes)
+        if pending:
+            await let_others_run()
+    return results, revision
 
 
-async def _apply_by_shard(
-    database: Database, part: bytes, deadline: float, idempotency_key: str | None
-) -> BatchResult:
-    """Have each group apply the operations for its shards. Each shard's are a command of their own, as
-    the shard may move before the batch is repeated. All have the key and the fingerprint of ``part``.
-    """
-    sharding, loop = database.sharding, asyncio.get_running_loop()
-    shards = sharding.shards
-    assert shards is not None
-    results: dict[int, Any] = {}  # by the operation's position
-    waiting: dict[int, dict[int, bytes]] = {}  # operations by shard
-    commands = msgpack.unpackb(part, use_list=True)[1]
-    for position, command in enumerate(commands):
-        try:
-            waiting.setdefault(shards.shard_of(command) or 0, {})[position] = msgpack.packb(command)
-        except SeveralShards as error:
-            results[position] = Rejected(Reason.CROSS_SHARD, str(error), database.revision)
-    revision, fingerprint = 0, None if idempotency_key is None else fingerprint_of(part)
-    while waiting:
-        table, groups = sharding.table, sharding.groups()
-        if table is None or loop.time() >= deadline:
-            raise ShardMoved("not all operations were applied: shards are moving", outcome=Outcome.UNKNOWN)
-        by_group: dict[str, list[int]] = {}
-        for shard in waiting:
-            owner = table.owners[shard]
-            is_here = shards.serving[shard]
-            by_group.setdefault(shards.group if is_here else owner.group, []).append(shard)
-        for name, chunks in by_group.items():
-            sent = [list(waiting[chunk].values()) for chunk in chunks]
-            try:
-                found = await groups[name].call(
-                    "batch", sent, idempotency_key, fingerprint, deadline=deadline
-                )
-            except RaftkvError as error:
-                if revision:  # other groups have applied a part
-                    error.outcome = Outcome.UNKNOWN
-                raise
-            for chunk, packed in zip(chunks, found, strict=True):
-                result = unpack_result(packed) if packed else None
-                if result is None or any(_has_moved(each) for each in result.results or ()):
-                    continue
-                revision = max(revision, result.revision)
-                done = waiting.pop(chunk)
-                results.update(zip(done, result.results or [None] * len(done), strict=True))
-        if waiting:
-            await asyncio.sleep(_PAUSE_S)
-            shards = sharding.shards or shards
-    ordered = [results[each] for each in range(len(commands))]
-    return BatchResult(None if None in ordered else tuple(ordered), revision)
+def _next_parts(
+    pending: deque[tuple[int, int]], parts: Mapping[int, Sequence[BatchPart]]
+) -> Iterator[tuple[int, int]]:
+    """Take as many from ``pending``, each a shard and the number of its next part, as one part may hold."""
+    operations = size_bytes = 0
+    while pending and operations < PART_OPERATIONS and size_bytes < LARGE_BYTES:
+        shard, number = pending.popleft()
+        operations += parts[shard][number].operations
+        size_bytes += len(parts[shard][number].command)
+        yield shard, number
+
+
+def _raise_first(found: Sequence[object], *, is_begun: bool) -> None:
+    """Raise the first error of parts that were applied together. ``is_begun``: others were applied before."""
+    errors = [each for each in found if isinstance(each, BaseException)]
+    if errors and isinstance(errors[0], RaftkvError):
+        is_unknown = any(getattr(each, "outcome", None) is not Outcome.NOT_APPLIED for each in errors)
+        if is_begun or is_unknown or any(isinstance(each, BatchResult) for each in found):
+            errors[0].outcome = Outcome.UNKNOWN
+    if errors:
+        raise errors[0]
 
 
 def _has_moved(result: Any) -> bool:

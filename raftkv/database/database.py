@@ -27,7 +27,7 @@ from raftkv.database.rejections import condition_failed
 from raftkv.database.service import Service
 from raftkv.database.sessions import Session
 from raftkv.database.shard_admin import ShardAdmin
-from raftkv.database.shard_load import Load
+from raftkv.database.shard_load import NO_LOAD, Load
 from raftkv.database.sharding import OtherGroups
 from raftkv.errors import BadRequest, ConditionFailed, DiskFull, QuotaExceeded
 from raftkv.kv.commands import (
@@ -87,6 +87,7 @@ class Database(DatabaseReads):
         if other_groups is not None:
             self._shard_admin = ShardAdmin(self, machine, other_groups.connect)
             self.sharding.groups = self._shard_admin.groups
+            other_groups.own_identity = lambda: self.sharding.identity
         self._accounts = Accounts(self, machine.store, hub, root_tokens)
         self.write_space = WriteSpace()
         self.watch_shares = FairShares()  # of users' watches: ``UserDatabase`` counts them
@@ -117,9 +118,10 @@ class Database(DatabaseReads):
             raise BadRequest("this node can't reach other groups")
         return self._shard_admin
 
-    async def shard_load(self, deadline: float) -> list[Load]:
-        """How busy and large each shard is."""
-        return await self.shard_admin.load(deadline)
+    async def shard_load(self) -> list[Load]:
+        """How busy and large each shard is, as this node has counted it. Zero for those of other groups."""
+        loads, shards = await self.sharding.load.read(), self._machine.shards
+        return [load if shards is None or shards.serving[at] else NO_LOAD for at, load in enumerate(loads)]
 
     # -- writes --------------------------------------------------------------------------------------------
 
@@ -262,8 +264,8 @@ class Database(DatabaseReads):
             feature = feature or "tokens"
         if user != NO_USER and feature is not None:  # without one, it has no key and grants no lease
             command, feature = encode_as_user(user, command), "users' shares"
-        if adds_bytes and not self._admits(adds_bytes):
-            await self._wait_for_room(adds_bytes, deadline, idempotency_key, user)
+        if adds_bytes:
+            await self.require_room(adds_bytes, deadline, idempotency_key, user)
         if feature is not None:
             await self.service.require(feature, deadline)
         return await self.service.propose(command, deadline)
@@ -289,6 +291,15 @@ class Database(DatabaseReads):
         return idempotency_key is not None and self._machine.knows(user, idempotency_key)
 
     # -- the quota, and disk space ---------------------------------------------------------------------------
+
+    async def require_room(
+        self, adds_bytes: int, deadline: float, idempotency_key: str | None, user: str = NO_USER
+    ) -> None:
+        """Return once so many bytes of keys and values may be written. Raises ``DiskFull``,
+        ``QuotaExceeded``, or what ``Service.barrier`` raises.
+        """
+        if not self._admits(adds_bytes):
+            await self._wait_for_room(adds_bytes, deadline, idempotency_key, user)
 
     def _admits(self, adds_bytes: int) -> bool:
         """Whether so many bytes of keys and values may be written now, regardless of what they replace.

@@ -14,15 +14,12 @@ import msgpack
 
 from raftkv.database.accounts import CHANGED, REQUIRED
 from raftkv.database.large_requests import TimeSlice
-from raftkv.database.listing import RangeView
-from raftkv.database.shard_load import NO_LOAD, Load
-from raftkv.errors import BadRequest, Outcome, RaftkvError, ShardMoved, WrongStep
+from raftkv.errors import BadRequest, WrongStep
 from raftkv.kv import copying
 from raftkv.kv.commands import (
     Compare,
     Relation,
     Target,
-    encode_batch_of,
     encode_delete,
     encode_put,
     encode_step,
@@ -33,8 +30,6 @@ from raftkv.kv.lease import MIN_ID
 from raftkv.kv.machine import KvMachine
 from raftkv.kv.moves import added_bytes
 from raftkv.kv.owners import TABLE_KEY, Table
-from raftkv.kv.results import pack_result
-from raftkv.kv.ring import SHARDS
 from raftkv.kv.row import FIRST_KEY, Item
 from raftkv.kv.shards import GroupStatus, Shards, Step
 from raftkv.kv.store import Store, prefix_end
@@ -42,7 +37,6 @@ from raftkv.logs import get_logger
 
 if TYPE_CHECKING:
     from raftkv.database.database import Database
-    from raftkv.database.reads import LeaseState
 
 logger = get_logger(__name__)
 
@@ -88,7 +82,7 @@ class OwnGroup:
         found = _METHODS.get(method)
         if found is None:
             raise BadRequest(f"unknown method {method!r}")
-        if method not in ("steps", "freeze", "batch", "load"):  # the log puts the first three in order
+        if method not in ("steps", "freeze"):  # the log puts these in order
             await self._database.service.barrier(deadline)
         try:
             return await found(self, *arguments, deadline=deadline)
@@ -119,12 +113,6 @@ class OwnGroup:
         """Whether it has neither keys nor leases."""
         has_keys = next(self._machine.store.rows(FIRST_KEY, None), None) is not None
         return not (has_keys or self._machine.leases.page(MIN_ID - 1, 1))
-
-    async def load(self, *, deadline: float) -> list[Load]:
-        """Of each shard, as this node has counted it. Zero for those of other groups."""
-        shards, loads = self._machine.shards, await self._database.sharding.load.read()
-        serving = bytes(SHARDS) if shards is None else shards.serving
-        return [load if is_here else NO_LOAD for load, is_here in zip(loads, serving, strict=True)]
 
     async def steps(self, home: str, steps: Sequence[Sequence[Any]], *, deadline: float) -> list[str]:
         """Apply steps that the incarnation ``home`` sends. Returns for each why it wasn't possible, or "".
@@ -178,84 +166,6 @@ class OwnGroup:
         self, shards: Sequence[int], after: bytes, *, deadline: float
     ) -> tuple[dict[int, list[bytes]], bytes | None]:
         return copying.read_left(self._machine, frozenset(shards), after)
-
-    # -- parts of lists and batches: see ``merged`` ---------------------------------------------------------
-
-    async def page(
-        self, start: bytes, end: bytes | None, limit: int | None, *options: Any, deadline: float
-    ) -> tuple[Any, ...]:
-        """What this group serves, items, folders, and where the rest begins. ``options``: of
-        ``MergedView.page``.
-        """
-        bound, reverse, delimiter, prefix, max_bytes, keys_only = options
-        serving = self._serving()
-        view = self._view(start, end)
-        page = await view.page(
-            limit,
-            bound=bound,
-            reverse=reverse,
-            delimiter=delimiter,
-            prefix=prefix,
-            max_bytes=max_bytes,
-            keys_only=keys_only,
-        )
-        self._check_still(serving, view)
-        return serving, page.items, page.folders, page.rest
-
-    async def count(self, start: bytes, end: bytes | None, *, deadline: float) -> tuple[bytes, int]:
-        serving = self._serving()
-        view = self._view(start, end)
-        count = await view.count()
-        self._check_still(serving, view)
-        return serving, count
-
-    async def leases(self, after: int, limit: int, *, deadline: float) -> tuple[bytes, list[LeaseState]]:
-        return self._serving(), self._database.leases(after, limit)
-
-    async def batch(
-        self,
-        chunks: Sequence[Sequence[bytes]],
-        key: str | None,
-        fingerprint: bytes | None,
-        *,
-        deadline: float,
-    ) -> list[bytes]:
-        """Apply the operations of a batch, in a chunk for each shard. ``key``, ``fingerprint``: of the whole
-        batch. Returns for each chunk its packed ``BatchResult``; b"" if its shard has moved.
-        """
-        applied = [
-            self._database.transact(
-                encode_batch_of(commands),
-                deadline=deadline,
-                adds_bytes=sum(map(len, commands)),
-                idempotency_key=key,
-                fingerprint=fingerprint,
-            )
-            for commands in chunks
-        ]
-        results = await asyncio.gather(*applied, return_exceptions=True)
-        for result in results:
-            if isinstance(result, BaseException) and not isinstance(result, ShardMoved):
-                if isinstance(result, RaftkvError) and not all(
-                    isinstance(each, RaftkvError) for each in results
-                ):
-                    result.outcome = Outcome.UNKNOWN  # a part was applied
-                raise result
-        return [b"" if isinstance(result, ShardMoved) else pack_result(result) for result in results]
-
-    def _serving(self) -> bytes:
-        shards = self._machine.shards
-        return b"" if shards is None else shards.serving
-
-    def _check_still(self, serving: bytes, view: RangeView) -> None:
-        """``view``: it may have read rows of a shard that has just begun to come."""
-        may_show_more = not view.hides_rows and self._database.sharding.hides() is not None
-        if serving != self._serving() or may_show_more:
-            raise ShardMoved("a shard has moved meanwhile", retry_after_ms=10)
-
-    def _view(self, start: bytes, end: bytes | None) -> RangeView:
-        store = self._machine.store
-        return RangeView(store, store.revision, start, end, self._database.sharding.hides())
 
     # -- copies of what the home cluster has ----------------------------------------------------------------
 
@@ -342,8 +252,7 @@ class OwnGroup:
 _METHODS = {
     name: getattr(OwnGroup, name)
     for name in (
-        *("state", "table", "is_empty", "load", "steps", "pinned", "rows", "changes", "freeze"),
-        *("rest", "left", "page", "count", "leases", "batch"),
+        *("state", "table", "is_empty", "steps", "pinned", "rows", "changes", "freeze", "rest", "left"),
         *("accounts", "accounts_version", "keep", "report", "fence"),
     )
 }

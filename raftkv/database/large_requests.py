@@ -118,16 +118,17 @@ def _has_reads(results: Sequence[Any]) -> bool:
     return not {GetResult, RangeResult, TxnResult, BatchResult}.isdisjoint(map(type, results))
 
 
-def within_read_limit(results: Sequence[Any]) -> tuple[list[Any] | None, int]:
+def within_read_limit(results: Sequence[Any], read_before: int = 0) -> tuple[list[Any] | None, int]:
     """The results of all parts of a batch, with errors for reads beyond the limit of one request; and the
     bytes that the others have read. None: a transaction is beyond it, and an error would deny its writes.
+    ``read_before``: bytes, by other parts of the request.
     """
     kept, total_bytes = list(results), 0
     if not _has_reads(results):
         return kept, 0
     detail = f"more than {MAX_READ_BYTES} bytes would be read at once"
     for index, size_bytes in enumerate(map(read_bytes, results)):
-        if total_bytes + size_bytes <= MAX_READ_BYTES:
+        if read_before + total_bytes + size_bytes <= MAX_READ_BYTES:
             total_bytes += size_bytes
         elif type(results[index]) is TxnResult:
             return None, 0

@@ -2,16 +2,17 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
+from operator import itemgetter
 
 from raftkv.database.consistency import compacted
 from raftkv.database.large_requests import let_others_run
 from raftkv.kv.history import Compacted
 from raftkv.kv.range_reader import Listing, RangeReader
 from raftkv.kv.row import Item
-from raftkv.kv.store import Store
+from raftkv.kv.store import Store, prefix_end
 
-__all__ = ["Listing", "RangeView"]
+__all__ = ["Listing", "RangeView", "merged"]
 
 _FOLDERS = 40  # at a time: each may be in a bucket that is still to be put in order
 _ITEMS = 1_000
@@ -33,10 +34,6 @@ class RangeView:
         self._store = store
         self._hides = hides
         self._view = RangeReader(store, revision, start, end, hides)
-
-    @property
-    def hides_rows(self) -> bool:
-        return self._hides is not None
 
     @property
     def is_kept(self) -> bool:
@@ -99,3 +96,28 @@ class RangeView:
                 await let_others_run()
         except Compacted as error:
             raise compacted(self._store, self.revision, error.oldest) from None
+
+
+def merged(parts: Sequence[Listing], limit: int, max_bytes: int | None, *, reverse: bool) -> Listing:
+    """One page of the pages that several groups have read with the same options."""
+    if len(parts) == 1:
+        return parts[0]
+    # A part that has more ends the page where it ended.
+    rest = (max if reverse else min)((part.rest for part in parts if part.rest is not None), default=None)
+    # A folder has no item, and may have keys in several groups.
+    elements: dict[bytes, Item | None] = {folder: None for part in parts for folder in part.folders}
+    elements |= {key: item for part in parts for key, item in part.items}
+    found: list[tuple[bytes, Item | None]] = []
+    size_bytes = 0
+    for name, item in sorted(elements.items(), key=itemgetter(0), reverse=reverse):
+        if rest is not None and (name < rest if reverse else name >= rest):
+            break
+        more_bytes = len(name) + (0 if item is None else len(item.value))
+        if len(found) == limit or (max_bytes is not None and found and size_bytes + more_bytes > max_bytes):
+            last, last_item = found[-1]
+            rest = last if reverse else prefix_end(last) if last_item is None else last + b"\0"
+            break
+        found.append((name, item))
+        size_bytes += more_bytes
+    items = [(name, item) for name, item in found if item is not None]
+    return Listing(items, [name for name, item in found if item is None], rest, size_bytes)

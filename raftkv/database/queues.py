@@ -14,12 +14,13 @@ Rules:
 - With ``keeps_place``, the end of a request isn't the end of the wait: the place stays until it is released,
   or its lease ends. So a client can wait with many short requests. Only the first of them writes.
 - A request without an idempotency key stores none, so it never depends on room in their table.
+- A place moves along with its shard. Its waiter raises ``ShardMoved`` then, with an unknown outcome, and with
+  the ``lease`` and ``mod_revision`` of a place that must be deleted unless it is requested again.
 """
 
 from __future__ import annotations
 
 import asyncio
-import re
 import secrets
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -72,14 +73,14 @@ MAX_SERVICE_BYTES = 1 << 20
 _LEAVE_TIMEOUT_MS = 10_000.0
 _MAX_SHOWN_BYTES = 512  # of a holder's value, to others who want its place
 _RETRY_S = 0.2  # after a confirmation that found no majority
-_PLACE_ID = re.compile("place:[0-9a-f]{32}")
 _NOTHING = encode_txn([Compare(LOCK, Target.EXISTS, Relation.EQUAL, 1)], [], [])  # no key is called that
 
 
 @dataclass(frozen=True, slots=True)
 class QueueRequest:
     """A request for a place, with an existing ``lease``, or with a new one of ``ttl_ms``. ``check`` raises an
-    error once its client may no longer wait. ``idempotency_key``: its client's, or a ``place_id``.
+    error once its client may no longer wait. ``request_id``: if the same request comes again because the
+    shard has moved, it finds its place by this.
     """
 
     value: bytes = b""
@@ -89,22 +90,12 @@ class QueueRequest:
     keeps_place: bool = False  # only with a ``lease``
     user: str = NO_USER
     check: Callable[[], None] = lambda: None
+    request_id: str = ""
 
     @property
-    def has_place_id(self) -> bool:
-        return _PLACE_ID.fullmatch(self.idempotency_key or "") is not None
-
-    @property
-    def stored_key(self) -> str | None:
-        """The idempotency key that its client has sent."""
-        return None if self.has_place_id else self.idempotency_key
-
-
-def place_id() -> str:
-    """Stands in for the idempotency key of a request without one, if a node may have to repeat the request:
-    a place moves along with its shard. It only names the place, and isn't stored.
-    """
-    return f"place:{secrets.token_hex(16)}"
+    def may_return(self) -> bool:
+        """Whether its client may repeat it, and expects to find its place."""
+        return self.keeps_place or self.idempotency_key is not None
 
 
 class Queues:
@@ -167,21 +158,24 @@ class Queues:
         deadline: float,
         lease: int = 0,
         token: int = 0,
+        if_revision: int = 0,
         idempotency_key: str | None = None,
         user: str = NO_USER,
     ) -> DeleteResult:
-        """Delete the place with this ``lease``, or with this fencing ``token``. It needn't be the first."""
+        """Delete the place with this ``lease``, or with this fencing ``token``. It needn't be the first.
+        ``if_revision``: only if this is its ``mod_revision``.
+        """
         await self._database.service.barrier(deadline)
         place = self.places(queue).find(lease=lease, token=token)
         if place is None and idempotency_key is None:
             return DeleteResult(0, self._store.revision)
         left: TxnResult = await self._database.execute(
-            _NOTHING if place is None else _encode_leave(place),
+            _NOTHING if place is None else _encode_leave(place, if_revision),
             deadline=deadline,
             idempotency_key=idempotency_key,
             user=user,
             feature="leases",
-            fingerprint=fingerprint_of(b"release %b%d %d" % (queue.prefix, lease, token)),
+            fingerprint=fingerprint_of(b"release %b%d %d %d" % (queue.prefix, lease, token, if_revision)),
         )
         return DeleteResult(int(left.succeeded), left.revision)
 
@@ -233,7 +227,7 @@ class Queues:
         return await self._database.execute(
             command,
             deadline=_after(timeout_ms),
-            idempotency_key=candidate.stored_key,
+            idempotency_key=candidate.idempotency_key,
             user=candidate.user,
             feature="leases",
             adds_bytes=len(queue.prefix) + len(candidate.value),
@@ -254,29 +248,45 @@ class Queues:
         waiter = _Waiter(self._database, self._hub, queue, key, lease, candidate=candidate)
         try:
             granted = await waiter.turn(end_s, timeout_ms)
+            if granted is None and not candidate.keeps_place:
+                await self._leave(key, revision, timeout_ms)
+        except ShardMoved as error:
+            error.outcome = Outcome.UNKNOWN
+            if not candidate.may_return:
+                error.extra |= {"lease": lease, "mod_revision": revision}
+            raise
         except (RaftkvError, asyncio.CancelledError) as error:  # cancelled: the client is gone
-            goes_on = candidate.keeps_place or (isinstance(error, ShuttingDown) and candidate.lease)
+            goes_on = isinstance(error, ShuttingDown) and candidate.lease
             is_denied = isinstance(error, PermissionDenied | Unauthenticated)
-            is_gone = isinstance(error, NoSuchLease | ShardMoved)
-            may_return = candidate.stored_key is not None or goes_on or is_gone
+            may_return = candidate.may_return or goes_on or isinstance(error, NoSuchLease)
             if is_denied or not may_return:
                 self._leave_later(key, revision)
             raise
-        if granted is not None:
-            return granted
-        if not candidate.keeps_place:
-            await self._leave(key, revision, timeout_ms)
-        raise held(queue, Places(self._store, queue).first, " and was not released in time")
+        if granted is None:
+            raise held(queue, Places(self._store, queue).first, " and was not released in time")
+        return granted
 
     async def _enter(
         self, queue: Queue, key: bytes, candidate: QueueRequest, timeout_ms: float
     ) -> tuple[int, int]:
-        """Get a place, or find it again. Returns its lease, and the revision of its last write."""
+        """Get a place, or find it again. Returns its lease, and the revision of its last write. If cancelled,
+        the write goes on, and its place is given up afterwards.
+        """
+
+        def leave(done: asyncio.Task[Any]) -> None:
+            if not done.cancelled() and done.exception() is None and not candidate.may_return:
+                self._leave_later(key, done.result().revision)
+
         if candidate.keeps_place and Places(self._store, queue).at(key):
             await self._database.service.barrier(_after(timeout_ms))
             if (own := self.places(queue).at(key)) and own.value == candidate.value:
                 return own.lease, own.mod_revision
-        result = await self._take_place(queue, key, candidate, timeout_ms)
+        writing = asyncio.create_task(self._take_place(queue, key, candidate, timeout_ms))
+        try:
+            result = await asyncio.shield(writing)
+        except asyncio.CancelledError:
+            writing.add_done_callback(leave)
+            raise
         return result.lease, result.revision
 
     async def _take_place(
@@ -284,7 +294,7 @@ class Queues:
     ) -> PutResult:
         """Put the candidate's place. One that it has already keeps its position, and its lease."""
         command = _encode_put(key, candidate)
-        if candidate.lease or not candidate.has_place_id:
+        if candidate.lease or candidate.idempotency_key or self._database.sharding.shards is None:
             return cast(PutResult, await self._request(queue, candidate, command, timeout_ms))
         lease = 0  # that the place is known to have; 0: it doesn't exist
         while True:
@@ -301,6 +311,8 @@ class Queues:
             await self._database.delete(key, if_revision=mod_revision, deadline=_after(timeout_ms))
         except ConditionFailed:
             pass
+        except ShardMoved:
+            raise
         except RaftkvError as error:
             raise TimedOut(
                 "it was not granted in time, and the place in the queue could not be given up "
@@ -417,15 +429,17 @@ def _suffix_of(candidate: QueueRequest) -> bytes:
     if candidate.idempotency_key is not None:
         name = candidate.user + "\n" + candidate.idempotency_key  # another user's key names another place
         return b"t" + sha256(name.encode()).hexdigest()[:32].encode()
-    return b"r" + secrets.token_hex(16).encode()
+    return b"r" + sha256((candidate.request_id or secrets.token_hex(16)).encode()).hexdigest()[:32].encode()
 
 
 def _encode_put(key: bytes, candidate: QueueRequest) -> bytes:
     return encode_put(key, candidate.value, lease=candidate.lease, ttl_ms=candidate.ttl_ms)
 
 
-def _encode_leave(place: Place) -> bytes:
+def _encode_leave(place: Place, mod_revision: int) -> bytes:
     there = Compare(place.key, Target.CREATE_REVISION, Relation.EQUAL, place.token)
+    if mod_revision:
+        there = Compare(place.key, Target.MOD_REVISION, Relation.EQUAL, mod_revision)
     return encode_txn([there], [encode_delete(place.key)], [])
 
 

@@ -21,7 +21,6 @@ from raftkv.database.consistency import (
     wait_until_fresh,
 )
 from raftkv.database.listing import RangeView
-from raftkv.database.merged import MergedView, ask_all
 from raftkv.database.service import Service
 from raftkv.database.sharding import Sharding
 from raftkv.database.watching import Watch
@@ -63,6 +62,7 @@ class DatabaseReads:
         self, key: bytes, *, deadline: float, consistency: Consistency = LINEARIZABLE, revision: int = 0
     ) -> Item | None:
         """The key's value and revisions; None: it doesn't exist. Raises as ``refresh`` and ``item`` do."""
+        self.sharding.require_range(key, key + b"\0")  # NB: this group needn't have a quorum then
         await self.refresh(consistency, deadline)
         return self.item(key, revision)
 
@@ -93,17 +93,22 @@ class DatabaseReads:
         except Compacted as error:
             raise compacted(self._store, revision, error.oldest) from None
 
-    def view(self, start: bytes, end: bytes | None, revision: int = 0) -> RangeView | MergedView:
+    def view(self, start: bytes, end: bytes | None, revision: int = 0, *, partial: bool = False) -> RangeView:
         """The keys from ``start`` to before ``end`` (None: to the last) on this node, now or as they were at
-        ``revision``. If several groups have them, they are read from all of these, as they are now. Raises
-        ``FutureRevision`` and ``ShardMoved``.
+        ``revision``. ``partial``: if several groups may have them, only this group's; see
+        ``Sharding.layout``. Raises ``FutureRevision``, ``ShardMoved`` and ``CrossShard``.
         """
         if self.sharding.spans_groups(start, end):
             if revision:
                 raise CrossShard(
                     "an earlier revision of keys in different shards can't be read: it isn't the same"
                 )
-            return MergedView(self.sharding.groups, self._store.revision, start, end)
+            if not partial:
+                raise CrossShard(
+                    "these keys are in different shards, and a node has only those of its group. Use a "
+                    "prefix with a tag, such as {user:7}/, or list them with a client"
+                )
+            return RangeView(self._store, self._store.revision, start, end, self.sharding.hides())
         revision = self.sharding.revision(start, end, revision)
         check_reached(self._store, revision)
         return RangeView(self._store, revision or self._store.revision, start, end)
@@ -115,15 +120,15 @@ class DatabaseReads:
         return None if known is None else self._states([(lease, known)])[0]
 
     def leases(self, after: int, limit: int) -> list[LeaseState]:
-        """The first ``limit`` leases with an id above ``after``, sorted by id."""
-        return self._states(self._machine.leases.page(after, limit))
-
-    async def all_leases(self, after: int, limit: int) -> list[LeaseState]:
-        """As ``leases``, of all groups."""
-        if self._machine.shards is None:
-            return self.leases(after, limit)
-        found = await ask_all(self.sharding.groups, "leases", after, limit)
-        return sorted(LeaseState(*each) for (leases,) in found for each in leases)[:limit]
+        """The first ``limit`` leases of this group with an id above ``after``, sorted by id."""
+        shards, leases = self._machine.shards, self._machine.leases
+        found: list[tuple[int, Any]] = []
+        while len(found) < limit and (page := leases.page(after, limit)):
+            after = page[-1][0]
+            for lease, known in page:  # those of a shard that moves are in two groups
+                if shards is None or (shard := shards.shard_of_lease(lease)) is None or shards.serving[shard]:
+                    found.append((lease, known))
+        return self._states(found[:limit])
 
     def leased_keys(self, lease: int) -> list[bytes]:
         """The keys that are deleted with ``lease``, sorted."""
@@ -170,7 +175,7 @@ class DatabaseReads:
         """Whether ``key`` is put or deleted after the revision ``since``, and before the time ``until``.
         False, too, if the node stops meanwhile. False means that it is unchanged up to the current revision.
         Raises ``RevisionCompacted`` if ``since`` is of the cluster that this one was restored from, and
-        ``ShardMoved``.
+        as ``Sharding.require_watched``.
         """
         self.sharding.require_range(key, key + b"\0")
         check_same_history(self._store, since)
@@ -187,18 +192,19 @@ class DatabaseReads:
         try:
             with Watch(self._hub, key, key + b"\0", since) as watch:
                 while True:
-                    self.sharding.require_range(watch.start, watch.end)
-                    pulled = watch.pull()
+                    left_at = self.sharding.left_at(watch.start, watch.end)
+                    pulled = watch.pull() if left_at is None else watch.pull(left_at)
                     if pulled.changes:
                         return True
                     if pulled.more:
                         await asyncio.sleep(0)
-                    elif watch.has_ended or asyncio.get_running_loop().time() >= until:
+                        continue
+                    self.sharding.require_watched(key, left_at or since)
+                    if watch.has_ended or asyncio.get_running_loop().time() >= until:
                         return False
-                    else:
-                        with suppress(TimeoutError):
-                            async with asyncio.timeout_at(until):
-                                await watch.wait()
+                    with suppress(TimeoutError):
+                        async with asyncio.timeout_at(until):
+                            await watch.wait()
         except Compacted:  # it can't be known any more: the client should read again
             return True
 

@@ -34,6 +34,7 @@ class Session:
     _: KW_ONLY
     expires_s: float = float("inf")  # Unix time
     is_root: bool = False
+    is_counted: bool = True  # towards the user's limits
     usage: Usage | None = field(default=None, init=False)  # of the user; None: it has no limits
     _access: Access = field(default=NOTHING, init=False)
     _version: int | None = field(default=None, init=False)  # of the accounts, at which ``_access`` was read
@@ -57,7 +58,7 @@ class Session:
             raise Unauthenticated(f"{self.credential} is no longer valid: it has expired, or was withdrawn")
         is_free = self.is_root or not self._accounts.required
         self._access = ADMINISTRATOR if is_free else self._accounts.access(self.user)
-        self.usage = None if is_free else self._accounts.usage(self.user)
+        self.usage = None if is_free or not self.is_counted else self._accounts.usage(self.user)
         self._version = self._accounts.version
 
     # -- checks: each raises ``PermissionDenied`` ----------------------------------------------------------
@@ -161,22 +162,14 @@ class Authentication:
         self._remembered[mark] = session
         return session
 
-    def by_node(self, user: str) -> Session:
-        """``user``: whom another node has authenticated, and acts for."""
-        if user == ROOT:
-            credential = "the certificate or token of a node"
-            return Session(self._accounts, ROOT, credential, lambda: True, is_root=True)
-        session = self._while_it_exists(user, f"the node that acts for {user}")
-        if not session.is_valid:
-            raise Unauthenticated(f"user {user[:64]!r} doesn't exist in this group yet")
-        return session
+    def by_node(self) -> Session:
+        """Of a client that has the certificate of a node."""
+        return Session(self._accounts, ROOT, "the certificate of a node", lambda: True, is_root=True)
 
     def by_certificate(self, common_name: str) -> Session:
         """``common_name``: of a client certificate that TLS has verified."""
-        session = self._while_it_exists(common_name, f"the certificate of {common_name}")
+        accounts, credential = self._accounts, f"the certificate of {common_name}"
+        session = Session(accounts, common_name, credential, lambda: accounts.user(common_name) is not None)
         if not session.is_valid:
             raise Unauthenticated(f"the certificate names user {common_name[:64]!r}, who doesn't exist")
         return session
-
-    def _while_it_exists(self, user: str, credential: str) -> Session:
-        return Session(self._accounts, user, credential, lambda: self._accounts.user(user) is not None)

@@ -13,20 +13,18 @@ from typing import TYPE_CHECKING
 from raftkv.database.group_status import ask_each, confirm_waiting, look, report, send_step
 from raftkv.database.groups import GroupApi, OwnGroup
 from raftkv.database.restoring import Confirmation, Confirmed, Connect, Found, inspect
-from raftkv.database.shard_load import NO_LOAD, Load, total
 from raftkv.errors import BadRequest, ChangeRefused, NoQuorum, NotFound, Outcome, RaftkvError, WrongStep
 from raftkv.kv.commands import Compare, Relation, Target, encode_put, encode_txn
 from raftkv.kv.machine import KvMachine
 from raftkv.kv.owners import TABLE_KEY, Table
 from raftkv.kv.owners import Group as TableGroup
-from raftkv.kv.ring import SHARDS, spread
+from raftkv.kv.ring import spread
 from raftkv.kv.shards import GroupStatus, Step
 
 if TYPE_CHECKING:
     from raftkv.database.database import Database
 
 HOME = "g1"  # the name of the first group
-_LOAD_S = 3.0  # for all nodes to tell their load
 _COPY_S = 2.5  # for all groups to apply a change of the accounts
 _NAME = re.compile(r"[A-Za-z0-9._-]{1,32}")
 
@@ -53,20 +51,6 @@ class ShardAdmin:
     def table(self) -> Table | None:
         """This node's copy."""
         return self._database.sharding.table
-
-    async def load(self, deadline: float) -> list[Load]:
-        """Of each shard: the requests of all nodes together. Nodes that don't answer are left out."""
-        table = self.table()
-        if table is None:
-            return [NO_LOAD] * SHARDS
-        groups = table.groups.items()
-        nodes = [self._connect([url], table.identity(name)) for name, group in groups for url in group.urls]
-        deadline = min(deadline, asyncio.get_running_loop().time() + _LOAD_S)
-        found = await asyncio.gather(
-            *(node.call("load", deadline=deadline) for node in nodes), return_exceptions=True
-        )
-        answered = [loads for loads in found if not isinstance(loads, BaseException)]
-        return [total(loads) for loads in zip([NO_LOAD] * SHARDS, *answered, strict=True)]
 
     async def change_table(self, change: Callable[[Table], Table], deadline: float) -> Table:
         """Apply ``change`` to the current table, and return the result. Raises what ``change`` raises."""

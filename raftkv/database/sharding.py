@@ -13,7 +13,15 @@ from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
 import msgpack
 
 from raftkv.database.shard_load import ShardLoad
-from raftkv.errors import CrossShard, NotInStore, RevisionCompacted, ShardMoved
+from raftkv.errors import (
+    CrossShard,
+    NotInStore,
+    Outcome,
+    RaftkvError,
+    RevisionCompacted,
+    ShardMoved,
+    TimedOut,
+)
 from raftkv.kv.commands import Opcode
 from raftkv.kv.machine import KvMachine
 from raftkv.kv.owners import TABLE_KEY, GroupIdentity, Table
@@ -24,36 +32,70 @@ from raftkv.kv.shards import GroupStatus, SeveralShards, Shards, shard_of_range
 if TYPE_CHECKING:
     from raftkv.database.groups import GroupApi
 
+_BODY_S = 1.0  # for the body of a response that has begun at its deadline
+
 
 class Answer(NamedTuple):
-    """Of a node of another group. ``headers`` have lower-case names. Close it."""
+    """Of a node of another group. ``headers`` have lower-case names. ``pieces`` raises ``RaftkvError``.
+    ``error``: that its body is about. Read or close it, unless it has one.
+    """
 
     status: int
     headers: Mapping[str, str]
     pieces: AsyncIterator[bytes]
     close: Callable[[], None]
+    error: RaftkvError | None = None
+
+    async def read(self, deadline: float) -> bytes:
+        """The body. Raises ``RaftkvError``."""
+        try:
+            async with asyncio.timeout_at(deadline + _BODY_S):
+                return b"".join([piece async for piece in self.pieces])
+        except TimeoutError:
+            raise TimedOut("another group's response did not end in time", outcome=Outcome.UNKNOWN) from None
+        finally:
+            self.close()
 
 
 class Forwarded(NamedTuple):
-    """A request that another group answers. ``path``: with the query. ``user``: who sent it; "": unknown."""
+    """A request for another group. ``path``: with the query, but without ``timeout`` and ``wait``: they
+    depend on when it is sent.
+    """
 
     method: str
     path: str
     headers: Mapping[str, str]
     body: bytes
-    user: str = ""
+    is_repeatable: bool = False  # applying it twice does no harm
+    wait_until: float | None = None  # when its ``wait`` ends; the time after that is its ``timeout``
+    steps: int = 1  # each may take its ``timeout``
+
+    def wait_s(self, now_s: float) -> float:
+        """What is left of its ``wait``."""
+        return 0.0 if self.wait_until is None else max(0.0, self.wait_until - now_s)
+
+
+class Layout(NamedTuple):
+    """Which rows a list has. One that was read while this changed may have too many or too few."""
+
+    serving: bytes  # see ``Shards``
+    hides_rows: bool
 
 
 class OtherGroups(Protocol):
     """Connections to the nodes of other groups."""
 
+    own_identity: Callable[[], GroupIdentity]  # of this node's group. Its ``Database`` sets it
+
     def connect(self, urls: Sequence[str], identity: GroupIdentity | None) -> GroupApi:
         """``urls``: of its nodes. Only the incarnation in ``identity`` may answer; None: any cluster."""
         ...
 
-    async def send(self, url: str, request: Forwarded, deadline: float) -> Answer:
-        """Send a request to one node. Raises a ``RaftkvError``, whose outcome is ``not_applied`` if the node
-        can't have received it.
+    async def send(
+        self, urls: Sequence[str], identity: GroupIdentity | None, request: Forwarded, deadline: float
+    ) -> Answer:
+        """The answer of one of a group's nodes. Raises a ``RaftkvError`` if none answers; its outcome is
+        ``not_applied`` if none can have applied the request.
         """
         ...
 
@@ -101,6 +143,10 @@ class Sharding:
             return GroupIdentity("", "", self._cluster_id)
         own = self.shards.affiliation
         return GroupIdentity(own.store_id, own.group_id, self._cluster_id)
+
+    @property
+    def layout(self) -> Layout:
+        return Layout(b"" if self.shards is None else self.shards.serving, self.hides() is not None)
 
     @property
     def has_accounts(self) -> bool:
@@ -166,8 +212,8 @@ class Sharding:
         return False
 
     def require_range(self, start: bytes, end: bytes | None) -> int | None:
-        """The shard of a range. Raises ``CrossShard``, too."""
-        shard = _one_shard(start, end)
+        """The shard of a range; None without shards. Raises ``CrossShard``, too."""
+        shard = None if self.shards is None else _one_shard(start, end)
         self.require(shard)
         return shard
 
@@ -180,19 +226,35 @@ class Sharding:
         if decoded[0] == Opcode.BATCH:  # each of its operations is checked when it is applied
             self._count_batch(shards, decoded[1])
             return
+        if (shard := self._require_decoded(shards, decoded)) is not None:
+            self.load.requests[shard] += 1
+
+    def require_command(self, command: bytes) -> None:
+        """Check that all of an encoded command is for one shard of this group. Raises ``CrossShard``, too."""
+        if self.shards is not None:
+            self._require_decoded(self.shards, msgpack.unpackb(command, use_list=True))
+
+    def _require_decoded(self, shards: Shards, command: Any) -> int | None:
         try:
-            shard = shards.shard_of(decoded)
+            shard = shards.shard_of(command)
         except SeveralShards as error:
             raise CrossShard(str(error)) from None
         self.require(shard)
-        if shard is not None:
-            self.load.requests[shard] += 1
+        return shard
 
     def _count_batch(self, shards: Shards, commands: Sequence[Any]) -> None:
         """Its commands are for one shard."""
         with suppress(SeveralShards, IndexError):
             shard = shards.shard_of(commands[0])
             self.load.requests[shard or 0] += len(commands)
+
+    def require_watched(self, key: bytes, since: int) -> None:
+        """Check a key whose changes after the revision ``since`` are waited for. The error has ``since``."""
+        try:
+            self.require_range(key, key + b"\0")
+        except ShardMoved as error:
+            error.extra["since"] = since
+            raise
 
     def require_lease(self, lease: int) -> None:
         if self.shards is not None:

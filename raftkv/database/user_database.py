@@ -18,7 +18,6 @@ from raftkv.database.consistency import Consistency, Freshness
 from raftkv.database.database import Database
 from raftkv.database.etcd.operations import EtcdOperations
 from raftkv.database.listing import RangeView
-from raftkv.database.merged import MergedView
 from raftkv.database.needs import needs_of
 from raftkv.database.permissions import Action
 from raftkv.database.queues import QueueRequest, Queues, held
@@ -30,6 +29,7 @@ from raftkv.database.usage import require_share
 from raftkv.database.user_service import UserService
 from raftkv.database.watching import Pulled, Watch
 from raftkv.errors import LockHeld
+from raftkv.kv.commands import encode_put
 from raftkv.kv.fair_share import NO_USER
 from raftkv.kv.places import Place, Places, Queue
 from raftkv.kv.results import CompactResult, DeleteResult, LeaseResult, PutResult, RevokeResult
@@ -61,6 +61,7 @@ class UserDatabase(Database):
         if not options:  # NB: nearly always, and passing them on takes longer than the check
             return self._all.put(key, value, deadline=deadline, content_type=content_type)
         if lease := options.get("lease"):
+            self.sharding.require_command(encode_put(key, b"", lease=lease))
             self._require_lease(WRITE, lease)
         return self._all.put(
             key, value, deadline=deadline, content_type=content_type, user=self.session.user, **options
@@ -77,15 +78,24 @@ class UserDatabase(Database):
     def authorize(self, command: bytes) -> None:
         if self.session.access.is_admin:
             return
-        for action, start, end, lease in dict.fromkeys(needs_of(command)):  # a lease has many keys
+        needs = dict.fromkeys(needs_of(command))  # a lease has many keys
+        for action, start, end, lease in needs:
             if action is Action.ADMIN:
                 self.session.require_admin()
-            elif lease:
-                self._require_lease(action, lease)
-            else:
+            elif not lease:
                 self.session.require(action, start, end)
         if not self.session.access.has_any(READ):  # even a command without keys takes room in the log
             self.session.require_any(WRITE)
+        if leases := [need for need in needs if need.lease]:
+            self.sharding.require_command(command)  # NB: only its group knows the keys of a lease
+            for need in leases:
+                self._require_lease(need.action, need.lease)
+
+    async def require_room(
+        self, adds_bytes: int, deadline: float, idempotency_key: str | None, user: str = NO_USER
+    ) -> None:
+        self.session.require_any(WRITE)
+        await self._all.require_room(adds_bytes, deadline, idempotency_key, self.session.user)
 
     async def transact(self, command: bytes, **options: Any) -> Any:
         self.authorize(command)
@@ -99,9 +109,9 @@ class UserDatabase(Database):
         self.session.require_key(READ, key)
         return self._all.item(key, revision)
 
-    def view(self, start: bytes, end: bytes | None, revision: int = 0) -> RangeView | MergedView:
+    def view(self, start: bytes, end: bytes | None, revision: int = 0, *, partial: bool = False) -> RangeView:
         self.session.require(READ, start, end)
-        return self._all.view(start, end, revision)
+        return self._all.view(start, end, revision, partial=partial)
 
     def watch(self, start: bytes, end: bytes | None, after: int | None = None) -> Watch:
         return UserWatch(self._all, self.session, start, end, after)
@@ -144,10 +154,6 @@ class UserDatabase(Database):
         self.session.require_any(READ)
         return self._all.leases(after, limit)
 
-    async def all_leases(self, after: int, limit: int) -> list[LeaseState]:
-        self.session.require_any(READ)
-        return await self._all.all_leases(after, limit)
-
     def leased_keys(self, lease: int) -> list[bytes]:
         self._require_lease(READ, lease)
         return self._all.leased_keys(lease)
@@ -179,9 +185,9 @@ class UserDatabase(Database):
         self.session.require_admin()
         return self._all.shard_admin
 
-    async def shard_load(self, deadline: float) -> list[Load]:
+    async def shard_load(self) -> list[Load]:
         self.session.require_role()
-        return await self._all.shard_load(deadline)
+        return await self._all.shard_load()
 
     def statistics(self) -> Statistics:
         self.session.require_role()
@@ -263,6 +269,7 @@ class UserQueues(Queues):
         self._all = queues
         self._session = database.session
         self._require_lease = database._require_lease
+        self._sharding = database.sharding
 
     def places(self, queue: Queue) -> Places:
         self._session.require_key(READ, queue.name)
@@ -275,6 +282,7 @@ class UserQueues(Queues):
     async def acquire(self, queue: Queue, candidate: QueueRequest, **options: Any) -> Place:
         self._session.require_key(WRITE, queue.name)
         if candidate.lease:
+            self._sharding.require_command(encode_put(queue.name, b"", lease=candidate.lease))
             self._require_lease(WRITE, candidate.lease)
 
         def check() -> None:

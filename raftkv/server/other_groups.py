@@ -1,89 +1,214 @@
-"""Connections to the nodes of other groups, for the movers of shards and for requests that are forwarded.
+"""The one way to other groups, for the requests of users and for the calls that move shards.
 
-A node identifies itself with its certificate, and with its root token if it has one.
+Rules (decision 1801):
+
+- Each request names its sender and its receiver. A response that doesn't name the receiver as its sender is a
+  failure of that node, whatever its status.
+- Only a node that has answered within the last second gets a request. Others get a health check first. So a
+  node that hangs, or a stranger at its address, costs no more than the writes of one second.
+- Each node is tried once, those that have failed lately last. A request that may have been applied goes to
+  another node only if it is repeatable.
+- A node gets the time that is left, and is responsible for answering by then.
+- A node's own rights are only for its calls. With a user's request, it only proves that it is a node.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Sequence
+from collections.abc import AsyncIterator, Callable, Mapping, Sequence
+from contextlib import closing
+from dataclasses import dataclass
+from http import HTTPStatus
+from itertools import chain, count
+from math import inf
 from typing import Any
 
 import msgpack
 
-from raftkv.api.logins import ACTING_USER
-from raftkv.client.caller import Caller
 from raftkv.client.connections import Connections, Response, too_many_connections
+from raftkv.client.credentials import HEADER as AUTHORIZATION
 from raftkv.client.credentials import Credentials
-from raftkv.client.endpoints import Endpoints
-from raftkv.client.errors import Unreachable
+from raftkv.client.errors import MAYBE_DONE, read_error
 from raftkv.client.http1 import NoReply, NotSent
-from raftkv.client.requests import Request
+from raftkv.client.requests import Reply, Request
 from raftkv.client.tls import CurrentContext, TlsSettings
 from raftkv.database.groups import GroupApi
 from raftkv.database.sharding import Answer, Forwarded
-from raftkv.errors import NoQuorum, Outcome, TimedOut
+from raftkv.errors import (
+    NoQuorum,
+    Outcome,
+    RaftkvError,
+    ShardMoved,
+    TimedOut,
+    TooManyRequests,
+    Unauthenticated,
+)
+from raftkv.known_cluster import FORWARDED, MOVED, NODE_TOKEN, RECEIVER, REFUSED, SENDER
 from raftkv.kv.owners import GroupIdentity
 
 CALLS_PATH = "/v1/shards/calls"
 _MSGPACK = {"Content-Type": "application/msgpack", "Accept": "application/msgpack"}
-_LATE_S = 0.5  # a node that can't do it says so at the deadline
+_ALIVE_S = 1.0  # after its last response, a node needs no health check for so long
+_CHECK_S = 10.0  # for a health check
+_NEXT_CHECK_S = 0.1  # without an answer to a health check, the next node is checked, too
+_LATE_S = 0.1  # a node that can't do it says so at the deadline
+_LAST_SHARE = 0.1  # of a timeout: with less left, no other node is tried
 _STALL_S = 60.0  # without a byte of the response; watches report their progress every 15 s
+_MAX_CALL_S = 60.0  # nodes reject a longer timeout, by default
+# A request that ends so may succeed later, when it is repeated: its idempotency key isn't used up.
+_NOT_FINAL = frozenset({401, 403, 429})
+
+
+@dataclass(slots=True, eq=False)
+class _Node:
+    """What is known about an address of a group. Times are of the event loop."""
+
+    url: str
+    group: GroupIdentity | None
+    answered_s: float = -inf  # -inf after a failure
+    failed_s: float = -inf
+    failure: str = "no response in time"
+    check: asyncio.Task[None] | None = None
+
+    @property
+    def is_alive(self) -> bool:
+        return _now() - self.answered_s < _ALIVE_S
+
+    def fail(self, reason: object) -> None:
+        self.answered_s, self.failed_s, self.failure = -inf, _now(), str(reason)
 
 
 class HttpGroups:
     """``database.sharding.OtherGroups``."""
 
+    own_identity: Callable[[], GroupIdentity]
+
     def __init__(
         self, tls: CurrentContext | None, root_tokens: Callable[[], Sequence[str]], max_connections: int
     ) -> None:
         """``tls``: has this node's certificate, if any. ``max_connections``: to all groups together."""
-        self._has_certificate = tls is not None
         self._credentials = Credentials(root_tokens)
         settings = tls or TlsSettings()
         # Calls that move shards have their own. Streams stay open, so they get only a part of the rest.
         self._max_streams = max_connections // 2
         self._streams: set[object] = set()
         self._for_calls = Connections(settings, limit=max_connections // 4)
-        self._connections = Connections(settings, limit=max_connections - max_connections // 4)
-        self._groups: dict[tuple[str, ...], _HttpGroup] = {}
+        self._for_users = Connections(settings, limit=max_connections - max_connections // 4)
+        self._for_checks = Connections(settings)  # one to each node
+        self._nodes: dict[tuple[str, GroupIdentity | None], _Node] = {}
 
     def connect(self, urls: Sequence[str], identity: GroupIdentity | None) -> GroupApi:
-        cluster_id = "" if identity is None else identity.incarnation
-        known = self._groups.get((cluster_id, *urls))
-        if known is None:
-            caller = Caller(
-                Endpoints(urls),
-                5,
-                learn=False,
-                idempotent=False,
-                credentials=self._credentials,
-                connections=self._for_calls,
-            )
-            known = self._groups[cluster_id, *urls] = _HttpGroup(caller)
-        known.caller.cluster.id = cluster_id  # NB: without one, it may have learned that of a former cluster
-        return known
+        return _HttpGroup(self, self._credentials, urls, identity)
 
-    async def send(self, url: str, request: Forwarded, deadline: float) -> Answer:
-        headers = dict(request.headers)
-        if request.user and (self._has_certificate or self._credentials.headers()):
-            headers |= {ACTING_USER: request.user, **self._credentials.headers()}
-        elif self._has_certificate:  # NB: without this header, it would be an administrator's
-            headers[ACTING_USER] = ""
-        is_repeatable = request.method in ("GET", "HEAD") or "Idempotency-Key" in headers
+    async def send(
+        self, urls: Sequence[str], identity: GroupIdentity | None, request: Forwarded, deadline: float
+    ) -> Answer:
+        is_call = FORWARDED not in request.headers
+        if not is_call and (own := self._credentials.headers()):
+            known = (own, *self._credentials.alternatives())  # the other node may have only one of them
+            tokens = dict.fromkeys(each[AUTHORIZATION].partition(" ")[2] for each in known)
+            request = request._replace(headers={**request.headers, NODE_TOKEN: " ".join(tokens)})
+        connections = self._for_calls if is_call else self._for_users
+        nodes = [self._nodes.setdefault((url, identity), _Node(url, identity)) for url in urls]
+        untried = sorted(nodes, key=lambda node: node.failed_s)
+        # A node that has used up the time leaves a rest, in which a write could only get an unknown outcome.
+        last_s = deadline - (deadline - _now() - request.wait_s(_now())) * _LAST_SHARE
+        unknown: RaftkvError | None = None
+        refusal: Answer | None = None
+        while node := await self._first_alive(untried, deadline - request.wait_s(_now()), _NEXT_CHECK_S):
+            untried.remove(node)
+            try:
+                answer = await self._ask(node, untried, connections, request, deadline)
+            except NotSent as error:
+                node.fail(error)
+                continue
+            except NoReply as error:
+                node.fail(error)
+                failure: RaftkvError = TimedOut(f"{node.url}: {error}. {MAYBE_DONE}", outcome=Outcome.UNKNOWN)
+            else:
+                if answer.error is None or not _is_of_node(answer.error):
+                    if unknown is not None and (answer.status >= 500 or answer.status in _NOT_FINAL):
+                        raise unknown
+                    return answer
+                node.failed_s, refusal, failure = _now(), answer, answer.error
+            if failure.outcome is Outcome.UNKNOWN and request.method not in ("GET", "HEAD"):
+                unknown = failure
+                if not request.is_repeatable:
+                    break
+            if _now() >= last_s:
+                break
+        if unknown is not None:
+            raise unknown
+        if refusal is not None:
+            return refusal
+        reasons = "; ".join(f"{node.url}: {node.failure}" for node in nodes) or "it has no nodes"
+        raise NoQuorum(f"no node of the group answers: {reasons}", retry_after_ms=1000)
+
+    async def close(self) -> None:
+        checks = [node.check for node in self._nodes.values() if node.check is not None]
+        for check in checks:
+            check.cancel()
+        await asyncio.gather(*checks, return_exceptions=True)
+        for connections in (self._for_calls, self._for_users, self._for_checks):
+            await connections.close()
+
+    # -- one attempt ---------------------------------------------------------------------------------------
+
+    async def _ask(
+        self,
+        node: _Node,
+        others: Sequence[_Node],
+        connections: Connections,
+        request: Forwarded,
+        deadline: float,
+    ) -> Answer:
+        """Raises ``NotSent``, ``NoReply`` and ``Overloaded``."""
+        left_s, wait_s = deadline - _now(), request.wait_s(_now())
+        times = f"timeout={_duration(left_s - wait_s)}"
+        if request.wait_until is not None:
+            times += f"&wait={_duration(wait_s)}"
+        path = f"{request.path}{'&' if '?' in request.path else '?'}{times}"
         sent = Request(
-            request.method, request.path, headers=headers, body=request.body, repeatable=is_repeatable
+            request.method, path, headers=request.headers, body=request.body, repeatable=request.is_repeatable
         )
-        left_s = max(0.001, deadline - asyncio.get_running_loop().time())
+        head_s = max(0.0, left_s) + max(0.0, left_s - wait_s) * (request.steps - 1) + _LATE_S
+        watching = None
         try:
-            head_s = left_s + _LATE_S
-            response = await self._connections.open(sent, url, head_s=head_s, stall_s=_STALL_S)
-        except NotSent as error:
-            raise NoQuorum(f"{url}: {error}") from None
-        except NoReply as error:
-            raise TimedOut(f"{url}: {error}", outcome=Outcome.UNKNOWN) from None
-        is_stream = request.method == "GET" and "transfer-encoding" in response.headers
-        return Answer(*(self._counted(response) if is_stream else response))
+            async with asyncio.timeout(None) as given_up:
+                if request.is_repeatable and others:
+                    watching = asyncio.create_task(self._give_up_if_hung(node, others, given_up))
+                response = await self._open(node, connections, sent, head_s)
+        except TimeoutError:
+            raise NoReply("the node doesn't answer health checks") from None
+        finally:
+            if watching is not None:
+                watching.cancel()
+        status, headers = response.status, response.headers
+        if status < HTTPStatus.BAD_REQUEST or not headers.get("content-type", "").endswith("problem+json"):
+            is_stream = request.method == "GET" and "transfer-encoding" in headers
+            response = self._counted(response) if is_stream else response
+            return Answer(status, headers, _pieces(node, request, response), response.close)
+        with closing(response):
+            body = await response.read()
+        error = read_error(Reply(node.url, status, headers, body))
+        if not body and MOVED in headers:  # of a HEAD
+            error = ShardMoved("another group serves the shard")
+        return Answer(status, headers, _once(body), lambda: None, error)
+
+    async def _open(self, node: _Node, connections: Connections, request: Request, head_s: float) -> Response:
+        """The response, if it is of the node's group. Raises as ``Connections.open``."""
+        names = {SENDER: str(self.own_identity())} | ({RECEIVER: str(node.group)} if node.group else {})
+        named = request._replace(headers={**request.headers, **names})
+        response = await connections.open(named, node.url, head_s=head_s, stall_s=_STALL_S)
+        responder = _responder(response.headers)
+        if responder is not None and responder.incarnation == (node.group or responder).incarnation:
+            node.answered_s = _now()
+            return response
+        response.close()
+        if responder is None:  # NB: it may be a proxy that has passed the request on
+            raise NoReply(f"the response (status {response.status}) isn't from a raftkv node")
+        failure = NotSent if response.status == REFUSED else NoReply
+        raise failure(f"the node belongs to another cluster ({responder.incarnation})")
 
     def _counted(self, stream: Response) -> Response:
         """Raises ``Overloaded`` if there are too many streams."""
@@ -98,26 +223,102 @@ class HttpGroups:
 
         return stream._replace(close=close)
 
-    async def close(self) -> None:
-        for group in self._groups.values():
-            await group.caller.close()
-        await self._connections.close()
+    # -- health checks -------------------------------------------------------------------------------------
+
+    async def _first_alive(self, nodes: Sequence[_Node], deadline: float, patience_s: float) -> _Node | None:
+        """The first of ``nodes`` that answers; None if none does. Each is waited for ``patience_s`` before
+        the next one is checked, too.
+        """
+        for asked in count(1):
+            for node in nodes[asked - 1 : asked]:
+                if not node.is_alive and node.check is None:
+                    node.check = asyncio.create_task(self._check(node))
+            checks = [node.check for node in nodes[:asked] if node.check is not None]
+            if checks and not any(node.is_alive for node in nodes[:asked]):
+                left_s = deadline - _now()
+                wait_s = min(left_s / 2, patience_s) if asked < len(nodes) else left_s
+                await asyncio.wait(checks, timeout=wait_s, return_when=asyncio.FIRST_COMPLETED)
+            for at, node in enumerate(nodes[:asked]):
+                if node.is_alive:
+                    for slower in nodes[:at]:
+                        slower.failed_s = _now()
+                    return node
+            if asked >= len(nodes) and (_now() >= deadline or not any(node.check for node in nodes)):
+                break
+        return None
+
+    async def _check(self, node: _Node) -> None:
+        try:
+            response = await self._open(node, self._for_checks, Request("GET", "/livez"), _CHECK_S)
+            with closing(response):
+                await response.read()
+        except (NotSent, NoReply) as error:
+            node.fail(error)
+        finally:
+            node.check = None
+
+    async def _give_up_if_hung(self, node: _Node, others: Sequence[_Node], attempt: asyncio.Timeout) -> None:
+        """End ``attempt`` once ``node`` doesn't answer health checks, and another one does."""
+        while True:
+            await asyncio.sleep(_ALIVE_S)
+            if await self._first_alive([node, *others], inf, _ALIVE_S) not in (node, None):
+                attempt.reschedule(_now())
+                return
 
 
+@dataclass(frozen=True, slots=True)
 class _HttpGroup:
     """``database.groups.GroupApi``."""
 
-    def __init__(self, caller: Caller) -> None:
-        self.caller = caller
+    groups: HttpGroups
+    credentials: Credentials  # of this node
+    urls: Sequence[str]
+    identity: GroupIdentity | None
 
     async def call(self, method: str, *arguments: Any, deadline: float) -> Any:
-        body = bytes(msgpack.packb((method, *arguments)))
-        # Steps of moves may come twice, but a client's batch may have no idempotency key.
-        is_repeatable = method != "batch"
-        request = Request("POST", CALLS_PATH, headers=_MSGPACK, body=body, repeatable=is_repeatable)
-        left_s = max(0.001, deadline - asyncio.get_running_loop().time())
-        try:
-            reply = await self.caller.call(request, left_s)
-        except Unreachable as error:
-            raise NoQuorum(error.detail, outcome=error.outcome) from None
-        return msgpack.unpackb(reply.body, strict_map_key=False)
+        body, deadline = bytes(msgpack.packb((method, *arguments))), min(deadline, _now() + _MAX_CALL_S)
+        for credentials in chain([self.credentials.headers()], self.credentials.alternatives()):
+            # Steps of moves may come twice.
+            request = Forwarded("POST", CALLS_PATH, {**_MSGPACK, **credentials}, body, is_repeatable=True)
+            answer = await self.groups.send(self.urls, self.identity, request, deadline)
+            if not isinstance(answer.error, Unauthenticated):
+                break
+        if answer.error is not None:
+            raise answer.error
+        return msgpack.unpackb(await answer.read(deadline), strict_map_key=False)
+
+
+def _is_of_node(error: RaftkvError) -> bool:
+    """Whether another node of the group may do better."""
+    if isinstance(error, ShardMoved):
+        return False
+    return isinstance(error, TooManyRequests) or error.status in (NoQuorum.status, TimedOut.status)
+
+
+def _responder(headers: Mapping[str, str]) -> GroupIdentity | None:
+    try:
+        return GroupIdentity.parse(headers.get(SENDER.lower(), ""))
+    except ValueError:
+        return None
+
+
+async def _pieces(node: _Node, request: Forwarded, response: Response) -> AsyncIterator[bytes]:
+    try:
+        async for piece in response.pieces:
+            yield piece
+    except NoReply as error:
+        node.fail(error)
+        outcome = Outcome.NOT_APPLIED if request.method == "GET" else Outcome.UNKNOWN
+        raise TimedOut(f"{node.url}: {error}", outcome=outcome) from None
+
+
+async def _once(body: bytes) -> AsyncIterator[bytes]:
+    yield body
+
+
+def _duration(seconds: float) -> str:
+    return f"{max(1, int(seconds * 1000))}ms"
+
+
+def _now() -> float:
+    return asyncio.get_running_loop().time()

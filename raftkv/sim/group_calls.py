@@ -74,6 +74,8 @@ class GroupNetwork:
 class SimOtherGroups:
     """``database.sharding.OtherGroups`` for the current process of ``server``."""
 
+    own_identity: Callable[[], GroupIdentity]
+
     def __init__(self, network: GroupNetwork, server: SimServer) -> None:
         self._network = network
         self._server = server
@@ -81,7 +83,9 @@ class SimOtherGroups:
     def connect(self, urls: Sequence[str], identity: GroupIdentity | None) -> GroupApi:
         return _Link(self._network, self._server, urls)
 
-    async def send(self, url: str, request: Forwarded, deadline: float) -> Answer:
+    async def send(
+        self, urls: Sequence[str], identity: GroupIdentity | None, request: Forwarded, deadline: float
+    ) -> Answer:
         raise NotImplementedError("REST isn't simulated")
 
     async def close(self) -> None:

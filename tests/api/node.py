@@ -49,16 +49,31 @@ LIMITS = ApiLimits(
 )
 
 
+class _SkippingLoop(asyncio.SelectorEventLoop):
+    skipped_s = 0.0
+
+    def time(self) -> float:
+        return super().time() + self.skipped_s
+
+
 class LoopThread:
     """An event loop that runs in the background."""
 
     def __init__(self) -> None:
-        self.loop = asyncio.new_event_loop()
+        self.loop = _SkippingLoop()
         self._thread = threading.Thread(target=self.loop.run_forever, daemon=True)
         self._thread.start()
 
     def run(self, work: Coroutine[Any, Any, T]) -> T:
         return asyncio.run_coroutine_threadsafe(work, self.loop).result(DEADLINE_S)
+
+    def skip(self, seconds: float) -> None:
+        """Let so much time pass at once."""
+
+        async def skip() -> None:
+            self.loop.skipped_s += seconds
+
+        self.run(skip())
 
     def close(self) -> None:
         self.run(self._cancel_all())
@@ -252,6 +267,13 @@ class RestNode:
         """What clients make it hold."""
         assert self._server is not None
         return self._server.clients.budget
+
+    @property
+    def is_idle(self) -> bool:
+        """Whether it has answered or given up all requests."""
+        assert self._server is not None
+        traffic = self._server._dispatcher.traffic
+        return traffic.begun == traffic.ended
 
     async def _start(self, port: int) -> int:
         if self._audit_log is not None:

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from raftkv.client.http1 import NoReply
+from raftkv.errors import TimedOut
 from tests.api.client import Connection, request_bytes
 from tests.api.test_groups import KEY, Groups, groups  # noqa: F401 - a fixture
 
@@ -42,7 +42,7 @@ def test_no_error_becomes_a_part_of_the_value(groups: Groups, client: Connection
 
     async def break_off() -> AsyncIterator[bytes]:
         yield VALUE[:100]
-        raise NoReply("the other node has died")
+        raise TimedOut("the other node has died")
 
     async def send_and_break_off(*arguments: Any) -> Any:
         return (await send(*arguments))._replace(pieces=break_off())

@@ -6,6 +6,7 @@ import json
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -28,8 +29,12 @@ SHARD = shard_of(KEY.encode())
 class Groups:
     """``home`` and ``other``. ``move`` moves the shard of ``KEY`` to one of them."""
 
-    def __init__(self, thread: LoopThread, root_token: str | None = None) -> None:
-        self._thread = thread
+    _audit_logs: Path | None = None  # a directory
+
+    def __init__(
+        self, thread: LoopThread, root_token: str | None = None, audit_logs: Path | None = None
+    ) -> None:
+        self._thread, self._audit_logs = thread, audit_logs
         self.headers = [] if root_token is None else [("Authorization", f"Bearer {root_token}")]
         self.home, self.other = (self._node(name, root_token) for name in ("0" * 16, "1" * 16))
         added = self.ask(self.home, "POST", "/v1/groups", {"name": "g2", "urls": [url_of(self.other)]})
@@ -45,6 +50,7 @@ class Groups:
             replace(LIMITS, request_timeout_ms=20_000, max_request_bytes=1 << 20),
             cluster_id=cluster_id,
             root_token=root_token,
+            audit_log=self._audit_logs and self._audit_logs / cluster_id,
             other_groups=self._thread.run(connect()),
         )
         node.service.status_report = {"members": ["n1"]}
@@ -70,6 +76,11 @@ class Groups:
             data = body if isinstance(body, bytes) or body is None else json.dumps(body).encode()
             headers = self.headers if isinstance(body, bytes) else [*self.headers, *JSON]
             return client.request(method, path, headers, data)
+
+    def as_forwarded(self) -> list[tuple[str, str]]:
+        """The headers with which ``home`` forwards a request to ``other``, without any proof."""
+        sender, receiver = (str(node.service.database.sharding.identity) for node in (self.home, self.other))
+        return [("Raftkv-Forwarded", "10.0.0.7"), ("Raftkv-Sender", sender), ("Raftkv-Receiver", receiver)]
 
     def close(self) -> None:
         for node in (self.home, self.other):
@@ -202,7 +213,7 @@ def test_users_are_the_same_in_all_groups(loop_thread: LoopThread) -> None:
             assert found.body == b"v"
             assert groups.ask(node, "PUT", f"/v1/kv/{KEY}", b"w").status == 403
             assert groups.ask(node, "POST", "/v1/shards/calls", ["state"]).status == 403
-        groups.headers += [("Raftkv-User", "root")]
+        groups.headers += [("Raftkv-Certified", "root")]
         assert groups.ask(groups.home, "GET", f"/v1/kv/{KEY}").status == 401
     finally:
         groups.close()
@@ -225,7 +236,7 @@ def test_a_node_acts_for_users_with_their_permissions_only(loop_thread: LoopThre
         for headers in (
             [("Authorization", f"Bearer {token}")],
             [("authorization", f"Bearer {token}")],
-            [*groups.headers, ("Raftkv-User", "ann")],
+            [*groups.as_forwarded(), ("Raftkv-Node-Token", ROOT_TOKEN), ("Raftkv-Certified", "ann")],
         ):
             groups.headers = headers
             node = groups.other if len(headers) > 1 else groups.home

@@ -320,9 +320,8 @@ def test_a_client_certificate_names_the_user(
     secured.run(stored(secured).delete_user("reader", deadline=inf))
     assert get(client, []) == 401
     extra["peercert"] = {"subjectAltName": (("URI", NODE_URI),)}
-    assert get(client, [("Raftkv-User", "")]) == 401, "a node that doesn't know who has sent it"
-    assert get(client, [("Raftkv-User", ""), *accounts.headers["writer"]]) == 403
-    assert get(client, [("Raftkv-User", "root")]) == 200
+    assert get(client, []) == 200
+    assert get(client, [("Raftkv-Certified", "writer")]) == 401, "only with a forwarded request"
 
 
 def test_only_the_subject_of_a_certificate_counts() -> None:

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from raftkv.database.fingerprint import fingerprint_of
-from raftkv.database.queues import QueueRequest, place_id
+from raftkv.database.queues import QueueRequest
 from raftkv.kv import client_tokens, token, txn
 from raftkv.kv.client_tokens import client_token
 from raftkv.kv.commands import encode_batch_of, encode_increment
@@ -110,7 +110,7 @@ def test_waiting_for_a_lock_needs_no_room_for_keys(groups: Groups, monkeypatch: 
 
 def test_a_request_that_a_node_repeats_keeps_its_place_and_lease(groups: Groups) -> None:
     node, queue = groups.home, Queue(LOCK, KEY.encode())
-    candidate = QueueRequest(ttl_ms=10**6, idempotency_key=place_id())
+    candidate = QueueRequest(ttl_ms=10**6, request_id="the same")
     acquire = node.service.database.queues.acquire
     first, again = (node.run(acquire(queue, candidate, wait_ms=5000, timeout_ms=5000)) for _ in range(2))
     assert (again.lease, again.token) == (first.lease, first.token)

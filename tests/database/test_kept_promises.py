@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections import Counter
 from typing import Any
 
@@ -10,7 +9,7 @@ import msgpack
 import pytest
 
 from raftkv.database.shard_admin import HOME
-from raftkv.errors import CrossShard, NoQuorum, NoSuchLease, ShardMoved
+from raftkv.errors import CrossShard, NoQuorum, NoSuchLease, Outcome, ShardMoved
 from raftkv.kv.commands import encode_step, encode_tick
 from raftkv.kv.machine import KvMachine
 from raftkv.kv.ring import shard_of
@@ -215,20 +214,38 @@ async def test_a_list_has_no_rows_that_are_still_being_copied() -> None:
     store = ShardedStore()
     await store.begin()
     await move(store, "g2")
-    own, service = store.admins["g2"].own, store.services["g2"]
+    service = store.services["g2"]
     for number in range(2_000):
         await service.database.put(b"{job}%d" % number, b"", deadline=store.deadline)
-    page = asyncio.create_task(own.call("page", FIRST_KEY, None, *[None] * 7, deadline=store.deadline))
-    await asyncio.sleep(0)
+    layout = service.database.sharding.layout
     row = pack_row(b"", 1, 1, 1, None)
     await service.propose(encode_step(store.table.author, Step.STAGE, OTHER, 9))
     await service.propose(
         encode_step(store.table.author, Step.IMPORT, OTHER, 9, 1, 1, [b"{%d}" % TAG, row], [], [], [])
     )
-    with pytest.raises(ShardMoved):
-        await page
-    hidden = await own.call("count", FIRST_KEY, None, deadline=store.deadline)
-    assert hidden[1] == 2_000
+    assert service.database.sharding.layout != layout, "a list that has begun is read again"
+    assert await service.database.view(FIRST_KEY, None, partial=True).count() == 2_000
+
+
+@in_virtual_time
+async def test_without_http_keys_of_other_groups_are_an_error_that_changes_nothing() -> None:
+    """As for the ``database`` of an embedded node."""
+    store = ShardedStore()
+    await store.begin()
+    await move(store, "g2")
+    database, revision = store.services[HOME].database, store.services[HOME].database.revision
+    for operation in (
+        lambda: database.get(b"{job}", deadline=store.deadline),
+        lambda: database.put(b"{job}", b"", deadline=store.deadline),
+        lambda: database.delete_range(b"{job}", b"{job}~", deadline=store.deadline),
+        lambda: database.grant_lease(1000, key=b"job", deadline=store.deadline),
+    ):
+        with pytest.raises(ShardMoved) as refused:
+            await operation()
+        assert refused.value.outcome is Outcome.NOT_APPLIED
+    with pytest.raises(CrossShard, match="list them with a client"):
+        database.view(FIRST_KEY, None)
+    assert database.revision == revision
 
 
 # -- a restored home cluster ---------------------------------------------------------------------------------
