@@ -139,3 +139,21 @@ def test_shares_and_keys_stay_their_users_in_a_move(
         assert ask(root, "/v1/txn", count, "payment").json["results"] != first
     finally:
         groups.close()
+
+
+def test_a_batch_is_its_users_in_every_group(loop_thread: LoopThread) -> None:
+    groups = Groups(loop_thread, ROOT_TOKEN)
+    root, user = groups.headers, create_accounts(groups.home).headers["everywhere"]
+    ops = [*counting(1)["ops"][:2], {"put": {"key": f"{{{KEY}}}/session", "value": "", "ttl": "1h"}}]
+    try:
+        groups.move("g2")
+        for headers in (user, root, user, root):
+            groups.headers = [*headers, ("Idempotency-Key", "payment")]
+            assert groups.ask(groups.home, "POST", "/v1/batch", {"ops": ops}).status == 200
+        assert [value_of(groups, each) for each in (KEY, "0")] == [b"2", b"2"]
+        for node in (groups.home, groups.other):
+            names = [name for name, _ in node.service.machine.tokens.rows()]
+            assert list(map(token.user_of, names)) == ["everywhere", "root"]
+        assert groups.other.service.machine.leases.shares.users() == ["root"]
+    finally:
+        groups.close()
