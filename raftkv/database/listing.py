@@ -28,8 +28,13 @@ class RangeView:
         start: bytes,
         end: bytes | None,
         hides: Callable[[bytes], bool] | None = None,
+        *,
+        check: Callable[[], None] = lambda: None,
     ) -> None:
-        """``hides``: tells keys that don't count; None: there are none."""
+        """``hides``: tells keys that don't count; None: there are none. ``check``: raises if the store no
+        longer has the keys. NB: the history doesn't tell that rows have moved.
+        """
+        self._check = check
         self.revision = revision
         self._store = store
         self._hides = hides
@@ -96,6 +101,7 @@ class RangeView:
                 await let_others_run()
         except Compacted as error:
             raise compacted(self._store, self.revision, error.oldest) from None
+        self._check()
 
 
 def merged(parts: Sequence[Listing], limit: int, max_bytes: int | None, *, reverse: bool) -> Listing:

@@ -111,7 +111,8 @@ class DatabaseReads:
             return RangeView(self._store, self._store.revision, start, end, self.sharding.hides())
         revision = self.sharding.revision(start, end, revision)
         check_reached(self._store, revision)
-        return RangeView(self._store, revision or self._store.revision, start, end)
+        check = self.sharding.stay_check(start, end)
+        return RangeView(self._store, revision or self._store.revision, start, end, check=check)
 
     def lease(self, lease: int) -> LeaseState | None:
         """None: there is no such lease. Raises ``ShardMoved``."""
@@ -196,7 +197,7 @@ class DatabaseReads:
                     pulled = watch.pull() if left_at is None else watch.pull(left_at)
                     if pulled.changes:
                         return True
-                    if pulled.more:
+                    if pulled.more and (left_at is None or watch.position < left_at):
                         await asyncio.sleep(0)
                         continue
                     self.sharding.require_watched(key, left_at or since)

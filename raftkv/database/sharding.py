@@ -288,6 +288,18 @@ class Sharding:
         shard = None if self.shards is None else _one_shard(start, end)
         return 0 if self.shards is None or shard is None else self.shards.held[shard].since
 
+    def stay_check(self, start: bytes, end: bytes | None) -> Callable[[], None]:
+        """A function that raises ``ShardMoved`` once the shard of a range has left, even if it is back."""
+        shard = None if self.shards is None else _one_shard(start, end)
+        came_at = self.came_at(start, end)
+
+        def check() -> None:
+            self.require(shard)
+            if shard is not None and came_at != self.came_at(start, end):
+                raise self.moved(shard)
+
+        return check
+
     def left_at(self, start: bytes, end: bytes | None) -> int | None:
         """The revision at which the shard of a range left this group; None: it is here; 0: not known."""
         shard = None if self.shards is None else _one_shard(start, end)

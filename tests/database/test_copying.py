@@ -2,20 +2,22 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Sequence
 from typing import Any
 
 import pytest
 
 from raftkv.database.shard_admin import HOME
-from raftkv.errors import NoQuorum
+from raftkv.errors import NoQuorum, ShardMoved
 from raftkv.kv import copying, moves
-from raftkv.kv.commands import encode_put, encode_tick, encode_txn
+from raftkv.kv.commands import encode_put, encode_step, encode_tick, encode_txn
+from raftkv.kv.shards import Step
 from raftkv.kv.token import KEPT_MS
 from tests.api.node import FakeService
 from tests.database.sharded import ShardedStore
 from tests.database.test_kept_promises import KEY, SHARD, before_each, move, restored
-from tests.server.virtual_time import in_virtual_time
+from tests.server.virtual_time import in_virtual_time, settle
 
 PIECE_BYTES = 4_000
 CLIENT = f"client:{'0' * 32}"
@@ -279,3 +281,33 @@ async def test_an_idempotency_key_keeps_its_age() -> None:
     assert second.revision > first.revision
     await move(store, HOME)  # which still has the first result
     assert await store.call("put", KEY, b"", idempotency_key="once") == second
+
+
+# -- reads that are under way --------------------------------------------------------------------------------
+
+
+@in_virtual_time
+async def test_a_list_does_not_go_on_in_a_group_that_its_shard_has_left() -> None:
+    """It is read in several steps, and the rows may be swept between them."""
+    store = await begun()
+    await store.call("put", b"{job}a", b"")
+    view = store.services[HOME].database.view(b"{job}", b"{job}~")
+    await move(store, "g2")
+    with pytest.raises(ShardMoved):
+        await view.page(10)
+    await move(store, HOME)
+    with pytest.raises(ShardMoved):
+        await view.count()
+
+
+@in_virtual_time
+async def test_a_long_poll_leaves_a_busy_group_with_its_shard(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("raftkv.kv.watch._LOOKED_AT", 0)  # as if each turn had thousands of changes
+    store = await begun()
+    home = store.services[HOME]
+    polling = asyncio.create_task(home.database.wait_for_change(KEY, 0, until=store.deadline))
+    await settle()
+    await home.propose(encode_step(home.cluster_id, Step.FREEZE, SHARD, 2))
+    await settle()
+    assert polling.done()
+    assert isinstance(polling.exception(), ShardMoved)
