@@ -143,6 +143,8 @@ class Confirmation:
             places = {name: tuple(urls) for name, urls in {**former, **addresses}.items()}
             if table is not None:
                 del places[table.home]
+                if not (self._replace or is_current or set(home.urls) & set(former[table.home])):
+                    _check_named([name for name in places if name not in addresses])
             # The clusters that are replaced may still run, and know of groups that no backup has.
             wanted = (*places.values(), *(former.values() if self._replace and not is_current else ()))
             left = [urls for urls in dict.fromkeys(wanted) if urls not in answers and urls not in errors]
@@ -167,7 +169,7 @@ class Confirmation:
             raise BadRequest(f"{table.home} is the home cluster: name only other groups with --group")
         found = {name: answers[urls] for name, urls in places.items()}
         if not is_current:  # the last table of a removed group still lists it
-            found = {name: each for name, each in found.items() if name in addresses or not each.is_removed}
+            found = {name: each for name, each in found.items() if not each.is_removed}
         return table, {table.home: home, **found}
 
     def _latest(self, home: Found, others: Sequence[Found]) -> Table | None:
@@ -231,15 +233,17 @@ class Confirmation:
         home cluster wasn't restored.
         """
         home, store_id = found[old.home].state.cluster_id, self._store_id(old, found)
+        revision = max(each.state.restored_revision for each in found.values())
+        if any(each.affiliation is None for name, each in found.items() if name != old.home):
+            revision = unused_revision(max(revision, old.version), time.time())  # as a restore would
         for name, each in found.items():
             step: tuple[object, ...]
             if each.affiliation is not None:
-                step = (Step.FOLLOW, store_id, each.affiliation.home)
+                step = (Step.FOLLOW, store_id, each.affiliation.home, revision)
             elif name == old.home:
                 step = (Step.TAKE_OVER, old.encode())
-            else:  # NB: clients remember revisions, fencing tokens and leases of the lost group
-                ids = (store_id, old.groups[name].id)
-                step = (Step.JOIN, name, *ids, old.first_lease, unused_revision(old.version, time.time()))
+            else:
+                step = (Step.JOIN, name, store_id, old.groups[name].id, old.first_lease, revision)
             await send_step(each.api, home, *step, deadline=deadline)
         states = await look({name: each.api for name, each in found.items()}, deadline)
         if missing := [name for name in found if name not in states]:
@@ -304,6 +308,16 @@ def _check_home(home: Found, addresses: Mapping[str, Sequence[str]]) -> None:
         raise ChangeRefused(
             f"this is group {joined.name}: send the command to the home cluster, with --group "
             f"{joined.name}={','.join(home.urls)}"
+        )
+
+
+def _check_named(unnamed: Sequence[str]) -> None:
+    """A copy on other machines doesn't even look at the old addresses: what runs there isn't part of it."""
+    if unnamed:
+        options = " ".join(f"--group {name}=URLS" for name in unnamed)
+        raise ChangeRefused(
+            "nothing was changed: this home cluster was restored at new addresses. For a separate store, "
+            f"restore all groups, and add {options}. To replace the old home cluster for good, add --replace"
         )
 
 

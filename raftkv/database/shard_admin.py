@@ -87,10 +87,9 @@ class ShardAdmin:
             if joined is None:
                 join = (Step.JOIN, name, table.store_id, cluster_id, table.first_lease, 0)
                 await send_step(found.api, table.author, *join, deadline=deadline)
-            elif joined.status is GroupStatus.REMOVED:  # the home cluster may have been restored since
-                await send_step(
-                    found.api, table.author, Step.FOLLOW, table.store_id, joined.home, deadline=deadline
-                )
+            elif joined.home != table.author:  # it was no member when the home cluster was replaced
+                follow = (Step.FOLLOW, table.store_id, joined.home, 0)
+                await send_step(found.api, table.author, *follow, deadline=deadline)
         except WrongStep as error:
             raise ChangeRefused(f"group {name} can't be added: {error.detail}") from None
         added = TableGroup(cluster_id if joined is None else joined.group_id, cluster_id, found.urls)
@@ -124,7 +123,7 @@ class ShardAdmin:
         if cluster_id == own.cluster_id or any(cluster_id == each and name != n for n, each in known.items()):
             raise ChangeRefused("these nodes belong to a group of this store already")
         if joined is not None:
-            _check_joined(name, found, own.cluster_id, self._database.sharding.identity.store)
+            _check_joined(name, found, table)
         if known.get(name, cluster_id) != cluster_id:
             raise ChangeRefused(
                 f"there is another group {name} already: choose another name. If it is lost, run "
@@ -244,10 +243,8 @@ class ShardAdmin:
                 await report(table, shards.group, {**self.groups(), shards.group: self.own})
 
 
-def _check_joined(name: str, found: Found, home: str, store_id: str) -> None:
-    """Raises ``ChangeRefused`` unless a cluster that is a group already can be added. ``home``, ``store_id``:
-    of this one.
-    """
+def _check_joined(name: str, found: Found, table: Table | None) -> None:
+    """Raises ``ChangeRefused`` unless a cluster that is a group already can be added to this table."""
     joined = found.affiliation
     assert joined is not None
     confirm = f"raftkv shards confirm --replace --group {joined.name}={','.join(found.urls)}"
@@ -255,12 +252,12 @@ def _check_joined(name: str, found: Found, home: str, store_id: str) -> None:
         raise ChangeRefused(f"these nodes were group {joined.name}, and were replaced for good")
     if not joined.home:
         raise ChangeRefused(f"these nodes are a restored group. If it replaces {joined.name}, run {confirm}")
-    if joined.store_id != store_id:
+    if table is None or joined.store_id != table.store_id:
         raise ChangeRefused(
             f"these nodes are group {joined.name} of another store. If this cluster was restored to replace "
             f"its home cluster, run {confirm}"
         )
-    if joined.home != home and joined.status is not GroupStatus.REMOVED:
+    if joined.home != table.author and (found.is_live or joined.home not in table.fenced):
         raise ChangeRefused(f"these nodes are group {joined.name} of another incarnation of the home cluster")
     if joined.name != name:
         raise ChangeRefused(f"these nodes are group {joined.name} of this store: add them by this name")

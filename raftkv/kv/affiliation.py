@@ -40,8 +40,10 @@ def execute(state: State, home: str, step: Step, arguments: Sequence[Any]) -> st
         case [Step.FENCE]:
             _change(state, state.shards.affiliation._replace(status=GroupStatus.REPLACED))
             return ""
-        case [Step.FOLLOW, str(store_id), str(former)] if home:
-            return _follow(state, state.shards.affiliation, home, store_id, former)
+        case [Step.FOLLOW, str(store_id), str(former), int(revision)] if home and revision <= MAX_CHOSEN_ID:
+            return _follow(state, state.shards.affiliation, home, store_id, former) or _skip_to(
+                state, revision
+            )
         case [Step.CONFIRM, int(changed_at), list(epochs), bytes(stages)]:
             return _outdated(state.shards, home, changed_at) or _confirm(state, state.shards, epochs, stages)
         case [Step.LEAVE, int(changed_at)]:
@@ -66,13 +68,17 @@ def _begin(state: State, home: str, name: str, urls: tuple[str, ...]) -> str:
 
 
 def _join(state: State, joined: Affiliation, revision: int) -> str:
-    """``revision``: above all revisions and lease ids of a lost group whose place it takes; else 0."""
     if state.shards is not None:
         return _unless_repeated(state.shards, joined)
     if next(state.store.rows(FIRST_KEY, None), None) is not None:
         return "this cluster has keys: only an empty one can join"
-    if why := _become_group(state, joined, Holding()):
-        return why
+    return _become_group(state, joined, Holding()) or _skip_to(state, revision)
+
+
+def _skip_to(state: State, revision: int) -> str:
+    """``revision``: above all revisions, fencing tokens and lease ids that clients may remember of a group
+    that is replaced. Any other group may get its shards.
+    """
     state.store.revision = max(state.store.revision, revision)
     state.leases.next_id = max(state.leases.next_id, revision)
     return ""

@@ -68,7 +68,7 @@ class Step(IntEnum):
     DROP = 9  # [shard, epoch]
     SWEEP = 10  # [shard, epoch, [key ...]]: delete rows that are left of it; without keys: there are none
     CONFIRM = 11  # [changed_at, [epoch ...], stages]: become a member; a byte per shard, its ``Stage``
-    FOLLOW = 12  # [store_id, former]: obey ``home`` instead of ``former``, which is "" after a restore
+    FOLLOW = 12  # [store_id, former, revision]: obey ``home`` instead of ``former``; "" after a restore
     LEAVE = 13  # [changed_at]: the group is removed
     FENCE = 14  # []: another incarnation has replaced this one. Any may say so
     TAKE_OVER = 15  # [table]: this cluster is ``home``, restored from a backup that is older than the shards

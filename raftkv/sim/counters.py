@@ -16,6 +16,7 @@ from raftkv.errors import RaftkvError
 from raftkv.kv.client_tokens import client_token
 from raftkv.kv.commands import encode_increment, encode_txn
 from raftkv.kv.results import IncrementResult
+from raftkv.kv.ring import shard_of
 from raftkv.sim.server import SimServer
 from raftkv.sim.world import World
 
@@ -33,6 +34,8 @@ class _Key:
     done: int = 0
     value: int = 0  # the largest that was returned
     revision: int = 0  # of it
+    first_revision: int = 0  # writes get later ones
+    is_forgotten: bool = False
     returned: set[int] = field(default_factory=set)
 
 
@@ -46,10 +49,21 @@ class _Request:
 
 
 class Counters:
-    def __init__(self, world: World, choose: Callable[[bytes], SimServer], clients: int, keys: int) -> None:
-        """``choose``: the server for the next request for a key."""
+    def __init__(
+        self,
+        world: World,
+        choose: Callable[[bytes], SimServer | None],
+        is_live: Callable[[SimServer], bool],
+        *,
+        clients: int,
+        keys: int,
+    ) -> None:
+        """``choose``: the server for the next request for a key, if there is one. ``is_live``: whether a
+        server's answers still count.
+        """
         self._world = world
         self._choose = choose
+        self._is_live = is_live
         self._clients = clients
         self._keys = [_Key(b"k%d" % number) for number in range(keys)]
         self._numbers = Counter[int]()  # of each client's increments
@@ -64,6 +78,16 @@ class Counters:
     def stop(self) -> None:
         """Begin no new requests."""
         self._is_over = True
+
+    def forget(self, shards: bytes) -> None:
+        """A restore loses writes of these shards (1: lost). Count in other keys of them from now on."""
+        for at, key in enumerate(self._keys):
+            if shards[shard_of(key.name)]:
+                key.is_forgotten = True
+                # NB: revisions grow across a restore, too.
+                self._keys[at] = _Key(
+                    b"{k%d} from %f" % (at, self._world.now_ms), first_revision=key.revision
+                )
 
     def read_all(self) -> None:
         """At the end, when no request is pending."""
@@ -93,11 +117,14 @@ class Counters:
         """Ask any node, unless there is an answer or a later attempt."""
         if request.is_done or request.attempts != attempt:
             return
+        if request.key.is_forgotten:
+            self._finish(request, client)
+            return
         request.attempts += 1
         again = partial(self._attempt, request, client, request.attempts)
         server = self._choose(request.key.name)
-        node = server.node
-        if node is None or not server.takes_requests:
+        node = None if server is None else server.node
+        if server is None or node is None or not server.takes_requests:
             self._world.after(_PAUSE_MS, again)
             return
         database, deadline = node.database, server.loop.time() + _TIMEOUT_MS / 1000
@@ -128,15 +155,16 @@ class Counters:
     def _answered(
         self, request: _Request, client: int, server: SimServer, result: IncrementResult | None
     ) -> None:
-        if request.is_done:  # NB: an earlier attempt may be answered late
+        # NB: an earlier attempt may be answered late.
+        if request.is_done or request.key.is_forgotten or not self._is_live(server):
             return
-        request.is_done = True
-        self.pending -= 1
         key, (floor, floor_revision) = request.key, request.floor
         value, revision = (result.value, result.revision) if result else (0, 0)
         kind = "increments" if request.token else "reads"
         self._world.note(f"c{client} {kind} {key.name.decode()} at {server.name}: {value}")
-        is_new = value not in key.returned and value > floor and revision > floor_revision
+        is_new = (
+            value not in key.returned and value > floor and revision > max(floor_revision, key.first_revision)
+        )
         if request.token and not is_new:
             raise InvariantBroken(f"{server.name} increments {key} to {value} at {revision} after {floor}")
         if not floor <= value <= key.begun or revision < floor_revision:
@@ -146,4 +174,9 @@ class Counters:
             key.done += 1
         key.value, key.revision = max(key.value, value), max(key.revision, revision)
         self.outcomes["ok"] += 1
+        self._finish(request, client)
+
+    def _finish(self, request: _Request, client: int) -> None:
+        request.is_done = True
+        self.pending -= 1
         self._continue(client)

@@ -23,8 +23,8 @@ _ENTRY_BYTES = 60  # approximate size of an entry
 _NEVER_BYTES = 1 << 50
 
 
-def config_of(plan: Plan, name: NodeId, consensus: str, *, joins: bool = False) -> Config:
-    """``joins``: the node starts as a new member, even if it was a founding member.
+def config_of(plan: Plan, name: NodeId, host: str, consensus: str, *, joins: bool = False) -> Config:
+    """``host``: for clients. ``joins``: the node starts as a new member, even if it was a founding member.
 
     NB: some sizes are smaller than the configuration allows, so that short runs reach them.
     """
@@ -33,7 +33,7 @@ def config_of(plan: Plan, name: NodeId, consensus: str, *, joins: bool = False) 
     config = Config(
         name,
         DIRECTORY,
-        Address(name, 2),
+        Address(host, 2),
         Address(name, 1),
         founders if is_founder else {},
         join=() if is_founder else tuple(f"http://{each}:2" for each in founders if each != name),
@@ -54,7 +54,7 @@ def create(plan: Plan, disks: Mapping[NodeId, tuple[SimFiles, DurableState]]) ->
     voters = plan.membership.voters
     directories = [(name, identities[name].directory) for name in voters]
     founders = [Founder(name, own, f"{name}:1", voters, "", FEATURE_LEVEL) for name, own in directories]
-    beginning = make_beginning(founders, plan.cluster_id, ())
+    beginning = make_beginning(founders, plan.cluster_id, plan.former_ids)
     for name, (files, durable) in disks.items():
         own = beginning if name in voters else replace(beginning, entries=())
         begin_log(files, DIRECTORY, identities[name], own)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any
 
@@ -30,17 +30,19 @@ Settle = Callable[[object, RaftkvError | None], None]
 class GroupNetwork:
     """Between all nodes of the store."""
 
-    def __init__(self, world: World, servers: Mapping[str, SimServer]) -> None:
-        """``servers``: by client URL."""
+    def __init__(self, world: World) -> None:
         self.world = world
-        self.servers = servers
+        self.servers: dict[str, SimServer] = {}  # by client URL
         self.is_reliable = False
 
-    def send(self, url: str, call: bytes, timeout_s: float, then: Settle) -> None:
-        """``then`` gets the result or an error, if any arrives."""
-        self._later(partial(self._arrive, url, call, timeout_s, then))
+    def send(
+        self, url: str, meant: GroupIdentity | None, call: bytes, timeout_s: float, then: Settle
+    ) -> None:
+        """``meant``: the cluster that may answer. ``then`` gets the result or an error, if any arrives."""
+        arrive = partial(self._arrive, url, meant, call, timeout_s)
+        self._later(partial(arrive, then))
         if not self.is_reliable and self.world.random.random() < REPEATED:
-            copy = partial(self._arrive, url, call, timeout_s, lambda result, error: None)
+            copy = partial(arrive, lambda result, error: None)
             self.world.after(self.world.random.uniform(0, LATEST_COPY_MS), copy)
 
     def _later(self, call: Callable[[], None]) -> None:
@@ -48,11 +50,16 @@ class GroupNetwork:
         if self.is_reliable or random.random() >= LOST:
             self.world.after(random.expovariate(1 / _MEAN_DELAY_MS), call)
 
-    def _arrive(self, url: str, call: bytes, timeout_s: float, then: Settle) -> None:
-        server = self.servers[url]
-        node = server.node
-        if node is None or not server.is_open:
+    def _arrive(
+        self, url: str, meant: GroupIdentity | None, call: bytes, timeout_s: float, then: Settle
+    ) -> None:
+        server = self.servers.get(url)
+        node = None if server is None else server.node
+        if server is None or node is None or not server.is_open:
             self._later(partial(then, None, NoQuorum(f"nothing listens at {url}")))
+            return
+        if meant is not None and meant.incarnation != node.service.cluster_id:
+            self._later(partial(then, None, NoQuorum(f"another cluster is at {url}")))
             return
         own = node.database.shard_admin.own
 
@@ -81,7 +88,7 @@ class SimOtherGroups:
         self._server = server
 
     def connect(self, urls: Sequence[str], identity: GroupIdentity | None) -> GroupApi:
-        return _Link(self._network, self._server, urls)
+        return _Link(self._network, self._server, urls, identity)
 
     async def send(
         self, urls: Sequence[str], identity: GroupIdentity | None, request: Forwarded, deadline: float
@@ -95,17 +102,22 @@ class SimOtherGroups:
 class _Link:
     """``database.groups.GroupApi``. As real clients do, it repeats calls at other nodes."""
 
-    def __init__(self, network: GroupNetwork, server: SimServer, urls: Sequence[str]) -> None:
+    def __init__(
+        self, network: GroupNetwork, server: SimServer, urls: Sequence[str], identity: GroupIdentity | None
+    ) -> None:
         self._network = network
         self._loop = server.loop
         self._urls = urls
+        self._identity = identity
 
     async def call(self, method: str, *arguments: Any, deadline: float) -> Any:
         call, loop = bytes(msgpack.packb((method, *arguments))), self._loop
         while (left_s := deadline - loop.time()) > 0:
             answer: asyncio.Future[Any] = loop.create_future()
             url = self._network.world.random.choice(self._urls)
-            self._network.send(url, call, left_s, lambda *done, to=answer: loop.post(settle, to, *done))
+            self._network.send(
+                url, self._identity, call, left_s, lambda *done, to=answer: loop.post(settle, to, *done)
+            )
             try:
                 async with asyncio.timeout(min(left_s, _ATTEMPT_S)):
                     return await answer

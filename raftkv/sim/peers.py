@@ -138,7 +138,7 @@ class SimPeers:
         return self.register.views()
 
     def client_url(self, node: NodeId) -> str | None:
-        return f"http://{node}:2"
+        return f"http://{self.server.sim.client_host(node)}:2"
 
     def dropped_messages(self) -> dict[NodeId, int]:
         return {}

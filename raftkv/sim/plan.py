@@ -109,6 +109,7 @@ class Plan:
     latest_start_ms: float = 0.0  # of members that create the cluster themselves; 0: it already exists
     trial: str = ""  # the gray failure that the run ends with, if any
     intervals: Intervals = Intervals()
+    former_ids: tuple[str, ...] = ()  # of the clusters that it was restored from
 
     @property
     def cluster_id(self) -> str:

@@ -14,9 +14,10 @@ from random import Random
 from raftkv.config import Config
 from raftkv.consensus.quorum import majority
 from raftkv.consensus.roles import Leader
-from raftkv.consensus.types import Entry
+from raftkv.consensus.types import Entry, NodeId
 from raftkv.database import Database
 from raftkv.database.sharding import OtherGroups
+from raftkv.kv.machine import KvMachine
 from raftkv.server.environment import FrontEnd
 from raftkv.sim.checked_node import CheckedNode
 from raftkv.sim.checks import Checks
@@ -128,6 +129,13 @@ class Simulation:
 
     def front_end(self, server: SimServer, config: Config, database: Database) -> FrontEnd:
         return SimFrontEnd(server)
+
+    def client_host(self, name: NodeId) -> str:
+        """Where the next process of a node listens for clients."""
+        return name
+
+    def prepare(self, machine: KvMachine) -> None:
+        """Give a new state machine what the cluster had before its first entry."""
 
     def other_groups(self, server: SimServer) -> OtherGroups | None:
         """The connections of ``server`` to other groups. None: the cluster is alone."""

@@ -97,7 +97,8 @@ class SimServer:
     async def _run(self) -> None:
         """Does what ``server/process.py`` does."""
         plan = self.sim.plan
-        config = config_of(plan, self.name, self.sim.draw_consensus(), joins=self.joins)
+        host = self.sim.client_host(self.name)
+        config = config_of(plan, self.name, host, self.sim.draw_consensus(), joins=self.joins)
         try:
             identity = await enter(config, self.files, nullcontext(SimDiscovery(self)))
         except StartError as error:
@@ -132,6 +133,7 @@ class SimServer:
         damage, names = self.files.damaged_names(), self.files.names(DIRECTORY)
         can_start = self.durable.can_start(names, damage)
         self.machine = CheckedMachine(self._applied)
+        self.sim.prepare(self.machine)
         work_limit = self.sim.world.random.choice(self.sim.plan.features.work_limits)
         try:
             begin = read(config, self.files, identity, self.machine)

@@ -77,11 +77,12 @@ async def test_a_copy_is_a_separate_store_and_never_touches_the_live_one() -> No
     before = revisions(store)
     store.fails = lambda: pytest.fail("a restored group has called another one")
     await store.admins["copy of g2"].report()
+    with pytest.raises(ChangeRefused, match=r"nothing was changed.* add --group g3=URLS"):
+        await store.admins[COPY].confirm(store.deadline, addresses={"g2": COPIES["g2"]})
     store.fails = lambda: False
     await store.settle(COPY)
-    for addresses in ({}, {"g2": COPIES["g2"]}):  # the others are the live ones
-        with pytest.raises(ChangeRefused, match=r"nothing was changed.* g3 of the running store"):
-            await store.admins[COPY].confirm(store.deadline, addresses=addresses)
+    with pytest.raises(ChangeRefused, match=r"nothing was changed.* g3 of the running store"):
+        await store.admins[COPY].confirm(store.deadline, addresses=COPIES | {"g3": ["g3"]})
     assert {status(store, f"copy of {name}") for name in GROUPS} == {GroupStatus.WAITING}
 
     confirmed = await store.admins[COPY].confirm(store.deadline, addresses=COPIES)
@@ -108,12 +109,12 @@ async def test_a_copy_can_not_take_a_group_that_the_live_store_has_claimed() -> 
     store = await started()
     saved = backups(store)
     store.restore("g2", saved["g2"])
-    claim = encode_step(store.table.author, Step.FOLLOW, store.table.store_id, "")
+    claim = encode_step(store.table.author, Step.FOLLOW, store.table.store_id, "", 0)
     await store.services["g2"].propose(claim)
     store.restore(COPY, saved[HOME])
     store.restore("copy of g3", saved["g3"])
     with pytest.raises(ChangeRefused, match="belongs to another store"):
-        await store.admins[COPY].confirm(store.deadline, addresses={"g3": COPIES["g3"]})
+        await store.admins[COPY].confirm(store.deadline, addresses=COPIES | {"g2": ["g2"]})
 
 
 @in_virtual_time
@@ -220,6 +221,28 @@ async def test_a_new_incarnation_serves_only_when_all_groups_know_it() -> None:
     store.fails, store.cut_off = lambda: False, set()
     await store.settle()
     assert status(store, "new") is GroupStatus.MEMBER
+
+
+@pytest.mark.parametrize("name", [HOME, "g2"])
+@in_virtual_time
+async def test_fencing_tokens_grow_if_a_shard_returns_from_a_group_that_was_replaced(name: str) -> None:
+    """The lost group had just begun to serve it, and the live one still has its frozen copy."""
+    store = await started()
+    backup = store.backup(name)
+    await store.admins[HOME].move(shard_of(b"g3"), name, store.deadline)
+    mover = store.mover()
+    while store.owners(shard_of(b"g3")) != [name]:
+        await mover.round()
+    for _ in range(100):
+        token = (await store.call("put", b"g3", b"lost")).revision
+    lease = (await store.call("grant_lease", 60_000, key=b"g3")).lease
+    store.restore(name, backup)
+    await store.admins[HOME].confirm(store.deadline, replace=True)
+    await store.admins[HOME].abort(shard_of(b"g3"), store.deadline)
+    await store.settle()
+    assert await value(store, "g3", b"g3") == b"in the backup"
+    assert (await store.call("put", b"g3", b"new")).revision > token
+    assert (await store.call("grant_lease", 60_000, key=b"g3")).lease > lease
 
 
 @in_virtual_time

@@ -36,7 +36,7 @@ def step_of(rng: Random, changed_at: int) -> list[Any]:
             [Step.BEGIN, "g1", []],
             [Step.JOIN, "g2", "store", "group", SHARDS, rng.choice([0, 9])],
             [Step.TAKE_OVER, TABLE.encode()],
-            [Step.FOLLOW, "another store", "home"],
+            [Step.FOLLOW, "another store", "home", 9],
             [Step.LEAVE, changed_at],
             [Step.CONFIRM, changed_at, [1] * SHARDS, b"\x04" * SHARDS],
             [Step.IMPORT, SHARD, epoch, piece, 5, [KEY, ROW], leases, results, CLIENT],

@@ -6,6 +6,8 @@ from collections.abc import Callable
 from typing import Any
 
 from raftkv.database import mover as mover_module
+from raftkv.database.restoring import Confirmation
+from raftkv.database.shard_admin import ShardAdmin
 from raftkv.database.sharding import Sharding
 from raftkv.kv import copying as copying_module
 from raftkv.kv import moves as moves_module
@@ -13,7 +15,7 @@ from raftkv.kv.copying import Rest
 from raftkv.kv.owners import Owner, Send, next_action
 from raftkv.kv.results import Result
 from raftkv.kv.ring import shard_of
-from raftkv.kv.shards import Holding, Stage, Step, advance
+from raftkv.kv.shards import GroupStatus, Holding, Shards, Stage, Step, advance
 from raftkv.kv.state import State
 
 Patch = tuple[Any, str, Any]
@@ -62,10 +64,38 @@ def _frozen_shards_read(self: Sharding, key: bytes) -> None:
         raise self.moved(shard)
 
 
+def _serves_at_once() -> Patch:
+    original = Shards.decode
+
+    def decode(data: bytes, restored_revision: int) -> Shards:
+        shards = original(data, restored_revision)
+        if not shards.affiliation.home:
+            shards.affiliate(shards.affiliation._replace(status=GroupStatus.MEMBER))
+        return shards
+
+    return Shards, "decode", staticmethod(decode)
+
+
+def _copy_replaces() -> Patch:
+    original = Confirmation.__init__
+
+    def init(self: Confirmation, *arguments: Any, replace: bool) -> None:
+        original(self, *arguments, replace=True)
+
+    return Confirmation, "__init__", init
+
+
+async def _report_nothing(self: ShardAdmin) -> None:
+    pass
+
+
 ALL: dict[str, Patch] = {
     "a shard thaws without asking the target": (mover_module, "next_action", _thaw_at_once),
     "epochs of moves aren't compared": (moves_module, "advance", _any_epoch),
     "a shard leaves its idempotency keys behind": _tokens_left_behind(),
     "a shard's new group keeps its revision": _revision_not_raised(),
     "frozen shards are read": (Sharding, "take", _frozen_shards_read),
+    "a restored group serves at once": _serves_at_once(),
+    "a copy replaces the store without being told to": _copy_replaces(),
+    "groups don't report their addresses": (ShardAdmin, "report", _report_nothing),
 }

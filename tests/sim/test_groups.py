@@ -16,8 +16,9 @@ from tests.scale import scaled
 def test_no_seed_fails() -> None:
     """``raftkv simulate --seeds 1000 --groups 3`` plays more."""
     outcomes, probes = Counter[str](), Counter[str]()
-    for played, seed in enumerate(range(24, 124)):  # a mover is killed in the first one
-        if played >= scaled(8) and probes["shards moved"] and probes["mover killed"] and outcomes["moved"]:
+    wanted = ("shards moved", "mover killed", "group replaced", "copy used", "group at new addresses")
+    for played, seed in enumerate(range(100)):
+        if played >= scaled(8) and all(probes[name] for name in wanted) and outcomes["moved"]:
             break
         report = play(seed, groups=3)
         assert report.failure is None, f"seed {seed}: {report.failure}\n{report.trace}"
