@@ -190,7 +190,7 @@ class ShardMoved(RaftkvError):
 
 
 class NotInStore(RaftkvError):
-    """The node's group waits to be confirmed, or was removed or replaced. See docs/sharding.md."""
+    """``extra["group_status"]``: the node's group is waiting, removed or replaced. See docs/sharding.md."""
 
     status, code, title = 503, "not_in_store", "Group is not a member of the store"
 

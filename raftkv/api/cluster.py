@@ -74,7 +74,10 @@ _CHECKS = record(
 _READINESS = component(
     "Readiness",
     record(
-        {"status": text(enum=["ready", "stopping", "no quorum", "log stuck"]), "node": text()},
+        {
+            "status": text(enum=["ready", "stopping", "no quorum", "log stuck", "not in store"]),
+            "node": text(),
+        },
         {"checks": _CHECKS},
     ),
 )
@@ -200,7 +203,8 @@ async def get_readiness(request: Request) -> Response:
     """Check whether this node can serve requests.
 
     It can't without a quorum, or while the log is stuck: the leader has committed none of its new entries for
-    five seconds.
+    five seconds. Nor if its group was removed or replaced. A restored group is ready, so that it can be
+    confirmed through a load balancer.
     """
     service = request.database.service
     try:
@@ -210,6 +214,7 @@ async def get_readiness(request: Request) -> Response:
         has_quorum = False
     # It still serves while it stops, but should get no new requests.
     problems = {"stopping": service.stopping, "no quorum": not has_quorum, "log stuck": service.is_log_stuck}
+    problems["not in store"] = request.database.sharding.has_left
     status = next((problem for problem, holds in problems.items() if holds), "ready")
     body: dict[str, Any] = {"status": status, "node": service.node_id}
     if request[_VERBOSE]:

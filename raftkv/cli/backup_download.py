@@ -39,7 +39,7 @@ from raftkv.client.endpoints import Endpoints
 from raftkv.client.errors import Unreachable
 from raftkv.client.http1 import NotSent
 from raftkv.client.requests import Reply, Request, query_of
-from raftkv.errors import RaftkvError, StartError, WrongCluster
+from raftkv.errors import RaftkvError, StartError, Unauthenticated, WrongCluster
 from raftkv.known_cluster import HEADER, SNAPSHOT_GROUP
 from raftkv.storage.disk import OsFiles
 
@@ -291,4 +291,6 @@ def _failing_as(group: str) -> Iterator[None]:
         yield
     except RaftkvError as error:
         error.detail = f"no backup was made, because group {group} can't be read: {error.detail}"
+        if isinstance(error, Unauthenticated):  # the first group has accepted it
+            error.detail += ". Give all groups the same root token, or use an administrator's token"
         raise

@@ -18,7 +18,16 @@ import click
 from raftkv.client.credentials import TOKEN_FILE_VARIABLE, TOKEN_VARIABLE
 from raftkv.client.endpoints import DEFAULT_ENDPOINTS
 from raftkv.client.errors import MAYBE_DONE
-from raftkv.errors import BadRequest, NoQuorum, NoSuccessor, Outcome, RaftkvError, StartError, Unauthenticated
+from raftkv.errors import (
+    BadRequest,
+    NoQuorum,
+    NoSuccessor,
+    NotInStore,
+    Outcome,
+    RaftkvError,
+    StartError,
+    Unauthenticated,
+)
 
 if TYPE_CHECKING:
     from rich.console import Console
@@ -80,6 +89,8 @@ def _failure_of(error: RaftkvError, endpoints: Sequence[str], unknown: str) -> F
         detail = error.detail.removesuffix(f". {MAYBE_DONE}")
         return Failure(f"outcome unknown: {detail}. {unknown}", ExitCode.UNKNOWN)
     if error.status == NoQuorum.status and not isinstance(error, NoSuccessor):
+        if isinstance(error, NotInStore):  # no node is missing
+            return Failure(error.detail, ExitCode.NO_QUORUM)
         return Failure(f"{error.detail}. {status_advice(endpoints)}", ExitCode.NO_QUORUM)
     if isinstance(error, BadRequest):
         return Failure(error.detail, ExitCode.USAGE)

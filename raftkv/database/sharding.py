@@ -156,6 +156,12 @@ class Sharding:
             return True
         return self.is_home and shards.affiliation.status is GroupStatus.WAITING
 
+    @property
+    def has_left(self) -> bool:
+        """Whether this group was removed or replaced."""
+        shards = self.shards
+        return shards is not None and shards.affiliation.status in (GroupStatus.REMOVED, GroupStatus.REPLACED)
+
     def has_group(self, cluster_id: str) -> bool:
         """Whether this is a group of the store, or was one until it was restored."""
         table = self.table
@@ -165,7 +171,8 @@ class Sharding:
         """Raises ``NotInStore`` unless this group answers clients."""
         shards = self.shards
         if shards is not None and not shards.is_member:
-            raise NotInStore(shards.why_idle(), retry_after_ms=1000)
+            extra: dict[str, object] = {"group_status": shards.affiliation.status.name.lower()}
+            raise NotInStore(shards.why_idle(), retry_after_ms=1000, extra=extra)
 
     def check_sender(self, sender: GroupIdentity) -> None:
         """Raises ``NotInStore`` unless both this group and ``sender`` are members of the same store."""
