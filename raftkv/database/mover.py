@@ -330,7 +330,7 @@ class _Lot:
 
     async def _finish(self, lot: Sequence[int]) -> None:
         """Freeze the shards in the source, copy what has changed since, and activate them in the target.
-        No group serves them meanwhile, so this takes only one call to each group, unless much is left.
+        No group serves them meanwhile, so this takes as few calls as possible.
         """
         copy = self._copies.get(lot[0])
         if copy is None or any(self._copies.get(shard) is not copy for shard in lot):
@@ -355,6 +355,9 @@ class _Lot:
             await self._import(steps)
             page = await source.call("rest", epochs, copy.began_ms, rest.then, deadline=call_deadline())
             rest, steps = Rest(*page), []
+        if len(lot) > 1:  # NB: what they have in common comes with one of them, whose pieces may be rejected
+            await self._import(steps)
+            steps = []
         for shard, epoch in epochs:
             last = copy.last_piece(shard)
             steps.append((Step.ACTIVATE, shard, epoch, last, *rest.frozen[shard], rest.next_lease))

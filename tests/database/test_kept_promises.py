@@ -299,3 +299,23 @@ async def test_what_an_unfinished_copy_has_left_is_removed() -> None:
     shards = store.services["g2"].machine.shards
     assert shards is not None
     assert shards.held[SHARD].has_rows
+
+
+@in_virtual_time
+async def test_a_retry_is_recognized_if_only_a_part_of_a_lot_moves() -> None:
+    """The results of a client travel with the first shard of a lot, whose move another mover gives up."""
+    store, first = ShardedStore(), SHARD - 1
+    await store.begin()
+    numbered = f"client:{'0' * 32}:1:1"
+    written = await store.call("put", KEY, b"", idempotency_key=numbered)
+    for shard in (first, SHARD):
+        await store.admins[HOME].move(shard, "g2", store.deadline)
+
+    async def refuse_first(*_: Any) -> None:
+        refusal = (Step.REFUSE, first, 2)
+        await store.admins["g2"].own.call("steps", store.table.author, [refusal], deadline=store.deadline)
+
+    before_each(store, HOME, "freeze", refuse_first)
+    await store.settle()
+    assert store.owners(SHARD) == ["g2"]
+    assert await store.call("put", KEY, b"", idempotency_key=numbered) == written
