@@ -44,8 +44,10 @@ from raftkv.database import Database
 from raftkv.database.large_requests import pause_if_large
 from raftkv.database.sharding import Answer, Forwarded
 from raftkv.database.terraform import PART_BYTES
-from raftkv.errors import NoQuorum, Outcome, RaftkvError, ShardMoved
+from raftkv.database.usage import require_share
+from raftkv.errors import NoQuorum, Outcome, Overloaded, RaftkvError, ShardMoved
 from raftkv.known_cluster import FORWARDED, HEADER, REQUEST_ID, SENDER
+from raftkv.kv.fair_share import FairShares
 from raftkv.kv.ring import shard_of
 
 _NAMES = (KEY, LOCK_NAME, ELECTION_NAME, SERVICE_NAME)
@@ -85,6 +87,7 @@ class Forwarding:
         self._traffic = traffic
         self._tasks: set[asyncio.Task[None]] = set()
         self._waiting: set[Connection] = set()  # for a stream, a change or a lock
+        self._shares = FairShares()  # of those
 
     async def handle(self, request: Request) -> web.StreamResponse:
         """Call the request's handler, or have another group do it."""
@@ -100,11 +103,8 @@ class Forwarding:
             if request.is_forwarded or self._others is None:
                 raise
             moved = error
-        if request.wait_until is None:
-            found = await self._follow(request, moved)
-        else:
-            with self._lasting(request):
-                found = await request.while_connected(self._follow(request, moved))
+        following = self._follow(request, moved)
+        found = await (following if request.wait_until is None else request.while_connected(following))
         return await self._returned(request, found) if isinstance(found, Answer) else found
 
     async def ask(
@@ -193,7 +193,8 @@ class Forwarding:
                 request.resume(moved)
                 if moved.shard is not None:
                     sent = await _forwarded(request)
-                    answer = await self._ask_owner(sent, moved.shard, request.answer_by, with_own=False)
+                    with nullcontext() if request.wait_until is None else self._lasting(request):
+                        answer = await self._ask_owner(sent, moved.shard, request.answer_by, with_own=False)
                     if answer is not None and isinstance(answer.error, ShardMoved):
                         place = answer.error if answer.error.outcome is Outcome.UNKNOWN else place
                         request.resume(answer.error)
@@ -289,11 +290,19 @@ class Forwarding:
     @contextmanager
     def _lasting(self, request: Request) -> Iterator[None]:
         """Within the block, ``request`` waits in another group. If it reads, it counts as a watch of its
-        user. Raises ``UserLimit``.
+        user. Raises ``UserLimit`` and ``Overloaded``.
         """
+        user, most = request.database.user, 0 if self._others is None else self._others.max_waiting
+        if len(self._waiting) >= most:
+            raise Overloaded(
+                f"{most} requests of this node wait in other groups, as many as its limit of open files "
+                "allows: ask a node of the key's own group, or raise the limit (ulimit -n)",
+                retry_after_ms=1000,
+            )
+        require_share(self._shares, user, most, "requests that may wait in other groups")
         session, connection = request.database.session, cast(Connection, request.http.protocol)
         usage = None if session is None or request.route.method != "GET" else session.usage
-        with nullcontext() if usage is None else usage.watching():
+        with nullcontext() if usage is None else usage.watching(), self._shares.holding(user):
             self._waiting.add(connection)
             if self._traffic.is_draining:
                 connection.cut_short()

@@ -86,6 +86,7 @@ class OtherGroups(Protocol):
     """Connections to the nodes of other groups."""
 
     own_identity: Callable[[], GroupIdentity]  # of this node's group. Its ``Database`` sets it
+    max_waiting: int  # streams and other requests that wait: each keeps a connection open
 
     def connect(self, urls: Sequence[str], identity: GroupIdentity | None) -> GroupApi:
         """``urls``: of its nodes. Only the incarnation in ``identity`` may answer; None: any cluster."""

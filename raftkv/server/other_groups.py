@@ -25,7 +25,7 @@ from typing import Any
 
 import msgpack
 
-from raftkv.client.connections import Connections, Response, too_many_connections
+from raftkv.client.connections import Connections, Response
 from raftkv.client.credentials import HEADER as AUTHORIZATION
 from raftkv.client.credentials import Credentials
 from raftkv.client.errors import MAYBE_DONE, read_error
@@ -89,9 +89,8 @@ class HttpGroups:
         """``tls``: has this node's certificate, if any. ``max_connections``: to all groups together."""
         self._credentials = Credentials(root_tokens)
         settings = tls or TlsSettings()
-        # Calls that move shards have their own. Streams stay open, so they get only a part of the rest.
-        self._max_streams = max_connections // 2
-        self._streams: set[object] = set()
+        # Calls that move shards have their own. Requests that wait get only a part of the rest.
+        self.max_waiting = max_connections // 2
         self._for_calls = Connections(settings, limit=max_connections // 4)
         self._for_users = Connections(settings, limit=max_connections - max_connections // 4)
         self._for_checks = Connections(settings)  # one to each node
@@ -185,8 +184,6 @@ class HttpGroups:
                 watching.cancel()
         status, headers = response.status, response.headers
         if status < HTTPStatus.BAD_REQUEST or not headers.get("content-type", "").endswith("problem+json"):
-            is_stream = request.method == "GET" and "transfer-encoding" in headers
-            response = self._counted(response) if is_stream else response
             return Answer(status, headers, _pieces(node, request, response), response.close)
         with closing(response):
             body = await response.read()
@@ -209,19 +206,6 @@ class HttpGroups:
             raise NoReply(f"the response (status {response.status}) isn't from a raftkv node")
         failure = NotSent if response.status == REFUSED else NoReply
         raise failure(f"the node belongs to another cluster ({responder.incarnation})")
-
-    def _counted(self, stream: Response) -> Response:
-        """Raises ``Overloaded`` if there are too many streams."""
-        if len(self._streams) >= self._max_streams:
-            stream.close()
-            raise too_many_connections()
-        self._streams.add(stream.pieces)
-
-        def close() -> None:
-            self._streams.discard(stream.pieces)
-            stream.close()
-
-        return stream._replace(close=close)
 
     # -- health checks -------------------------------------------------------------------------------------
 

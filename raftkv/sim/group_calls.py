@@ -82,6 +82,7 @@ class SimOtherGroups:
     """``database.sharding.OtherGroups`` for the current process of ``server``."""
 
     own_identity: Callable[[], GroupIdentity]
+    max_waiting = 0
 
     def __init__(self, network: GroupNetwork, server: SimServer) -> None:
         self._network = network

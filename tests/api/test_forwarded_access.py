@@ -13,7 +13,7 @@ import pytest
 
 from raftkv.certificate_names import NODE_URI
 from tests.api.accounts import PASSWORD, ROOT_TOKEN, Accounts, basic, bearer, create_accounts
-from tests.api.client import Connection
+from tests.api.client import Connection, request_bytes
 from tests.api.node import LoopThread, RestNode
 from tests.api.stream import Stream
 from tests.api.test_groups import KEY, Groups
@@ -226,6 +226,27 @@ def test_limits_count_where_the_user_is_connected(groups: Groups, accounts: Acco
         # A client can't pass for a node.
         pretending = [*watcher, *groups.as_forwarded()]
         assert direct.request("GET", f"/v1/kv/{KEY}?wait=1s", pretending).json["code"] == "user_limit"
+    for stream in streams:
+        stream.close()
+
+
+def test_requests_that_wait_leave_connections_for_other_requests_and_users(
+    groups: Groups, accounts: Accounts
+) -> None:
+    others = groups.home.service.other_groups
+    assert others is not None
+    others.max_waiting = 4
+    key, greedy, root = f"/v1/kv/{KEY}", accounts.headers["watcher"], bearer(ROOT_TOKEN)
+    streams = [Stream(groups.home, f"?key={KEY}", each) for each in (greedy, greedy, greedy)]
+    assert [each.status for each in streams] == [200, 200, 429]
+    with Connection(groups.home) as poll, Connection(groups.home) as client:
+        assert client.request("GET", f"{key}?wait=1s", greedy).status == 429
+        streams.append(Stream(groups.home, f"?key={KEY}", accounts.headers["everywhere"]))
+        poll.send(request_bytes("GET", f"{key}?wait=59s", root))
+        groups.other.wait(lambda: len(groups.other.service.hub) == 4)
+        assert "ulimit -n" in client.request("GET", f"{key}?wait=1s", root).json["detail"]
+        assert client.request("PUT", key, root, b"new").status == 200
+        assert poll.reply().body == b"new"
     for stream in streams:
         stream.close()
 

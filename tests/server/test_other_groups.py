@@ -245,10 +245,7 @@ async def test_a_group_that_is_down_has_applied_nothing(group: Group) -> None:
 
 async def test_connections_are_limited(group: Group) -> None:
     """Forwarded requests must leave file descriptors for the log, and connections for the moves of shards."""
-    watch = GET._replace(path="/v1/watch")
-    watches = [await group.send(watch) for _ in range(2)]
-    with pytest.raises(Overloaded, match="ulimit -n"):  # streams leave room for other requests
-        await group.send(watch)
+    watches = [await group.send(GET._replace(path="/v1/watch")) for _ in range(group.others.max_waiting)]
     unread = await group.send(GET)
     with pytest.raises(Overloaded, match="ulimit -n"):
         await group.send(GET, 0)
@@ -260,7 +257,7 @@ async def test_connections_are_limited(group: Group) -> None:
     leaving.cancel()  # just after it was offered the connection
     assert (await waiting).status == 200
     watches.pop().close()
-    assert (await group.send(watch)).status == 200
+    assert (await group.send(GET)).status == 200
 
 
 @pytest.mark.parametrize(("open_files", "forwarded"), [(1024, 192), (65_536, 35_280)])
