@@ -14,6 +14,7 @@ from raftkv.tls_contexts import new_context
 CA_VARIABLE = "RAFTKV_CA"
 CERT_VARIABLE = "RAFTKV_CERT"
 KEY_VARIABLE = "RAFTKV_CERT_KEY"
+_NOT_VALID_NOW = (9, 10)  # OpenSSL's X509_V_ERR_CERT_NOT_YET_VALID and _HAS_EXPIRED
 
 File = str | os.PathLike[str]
 CurrentContext = Callable[[], ssl.SSLContext]
@@ -93,7 +94,10 @@ def _no_password() -> str:
 def why_no_tls(error: ssl.SSLError) -> str:
     """Why a connection with TLS could not be made."""
     if isinstance(error, ssl.SSLCertVerificationError):
-        is_other_host = "mismatch" in error.verify_message
-        advice = "" if is_other_host else ". To trust its CA, use --ca, or ca= in Python"
+        advice = ". To trust its CA, use --ca, or ca= in Python"
+        if "mismatch" in error.verify_message:
+            advice = ""
+        elif error.verify_code in _NOT_VALID_NOW:
+            advice = ". Check the dates of the certificate and its CAs, and this machine's clock"
         return f"the node's certificate is rejected: {error.verify_message}{advice}"
     return f"no TLS connection: {(error.reason or str(error)).lower().replace('_', ' ')}"

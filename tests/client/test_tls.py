@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pickle
 import shutil
+import ssl
 from collections.abc import Iterator
 from contextlib import closing
 from dataclasses import replace
@@ -18,7 +19,7 @@ from raftkv.cli import main
 from raftkv.client.connections import Connections
 from raftkv.client.http1 import Absent
 from raftkv.client.requests import Request
-from raftkv.client.tls import TlsSettings
+from raftkv.client.tls import TlsSettings, why_no_tls
 from tests.api.node import LoopThread, RestNode
 from tests.certificates import ca, certificates, node_files, user_files
 
@@ -151,6 +152,12 @@ def test_the_port_for_nodes_is_recognized(loop_thread: LoopThread, monkeypatch: 
         pytest.raises(raftkv.Unreachable, match="this port is for other nodes"),
     ):
         client.put("a", "1")
+
+
+def test_an_expired_certificate_is_not_blamed_on_the_wrong_ca() -> None:
+    error = ssl.SSLCertVerificationError()
+    error.verify_code, error.verify_message = 10, "certificate has expired"
+    assert why_no_tls(error).endswith("this machine's clock")
 
 
 def test_replaced_files_are_used(node: RestNode, tmp_path: Path) -> None:

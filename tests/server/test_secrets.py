@@ -369,5 +369,5 @@ async def test_a_node_waits_for_its_certificate_to_become_valid(
     assert (await Secrets.load(config)).certificates is not None
     install(tmp_path / "node", [Minimal("node", ca, (DAY_S, 2 * DAY_S))], [ca])
     monkeypatch.setattr("raftkv.server.secrets._RETRY_S", 0)
-    with pytest.raises(StartError, match=r"not yet valid\. Check this machine's clock"):
+    with pytest.raises(StartError, match=r"not yet valid.*\. Check this machine's clock"):
         await Secrets.load(config)

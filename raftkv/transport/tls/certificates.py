@@ -19,7 +19,7 @@ from raftkv.transport.tls.verified import Authorities, NodeContext, VerifiedConn
 
 _STEPS = 8  # of a handshake; it takes three
 _PEM = re.compile(rb"-----BEGIN [A-Z ]*CERTIFICATE-----([^-]*)")
-_NOT_YET_VALID = "certificate is not yet valid"
+_NOT_YET_VALID = 9
 
 
 @dataclass(frozen=True, slots=True)
@@ -68,10 +68,10 @@ class Contexts:
         return self.first_to_expire.expires_s
 
 
-_ADVICE = {
+_ADVICE = {  # by OpenSSL's X509_V_ERR codes: its texts differ between versions
     _NOT_YET_VALID: "Check this machine's clock",
-    "unable to get local issuer certificate": "--tls-ca must contain the CA that signed it",
-    "unsuitable certificate purpose": "A node's needs the extended key usages serverAuth and clientAuth",
+    20: "--tls-ca must contain the CA that signed it",
+    26: "A node's needs the extended key usages serverAuth and clientAuth",
 }
 
 
@@ -135,10 +135,10 @@ def _try(files: TlsFiles, peers: ssl.SSLContext, outgoing: ssl.SSLContext, host:
     try:
         return _shake_hands(peers, outgoing, host)
     except ssl.SSLError as error:
-        reason = reason_of(error)
-        advice = f". {_ADVICE[reason]}" if reason in _ADVICE else ""
-        kind = NotYetValid if reason == _NOT_YET_VALID else CertificateError
-        raise kind(f"{files.certificate} can't be used: {reason}{advice}") from None
+        code = getattr(error, "verify_code", 0)
+        advice = f". {_ADVICE[code]}" if code in _ADVICE else ""
+        kind = NotYetValid if code == _NOT_YET_VALID else CertificateError
+        raise kind(f"{files.certificate} can't be used: {reason_of(error)}{advice}") from None
 
 
 def _shake_hands(of_server: ssl.SSLContext, of_client: ssl.SSLContext, host: str = "") -> Certificate:
