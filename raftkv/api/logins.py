@@ -30,7 +30,7 @@ from raftkv.database.sessions import Authentication, Session
 from raftkv.database.usage import Usage
 from raftkv.database.user_database import UserDatabase
 from raftkv.errors import RaftkvError, Unauthenticated
-from raftkv.known_cluster import CERTIFIED, FORWARDED, NODE_TOKEN
+from raftkv.known_cluster import CERTIFIED, FORWARDED, NODE_TOKEN, SENDER
 
 HEADER = "Authorization"
 
@@ -73,7 +73,10 @@ class Logins:
             await self.catch_up(deadline, shows_state=shows_state)
         database = await self.find(http)
         if self.is_forwarded_by_node(http):  # that node counts the user's requests
-            return UserDatabase(self._database, replace(database.session, is_counted=False))
+            session = replace(database.session, is_counted=False)
+            if CERTIFIED in http.headers:  # only the node's own token may prove it, which can be revoked
+                session = session.only_while(lambda: self.is_forwarded_by_node(http))
+            return UserDatabase(self._database, session)
         return database
 
     def is_forwarded_by_node(self, http: web.BaseRequest) -> bool:
@@ -115,7 +118,8 @@ class Logins:
         if CERTIFIED in http.headers and not self.is_forwarded_by_node(http):
             raise Unauthenticated(f"only nodes may send {CERTIFIED}, with requests that they forward")
         name = http.headers.get(CERTIFIED) if FORWARDED in http.headers else _certified(http.transport)
-        if name == NODE_URI:
+        is_call = SENDER in http.headers and FORWARDED not in http.headers  # its token may be another group's
+        if name == NODE_URI and (is_call or not given):
             return self._find_or_check("\0\0", self._authentication.by_node)
         if not given:
             found = self._of_name(unquote(name or ""))

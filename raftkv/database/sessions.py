@@ -6,7 +6,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable
-from dataclasses import KW_ONLY, dataclass, field
+from dataclasses import KW_ONLY, dataclass, field, replace
 from hashlib import blake2b, sha256
 from hmac import compare_digest
 from secrets import token_bytes
@@ -52,6 +52,10 @@ class Session:
             return self.access is not None
         except Unauthenticated:
             return False
+
+    def only_while(self, holds: Callable[[], bool]) -> Session:
+        """The same, but it also ends if ``holds`` is false after a change of accounts or root tokens."""
+        return replace(self, _holds=lambda: self._holds() and holds())
 
     def _renew(self) -> None:
         if self.expires_s <= time() or not self._holds():

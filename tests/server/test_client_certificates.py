@@ -13,14 +13,18 @@ import aiohttp
 import grpc
 import pytest
 
-from raftkv import AsyncClient, Node, Unauthenticated
+from raftkv import AsyncClient, Node, PermissionDenied, Unauthenticated
 from raftkv.api.app import ROUTES
 from raftkv.api.etcd.calls import GRPC_METHODS, JSON_METHODS
+from raftkv.api.etcd.server import SERVICES
 from raftkv.client.requests import Request, json_request
 from raftkv.config import Config
 from raftkv.errors import StartError
 from tests.certificates import node_files, user_files
+from tests.server.test_credentials import create_token, put
 from tests.server.test_embedding import DEADLINE_S, configs
+
+assert SERVICES  # importing them fills the tables of methods
 
 ADVICE = "requires a client certificate"
 PROBES = [("GET", "/livez"), ("HEAD", "/livez"), ("GET", "/readyz"), ("GET", "/health"), ("OPTIONS", "/")]
@@ -104,6 +108,21 @@ async def test_a_token_does_not_replace_the_certificate(tmp_path: Path) -> None:
         async with AsyncClient(node.url, ca=ca, token=token) as only_token:
             with pytest.raises(Unauthenticated, match=ADVICE):
                 await only_token.get("k")
+
+
+async def test_a_token_names_the_user_even_with_the_certificate_of_a_node(tmp_path: Path) -> None:
+    """As for the commands in a pod."""
+    ca, cert, key = node_files()
+    (file := tmp_path / "root.token").write_text("0123456789abcdef" * 2)
+    async with Node(*requiring(tmp_path, root_token_file=file)) as node:
+        async with AsyncClient(node.url, ca=ca, cert=cert, key=key) as admin:
+            await admin.ready(timeout=DEADLINE_S)
+            await put(admin, "/v1/users/ada", {"roles": []})
+            token = await create_token(admin, "ada")
+        for given, error in ((token, PermissionDenied), ("x" * 30, Unauthenticated)):
+            async with AsyncClient(node.url, ca=ca, cert=cert, key=key, token=given) as client:
+                with pytest.raises(error):
+                    await client.put("k", "v")
 
 
 async def test_before_the_cluster_is_created(tmp_path: Path) -> None:

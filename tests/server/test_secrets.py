@@ -18,10 +18,11 @@ import aiohttp
 import pytest
 
 from raftkv import AsyncClient, Node, Unauthenticated
-from raftkv.certificate_names import common_name
+from raftkv.certificate_names import NODE_URI, common_name
 from raftkv.client.requests import Request, json_request
 from raftkv.config import Config
 from raftkv.errors import StartError
+from raftkv.known_cluster import CERTIFIED, FORWARDED, NODE_TOKEN, RECEIVER, SENDER
 from raftkv.server.secrets import Secrets
 from raftkv.transport.tls.certificates import TlsFiles
 from tests.certificates import DAY_S, HOST, Minimal, install
@@ -109,19 +110,41 @@ async def test_a_file_that_is_being_written_is_not_loaded(tmp_path: Path) -> Non
     assert secrets.root_tokens() == (NEW,)
 
 
-async def test_a_watch_ends_with_its_root_token(tmp_path: Path) -> None:
-    config, file = with_token(tmp_path)
-    headers = {"Authorization": f"Bearer {OLD}", "Accept": "text/event-stream"}
+async def watch_until_rotation(node: Node, file: Path, key: str, proof: dict[str, str]) -> None:
     async with (
-        running(config) as node,
-        aiohttp.ClientSession(node.url) as http,
-        http.get("/v1/watch?prefix=k", headers=headers) as watch,
+        aiohttp.ClientSession(node.url, headers={**proof, "Accept": "text/event-stream"}) as http,
+        http.get(f"/v1/watch?key={key}") as watch,
         node.client() as client,
     ):
-        assert watch.status == 200
+        assert watch.status == 200, await watch.text()
         await rotate(node, file, NEW)
-        await client.put("k", "unseen")
+        await client.put(key, "unseen")
         assert b"unseen" not in await watch.read()
+
+
+async def test_a_watch_ends_with_its_root_token(tmp_path: Path) -> None:
+    config, file = with_token(tmp_path)
+    async with running(config) as node:
+        await watch_until_rotation(node, file, "k", {"Authorization": f"Bearer {OLD}"})
+
+
+@pytest.mark.slow
+async def test_a_forwarded_watch_ends_with_the_root_token_of_its_node(tmp_path: Path) -> None:
+    """If nothing else proves that its client has shown a certificate."""
+    (config, file), (other_config, _) = with_token(tmp_path / "a"), with_token(tmp_path / "b")
+    async with (
+        running(config) as home,
+        Node(other_config) as other,
+        home.client(timeout=DEADLINE_S) as client,
+    ):
+        await add_group(other, client)
+        groups = {
+            SENDER: str(other.database.sharding.identity),
+            RECEIVER: str(home.database.sharding.identity),
+        }
+        await watch_until_rotation(
+            home, file, "k", {FORWARDED: HOST, NODE_TOKEN: OLD, CERTIFIED: NODE_URI, **groups}
+        )
 
 
 @pytest.mark.parametrize("is_client_first", [True, False])
@@ -177,9 +200,14 @@ async def test_the_token_is_replaced_before_the_cluster_is_created(tmp_path: Pat
         assert await status(OLD) == 401
 
 
-async def shard(home: Node, other: Node, client: AsyncClient) -> None:
+async def add_group(other: Node, client: AsyncClient) -> None:
+    await other.barrier(timeout=DEADLINE_S)
+    await client._caller.call(json_request("POST", "/v1/groups", {"name": "g2", "urls": [other.url]}))
+
+
+async def shard(other: Node, client: AsyncClient) -> None:
     call = client._caller.call
-    await call(json_request("POST", "/v1/groups", {"name": "g2", "urls": [other.url]}))
+    await add_group(other, client)
     await call(Request("POST", "/v1/moves"))
     while not other.database.sharding.shards or sum(map(bool, other.database.sharding.shards.serving)) < 8:
         await call(Request("GET", "/v1/shards"))
@@ -195,7 +223,7 @@ async def test_groups_reach_each_other_at_each_step_of_a_rotation(tmp_path: Path
             client = await stack.enter_async_context(node.client(learn=False, timeout=DEADLINE_S))
             await client.ready(timeout=DEADLINE_S)
             groups.append((node, file, client))
-        await shard(groups[0][0], groups[1][0], groups[0][2])
+        await shard(groups[1][0], groups[0][2])
         for tokens in ([OLD, NEW], [NEW, OLD], [NEW]):
             for node, file, _ in groups:
                 await rotate(node, file, *tokens)
@@ -203,6 +231,10 @@ async def test_groups_reach_each_other_at_each_step_of_a_rotation(tmp_path: Path
                     for number in range(10):
                         await client.put(f"k{number}", "v")
                     assert len([each async for each in client.scan(prefix="k")]) == 10
+        for node, file, _ in groups:  # without these steps, they do once all have the new file
+            await rotate(node, file, OLD)
+        for number in range(10):
+            await groups[0][2].put(f"k{number}", "v")
 
 
 # -- certificates ------------------------------------------------------------------------------------------
@@ -357,7 +389,7 @@ async def test_a_node_shows_other_groups_only_a_certificate_that_it_has_loaded(t
     ):
         await client.ready(timeout=DEADLINE_S)
         install(tmp_path / "first", [Minimal("node", ca, (DAY_S, 2 * DAY_S))], [ca])
-        await shard(home, node, client)
+        await shard(node, client)
 
 
 @pytest.mark.slow
