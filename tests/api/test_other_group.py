@@ -120,6 +120,21 @@ def test_a_waiter_keeps_its_place_in_a_move_after_its_timeout(
     assert not len(groups.other.service.machine.tokens), "nodes use up no idempotency keys"
 
 
+def test_a_waiter_outlasts_a_time_in_which_no_group_has_the_lock(
+    groups: Groups, loop_thread: LoopThread
+) -> None:
+    home = groups.home
+    author, epoch = home.service.cluster_id, 9
+    with join_queue(groups, home, "locks"):
+        home.wait(lambda: len(home.service.hub) == 2)
+        loop_thread.skip(30)  # more than its timeout
+        home.run(home.service.propose(encode_step(author, Step.FREEZE, SHARD, epoch)))
+        home.wait(lambda: home.service.hub.beat() or not len(home.service.hub))
+        home.run(home.service.propose(encode_step(author, Step.THAW, SHARD, epoch)))
+        home.wait(lambda: len(home.service.hub) == 2 or home.is_idle)
+        assert (home.is_idle, places(home, "locks")) == (False, 2)
+
+
 def test_a_move_does_not_restart_a_wait(groups: Groups, loop_thread: LoopThread) -> None:
     with join_queue(groups, groups.home, "locks", wait="100s") as client:
         groups.home.wait(lambda: len(groups.home.service.hub) == 2)
