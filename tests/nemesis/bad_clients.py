@@ -15,6 +15,7 @@ from contextlib import ExitStack, closing, suppress
 from tests.cluster.access import credentials, tls
 from tests.cluster.connection import Connection, NoResponse, NotSent
 from tests.cluster.harness import Node
+from tests.nemesis.bank import ACCOUNTS, KEYS
 from tests.nemesis.http_client import UNAVAILABLE
 from tests.nemesis.pause import pause
 
@@ -24,11 +25,11 @@ NOT_READING = 20  # of the leaked connections: so many watch everything, and as 
 LISTINGS = 200
 CONNECT_TIMEOUT_S = 1.0
 TIMEOUT_MS = 1_000
-# With a dozen keys, comparing so many ranges exceeds the budget of a command. Only nodes that apply it can
+# Comparing so many ranges, here of one shard, exceeds the budget of a command. Only nodes that apply it can
 # notice.
 RANGES = 400
-ALL_EXIST = {"key": "a", "end": "z", "target": "version", "op": ">", "value": 0}
-COSTLY_KEY = "costly"
+ALL_EXIST = {"key": ACCOUNTS[0], "end": ACCOUNTS[-1], "target": "version", "op": ">", "value": 0}
+COSTLY_KEY = f"{KEYS}costly"
 """The key that a costly command would write. It must never exist."""
 
 
