@@ -41,6 +41,7 @@ IMPURE_BUILTINS = frozenset({"breakpoint", "eval", "exec", "hash", "id", "input"
 SLEEPS = {
     "tests/etcd/servers.py::until": "real processes are polled, with a deadline",
     "tests/cluster/harness.py::until": "real processes are polled, with a deadline and their logs on failure",
+    "tests/administration/machines.py::until": "real processes are polled, with a deadline",
     "tests/cluster/load.py::_open_loop": "writes are sent at a fixed rate",
     "tests/nemesis/pause.py::pause": "faults have a duration, and clients pause; no test depends on it",
     "tests/client/test_discovery.py::pause": "in virtual time",

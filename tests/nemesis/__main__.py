@@ -45,6 +45,7 @@ SELF_TEST = {
     "leases-never-expire": (Kind.KILL,),
     "locks-without-queue": (Kind.KILL,),
     "permissions-ignored": (Kind.KILL,),
+    "moves-lose-keys": (Kind.MOVE_SHARD, Kind.MOVE_SHARD),
 }
 SELF_TEST_SECURED = frozenset({"permissions-ignored"})
 SELF_TEST_NODES = 3
@@ -168,6 +169,7 @@ def self_test(options: argparse.Namespace, root: Path, machine: Machine) -> int:
             False,
             machine.capabilities,
             bug=bug,
+            groups=1 if GROUP_FAULTS.isdisjoint(kinds) else 3,
             secure=bug in SELF_TEST_SECURED,
         )
         report = run_one(settings, [window_of(kinds)], f"bug {bug}")

@@ -9,15 +9,17 @@ from __future__ import annotations
 import asyncio
 import sys
 import threading
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from contextlib import AbstractContextManager, contextmanager, suppress
 from unittest import mock
 
 from raftkv.cli import main as command_line
 from raftkv.database import queues
 from raftkv.database.sessions import Session
+from raftkv.kv import copying
 from raftkv.kv.lease import Leases
 from raftkv.kv.places import Place
+from raftkv.kv.state import State
 from raftkv.server.driver import Driver
 from raftkv.server.revisions import RevisionWaiters
 from raftkv.storage.disk import OsAppendFile
@@ -168,7 +170,18 @@ def permissions_ignored() -> AbstractContextManager[object]:
     return mock.patch.object(Session, "require_key", return_value=None)
 
 
+def moves_lose_keys() -> AbstractContextManager[object]:
+    """A move copies only the changes that are made meanwhile."""
+    read_rows = copying.read_rows
+
+    def read_none(state: State, shards: Collection[int], after: bytes) -> copying.Piece:
+        return read_rows(state, (), after)
+
+    return mock.patch.object(copying, "read_rows", read_none)
+
+
 BUGS = {
+    "moves-lose-keys": moves_lose_keys,
     "permissions-ignored": permissions_ignored,
     "leases-never-expire": leases_never_expire,
     "lease-reads-without-lease": lease_reads_without_lease,
