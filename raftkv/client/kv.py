@@ -66,6 +66,7 @@ class KvCalls(Calls):
         ``since``.
 
         ``timeout``: in addition to ``wait``. Changes between two calls may be missed; a watch gets them all.
+        It also returns if a change can't be ruled out: after a compaction, or when the key's shard has moved.
         """
         loop = asyncio.get_running_loop()
         deadline = loop.time() + seconds(wait)

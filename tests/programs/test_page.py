@@ -66,6 +66,13 @@ def test_the_corrected_program_passes(tmp_path: Path, name: str) -> None:
     play(tmp_path, WITH_CONDITION, name, scaled(20))
 
 
+@pytest.mark.deep
+def test_the_standby_takes_over_after_an_hour(tmp_path: Path) -> None:
+    (tmp_path / "page.py").write_text(CODE)
+    test = runpy.run_path(str(tmp_path / "page.py"))["test_the_standby_takes_over"].__wrapped__
+    simulate(seeds=1, duration="1h")(test)()
+
+
 def run_pytest(directory: Path, *arguments: str, hash_seed: str = "0") -> str:
     (directory / "test_report.py").write_text(CODE)
     return subprocess.run(

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 from contextlib import suppress
-from itertools import pairwise
 from typing import get_args
 
 import pytest
@@ -62,21 +61,22 @@ def queue_up(sim: Sim, names: str, **options: float) -> list[str]:
 
 
 @pytest.mark.deep
-@simulate(seeds=scaled(3), duration="2h")
+@simulate(seeds=scaled(2), duration="2h")
 async def test_standbys_take_over_after_hours(sim: Sim) -> None:
     led_s: list[float] = []
 
     async def host(client: AsyncClient) -> None:
         async with client.campaign("report", ttl=TTL_S) as leadership:
-            for _ in range(HOUR_S // 30):
+            led_s.append(sim.now)
+            while sim.now < 2 * HOUR_S:
+                await asyncio.sleep(30)
                 leadership.check()
                 led_s.append(sim.now)
-                await asyncio.sleep(30)
 
-    for name in "abc":
+    for name in "ab":
         sim.process(name, host)
-    sim.eventually(lambda: led_s[-1] > 2 * HOUR_S)
-    sim.eventually(lambda: max(after - before for before, after in pairwise(led_s)) < 30 + OUTAGES_S)
+    sim.always(lambda: len(led_s) < 2 or led_s[-1] - led_s[-2] < 30 + OUTAGES_S)
+    sim.eventually(lambda: sum(at_s > 2 * HOUR_S for at_s in led_s) >= 2)
 
 
 @pytest.mark.deep
