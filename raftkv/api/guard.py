@@ -32,7 +32,7 @@ from multidict import MultiMapping
 from raftkv.api.response import Headers, Response
 from raftkv.dashboard import origins_of
 from raftkv.database import Database, Service
-from raftkv.errors import BadRequest, CrossSite, UnknownHost, WrongCluster
+from raftkv.errors import BadRequest, CrossSite, NoQuorum, UnknownHost, WrongCluster
 from raftkv.known_cluster import FORWARDED, HEADER, RECEIVER, SENDER
 from raftkv.kv.owners import GroupIdentity
 
@@ -64,7 +64,7 @@ class Guard:
         self._origins = frozenset(origins)
 
     def check(self, message: RawRequestMessage) -> None:
-        """Raises ``BadRequest``, ``UnknownHost``, ``CrossSite`` or ``WrongCluster``."""
+        """Raises ``BadRequest``, ``UnknownHost``, ``CrossSite``, ``WrongCluster`` or ``NoQuorum``."""
         headers, url = message.headers, message.url
         hosts = headers.getall("Host", ())
         if len(hosts) > 1 or (not hosts and message.version == HttpVersion11):
@@ -82,6 +82,12 @@ class Guard:
         known = headers.get(HEADER, service.cluster_id)
         if known != service.cluster_id and not self._sharding.has_group(known):
             previous = list(service.previous_cluster_ids)
+            if known not in previous and service.staleness_ms() is None:
+                raise NoQuorum(
+                    "this node has just started, and doesn't know yet whether the cluster that the request "
+                    "names is a group of its store",
+                    retry_after_ms=100,
+                )
             raise WrongCluster(
                 f"this node belongs to cluster {service.cluster_id}, not to {headers[HEADER][:64]!r}",
                 extra={"cluster_id": service.cluster_id, "previous_cluster_ids": previous},

@@ -58,3 +58,14 @@ def test_a_request_for_another_cluster_is_refused(
         assert reply.json["cluster_id"] == OWNER.cluster_id
         assert reply.json["previous_cluster_ids"] == ["fedcba9876543210"]
         assert len(node.service.commands) == known
+
+
+def test_a_node_that_has_just_started_calls_no_cluster_wrong(node: RestNode, client: Connection) -> None:
+    """Its table of groups may still be in the log. A cluster that it was restored from is known, though."""
+    unknown = ("Raftkv-Cluster", "1111111111111111")
+    node.service.staleness = None
+    assert client.request("PUT", "/v1/kv/a", [unknown], b"1").json["code"] == "no_quorum"
+    assert client.request("PUT", "/v1/kv/a", [OTHER], b"1").json["code"] == "wrong_cluster"
+    node.service.staleness = 0.0
+    assert client.request("PUT", "/v1/kv/a", [unknown], b"1").json["code"] == "wrong_cluster"
+    assert not node.service.commands
