@@ -104,7 +104,8 @@ class Service(Protocol):
     def backup(self) -> Backup:
         """The state machine as it is now.
 
-        Raises ``NoQuorum`` if nothing has been applied yet, ``TooManyRequests`` if too many are being read.
+        Raises ``NoQuorum`` if nothing has been applied yet, ``TooManyRequests`` if too many are being read,
+        and ``BadRequest`` if the node has a program's own state machine.
         """
         ...
 

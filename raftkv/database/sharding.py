@@ -243,6 +243,8 @@ class Sharding:
             self._require_decoded(self.shards, msgpack.unpackb(command, use_list=True))
 
     def _require_decoded(self, shards: Shards, command: Any) -> int | None:
+        if command[0] in (Opcode.KEEP_ALIVE, Opcode.REVOKE):
+            self.require_lease(command[1])
         try:
             shard = shards.shard_of(command)
         except SeveralShards as error:
@@ -265,8 +267,12 @@ class Sharding:
             raise
 
     def require_lease(self, lease: int) -> None:
-        if self.shards is not None:
-            self.require(self.shards.shard_of_lease(lease))
+        if self.shards is None:
+            return
+        shard = self.shards.shard_of_lease(lease)
+        if shard is None and not self.is_home:
+            raise ShardMoved(f"lease {lease} is older than the shards, so only the home cluster can have it")
+        self.require(shard)
 
     def moved(self, shard: int) -> ShardMoved:
         shards = self.shards

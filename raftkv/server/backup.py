@@ -6,7 +6,8 @@ from collections.abc import Generator, Iterator
 
 from raftkv.consensus.membership import encode_membership
 from raftkv.consensus.types import SnapshotMeta
-from raftkv.errors import NoQuorum, TooManyRequests
+from raftkv.errors import BadRequest, NoQuorum, TooManyRequests
+from raftkv.kv.hosted import HostMachine
 from raftkv.kv.machine import KvMachine
 from raftkv.kv.snapshot import Export
 from raftkv.replica.replica import Replica
@@ -47,6 +48,11 @@ class MachineBackup(Iterator[bytes]):
 
 def backup_of(owner: FileOwner, replica: Replica, machine: KvMachine) -> MachineBackup:
     """``machine``, which is ``replica``'s, as it is now. Raises as ``ports.Service.backup``."""
+    if isinstance(machine, HostMachine):
+        raise BadRequest(
+            "this cluster has a state machine of its own, and backups only support keys. Let your program "
+            "save its state"
+        )
     applied = replica.last_applied
     if not applied:
         raise NoQuorum(
