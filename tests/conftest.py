@@ -22,6 +22,12 @@ def pytest_addoption(parser: pytest.Parser) -> None:
         action="store_true",
         help="renew the expected output in tests/scripts; read the diff before you commit it",
     )
+    parser.addoption(
+        "--configurations",
+        metavar="PATTERN",
+        help="run tests/contract in these configurations, such as 'moving-*-rest-new'; '*': in all",
+    )
+    parser.addoption("--promises", metavar="TEXT", default="", help="only those with TEXT in their name")
 
 
 def pytest_configure() -> None:

@@ -10,7 +10,7 @@ import multiprocessing
 import os
 import subprocess
 import sys
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 
 _context = multiprocessing.get_context("forkserver")
@@ -18,15 +18,18 @@ _context.set_forkserver_preload(["tests.cluster.preloaded"])
 
 
 class ForkedNode(subprocess.Popen[bytes]):
-    """``raftkv serve`` with these arguments. Its output is appended to ``log_path``.
+    """``raftkv serve`` with these arguments, or else ``main``. Its output is appended to ``log_path``.
 
     It has the methods of ``Popen`` that ``launcher.NodeProcess`` needs.
     """
 
-    def __init__(self, arguments: Sequence[str], log_path: Path) -> None:  # Popen's would run a program
+    def __init__(
+        self, arguments: Sequence[str], log_path: Path, main: Callable[[], None] | None = None
+    ) -> None:
+        # NB: Popen's would run a program.
         self.args = ["raftkv", "serve", *arguments]
         self._process = _context.Process(
-            target=_run, args=(self.args, dict(os.environ), log_path), daemon=True
+            target=_run, args=(self.args, dict(os.environ), log_path, main), daemon=True
         )
         self._process.start()
         assert self._process.pid is not None
@@ -49,7 +52,9 @@ class ForkedNode(subprocess.Popen[bytes]):
             os.kill(self.pid, sig)
 
 
-def _run(arguments: list[str], environment: Mapping[str, str], log_path: Path) -> None:
+def _run(
+    arguments: list[str], environment: Mapping[str, str], log_path: Path, main: Callable[[], None] | None
+) -> None:
     """Runs in the new process."""
     os.setsid()
     os.environ.clear()
@@ -58,7 +63,7 @@ def _run(arguments: list[str], environment: Mapping[str, str], log_path: Path) -
         os.dup2(nothing.fileno(), 0)
         os.dup2(log.fileno(), 1)
         os.dup2(log.fileno(), 2)
-    from raftkv.cli import main  # noqa: PLC0415 # already imported, see preloaded.py
+    from raftkv import cli  # noqa: PLC0415 # already imported, see preloaded.py
 
     sys.argv = arguments
-    main()
+    (main or cli.main)()

@@ -17,15 +17,21 @@ from tests.etcd.servers import DEADLINE_S
 METHODS = {path.decode().rpartition("/")[2]: each for path, each in GRPC_METHODS.items()}
 
 
+def message_types(name: str) -> tuple[str, Any, Any]:
+    """The path of one of etcd's methods, such as "Put", and the classes of its request and response."""
+    method = METHODS[name]
+    return method.grpc_path, class_of(method.request), class_of(method.response)
+
+
 class Grpc:
     def __init__(self, port: int) -> None:
         self.channel = grpc.insecure_channel(f"127.0.0.1:{port}", [("grpc.max_receive_message_length", -1)])
         self.metadata: dict[str, str] = {}
 
     def stream(self, name: str, *requests: dict[str, Any]) -> Any:
-        method = METHODS[name]
-        sent = [class_of(method.request)(**each).SerializeToString() for each in requests]
-        call = self.channel.stream_stream(method.grpc_path, None, class_of(method.response).FromString)
+        path, request, response = message_types(name)
+        sent = [request(**each).SerializeToString() for each in requests]
+        call = self.channel.stream_stream(path, None, response.FromString)
         return call(iter(sent), timeout=DEADLINE_S, metadata=list(self.metadata.items()))
 
     def __call__(self, name: str, /, **request: Any) -> Any:

@@ -1,0 +1,117 @@
+"""The dimensions of the suite, and the combinations of them that it runs."""
+
+from __future__ import annotations
+
+from enum import StrEnum
+from itertools import product
+from typing import NamedTuple
+
+
+class Topology(StrEnum):
+    ONE = "one"  # a single node
+    THREE = "three"  # one group of three nodes
+    THROUGH = "through"  # clients ask a group that doesn't have their keys
+    MOVING = "moving"  # their shard moves back and forth between two groups
+
+
+class Security(StrEnum):
+    OPEN = "open"
+    TOKENS = "tokens"
+    MUTUAL_TLS = "mtls"
+
+
+class Api(StrEnum):
+    """The front end."""
+
+    REST = "rest"
+    CLIENT = "client"
+    ASYNC_CLIENT = "async"
+    ETCD = "etcd"
+    EMBEDDED = "embedded"
+
+
+class Past(StrEnum):
+    NEW = "new"
+    RESTARTED = "restarted"
+    RESTORED = "restored"
+    IMPORTED = "imported"
+
+
+class Configuration(NamedTuple):
+    topology: Topology
+    security: Security
+    api: Api
+    past: Past
+
+    @classmethod
+    def named(cls, name: str) -> Configuration:
+        topology, security, api, past = name.split("-")
+        return cls(Topology(topology), Security(security), Api(api), Past(past))
+
+    @property
+    def name(self) -> str:
+        return "-".join(self)
+
+    @property
+    def is_sharded(self) -> bool:
+        return self.topology in (Topology.THROUGH, Topology.MOVING)
+
+    @property
+    def is_replicated(self) -> bool:
+        return self.topology != Topology.ONE
+
+    @property
+    def is_secured(self) -> bool:
+        return self.security != Security.OPEN
+
+    @property
+    def has_tls(self) -> bool:
+        return self.security == Security.MUTUAL_TLS
+
+    @property
+    def is_supported(self) -> bool:
+        """``unsupported.py`` checks what happens otherwise."""
+        return not (self.api == Api.ETCD and self.is_sharded)
+
+
+def _named(names: str) -> list[Configuration]:
+    return [Configuration.named(name) for name in names.split()]
+
+
+SUPPORTED = [
+    configuration
+    for values in product(Topology, Security, Api, Past)
+    if (configuration := Configuration(*values)).is_supported
+]
+
+# Together, these two lists have every supported pair of values. A test names the pairs that are missing.
+BEFORE_EACH_COMMIT = _named("""
+    three-tokens-client-restarted
+    through-mtls-rest-restored
+""")
+IN_DEPTH = _named("""
+    one-open-rest-imported
+    three-open-rest-new
+    moving-tokens-rest-restarted
+
+    one-mtls-client-new
+    through-open-client-imported
+    moving-tokens-client-restored
+
+    one-tokens-async-restored
+    three-mtls-async-imported
+    through-tokens-async-new
+    moving-open-async-restarted
+
+    one-open-etcd-restarted
+    one-mtls-etcd-imported
+    three-tokens-etcd-restored
+    three-mtls-etcd-new
+
+    one-tokens-embedded-imported
+    three-open-embedded-restored
+    through-mtls-embedded-restarted
+    moving-mtls-embedded-new
+
+    moving-tokens-rest-imported
+""")
