@@ -1,81 +1,16 @@
-"""The leader is killed or paused: no write of the other nodes' clients fails, is lost or is applied twice."""
+"""Conditional writes while leaders are killed. For plain writes and paused leaders, see tests/contract."""
 
 from __future__ import annotations
 
 import asyncio
-import signal
 from pathlib import Path
 
 import aiohttp
 import pytest
 
 from tests.cluster.harness import Cluster, Node, running
-from tests.cluster.load import Load, Writes
 
 pytestmark = pytest.mark.cluster
-
-
-async def test_kill_the_leader_under_load(tmp_path: Path) -> None:
-    """Requests through the two other nodes must not fail, and the killed node must catch up."""
-    async with running(tmp_path) as cluster:
-        writes = Writes()
-        for number in range(3):
-            leader = await cluster.leader()
-            survivors = cluster.others(leader)
-            async with Load(survivors, f"load/{number}/", writes=writes) as load:
-                await load.until_acknowledged(200)
-                leader.kill()
-                await load.until_acknowledged(200)
-                assert await leader.exit_code() == -signal.SIGKILL
-                leader.start()
-                await cluster.caught_up(leader)
-            assert not writes.failures
-            for node in survivors:
-                await writes.check(cluster, node, "load/")
-        for node in cluster.nodes:
-            await writes.check(cluster, node, "load/")
-
-
-async def test_a_paused_leader(tmp_path: Path) -> None:
-    """SIGSTOP: the others elect a new leader. When the old one continues, it must not return old data.
-
-    The reads are in its socket buffers before it continues. So it processes them before the new leader's
-    messages, while it still believes that it is the leader.
-    """
-    async with running(tmp_path) as cluster:
-        for number in range(3):
-            leader = await cluster.leader()
-            others = cluster.others(leader)
-            assert (await cluster.put(leader, "key", f"old {number}")).status in (200, 201)
-            leader.signal(signal.SIGSTOP)
-            await cluster.leader(among=others)
-            assert (await cluster.put(others[0], "key", f"new {number}")).status == 200
-            reads = await asyncio.gather(*(ask(leader, "/v1/kv/key?timeout=3s") for _ in range(50)))
-            writes = [
-                asyncio.create_task(cluster.put(leader, f"late/{number}/{i}", "late", "?timeout=3s"))
-                for i in range(20)
-            ]
-            leader.signal(signal.SIGCONT)
-            after = await asyncio.gather(*(cluster.get(leader, "key") for _ in range(50)))
-            assert {reply.raw for reply in after} == {b"new %d" % number}
-            for reader, writer in reads:
-                answer = await reader.read()
-                assert answer.startswith(b"HTTP/1.1 503") or answer.endswith(b"\r\n\r\nnew %d" % number)
-                writer.close()
-            # Writes that it accepted as the leader are submitted to the new leader, and applied once.
-            assert {(reply.status, reply.body["version"]) for reply in await asyncio.gather(*writes)} == {
-                (201, 1)
-            }
-            await cluster.leader()
-            await cluster.caught_up(leader)
-
-
-async def ask(node: Node, path: str) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
-    """Send a GET without waiting for the response. A paused node has it in its socket buffer."""
-    reader, writer = await asyncio.open_connection("127.0.0.1", node.port)
-    writer.write(f"GET {path} HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n".encode())
-    await writer.drain()
-    return reader, writer
 
 
 @pytest.mark.deep

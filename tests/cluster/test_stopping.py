@@ -14,28 +14,6 @@ from tests.cluster.load import Load, Writes
 pytestmark = pytest.mark.cluster
 
 
-async def test_sigterm_under_load(tmp_path: Path) -> None:
-    """The exit code is 0, and no acknowledged write is lost. Requests through the other nodes don't fail."""
-    async with running(tmp_path) as cluster:
-        writes, others_writes = Writes(), Writes()
-        for number in range(2):
-            leader = await cluster.leader()
-            others = cluster.others(leader)
-            async with (
-                Load(others, f"others/{number}/", writes=others_writes) as other_load,
-                Load([leader], f"own/{number}/", writes=writes) as load,
-            ):
-                await load.until_acknowledged(50)
-                await leader.terminate()
-                await other_load.until_acknowledged(100)
-            assert not others_writes.failures
-            leader.start()
-            await cluster.caught_up(leader)
-        for node in cluster.nodes:
-            await writes.check(cluster, node, "own/")
-            await others_writes.check(cluster, node, "others/")
-
-
 async def test_sigterm_answers_requests_in_flight(tmp_path: Path) -> None:
     """Without a majority, requests wait. A node that stops must respond to them with their outcome."""
     async with running(tmp_path) as cluster:

@@ -456,7 +456,7 @@ _ETCD_ERRORS = {
     "permission denied": "permission_denied",
     "requested lease not found": "no_such_lease",
     "has been compacted": "compacted",
-    "work": "too_costly",
+    "the operation needs": "too_costly",
     "there is no connection available": "unreachable",
 }
 

@@ -243,12 +243,16 @@ async def a_watch_gets_each_change_once_and_in_order(store: Store) -> None:
     when=lambda c: c.is_replicated,
 )
 async def the_others_continue_when_the_leader_crashes(store: Store) -> None:
-    async with Writers(store) as writers, Register(store) as register:
-        await writers.progress()
-        (await store.leader()).kill()
-        await writers.progress()
+    leader = await store.leader()
+    others = [node for node in store.entries if node is not leader]
+    async with Writers(store, others, DEADLINE_S) as patient, Writers(store), Register(store) as register:
+        await patient.progress()
+        leader.kill()
+        await patient.progress()
         await register.progress()
         await store.after_a_move()
+    if not store.configuration.is_sharded:  # else they may have been forwarded to the leader
+        assert not patient.failures
 
 
 @promise("a minority of the nodes crashes, hangs or is cut off", when=lambda c: c.is_replicated)
@@ -262,7 +266,7 @@ async def the_others_continue_when_any_node_hangs(store: Store) -> None:
 
 @promise("a process is paused", when=lambda c: c.is_replicated)
 async def a_paused_leader_returns_no_old_value(store: Store) -> None:
-    """The reads wait in its sockets, so it may get them before it hears of its successor."""
+    """The requests wait in its sockets, so it may get them before it hears of its successor."""
     key = store.key()
     async with store.shard_at_rest():
         leader = await store.leader()
@@ -273,20 +277,22 @@ async def a_paused_leader_returns_no_old_value(store: Store) -> None:
         writer = store.connect(None, *(node for node in store.owners if node is not leader))
         await writer.put(key, "new")
         reads = asyncio.gather(*(reader.get(key) for reader in readers))
-        await writer.get(key)  # meanwhile, the reads are sent
+        late = asyncio.create_task(readers[0].put(store.key("late"), "v"))
+        await writer.get(key)  # meanwhile, they are sent
         leader.resume()
         assert {entry.value for entry in await reads} == {"new"}
+        assert Entry("v", await late, version=1) == await writer.get(store.key("late"))
 
 
 @promise("a node is stopped with SIGTERM", when=lambda c: c.is_replicated)
 async def no_request_to_the_others_fails_when_the_leader_is_stopped(store: Store) -> None:
     leader = await store.leader()
     others = [node for node in store.entries if node is not leader]
-    async with Writers(store, others, timeout_s=DEADLINE_S) as writers:
-        await writers.progress()
+    async with Writers(store, others, DEADLINE_S) as patient, Writers(store):
+        await patient.progress()
         await store.stop([leader])
-        await writers.progress()
-    assert not writers.failures
+        await patient.progress()
+    assert not patient.failures
 
 
 @promise("durability", "all nodes crash at once")

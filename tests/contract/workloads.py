@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import secrets
 import time
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Sequence
@@ -84,7 +85,7 @@ class Writers(Workload):
 
     def __init__(self, *arguments: Any, **options: Any) -> None:
         super().__init__(*arguments, **options)
-        self.prefix = self.store.key("written/")
+        self.prefix = self.store.key(f"{secrets.token_hex(4)}/")
         self.acknowledged: dict[str, Entry] = {}
         self.unknown: set[str] = set()
 
