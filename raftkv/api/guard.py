@@ -32,7 +32,7 @@ from multidict import MultiMapping
 from raftkv.api.response import Headers, Response
 from raftkv.dashboard import origins_of
 from raftkv.database import Database, Service
-from raftkv.errors import BadRequest, CrossSite, NoQuorum, UnknownHost, WrongCluster
+from raftkv.errors import BadRequest, CrossSite, NoQuorum, NotInStore, UnknownHost, WrongCluster
 from raftkv.known_cluster import FORWARDED, HEADER, RECEIVER, SENDER
 from raftkv.kv.owners import GroupIdentity
 
@@ -82,12 +82,8 @@ class Guard:
         known = headers.get(HEADER, service.cluster_id)
         if known != service.cluster_id and not self._sharding.has_group(known):
             previous = list(service.previous_cluster_ids)
-            if known not in previous and service.staleness_ms() is None:
-                raise NoQuorum(
-                    "this node has just started, and doesn't know yet whether the cluster that the request "
-                    "names is a group of its store",
-                    retry_after_ms=100,
-                )
+            if known not in previous:
+                self._require_table()
             raise WrongCluster(
                 f"this node belongs to cluster {service.cluster_id}, not to {headers[HEADER][:64]!r}",
                 extra={"cluster_id": service.cluster_id, "previous_cluster_ids": previous},
@@ -102,7 +98,17 @@ class Guard:
         if receiver.incarnation != (own := self._sharding.identity).incarnation:
             raise WrongCluster(f"this node belongs to {own}, not to {str(receiver)[:200]}")
         if FORWARDED in headers:
-            self._sharding.check_sender(sender)
+            try:
+                self._sharding.check_sender(sender)
+            except NotInStore:
+                self._require_table()
+                raise
+
+    def _require_table(self) -> None:
+        """Before a cluster is refused: after a start, the table of groups may still be in the log."""
+        if self._service.staleness_ms() is None:
+            detail = "this node has just started, and doesn't know yet which groups its store has"
+            raise NoQuorum(detail, retry_after_ms=100) from None
 
     def _check_host(self, host: str) -> None:
         name = _name_of(host)

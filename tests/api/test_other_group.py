@@ -420,6 +420,15 @@ def test_a_request_is_refused_unless_it_is_from_and_for_groups_of_the_store(grou
     assert groups.ask(groups.other, "PUT", "/v1/kv/elsewhere", b"v").json["code"] == "moved"
 
 
+def test_a_node_that_has_just_started_calls_no_group_a_stranger(groups: Groups) -> None:
+    """Its table of groups may still be in the log."""
+    groups.move("g2")
+    genuine = dict(groups.as_forwarded())
+    groups.headers = list({**genuine, "Raftkv-Sender": f"{genuine['Raftkv-Sender']}-new"}.items())
+    groups.other.service.staleness = None
+    assert groups.ask(groups.other, "PUT", f"/v1/kv/{KEY}", b"v").json["code"] == "no_quorum"
+
+
 def test_clients_see_no_headers_that_are_for_groups(groups: Groups) -> None:
     groups.move("g2")
     stream = Stream(groups.home, f"?key={KEY}")
