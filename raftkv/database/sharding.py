@@ -243,12 +243,12 @@ class Sharding:
             self._require_decoded(self.shards, msgpack.unpackb(command, use_list=True))
 
     def _require_decoded(self, shards: Shards, command: Any) -> int | None:
-        if command[0] in (Opcode.KEEP_ALIVE, Opcode.REVOKE):
-            self.require_lease(command[1])
         try:
             shard = shards.shard_of(command)
         except SeveralShards as error:
             raise CrossShard(str(error)) from None
+        if shard is None and command[0] in (Opcode.KEEP_ALIVE, Opcode.REVOKE) and not self.is_home:
+            raise ShardMoved(f"lease {command[1]} is older than the shards: only the home cluster has those")
         self.require(shard)
         return shard
 
@@ -267,12 +267,8 @@ class Sharding:
             raise
 
     def require_lease(self, lease: int) -> None:
-        if self.shards is None:
-            return
-        shard = self.shards.shard_of_lease(lease)
-        if shard is None and not self.is_home:
-            raise ShardMoved(f"lease {lease} is older than the shards, so only the home cluster can have it")
-        self.require(shard)
+        if self.shards is not None:
+            self.require(self.shards.shard_of_lease(lease))
 
     def moved(self, shard: int) -> ShardMoved:
         shards = self.shards
