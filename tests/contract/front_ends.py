@@ -211,7 +211,7 @@ class Rest(FrontEnd):
         await self.request("DELETE", f"/v1/kv/{quote(key)}")
 
     async def scan(self, prefix: str) -> dict[str, Entry]:
-        found, query = {}, {"prefix": prefix}
+        found, query = {}, {"prefix": prefix, "limit": 1000}
         while True:
             page = await self.request("GET", "/v1/kv", query)
             found |= {item["key"]: self._entry(item) for item in page["items"]}
@@ -457,6 +457,7 @@ _ETCD_ERRORS = {
     "requested lease not found": "no_such_lease",
     "has been compacted": "compacted",
     "the operation needs": "too_costly",
+    "this one is sharded": "cross_shard",
     "there is no connection available": "unreachable",
 }
 

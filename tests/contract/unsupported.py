@@ -67,6 +67,22 @@ async def transactions_and_watches_need_a_single_shard(store: Store) -> None:
 
 
 @promise(
+    "a revision from before a key's shard moved, also for the next page of a list",
+    when=lambda c: c.topology == Topology.MOVING,
+)
+async def old_revisions_do_not_move(store: Store) -> None:
+    client, rest, query = store.connect(), store.rest(store.app), {"prefix": store.key(), "limit": 1}
+    old = await client.transact({store.key("a"): "old", store.key("b"): "old"})
+    page = await rest.request("GET", "/v1/kv", query)
+    await client.put(store.key("b"), "new")
+    await store.after_a_move()
+    with refused("compacted", saying="before the shard moved"):
+        await client.get(store.key("b"), revision=old)
+    with refused("compacted", saying="before the shard moved"):
+        await rest.request("GET", "/v1/kv", query | {"cursor": page["cursor"]})
+
+
+@promise(
     "`node.database` with a key of another group",
     when=lambda c: c.api == Api.EMBEDDED and c.topology == Topology.THROUGH,
 )

@@ -73,7 +73,8 @@ class Workload(ABC):
                 await self.store.heal()
                 await asyncio.gather(*self._tasks)
                 assert not [failure for failure in self.failures if failure.code not in UNAVAILABLE]
-                await self.check()
+                async with self.store.shard_at_rest():  # a list in pages doesn't survive a move
+                    await self.check()
         finally:
             for task in self._tasks:
                 task.cancel()
