@@ -88,7 +88,7 @@ async def old_revisions_do_not_move(store: Store) -> None:
 )
 async def the_database_of_a_node_has_only_its_groups_keys(store: Store) -> None:
     client = store.opened(Embedded, store.app, store.entries)
-    with refused("moved", saying="another group"):
+    with refused("moved", saying="isn't served by group g2"):
         await client.database("put", key=store.key(), value="v")
     assert await client.get(store.key()) is None
 
