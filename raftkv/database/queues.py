@@ -10,7 +10,8 @@ Rules:
   many there are.
 - A waiter that gives up deletes its place. A place that was requested by name (by its lease, or with an
   idempotency key) can be requested again, on any node, and keeps its position. Only the last request for it
-  may delete it.
+  may delete it. One with the same idempotency key writes nothing, so others can't know of it: they don't
+  delete a place that has become the first.
 - With ``keeps_place``, the end of a request isn't the end of the wait: the place stays until it is released,
   or its lease ends. So a client can wait with many short requests. Only the first of them writes.
 - A request without an idempotency key stores none, so it never depends on room in their table.
@@ -31,19 +32,16 @@ from raftkv.database.fingerprint import fingerprint_of
 from raftkv.database.rejections import text_or_base64
 from raftkv.database.usage import require_share
 from raftkv.errors import (
-    ConditionFailed,
     LockHeld,
     NoSuchLease,
     NotHolder,
     Outcome,
-    PermissionDenied,
     RaftkvError,
     ShardMoved,
     ShuttingDown,
     TimedOut,
     TooCostly,
     TooManyRequests,
-    Unauthenticated,
 )
 from raftkv.kv.commands import (
     Compare,
@@ -247,9 +245,10 @@ class Queues:
             return first
         waiter = _Waiter(self._database, self._hub, queue, key, lease, candidate=candidate)
         try:
-            granted = await waiter.turn(end_s, timeout_ms)
-            if granted is None and not candidate.keeps_place:
-                await self._leave(key, revision, timeout_ms)
+            while (granted := await waiter.turn(end_s, timeout_ms)) is None and not candidate.keeps_place:
+                behind = Places(self._store, queue).first if candidate.may_return else None
+                if await self._leave(key, revision, timeout_ms, behind):
+                    break
         except ShardMoved as error:
             error.outcome = Outcome.UNKNOWN
             if not candidate.may_return:
@@ -257,9 +256,8 @@ class Queues:
             raise
         except (RaftkvError, asyncio.CancelledError) as error:  # cancelled: the client is gone
             goes_on = isinstance(error, ShuttingDown) and candidate.lease
-            is_denied = isinstance(error, PermissionDenied | Unauthenticated)
-            may_return = candidate.may_return or goes_on or isinstance(error, NoSuchLease)
-            if is_denied or not may_return:
+            # NB: also if its credentials were revoked. A repetition with new ones may hold the lock by now.
+            if not (candidate.may_return or goes_on or isinstance(error, NoSuchLease)):
                 self._leave_later(key, revision)
             raise
         if granted is None:
@@ -305,12 +303,19 @@ class Queues:
                 return result
             lease = 0 if result.item is None else result.item.lease
 
-    async def _leave(self, key: bytes, mod_revision: int, timeout_ms: float) -> None:
-        """Delete the place, unless it was requested again since ``mod_revision``."""
+    async def _leave(
+        self, key: bytes, mod_revision: int, timeout_ms: float, behind: Place | None = None
+    ) -> bool:
+        """Delete the place, unless it was requested again since ``mod_revision``. ``behind``: only while this
+        earlier place exists. Returns False if it doesn't.
+        """
+        unchanged = Compare(key, Target.MOD_REVISION, Relation.EQUAL, mod_revision)
+        earlier = [] if behind is None else [_exists(behind)]
+        command = encode_txn(earlier, [encode_txn([unchanged], [encode_delete(key)], [])], [])
         try:
-            await self._database.delete(key, if_revision=mod_revision, deadline=_after(timeout_ms))
-        except ConditionFailed:
-            pass
+            left: TxnResult = await self._database.execute(
+                command, deadline=_after(timeout_ms), feature="leases"
+            )
         except ShardMoved:
             raise
         except RaftkvError as error:
@@ -319,6 +324,7 @@ class Queues:
                 f"({error.detail}): release it, or let its lease expire",
                 outcome=Outcome.UNKNOWN,
             ) from error
+        return left.succeeded
 
     def _leave_later(self, key: bytes, mod_revision: int) -> None:
         """Nobody waits for it. If it fails, the place ends with its lease."""
@@ -436,8 +442,12 @@ def _encode_put(key: bytes, candidate: QueueRequest) -> bytes:
     return encode_put(key, candidate.value, lease=candidate.lease, ttl_ms=candidate.ttl_ms)
 
 
+def _exists(place: Place) -> Compare:
+    return Compare(place.key, Target.CREATE_REVISION, Relation.EQUAL, place.token)
+
+
 def _encode_leave(place: Place, mod_revision: int) -> bytes:
-    there = Compare(place.key, Target.CREATE_REVISION, Relation.EQUAL, place.token)
+    there = _exists(place)
     if mod_revision:
         there = Compare(place.key, Target.MOD_REVISION, Relation.EQUAL, mod_revision)
     return encode_txn([there], [encode_delete(place.key)], [])
@@ -445,7 +455,7 @@ def _encode_leave(place: Place, mod_revision: int) -> bytes:
 
 def _encode_proclaim(own: Place, value: bytes) -> bytes:
     # NB: who is first stays first while its place is there.
-    there = Compare(own.key, Target.CREATE_REVISION, Relation.EQUAL, own.token)
+    there = _exists(own)
     put = encode_put(own.key, value, lease=own.lease)
     return encode_txn([there], [put, encode_range(own.key, own.key + b"\0", 1, keys_only=True)], [])
 

@@ -9,7 +9,15 @@ from typing import Any
 import pytest
 
 from raftkv.database import queues
-from raftkv.errors import LockHeld, NoQuorum, NoSuchLease, ShuttingDown, TimedOut, TooManyRequests
+from raftkv.errors import (
+    LockHeld,
+    NoQuorum,
+    NoSuchLease,
+    ShuttingDown,
+    TimedOut,
+    TooManyRequests,
+    Unauthenticated,
+)
 from raftkv.kv.commands import (
     encode_delete,
     encode_put,
@@ -125,6 +133,33 @@ async def test_a_request_repeated_with_its_token_finds_its_place() -> None:
     await behind
     with pytest.raises(NoSuchLease):
         await table.acquire(ttl_ms=1000, idempotency_key="t")
+
+
+@in_virtual_time
+async def test_a_wait_that_ends_on_a_node_that_is_behind_takes_no_lock_away() -> None:
+    """A repetition with the same idempotency key may have been granted it elsewhere, without any write."""
+    table = Table()
+    held = await table.acquire(ttl_ms=10**6)
+    first = table.acquire(ttl_ms=10**6, idempotency_key="t", wait_ms=1000)
+    await waiting(first)
+    _, lease = table.queued()
+    table.elsewhere.append(encode_delete(held.key))
+    await advance(1001)
+    assert table.queued() == [lease]
+    assert (await first).lease == lease
+
+
+@pytest.mark.parametrize("fields", [{"idempotency_key": "t"}, {"keeps_place": True}, {}])
+@in_virtual_time
+async def test_revoked_credentials_only_end_a_place_that_no_other_request_has(fields: dict[str, Any]) -> None:
+    def check() -> None:
+        raise Unauthenticated("the token was replaced")
+
+    table = Table()
+    with pytest.raises(Unauthenticated):
+        await table.acquire(lease=table.grant(10**6), check=check, **fields)
+    await settle()
+    assert len(table.queued()) == len(fields)
 
 
 @in_virtual_time
