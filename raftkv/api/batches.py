@@ -16,7 +16,7 @@ from raftkv.api.forwarding import Attempts
 from raftkv.api.operations import Encoder
 from raftkv.api.parameters import IDEMPOTENCY_KEY
 from raftkv.api.request import Request
-from raftkv.database.batches import PART_OPERATIONS, BatchKey, BatchPart, apply_in_shards
+from raftkv.database.batches import PART_OPERATIONS, BatchKey, BatchPart, HeadStart, apply_in_shards
 from raftkv.database.fingerprint import fingerprint_of
 from raftkv.database.large_requests import TimeSlice, within_read_limit
 from raftkv.errors import BadRequest, CrossShard, Outcome, RaftkvError, ShardMoved, TimedOut
@@ -53,13 +53,15 @@ class ShardedBatch:
         """
         request, attempts = self._request, Attempts(self._request.deadline)
         await self._sort(parts)
-        self._key = self._key_of(parts)
+        self._key, head_start = self._key_of(parts), HeadStart(request.deadline)
         try:
             while True:
                 await self._apply_here()
                 if request.is_forwarded:
                     break
                 for group, shards in self._by_group(to_targets=attempts.failed % 2 == 1).items():
+                    if any(result is None for result in self._results.values()):
+                        await head_start.give()
                     await self._apply_in(group, shards)
                 if not self._pending:
                     break

@@ -24,6 +24,7 @@ from raftkv.kv.results import BatchResult, Reason, Rejected
 from raftkv.kv.work import MAX_READ_BYTES
 
 PART_OPERATIONS = 200
+_HEAD_START_S = 0.5
 
 
 class BatchPart(NamedTuple):
@@ -45,6 +46,22 @@ class BatchKey(NamedTuple):
         return _key_of(self.key, self.first_parts.get(shard, 0) + number)
 
 
+class HeadStart:
+    """Only the attempt that applies a part gets its large results, and a client's attempts may overlap. If
+    two took turns, neither would have all. So one that has missed some lets the other go ahead.
+    """
+
+    def __init__(self, deadline: float) -> None:
+        self._deadline = deadline
+        self._is_given = False
+
+    async def give(self) -> None:
+        """Before the next part, if results are missing. Only the first call waits."""
+        if not self._is_given:
+            self._is_given = True
+            await asyncio.sleep(min(_HEAD_START_S, (self._deadline - asyncio.get_running_loop().time()) / 4))
+
+
 async def apply_batch(
     database: Database,
     parts: Sequence[BatchPart],
@@ -64,7 +81,10 @@ async def apply_batch(
             database.authorize(part.command)  # all of them before the first is applied
     results: list[Any] | None = []
     applied = revision = total_bytes = 0
+    head_start = HeadStart(deadline)
     for number, part in enumerate(parts):
+        if results is None:
+            await head_start.give()
         if number:
             await let_others_run()  # even if the result was there at once
         try:
@@ -127,6 +147,7 @@ async def apply_in_shards(
     results: dict[int, list[Any]] = {shard: [] for shard in parts}
     pending = deque((shard, 0) for shard in parts)
     revision = total_bytes = 0
+    head_start = HeadStart(deadline)
     while pending:
         together = list(_next_parts(pending, parts))
         found = await asyncio.gather(*starmap(apply, together), return_exceptions=True)
@@ -140,6 +161,8 @@ async def apply_in_shards(
                     pending.append((shard, number + 1))
                 await pause_if_large(size_bytes)
         if pending:
+            if any(isinstance(each, BatchResult) and each.results is None for each in found):
+                await head_start.give()
             await let_others_run()
     return results, revision
 
