@@ -34,6 +34,7 @@ from raftkv.client.http1 import NoReply, NotSent
 from raftkv.client.requests import Reply, Request
 from raftkv.durations import Duration, seconds
 from raftkv.errors import (
+    CrossShard,
     NoSuccessor,
     Outcome,
     RaftkvError,
@@ -276,8 +277,7 @@ class _Call(Generic[T]):
                 raise self._unknown or error
         may_help = error.status in _ELSEWHERE and not isinstance(error, _EVERYWHERE)
         if not may_help and not isinstance(error, Unreachable):
-            # These aren't recorded for the idempotency key: another attempt may still succeed.
-            if self._may_be_applied and (error.status in (401, 403, 507) or isinstance(error, TooManyKeys)):
+            if self._may_be_applied and _is_of_one_attempt(error):
                 error.outcome = Outcome.UNKNOWN
             raise error
         if not isinstance(error, Unreachable if self._answered is None else Unreachable | WrongCluster):
@@ -318,6 +318,11 @@ def _write_keys() -> WriteKeys:
     from raftkv.client.write_keys import WriteKeys  # noqa: PLC0415 - the command line doesn't need it
 
     return WriteKeys()
+
+
+def _is_of_one_attempt(error: RaftkvError) -> bool:
+    """Whether it isn't recorded for the idempotency key, so that another attempt may have succeeded."""
+    return error.status in (401, 403, 500, 507) or isinstance(error, CrossShard | TooManyKeys | TooManyLogins)
 
 
 def _pause_s(retry_after_ms: int | None, tried: int, nodes: int) -> float:

@@ -142,13 +142,21 @@ async def test_reads_that_fail_are_never_of_unknown_outcome_for_their_caller() -
 
 @in_connected_time
 @pytest.mark.parametrize(
-    "full", [(507, "quota_exceeded"), (507, "disk_full"), (429, "too_many_idempotency_keys")]
+    "error",
+    [
+        (507, "quota_exceeded"),
+        (507, "disk_full"),
+        (429, "too_many_idempotency_keys"),
+        (429, "too_many_logins"),
+        (400, "cross_shard"),  # the store was sharded in between
+        (500, "internal"),
+    ],
 )
-async def test_a_store_that_is_full_does_not_say_what_became_of_an_earlier_attempt(
-    full: tuple[int, str],
+async def test_an_error_from_before_the_log_does_not_say_what_became_of_an_earlier_attempt(
+    error: tuple[int, str],
 ) -> None:
-    async with Stub([LOST, problem(*full)]) as node, AsyncClient(node.url) as client:
-        with pytest.raises(RaftkvError, match=full[1]) as caught:
+    async with Stub([LOST, problem(*error)]) as node, AsyncClient(node.url) as client:
+        with pytest.raises(RaftkvError, match=error[1]) as caught:
             await client.put("k", "v")
         assert caught.value.outcome == Outcome.UNKNOWN
 
