@@ -6,6 +6,7 @@ import asyncio
 import re
 import ssl
 from contextlib import AsyncExitStack
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -16,6 +17,7 @@ from raftkv import Node
 from raftkv.cli import main
 from raftkv.cli.etcd_source import Source
 from raftkv.client.tls import Tls, TlsSettings
+from raftkv.server.discovery import http_discovery
 from raftkv.transport.tls.certificates import load
 from tests.certificates import Minimal, files_of, install, node_files
 from tests.server.test_embedding import DEADLINE_S, configs
@@ -52,3 +54,17 @@ async def test_a_ca_without_key_usage(tmp_path: Path, is_intermediate: bool) -> 
         result = await asyncio.to_thread(CliRunner().invoke, main, put)
         assert result.exit_code == 0, result.output
         assert await asyncio.to_thread(Source([first.url], settings, "", "").revision) >= 1
+
+
+async def test_a_node_without_certificates_joins_by_the_same_rules(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Through a proxy with TLS, for example. It trusts the system's CAs: here an intermediate one."""
+    ca = Minimal("ca", Minimal("root ca"))
+    own = install(tmp_path / "node", [Minimal("node", ca)], [ca])
+    monkeypatch.setenv("SSL_CERT_FILE", str(own.ca))
+    (config,) = configs(tmp_path, 1, tls_cert=own.certificate, tls_key=own.key, tls_ca=own.ca)
+    async with Node(config) as node, node.client() as client:
+        await client.ready(timeout=DEADLINE_S)
+        async with http_discovery(replace(config, tls_cert=None, tls_key=None, tls_ca=None)) as others:
+            assert b'"members"' in await others.ask_cluster(node.url)

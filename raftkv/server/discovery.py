@@ -5,6 +5,7 @@ members. Here over HTTP; the simulator has its own.
 from __future__ import annotations
 
 import asyncio
+import ssl
 from collections.abc import AsyncIterator, Iterator
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, contextmanager
 from hmac import compare_digest
@@ -22,6 +23,7 @@ from raftkv.errors import BadRequest, NoQuorum, Unauthenticated
 from raftkv.server.founders import Founders
 from raftkv.server.real import client_acceptor, listen
 from raftkv.server.secrets import Secrets
+from raftkv.tls_contexts import new_context
 from raftkv.transport.port import PeerPort, ask
 from raftkv.transport.socket import failure_of, new_session
 
@@ -71,7 +73,8 @@ class _HttpDiscovery:
 
     async def ask_cluster(self, url: str) -> bytes:
         timeout = aiohttp.ClientTimeout(_CLUSTER_TIMEOUT_S)
-        tls = True if self._certificates is None else self._certificates.current.outgoing
+        certificates = self._certificates
+        tls = new_context(ssl.SSLContext, "") if certificates is None else certificates.current.outgoing
         tokens = self._secrets.root_tokens()
         headers = {"Authorization": f"Bearer {tokens[0]}"} if tokens else {}
         advice = "" if self._certificates else f". {_TLS_ADVICE}"
