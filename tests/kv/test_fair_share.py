@@ -96,6 +96,22 @@ def test_without_credentials_the_whole_table_is_used(way: str) -> None:
     assert taken(Driven(), NO_USER, way) == pytest.approx(ROOM, abs=2)
 
 
+def test_settled_writes_are_given_back_to_their_user() -> None:
+    driven = Driven()
+    for seq in range(1, 2 * ROOM):
+        assert do(driven, "ada", encode_once(client_token("0" * 32, seq, seq), b"print", COUNT)).value == seq
+    assert taken(driven, "bob", "clients") == pytest.approx(ROOM / 2, abs=1)
+
+
+def test_a_user_only_counts_for_its_own_command() -> None:
+    """Else a replica that has loaded a snapshot in between would differ."""
+    driven = Driven()
+    do(driven, "ada", encode_grant(1000))
+    driven.do(encode_grant(1000))
+    shares = driven.machine.leases.shares
+    assert (shares["ada"], shares.total) == (1, 2)
+
+
 def test_a_lease_counts_for_its_user_until_it_ends() -> None:
     driven = Driven()
     lease = do(driven, "ada", encode_grant(1000)).lease
