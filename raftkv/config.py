@@ -269,7 +269,8 @@ class Config:
 
     def _check_root_tokens(self) -> None:
         try:
-            if self.root_token_file is not None:
+            # NB: a pipe can only be read once, and the node needs that.
+            if self.root_token_file is not None and not self.root_token_file.is_fifo():
                 read_tokens(self.root_token_file)
         except ValueError as error:
             raise BadConfig(f"--root-token-file: {error}") from None

@@ -6,6 +6,7 @@ Rules:
 - A change counts once the files are at rest. So a file that is half written isn't loaded.
 - If the new files can't be used, the node logs why, keeps what it has, and tries again. They may become
   usable without another change: a certificate may not be valid yet.
+- A pipe can only be read once. It is loaded at the start, and isn't compared.
 """
 
 from __future__ import annotations
@@ -89,6 +90,6 @@ class SecretFiles(ABC, Generic[T]):
 
 def _content(path: Path) -> bytes | None:
     try:
-        return path.read_bytes()
+        return None if path.is_fifo() else path.read_bytes()
     except OSError:
         return None

@@ -225,7 +225,7 @@ class _Store:
         if cluster_id not in self._callers:
             first = [self._endpoint] if cluster_id == self._asked_id else []
             endpoints = Endpoints(self._cluster.endpoints).starting_with([*first, *urls])
-            self._callers[cluster_id] = _GroupCaller(endpoints, self._cluster.timeout_s, cluster_id)
+            self._callers[cluster_id] = _GroupCaller(endpoints, self._cluster.caller, cluster_id)
         return self._callers[cluster_id]
 
     def close(self) -> None:
@@ -238,8 +238,11 @@ class _GroupCaller(Caller):
     nor a cluster that was restored from this one: their nodes count as unreachable.
     """
 
-    def __init__(self, endpoints: Endpoints, timeout_s: float, cluster_id: str) -> None:
-        super().__init__(endpoints, timeout_s, learn=False, idempotent=False)
+    def __init__(self, endpoints: Endpoints, like: Caller, cluster_id: str) -> None:
+        """``like``: has the timeout and the credentials."""
+        super().__init__(
+            endpoints, like.timeout_s, learn=False, idempotent=False, credentials=like.credentials
+        )
         self.cluster.id = cluster_id
         self._strangers: set[str] = set()
 

@@ -26,6 +26,7 @@ from tests.api.test_groups import KEY, SHARD, Groups, url_of
 from tests.cli.test_backup import backup, restore, run, started
 from tests.database.sharded import ShardedStore
 from tests.logs import capture_logs
+from tests.pipes import piped
 
 STAYS = "stays"  # a key of a shard that doesn't move
 
@@ -120,6 +121,9 @@ def test_all_groups_get_the_credentials(groups: Groups, tmp_path: Path) -> None:
     assert backup(path, endpoints=url_of(groups.other)).exit_code == 1
     assert backup(path, "--token-file", str(token), endpoints=url_of(groups.other)).exit_code == 0
     assert len(verified(path)["groups"]) == 2
+    with piped(ROOT_TOKEN) as pipe:
+        done = backup(tmp_path / "again.snap", "--token-file", str(pipe), endpoints=url_of(groups.other))
+    assert done.exit_code == 0, done.output
 
 
 @pytest.mark.parametrize("previous", [False, True], ids=["a stranger", "a restored copy"])

@@ -10,6 +10,7 @@ import ssl
 import time
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, aclosing, asynccontextmanager, suppress
+from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -23,10 +24,12 @@ from raftkv.client.requests import Request, json_request
 from raftkv.config import Config
 from raftkv.errors import StartError
 from raftkv.known_cluster import CERTIFIED, FORWARDED, NODE_TOKEN, RECEIVER, SENDER
+from raftkv.kv.places import LOCK, Queue
 from raftkv.server.secrets import Secrets
 from raftkv.transport.tls.certificates import TlsFiles
 from tests.certificates import DAY_S, HOST, Minimal, install
 from tests.logs import capture_logs
+from tests.pipes import piped
 from tests.server.test_embedding import DEADLINE_S, configs
 from tests.transport.nodes import until
 
@@ -90,6 +93,33 @@ async def test_the_root_tokens_are_those_in_the_file(tmp_path: Path) -> None:
                 assert await statuses(http, token) == {200 if token in tokens else 401}
     async with running(config) as node, aiohttp.ClientSession(node.url) as http:
         assert await statuses(http, OLD) == {401}, "a configuration doesn't keep the token"
+
+
+async def test_the_root_token_may_come_from_a_pipe(tmp_path: Path) -> None:
+    """As with ``--root-token-file <(...)``. It can only be read once."""
+    with piped(OLD) as pipe:
+        secrets = Secrets(configs(tmp_path, 1, root_token_file=pipe)[0])
+        with capture_logs() as lines:
+            for _ in range(3):
+                await secrets.files[0].look()
+    assert (secrets.root_tokens(), lines) == ((OLD,), [])
+
+
+async def test_a_waiter_keeps_its_place_while_its_token_is_replaced(tmp_path: Path) -> None:
+    """Else the end of an old request could even delete a place that a newer one was granted."""
+    config, file = with_token(tmp_path)
+    async with running(config) as node, node.client(learn=False) as client:
+        places = partial(node.database.queues.places, Queue(LOCK, b"job"))
+        first, second = client.lock("job", ttl=3600), client.lock("job", ttl=3600)
+        await first.acquire()
+        waiting = asyncio.create_task(second.acquire())
+        await until(lambda: len(places()) == 2 and node.database._hub.for_queues > 0)
+        _, place = places()
+        await rotate(node, file, NEW)
+        await first.release()
+        assert await waiting == place.token
+        assert (await client.txn().when(second.held()).commit()).succeeded
+        await second.release()
 
 
 async def test_a_file_that_is_being_written_is_not_loaded(tmp_path: Path) -> None:

@@ -1,0 +1,20 @@
+"""Files that can only be read once."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+
+
+@contextmanager
+def piped(text: str) -> Iterator[Path]:
+    """What a shell makes of ``<(echo text)``."""
+    reader, writer = os.pipe()
+    os.write(writer, f"{text}\n".encode())
+    os.close(writer)
+    try:
+        yield Path(f"/dev/fd/{reader}")
+    finally:
+        os.close(reader)
