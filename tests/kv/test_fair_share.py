@@ -100,7 +100,7 @@ def test_settled_writes_are_given_back_to_their_user() -> None:
     driven = Driven()
     for seq in range(1, 2 * ROOM):
         assert do(driven, "ada", encode_once(client_token("0" * 32, seq, seq), b"print", COUNT)).value == seq
-    assert taken(driven, "bob", "clients") == pytest.approx(ROOM / 2, abs=1)
+    assert taken(driven, "bob", "writes of a client") == pytest.approx(ROOM / 2, abs=1)
 
 
 def test_a_user_only_counts_for_its_own_command() -> None:
