@@ -21,7 +21,7 @@ LOST = 0.03  # share of the calls, and of the answers
 REPEATED = 0.3
 LATEST_COPY_MS = 1_000.0
 _MEAN_DELAY_MS = 1.0
-_ATTEMPT_S = 1.0
+_FIRST_ATTEMPT_S = 0.15  # short, so that a run of a few seconds has many moves
 _PAUSE_S = 0.02
 
 Settle = Callable[[object, RaftkvError | None], None]
@@ -113,6 +113,7 @@ class _Link:
 
     async def call(self, method: str, *arguments: Any, deadline: float) -> Any:
         call, loop = bytes(msgpack.packb((method, *arguments))), self._loop
+        attempt_s = _FIRST_ATTEMPT_S
         while (left_s := deadline - loop.time()) > 0:
             answer: asyncio.Future[Any] = loop.create_future()
             url = self._network.world.random.choice(self._urls)
@@ -120,10 +121,10 @@ class _Link:
                 url, self._identity, call, left_s, lambda *done, to=answer: loop.post(settle, to, *done)
             )
             try:
-                async with asyncio.timeout(min(left_s, _ATTEMPT_S)):
+                async with asyncio.timeout(min(left_s, attempt_s)):
                     return await answer
             except TimeoutError:
-                pass
+                attempt_s *= 2
             except RaftkvError as error:
                 if error.status < NoQuorum.status:
                     raise

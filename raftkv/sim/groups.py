@@ -22,7 +22,7 @@ from raftkv.sim.restores import Restores
 from raftkv.sim.server import SimServer
 
 _KEYS = 4
-_ADMIN_PAUSE_MS = 150.0  # mean pause between two requests of operators
+_ADMIN_PAUSE_MS = 80.0  # mean pause between two requests of operators
 _SETTLED_WITHIN_MS = 40_000.0  # a call to a lost group takes 5 s
 _ROUTED = 0.6  # share of the requests that are sent to the right group
 _DISTURBED = 0.5  # share of the moves, when their shard is frozen
@@ -43,6 +43,8 @@ class SimStore:
             self._live[f"g{number}"] = clusters.create(f"g{number}")
         self.clients = Counters(self.world, self._choose, self._is_live, clients=6, keys=_KEYS)
         self._restores = Restores(clusters, self.clients.forget)
+        # NB: a rebalance keeps the mover busy, so without any, the clients' shards move much more often.
+        self._rebalances = self.world.random.random() < 0.4
         self._served = 0
         self._checked: list[tuple[bytes, bytes | None]] = []
         self._is_repaired = False
@@ -175,7 +177,7 @@ class SimStore:
         known = [HOME] if home.table is None else home.table.groups
         missing = [group for name, group in self._live.items() if name not in known]
         shard, name = shard_of(b"k%d" % random.randrange(_KEYS)), random.choice(list(self._live))
-        draw = random.random()
+        draw = random.uniform(0 if self._rebalances else 0.2, 1)
         if missing and random.random() < 0.7:
             new, urls = missing[0].name, missing[0].urls[:1]
             home.ask(f"add {new}", lambda admin, deadline: admin.add(new, urls, deadline))

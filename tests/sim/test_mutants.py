@@ -85,10 +85,13 @@ IN_DEPTH = {
     "clients' own keys left out of snapshots": 1,
     "a new leader goes on from the last entry": 1,
     "a shard thaws without asking the target": 3,
-    "epochs of moves aren't compared": 1,
+    "epochs of moves aren't compared": 0,
     "a shard leaves its idempotency keys behind": 1,
     "a shard's new group keeps its revision": 1,
-    "frozen shards are read": 88,
+    "frozen shards are read": 0,
+    "a restored group serves at once": 0,
+    "a copy replaces the store without being told to": 0,
+    "groups don't report their addresses": 0,
 }
 
 
