@@ -95,7 +95,7 @@ class Guard:
             sender, receiver = (GroupIdentity.parse(headers.get(name, "")) for name in (SENDER, RECEIVER))
         except ValueError:
             raise BadRequest(f"a request between groups names them in {SENDER} and {RECEIVER}") from None
-        if receiver.incarnation != (own := self._sharding.identity).incarnation:
+        if not receiver.means(own := self._sharding.identity):
             raise WrongCluster(f"this node belongs to {own}, not to {str(receiver)[:200]}")
         if FORWARDED in headers:
             try:

@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Mapping
+from contextlib import suppress
 from typing import Any, NamedTuple, TypeVar
 
 from raftkv.database.groups import GroupApi, GroupState
@@ -157,27 +158,28 @@ def _undone_moves(table: Table, waiting: Mapping[str, Shards]) -> dict[int, Owne
     }
 
 
-# -- what the other groups do ------------------------------------------------------------------------------
+# -- what each group does ----------------------------------------------------------------------------------
 
 
-async def report(table: Table, name: str, groups: Groups) -> None:
-    """Tell the home cluster where the group ``name`` is, and stop serving if that is no longer a member."""
+async def report(table: Table, name: str, groups: Groups, successors: Groups) -> None:
+    """Tell the home cluster where the group ``name`` is, and stop serving if that is no longer a member.
+    ``successors``: the other groups, in whichever incarnation is at their addresses.
+    """
     own = (await look({name: groups[name]}, call_deadline())).get(name)
     if own is None or not own.shards.is_member:
         return
-    where = (own.state.cluster_id, own.state.urls)
-    try:
-        answers = [await groups[table.home].call("report", *where, deadline=call_deadline())]
-    except RaftkvError:  # it may have been replaced, too, and the others know of that
-        calls = {
-            other: group.call("report", *where, deadline=call_deadline())
-            for other, group in groups.items()
-            if other not in (name, table.home)
-        }
-        answers = list((await ask_each(calls))[0].values())
-    affiliation, deadline = own.shards.affiliation, call_deadline()
-    if GroupStatus.REPLACED in answers:
+    affiliation, status = own.shards.affiliation, None
+    call = ("report", own.state.cluster_id, affiliation.home, own.state.urls)
+    if name != table.home:
+        with suppress(RaftkvError):
+            status = await groups[table.home].call(*call, deadline=call_deadline())
+    if status is None:  # the home cluster may have been replaced, and only the new store knows of that
+        calls = {other: group.call(*call, deadline=call_deadline()) for other, group in successors.items()}
+        if GroupStatus.REPLACED in (await ask_each(calls))[0].values():
+            status = GroupStatus.REPLACED
+    deadline = call_deadline()
+    if status == GroupStatus.REPLACED:
         await groups[name].call("fence", own.state.cluster_id, deadline=deadline)
-    elif GroupStatus.REMOVED in answers:
+    elif status == GroupStatus.REMOVED:
         await send_step(groups[name], affiliation.home, Step.LEAVE, affiliation.changed_at, deadline=deadline)
         logger.warning("Group was removed from the store: it serves no client", group=name)

@@ -233,12 +233,15 @@ class OwnGroup:
             await self.steps("", [(Step.FENCE,)], deadline=deadline)
             logger.error("Group was replaced by a restored one, and serves no client. Stop its nodes")
 
-    async def report(self, incarnation: str, urls: Sequence[str], *, deadline: float) -> GroupStatus:
-        """Another group says where it is. Returns what has become of it. Only the home cluster can tell that
-        it was removed, and notes its addresses.
+    async def report(
+        self, incarnation: str, home: str, urls: Sequence[str], *, deadline: float
+    ) -> GroupStatus:
+        """Another group says where it is, and which home cluster it obeys. Returns what has become of it.
+        Only the home cluster can tell that it was removed, and notes its addresses.
         """
         sharding, table = self._database.sharding, self._copy()
-        if table is not None and incarnation in table.fenced:
+        # NB: a group that is newer than all backups is in neither list. Others have its shards now.
+        if table is not None and not table.name_of(incarnation) and {incarnation, home} & set(table.fenced):
             return GroupStatus.REPLACED
         sharding.require_member()
         if table is None or not sharding.is_home:

@@ -28,7 +28,6 @@ Connect = Callable[[Sequence[str], GroupIdentity | None], GroupApi]
 
 _Urls = tuple[str, ...]
 _ASKING_SHARE = 0.25  # of the time that is left, for clusters that may be gone
-_FENCING_S = 0.5  # for old incarnations to answer: most are gone
 
 
 class Found(NamedTuple):
@@ -150,8 +149,7 @@ class Confirmation:
             left = [urls for urls in dict.fromkeys(wanted) if urls not in answers and urls not in errors]
             if not left:
                 break
-            now = asyncio.get_running_loop().time()
-            until = now + (deadline - now) * _ASKING_SHARE
+            until = _share_of(deadline)
             results, failed = await ask_each({urls: inspect(self._connect, urls, until) for urls in left})
             answers, errors = answers | results, errors | failed
             if not is_current:
@@ -283,9 +281,9 @@ class Confirmation:
 
     async def _fence(self, old: Table, new: Sequence[str], deadline: float) -> None:
         """Tell the old incarnations, if they still run. The others learn it when they next ask any group."""
-        until = min(deadline, asyncio.get_running_loop().time() + _FENCING_S)
+        until = _share_of(deadline)
         former = {name: old.identity(name) for name in new if name in old.groups}
-        await ask_each(
+        _, errors = await ask_each(
             {
                 name: self._connect(old.groups[name].urls, each).call(
                     "fence", each.incarnation, deadline=until
@@ -293,6 +291,14 @@ class Confirmation:
                 for name, each in former.items()
             }
         )
+        if errors:
+            logger.warning("Replaced clusters don't answer: stop them if they still run", groups=list(errors))
+
+
+def _share_of(deadline: float) -> float:
+    """The deadline of calls to clusters that may be gone."""
+    now = asyncio.get_running_loop().time()
+    return now + (deadline - now) * _ASKING_SHARE
 
 
 def _check_home(home: Found, addresses: Mapping[str, Sequence[str]]) -> None:

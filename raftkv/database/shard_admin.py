@@ -236,11 +236,17 @@ class ShardAdmin:
         return list((await ask_each(calls))[1])
 
     async def report(self) -> None:
-        """As ``group_status.report``, unless this is the home cluster."""
+        """As ``group_status.report``."""
         table, shards = self.table(), self._database.sharding.shards
-        if table is not None and shards is not None and shards.group != table.home:
-            with suppress(RaftkvError):  # there will be another one
-                await report(table, shards.group, {**self.groups(), shards.group: self.own})
+        if table is None or shards is None:
+            return
+        successors = {
+            name: self._connect(group.urls, table.identity(name)._replace(incarnation=""))
+            for name, group in table.groups.items()
+            if name != shards.group
+        }
+        with suppress(RaftkvError):  # there will be another one
+            await report(table, shards.group, {**self.groups(), shards.group: self.own}, successors)
 
 
 def _check_joined(name: str, found: Found, table: Table | None) -> None:
@@ -248,7 +254,7 @@ def _check_joined(name: str, found: Found, table: Table | None) -> None:
     joined = found.affiliation
     assert joined is not None
     confirm = f"raftkv shards confirm --replace --group {joined.name}={','.join(found.urls)}"
-    if joined.status is GroupStatus.REPLACED:
+    if joined.status is GroupStatus.REPLACED or (table and found.state.cluster_id in table.fenced):
         raise ChangeRefused(f"these nodes were group {joined.name}, and were replaced for good")
     if not joined.home:
         raise ChangeRefused(f"these nodes are a restored group. If it replaces {joined.name}, run {confirm}")

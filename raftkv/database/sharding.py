@@ -89,7 +89,7 @@ class OtherGroups(Protocol):
     max_waiting: int  # streams and other requests that wait: each keeps a connection open
 
     def connect(self, urls: Sequence[str], identity: GroupIdentity | None) -> GroupApi:
-        """``urls``: of its nodes. Only the incarnation in ``identity`` may answer; None: any cluster."""
+        """``urls``: of its nodes. Only a cluster that ``identity`` means may answer; None: any cluster."""
         ...
 
     async def send(

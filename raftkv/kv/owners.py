@@ -39,6 +39,14 @@ class GroupIdentity(NamedTuple):
     def __str__(self) -> str:
         return "/".join(self)
 
+    def means(self, cluster: GroupIdentity) -> bool:
+        """Whether a request for this identity is for ``cluster``. Without an incarnation, it is for any of
+        this group in this store.
+        """
+        if self.incarnation:
+            return cluster.incarnation == self.incarnation
+        return (cluster.store, cluster.group) == (self.store, self.group)
+
     @staticmethod
     def parse(text: str) -> GroupIdentity:
         """The reverse of ``str``. Raises ValueError."""
@@ -153,7 +161,7 @@ def next_action(owner: Owner, held: Callable[[str], Holding]) -> Send | Owner | 
 
 
 def _next_cleaning(owner: Owner, left: Holding) -> Send | Owner:
-    if left.stage is Stage.FROZEN and left.epoch == owner.epoch:
+    if left.stage is Stage.FROZEN and left.epoch <= owner.epoch:
         return Send(owner.former, Step.DROP)
     if left.stage is Stage.STAGING and left.epoch <= owner.epoch:  # by a home cluster that was replaced
         return Send(owner.former, Step.REFUSE)
@@ -165,9 +173,7 @@ def _next_cleaning(owner: Owner, left: Holding) -> Send | Owner:
 def is_left_over(owner: Owner, held: Holding) -> bool:
     """Whether a group that doesn't own a shard has a part of it that must be deleted, as after a restore."""
     match held.stage:
-        case Stage.FROZEN:
-            return held.epoch == owner.epoch
-        case Stage.STAGING:
+        case Stage.FROZEN | Stage.STAGING:
             return held.epoch <= owner.epoch
         case _:
             return held.has_rows and held.stage is not Stage.SERVING

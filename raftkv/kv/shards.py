@@ -111,7 +111,7 @@ def advance(held: Holding, step: Step, epoch: int) -> Holding | None:
             return Holding(Stage.REFUSED, epoch, has_rows=held.has_rows or held.pieces > 0)
         case Step.THAW if (is_current and stage is Stage.FROZEN) or (is_newer and stage is Stage.SERVING):
             return held._replace(stage=Stage.SERVING, epoch=epoch, frozen_at=0, frozen_ms=0)
-        case Step.DROP if is_current and stage is Stage.FROZEN:
+        case Step.DROP if (is_current or is_newer) and stage is Stage.FROZEN:
             return held._replace(stage=Stage.NONE, has_rows=True)
         case _:
             return None

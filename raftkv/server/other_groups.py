@@ -198,7 +198,7 @@ class HttpGroups:
         named = request._replace(headers={**request.headers, **names})
         response = await connections.open(named, node.url, head_s=head_s, stall_s=_STALL_S)
         responder = _responder(response.headers)
-        if responder is not None and responder.incarnation == (node.group or responder).incarnation:
+        if responder is not None and (node.group is None or node.group.means(responder)):
             node.answered_s = _now()
             return response
         response.close()

@@ -261,7 +261,7 @@ class NodeRuntime:
         await mover.run(lambda: sharding.is_home and self.service.leader == self._config.node_id)
 
     async def _report_group(self) -> None:
-        """While this node leads another group of a sharded store."""
+        """While this node leads a group of a sharded store."""
         while self._other_groups is not None:
             await asyncio.sleep(REPORT_S)
             if self.service.leader == self._config.node_id:

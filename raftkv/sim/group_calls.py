@@ -58,7 +58,7 @@ class GroupNetwork:
         if server is None or node is None or not server.is_open:
             self._later(partial(then, None, NoQuorum(f"nothing listens at {url}")))
             return
-        if meant is not None and meant.incarnation != node.service.cluster_id:
+        if meant is not None and not meant.means(node.database.sharding.identity):
             self._later(partial(then, None, NoQuorum(f"another cluster is at {url}")))
             return
         own = node.database.shard_admin.own

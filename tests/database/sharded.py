@@ -37,9 +37,13 @@ class Link:
         store, address = self._store, self._address
         if store.fails() or address not in store.services or address in store.cut_off:
             raise NoQuorum("no connection")
-        if self._identity is not None and self._identity.incarnation != store.services[address].cluster_id:
+        if self._identity and not self._identity.means(store.services[address].database.sharding.identity):
             raise NoQuorum(f"another cluster is at {address}")
-        result = await store.admins[address].own.call(method, *arguments, deadline=deadline)
+        try:
+            async with asyncio.timeout_at(deadline):
+                result = await store.admins[address].own.call(method, *arguments, deadline=deadline)
+        except TimeoutError:
+            raise NoQuorum("no response in time") from None
         await asyncio.sleep(0)
         if store.fails():
             raise NoQuorum("the connection is lost")

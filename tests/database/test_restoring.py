@@ -15,7 +15,7 @@ from raftkv.kv.row import FIRST_KEY
 from raftkv.kv.shards import GroupStatus, Stage, Step
 from tests.api.node import FakeService
 from tests.database.sharded import Backup, ShardedStore
-from tests.server.virtual_time import in_virtual_time
+from tests.server.virtual_time import advance, in_virtual_time
 
 GROUPS = (HOME, "g2", "g3")
 COPIES = {"g2": ["copy of g2"], "g3": ["copy of g3"]}
@@ -202,6 +202,66 @@ async def test_an_old_group_learns_it_from_the_others_if_its_home_cluster_is_gon
     assert status(store, "g2") is GroupStatus.REPLACED
 
 
+@pytest.mark.parametrize("name", [HOME, "g2"])
+@in_virtual_time
+async def test_an_old_incarnation_learns_it_from_groups_that_were_restored_in_place(name: str) -> None:
+    """None of the clusters that it knows is left."""
+    store = await started()
+    address = {each: "new" if each == name else each for each in GROUPS}
+    for each, backup in backups(store).items():
+        store.restore(address[each], backup)
+    store.cut_off = {name}
+    await store.admins[name].report()
+    assert status(store, name) is GroupStatus.MEMBER, "they aren't confirmed yet"
+    await store.admins[address[HOME]].confirm(store.deadline, replace=True, addresses={"g2": [address["g2"]]})
+    store.cut_off = set()
+    await store.admins[name].report()
+    assert status(store, name) is GroupStatus.REPLACED
+    assert_whole(store, *store.services)
+
+
+@pytest.mark.parametrize(("replace", "after"), [(True, GroupStatus.REPLACED), (False, GroupStatus.MEMBER)])
+@in_virtual_time
+async def test_a_group_that_no_backup_knows_stops_with_its_home_cluster(
+    replace: bool, after: GroupStatus
+) -> None:
+    """Otherwise its shard would have two owners. A separate store at those addresses is no reason to."""
+    store = await started()
+    saved = backups(store)
+    store.start("g4", FakeService(cluster_id="cluster of g4"))
+    await store.admins[HOME].add("g4", ["g4"], store.deadline)
+    await move(store, b"g2", "g4")
+    for name, backup in saved.items():
+        store.restore(name, backup)
+    await store.admins[HOME].confirm(store.deadline, replace=replace)
+    await store.admins["g4"].report()
+    assert status(store, "g4") is after
+
+
+@in_virtual_time
+async def test_a_confirmation_waits_for_old_incarnations_that_are_slow() -> None:
+    """If all groups are replaced on other machines, the old ones never ask a new one."""
+    store = await started()
+    for name, backup in backups(store).items():
+        store.restore(f"copy of {name}", backup)
+        store.services[name].barrier = lambda deadline: advance(2_000)  # type: ignore[method-assign]
+    await store.admins[COPY].confirm(store.deadline, replace=True, addresses=COPIES)
+    assert {status(store, name) for name in GROUPS} == {GroupStatus.REPLACED}
+
+
+@in_virtual_time
+async def test_an_old_incarnation_can_not_be_added_before_it_has_learned_it() -> None:
+    store = await started()
+    store.restore("new", store.backup("g2"))
+    store.cut_off = {"g2"}
+    await store.admins[HOME].confirm(store.deadline, replace=True, addresses={"g2": ["new"]})
+    await store.admins[HOME].remove("g2", store.deadline)
+    await store.settle()
+    store.cut_off = set()
+    with pytest.raises(ChangeRefused, match="replaced for good"):
+        await store.admins[HOME].add("g2", ["g2"], store.deadline)
+
+
 @in_virtual_time
 async def test_a_new_incarnation_serves_only_when_all_groups_know_it() -> None:
     """Otherwise, the clients of g3 could still be served by the old one."""
@@ -319,6 +379,23 @@ async def test_a_step_of_the_old_home_cluster_is_rejected_in_the_log() -> None:
     (why,) = await g2.call("steps", old, [(Step.FREEZE, shard_of(b"g2"), 9)], deadline=store.deadline)
     assert "no member of a store with that home cluster" in why
     assert store.owners(shard_of(b"g2")) == ["g2"]
+
+
+@in_virtual_time
+async def test_a_frozen_copy_is_deleted_although_its_shard_has_moved_again() -> None:
+    """The restored home cluster doesn't know of it. Its group could never be removed."""
+    store = await started()
+    backup, mover = store.backup(HOME), store.mover()
+    await store.admins[HOME].move(shard_of(b"g2"), "g3", store.deadline)
+    while store.owners(shard_of(b"g2")) != ["g3"]:
+        await mover.round()
+    store.restore(HOME, backup)
+    await store.admins[HOME].confirm(store.deadline, replace=True)
+    await move(store, b"g2", HOME)
+    assert keys(store, "g2") == []
+    await store.admins[HOME].remove("g2", store.deadline)
+    await store.settle()
+    assert status(store, "g2") is GroupStatus.REMOVED
 
 
 @pytest.mark.slow
