@@ -5,8 +5,9 @@ from __future__ import annotations
 import pytest
 
 from raftkv.config import MAX_BODY_BYTES
+from raftkv.consensus.invariants import InvariantBroken
 from raftkv.consensus.messages import AppendEntries, Envelope, Propose
-from raftkv.consensus.types import MAX_ENTRY_BYTES, GroupId, Index, Term
+from raftkv.consensus.types import MAX_ENTRY_BYTES, EntryKind, GroupId, Index, Term
 from raftkv.errors import Outcome, TooLarge
 from raftkv.kv.commands import encode_put
 from raftkv.kv.copying import PIECE_BYTES
@@ -39,6 +40,12 @@ def test_the_leader_ignores_a_batch_that_is_too_large() -> None:
     cluster.send(Envelope(node.group, follower.name, leader.name, node.current_term, proposal))
     cluster.settle()
     assert node.log.last_index == last_index
+
+
+def test_an_entry_of_any_kind_that_is_too_large_is_a_broken_invariant() -> None:
+    node = Cluster().elect().replica.node
+    with pytest.raises(InvariantBroken, match="couldn't be replicated"):
+        node._replication.append(node._core.role, EntryKind.CONFIG, bytes(MAX_ENTRY_BYTES + 1))
 
 
 def test_the_largest_command_fits_into_a_link_behind_all_others() -> None:

@@ -64,6 +64,17 @@ def test_slow_progress_is_progress() -> None:
         cluster.advance(500)
 
 
+def test_a_follower_believes_only_its_leader_in_this_term() -> None:
+    cluster = Cluster()
+    leader, (follower, other) = cluster.elect(), cluster.followers
+    term, view = follower.replica.node.current_term, SimpleNamespace()
+    network = SimpleNamespace(views=lambda: [view])
+    monitor = LogMonitor(cast(Any, SimpleNamespace(replica=follower.replica, network=network)))
+    for sender, of_term, is_stuck in ((leader, term, True), (leader, term - 1, False), (other, term, False)):
+        view.node, view.status = sender.name, {"log_stuck": True, "term": of_term}
+        assert monitor.is_stuck is is_stuck
+
+
 @pytest.mark.slow
 async def test_no_node_is_ready_while_the_log_is_stuck(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
