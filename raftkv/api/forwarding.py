@@ -189,17 +189,20 @@ class Forwarding:
         place: ShardMoved | None = None  # tells the request's place in a queue, which moves with the shard
         try:
             while True:
-                place = moved if moved.outcome is Outcome.UNKNOWN else place
+                place = moved if _has_place(moved) else place
                 request.resume(moved)
                 if moved.shard is not None:
                     sent = await _forwarded(request)
                     with nullcontext() if request.wait_until is None else self._lasting(request):
                         answer = await self._ask_owner(sent, moved.shard, request.answer_by, with_own=False)
                     if answer is not None and isinstance(answer.error, ShardMoved):
-                        place = answer.error if answer.error.outcome is Outcome.UNKNOWN else place
+                        place = answer.error if _has_place(answer.error) else place
                         request.resume(answer.error)
                     elif answer is not None:
-                        place = None if answer.error is None else place
+                        if answer.error is None:
+                            place = None
+                        elif place is not None and answer.status >= HTTPStatus.INTERNAL_SERVER_ERROR:
+                            raise answer.error  # that group doesn't know that the request has a place
                         return answer
                 if not await attempts.maybe_pause():
                     raise moved
@@ -261,7 +264,8 @@ class Forwarding:
         for name in filter(None, (owner.group, owner.target)):
             if with_own or name != shards.group:
                 answer = await self._send(name, request, deadline)
-                if not isinstance(answer.error, ShardMoved) or answer.error.extra.keys() & {"since", "lease"}:
+                error = answer.error
+                if not isinstance(error, ShardMoved) or "since" in error.extra or _has_place(error):
                     break  # NB: a request that has waited there continues otherwise than it began
         return answer
 
@@ -346,6 +350,11 @@ async def _forwarded(request: Request, body: bytes | None = None) -> Forwarded:
         wait_until=request.wait_until,
         steps=1 + len(body) // PART_BYTES if STATE_NAME in route.in_path else 1,
     )
+
+
+def _has_place(moved: ShardMoved) -> bool:
+    """Whether the request got a place in a queue before its shard moved."""
+    return moved.outcome is Outcome.UNKNOWN
 
 
 def _user_of(request: Request) -> dict[str, str]:

@@ -178,6 +178,8 @@ async def require_credentials(request: Request) -> Response:
         raise BadRequest(
             "the cluster would have no administrator: first create a user with the permission admin"
         )
+    if required and request.database.sharding.shards is not None:
+        request.database.shard_admin.require_node_credentials()
     await accounts.require_everywhere(request.deadline, required=required)
     return await changed(request, {"required": accounts.required})
 

@@ -109,6 +109,8 @@ class ShardAdmin:
         own, where = self._database.service, ", ".join(urls)
         await own.barrier(deadline)
         self._database.sharding.require_member()
+        if self._database.accounts.required:
+            self.require_node_credentials()
         try:
             found = await inspect(self._connect, urls, _halfway(deadline))
         except RaftkvError as error:
@@ -217,6 +219,15 @@ class ShardAdmin:
             error.outcome = Outcome.UNKNOWN
             raise
         return confirmed
+
+    def require_node_credentials(self) -> None:
+        """Raises ``BadRequest`` if groups that require credentials would refuse the calls of this node."""
+        others = self._database.other_groups
+        if others is not None and not others.has_credentials():
+            raise BadRequest(
+                "nothing was changed: groups that require credentials would refuse each other. First start "
+                "the nodes of all groups with the same --root-token-file, or with certificates of the same CA"
+            )
 
     async def copy_accounts(self, deadline: float) -> list[str]:
         """Give all groups the current users, roles and tokens. Returns the names of those that have not

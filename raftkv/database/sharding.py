@@ -88,6 +88,10 @@ class OtherGroups(Protocol):
     own_identity: Callable[[], GroupIdentity]  # of this node's group. Its ``Database`` sets it
     max_waiting: int  # streams and other requests that wait: each keeps a connection open
 
+    def has_credentials(self) -> bool:
+        """Whether this node can prove that it is one: with a certificate, or a root token."""
+        ...
+
     def connect(self, urls: Sequence[str], identity: GroupIdentity | None) -> GroupApi:
         """``urls``: of its nodes. Only a cluster that ``identity`` means may answer; None: any cluster."""
         ...

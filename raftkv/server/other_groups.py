@@ -37,6 +37,7 @@ from raftkv.database.sharding import Answer, Forwarded
 from raftkv.errors import (
     NoQuorum,
     Outcome,
+    Overloaded,
     RaftkvError,
     ShardMoved,
     TimedOut,
@@ -88,6 +89,7 @@ class HttpGroups:
     ) -> None:
         """``tls``: has this node's certificate, if any. ``max_connections``: to all groups together."""
         self._credentials = Credentials(root_tokens)
+        self._has_certificate = tls is not None
         settings = tls or TlsSettings()
         # Calls that move shards have their own. Requests that wait get only a part of the rest.
         self.max_waiting = max_connections // 2
@@ -95,6 +97,9 @@ class HttpGroups:
         self._for_users = Connections(settings, limit=max_connections - max_connections // 4)
         self._for_checks = Connections(settings)  # one to each node
         self._nodes: dict[tuple[str, GroupIdentity | None], _Node] = {}
+
+    def has_credentials(self) -> bool:
+        return self._has_certificate or bool(self._credentials.headers())
 
     def connect(self, urls: Sequence[str], identity: GroupIdentity | None) -> GroupApi:
         return _HttpGroup(self, self._credentials, urls, identity)
@@ -121,6 +126,8 @@ class HttpGroups:
             except NotSent as error:
                 node.fail(error)
                 continue
+            except Overloaded as error:
+                raise unknown or error from None
             except NoReply as error:
                 node.fail(error)
                 failure: RaftkvError = TimedOut(f"{node.url}: {error}. {MAYBE_DONE}", outcome=Outcome.UNKNOWN)

@@ -88,6 +88,9 @@ class SimOtherGroups:
         self._network = network
         self._server = server
 
+    def has_credentials(self) -> bool:
+        return True
+
     def connect(self, urls: Sequence[str], identity: GroupIdentity | None) -> GroupApi:
         return _Link(self._network, self._server, urls, identity)
 

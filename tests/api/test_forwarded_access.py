@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Iterator
+from contextlib import closing
 from dataclasses import replace
 from math import inf
 from pathlib import Path
@@ -16,7 +17,7 @@ from tests.api.accounts import PASSWORD, ROOT_TOKEN, Accounts, basic, bearer, cr
 from tests.api.client import Connection, request_bytes
 from tests.api.node import LoopThread, RestNode
 from tests.api.stream import Stream
-from tests.api.test_groups import KEY, Groups
+from tests.api.test_groups import KEY, Groups, url_of
 from tests.api.test_other_group import hold_back
 
 BATCH = {"ops": [{"put": {"key": KEY, "value": ""}}]}
@@ -72,6 +73,24 @@ def show_certificate(monkeypatch: pytest.MonkeyPatch, node: RestNode, certificat
         return certificate if is_asked else original(transport, name, default)
 
     monkeypatch.setattr(kind, "get_extra_info", get_extra_info)
+
+
+def test_credentials_are_not_required_while_groups_have_none_for_each_other(loop_thread: LoopThread) -> None:
+    """No later change of the accounts would reach the other groups, not even the one that undoes it."""
+    groups = Groups(loop_thread)
+    with closing(groups):
+        home = groups.home
+        groups.ask(home, "PUT", "/v1/roles/admin", {"permissions": [{"actions": ["admin"]}]})
+        groups.ask(home, "PUT", "/v1/users/ada", {"roles": ["admin"], "password": PASSWORD})
+        refused = groups.ask(home, "PUT", "/v1/credentials", {"required": True})
+        assert (refused.status, home.service.database.accounts.required) == (400, False)
+        assert "--root-token-file" in refused.json["detail"]
+        assert groups.ask(home, "PUT", "/v1/credentials", {"required": False}).status == 200
+
+        home.run(home.service.database.accounts.require_everywhere(inf))  # as before the first group is added
+        groups.headers = basic("ada", PASSWORD)
+        refused = groups.ask(home, "POST", "/v1/groups", {"name": "g3", "urls": [url_of(home)]})
+        assert (refused.status, "--root-token-file" in refused.json["detail"]) == (400, True)
 
 
 def test_the_owner_checks_the_token(groups: Groups, accounts: Accounts) -> None:

@@ -120,6 +120,27 @@ def test_a_waiter_keeps_its_place_in_a_move_after_its_timeout(
     assert not len(groups.other.service.machine.tokens), "nodes use up no idempotency keys"
 
 
+@pytest.mark.parametrize("entry", ["home", "other"])
+def test_a_waiter_whose_place_has_moved_to_a_group_that_fails_has_an_unknown_outcome(
+    groups: Groups, monkeypatch: pytest.MonkeyPatch, entry: str
+) -> None:
+    """Its place is still there, and may get the lock."""
+    home, other, path = groups.home, groups.other, f"/v1/locks/{KEY}"
+    groups.ask(home, "POST", path, {"ttl": "1h"})
+
+    async def fail(*arguments: Any, **options: Any) -> None:
+        raise NoQuorum("no leader")
+
+    monkeypatch.setattr(other.service.database, "execute", fail)
+    with Connection(getattr(groups, entry)) as client:
+        headers = [*JSON, ("Idempotency-Key", "mine")]
+        client.send(request_bytes("POST", f"{path}?wait=1h", headers, b'{"ttl": "1h"}'))
+        home.wait(lambda: len(home.service.hub) == 2)
+        groups.move("g2")
+        failed = client.reply().json
+    assert (failed["code"], failed["outcome"], places(other, "locks")) == ("no_quorum", "unknown", 2)
+
+
 def test_a_waiter_outlasts_a_time_in_which_no_group_has_the_lock(
     groups: Groups, loop_thread: LoopThread
 ) -> None:

@@ -11,8 +11,10 @@ from urllib.parse import parse_qs, urlsplit
 
 import pytest
 
+from raftkv.client.connections import Connections, Response
+from raftkv.client.requests import Request
 from raftkv.database.sharding import Answer, Forwarded
-from raftkv.errors import NoQuorum, Outcome, Overloaded, TimedOut, Unauthenticated
+from raftkv.errors import NoQuorum, Outcome, Overloaded, RaftkvError, TimedOut, Unauthenticated
 from raftkv.known_cluster import FORWARDED
 from raftkv.kv.owners import GroupIdentity
 from raftkv.server import other_groups
@@ -173,6 +175,13 @@ async def test_without_an_identity_any_cluster_may_answer_but_no_web_server(grou
     assert not group.first.asked
 
 
+async def test_without_an_incarnation_only_that_group_of_that_store_is_asked(group: Group) -> None:
+    group.first.identity = THEIRS._replace(store="a-copy")
+    any_incarnation = group.others.connect(group.urls, THEIRS._replace(incarnation=""))
+    assert await any_incarnation.call("state", deadline=now() + 60) == 7
+    assert (len(group.first.asked), len(group.second.asked)) == (0, 1)
+
+
 async def test_a_node_that_hangs_costs_one_write(group: Group) -> None:
     assert await group.status_of(PUT) == 200
     group.first.hangs = True
@@ -232,6 +241,21 @@ async def test_a_later_refusal_does_not_deny_an_earlier_attempt(group: Group, la
     with pytest.raises(TimedOut) as failed:
         await group.send(REPEATABLE)
     assert (failed.value.outcome, len(group.second.asked)) == (Outcome.UNKNOWN, 1)
+
+
+async def test_a_lack_of_connections_does_not_deny_an_earlier_attempt(
+    group: Group, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def open_one(connections: Connections, request: Request, url: str, **options: float) -> Response:
+        if url == group.second.url and request.method == "PUT":
+            raise Overloaded("no connection is free")
+        return await original(connections, request, url, **options)
+
+    original, group.first.status = Connections.open, 0
+    monkeypatch.setattr(Connections, "open", open_one)
+    with pytest.raises(RaftkvError) as failed:
+        await group.send(REPEATABLE)
+    assert failed.value.outcome is Outcome.UNKNOWN
 
 
 async def test_a_group_that_is_down_has_applied_nothing(group: Group) -> None:
