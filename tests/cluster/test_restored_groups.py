@@ -171,6 +171,17 @@ def test_a_group_is_replaced_by_one_on_other_machines(site: Site) -> None:
     assert site.ask(old, "PUT", "/v1/kv/g2", shop).body["group_status"] == "replaced"
 
 
+def test_a_group_that_no_backup_knows_stops_when_the_others_are_replaced(site: Site) -> None:
+    g1, g2 = site.store(2)
+    backup, g3 = site.backup(g1), site.start(site.plan())
+    site.add(g1, "g3", g3)
+    site.restore(backup, instead_of=g1)
+    site.restore(backup, "g2", instead_of=g2)
+    site.run(g1, "shards", "confirm", "--replace")
+    until(lambda: site.ask(g3, "GET", "/readyz").body["status"] == "not in store")
+    assert site.ask(g3, "PUT", "/v1/kv/g3", ROOT).body["group_status"] == "replaced"
+
+
 def test_a_home_cluster_from_before_the_shards_takes_over_only_when_told(site: Site) -> None:
     (g1,) = site.store(1)
     shop, g2 = site.user(g1, "shop"), site.start(site.plan())
