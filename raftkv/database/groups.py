@@ -30,7 +30,7 @@ from raftkv.kv.lease import MIN_ID
 from raftkv.kv.machine import KvMachine
 from raftkv.kv.moves import added_bytes
 from raftkv.kv.owners import TABLE_KEY, Table
-from raftkv.kv.row import FIRST_KEY, Item
+from raftkv.kv.row import ACCOUNTS, FIRST_KEY, Item
 from raftkv.kv.shards import GroupStatus, Shards, Step
 from raftkv.kv.store import Store, prefix_end
 from raftkv.logs import get_logger
@@ -41,7 +41,6 @@ if TYPE_CHECKING:
 logger = get_logger(__name__)
 
 NO_COPY = -1
-_ACCOUNTS = b"\x00auth/"
 _CHANGED_AT_ONCE, _BYTES_AT_ONCE = 100, 256 << 10  # users, roles and tokens: within the work budget
 
 
@@ -262,12 +261,12 @@ _METHODS = {
 
 
 def _account_rows(store: Store) -> Sequence[tuple[bytes, Item]]:
-    return store.page(_ACCOUNTS, prefix_end(_ACCOUNTS), len(store) or 1).items
+    return store.page(ACCOUNTS, prefix_end(ACCOUNTS), len(store) or 1).items
 
 
 def _differences(store: Store, accounts: Iterable[tuple[bytes, bytes]]) -> list[bytes]:
     """The encoded changes that turn this group's accounts into ``accounts``."""
-    new = {key: value for key, value in accounts if key.startswith(_ACCOUNTS) and key != CHANGED}
+    new = {key: value for key, value in accounts if key.startswith(ACCOUNTS) and key != CHANGED}
     old = {key: item.value for key, item in _account_rows(store) if key != CHANGED}
     deleted = [encode_delete(key) for key in old if key not in new]
     return deleted + [encode_put(key, value) for key, value in new.items() if old.get(key) != value]
