@@ -129,14 +129,26 @@ class _Protocol(asyncio.StreamReaderProtocol):
         super().connection_lost(exc)
 
 
+ConnectTls = Callable[[asyncio.Protocol, str, int, ssl.SSLContext], Awaitable[asyncio.Transport]]
+"""Connects a protocol to a host and port. Raises ``OSError``."""
+
+
 class Connections:
     """For one event loop: ``loop``, None once they are abandoned."""
 
-    def __init__(self, tls: TlsSettings | CurrentContext | None = None, *, limit: int = 0) -> None:
+    def __init__(
+        self,
+        tls: TlsSettings | CurrentContext | None = None,
+        *,
+        limit: int = 0,
+        connect_tls: ConnectTls | None = None,
+    ) -> None:
         """``tls``: None: as in the environment. ``limit``: of open connections, for a node that must keep
-        file descriptors free; requests beyond it wait, then raise ``Overloaded``. 0: none.
+        file descriptors free; requests beyond it wait, then raise ``Overloaded``. 0: none. ``connect_tls``:
+        instead of the event loop's TLS layer.
         """
         self._limit = limit
+        self._connect_tls = connect_tls
         self._current_context = tls if callable(tls) else Tls(tls or TlsSettings.of()).context
         self._context: ssl.SSLContext | None = None
         self._accepted: ssl.SSLContext | None = None  # the last one with which a node has responded
@@ -240,11 +252,15 @@ class Connections:
         connection.context = self._context
         protocol = _Protocol(connection, partial(self._forget, connection))
         self._open.add(connection)
+        host, port = str(parts.hostname), parts.port or (443 if tls else 80)
         try:
             async with asyncio.timeout_at(deadline):
-                connection.transport, _ = await loop.create_connection(
-                    lambda: protocol, str(parts.hostname), parts.port or (443 if tls else 80), ssl=tls
-                )
+                if tls and self._connect_tls:
+                    connection.transport = await self._connect_tls(protocol, host, port, tls)
+                else:
+                    connection.transport, _ = await loop.create_connection(
+                        lambda: protocol, host, port, ssl=tls
+                    )
         except ssl.SSLError as error:
             if error.reason == "WRONG_VERSION_NUMBER":
                 raise TlsFailed("this node doesn't use TLS: write http:// instead of https://") from error

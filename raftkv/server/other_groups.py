@@ -18,6 +18,7 @@ import asyncio
 from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from contextlib import closing
 from dataclasses import dataclass
+from functools import partial
 from http import HTTPStatus
 from itertools import chain, count
 from math import inf
@@ -46,6 +47,7 @@ from raftkv.errors import (
 )
 from raftkv.known_cluster import FORWARDED, MOVED, NODE_TOKEN, RECEIVER, REFUSED, SENDER
 from raftkv.kv.owners import GroupIdentity
+from raftkv.transport.tls import connector
 
 CALLS_PATH = "/v1/shards/calls"
 _MSGPACK = {"Content-Type": "application/msgpack", "Accept": "application/msgpack"}
@@ -90,12 +92,12 @@ class HttpGroups:
         """``tls``: has this node's certificate, if any. ``max_connections``: to all groups together."""
         self._credentials = Credentials(root_tokens)
         self._has_certificate = tls is not None
-        settings = tls or TlsSettings()
+        connections = partial(Connections, tls or TlsSettings(), connect_tls=connector.connect)
         # Calls that move shards have their own. Requests that wait get only a part of the rest.
         self.max_waiting = max_connections // 2
-        self._for_calls = Connections(settings, limit=max_connections // 4)
-        self._for_users = Connections(settings, limit=max_connections - max_connections // 4)
-        self._for_checks = Connections(settings)  # one to each node
+        self._for_calls = connections(limit=max_connections // 4)
+        self._for_users = connections(limit=max_connections - max_connections // 4)
+        self._for_checks = connections()  # one to each node
         self._nodes: dict[tuple[str, GroupIdentity | None], _Node] = {}
 
     def has_credentials(self) -> bool:

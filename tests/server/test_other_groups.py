@@ -4,9 +4,12 @@ from __future__ import annotations
 
 import asyncio
 import json
+import ssl
 from collections.abc import AsyncIterator
 from dataclasses import dataclass, field
 from math import inf
+from pathlib import Path
+from unittest.mock import Mock
 from urllib.parse import parse_qs, urlsplit
 
 import pytest
@@ -20,6 +23,7 @@ from raftkv.kv.owners import GroupIdentity
 from raftkv.server import other_groups
 from raftkv.server.other_groups import HttpGroups
 from raftkv.server.real import max_connections, max_forwarded
+from raftkv.testing.certificates import TrialCa
 from raftkv.testing.launcher import free_ports
 
 OWN, THEIRS = GroupIdentity("store", "one", "first"), GroupIdentity("store", "two", "second")
@@ -291,3 +295,26 @@ def test_clients_and_other_groups_share_the_open_files(
     monkeypatch.setattr("resource.getrlimit", lambda _: (open_files, open_files))
     assert max_forwarded(0) == forwarded
     assert max_connections(0) + forwarded <= open_files - 256
+
+
+async def test_connections_avoid_the_tls_layer_of_the_event_loop(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """That of uvloop logs lost connections as errors, with a traceback."""
+    issued = TrialCa(tmp_path).issue_node(["127.0.0.1"])
+    incoming = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH)
+    incoming.load_cert_chain(issued.certificate, issued.key)
+    outgoing = ssl.create_default_context(cafile=issued.ca)
+    loop, node = asyncio.get_running_loop(), Node()
+    monkeypatch.setattr(loop, "create_connection", connect := Mock(wraps=loop.create_connection))
+    others = HttpGroups(lambda: outgoing, lambda: [ROOT_TOKEN], 4)
+    others.own_identity = lambda: OWN
+    async with await asyncio.start_server(node.serve, "127.0.0.1", 0, ssl=incoming) as server:
+        url = f"https://127.0.0.1:{server.sockets[0].getsockname()[1]}"
+        answer = await others.send([url], THEIRS, GET, now() + 60)
+        body = await answer.read(now() + 60)
+        for writer in node.writers:
+            writer.transport.abort()
+        await others.close()
+    assert (answer.status, body) == (200, b"\x07")
+    assert {call.kwargs.get("ssl") for call in connect.call_args_list} == {None}

@@ -1,4 +1,6 @@
-"""Outgoing TLS connections for aiohttp."""
+"""Outgoing TLS connections: to peers with aiohttp, and to other groups. They replace the event loop's own TLS
+layer, too: uvloop's logs lost connections as errors.
+"""
 
 from __future__ import annotations
 
@@ -12,9 +14,24 @@ import aiohttp
 from raftkv.transport.tls.connection import TlsConnection
 
 
-class TlsConnector(aiohttp.TCPConnector):
-    """Replaces the event loop's own TLS layer, too: uvloop's logs lost connections as errors."""
+async def connect(
+    protocol: asyncio.Protocol, host: str, port: int, context: ssl.SSLContext
+) -> asyncio.Transport:
+    """Connect ``protocol`` to a server. Raises ``OSError``, or its subclass ``ssl.SSLError``."""
+    handshake = _Handshake(lambda: protocol)
+    made = TlsConnection(context, handshake, host)
+    try:
+        await asyncio.get_running_loop().create_connection(lambda: made, host, port)
+        await handshake.done
+    except BaseException:
+        if not handshake.done.cancel() and not handshake.done.cancelled():
+            handshake.done.exception()  # else it would be logged as never retrieved
+        made.abort()
+        raise
+    return made
 
+
+class TlsConnector(aiohttp.TCPConnector):
     async def _wrap_create_connection(  # type: ignore[override]
         self,
         factory: Callable[[], Any],
