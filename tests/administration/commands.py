@@ -229,7 +229,9 @@ class Operator(RuleBasedStateMachine):
                 for name, group in chosen.groups.items()
                 if backup.groups.get(name) == group and backup.urls[name] == group.node.url
             ]
-            running = known if backup.is_sharded and not (in_place or stops_old) else []
+            # One that runs tells of groups that were added since, and these would have to answer.
+            can_run = backup.is_sharded and chosen.groups.keys() <= backup.groups.keys()
+            running = known if can_run and not (in_place or stops_old) else []
             self.machines.kill(*(node for node in (*chosen.nodes, *chosen.outsiders) if node not in running))
             ports = {name: group.node.port for name, group in chosen.groups.items() if in_place}
             chosen.groups, chosen.removed = self._restore(backup, backup.groups, ports), {}
