@@ -159,14 +159,14 @@ class Confirmation:
                 raise ChangeRefused(
                     f"nothing was changed: group {name} doesn't answer at {','.join(urls)} "
                     f"({errors[urls].detail}). All groups must be running. If it is at new addresses, name "
-                    f"them with --group {name}=URLS"
+                    f"them with --group {name}=URLS. If it is lost, name a restored or an empty cluster"
                 )
         if table is None:
             raise ChangeRefused("this cluster was not restored from the home cluster of these groups")
         if table.home in addresses:
             raise BadRequest(f"{table.home} is the home cluster: name only other groups with --group")
         found = {name: answers[urls] for name, urls in places.items()}
-        if not is_current:  # the last table of a removed group still lists it
+        if self._replace and not is_current:  # the last table of a removed group still lists it
             found = {name: each for name, each in found.items() if not each.is_removed}
         return table, {table.home: home, **found}
 

@@ -105,6 +105,18 @@ async def test_a_copy_is_a_separate_store_and_never_touches_the_live_one() -> No
 
 
 @in_virtual_time
+async def test_a_copy_does_not_leave_out_a_group_that_was_removed_since() -> None:
+    store = await started()
+    saved = backups(store)
+    await store.admins[HOME].remove("g2", store.deadline)
+    await store.settle()
+    for name in (HOME, "g3"):
+        store.restore(name, saved[name])
+    with pytest.raises(ChangeRefused, match=r"nothing was changed.* g2 .*restore all groups"):
+        await store.admins[HOME].confirm(store.deadline)
+
+
+@in_virtual_time
 async def test_a_copy_can_not_take_a_group_that_the_live_store_has_claimed() -> None:
     store = await started()
     saved = backups(store)
