@@ -22,10 +22,11 @@ bump_revision_option = click.option(
 
 NEXT_STEPS = """\
 This is only group {group} of a sharded store. It serves nothing until you confirm it.
-Start its members, and those of all other groups. Then run one of these at the home cluster:
-- to replace the old group {group}: raftkv shards confirm --replace [--group {group}=URLS]
-- for a separate store, if all groups are restored: raftkv shards confirm [--group {group}=URLS]
-Add --group for each group whose nodes have new addresses."""
+Start its members, and those of all other groups. Then run one of these:
+- to replace the old group {group}: raftkv shards confirm --replace
+- for a separate store, if all groups are restored: raftkv shards confirm
+Give the URLs of the home cluster (g1) as --endpoints: the restored one, if it was restored.
+Add --group NAME=URLS for each other group whose nodes have new addresses."""
 
 _BACKUP = click.argument("file", type=click.Path(exists=True, dir_okay=False, readable=True, path_type=Path))
 
@@ -40,7 +41,7 @@ _BACKUP = click.argument("file", type=click.Path(exists=True, dir_okay=False, re
 @click.option(
     "--group",
     metavar="NAME",
-    help="Of a sharded store: the group to restore. Default: the one that was asked for the backup.",
+    help="Of a sharded store: the group to restore. Default: the first that raftkv snapshot verify lists.",
 )
 @bump_revision_option
 @click.option("--dry-run", is_flag=True, help="Check everything without writing.")

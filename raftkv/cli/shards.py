@@ -175,13 +175,14 @@ def _addresses(ctx: click.Context, parameter: click.Parameter, given: tuple[str,
     multiple=True,
     callback=_addresses,
     metavar="NAME=URL,URL,...",
-    help="A group that is at new addresses. Can be repeated.",
+    help="A group at new addresses, except the home cluster. Can be repeated.",
 )
 @cluster_options
 def confirm(replace: bool, groups: dict[str, Any], cluster: Cluster, output: str) -> None:
-    """Have groups serve again that were restored from a backup.
+    """Let restored groups serve again.
 
-    Use the endpoints of the home cluster. All groups must be running.
+    Use the --endpoints of the home cluster (g1): the restored one, if it was restored. All groups must be
+    running.
 
     With --replace, the restored groups take the places of the old ones, which can never serve again. The
     groups that weren't restored keep their keys.

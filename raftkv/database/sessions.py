@@ -120,7 +120,7 @@ class Authentication:
         match = _TOKEN.fullmatch(text)
         token = None if match is None else accounts.token(match[1])
         if not (match and token and compare_digest(sha256(match[2].encode()).digest(), token.digest)):
-            raise Unauthenticated("the token isn't valid: it is misspelled, or was deleted")
+            raise Unauthenticated("the token isn't valid: it is misspelled, or was deleted or replaced")
         session = Session(
             accounts,
             token.user,

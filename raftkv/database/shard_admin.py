@@ -158,7 +158,7 @@ class ShardAdmin:
 
         def change(table: Table) -> Table:
             if name not in table.groups:
-                raise NotFound(f"there is no group {name!r}")
+                raise NotFound(f"there is no group {name!r}: raftkv shards lists the groups")
             if name == table.home:
                 raise ChangeRefused(f"{name} is the home cluster: it can't be removed")
             groups = {**table.groups, name: table.groups[name]._replace(leaves=True)}
@@ -179,7 +179,7 @@ class ShardAdmin:
 
         def change(table: Table) -> Table:
             if name not in table.groups or table.groups[name].leaves:
-                raise NotFound(f"there is no group {name!r}")
+                raise NotFound(f"there is no group {name!r}: raftkv shards lists the groups")
             return table.change({shard: table.owners[shard]._replace(wanted=name)})
 
         return await self.change_table(change, deadline)

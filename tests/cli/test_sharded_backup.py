@@ -294,7 +294,8 @@ def test_restore_and_recover_say_how_to_confirm(file: Path, tmp_path: Path) -> N
     new = ("--new-data-dir", tmp_path / "new", "--id", "n1", "--cluster", "n1=127.0.0.1:9001")
     recovered = run("recover", "--data-dir", tmp_path / "old", *new, "--force-new-cluster")
     for result in (restored, recovered):
-        assert "raftkv shards confirm --replace [--group g2=URLS]" in result.output
+        assert "to replace the old group g2: raftkv shards confirm --replace\n" in result.output
+        assert "Add --group NAME=URLS for each other group" in result.output
 
 
 def test_the_snapshot_of_one_group_says_so(groups: Groups, tmp_path: Path) -> None:

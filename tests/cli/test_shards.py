@@ -200,7 +200,7 @@ async def test_a_wait_outlasts_an_outage_and_a_node_that_is_cut_off() -> None:
 
 def test_what_is_impossible_is_said(groups: Groups) -> None:
     for arguments, message in (
-        (("move", "0", "g3"), "there is no group 'g3'"),
+        (("move", "0", "g3"), "there is no group 'g3': raftkv shards lists the groups"),
         (("remove", "g1"), "g1 is the home cluster: it can't be removed"),
         (("add", "g3", url_of(groups.other)), "these nodes belong to a group of this store already"),
         (
