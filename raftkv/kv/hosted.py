@@ -91,6 +91,32 @@ class HostMachine(KvMachine):
         return _HostRestore(self._become, self.guest)
 
 
+class HasGuest(Exception):
+    """The log or the snapshot is of a cluster with a guest."""
+
+
+class KeysOnlyMachine(KvMachine):
+    """For tools that read a node's data. Raises ``HasGuest`` instead of leaving out a guest's state."""
+
+    def _execute_other(self, command: list[Any], work: Work) -> Any:
+        if command[:1] == [HOSTED]:
+            raise HasGuest
+        return super()._execute_other(command, work)
+
+    def restorer(self) -> Restore[KvMachine]:
+        return _KeysOnlyRestore(self._become)
+
+
+class _KeysOnlyRestore(Restore[KvMachine]):
+    _is_first = True
+
+    def feed(self, chunk: bytes) -> None:
+        if self._is_first and chunk[1:].startswith(msgpack.packb(_MARK)):  # see ``_pieces``
+            raise HasGuest
+        self._is_first = self._is_first and not chunk
+        super().feed(chunk)
+
+
 class _HostExport(Export):
     """The guest's chunks, followed by those of the store."""
 

@@ -13,12 +13,13 @@ from pathlib import Path
 from raftkv.consensus.membership import decode_membership
 from raftkv.consensus.types import NO_SNAPSHOT, Entry, EntryKind, SnapshotMeta, Term
 from raftkv.errors import StartError
+from raftkv.kv.hosted import HasGuest, KeysOnlyMachine
 from raftkv.kv.machine import KvMachine
 from raftkv.server.start import restore_machine
 from raftkv.storage.files import Files
 from raftkv.storage.identity import IDENTITY_NAME, read_identity
 from raftkv.storage.recovery import RecoveredLog, recover
-from raftkv.storage.segment import EXIT_DAMAGED, FileOwner
+from raftkv.storage.segment import EXIT_CONFIG, EXIT_DAMAGED, FileOwner
 from raftkv.storage.snapshot_files import SnapshotFiles
 from raftkv.storage.start import choose_snapshot
 
@@ -33,7 +34,20 @@ class Survivor:
 
 
 def read_survivor(files: Files, directory: Path) -> Survivor:
-    """Read a data directory that the caller has locked. Raises ``StartError``: 65 for damage, 73 or 74."""
+    """Read a data directory that the caller has locked. Raises ``StartError``: 65 for damage, 73 or 74,
+    and 78 for a cluster with a state machine of its own.
+    """
+    try:
+        return _read(files, directory)
+    except HasGuest:
+        raise StartError(
+            f"{directory}: this cluster has a state machine of its own, and recoveries only support keys. "
+            "Nothing was changed",
+            EXIT_CONFIG,
+        ) from None
+
+
+def _read(files: Files, directory: Path) -> Survivor:
     identity = read_identity(files, directory)
     if identity is None or not identity.cluster_id:
         what = f"no member of a cluster has used it (there is no {IDENTITY_NAME} with one)"
@@ -43,7 +57,7 @@ def read_survivor(files: Files, directory: Path) -> Survivor:
     snapshots = SnapshotFiles(files, directory, owner)
     log = recovery.log
     choice = choose_snapshot(snapshots, recovery)
-    machine, applied = KvMachine(), NO_SNAPSHOT
+    machine, applied = KeysOnlyMachine(), NO_SNAPSHOT
     cluster_ids: tuple[str, ...] = (owner.cluster_id,)
     if choice.snapshot is not None:
         applied = choice.snapshot

@@ -314,6 +314,9 @@ class AsyncClient(FrontEnd):
         with _client_errors():
             return [item async for item in items]
 
+    async def backup(self) -> bytes:
+        return b"".join(await self._all(self._client.backup()))
+
     async def put(self, key: str, value: str, **options: Any) -> int:
         return (await self._call(self._client.put, key, value, **options)).revision
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from functools import partial
 
 from tests.contract.configurations import Api, Past, Topology
-from tests.contract.front_ends import LONG_TTL_S, Embedded, Etcd
+from tests.contract.front_ends import LONG_TTL_S, AsyncClient, Embedded, Etcd
 from tests.contract.past import Store
 from tests.contract.program import Idle
 from tests.contract.promises import Page, refused
@@ -93,7 +93,16 @@ async def the_database_of_a_node_has_only_its_groups_keys(store: Store) -> None:
     assert await client.get(store.key()) is None
 
 
-@promise("a backup of a [state machine of your own](embedding.md)", when=lambda c: c.api == Api.EMBEDDED)
+@promise("`Client.backup()` in a sharded store", when=lambda c: c.is_sharded)
+async def a_client_backs_up_only_a_single_group(store: Store) -> None:
+    with refused("cross_shard", saying="raftkv backup"):
+        await store.opened(AsyncClient, store.admin, store.entries).backup()
+
+
+@promise(
+    "a backup or recovery of a [state machine of your own](embedding.md)",
+    when=lambda c: c.api == Api.EMBEDDED,
+)
 async def backups_support_only_keys(store: Store) -> None:
     path = store.directory / "own-machine.snap"
     async with store.spare_cluster(Idle()) as node:

@@ -17,6 +17,8 @@ from prometheus_client.parser import text_string_to_metric_families
 from raftkv import Node, RaftkvError, node_config
 from raftkv.config import Config
 from raftkv.errors import BadRequest, StartError
+from raftkv.server.survivor import read_survivor
+from raftkv.storage.disk import OsFiles
 from raftkv.testing.launcher import free_ports
 from tests.kv.test_hosted import Words
 from tests.server.virtual_time import after
@@ -86,6 +88,17 @@ async def test_a_machine_of_the_programs_own_is_replicated_and_recovered(tmp_pat
         assert await propose(nodes[1], b"three") == 3
         await nodes[1].barrier()
         assert again[1].words == ["one", "two", "three"]
+
+
+@pytest.mark.parametrize("has_snapshot", [False, True])
+async def test_a_recovery_refuses_to_leave_out_the_programs_state(tmp_path: Path, has_snapshot: bool) -> None:
+    (config,) = configs(tmp_path, 1)
+    async with Node(config, Words()) as node:
+        await propose(node, b"one", "key")
+        if has_snapshot:
+            await node._started.service.take_snapshot(after(DEADLINE_S * 1000))
+    with pytest.raises(StartError, match=r"only support keys\. Nothing was changed"):
+        read_survivor(OsFiles(), config.data_dir)
 
 
 async def test_a_node_that_can_not_start_says_why_and_lets_its_directory_go(tmp_path: Path) -> None:
