@@ -281,6 +281,7 @@ class Forwarding:
             answer = await self._others.send(urls, table.identity(group), request, deadline)
         except RaftkvError as error:
             error.detail = f"group {group}: {error.detail}"
+            error.extra["group_urls"] = list(table.groups[group].urls)
             raise
         return answer._replace(headers={**answer.headers, FORWARDED.lower(): group})
 

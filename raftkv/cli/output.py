@@ -91,7 +91,9 @@ def _failure_of(error: RaftkvError, endpoints: Sequence[str], unknown: str) -> F
     if error.status == NoQuorum.status and not isinstance(error, NoSuccessor):
         if isinstance(error, NotInStore):  # no node is missing
             return Failure(error.detail, ExitCode.NO_QUORUM)
-        return Failure(f"{error.detail}. {status_advice(endpoints)}", ExitCode.NO_QUORUM)
+        urls = error.extra.get("group_urls")  # of another group, which doesn't answer
+        advice = status_advice(list(map(str, urls)) if isinstance(urls, list) else endpoints)
+        return Failure(f"{error.detail}. {advice}", ExitCode.NO_QUORUM)
     if isinstance(error, BadRequest):
         return Failure(error.detail, ExitCode.USAGE)
     if isinstance(error, Unauthenticated) and not (

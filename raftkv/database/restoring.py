@@ -104,8 +104,8 @@ class Confirmation:
         if not (new := self._new_incarnations(old, found)):
             if all(each.is_live for each in found.values()):
                 raise ChangeRefused(
-                    "no group was restored, so there is nothing to confirm. If one is at new addresses, name "
-                    "them with --group NAME=URLS"
+                    "all groups serve, so there is nothing to confirm. If a restored one is elsewhere, name "
+                    "it with --group NAME=URLS"
                 )
             return Confirmed(old, [])  # it was decided before
         try:
@@ -141,6 +141,8 @@ class Confirmation:
             former = {} if table is None else {name: group.urls for name, group in table.groups.items()}
             places = {name: tuple(urls) for name, urls in {**former, **addresses}.items()}
             if table is not None:
+                if table.home in addresses:
+                    raise BadRequest(f"{table.home} is the home cluster: name only other groups with --group")
                 del places[table.home]
                 if not (self._replace or is_current or set(home.urls) & set(former[table.home])):
                     _check_named([name for name in places if name not in addresses])
@@ -163,8 +165,6 @@ class Confirmation:
                 )
         if table is None:
             raise ChangeRefused("this cluster was not restored from the home cluster of these groups")
-        if table.home in addresses:
-            raise BadRequest(f"{table.home} is the home cluster: name only other groups with --group")
         found = {name: answers[urls] for name, urls in places.items()}
         if self._replace and not is_current:  # the last table of a removed group still lists it
             found = {name: each for name, each in found.items() if not each.is_removed}

@@ -205,8 +205,8 @@ def test_what_is_impossible_is_said(groups: Groups) -> None:
         (("add", "g3", url_of(groups.other)), "these nodes belong to a group of this store already"),
         (
             ("confirm",),
-            "no group was restored, so there is nothing to confirm. If one is at new addresses, name "
-            "them with --group NAME=URLS",
+            "all groups serve, so there is nothing to confirm. If a restored one is elsewhere, name "
+            "it with --group NAME=URLS",
         ),
     ):
         result = run(groups.home, "shards", *arguments)

@@ -242,6 +242,7 @@ def test_a_revocation_names_the_group_that_hangs(site: Site) -> None:
 def test_a_group_that_restarts_at_a_new_address_is_found(site: Site) -> None:
     g1, g2 = site.store(2)
     g2.stop()
+    site.run(g1, "get", "g2", fails=f"raftkv status --endpoints {g2.url}", timeout="3s")
     moved = site.plan()
     moved.data_dir = g2.data_dir
     site.start(moved)
