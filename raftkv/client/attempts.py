@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Coroutine
-from dataclasses import dataclass
 from typing import Any, Protocol, TypeVar
 
 from raftkv.client.requests import Request
@@ -21,16 +20,27 @@ _MAX_GRACE_S = 0.5  # how much longer the client waits than the node
 _MAX_NODE_TIMEOUT_MS = 60_000  # nodes reject a longer ?timeout=
 
 
-@dataclass(eq=False, slots=True)
-class Attempt:
+class Attempt:  # NB: not a dataclass: importing that module would slow down every command
     """One request to one node. Durations are in seconds."""
 
-    endpoint: str
-    request: Request  # with its ?timeout= and ?wait=
-    share_s: float  # how long the node may be silent, beyond its wait, before another node is asked
-    limit_s: float  # after which the attempt ends
-    overdue_at: float  # when its share is over, by the ``clock``
-    clock: Callable[[], float]
+    __slots__ = ("clock", "endpoint", "limit_s", "overdue_at", "request", "share_s")
+
+    def __init__(
+        self,
+        endpoint: str,
+        request: Request,
+        *,
+        share_s: float,
+        limit_s: float,
+        overdue_at: float,
+        clock: Callable[[], float],
+    ) -> None:
+        self.endpoint = endpoint
+        self.request = request  # with its ?timeout= and ?wait=
+        self.share_s = share_s  # how long the node may be silent, beyond its wait, before another is asked
+        self.limit_s = limit_s  # after which the attempt ends
+        self.overdue_at = overdue_at  # when its share is over, by the ``clock``
+        self.clock = clock
 
     def note_progress(self) -> None:
         """A part of the response has arrived."""
@@ -87,5 +97,10 @@ def plan(
         node_s -= min(_MAX_GRACE_S, node_s / 5)  # so that the client learns why the node gives up
         query += (("timeout", f"{max(1, round(min(node_s * 1000, _MAX_NODE_TIMEOUT_MS)))}ms"),)
     return Attempt(
-        endpoint, request._replace(query=query), share_s, wait_s + left_s, clock() + wait_s + share_s, clock
+        endpoint,
+        request._replace(query=query),
+        share_s=share_s,
+        limit_s=wait_s + left_s,
+        overdue_at=clock() + wait_s + share_s,
+        clock=clock,
     )

@@ -36,6 +36,7 @@ from raftkv.errors import (
     NoSuchLease,
     NotHolder,
     Outcome,
+    PermissionDenied,
     RaftkvError,
     ShardMoved,
     ShuttingDown,
@@ -256,9 +257,13 @@ class Queues:
             raise
         except (RaftkvError, asyncio.CancelledError) as error:  # cancelled: the client is gone
             goes_on = isinstance(error, ShuttingDown) and candidate.lease
-            # NB: also if its credentials were revoked. A repetition with new ones may hold the lock by now.
+            # NB: if only its credentials were revoked, it may return with new ones.
             if not (candidate.may_return or goes_on or isinstance(error, NoSuchLease)):
                 self._leave_later(key, revision)
+            elif isinstance(error, PermissionDenied):
+                ahead = Places(self._store, queue).first
+                if ahead is not None and ahead.key != key:  # else a repetition may hold the lock by now
+                    self._leave_later(key, revision, ahead)
             raise
         if granted is None:
             raise held(queue, Places(self._store, queue).first, " and was not released in time")
@@ -326,15 +331,15 @@ class Queues:
             ) from error
         return left.succeeded
 
-    def _leave_later(self, key: bytes, mod_revision: int) -> None:
+    def _leave_later(self, key: bytes, mod_revision: int, behind: Place | None = None) -> None:
         """Nobody waits for it. If it fails, the place ends with its lease."""
-        task = asyncio.create_task(self._leave_quietly(key, mod_revision))
+        task = asyncio.create_task(self._leave_quietly(key, mod_revision, behind))
         self._leaving.add(task)  # the loop itself holds tasks weakly
         task.add_done_callback(self._leaving.discard)
 
-    async def _leave_quietly(self, key: bytes, mod_revision: int) -> None:
+    async def _leave_quietly(self, key: bytes, mod_revision: int, behind: Place | None) -> None:
         try:
-            await self._leave(key, mod_revision, _LEAVE_TIMEOUT_MS)
+            await self._leave(key, mod_revision, _LEAVE_TIMEOUT_MS, behind)
         except RaftkvError as error:
             logger.info(
                 "Place in a queue not removed: it expires with its lease", key=key, reason=error.detail

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 import pytest
-from hypothesis import given
+from hypothesis import assume, given
 from hypothesis import strategies as st
 
 from tests.api.client import Connection, Reply, quote, request_bytes
@@ -116,6 +116,7 @@ def test_requests(
 @examples(200)
 def test_bytes(fuzzed: RestNode, data: bytes) -> None:
     """Whatever comes, what can be answered is, and when the client has ended, so does the connection."""
+    assume(not data.startswith(b"PRI * HTTP/2.0"))  # that begins gRPC: see tests/etcd/test_fuzz.py
     with Connection(fuzzed) as client:
         client.send(data + b"\r\n\r\n")
         client.end()

@@ -158,7 +158,7 @@ def test_every_command_is_shown() -> None:
         encode_keep_alive(7): "keep alive lease=7",
         encode_revoke(7): "revoke lease=7",
         encode_compact(9): "compact revision=9",
-        encode_step("home", Step.FREEZE, 17, 3): "shards home=home step=5 shard=17 epoch=3",
+        encode_step("home", Step.FREEZE, 17, 3): "shards step=5 shard=17 epoch=3",
         msgpack.packb(
             [18, [4, [], [[1, b"a", b"x", 7, False]], []]]
         ): "etcd txn if 0 comparisons then [etcd put a lease=7]",
