@@ -63,6 +63,11 @@ class Cluster:
         return self._first.endpoints.given
 
     @property
+    def id(self) -> str:
+        """Of the cluster that has answered; "" before."""
+        return self._first.cluster.id
+
+    @property
     def timeout_s(self) -> float:
         return self._first.timeout_s
 

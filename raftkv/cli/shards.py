@@ -31,7 +31,6 @@ from raftkv.cli.output import (
 from raftkv.cli.progress import bar
 from raftkv.client.encoding import name_path
 from raftkv.client.requests import Request, flag, json_request, query_of
-from raftkv.errors import NotInStore
 from raftkv.kv.ring import SHARDS, shard_of
 
 if TYPE_CHECKING:
@@ -152,12 +151,10 @@ def remove(group: str, no_wait: bool, cluster: Cluster, output: str) -> None:
         refused = sum(map(len, _refusals(table, owned).values()))
         return len(owned) - refused if refused else max(is_there, len(owned))
 
-    try:
-        _print(changed if no_wait else _completed(cluster, changed, left, output), output)
-    except NotInStore as error:  # the endpoints are those of GROUP, which can't show the others any more
-        if error.extra.get("group_status") != "removed":
-            raise
-        click.echo(error.detail, err=True)
+    groups = {each["name"]: each for each in changed["groups"]}
+    if groups[group]["cluster_id"] == cluster.id:  # once it is removed, it can't tell that
+        cluster = Cluster(groups[changed["home"]]["urls"], cluster.timeout_s)
+    _print(changed if no_wait else _completed(cluster, changed, left, output), output)
 
 
 def _addresses(ctx: click.Context, parameter: click.Parameter, given: tuple[str, ...]) -> dict[str, Any]:
