@@ -142,7 +142,10 @@ class _WaitingApi:
             return _json({"status": "waiting for members", **details}, 503)
         if request.method != "OPTIONS" and not self._is_root(request):
             detail = "The cluster isn't created yet: until then, only the root token is valid"
-            return problem(Unauthenticated(detail))
+            if path == "/v1/status":
+                return problem(Unauthenticated(detail))
+            # NB: this node can't know whether they are wrong, and a 401 would end the client's retries.
+            return problem(NoQuorum(detail, retry_after_ms=1000))
         if path == "/v1/status":
             return _json(waiting_status(self._config, self._founders))
         missing = ", ".join(self._founders.waiting_for) or "the others"

@@ -130,6 +130,10 @@ async def test_a_cluster_that_is_not_created_yet(tmp_path: Path, token_file: Pat
             assert (await admin.status())["role"] == "founder"
         async with aiohttp.ClientSession() as browser, browser.get(f"{node.url}/readyz") as answer:
             assert await answer.json() == {"status": "waiting for members", "node": "n1"}
+        # A user of the group that was at this address before must go on to another node.
+        async with aiohttp.ClientSession(headers={"Authorization": "Bearer of a user"}) as user:
+            answer = await user.get(f"{node.url}/v1/kv/k")
+            assert (answer.status, "n2" in await answer.text()) == (503, False)
 
 
 @pytest.mark.parametrize("content", [None, "", "short", "x" * 2000, "with a space in it, twice", "\xff" * 30])
