@@ -14,7 +14,7 @@ from grpc_tools import protoc
 from setuptools import Extension, setup
 from setuptools.command.build_py import build_py
 
-PROTO = Path("raftkv/etcd/proto")
+PROTO = Path("raftkv/etcd/formats/proto")
 
 COMPILE = os.environ.get("RAFTKV_COMPILE") or "0"
 MYPY = "mypy==2.5.0"  # after a change, run ./scripts/compiled
@@ -22,7 +22,7 @@ MYPY = "mypy==2.5.0"  # after a change, run ./scripts/compiled
 # Only modules that the simulator runs, so that it can show that they behave as before. Not kv/ or api/:
 # compiled code checks types, and a client's command that raised TypeError would stop every node.
 _HOT = {
-    "": "histograms",
+    "base/": "metrics",
     "consensus/": """backlog changes clock core election fitness follower heartbeats invariants lease log
         membership messages node node_messages node_state paxos quorum reads ready replication resignation
         roles runs transfer votes""",

@@ -11,7 +11,7 @@ from dataclasses import dataclass, field, fields
 from pathlib import Path
 from urllib.parse import urlsplit
 
-from raftkv.addresses import (
+from raftkv.base.addresses import (
     EXIT_CONFIG,
     Address,
     BadConfig,
@@ -20,9 +20,9 @@ from raftkv.addresses import (
     parse_cluster,
     parse_join,
 )
+from raftkv.base.tokens import read_tokens
 from raftkv.consensus.types import NodeId, Timing
-from raftkv.kv.work import MAX_WORK, WRITTEN, steps_of
-from raftkv.tokens import read_tokens
+from raftkv.kv.commands.cost import MAX_WORK, WRITTEN, steps_of
 
 __all__ = ["EXIT_CONFIG", "Address", "Config", "parse_allowed", "parse_cluster", "parse_join"]
 
@@ -30,7 +30,7 @@ PACE_MS = 5.0  # see ``Timing.pace_ms``
 MAX_BODY_BYTES = 16 << 20  # half of what a frame between nodes may hold
 MAX_KEY_BYTES = 8 << 10  # percent-encoded, it must fit into a request line
 MAX_WORK_BUDGET = 100_000  # a command would take about as long as an election timeout with more
-MAX_HISTORY_CHANGES = 100_000  # the state machine keeps no more (``kv/history.py``)
+MAX_HISTORY_CHANGES = 100_000  # the state machine keeps no more (``kv/store/history.py``)
 _NODE_ID = re.compile(r"[A-Za-z0-9._-]{1,64}")
 _ADVERTISED = re.compile(r"https?://(\[[0-9A-Fa-f:.]+\]|[^\s:/\[\]]+)(:[0-9]{1,5})?/?")
 
@@ -183,8 +183,9 @@ class Config:
     """Maximum size of a request body, in bytes; at most 16 MiB."""
 
     work_budget: int = MAX_WORK
-    """Maximum work of a write, in steps (``kv/work.py``); 8,000 to 100,000. More allows larger transactions
-    and deletions, which delay other requests for longer. It may differ between nodes."""
+    """Maximum work of a write, in steps (``kv/commands/cost.py``); 8,000 to 100,000. More allows larger
+    transactions and deletions, which delay other requests for longer. It may differ between nodes.
+    """
 
     quota_bytes: int = 0
     """Maximum size of the store: keys, values and their metadata, in bytes; 0: unlimited. Set it to the same

@@ -51,7 +51,7 @@ find_python() {
 }
 
 # Identifies what the environment was made from.
-venv_stamp() { printf '%s\n%s\n' "$PWD" "$1"; cat pyproject.toml raftkv/etcd/proto/*.proto; }
+venv_stamp() { printf '%s\n%s\n' "$PWD" "$1"; cat pyproject.toml raftkv/etcd/formats/proto/*.proto; }
 
 ensure_venv() {
   [ "${RAFTKV_COMPILE:-0}" = 0 ] ||

@@ -16,7 +16,7 @@ from cryptography.hazmat.primitives import hashes
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
 
-from raftkv.certificate_names import NODE_URI
+from raftkv.base.certificate_names import NODE_URI
 from raftkv.testing.certificates import Issued, TrialCa
 from raftkv.transport.tls.certificates import TlsFiles
 from raftkv.transport.tls.reloading import Certificates

@@ -9,7 +9,7 @@ from typing import Any
 
 from structlog.testing import LogCapture
 
-from raftkv.logs import redirected
+from raftkv.base.logs import redirected
 
 
 @contextmanager

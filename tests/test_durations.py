@@ -11,10 +11,10 @@ from click.testing import CliRunner
 from structlog.testing import capture_logs
 
 from raftkv import Client
+from raftkv.base.durations import limit, milliseconds, seconds
 from raftkv.cli import main
-from raftkv.cli.serve import ms
+from raftkv.cli.node.serve import ms
 from raftkv.config import Config
-from raftkv.durations import limit, milliseconds, seconds
 from tests.api.client import Connection
 from tests.api.node import LoopThread, RestNode
 
@@ -50,7 +50,7 @@ def test_a_deadline_that_has_passed_is_no_error() -> None:
 def test_keep_alive_is_one(text: str, found_s: float | None, monkeypatch: pytest.MonkeyPatch) -> None:
     started: list[Config] = []
     monkeypatch.setattr("raftkv.server.process.serve", started.append)
-    monkeypatch.setattr("raftkv.logs.configure", lambda *arguments, **named: None)
+    monkeypatch.setattr("raftkv.base.logs.configure", lambda *arguments, **named: None)
     options = ("--id", "n1", "--data-dir", "d", "--cluster", "n1=127.0.0.1:9001", "--keep-alive", text)
     assert CliRunner().invoke(main, ["serve", *options]).exit_code == (0 if found_s else 2)
     assert [config.keep_alive_s for config in started] == ([found_s] if found_s else [])

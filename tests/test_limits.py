@@ -7,15 +7,15 @@ from dataclasses import fields
 from pathlib import Path
 from typing import Any
 
-from raftkv.api import pages
-from raftkv.api.limits import ApiLimits
+from raftkv.api.http.limits import ApiLimits
+from raftkv.api.rest import ranges
 from raftkv.config import MAX_BODY_BYTES, Config
 from raftkv.consensus.membership import MAX_MEMBERS
-from raftkv.database import queues
-from raftkv.database.accounts import MAX_ROLE_PERMISSIONS, MAX_USER_PERMISSIONS
-from raftkv.kv.lease import MAX_LEASES
-from raftkv.kv.work import MAX_LEASE_KEYS
-from raftkv.server import real
+from raftkv.database import locks
+from raftkv.database.auth.accounts import MAX_ROLE_PERMISSIONS, MAX_USER_PERMISSIONS
+from raftkv.kv.commands.cost import MAX_LEASE_KEYS
+from raftkv.kv.store.lease import MAX_LEASES
+from raftkv.server import os_environment
 
 DOCS = Path(__file__).parents[1] / "docs"
 DEFAULTS: dict[str, Any] = {field.name: field.default for cls in (ApiLimits, Config) for field in fields(cls)}
@@ -39,20 +39,21 @@ LIMITS = {
     "transaction": f"{API.max_txn_operations:,} conditions and operations",
     "batch": f"{DEFAULTS['max_batch_operations']:,} operations",
     "keys attached to a lease": f"{MAX_LEASE_KEYS:,}",
-    "keys in a page of a listing": f"{pages._MAX_PAGE_ITEMS:,}",
+    "keys in a page of a listing": f"{ranges._MAX_PAGE_ITEMS:,}",
     "keys that all ranges of a transaction or batch return": f"{API.max_read_items:,}",
     "size of the store": "unlimited" if DEFAULTS["quota_bytes"] == 0 else "",
     "leases": f"{MAX_LEASES:,}",
     "instances of a service": (
-        f"about {queues.MAX_INSTANCES:,}, with {queues.MAX_SERVICE_BYTES >> 20} MiB together"
+        f"about {locks.MAX_INSTANCES:,}, with {locks.MAX_SERVICE_BYTES >> 20} MiB together"
     ),
     "permissions": f"{MAX_ROLE_PERMISSIONS:,} in a role, {MAX_USER_PERMISSIONS:,} in all roles of a user",
     "members": f"{MAX_MEMBERS}",
     "watches, for each node": f"{DEFAULTS['max_watches']:,}",
-    "waiting requests for locks and elections, for each node": f"{queues.MAX_WAITING:,}",
+    "waiting requests for locks and elections, for each node": f"{locks.MAX_WAITING:,}",
     "client connections, for each node": (
-        f"{real._MOST_CONNECTIONS:,}, or three quarters of the limit of open files less {real.RESERVED} "
-        f"(less {real.RESERVED + real._HANDSHAKES} with encryption)"
+        f"{os_environment._MOST_CONNECTIONS:,}, "
+        f"or three quarters of the limit of open files less {os_environment.RESERVED} "
+        f"(less {os_environment.RESERVED + os_environment._HANDSHAKES} with encryption)"
     ),
     "memory for requests and responses in progress, for each node": size(DEFAULTS["max_buffer_bytes"]),
 }

@@ -299,8 +299,8 @@ BROKEN: list[tuple[Rule, str, str]] = [
     (impurities, "raftkv/consensus/node.py", "from random import Random"),
     (impurities, "raftkv/consensus/node.py", "import msgpack"),
     (impurities, "raftkv/consensus/node.py", "order = sorted(nodes, key=lambda n: hash(n))"),
-    (impurities, "raftkv/kv/store.py", "import os.path"),
-    (impurities, "raftkv/kv/store.py", "from time import monotonic"),
+    (impurities, "raftkv/kv/store/store.py", "import os.path"),
+    (impurities, "raftkv/kv/store/store.py", "from time import monotonic"),
     (prints, "raftkv/server/runtime.py", "print('hello')"),
     (missing_docstrings, "raftkv/server/runtime.py", "import os"),
     (shapeless_names, "raftkv/server/utils.py", ""),
@@ -325,9 +325,9 @@ BROKEN: list[tuple[Rule, str, str]] = [
 
 # ... and what none of them may complain of.
 SOUND: list[tuple[Rule, str, str]] = [
-    (impurities, "raftkv/kv/store.py", "import msgpack\nfrom collections.abc import Mapping"),
+    (impurities, "raftkv/kv/store/store.py", "import msgpack\nfrom collections.abc import Mapping"),
     (impurities, "raftkv/storage/wal.py", "import os, time"),
-    (prints, "raftkv/cli/status.py", "print('hello')"),
+    (prints, "raftkv/cli/admin/status.py", "print('hello')"),
     (
         undocumented_fields,
         "raftkv/config.py",

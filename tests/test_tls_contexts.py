@@ -15,9 +15,9 @@ from click.testing import CliRunner
 import raftkv
 from raftkv import Node
 from raftkv.cli import main
-from raftkv.cli.etcd_source import Source
-from raftkv.client.tls import Tls, TlsSettings
-from raftkv.server.discovery import http_discovery
+from raftkv.client.http.tls import Tls, TlsSettings
+from raftkv.etcd.importing.source import Source
+from raftkv.server.bootstrap.discovery import http_discovery
 from raftkv.transport.tls.certificates import load
 from tests.certificates import Minimal, files_of, install, node_files
 from tests.server.test_embedding import DEADLINE_S, configs

@@ -13,43 +13,37 @@ from typing import TYPE_CHECKING, cast
 import orjson
 from aiohttp import web
 
-from raftkv.api import (
+from raftkv.api.admin import (
     cluster,
     dashboard,
     groups,
     imports,
-    kv,
-    leases,
-    locks,
     members,
     metrics,
-    pages,
     roles,
-    services,
     shards,
     snapshot,
-    terraform,
     tokens,
-    txn,
     users,
-    watch,
 )
-from raftkv.api.audit import RECORD, AuditLog, AuditRecord
-from raftkv.api.budget import SMALL_BYTES, ByteBudget
-from raftkv.api.client_certificates import certificate_required, is_probe
-from raftkv.api.connection import Connection
 from raftkv.api.fast_path import FastPath
-from raftkv.api.forwarding import Forwarding
-from raftkv.api.guard import Guard
-from raftkv.api.limits import ApiLimits
-from raftkv.api.logins import STATE_TIMEOUT_S, Logins, count
-from raftkv.api.parameters import REDIRECT
-from raftkv.api.request import Context, Request, timeout_before_login_s
-from raftkv.api.response import EXTRA_HEADERS, Response, Traffic
-from raftkv.api.routes import Match, Route, Router, Routes, json_only
+from raftkv.api.http.audit import RECORD, AuditLog, AuditRecord
+from raftkv.api.http.budget import SMALL_BYTES, ByteBudget
+from raftkv.api.http.client_certificates import certificate_required, is_probe
+from raftkv.api.http.connection import Connection
+from raftkv.api.http.forwarding import Forwarding
+from raftkv.api.http.limits import ApiLimits
+from raftkv.api.http.logins import STATE_TIMEOUT_S, Logins, count
+from raftkv.api.http.origin_check import Guard
+from raftkv.api.http.parameters import REDIRECT
+from raftkv.api.http.request import Context, Request, timeout_before_login_s
+from raftkv.api.http.response import EXTRA_HEADERS, Response, Traffic
+from raftkv.api.http.routes import Match, Route, Router, Routes, json_only
+from raftkv.api.rest import kv, leases, locks, ranges, services, terraform, txn, watch
+from raftkv.base.cluster_id import CERTIFIED, FORWARDED, SENDER
 from raftkv.consensus.types import NodeId
 from raftkv.database import Database
-from raftkv.database.usage import require_share
+from raftkv.database.auth.usage import require_share
 from raftkv.errors import (
     BadRequest,
     MethodNotAllowed,
@@ -61,11 +55,10 @@ from raftkv.errors import (
     ShuttingDown,
     Unauthenticated,
 )
-from raftkv.known_cluster import CERTIFIED, FORWARDED, SENDER
-from raftkv.kv.fair_share import FairShares
+from raftkv.kv.store.fair_share import FairShares
 
 if TYPE_CHECKING:
-    from raftkv.api.etcd.gateway import Gateway
+    from raftkv.etcd.api.gateway import Gateway
 
 
 _METHODS = frozenset({"GET", "HEAD", "PUT", "POST", "PATCH", "DELETE"})
@@ -83,13 +76,13 @@ async def get_description(request: Request) -> Response:
 
 @cache
 def _encoded_document() -> bytes:
-    from raftkv.api.openapi import document  # noqa: PLC0415 - rarely requested
+    from raftkv.api.http.openapi import document  # noqa: PLC0415 - rarely requested
 
     return orjson.dumps(document(ROUTES)) + b"\n"
 
 
 _MODULES = (
-    *(kv, pages, watch, txn, leases, locks, services, terraform, imports),
+    *(kv, ranges, watch, txn, leases, locks, services, terraform, imports),
     *(cluster, members, metrics, snapshot, users, roles, tokens, shards, groups, dashboard),
 )
 ROUTES = [
@@ -138,8 +131,8 @@ class Dispatcher:
     def gateway(self) -> Gateway:
         """Of etcd's API, after ``load_gateway``."""
         if self.fast_path.gateway is None:
-            from raftkv.api.etcd.gateway import Gateway  # noqa: PLC0415
-            from raftkv.api.etcd.server import EtcdServer  # noqa: PLC0415
+            from raftkv.etcd.api.gateway import Gateway  # noqa: PLC0415
+            from raftkv.etcd.api.server import EtcdServer  # noqa: PLC0415
 
             server = EtcdServer(
                 self._database,
@@ -326,9 +319,9 @@ class Dispatcher:
 
 
 def _import_etcd() -> None:
-    import_module("raftkv.api.etcd.gateway")
+    import_module("raftkv.etcd.api.gateway")
     with suppress(ImportError):  # it needs an extra
-        import_module("raftkv.api.etcd.grpc")
+        import_module("raftkv.etcd.api.grpc")
 
 
 def _not_found(http: web.BaseRequest) -> NotFound:

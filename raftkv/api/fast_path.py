@@ -17,28 +17,28 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from aiohttp import HttpVersion11
 
-from raftkv.api.budget import ByteBudget
-from raftkv.api.connection import HEAD_END, Connection, length_of
 from raftkv.api.fast_reads import FastReads
-from raftkv.api.forwarding import Forwarding
-from raftkv.api.guard import Guard
-from raftkv.api.kv import content_type_of, envelope_form, shows_pages
-from raftkv.api.limits import ApiLimits
-from raftkv.api.logins import HEADER as AUTHORIZATION
-from raftkv.api.logins import Logins, count, user_headers
-from raftkv.api.parameters import IDEMPOTENCY_KEY
-from raftkv.api.request import timeout_s
-from raftkv.api.response import KEY_PATH, KEY_ROUTE, Response, Traffic, lines_of, path_of, put_response
+from raftkv.api.http.budget import ByteBudget
+from raftkv.api.http.connection import HEAD_END, Connection, length_of
+from raftkv.api.http.forwarding import Forwarding
+from raftkv.api.http.limits import ApiLimits
+from raftkv.api.http.logins import HEADER as AUTHORIZATION
+from raftkv.api.http.logins import Logins, count, user_headers
+from raftkv.api.http.origin_check import Guard
+from raftkv.api.http.parameters import IDEMPOTENCY_KEY
+from raftkv.api.http.request import timeout_s
+from raftkv.api.http.response import KEY_PATH, KEY_ROUTE, Response, Traffic, lines_of, path_of, put_response
+from raftkv.api.rest.kv import content_type_of, envelope_form, shows_pages
+from raftkv.base.cluster_id import CERTIFIED, FORWARDED, HEADER, RECEIVER, SENDER
 from raftkv.database import Database, Freshness
+from raftkv.database.authorized import UserDatabase
 from raftkv.database.consistency import CURRENT
-from raftkv.database.sharding import Forwarded
-from raftkv.database.user_database import UserDatabase
+from raftkv.database.sharding.sharding import Forwarded
 from raftkv.errors import RaftkvError, ShardMoved
-from raftkv.known_cluster import CERTIFIED, FORWARDED, HEADER, RECEIVER, SENDER
-from raftkv.kv.ring import shard_of
+from raftkv.kv.store.ring import shard_of
 
 if TYPE_CHECKING:
-    from raftkv.api.etcd.gateway import Gateway
+    from raftkv.etcd.api.gateway import Gateway
 
 # NB: ``++`` doesn't backtrack, which could take long: a key may be as long as the received data.
 _TARGET = KEY_PATH.encode() + rb"([A-Za-z0-9._~!$&'()*+,;=:@/-]++)(?:\?consistency=(lease|stale))?"

@@ -11,10 +11,10 @@ from collections.abc import Awaitable, Callable
 from functools import partial
 from time import perf_counter
 
-from raftkv.api.budget import SMALL_BYTES
-from raftkv.api.connection import Connection
-from raftkv.api.logins import user_headers
-from raftkv.api.response import (
+from raftkv.api.http.budget import SMALL_BYTES
+from raftkv.api.http.connection import Connection
+from raftkv.api.http.logins import user_headers
+from raftkv.api.http.response import (
     KEY_ROUTE,
     Response,
     Traffic,
@@ -25,7 +25,7 @@ from raftkv.api.response import (
     value_head,
 )
 from raftkv.database import Database, Freshness
-from raftkv.database.sharding import Forwarded
+from raftkv.database.sharding.sharding import Forwarded
 from raftkv.errors import ShardMoved
 
 METHOD = "GET"

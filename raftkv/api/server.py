@@ -14,12 +14,12 @@ from typing import Any
 from aiohttp import web
 
 from raftkv.api.app import Dispatcher
-from raftkv.api.audit import AuditLog
-from raftkv.api.clients import Clients, Refusal
-from raftkv.api.connection import Connection
-from raftkv.api.limits import ApiLimits
+from raftkv.api.http.audit import AuditLog
+from raftkv.api.http.connection import Connection
+from raftkv.api.http.connection_limits import Clients, Refusal
+from raftkv.api.http.limits import ApiLimits
+from raftkv.base.logs import get_logger
 from raftkv.database import Database
-from raftkv.logs import get_logger
 
 logger = get_logger(__name__)
 
@@ -66,7 +66,7 @@ class RestServer(web.Server):
         """The protocol of a connection that has begun like HTTP/2. None: it isn't installed."""
         if not _has_grpc():
             return None
-        from raftkv.api.etcd.grpc import GrpcConnection  # noqa: PLC0415 - optional
+        from raftkv.etcd.api.grpc import GrpcConnection  # noqa: PLC0415 - optional
 
         return GrpcConnection(self._dispatcher.gateway().server, self.clients, client)
 

@@ -13,15 +13,15 @@ from collections.abc import AsyncIterator, Coroutine, Generator, Sequence
 from functools import cached_property
 from typing import TYPE_CHECKING, Any, TypeVar
 
-from raftkv.client.blocking_caller import BlockingCaller
-from raftkv.client.endpoints import Endpoints
 from raftkv.client.errors import BadAnswer
+from raftkv.client.http.blocking_caller import BlockingCaller
+from raftkv.client.http.endpoints import Endpoints
 from raftkv.client.requests import Query, Request, query_of
 from raftkv.errors import NoQuorum, Outcome
 
 if TYPE_CHECKING:
     from raftkv.client.blocking import Steps
-    from raftkv.client.caller import Caller
+    from raftkv.client.http.caller import Caller
     from raftkv.client.loop_thread import LoopThread
 
 T = TypeVar("T")
@@ -39,7 +39,7 @@ class Cluster:
     @cached_property
     def caller(self) -> Caller:
         """For ``run``. It knows what the first request has learned."""
-        from raftkv.client.caller import Caller  # noqa: PLC0415 - it imports asyncio
+        from raftkv.client.http.caller import Caller  # noqa: PLC0415 - it imports asyncio
 
         self._may_block = False
         caller = Caller(self._first.endpoints, self.timeout_s, learn=False, idempotent=False)
@@ -110,7 +110,7 @@ class Cluster:
 
     def events(self, path: str, query: Query, **options: Any) -> Generator[dict[str, Any]]:
         """Events as JSON objects: see ``streams.follow``."""
-        from raftkv.client.streams import follow  # noqa: PLC0415 - only a few commands follow events
+        from raftkv.client.http.streams import follow  # noqa: PLC0415 - only a few commands follow events
 
         with self.steps(follow(self.caller, path, query, **options)) as groups:
             for group in groups:

@@ -11,12 +11,12 @@ from typing import Any, TypeVar
 import click
 from click.core import ParameterSource
 
+from raftkv.base.durations import seconds
 from raftkv.cli.cluster import Cluster
 from raftkv.cli.output import reported
 from raftkv.cli.settings import option_word
-from raftkv.client.credentials import TOKEN_FILE_VARIABLE, TOKEN_VARIABLE
-from raftkv.client.endpoints import DEFAULT_ENDPOINTS, Endpoints
-from raftkv.durations import seconds
+from raftkv.client.http.credentials import TOKEN_FILE_VARIABLE, TOKEN_VARIABLE
+from raftkv.client.http.endpoints import DEFAULT_ENDPOINTS, Endpoints
 
 MAX_DURATION_S = 3600.0
 
@@ -24,7 +24,7 @@ Command = TypeVar("Command", bound=Callable[..., Any])
 
 
 def duration(ctx: click.Context, parameter: click.Parameter, value: str) -> float:
-    """In seconds: more than 0, at most an hour. See ``raftkv.durations``."""
+    """In seconds: more than 0, at most an hour. See ``raftkv.base.durations``."""
     found = parse_duration(value)
     if not 0 < found <= MAX_DURATION_S:
         raise click.BadParameter(f"{value!r} must be more than 0 and at most 1h")

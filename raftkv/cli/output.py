@@ -15,9 +15,9 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from raftkv.client.credentials import TOKEN_FILE_VARIABLE, TOKEN_VARIABLE
-from raftkv.client.endpoints import DEFAULT_ENDPOINTS
 from raftkv.client.errors import MAYBE_DONE
+from raftkv.client.http.credentials import TOKEN_FILE_VARIABLE, TOKEN_VARIABLE
+from raftkv.client.http.endpoints import DEFAULT_ENDPOINTS
 from raftkv.errors import (
     BadRequest,
     NoQuorum,

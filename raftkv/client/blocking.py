@@ -12,13 +12,14 @@ from collections.abc import AsyncIterator, Coroutine, Iterator, Mapping
 from types import TracebackType
 from typing import Any, Generic, Self, TypeVar
 
-from raftkv.client import kv, leases, locks, partitions, services, view, watching
+from raftkv.base.durations import Duration, limit
+from raftkv.client.calls import kv, leases, watching
 from raftkv.client.encoding import Data, Key
 from raftkv.client.errors import LeaseLost, LockLost
 from raftkv.client.loop_thread import LoopThread, Stepper
 from raftkv.client.operations import Compare, TxnParts
+from raftkv.client.recipes import locks, partitions, services, view
 from raftkv.client.results import Event, Holder, Item, PartitionChange, TxnResult
-from raftkv.durations import Duration, limit
 
 T = TypeVar("T")
 A = TypeVar("A")
@@ -104,7 +105,7 @@ class Steps(_Begun, Iterator[T]):
 
 
 class Watch(Steps[Event]):
-    """See ``raftkv.client.watching.Watch``."""
+    """See ``raftkv.client.calls.watching.Watch``."""
 
     def __init__(self, thread: LoopThread, inner: watching.Watch) -> None:
         super().__init__(thread, aiter(inner))
@@ -182,7 +183,7 @@ class _Renewed(_Entered[K]):
 
 
 class KeptLease(_Renewed[leases.KeptLease]):
-    """See ``raftkv.client.leases.KeptLease``."""
+    """See ``raftkv.client.calls.leases.KeptLease``."""
 
     _error = LeaseLost
 
@@ -207,11 +208,11 @@ class _Held(_Renewed[H]):
         return self._inner.lease
 
     def held(self) -> Compare:
-        """See ``raftkv.client.locks.Held.held``."""
+        """See ``raftkv.client.recipes.locks.Held.held``."""
         return self._inner.held()
 
     def acquire(self) -> int:
-        """See ``raftkv.client.locks.Held.acquire``."""
+        """See ``raftkv.client.recipes.locks.Held.acquire``."""
         self._begin()
         return self._thread.run(self._inner.acquire())
 
@@ -220,18 +221,18 @@ class _Held(_Renewed[H]):
 
 
 class Lock(_Held[locks.Lock]):
-    """See ``raftkv.client.locks.Lock``."""
+    """See ``raftkv.client.recipes.locks.Lock``."""
 
 
 class Leadership(_Held[locks.Leadership]):
-    """See ``raftkv.client.locks.Leadership``."""
+    """See ``raftkv.client.recipes.locks.Leadership``."""
 
     def proclaim(self, value: Data) -> None:
         self._thread.run(self._inner.proclaim(value))
 
 
 class Registration(_Entered[services.Registration]):
-    """See ``raftkv.client.services.Registration``."""
+    """See ``raftkv.client.recipes.services.Registration``."""
 
     @property
     def id(self) -> str:
@@ -243,7 +244,7 @@ class Registration(_Entered[services.Registration]):
 
 
 class Partitions(_Entered[partitions.Partitions]):
-    """See ``raftkv.client.partitions.Partitions``."""
+    """See ``raftkv.client.recipes.partitions.Partitions``."""
 
     @property
     def owned(self) -> dict[int, int]:
@@ -274,7 +275,7 @@ class Partitions(_Entered[partitions.Partitions]):
 
 
 class View(_Entered[view.View], Mapping[str, Item]):
-    """See ``raftkv.client.view.View``."""
+    """See ``raftkv.client.recipes.view.View``."""
 
     def __getitem__(self, key: Key) -> Item:
         return self._inner[key]

@@ -8,20 +8,20 @@ from functools import partial
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Self
 
-from raftkv.client.caller import Caller
-from raftkv.client.cluster import ClusterCalls
-from raftkv.client.credentials import Credentials
+from raftkv.base.durations import Duration
+from raftkv.client.calls.cluster import ClusterCalls
+from raftkv.client.calls.kv import KvCalls
+from raftkv.client.calls.leases import LeaseCalls
+from raftkv.client.calls.watching import WatchCalls
 from raftkv.client.encoding import Key
-from raftkv.client.endpoints import DEFAULT_ENDPOINTS, Endpoints
-from raftkv.client.kv import KvCalls
-from raftkv.client.leases import LeaseCalls
-from raftkv.client.locks import LockCalls
-from raftkv.client.partitions import PartitionCalls
-from raftkv.client.services import ServiceCalls
-from raftkv.client.tls import File, TlsSettings
-from raftkv.client.view import View
-from raftkv.client.watching import WatchCalls
-from raftkv.durations import Duration
+from raftkv.client.http.caller import Caller
+from raftkv.client.http.credentials import Credentials
+from raftkv.client.http.endpoints import DEFAULT_ENDPOINTS, Endpoints
+from raftkv.client.http.tls import File, TlsSettings
+from raftkv.client.recipes.locks import LockCalls
+from raftkv.client.recipes.partitions import PartitionCalls
+from raftkv.client.recipes.services import ServiceCalls
+from raftkv.client.recipes.view import View
 
 DEFAULT_TIMEOUT_S = 10.0
 ENDPOINTS_VARIABLE = "RAFTKV_ENDPOINTS"

@@ -13,7 +13,7 @@ from collections.abc import Mapping
 from typing import Any
 from urllib.parse import quote
 
-from raftkv.durations import Duration, milliseconds
+from raftkv.base.durations import Duration, milliseconds
 
 Key = str | bytes
 Data = str | bytes  # text stands for its UTF-8

@@ -9,8 +9,8 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import Any, NoReturn, Self
 
+from raftkv.base.durations import Duration
 from raftkv.client.encoding import Data, Key, data_bytes, duration_text, field, key_bytes
-from raftkv.durations import Duration
 
 
 @dataclass(frozen=True, slots=True)

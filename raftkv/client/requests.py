@@ -9,9 +9,9 @@ import json
 from collections.abc import Mapping
 from typing import Any, NamedTuple, TypedDict
 
+from raftkv.base.durations import Duration
 from raftkv.client.encoding import Key, duration_text, json_object, key_bytes, key_path
 from raftkv.client.errors import BadAnswer
-from raftkv.durations import Duration
 from raftkv.errors import BadRequest, Outcome
 
 JSON = {"Content-Type": "application/json"}

@@ -11,6 +11,7 @@ from collections.abc import Callable, Coroutine
 from types import TracebackType
 from typing import Any, Concatenate, ParamSpec, Self, TypeVar
 
+from raftkv.base.durations import Duration
 from raftkv.client.blocking import (
     KeptLease,
     Leadership,
@@ -23,10 +24,9 @@ from raftkv.client.blocking import (
     Watch,
 )
 from raftkv.client.client import AsyncClient, Described
+from raftkv.client.http.tls import File
 from raftkv.client.loop_thread import LoopThread
 from raftkv.client.results import Holder, Instance, Item
-from raftkv.client.tls import File
-from raftkv.durations import Duration
 
 P = ParamSpec("P")
 T = TypeVar("T")

@@ -16,7 +16,7 @@ The leader stamps each entry with it, so every state machine gets it through the
 
 Heard times are kept in memory only. The next leader needs a majority of votes, and one of those voters has
 heard the time of the last leader, unless they have all restarted since. Then time continues from the last
-entry, which makes leases live longer, never shorter. ``server/housekeeping.py`` limits by how much.
+entry, which makes leases live longer, never shorter. ``server/monitors/housekeeping.py`` limits by how much.
 """
 
 from __future__ import annotations

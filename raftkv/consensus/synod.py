@@ -15,7 +15,7 @@ and no other can be chosen in a later ballot.
 
 Nodes of raftkv agree on a whole log instead, with one ballot (a term) for all of it. The simulator treats
 each slot of that log as an instance of this algorithm, and checks that only chosen values are committed
-(``sim/paxos_checks.py``).
+(``sim/checks/paxos_checks.py``).
 """
 
 from __future__ import annotations

@@ -7,8 +7,8 @@ it. It knows its node only as an interface (``service.Service``), so it imports 
 
 from raftkv.database.consistency import LINEARIZABLE, Consistency, Freshness
 from raftkv.database.database import Database
-from raftkv.database.queues import QueueRequest
-from raftkv.database.service import Service
-from raftkv.kv.store import prefix_end
+from raftkv.database.locks import QueueRequest
+from raftkv.database.node_interface import Service
+from raftkv.kv.store.store import prefix_end
 
 __all__ = ["LINEARIZABLE", "Consistency", "Database", "Freshness", "QueueRequest", "Service", "prefix_end"]

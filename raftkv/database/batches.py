@@ -19,9 +19,9 @@ from raftkv.database.large_requests import (
     within_read_limit,
 )
 from raftkv.errors import Outcome, RaftkvError, ShardMoved
-from raftkv.kv.client_tokens import client_token, parse_token
-from raftkv.kv.results import BatchResult, Reason, Rejected
-from raftkv.kv.work import MAX_READ_BYTES
+from raftkv.kv.commands.cost import MAX_READ_BYTES
+from raftkv.kv.commands.idempotency_numbers import client_token, parse_token
+from raftkv.kv.commands.results import BatchResult, Reason, Rejected
 
 PART_OPERATIONS = 200
 _HEAD_START_S = 0.5

@@ -5,9 +5,9 @@ from __future__ import annotations
 import asyncio
 from typing import Literal, NamedTuple, get_args
 
-from raftkv.database.service import Service
+from raftkv.database.node_interface import Service
 from raftkv.errors import FutureRevision, NoQuorum, RevisionCompacted, TooStale
-from raftkv.kv.store import Store
+from raftkv.kv.store.store import Store
 
 Level = Literal["linearizable", "lease", "stale"]
 LEVELS: tuple[Level, ...] = get_args(Level)

@@ -6,7 +6,7 @@ Rules:
 - Every failure raises a ``RaftkvError`` whose ``outcome`` says whether the operation may have been applied.
 - With an ``idempotency_key``, a write that is repeated within an hour, on any node, is applied only once.
 - A write's ``user`` is the one whose idempotency key it is, and in whose share its leases count
-  (``kv/fair_share.py``). ``UserDatabase`` gives it.
+  (``kv/store/fair_share.py``). ``UserDatabase`` gives it.
 - Hot paths have no layers at run time: a plain ``put`` returns the future of the node's driver.
 """
 
@@ -16,21 +16,21 @@ import asyncio
 from collections.abc import Awaitable, Sequence
 from typing import Any
 
-from raftkv.database.accounts import Accounts
+from raftkv.database.auth.accounts import Accounts
+from raftkv.database.auth.etcd_logins import EtcdLogins
+from raftkv.database.auth.sessions import Session
 from raftkv.database.deletions import Range, check_deletion
-from raftkv.database.etcd.logins import EtcdLogins
 from raftkv.database.etcd.operations import EtcdOperations
 from raftkv.database.fingerprint import fingerprint_of
-from raftkv.database.queues import Queues
+from raftkv.database.locks import Queues
+from raftkv.database.node_interface import Service
 from raftkv.database.reads import DatabaseReads
 from raftkv.database.rejections import condition_failed
-from raftkv.database.service import Service
-from raftkv.database.sessions import Session
-from raftkv.database.shard_admin import ShardAdmin
-from raftkv.database.shard_load import NO_LOAD, Load
-from raftkv.database.sharding import OtherGroups
+from raftkv.database.sharding.shard_admin import ShardAdmin
+from raftkv.database.sharding.shard_load import NO_LOAD, Load
+from raftkv.database.sharding.sharding import OtherGroups
 from raftkv.errors import BadRequest, ConditionFailed, DiskFull, QuotaExceeded
-from raftkv.kv.commands import (
+from raftkv.kv.commands.commands import (
     Condition,
     ConditionKind,
     encode_as_user,
@@ -43,9 +43,7 @@ from raftkv.kv.commands import (
     encode_put,
     encode_revoke,
 )
-from raftkv.kv.fair_share import NO_USER, FairShares
-from raftkv.kv.machine import KvMachine
-from raftkv.kv.results import (
+from raftkv.kv.commands.results import (
     CompactResult,
     ConditionNotMet,
     DeleteResult,
@@ -53,7 +51,9 @@ from raftkv.kv.results import (
     PutResult,
     RevokeResult,
 )
-from raftkv.kv.watch import Hub
+from raftkv.kv.machine.machine import KvMachine
+from raftkv.kv.store.fair_share import NO_USER, FairShares
+from raftkv.kv.store.watch import Hub
 
 _MAX_KEY_CHARS = 256  # of an idempotency key
 _LOOK_S = 0.1  # how often a write that waits for space checks whether there is some
@@ -210,8 +210,8 @@ class Database(DatabaseReads):
         user: str = NO_USER,
         fingerprint: bytes | None = None,
     ) -> Any:
-        """Apply a transaction or batch, encoded by ``kv.commands``. ``adds_bytes``: of the keys and values
-        that it may store. ``deletes``: ranges that it deletes in any case.
+        """Apply a transaction or batch, encoded by ``kv.commands.commands``. ``adds_bytes``: of the keys and
+        values that it may store. ``deletes``: ranges that it deletes in any case.
 
         Returns a ``TxnResult`` or ``BatchResult``. Raises ``TooCostly``, ``DiskFull``, ``QuotaExceeded`` and
         as ``execute``.
@@ -250,9 +250,9 @@ class Database(DatabaseReads):
     ) -> Any:
         """Apply any encoded command, and return the state machine's result.
 
-        ``feature``: of ``kv.levels.FEATURES``, what the command needs. ``adds_bytes``: how much it may store.
-        ``fingerprint``: ``fingerprint_of`` the request, if the command is only a part of it, or isn't the
-        same each time.
+        ``feature``: of ``kv.commands.features.FEATURES``, what the command needs. ``adds_bytes``: how much it
+        may store. ``fingerprint``: ``fingerprint_of`` the request, if the command is only a part of it, or
+        isn't the same each time.
 
         Raises ``TokenReused`` if ``idempotency_key`` belongs to another request, ``ShardMoved``,
         ``CrossShard``, and as ``Service.propose``.
@@ -387,7 +387,7 @@ class Database(DatabaseReads):
 
 
 def _applied_once(command: bytes, key: str, fingerprint: bytes | None) -> bytes:
-    """See ``kv/once.py``. Raises ``BadRequest``."""
+    """See ``kv/machine/idempotency.py``. Raises ``BadRequest``."""
     if not key or len(key) > _MAX_KEY_CHARS or not (key.isascii() and key.isprintable()):
         raise BadRequest(
             f"Idempotency-Key must be 1 to {_MAX_KEY_CHARS} printable ASCII characters, such as a UUID"

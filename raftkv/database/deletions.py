@@ -6,10 +6,10 @@ from collections.abc import Sequence
 from itertools import chain
 from typing import TYPE_CHECKING
 
-from raftkv.database.permissions import KeySet
+from raftkv.database.auth.permissions import KeySet
 from raftkv.errors import TooCostly
-from raftkv.kv.machine import KvMachine
-from raftkv.kv.work import MAX_DELETED, OPERATION, RANGE, TAKEN, VISITED, costs_at, deletion_limits
+from raftkv.kv.commands.cost import MAX_DELETED, OPERATION, RANGE, TAKEN, VISITED, costs_at, deletion_limits
+from raftkv.kv.machine.machine import KvMachine
 
 if TYPE_CHECKING:
     from raftkv.database.database import Database

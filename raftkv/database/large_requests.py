@@ -8,8 +8,8 @@ from collections.abc import Callable, Iterable, Sequence
 from time import perf_counter
 from typing import Any, TypeVar
 
-from raftkv.kv.results import BatchResult, GetResult, RangeResult, Reason, Rejected, TxnResult
-from raftkv.kv.work import MAX_READ_BYTES
+from raftkv.kv.commands.cost import MAX_READ_BYTES
+from raftkv.kv.commands.results import BatchResult, GetResult, RangeResult, Reason, Rejected, TxnResult
 
 LARGE_BYTES = 256 << 10
 _S_PER_BYTE = 0.004 / (1 << 20)  # about as long as a step takes, on the leader and then on the followers

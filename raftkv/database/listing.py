@@ -7,10 +7,10 @@ from operator import itemgetter
 
 from raftkv.database.consistency import compacted
 from raftkv.database.large_requests import let_others_run
-from raftkv.kv.history import Compacted
-from raftkv.kv.range_reader import Listing, RangeReader
-from raftkv.kv.row import Item
-from raftkv.kv.store import Store, prefix_end
+from raftkv.kv.store.history import Compacted
+from raftkv.kv.store.range_reader import Listing, RangeReader
+from raftkv.kv.store.row import Item
+from raftkv.kv.store.store import Store, prefix_end
 
 __all__ = ["Listing", "RangeView", "merged"]
 
@@ -64,7 +64,7 @@ class RangeView:
         max_bytes: int | None = None,
         keys_only: bool = False,
     ) -> Listing:
-        """As ``kv.range_reader.RangeReader.page``, of any length. ``limit`` None: everything."""
+        """As ``kv.store.range_reader.RangeReader.page``, of any length. ``limit`` None: everything."""
         items: list[tuple[bytes, Item]] = []
         folders: list[bytes] = []
         size_bytes = 0

@@ -21,14 +21,14 @@ from raftkv.database.consistency import (
     wait_until_fresh,
 )
 from raftkv.database.listing import RangeView
-from raftkv.database.service import Service
-from raftkv.database.sharding import Sharding
+from raftkv.database.node_interface import Service
+from raftkv.database.sharding.sharding import Sharding
 from raftkv.database.watching import Watch
 from raftkv.errors import CrossShard, RevisionCompacted, ShuttingDown, TooManyRequests
-from raftkv.kv.history import Compacted
-from raftkv.kv.machine import KvMachine
-from raftkv.kv.row import Item
-from raftkv.kv.watch import Hub
+from raftkv.kv.machine.machine import KvMachine
+from raftkv.kv.store.history import Compacted
+from raftkv.kv.store.row import Item
+from raftkv.kv.store.watch import Hub
 
 
 class LeaseState(NamedTuple):

@@ -7,8 +7,8 @@ from typing import Any
 
 from raftkv import errors
 from raftkv.errors import BadRequest, ConditionFailed, RaftkvError
-from raftkv.kv.commands import Condition, ConditionKind
-from raftkv.kv.results import ConditionNotMet, Malformed, Reason, Rejected
+from raftkv.kv.commands.commands import Condition, ConditionKind
+from raftkv.kv.commands.results import ConditionNotMet, Malformed, Reason, Rejected
 
 _SURELY_TEXT_BYTES = 64 << 10  # if they are UTF-8
 _CONTROL = bytes(range(32)).translate(None, b"\t\n\r")

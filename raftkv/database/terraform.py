@@ -18,7 +18,7 @@ import orjson
 from raftkv.database.database import Database
 from raftkv.database.large_requests import next_slice
 from raftkv.errors import BadRequest, NotHolder, Outcome, RaftkvError
-from raftkv.kv.commands import (
+from raftkv.kv.commands.commands import (
     Compare,
     Relation,
     Target,
@@ -27,7 +27,7 @@ from raftkv.kv.commands import (
     encode_put,
     encode_txn,
 )
-from raftkv.kv.store import prefix_end
+from raftkv.kv.store.store import prefix_end
 
 PART_BYTES = 512 << 10
 _JSON, _PARTS = "application/json", "application/vnd.raftkv.parts"

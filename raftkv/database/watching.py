@@ -1,13 +1,13 @@
-"""Watching keys. What watches are and cost is in ``kv/watch.py``."""
+"""Watching keys. What watches are and cost is in ``kv/store/watch.py``."""
 
 from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
 
-from raftkv.kv.history import Change, Compacted
-from raftkv.kv.store import prefix_end
-from raftkv.kv.watch import Hub, Pulled
+from raftkv.kv.store.history import Change, Compacted
+from raftkv.kv.store.store import prefix_end
+from raftkv.kv.store.watch import Hub, Pulled
 
 __all__ = ["Change", "Compacted", "Pulled", "Watch"]
 
@@ -30,7 +30,7 @@ class Watch:
             self._watcher = hub.watch_prefix(start, end, after, self._woken.set)
         else:
             self._watcher = hub.watch_range(start, end, after, self._woken.set)
-        self.pull, self.skip = self._watcher.pull, self._watcher.skip  # see ``kv.watch.Watcher``
+        self.pull, self.skip = self._watcher.pull, self._watcher.skip  # see ``kv.store.watch.Watcher``
 
     def __enter__(self) -> Watch:
         return self

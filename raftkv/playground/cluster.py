@@ -78,7 +78,7 @@ class PlaygroundCluster:
         options = ["--min-free-disk=1000000", *(f"--allow-origin={origin}" for origin in self._origins)]
         nodes = NodeProcess.plan_cluster(self._directory / group, size, first_port=port, options=options)
         for node in nodes:
-            node.program = (sys.executable, "-P", "-m", "raftkv.cli.playground_node", str(os.getpid()))
+            node.program = (sys.executable, "-P", "-m", "raftkv.cli.lab.playground_node", str(os.getpid()))
         return nodes
 
     async def stop(self) -> None:

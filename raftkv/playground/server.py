@@ -17,8 +17,8 @@ from aiohttp.typedefs import Handler
 from raftkv import dashboard
 from raftkv.playground.cluster import DISK_FAULTS, MAX_NODES, PlaygroundCluster, PlaygroundError
 from raftkv.playground.stories import STORIES, Steps
-from raftkv.sim.compare import ALGORITHMS, SCENARIOS, play
-from raftkv.sim.story import Story, decode_stories, encode_stories
+from raftkv.sim.explain.compare import ALGORITHMS, SCENARIOS, play
+from raftkv.sim.world.story import Story, decode_stories, encode_stories
 from raftkv.testing.launcher import HOST
 
 _MAX_TRACE_BYTES = 256 << 20
@@ -81,7 +81,7 @@ class _Server:
 
     @web.middleware
     async def _guard(self, request: web.Request, handler: Handler) -> web.StreamResponse:
-        """See ``api/guard.py`` for what pages of other sites could do otherwise."""
+        """See ``api/http/origin_check.py`` for what pages of other sites could do otherwise."""
         own = f"http://{request.host}"
         is_foreign = request.headers.get("Origin", own) != own or (
             request.path.startswith("/playground/")

@@ -7,7 +7,7 @@ from __future__ import annotations
 from collections.abc import AsyncGenerator, Callable
 from typing import Any, NamedTuple
 
-from raftkv.kv.ring import shard_of
+from raftkv.kv.store.ring import shard_of
 from raftkv.playground.cluster import PlaygroundCluster, PlaygroundError, until
 
 Steps = AsyncGenerator[str]

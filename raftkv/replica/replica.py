@@ -23,7 +23,7 @@ from raftkv.consensus.node import ConsensusNode
 from raftkv.consensus.ready import Ready
 from raftkv.consensus.types import Change, Entry, EntryKind, Index, Membership, NodeId, SnapshotMeta, Term
 from raftkv.errors import Outcome, RaftkvError
-from raftkv.kv.interface import Exporting, Restoring, StateMachine
+from raftkv.kv.commands.interface import Exporting, Restoring, StateMachine
 from raftkv.replica.membership_changes import PendingMembershipChanges
 from raftkv.replica.reads import PendingReads
 from raftkv.replica.transfers import TransferRequests

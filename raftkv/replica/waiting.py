@@ -32,7 +32,9 @@ class ReplicaLimits:
     max_batch_span: int = 1_000
     max_waiting_requests: int = 20_000  # commands that aren't in a batch yet, and barriers; then 429
     max_waiting_bytes: int = 64 << 20  # commands that aren't in a batch yet
-    max_turn_work: int = 2_500  # steps of ``kv/work.py``: the entry that reaches it is the last of a turn
+    max_turn_work: int = (
+        2_500  # steps of ``kv/commands/cost.py``: the entry that reaches it is the last of a turn
+    )
     max_resend_ms: float = 5_000.0  # the maximum of ``resend_ms``, which doubles each time
     # after this time, and up to half as long again, requests without a reply are sent to the leader again
     resend_ms: float = 300.0

@@ -2,10 +2,10 @@
 
 Commands wait until a batch can be submitted to the leader. The batch stays here until it is applied, and is
 submitted again if the leader changes. The state machine drops batches that it has seen before
-(``kv/commands.py``).
+(``kv/commands/commands.py``).
 
-If the commands of a batch cost too many steps (``kv/work.py``), the state machine postpones the last ones,
-and they go into another batch.
+If the commands of a batch cost too many steps (``kv/commands/cost.py``), the state machine postpones the last
+ones, and they go into another batch.
 """
 
 from __future__ import annotations
@@ -20,10 +20,10 @@ from raftkv.consensus.node import ConsensusNode
 from raftkv.consensus.roles import Leader
 from raftkv.consensus.types import MAX_ENTRY_BYTES, NodeId
 from raftkv.errors import Outcome, RaftkvError, TimedOut, TooLarge
-from raftkv.kv.commands import BatchId
-from raftkv.kv.interface import Applied, StateMachine
-from raftkv.kv.results import Postponed
-from raftkv.kv.work import MAX_WORK, PLAIN, POSTPONING_SHARE
+from raftkv.kv.commands.commands import BatchId
+from raftkv.kv.commands.cost import MAX_WORK, PLAIN, POSTPONING_SHARE
+from raftkv.kv.commands.interface import Applied, StateMachine
+from raftkv.kv.commands.results import Postponed
 from raftkv.replica.waiting import Answer, ErrorMaker, ReplicaLimits, Waiter, too_many
 
 Route = tuple[NodeId | None, int]

@@ -10,8 +10,8 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable, MutableMapping
 
+from raftkv.base.logs import get_logger
 from raftkv.consensus.invariants import InvariantBroken
-from raftkv.logs import get_logger
 
 logger = get_logger(__name__)
 

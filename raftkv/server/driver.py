@@ -15,15 +15,15 @@ from math import inf
 from time import perf_counter
 from typing import Any
 
+from raftkv.base.logs import get_logger
+from raftkv.base.metrics import NodeHistograms
 from raftkv.consensus.messages import Envelope
 from raftkv.consensus.ready import Ready
 from raftkv.consensus.types import Change, Index, Membership, NodeId, SnapshotMeta, Term
 from raftkv.database.rejections import REJECTIONS, rejection
 from raftkv.errors import RaftkvError, ShuttingDown
-from raftkv.histograms import NodeHistograms
-from raftkv.kv.interface import Restoring
-from raftkv.logs import get_logger
-from raftkv.ports import Storage, Transport
+from raftkv.kv.commands.interface import Restoring
+from raftkv.replica.interfaces import Storage, Transport
 from raftkv.replica.replica import Replica
 from raftkv.replica.waiting import Answer
 from raftkv.server.observer import Observer

@@ -2,7 +2,7 @@
 
 ``async with Node(config) as node:`` runs a full member of a cluster, like ``raftkv serve``: it has its data
 directory, and serves other nodes and clients. With a ``machine``, the program's own commands are replicated
-in the same log (``kv/hosted.py``).
+in the same log (``kv/machine/custom_machine.py``).
 """
 
 from __future__ import annotations
@@ -17,12 +17,12 @@ from raftkv.config import EXIT_CONFIG, Address, Config, parse_cluster
 from raftkv.consensus.types import NodeId
 from raftkv.database import Database
 from raftkv.errors import NoQuorum, StartError
-from raftkv.kv.hosted import Guest, GuestResult, HostMachine, encode_hosted
-from raftkv.kv.machine import KvMachine
-from raftkv.server import joining, start
-from raftkv.server.discovery import http_discovery, waiting_status
-from raftkv.server.founders import Founders
-from raftkv.server.real import RealEnvironment
+from raftkv.kv.machine.custom_machine import Guest, GuestResult, HostMachine, encode_hosted
+from raftkv.kv.machine.machine import KvMachine
+from raftkv.server.bootstrap import joining, start
+from raftkv.server.bootstrap.discovery import http_discovery, waiting_status
+from raftkv.server.bootstrap.initial_members import Founders
+from raftkv.server.os_environment import RealEnvironment
 from raftkv.server.runtime import NodeRuntime
 from raftkv.server.secrets import Secrets
 from raftkv.storage.datadir import lock_data_dir

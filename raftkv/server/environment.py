@@ -9,13 +9,13 @@ from dataclasses import dataclass
 from random import Random
 from typing import Any, Protocol, TypeVar
 
+from raftkv.base.metrics import NodeHistograms
 from raftkv.config import Config
 from raftkv.consensus.types import Index, NodeId, Run
 from raftkv.database import Database
-from raftkv.database.sharding import OtherGroups
-from raftkv.histograms import NodeHistograms
-from raftkv.kv.machine import KvMachine
-from raftkv.ports import PeerView, Storage, Transport
+from raftkv.database.sharding.sharding import OtherGroups
+from raftkv.kv.machine.machine import KvMachine
+from raftkv.replica.interfaces import PeerView, Storage, Transport
 from raftkv.replica.replica import Replica
 from raftkv.server.driver import Driver
 from raftkv.server.secrets import Secrets

@@ -6,9 +6,9 @@ from __future__ import annotations
 
 from math import inf
 
+from raftkv.base.logs import get_logger
+from raftkv.base.metrics import NodeHistograms
 from raftkv.consensus.roles import Candidate, Follower, Leader, PreCandidate, Role, Transfer
-from raftkv.histograms import NodeHistograms
-from raftkv.logs import get_logger
 from raftkv.replica.replica import Replica
 
 logger = get_logger(__name__)

@@ -26,15 +26,16 @@ from typing import Any
 
 import msgpack
 
-from raftkv.client.connections import Connections, Response
-from raftkv.client.credentials import HEADER as AUTHORIZATION
-from raftkv.client.credentials import Credentials
+from raftkv.base.cluster_id import FORWARDED, MOVED, NODE_TOKEN, RECEIVER, REFUSED, SENDER
 from raftkv.client.errors import MAYBE_DONE, read_error
-from raftkv.client.http1 import NoReply, NotSent
+from raftkv.client.http.connections import Connections, Response
+from raftkv.client.http.credentials import HEADER as AUTHORIZATION
+from raftkv.client.http.credentials import Credentials
+from raftkv.client.http.http1 import NoReply, NotSent
+from raftkv.client.http.tls import CurrentContext, TlsSettings
 from raftkv.client.requests import Reply, Request
-from raftkv.client.tls import CurrentContext, TlsSettings
-from raftkv.database.groups import GroupApi
-from raftkv.database.sharding import Answer, Forwarded
+from raftkv.database.sharding.groups import GroupApi
+from raftkv.database.sharding.sharding import Answer, Forwarded
 from raftkv.errors import (
     NoQuorum,
     Outcome,
@@ -45,8 +46,7 @@ from raftkv.errors import (
     TooManyRequests,
     Unauthenticated,
 )
-from raftkv.known_cluster import FORWARDED, MOVED, NODE_TOKEN, RECEIVER, REFUSED, SENDER
-from raftkv.kv.owners import GroupIdentity
+from raftkv.kv.machine.owners import GroupIdentity
 from raftkv.transport.tls import connector
 
 CALLS_PATH = "/v1/shards/calls"
@@ -82,7 +82,7 @@ class _Node:
 
 
 class HttpGroups:
-    """``database.sharding.OtherGroups``."""
+    """``database.sharding.sharding.OtherGroups``."""
 
     own_identity: Callable[[], GroupIdentity]
 
@@ -261,7 +261,7 @@ class HttpGroups:
 
 @dataclass(frozen=True, slots=True)
 class _HttpGroup:
-    """``database.groups.GroupApi``."""
+    """``database.sharding.groups.GroupApi``."""
 
     groups: HttpGroups
     credentials: Credentials  # of this node

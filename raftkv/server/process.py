@@ -13,13 +13,13 @@ from typing import Any
 
 from aiohttp.http_parser import HttpRequestParser, HttpRequestParserPy
 
+from raftkv.base.logs import get_logger
+from raftkv.base.metrics import Histogram
 from raftkv.compiled import IS_COMPILED
 from raftkv.config import Config
-from raftkv.histograms import Histogram
-from raftkv.logs import get_logger
-from raftkv.server import joining, start
-from raftkv.server.discovery import http_discovery
-from raftkv.server.real import RealEnvironment, raise_limit
+from raftkv.server.bootstrap import joining, start
+from raftkv.server.bootstrap.discovery import http_discovery
+from raftkv.server.os_environment import RealEnvironment, raise_limit
 from raftkv.server.runtime import NodeRuntime
 from raftkv.server.secrets import Secrets
 from raftkv.storage.datadir import lock_data_dir

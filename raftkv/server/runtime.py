@@ -8,35 +8,35 @@ import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 
+from raftkv.base.logs import get_logger
+from raftkv.base.metrics import NodeHistograms
 from raftkv.config import Config
 from raftkv.consensus.invariants import InvariantBroken
 from raftkv.consensus.messages import Envelope
 from raftkv.consensus.ready import Ready
 from raftkv.consensus.types import GroupId, Limits, NodeId
 from raftkv.database import Database
-from raftkv.database.group_status import REPORT_S
-from raftkv.database.mover import Mover
+from raftkv.database.sharding.group_status import REPORT_S
+from raftkv.database.sharding.mover import Mover
 from raftkv.errors import RaftkvError, StartError, TimedOut
-from raftkv.histograms import NodeHistograms
-from raftkv.kv.watch import Hub
-from raftkv.logs import get_logger
+from raftkv.kv.store.watch import Hub
 from raftkv.replica.replica import Replica
 from raftkv.replica.waiting import ReplicaLimits
-from raftkv.server import start
 from raftkv.server.background import BackgroundTasks
-from raftkv.server.creation import Founder, admission, decode_answer, encode_answer
+from raftkv.server.bootstrap import start
+from raftkv.server.bootstrap.rules import Founder, admission, decode_answer, encode_answer
 from raftkv.server.driver import Driver
 from raftkv.server.environment import Environment, FrontEnd, Intervals, NodeCore, Peers
-from raftkv.server.exposure import warn_if_exposed
-from raftkv.server.housekeeping import Housekeeping
-from raftkv.server.log_monitor import LogMonitor
-from raftkv.server.members import MemberTracker
-from raftkv.server.rejection import RejectionMonitor
+from raftkv.server.monitors.disk_space import DiskSpace, OwnSpace, majority_free_bytes
+from raftkv.server.monitors.eviction import RejectionMonitor
+from raftkv.server.monitors.exposure import warn_if_exposed
+from raftkv.server.monitors.housekeeping import Housekeeping
+from raftkv.server.monitors.log_monitor import LogMonitor
+from raftkv.server.monitors.members import MemberTracker
+from raftkv.server.monitors.state_comparison import StateComparison
 from raftkv.server.revisions import RevisionWaiters
 from raftkv.server.service import NodeService
-from raftkv.server.snapshot_jobs import SnapshotJobs
-from raftkv.server.space import DiskSpace, OwnSpace, majority_free_bytes
-from raftkv.server.state_comparison import StateComparison
+from raftkv.server.snapshots.jobs import SnapshotJobs
 from raftkv.storage.identity import NodeIdentity
 from raftkv.transport.events import PeerEvents
 from raftkv.transport.wire.frames import OLDEST_VERSION, PROTOCOL_VERSION

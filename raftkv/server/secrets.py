@@ -7,11 +7,11 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any, Self
 
+from raftkv.base.logs import get_logger
+from raftkv.base.secret_files import SecretFiles
+from raftkv.base.tokens import read_tokens
 from raftkv.config import EXIT_CONFIG, Config
 from raftkv.errors import StartError
-from raftkv.logs import get_logger
-from raftkv.secret_files import SecretFiles
-from raftkv.tokens import read_tokens
 from raftkv.transport.tls.certificates import NotYetValid, TlsFiles
 from raftkv.transport.tls.reloading import Certificates
 

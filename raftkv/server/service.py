@@ -9,21 +9,21 @@ from typing import Any
 from raftkv.consensus.roles import Leader
 from raftkv.consensus.types import NodeId
 from raftkv.errors import Outcome, TimedOut
-from raftkv.server.backup import MachineBackup, backup_of
 from raftkv.server.environment import NodeCore
-from raftkv.server.housekeeping import Housekeeping, own_report
-from raftkv.server.log_monitor import LogMonitor
-from raftkv.server.members import MemberTracker
+from raftkv.server.monitors.disk_space import OwnSpace
+from raftkv.server.monitors.eviction import RejectionMonitor, committed_members
+from raftkv.server.monitors.housekeeping import Housekeeping, own_report
+from raftkv.server.monitors.log_monitor import LogMonitor
+from raftkv.server.monitors.members import MemberTracker
+from raftkv.server.monitors.state_comparison import StateComparison
 from raftkv.server.observer import role_name
-from raftkv.server.rejection import RejectionMonitor, committed_members
 from raftkv.server.revisions import RevisionWaiters
-from raftkv.server.snapshot_jobs import SnapshotJobs
-from raftkv.server.space import OwnSpace
-from raftkv.server.state_comparison import StateComparison
+from raftkv.server.snapshots.backup import MachineBackup, backup_of
+from raftkv.server.snapshots.jobs import SnapshotJobs
 
 
 class NodeService:
-    """``database.service.Service`` for one node of this process."""
+    """``database.node_interface.Service`` for one node of this process."""
 
     def __init__(
         self,

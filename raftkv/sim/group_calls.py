@@ -9,13 +9,13 @@ from typing import Any
 
 import msgpack
 
-from raftkv.database.groups import GroupApi, unpack_call
-from raftkv.database.sharding import Answer, Forwarded
+from raftkv.database.sharding.groups import GroupApi, unpack_call
+from raftkv.database.sharding.sharding import Answer, Forwarded
 from raftkv.errors import NoQuorum, RaftkvError
-from raftkv.kv.owners import GroupIdentity
-from raftkv.sim.loop import settle
-from raftkv.sim.server import SimServer
-from raftkv.sim.world import World
+from raftkv.kv.machine.owners import GroupIdentity
+from raftkv.sim.node.server import SimServer
+from raftkv.sim.world.loop import settle
+from raftkv.sim.world.world import World
 
 LOST = 0.03  # share of the calls, and of the answers
 REPEATED = 0.3
@@ -79,7 +79,7 @@ class GroupNetwork:
 
 
 class SimOtherGroups:
-    """``database.sharding.OtherGroups`` for the current process of ``server``."""
+    """``database.sharding.sharding.OtherGroups`` for the current process of ``server``."""
 
     own_identity: Callable[[], GroupIdentity]
     max_waiting = 0
@@ -104,7 +104,7 @@ class SimOtherGroups:
 
 
 class _Link:
-    """``database.groups.GroupApi``. As real clients do, it repeats calls at other nodes."""
+    """``database.sharding.groups.GroupApi``. As real clients do, it repeats calls at other nodes."""
 
     def __init__(
         self, network: GroupNetwork, server: SimServer, urls: Sequence[str], identity: GroupIdentity | None

@@ -14,22 +14,22 @@ from typing import Any, NamedTuple
 
 from raftkv.consensus.invariants import InvariantBroken
 from raftkv.consensus.types import Limits, NodeId
-from raftkv.database.shard_admin import ShardAdmin
-from raftkv.database.sharding import OtherGroups, Sharding
+from raftkv.database.sharding.shard_admin import ShardAdmin
+from raftkv.database.sharding.sharding import OtherGroups, Sharding
 from raftkv.errors import RaftkvError
-from raftkv.kv.founding import founding_chunks
-from raftkv.kv.interface import Applied
-from raftkv.kv.machine import KvMachine
-from raftkv.kv.owners import Table
-from raftkv.kv.ring import SHARDS
+from raftkv.kv.commands.interface import Applied
+from raftkv.kv.machine.machine import KvMachine
+from raftkv.kv.machine.owners import Table
+from raftkv.kv.machine.restore import founding_chunks
+from raftkv.kv.store.ring import SHARDS
 from raftkv.replica.waiting import ReplicaLimits
+from raftkv.sim.checks.reference import Reference
+from raftkv.sim.faults.swarm import draw
 from raftkv.sim.group_calls import GroupNetwork, SimOtherGroups
-from raftkv.sim.plan import FeaturesPlan, Plan
-from raftkv.sim.reference import Reference
+from raftkv.sim.node.server import SimServer
 from raftkv.sim.run import Simulation
-from raftkv.sim.server import SimServer
-from raftkv.sim.swarm import draw
-from raftkv.sim.world import World
+from raftkv.sim.world.plan import FeaturesPlan, Plan
+from raftkv.sim.world.world import World
 
 _FAULTS = (
     *("power_cut", "kill", "mass_power_cut", "leader_churn", "fail_on_progress", "stop", "transfer"),

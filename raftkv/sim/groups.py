@@ -12,14 +12,14 @@ from __future__ import annotations
 from collections.abc import Collection
 
 from raftkv.consensus.invariants import InvariantBroken
-from raftkv.database.shard_admin import HOME
-from raftkv.kv.owners import TABLE_KEY, Owner
-from raftkv.kv.ring import SHARDS, shard_of
-from raftkv.sim.counters import Counters
+from raftkv.database.sharding.shard_admin import HOME
+from raftkv.kv.machine.owners import TABLE_KEY, Owner
+from raftkv.kv.store.ring import SHARDS, shard_of
 from raftkv.sim.group_calls import LATEST_COPY_MS
 from raftkv.sim.group_clusters import Clusters, SimGroup
+from raftkv.sim.node.server import SimServer
 from raftkv.sim.restores import Restores
-from raftkv.sim.server import SimServer
+from raftkv.sim.workloads.counters import Counters
 
 _KEYS = 4
 _ADMIN_PAUSE_MS = 80.0  # mean pause between two requests of operators

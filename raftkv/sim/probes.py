@@ -15,12 +15,12 @@ from typing import Any, NoReturn
 from structlog import DropEvent
 from structlog.typing import EventDict
 
-from raftkv.logs import redirected
+from raftkv.base.logs import redirected
 from raftkv.server.background import TASK_FAILED
-from raftkv.sim.loop import VirtualLoop
-from raftkv.sim.plan import FAULTS
-from raftkv.sim.swarm import DISK_REPLACEMENTS, FOUNDER_FAULT, GRAY_FAULTS, MEMBER_CHANGE, TRIALS
-from raftkv.sim.world import World
+from raftkv.sim.faults.swarm import DISK_REPLACEMENTS, FOUNDER_FAULT, GRAY_FAULTS, MEMBER_CHANGE, TRIALS
+from raftkv.sim.world.loop import VirtualLoop
+from raftkv.sim.world.plan import FAULTS
+from raftkv.sim.world.world import World
 
 LOGGED = frozenset(
     (

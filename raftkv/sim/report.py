@@ -12,10 +12,10 @@ from dataclasses import dataclass, field
 from multiprocessing import get_context
 
 from raftkv.sim.groups import SimStore
-from raftkv.sim.plan import ScheduledFault
 from raftkv.sim.probes import record_logs
 from raftkv.sim.run import Simulation
-from raftkv.sim.story import Story
+from raftkv.sim.world.plan import ScheduledFault
+from raftkv.sim.world.story import Story
 
 
 @dataclass(frozen=True, slots=True)

@@ -9,8 +9,8 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from functools import partial
 
-from raftkv.database.shard_admin import HOME
-from raftkv.kv.ring import SHARDS
+from raftkv.database.sharding.shard_admin import HOME
+from raftkv.kv.store.ring import SHARDS
 from raftkv.sim.group_clusters import Clusters, GroupBackup, SimGroup
 
 _CONFIRM_EVERY_MS = 500.0

@@ -16,26 +16,26 @@ from raftkv.consensus.quorum import majority
 from raftkv.consensus.roles import Leader
 from raftkv.consensus.types import Entry, NodeId
 from raftkv.database import Database
-from raftkv.database.sharding import OtherGroups
-from raftkv.kv.machine import KvMachine
+from raftkv.database.sharding.sharding import OtherGroups
+from raftkv.kv.machine.machine import KvMachine
 from raftkv.server.environment import FrontEnd
-from raftkv.sim.checked_node import CheckedNode
-from raftkv.sim.checks import Checks
-from raftkv.sim.clients import ClientRequest, SimClients, WatchClient
-from raftkv.sim.durable import DurableState
-from raftkv.sim.environment import SimFrontEnd
-from raftkv.sim.faults import Faults
-from raftkv.sim.files import Tear
-from raftkv.sim.founding import create
-from raftkv.sim.loop import VirtualLoop
-from raftkv.sim.network import Network
-from raftkv.sim.plan import Plan, draw_schedule
-from raftkv.sim.reference import Reference
-from raftkv.sim.server import SimServer
-from raftkv.sim.swarm import draw_plan
-from raftkv.sim.time_checks import TimeChecks
-from raftkv.sim.trials import try_gray_failure
-from raftkv.sim.world import World
+from raftkv.sim.checks.checks import Checks
+from raftkv.sim.checks.reference import Reference
+from raftkv.sim.checks.time_checks import TimeChecks
+from raftkv.sim.faults.faults import Faults
+from raftkv.sim.faults.swarm import draw_plan
+from raftkv.sim.faults.trials import try_gray_failure
+from raftkv.sim.node.bootstrap import create
+from raftkv.sim.node.checked_node import CheckedNode
+from raftkv.sim.node.environment import SimFrontEnd
+from raftkv.sim.node.server import SimServer
+from raftkv.sim.workloads.clients import ClientRequest, SimClients, WatchClient
+from raftkv.sim.world.durable import DurableState
+from raftkv.sim.world.files import Tear
+from raftkv.sim.world.loop import VirtualLoop
+from raftkv.sim.world.network import Network
+from raftkv.sim.world.plan import Plan, draw_schedule
+from raftkv.sim.world.world import World
 
 MAX_FAULTY_EVENTS = 15_000  # many short runs find more than few long ones
 MAX_EVENTS = 2_000_000  # more than any run needs that makes progress

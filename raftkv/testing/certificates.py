@@ -24,7 +24,7 @@ from cryptography.hazmat.primitives.serialization import (
 )
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
-from raftkv.certificate_names import NODE_URI
+from raftkv.base.certificate_names import NODE_URI
 
 LOOPBACK = ("localhost", "127.0.0.1", "::1")
 CA_DAYS = 3650

@@ -17,14 +17,14 @@ from typing import Any, overload
 
 from rich.console import Console
 
-from raftkv.durations import Duration, seconds
-from raftkv.sim.diagram import as_text
+from raftkv.base.durations import Duration, seconds
+from raftkv.sim.explain.diagram import as_text
 from raftkv.sim.programs.calls import observed
 from raftkv.sim.programs.run import ProgramRun, Test
 from raftkv.sim.programs.sandbox import is_users, sandbox
 from raftkv.sim.report import gc_disabled
 from raftkv.sim.shrink import fewest_faults
-from raftkv.sim.story import Story, StoryStep, encode_stories
+from raftkv.sim.world.story import Story, StoryStep, encode_stories
 from raftkv.testing import options
 from raftkv.testing.options import PYTHON, Replay
 from raftkv.verify import write_history

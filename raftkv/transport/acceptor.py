@@ -17,7 +17,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import Any
 
-from raftkv.logs import get_logger
+from raftkv.base.logs import get_logger
 from raftkv.transport.tls.listener import TlsListener
 
 logger = get_logger(__name__)

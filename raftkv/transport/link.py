@@ -23,8 +23,8 @@ from socket import SO_SNDBUF, SOL_SOCKET
 
 import aiohttp
 
+from raftkv.base.logs import get_logger
 from raftkv.consensus.types import NodeId
-from raftkv.logs import get_logger
 from raftkv.transport.hello import BULK_PATH, LINK_PATH, STOPPING, CloseCode, LinkRejected, Rejection
 from raftkv.transport.limits import Backoff, LinkLimits
 from raftkv.transport.peers import Direction, PeerRegister

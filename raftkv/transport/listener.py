@@ -16,8 +16,8 @@ from typing import cast
 import aiohttp
 from aiohttp import web
 
+from raftkv.base.logs import get_logger
 from raftkv.consensus.types import NodeId
-from raftkv.logs import get_logger
 from raftkv.transport.events import PeerEvents
 from raftkv.transport.hello import BULK_PATH, LINK_PATH, STOPPING, CloseCode, Rejection
 from raftkv.transport.limits import LinkLimits

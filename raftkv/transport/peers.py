@@ -16,10 +16,10 @@ from dataclasses import dataclass, field, replace
 from enum import StrEnum
 from typing import Any
 
+from raftkv.base.logs import get_logger
 from raftkv.consensus.runs import run_conflict
 from raftkv.consensus.types import NodeId, Run
-from raftkv.logs import get_logger
-from raftkv.ports import PeerView
+from raftkv.replica.interfaces import PeerView
 from raftkv.transport.events import PeerEvents
 from raftkv.transport.hello import STOPPING, CloseCode, KnownPeer, Rejection, check_hello
 from raftkv.transport.wire.reports import Hello

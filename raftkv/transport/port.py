@@ -16,9 +16,9 @@ from typing import Any
 import aiohttp
 from aiohttp import web
 
-from raftkv.certificate_names import NODE_URI, common_name, is_node
+from raftkv.base.certificate_names import NODE_URI, common_name, is_node
+from raftkv.base.logs import get_logger
 from raftkv.errors import StartError
-from raftkv.logs import get_logger
 from raftkv.transport.acceptor import TcpAcceptor
 from raftkv.transport.events import OnQuestion
 from raftkv.transport.reader import PeerConnection

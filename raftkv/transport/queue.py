@@ -11,9 +11,9 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable
 
+from raftkv.base.logs import get_logger
 from raftkv.consensus.messages import Envelope
 from raftkv.consensus.types import NodeId
-from raftkv.logs import get_logger
 from raftkv.transport.limits import LinkLimits
 from raftkv.transport.wire.codec import encode_envelopes, envelope_size
 from raftkv.transport.wire.frames import WireError

@@ -15,9 +15,9 @@ from functools import partial
 import aiohttp
 from aiohttp import web
 
+from raftkv.base.logs import get_logger
 from raftkv.consensus.types import NodeId
 from raftkv.errors import one_line
-from raftkv.logs import get_logger
 from raftkv.transport.events import IncomingSnapshot, OnOffer
 from raftkv.transport.limits import LinkLimits
 from raftkv.transport.peers import PeerRegister

@@ -20,11 +20,11 @@ from harness import Cluster, DrillError, drill_parser, finish, run_drill, runnin
 from process_stats import load_average
 from snapshot_stall import Latencies, cancel_all, terms, write_data
 
-from raftkv.api.etcd import server  # noqa: F401 - declares the methods
-from raftkv.api.etcd.calls import JSON_METHODS
 from raftkv.consensus.types import Index, SnapshotMeta, Term
-from raftkv.etcd.json_format import Json
-from raftkv.kv.machine import KvMachine
+from raftkv.etcd.api import server  # noqa: F401 - declares the methods
+from raftkv.etcd.api.calls import JSON_METHODS
+from raftkv.etcd.formats.json_format import Json
+from raftkv.kv.machine.machine import KvMachine
 from tests.cluster.harness import Node
 from tests.costs.requests import Costly, Sizes, at_the_end, each, fill, of_etcd
 

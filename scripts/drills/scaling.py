@@ -18,7 +18,7 @@ from process_stats import CpuMeter, load_average
 from stores import key_of, write_keys
 from wrk import run_wrk
 
-from raftkv.kv.ring import shard_of
+from raftkv.kv.store.ring import shard_of
 
 GOAL = 1.2  # times the CPU time per request of the first store
 

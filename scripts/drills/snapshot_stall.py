@@ -22,10 +22,10 @@ from process_stats import load_average, resident_bytes
 
 from raftkv.config import Address, Config, parse_cluster
 from raftkv.consensus.types import Index, NodeId, SnapshotMeta, Term
-from raftkv.kv.commands import BatchId, encode_put
-from raftkv.kv.machine import KvMachine
+from raftkv.kv.commands.commands import BatchId, encode_put
+from raftkv.kv.machine.machine import KvMachine
+from raftkv.storage.bootstrap import write_starting_data
 from raftkv.storage.disk import OsFiles
-from raftkv.storage.founding import write_starting_data
 from tests.cluster.harness import Node
 
 GOAL_P99_MS, GOAL_RESTART_S, GOAL_MEMORY_MB = 50.0, 15.0, 700.0

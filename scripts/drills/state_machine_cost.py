@@ -16,8 +16,8 @@ from typing import Any
 
 from process_stats import resident_bytes
 
-from raftkv.kv.commands import BatchId, encode_put
-from raftkv.kv.machine import KvMachine
+from raftkv.kv.commands.commands import BatchId, encode_put
+from raftkv.kv.machine.machine import KvMachine
 
 BATCH_COMMANDS = 50
 

@@ -13,7 +13,7 @@ from itertools import count
 from typing import Any
 from urllib.parse import quote
 
-from raftkv.kv.ring import shard_of
+from raftkv.kv.store.ring import shard_of
 from tests.administration.machines import ROOT_TOKEN, Answer, send, until
 from tests.administration.model import ANY_HOLDER, NO_TOKEN, TAGS, Store, Token
 from tests.cluster.harness import Node

@@ -17,7 +17,7 @@ from typing import TypeVar
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, rule
 
-from raftkv.kv.ring import shard_of
+from raftkv.kv.store.ring import shard_of
 from raftkv.testing.launcher import PROGRAM, free_ports
 from tests.administration.clients import Clients, owners, settled_table
 from tests.administration.machines import Machines

@@ -7,10 +7,10 @@ from base64 import b64encode
 from dataclasses import dataclass
 from math import inf
 
-from raftkv.database.accounts import TOKEN, _digest, _put
-from raftkv.database.passwords import _scrypt
-from raftkv.database.permissions import Action, Permission
-from raftkv.kv.commands import encode_txn
+from raftkv.database.auth.accounts import TOKEN, _digest, _put
+from raftkv.database.auth.passwords import _scrypt
+from raftkv.database.auth.permissions import Action, Permission
+from raftkv.kv.commands.commands import encode_txn
 from tests.api.node import RestNode
 
 ROOT_TOKEN = "0123456789abcdef0123456789abcdef"

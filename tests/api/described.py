@@ -16,9 +16,9 @@ from schemathesis.core import NOT_SET
 from schemathesis.specs.openapi import checks
 
 from raftkv.api.app import ROUTES
-from raftkv.api.events import NDJSON, SSE
-from raftkv.api.openapi import document
-from raftkv.durations import PATTERN
+from raftkv.api.http.events import NDJSON, SSE
+from raftkv.api.http.openapi import document
+from raftkv.base.durations import PATTERN
 from tests.api.node import DEADLINE_S
 
 DOCUMENT = document(ROUTES)

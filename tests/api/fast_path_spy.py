@@ -6,8 +6,8 @@ from typing import Any
 
 import pytest
 
-from raftkv.api.connection import Connection
 from raftkv.api.fast_path import FastPath
+from raftkv.api.http.connection import Connection
 
 
 def spy(monkeypatch: pytest.MonkeyPatch) -> tuple[list[bool], list[bool]]:

@@ -16,22 +16,22 @@ from pathlib import Path
 from typing import Any, TypeVar
 
 from raftkv.api import ApiLimits, AuditLog, RestServer
-from raftkv.api.budget import ByteBudget
+from raftkv.api.http.budget import ByteBudget
+from raftkv.base.metrics import NodeHistograms
 from raftkv.consensus.types import Change, Index, NodeId, SnapshotMeta, Term
 from raftkv.database import Database
+from raftkv.database.node_interface import Backup
 from raftkv.database.rejections import REJECTIONS, rejection
-from raftkv.database.service import Backup
-from raftkv.database.sharding import OtherGroups
+from raftkv.database.sharding.sharding import OtherGroups
 from raftkv.errors import NotReached
-from raftkv.histograms import NodeHistograms
-from raftkv.kv.commands import BatchId, encode_level
-from raftkv.kv.levels import FEATURE_LEVEL, FEATURES
-from raftkv.kv.machine import KvMachine
-from raftkv.kv.store import Store
-from raftkv.kv.watch import Hub
-from raftkv.ports import PeerView
-from raftkv.server.backup import MachineBackup
-from raftkv.server.real import client_acceptor
+from raftkv.kv.commands.commands import BatchId, encode_level
+from raftkv.kv.commands.features import FEATURE_LEVEL, FEATURES
+from raftkv.kv.machine.machine import KvMachine
+from raftkv.kv.store.store import Store
+from raftkv.kv.store.watch import Hub
+from raftkv.replica.interfaces import PeerView
+from raftkv.server.os_environment import client_acceptor
+from raftkv.server.snapshots.backup import MachineBackup
 from raftkv.storage.segment import FileOwner
 from raftkv.transport.tls.reloading import Certificates
 
@@ -91,7 +91,9 @@ class LoopThread:
 
 @dataclass
 class FakeService:
-    """``database.service.Service``, immediate. It raises ``propose_error`` and ``barrier_error`` if set."""
+    """``database.node_interface.Service``, immediate. It raises ``propose_error`` and ``barrier_error`` if
+    set.
+    """
 
     machine: KvMachine = field(default_factory=KvMachine)
     node_id: NodeId = N1

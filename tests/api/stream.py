@@ -6,7 +6,7 @@ import json
 import socket
 from typing import Any
 
-from raftkv.kv.commands import encode_compact
+from raftkv.kv.commands.commands import encode_compact
 from tests.api.client import Headers, request_bytes
 from tests.api.node import DEADLINE_S, LoopThread, RestNode
 

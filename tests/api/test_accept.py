@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from raftkv.api.accept import MediaRange, best_of, favourites, media_ranges
+from raftkv.api.http.accept import MediaRange, best_of, favourites, media_ranges
 from tests.api.client import Connection, Headers
 
 RAW = {

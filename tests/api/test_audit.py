@@ -9,8 +9,8 @@ from typing import Any
 
 import pytest
 
-from raftkv.api import audit
-from raftkv.api.audit import AuditLog, AuditRecord
+from raftkv.api.http import audit
+from raftkv.api.http.audit import AuditLog, AuditRecord
 from tests.api.accounts import PASSWORD, ROOT_TOKEN, basic, bearer, create_accounts
 from tests.api.client import Connection
 from tests.api.node import LoopThread, RestNode

@@ -20,15 +20,15 @@ MOST = 4
 
 @pytest.fixture
 def looks_often(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("raftkv.api.clients._CHECK_S", 0.02)
+    monkeypatch.setattr("raftkv.api.http.connection_limits._CHECK_S", 0.02)
 
 
 @pytest.fixture
 def small(loop_thread: LoopThread, monkeypatch: pytest.MonkeyPatch) -> Iterator[RestNode]:
     """A node for ``MOST`` clients, which counts them as idle at once."""
-    monkeypatch.setattr("raftkv.api.clients._MIN_IDLE_S", 0.0)
-    monkeypatch.setattr("raftkv.api.clients._MIN_SILENT_S", 0.0)
-    monkeypatch.setattr("raftkv.api.clients._CLOSED_AT_ONCE", 1)
+    monkeypatch.setattr("raftkv.api.http.connection_limits._MIN_IDLE_S", 0.0)
+    monkeypatch.setattr("raftkv.api.http.connection_limits._MIN_SILENT_S", 0.0)
+    monkeypatch.setattr("raftkv.api.http.connection_limits._CLOSED_AT_ONCE", 1)
     node = RestNode(loop_thread, replace(LIMITS, max_connections=MOST))
     yield node
     node.close()
@@ -50,7 +50,7 @@ def test_the_longest_idle_connection_makes_room(small: RestNode) -> None:
 def test_leaked_connections_make_room_before_others_would(
     small: RestNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("raftkv.api.clients._MIN_IDLE_S", float("inf"))
+    monkeypatch.setattr("raftkv.api.http.connection_limits._MIN_IDLE_S", float("inf"))
     with Connection(small) as leaked:
         used = [Connection(small) for _ in range(MOST - 1)]
         for client in used:

@@ -6,7 +6,7 @@ import pytest
 
 from raftkv.consensus.types import NodeId
 from raftkv.errors import NoQuorum, ShuttingDown
-from raftkv.ports import PeerView
+from raftkv.replica.interfaces import PeerView
 from tests.api.client import Connection
 from tests.api.node import RestNode
 

@@ -11,9 +11,9 @@ import orjson
 import pytest
 
 from raftkv.errors import NoQuorum
-from raftkv.kv.client_tokens import client_token
-from raftkv.kv.commands import encode_puts
-from raftkv.kv.work import MAX_DELETED
+from raftkv.kv.commands.commands import encode_puts
+from raftkv.kv.commands.cost import MAX_DELETED
+from raftkv.kv.commands.idempotency_numbers import client_token
 from tests.api.client import Connection, Reply
 from tests.api.node import LIMITS, LoopThread, RestNode
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from raftkv.ports import PeerView
+from raftkv.replica.interfaces import PeerView
 from tests.api.client import Connection
 from tests.api.node import N2, RestNode
 

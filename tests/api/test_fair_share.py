@@ -10,9 +10,10 @@ from typing import Any
 
 import pytest
 
-from raftkv.database import queues
-from raftkv.kv import client_tokens, token, txn
-from raftkv.kv.places import LOCK, Places, Queue
+from raftkv.database import locks
+from raftkv.kv.commands import idempotency_keys, idempotency_numbers
+from raftkv.kv.machine import txn
+from raftkv.kv.store.claims import LOCK, Places, Queue
 from tests.api.accounts import ROOT_TOKEN, bearer, create_accounts
 from tests.api.client import Connection, Reply, request_bytes
 from tests.api.node import LIMITS, LoopThread, RestNode
@@ -83,8 +84,8 @@ def test_nothing_of_a_user_without_permissions_enters_the_log(start: Start, path
 def test_every_write_counts_for_its_user(
     start: Start, monkeypatch: pytest.MonkeyPatch, *, method: str, path: str, body: Any, key: str, code: str
 ) -> None:
-    monkeypatch.setattr(token, "MAX_BYTES", 1_000)
-    monkeypatch.setattr(client_tokens, "MAX_CLIENTS", 4)
+    monkeypatch.setattr(idempotency_keys, "MAX_BYTES", 1_000)
+    monkeypatch.setattr(idempotency_numbers, "MAX_CLIENTS", 4)
     monkeypatch.setattr(txn, "MAX_LEASES", 4)
     secured = start()
     for number in range(6):
@@ -116,7 +117,7 @@ def test_watches(start: Start, path: str) -> None:
 
 
 def test_requests_that_wait_for_locks(start: Start, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(queues, "MAX_WAITING", 4)
+    monkeypatch.setattr(locks, "MAX_WAITING", 4)
     secured = start(max_watches=4)
     assert secured.ask("root", "POST", "/v1/locks/k", TTL).status == 200
     for _ in range(2):

@@ -12,7 +12,7 @@ from aiohttp.web_protocol import MAX_MSG_QUEUE_SIZE
 
 from raftkv.api.fast_path import FastPath
 from raftkv.errors import NoQuorum, Outcome, ShuttingDown, TimedOut
-from raftkv.kv.commands import encode_put
+from raftkv.kv.commands.commands import encode_put
 from tests.api.client import Connection, Headers, Reply, request_bytes
 from tests.api.fast_path_spy import spy
 from tests.api.node import LIMITS, LoopThread, RestNode

@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from raftkv.api.form import IN_JSON, IN_MSGPACK, Fields, Form, bytes_of
+from raftkv.api.http.formats import IN_JSON, IN_MSGPACK, Fields, Form, bytes_of
 
 _NAMES = st.sampled_from(["key", "value", 'a"b'])
 _LEAVES = st.none() | st.integers(0, 9) | st.text(max_size=5)
@@ -33,7 +33,7 @@ def _with(fields: Fields, value: Any) -> Any:
 @pytest.mark.parametrize("form", [IN_JSON, IN_MSGPACK], ids=["json", "msgpack"])
 @given(_DOCUMENTS)
 def test_pieces(form: Form, document: Any) -> None:
-    with mock.patch("raftkv.api.form._PIECE_BYTES", 2):
+    with mock.patch("raftkv.api.http.formats._PIECE_BYTES", 2):
         assert b"".join(form.pieces(document)) == form.dump(_with(form.fields, document))
 
 

@@ -12,7 +12,7 @@ from typing import Any
 
 import pytest
 
-from raftkv.certificate_names import NODE_URI
+from raftkv.base.certificate_names import NODE_URI
 from tests.api.accounts import PASSWORD, ROOT_TOKEN, Accounts, basic, bearer, create_accounts
 from tests.api.client import Connection, request_bytes
 from tests.api.node import LoopThread, RestNode

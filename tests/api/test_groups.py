@@ -12,8 +12,8 @@ from typing import Any
 import pytest
 
 from raftkv import Client
-from raftkv.database.mover import Mover
-from raftkv.kv.ring import shard_of
+from raftkv.database.sharding.mover import Mover
+from raftkv.kv.store.ring import shard_of
 from raftkv.server.other_groups import HttpGroups
 from tests.api.accounts import ROOT_TOKEN
 from tests.api.client import Connection, Reply

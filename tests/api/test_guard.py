@@ -7,9 +7,9 @@ from dataclasses import replace
 
 import pytest
 
-from raftkv.api.guard import EXPOSED
+from raftkv.api.http.origin_check import EXPOSED
 from raftkv.consensus.types import NodeId
-from raftkv.ports import PeerView
+from raftkv.replica.interfaces import PeerView
 from tests.api.client import Connection, Reply
 from tests.api.described import DOCUMENT
 from tests.api.node import LIMITS, LoopThread, RestNode

@@ -12,8 +12,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from raftkv.database.permissions import Action, Permission
-from raftkv.kv.commands import encode_put
+from raftkv.database.auth.permissions import Action, Permission
+from raftkv.kv.commands.commands import encode_put
 from tests.api.accounts import ROOT_TOKEN, bearer
 from tests.api.client import Connection, Headers
 from tests.api.node import LoopThread, RestNode

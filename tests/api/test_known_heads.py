@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from raftkv.api.connection import Connection as Served
 from raftkv.api.fast_path import _MAX_LINES_BYTES
+from raftkv.api.http.connection import Connection as Served
 from tests.api.client import Connection
 from tests.api.fast_path_spy import spy
 from tests.api.node import RestNode

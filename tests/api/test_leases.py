@@ -6,8 +6,8 @@ import msgpack
 import pytest
 
 from raftkv.errors import NoQuorum
-from raftkv.kv.commands import encode_put, encode_tick
-from raftkv.kv.lease import MAX_CHOSEN_ID
+from raftkv.kv.commands.commands import encode_put, encode_tick
+from raftkv.kv.store.lease import MAX_CHOSEN_ID
 from tests.api.client import Connection
 from tests.api.node import RestNode
 

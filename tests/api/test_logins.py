@@ -11,12 +11,12 @@ import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
 
-from raftkv.certificate_names import NODE_URI, common_name
-from raftkv.database import passwords
-from raftkv.database.accounts import Accounts as Stored
-from raftkv.database.permissions import Action, Permission
+from raftkv.base.certificate_names import NODE_URI, common_name
+from raftkv.database.auth import passwords
+from raftkv.database.auth.accounts import Accounts as Stored
+from raftkv.database.auth.permissions import Action, Permission
 from raftkv.errors import NoQuorum, TooManyLogins
-from raftkv.kv.places import LOCK, Places, Queue
+from raftkv.kv.store.claims import LOCK, Places, Queue
 from tests.api.accounts import HASHED, PASSWORD, ROOT_TOKEN, Accounts, basic, bearer, create_accounts
 from tests.api.client import Connection, Headers, request_bytes
 from tests.api.fast_path_spy import spy

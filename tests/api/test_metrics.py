@@ -9,8 +9,8 @@ from typing import Any
 import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
-from raftkv.kv.moves import execute
-from raftkv.kv.shards import Step
+from raftkv.kv.machine.moves import execute
+from raftkv.kv.machine.shards import Step
 from tests.api.client import Connection
 from tests.api.node import RestNode
 

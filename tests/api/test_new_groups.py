@@ -8,7 +8,7 @@ from math import inf
 
 import pytest
 
-from raftkv.database.permissions import Action, Permission
+from raftkv.database.auth.permissions import Action, Permission
 from tests.api.node import LoopThread
 from tests.api.test_groups import KEY, Groups, url_of
 

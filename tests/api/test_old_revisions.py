@@ -6,8 +6,8 @@ import json
 
 import pytest
 
-from raftkv.kv.commands import encode_level
-from raftkv.kv.levels import FEATURE_LEVEL
+from raftkv.kv.commands.commands import encode_level
+from raftkv.kv.commands.features import FEATURE_LEVEL
 from tests.api.client import Connection, Reply
 from tests.api.node import LoopThread, RestNode
 

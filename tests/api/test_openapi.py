@@ -11,12 +11,12 @@ from typing import Any
 import pytest
 import schemathesis
 
-from raftkv.api.cluster import get_status
-from raftkv.api.openapi import document
-from raftkv.api.parameters import KEY, integer
-from raftkv.api.request import Request
-from raftkv.api.response import Response
-from raftkv.api.routes import Routes, json_only
+from raftkv.api.admin.cluster import get_status
+from raftkv.api.http.openapi import document
+from raftkv.api.http.parameters import KEY, integer
+from raftkv.api.http.request import Request
+from raftkv.api.http.response import Response
+from raftkv.api.http.routes import Routes, json_only
 from raftkv.errors import BadRequest
 from tests.api.client import Connection
 from tests.api.described import DOCUMENT, SCHEMA

@@ -7,9 +7,9 @@ from typing import Any
 
 import pytest
 
-from raftkv.api.operations import Encoder
+from raftkv.api.rest.operations import Encoder
 from raftkv.errors import RaftkvError
-from raftkv.kv.commands import encode_batch_of
+from raftkv.kv.commands.commands import encode_batch_of
 from tests.api.node import LIMITS
 
 SMALL = replace(LIMITS, max_key_bytes=4, max_value_bytes=6)

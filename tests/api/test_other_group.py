@@ -11,13 +11,13 @@ from typing import Any
 import pytest
 
 from raftkv.database import listing
-from raftkv.database.sharding import Sharding
+from raftkv.database.sharding.sharding import Sharding
 from raftkv.errors import NoQuorum
-from raftkv.kv.commands import encode_step
-from raftkv.kv.places import ELECTION, LOCK, Places, Queue
-from raftkv.kv.ring import shard_of
-from raftkv.kv.row import pack_row
-from raftkv.kv.shards import Step
+from raftkv.kv.commands.commands import encode_step
+from raftkv.kv.machine.shards import Step
+from raftkv.kv.store.claims import ELECTION, LOCK, Places, Queue
+from raftkv.kv.store.ring import shard_of
+from raftkv.kv.store.row import pack_row
 from tests.api.client import Connection, Reply, request_bytes
 from tests.api.node import LoopThread, RestNode
 from tests.api.stream import Stream

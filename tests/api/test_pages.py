@@ -10,7 +10,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from raftkv.api.form import bytes_of
+from raftkv.api.http.formats import bytes_of
 from tests.api.client import Connection, quote
 from tests.api.node import LoopThread, RestNode
 from tests.scale import examples

@@ -8,8 +8,8 @@ from typing import Any
 
 import pytest
 
-from raftkv.database.accounts import MAX_ROLE_PERMISSIONS, MAX_USER_PERMISSIONS
-from raftkv.database.permissions import Action, Permission
+from raftkv.database.auth.accounts import MAX_ROLE_PERMISSIONS, MAX_USER_PERMISSIONS
+from raftkv.database.auth.permissions import Action, Permission
 from raftkv.errors import TooCostly
 from tests.api.node import RestNode
 

@@ -7,8 +7,8 @@ from collections.abc import Iterator
 
 import pytest
 
-from raftkv.kv.commands import encode_grant, encode_level
-from raftkv.kv.levels import FEATURE_LEVEL
+from raftkv.kv.commands.commands import encode_grant, encode_level
+from raftkv.kv.commands.features import FEATURE_LEVEL
 from tests.api.client import Connection
 from tests.api.node import LoopThread, RestNode
 

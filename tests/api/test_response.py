@@ -8,7 +8,14 @@ import re
 import pytest
 from aiohttp import web
 
-from raftkv.api.response import Response, common_headers, common_lines, freshness_lines, lines_of, type_line
+from raftkv.api.http.response import (
+    Response,
+    common_headers,
+    common_lines,
+    freshness_lines,
+    lines_of,
+    type_line,
+)
 from raftkv.database import Freshness
 from tests.api.node import FakeService
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from raftkv.kv.founding import founding_chunks
+from raftkv.kv.machine.restore import founding_chunks
 from tests.api.client import Connection
 from tests.api.node import LoopThread, RestNode
 

@@ -5,8 +5,8 @@ from __future__ import annotations
 import msgpack
 import pytest
 
-from raftkv.database import queues
-from raftkv.kv.commands import encode_tick
+from raftkv.database import locks
+from raftkv.kv.commands.commands import encode_tick
 from tests.api.client import Connection, Reply
 from tests.api.node import RestNode
 
@@ -113,7 +113,7 @@ def test_a_full_service(client: Connection, monkeypatch: pytest.MonkeyPatch, lim
     def register(service: str, instance: bytes) -> Reply:
         return client.request("POST", f"/v1/services/{service}", body=BODY.replace(b"i1", instance))
 
-    monkeypatch.setattr(queues, limit, value)
+    monkeypatch.setattr(locks, limit, value)
     assert [register("web", each).status for each in (b"i1", b"i2")] == [201, 201]
     rejected = register("web", b"i3")
     assert (rejected.status, rejected.json["code"]) == (413, "too_costly")

@@ -9,11 +9,12 @@ from typing import Any
 import pytest
 
 from raftkv.database.fingerprint import fingerprint_of
-from raftkv.database.queues import QueueRequest
-from raftkv.kv import client_tokens, token, txn
-from raftkv.kv.client_tokens import client_token
-from raftkv.kv.commands import encode_batch_of, encode_increment
-from raftkv.kv.places import LOCK, Places, Queue
+from raftkv.database.locks import QueueRequest
+from raftkv.kv.commands import idempotency_keys, idempotency_numbers
+from raftkv.kv.commands.commands import encode_batch_of, encode_increment
+from raftkv.kv.commands.idempotency_numbers import client_token
+from raftkv.kv.machine import txn
+from raftkv.kv.store.claims import LOCK, Places, Queue
 from tests.api.accounts import ROOT_TOKEN, create_accounts
 from tests.api.node import LIMITS, LoopThread, RestNode
 from tests.api.test_groups import KEY, Groups
@@ -101,8 +102,8 @@ def test_waiting_for_a_lock_needs_no_room_for_keys(groups: Groups, monkeypatch: 
     groups.move("g2")
     groups.headers = [("Idempotency-Key", "payment")]
     assert groups.ask(groups.home, "POST", "/v1/batch", counting(5)).status == 200
-    monkeypatch.setattr(token, "MAX_BYTES", 1)
-    monkeypatch.setattr(client_tokens, "MAX_CLIENTS", 0)
+    monkeypatch.setattr(idempotency_keys, "MAX_BYTES", 1)
+    monkeypatch.setattr(idempotency_numbers, "MAX_CLIENTS", 0)
     groups.headers = []
     for path in (f"/v1/locks/{KEY}", "/v1/locks/0", f"/v1/elections/{KEY}"):
         assert groups.ask(groups.home, "POST", f"{path}?wait=5s", {"ttl": "1h"}).status == 200
@@ -153,7 +154,7 @@ def test_a_batch_is_its_users_in_every_group(loop_thread: LoopThread) -> None:
         assert [value_of(groups, each) for each in (KEY, "0")] == [b"2", b"2"]
         for node in (groups.home, groups.other):
             names = [name for name, _ in node.service.machine.tokens.rows()]
-            assert list(map(token.user_of, names)) == ["everywhere", "root"]
+            assert list(map(idempotency_keys.user_of, names)) == ["everywhere", "root"]
         assert groups.other.service.machine.leases.shares.users() == ["root"]
     finally:
         groups.close()

@@ -17,9 +17,9 @@ from typing import Any
 import pytest
 
 from raftkv.errors import NoQuorum, TooManyRequests
-from raftkv.kv.machine import KvMachine
-from raftkv.kv.store import MAX_OPEN_SNAPSHOTS
-from raftkv.server.backup import MachineBackup
+from raftkv.kv.machine.machine import KvMachine
+from raftkv.kv.store.store import MAX_OPEN_SNAPSHOTS
+from raftkv.server.snapshots.backup import MachineBackup
 from raftkv.storage.backup import BackupSummary, BadBackup, check_backup
 from tests.api.client import Connection
 from tests.api.node import BACKED_UP, DEADLINE_S, LIMITS, OWNER, LoopThread, RestNode
@@ -32,7 +32,7 @@ Lines = list[MutableMapping[str, Any]]
 @pytest.fixture(autouse=True)
 def _no_rest(monkeypatch: pytest.MonkeyPatch) -> None:
     """How long a backup takes is not what is looked at here."""
-    monkeypatch.setattr("raftkv.server.backup._SHARE", 1.0)
+    monkeypatch.setattr("raftkv.server.snapshots.backup._SHARE", 1.0)
 
 
 @contextmanager

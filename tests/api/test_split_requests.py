@@ -14,7 +14,7 @@ from aiohttp.http_parser import HttpRequestParser
 from hypothesis import given
 from hypothesis import strategies as st
 
-from raftkv.api.connection import RequestBoundary
+from raftkv.api.http.connection import RequestBoundary
 from tests.scale import examples
 
 GET = b"GET /a HTTP/1.1\r\nHost: x\r\n\r\n"

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from raftkv.api.connection import Connection as ServerConnection
+from raftkv.api.http.connection import Connection as ServerConnection
 from raftkv.transport.tls.connection import TlsConnection
 from tests.api.client import Connection
 from tests.api.node import RestNode

@@ -7,7 +7,7 @@ from math import inf
 
 import pytest
 
-from raftkv.database.usage import Usage, UserLimits
+from raftkv.database.auth.usage import Usage, UserLimits
 from raftkv.errors import UserLimit
 from tests.api.accounts import ROOT_TOKEN, Accounts, create_accounts
 from tests.api.client import Connection

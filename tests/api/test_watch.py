@@ -9,10 +9,10 @@ from typing import Any
 
 import pytest
 
-from raftkv.api.form import envelope
-from raftkv.kv.commands import encode_put, encode_txn
-from raftkv.kv.history import History
-from raftkv.kv.row import Item
+from raftkv.api.http.formats import envelope
+from raftkv.kv.commands.commands import encode_put, encode_txn
+from raftkv.kv.store.history import History
+from raftkv.kv.store.row import Item
 from tests.api.client import Connection, Headers
 from tests.api.node import DEADLINE_S, LIMITS, LoopThread, RestNode
 from tests.api.stream import Stream, compact
@@ -325,7 +325,7 @@ def test_a_mistake_cuts_it_off(
     """Where nothing more can be said: never an end that looks like a good one."""
     stream = watch("?key=a")
     stream.event()
-    monkeypatch.setattr("raftkv.api.watch.envelope", None)
+    monkeypatch.setattr("raftkv.api.rest.watch.envelope", None)
     transact(node, loop_thread, "a")
     with pytest.raises((ConnectionResetError, ValueError)):
         stream.chunk()
@@ -383,7 +383,7 @@ def test_an_event_is_encoded_once_for_all_watchers(
         made.append(key)
         return envelope(key, item)
 
-    monkeypatch.setattr("raftkv.api.watch.envelope", counted)
+    monkeypatch.setattr("raftkv.api.rest.watch.envelope", counted)
     streams = [watch("?key=a") for _ in range(5)] + [watch("?prefix=&prev=true") for _ in range(5)]
     for stream in streams:
         stream.event()

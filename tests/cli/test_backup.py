@@ -17,10 +17,10 @@ from raftkv.cli import main
 from raftkv.config import Address, Config
 from raftkv.consensus.membership import decode_membership
 from raftkv.consensus.types import Index, NodeId
-from raftkv.kv.machine import KvMachine
-from raftkv.kv.snapshot import VERSION as MACHINE_VERSION
-from raftkv.server import joining, start
-from raftkv.server.discovery import http_discovery
+from raftkv.kv.machine.machine import KvMachine
+from raftkv.kv.machine.snapshot import VERSION as MACHINE_VERSION
+from raftkv.server.bootstrap import joining, start
+from raftkv.server.bootstrap.discovery import http_discovery
 from raftkv.storage.disk import OsFiles
 from raftkv.storage.snapshot import SnapshotEncoder
 from tests.api.node import BACKED_UP, OWNER, LoopThread, RestNode
@@ -184,7 +184,7 @@ def test_what_the_disk_has_is_looked_at(
             file.seek(1000)
             file.write(b"\xff")
 
-    monkeypatch.setattr("raftkv.cli.backup_download.os.fsync", fsync)
+    monkeypatch.setattr("raftkv.cli.backup.download.os.fsync", fsync)
     result = backup(tmp_path / "b", endpoints=url(node))
     assert result.exit_code == 1
     assert "can't be read back" in result.output

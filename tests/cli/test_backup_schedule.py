@@ -10,10 +10,10 @@ from pathlib import Path
 
 import pytest
 
-from raftkv.cli import backup_schedule
-from raftkv.cli.backup_schedule import due_in_s, next_path, repeat, rotate
+from raftkv.cli.backup import schedule
+from raftkv.cli.backup.schedule import due_in_s, next_path, repeat, rotate
+from raftkv.cli.node.serve import signals_end_it
 from raftkv.cli.output import Failure
-from raftkv.cli.serve import signals_end_it
 from raftkv.consensus.types import Index, SnapshotMeta
 from raftkv.storage.segment import FileOwner
 from raftkv.storage.snapshot import SnapshotEncoder
@@ -120,8 +120,8 @@ def test_a_failure_is_reported_and_tried_again(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     clock = Clock(NOON + timedelta(hours=4.5))
-    monkeypatch.setattr(backup_schedule.time, "sleep", clock.sleep)
-    monkeypatch.setattr(backup_schedule, "_now", lambda: clock.now)
+    monkeypatch.setattr(schedule.time, "sleep", clock.sleep)
+    monkeypatch.setattr(schedule, "_now", lambda: clock.now)
     (tmp_path / "raftkv-20260101T000000Z.snap.tmp").touch()  # of a process that was killed
     tries: list[str] = []
 
@@ -145,8 +145,8 @@ def test_a_failure_is_reported_and_tried_again(
 
 def test_a_clock_that_was_ahead_delays_no_retry(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     clock = Clock(NOON + timedelta(hours=1.5))
-    monkeypatch.setattr(backup_schedule.time, "sleep", clock.sleep)
-    monkeypatch.setattr(backup_schedule, "_now", lambda: clock.now)
+    monkeypatch.setattr(schedule.time, "sleep", clock.sleep)
+    monkeypatch.setattr(schedule, "_now", lambda: clock.now)
     next_path(tmp_path, NOON + timedelta(days=365)).write_bytes(A)
     tries: list[str] = []
 

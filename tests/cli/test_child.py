@@ -16,9 +16,9 @@ from collections.abc import Callable, Iterator
 
 import pytest
 
-from raftkv.cli import watchdog
-from raftkv.kv.commands import encode_revoke
-from raftkv.kv.places import LOCK, Places, Queue
+from raftkv.cli.coordination import watchdog
+from raftkv.kv.commands.commands import encode_revoke
+from raftkv.kv.store.claims import LOCK, Places, Queue
 from tests.api.node import LoopThread, RestNode
 from tests.cli.run_commands import DEADLINE_S, says, started
 from tests.logs import capture_logs

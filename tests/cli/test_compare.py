@@ -16,10 +16,10 @@ from click.testing import CliRunner, Result
 from rich.console import Console
 
 from raftkv.cli import main
-from raftkv.cli.side_by_side import page
+from raftkv.cli.lab.side_by_side import page
 from raftkv.consensus.types import Timing
-from raftkv.sim.compare import ALGORITHMS, SCENARIOS, play
-from raftkv.sim.recording import Recording
+from raftkv.sim.explain.compare import ALGORITHMS, SCENARIOS, play
+from raftkv.sim.explain.recording import Recording
 
 SHOWN = Path(__file__).parent / "compare"
 DOC = Path(__file__).parents[2] / "docs" / "paxos.md"

@@ -18,7 +18,8 @@ import json, sys
 sys.modules.update(dict.fromkeys({SERVER_PACKAGES!r}))
 from click.testing import CliRunner
 from raftkv.cli import main
-import raftkv, raftkv.cli.backup, raftkv.cli.backup_download, raftkv.cli.backup_files, raftkv.storage.inspect
+import raftkv, raftkv.cli.backup.backup, raftkv.cli.backup.download
+import raftkv.cli.backup.files, raftkv.storage.inspect
 results = [CliRunner().invoke(main, line.split()) for line in sys.argv[1:]]
 try:
     raftkv.Node

@@ -59,7 +59,7 @@ print(json.dumps(list(sys.modules)), file=sys.stderr)
         "tomllib",
         "raftkv.consensus",
         "msgpack",
-        "raftkv.kv.machine",
+        "raftkv.kv.machine.machine",
     }
     if command != ["health"]:
         heavy |= {"asyncio", "concurrent", "dataclasses", "encodings.idna", "logging", "ssl"}

@@ -15,8 +15,8 @@ from pathlib import Path
 
 import pytest
 
-from raftkv.cli.local import REPEAT_S, _stop_signals, plan_nodes
-from raftkv.cli.local_groups import directories_of
+from raftkv.cli.node.local import REPEAT_S, _stop_signals, plan_nodes
+from raftkv.cli.node.local_groups import directories_of
 from raftkv.cli.output import Failure
 from raftkv.testing.launcher import free_ports
 
@@ -198,7 +198,7 @@ def test_a_signal_that_comes_twice_at_once_kills_nothing(monkeypatch: pytest.Mon
         assert stopping.is_set()
         os.kill(os.getpid(), signal.SIGTERM)
         assert not hurry.is_set()
-        monkeypatch.setattr("raftkv.cli.local.REPEAT_S", 0.0)
+        monkeypatch.setattr("raftkv.cli.node.local.REPEAT_S", 0.0)
         os.kill(os.getpid(), signal.SIGTERM)
         assert hurry.is_set()
 

@@ -17,8 +17,8 @@ from click.testing import CliRunner
 from raftkv.cli import main
 from raftkv.database import QueueRequest
 from raftkv.errors import NoQuorum
-from raftkv.kv.commands import encode_keep_alive, encode_put, encode_tick
-from raftkv.kv.places import LOCK, Places, Queue
+from raftkv.kv.commands.commands import encode_keep_alive, encode_put, encode_tick
+from raftkv.kv.store.claims import LOCK, Places, Queue
 from tests.api.node import LoopThread, RestNode
 from tests.cli.run_commands import DEADLINE_S, run, says, url
 from tests.cli.run_commands import started as started_command

@@ -126,7 +126,7 @@ def test_a_new_member_that_the_others_reject(monkeypatch: pytest.MonkeyPatch) ->
     assert result.exit_code == 1
     assert f"rejected: {reason}" in result.output
     assert "run raftkv member remove n2" in result.output
-    monkeypatch.setattr("raftkv.cli.members.CONTACT_S", 0.0)
+    monkeypatch.setattr("raftkv.cli.admin.members.CONTACT_S", 0.0)
     with running(Stub(members=LIST)) as (node,):
         result = run("member", "add", "n2", "b:2", endpoints=node.url)
     assert (result.exit_code, result.output.splitlines()[0][:14]) == (0, "n2 is a member"), "not started yet"

@@ -8,8 +8,8 @@ from typing import Any
 import pytest
 from rich.console import Console
 
-from raftkv.cli.observation import ClusterObserver, NodeView, lag, leader_of
-from raftkv.cli.status_table import live_view, plain_table, summary
+from raftkv.cli.admin.observation import ClusterObserver, NodeView, lag, leader_of
+from raftkv.cli.admin.status_table import live_view, plain_table, summary
 
 NODES = ("n1", "n2", "n3")
 

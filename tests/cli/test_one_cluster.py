@@ -10,8 +10,8 @@ import pytest
 from raftkv.cli.cluster import Cluster, DownloadReader
 from raftkv.client import requests
 from raftkv.errors import NoQuorum, RaftkvError, RevisionCompacted
-from raftkv.kv.founding import founding_chunks
-from raftkv.kv.machine import KvMachine
+from raftkv.kv.machine.machine import KvMachine
+from raftkv.kv.machine.restore import founding_chunks
 from tests.api.node import FakeService, LoopThread, RestNode
 
 PUT, GET = requests.put("a", b"v"), requests.get("a")

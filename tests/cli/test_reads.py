@@ -10,8 +10,8 @@ from click.testing import CliRunner, Result
 from hypothesis import given
 from hypothesis import strategies as st
 
-from raftkv.cli import kv as kv_commands
 from raftkv.cli import main
+from raftkv.cli.data import kv as kv_commands
 from raftkv.cli.output import printable
 from raftkv.client.encoding import key_path
 from tests.cli.stub import CUT, GARBAGE, HALF, HANG, Stub, dead_url, problem, running

@@ -13,8 +13,8 @@ import pytest
 from click.testing import CliRunner
 
 from raftkv.cli import main
-from raftkv.cli.observation import NodeView, leader_of
-from raftkv.cli.polling import look_at_all
+from raftkv.cli.admin.observation import NodeView, leader_of
+from raftkv.cli.admin.polling import look_at_all
 from raftkv.testing.launcher import free_ports
 from tests.cli.test_local import DEADLINE_S, ROOT, Local
 

@@ -75,7 +75,7 @@ def test_a_node_imports_nothing_it_does_not_need() -> None:
     assert "raftkv.client.client" not in modules, "only what connects to other groups"
     assert {name for name in modules if name.startswith("raftkv.cli.")} == {
         "raftkv.cli.group",
-        "raftkv.cli.serve",
+        "raftkv.cli.node.serve",
         "raftkv.cli.settings",
     }
     assert report["then"] == {"certificates": os.devnull, "collects": False}

@@ -28,7 +28,7 @@ def test_the_peer_port(
 ) -> None:
     served: list[Config] = []
     monkeypatch.setattr("raftkv.server.process.serve", served.append)
-    monkeypatch.setattr("raftkv.logs.configure", lambda *_, **__: None)
+    monkeypatch.setattr("raftkv.base.logs.configure", lambda *_, **__: None)
     monkeypatch.setattr("raftkv.server.fast_import.fast_imports", lambda *_: nullcontext())
     line = ["serve", "--id", "n2", "--data-dir", "unused", *arguments]
     result = CliRunner().invoke(main, line, env={"RAFTKV_PEER_LISTEN": variable})

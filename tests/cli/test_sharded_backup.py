@@ -13,11 +13,11 @@ from urllib.request import urlopen
 import pytest
 
 from raftkv import Client
-from raftkv.cli import backup_download
-from raftkv.cli.backup_parts import source_of
+from raftkv.cli.backup import download
+from raftkv.cli.backup.parts import source_of
 from raftkv.errors import CrossShard
-from raftkv.kv.founding import founding_chunks
-from raftkv.kv.shards import Holding, Stage
+from raftkv.kv.machine.restore import founding_chunks
+from raftkv.kv.machine.shards import Holding, Stage
 from raftkv.storage.segment import FileOwner
 from raftkv.storage.snapshot import SnapshotEncoder
 from tests.api.accounts import ROOT_TOKEN
@@ -146,7 +146,7 @@ def test_another_cluster_at_an_address_is_no_part(groups: Groups, previous: bool
     assert list(tmp_path.iterdir()) == []
 
 
-@pytest.mark.parametrize("misses", [1, backup_download.ATTEMPTS])
+@pytest.mark.parametrize("misses", [1, download.ATTEMPTS])
 def test_parts_that_miss_a_moving_shard_are_taken_again(
     groups: Groups, misses: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -161,7 +161,7 @@ def test_parts_that_miss_a_moving_shard_are_taken_again(
     snapshots = map(FakeService.backup, chain(repeat(early, misses), repeat(service)))
     monkeypatch.setattr(service, "backup", snapshots.__next__)
     result = backup(tmp_path / "b", endpoints=url_of(groups.other))
-    if misses < backup_download.ATTEMPTS:
+    if misses < download.ATTEMPTS:
         assert shares(verified(tmp_path / "b")) == [("g2", 0, 0), ("g1", 256, 2)]
     else:
         assert f"no part has the current keys of 1 shard: {SHARD}. No backup was made" in result.output

@@ -15,10 +15,10 @@ from click.testing import CliRunner
 from rich.console import Console
 
 from raftkv.cli import main
+from raftkv.cli.admin.shards import _moved, _view, moving, settled
 from raftkv.cli.cluster import Cluster
-from raftkv.cli.shards import _moved, _view, moving, settled
-from raftkv.database.mover import Mover
-from raftkv.kv.ring import shard_of
+from raftkv.database.sharding.mover import Mover
+from raftkv.kv.store.ring import shard_of
 from tests.api.node import LoopThread
 from tests.api.test_groups import Groups, url_of
 from tests.cli.run_commands import DEADLINE_S, run, says, started
@@ -169,7 +169,7 @@ def test_moves_are_followed(groups: Groups, thread: LoopThread) -> None:
 
 def test_earlier_tables_of_other_nodes_do_not_count(monkeypatch: pytest.MonkeyPatch) -> None:
     """They don't know yet that a shard moves."""
-    monkeypatch.setattr("raftkv.cli.shards.LOOK_S", 0)
+    monkeypatch.setattr("raftkv.cli.admin.shards.LOOK_S", 0)
     tables = [
         {"home": "g1", "groups": [], "version": version, "shards": [{"wanted": wanted, "moves_to": None}]}
         for version, wanted in ((5, "g2"), (4, None), (5, "g2"), (6, None))

@@ -13,8 +13,8 @@ import pytest
 from click.testing import CliRunner, Result
 
 from raftkv.cli import main
+from raftkv.cli.admin.polling import advertised
 from raftkv.cli.cluster import Cluster
-from raftkv.cli.polling import advertised
 from tests.cli.stub import CUT, HANG, Stub, dead_url, problem, running
 from tests.cli.test_observation import report
 
@@ -85,7 +85,7 @@ def test_a_rejected_request_is_explained() -> None:
 
 
 def test_a_narrow_terminal_shows_the_whole_reason(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("raftkv.cli.status.on_terminal", lambda: True)
+    monkeypatch.setattr("raftkv.cli.admin.status.on_terminal", lambda: True)
     monkeypatch.setenv("COLUMNS", "80")
     reason = "this port expects TLS: use https:// instead of http:// in the endpoints"
     with running(leader(), Stub(fail=problem(400, "bad_request", reason, "not_applied"))) as (one, two):

@@ -8,7 +8,7 @@ import pytest
 from click.testing import CliRunner
 
 from raftkv.cli import main
-from raftkv.sim.story import Story, StoryStep, encode_stories
+from raftkv.sim.world.story import Story, StoryStep, encode_stories
 
 STORY = encode_stories([Story("title", ["a"], [StoryStep(1, "a", "a starts")])])
 

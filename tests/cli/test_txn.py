@@ -14,8 +14,8 @@ from click.testing import CliRunner, Result
 
 from raftkv.cli import main
 from raftkv.cli.cluster import Cluster
-from raftkv.kv.commands import encode_level
-from raftkv.kv.levels import FEATURE_LEVEL
+from raftkv.kv.commands.commands import encode_level
+from raftkv.kv.commands.features import FEATURE_LEVEL
 from tests.api.node import LoopThread, RestNode
 from tests.logs import capture_logs
 
@@ -188,7 +188,7 @@ def test_a_deletion_shows_its_progress(node: RestNode, monkeypatch: pytest.Monke
         shown.append(total)
         yield shown.append
 
-    monkeypatch.setattr("raftkv.cli.kv.bar", bar)
+    monkeypatch.setattr("raftkv.cli.data.kv.bar", bar)
     monkeypatch.setattr("raftkv.client.requests.DELETED_KEYS", 2)
     node.store.put_all([(b"a/%d" % number, b"v", None) for number in range(5)])
     run(node, "delete", "a/", "--prefix")

@@ -9,7 +9,8 @@ import msgpack
 import pytest
 from click.testing import CliRunner, Result
 
-from raftkv.cli import log_commands, main
+from raftkv.cli import main
+from raftkv.cli.node import log_commands
 from raftkv.consensus.membership import encode_membership
 from raftkv.consensus.types import (
     Entry,
@@ -23,7 +24,7 @@ from raftkv.consensus.types import (
     Term,
     Write,
 )
-from raftkv.kv.commands import (
+from raftkv.kv.commands.commands import (
     BatchId,
     Compare,
     Condition,
@@ -49,7 +50,7 @@ from raftkv.kv.commands import (
     encode_tick,
     encode_txn,
 )
-from raftkv.kv.shards import Step
+from raftkv.kv.machine.shards import Step
 from raftkv.storage.disk import OsFiles
 from raftkv.storage.start import open_storage
 from raftkv.storage.wal import Wal

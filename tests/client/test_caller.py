@@ -10,13 +10,13 @@ from typing import NoReturn
 import pytest
 
 from raftkv import AsyncClient, Client, Outcome, RaftkvError, Unreachable
-from raftkv.client.attempts import Attempt
-from raftkv.client.caller import Caller
-from raftkv.client.endpoints import Endpoints
 from raftkv.client.errors import BadAnswer
-from raftkv.client.http1 import NotSent
+from raftkv.client.http.attempts import Attempt
+from raftkv.client.http.caller import Caller
+from raftkv.client.http.endpoints import Endpoints
+from raftkv.client.http.http1 import NotSent
+from raftkv.client.http.streams import follow
 from raftkv.client.requests import Request
-from raftkv.client.streams import follow
 from raftkv.errors import ConditionFailed, NoQuorum
 from tests.client.stub import HANGS, LOST, Answer, Stub, problem, until
 from tests.server.virtual_time import advance, in_connected_time
@@ -163,7 +163,7 @@ async def test_an_error_from_before_the_log_does_not_say_what_became_of_an_earli
 
 async def test_a_watch_survives_any_number_of_attempts(monkeypatch: pytest.MonkeyPatch) -> None:
     """They are made in an outage of ten minutes."""
-    monkeypatch.setattr("raftkv.client.retries._PAUSES_S", (0.0,))
+    monkeypatch.setattr("raftkv.client.http.retries._PAUSES_S", (0.0,))
     attempts = 0
 
     async def attempt(_: Attempt) -> str | RaftkvError:

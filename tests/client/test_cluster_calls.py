@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from raftkv import AsyncClient, ChangeRefused, NoQuorum
-from raftkv.client.cluster import Member, Members, SnapshotTaken
+from raftkv.client.calls.cluster import Member, Members, SnapshotTaken
 from tests.client.stub import Answer, Stub, problem
 
 N1 = Member("n1", "h:9001", "leader", 5, 0, True)

@@ -7,7 +7,7 @@ import asyncio
 import pytest
 
 from raftkv import AsyncClient, LeaseLost, LockLost, RevisionCompacted, Unreachable, WrongCluster
-from raftkv.known_cluster import KnownCluster
+from raftkv.base.cluster_id import KnownCluster
 from tests.client.stub import DEADLINE_S, HANGS, LOST, Answer, Step, Stream, Stub, problem, until
 
 PUT = Answer({"key": "k", "revision": 7, "version": 1, "created": True}, 201)

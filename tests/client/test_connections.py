@@ -11,10 +11,10 @@ from contextlib import asynccontextmanager, closing, suppress
 
 import pytest
 
-from raftkv.client.blocking_caller import BlockingCaller
-from raftkv.client.connections import Connections
-from raftkv.client.endpoints import Endpoints
-from raftkv.client.http1 import Absent, NoReply, NotSent
+from raftkv.client.http.blocking_caller import BlockingCaller
+from raftkv.client.http.connections import Connections
+from raftkv.client.http.endpoints import Endpoints
+from raftkv.client.http.http1 import Absent, NoReply, NotSent
 from raftkv.client.requests import Request
 from raftkv.errors import BadRequest
 from tests.server.virtual_time import settle
@@ -174,7 +174,7 @@ async def test_the_timeout_is_for_the_whole_response(exchange: Exchange) -> None
 
 async def test_a_connection_that_is_made_too_late(monkeypatch: pytest.MonkeyPatch) -> None:
     ours, theirs = socket.socketpair()
-    monkeypatch.setattr("raftkv.client.blocking_caller._connect", lambda *_: ours)
+    monkeypatch.setattr("raftkv.client.http.blocking_caller._connect", lambda *_: ours)
     monkeypatch.setattr(socket.socket, "setsockopt", lambda *_: None)
     with theirs, pytest.raises(NotSent, match="no connection in time"):
         await blocking(GET, "http://late", 1e-9)

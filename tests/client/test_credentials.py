@@ -10,7 +10,7 @@ import pytest
 
 from raftkv import AsyncClient, BadRequest
 from raftkv.cli.cluster import Cluster
-from raftkv.client.credentials import Credentials
+from raftkv.client.http.credentials import Credentials
 
 TOKEN, OTHER = "0123456789abcdef0123", "3210fedcba9876543210"
 

@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from raftkv import AsyncClient, Get, Put, Value
-from raftkv.kv.ring import SHARDS, shard_of
+from raftkv.kv.store.ring import SHARDS, shard_of
 from tests.client.stub import DEADLINE_S, Answer, Stub
 from tests.server.virtual_time import in_connected_time
 

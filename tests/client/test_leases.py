@@ -9,9 +9,9 @@ from types import SimpleNamespace
 import pytest
 
 from raftkv import AsyncClient, LeaseLost, LockHeld, LockLost, Unreachable
-from raftkv.client import leases
-from raftkv.client.leases import KeptLease, LeaseCalls
-from raftkv.client.locks import Lock
+from raftkv.client.calls import leases
+from raftkv.client.calls.leases import KeptLease, LeaseCalls
+from raftkv.client.recipes.locks import Lock
 from raftkv.client.results import DeleteResult, LeaseInfo
 from tests.client.stub import DEADLINE_S, LOST, Answer, Stub, problem
 from tests.server.virtual_time import advance, in_connected_time, in_virtual_time

@@ -18,10 +18,11 @@ import pytest
 
 from raftkv import AsyncClient, BadRequest, LeaseLost, Unreachable
 from raftkv.api import RestServer
-from raftkv.client import leases, partitions
-from raftkv.client.partitions import Partitions
-from raftkv.kv.commands import encode_tick
-from raftkv.server.real import client_acceptor
+from raftkv.client.calls import leases
+from raftkv.client.recipes import partitions
+from raftkv.client.recipes.partitions import Partitions
+from raftkv.kv.commands.commands import encode_tick
+from raftkv.server.os_environment import client_acceptor
 from tests.api.node import LIMITS, FakeService
 from tests.scale import scaled
 from tests.server.virtual_time import advance, in_connected_time

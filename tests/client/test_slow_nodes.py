@@ -10,8 +10,8 @@ import pytest
 
 from raftkv import AsyncClient, Get, Outcome, Put, RaftkvError, ResultsNotKept, Unreachable
 from raftkv.client import requests
-from raftkv.client.blocking_caller import BlockingCaller
-from raftkv.client.endpoints import Endpoints
+from raftkv.client.http.blocking_caller import BlockingCaller
+from raftkv.client.http.endpoints import Endpoints
 from tests.client.stub import HANGS, Answer, Slow, Step, Stub, problem, until
 from tests.server.virtual_time import in_connected_time
 
@@ -166,7 +166,7 @@ async def test_no_attempt_outlives_its_call() -> None:
 
 
 async def test_the_command_line_keeps_waiting_for_results_too(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("raftkv.client.attempts._FIRST_SHARE_S", 0.01)
+    monkeypatch.setattr("raftkv.client.http.attempts._FIRST_SHARE_S", 0.01)
     async with Stub([NOT_KEPT]) as second:
 
         async def answer_last(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:

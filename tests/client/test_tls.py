@@ -14,12 +14,12 @@ import pytest
 from click.testing import CliRunner
 
 import raftkv
-from raftkv.certificate_names import common_name
+from raftkv.base.certificate_names import common_name
 from raftkv.cli import main
-from raftkv.client.connections import Connections
-from raftkv.client.http1 import Absent
+from raftkv.client.http.connections import Connections
+from raftkv.client.http.http1 import Absent
+from raftkv.client.http.tls import TlsSettings, why_no_tls
 from raftkv.client.requests import Request
-from raftkv.client.tls import TlsSettings, why_no_tls
 from tests.api.node import LoopThread, RestNode
 from tests.certificates import ca, certificates, node_files, user_files
 

@@ -7,9 +7,9 @@ import asyncio
 import pytest
 
 from raftkv import AsyncClient, Outcome, ResultsNotKept, TooManyKeys
-from raftkv.client import write_keys
-from raftkv.client.write_keys import WriteKeys
-from raftkv.kv.client_tokens import MAX_SPAN, ClientToken, parse_token
+from raftkv.client.http import idempotency
+from raftkv.client.http.idempotency import WriteKeys
+from raftkv.kv.commands.idempotency_numbers import MAX_SPAN, ClientToken, parse_token
 from tests.client.stub import LOST, Answer, Stub, problem
 from tests.server.virtual_time import in_connected_time
 
@@ -71,8 +71,8 @@ async def test_what_was_given_up_is_settled_too() -> None:
 async def test_a_write_is_not_sent_again_when_its_key_may_be_forgotten(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    assert write_keys.MAX_RETRY_S == 300
-    monkeypatch.setattr("raftkv.client.write_keys.MAX_RETRY_S", 20.0)
+    assert idempotency.MAX_RETRY_S == 300
+    monkeypatch.setattr("raftkv.client.http.idempotency.MAX_RETRY_S", 20.0)
     async with Stub([LOST]) as node, AsyncClient(node.url, learn=False) as client:
         loop = asyncio.get_running_loop()
         began_s = loop.time()

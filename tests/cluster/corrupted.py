@@ -9,7 +9,7 @@ import sys
 from collections.abc import Iterable
 
 from raftkv.cli import main
-from raftkv.kv.store import Put, Store
+from raftkv.kv.store.store import Put, Store
 
 
 def corrupt(corrupted_key: bytes) -> None:

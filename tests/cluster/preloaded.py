@@ -3,6 +3,6 @@
 from raftkv.server.fast_import import fast_imports
 
 with fast_imports("json", ()):
-    import raftkv.cli.serve
-    import raftkv.logs
+    import raftkv.base.logs
+    import raftkv.cli.node.serve
     import raftkv.server.process  # noqa: F401

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from raftkv.server.state_comparison import EXIT_DIVERGED
+from raftkv.server.monitors.state_comparison import EXIT_DIVERGED
 from tests.cluster.harness import Node, running
 
 pytestmark = pytest.mark.cluster

@@ -14,7 +14,7 @@ import pytest
 from click.testing import CliRunner, Result
 
 from raftkv.cli import main
-from raftkv.kv.ring import shard_of
+from raftkv.kv.store.ring import shard_of
 from raftkv.testing.launcher import kill_all
 from tests.certificates import node_files
 from tests.cluster.harness import DEADLINE_S, Node, Reply

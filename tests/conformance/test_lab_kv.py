@@ -14,11 +14,11 @@ import pytest
 
 from raftkv.consensus import Envelope
 from raftkv.consensus.types import Limits, Timing
-from raftkv.kv.results import PutResult
+from raftkv.kv.commands.results import PutResult
 from raftkv.replica.waiting import ReplicaLimits
 from raftkv.sim import play
 from raftkv.sim import run as run_module
-from raftkv.sim.plan import NetworkPlan, Plan, SnapshotPlan
+from raftkv.sim.world.plan import NetworkPlan, Plan, SnapshotPlan
 from tests.conformance.lab import Lab
 from tests.replica.harness import Cluster, Server
 from tests.scale import scaled, spread

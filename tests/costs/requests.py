@@ -9,8 +9,8 @@ from typing import Any, NamedTuple
 
 import orjson
 
-from raftkv.database.queues import MAX_INSTANCES
-from raftkv.kv.commands import (
+from raftkv.database.locks import MAX_INSTANCES
+from raftkv.kv.commands.commands import (
     BatchId,
     encode_batch_of,
     encode_delete_range,
@@ -19,12 +19,7 @@ from raftkv.kv.commands import (
     encode_puts,
     encode_txn,
 )
-from raftkv.kv.history import MAX_CHANGES
-from raftkv.kv.levels import FEATURE_LEVEL
-from raftkv.kv.machine import KvMachine
-from raftkv.kv.places import LOCK, SERVICE, Queue
-from raftkv.kv.store import prefix_end
-from raftkv.kv.work import (
+from raftkv.kv.commands.cost import (
     CHANGED,
     GRANT,
     MAX_DELETED,
@@ -37,6 +32,11 @@ from raftkv.kv.work import (
     WRITTEN,
     most_deleted,
 )
+from raftkv.kv.commands.features import FEATURE_LEVEL
+from raftkv.kv.machine.machine import KvMachine
+from raftkv.kv.store.claims import LOCK, SERVICE, Queue
+from raftkv.kv.store.history import MAX_CHANGES
+from raftkv.kv.store.store import prefix_end
 from tests.api.node import LIMITS
 
 BATCH = 10_000

@@ -5,7 +5,7 @@ from __future__ import annotations
 from cProfile import Profile
 from itertools import count
 
-from raftkv.kv.commands import (
+from raftkv.kv.commands.commands import (
     encode_grant,
     encode_keep_alive,
     encode_put,
@@ -13,13 +13,13 @@ from raftkv.kv.commands import (
     encode_step,
     encode_tick,
 )
-from raftkv.kv.copying import read_rest
-from raftkv.kv.etcd.commands import EtcdStep, encode
-from raftkv.kv.etcd.importing import Part
-from raftkv.kv.founding import founding_chunks
-from raftkv.kv.results import EtcdResult
-from raftkv.kv.ring import SHARDS, shard_of
-from raftkv.kv.shards import Step
+from raftkv.kv.commands.etcd import EtcdStep, encode
+from raftkv.kv.commands.results import EtcdResult
+from raftkv.kv.machine.copying import read_rest
+from raftkv.kv.machine.etcd.importing import Part
+from raftkv.kv.machine.restore import founding_chunks
+from raftkv.kv.machine.shards import Step
+from raftkv.kv.store.ring import SHARDS, shard_of
 from tests.kv.driven import Driven
 from tests.kv.test_snapshot import chunks_of, restored
 

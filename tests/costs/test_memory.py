@@ -7,10 +7,16 @@ from collections.abc import Iterator
 
 import pytest
 
-from raftkv.kv import history
-from raftkv.kv.commands import encode_batch_of, encode_compact, encode_delete_range, encode_put, encode_tick
-from raftkv.kv.copying import read_left
-from raftkv.kv.ring import shard_of
+from raftkv.kv.commands.commands import (
+    encode_batch_of,
+    encode_compact,
+    encode_delete_range,
+    encode_put,
+    encode_tick,
+)
+from raftkv.kv.machine.copying import read_left
+from raftkv.kv.store import history
+from raftkv.kv.store.ring import shard_of
 from tests.kv.driven import Driven
 
 MIB = 1 << 20

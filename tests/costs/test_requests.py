@@ -15,8 +15,8 @@ from typing import Any
 import orjson
 import pytest
 
-from raftkv.kv.commands import encode_delete_range, encode_level, encode_put
-from raftkv.kv.levels import FEATURE_LEVEL
+from raftkv.kv.commands.commands import encode_delete_range, encode_level, encode_put
+from raftkv.kv.commands.features import FEATURE_LEVEL
 from tests.api.client import Connection
 from tests.api.node import LoopThread, RestNode
 from tests.api.stream import Stream

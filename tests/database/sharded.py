@@ -6,13 +6,13 @@ import asyncio
 from collections.abc import Sequence
 from typing import Any, NamedTuple
 
-from raftkv.database.groups import GroupApi
-from raftkv.database.mover import Mover
-from raftkv.database.shard_admin import HOME, ShardAdmin
+from raftkv.database.sharding.groups import GroupApi
+from raftkv.database.sharding.mover import Mover
+from raftkv.database.sharding.shard_admin import HOME, ShardAdmin
 from raftkv.errors import NoQuorum, ShardMoved
-from raftkv.kv.founding import founding_chunks
-from raftkv.kv.machine import KvMachine
-from raftkv.kv.owners import GroupIdentity, Table
+from raftkv.kv.machine.machine import KvMachine
+from raftkv.kv.machine.owners import GroupIdentity, Table
+from raftkv.kv.machine.restore import founding_chunks
 from tests.api.node import FakeService
 
 _MAX_ROUNDS = 2_000

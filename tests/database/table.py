@@ -10,15 +10,15 @@ from typing import Any
 
 from raftkv.database import Database, QueueRequest
 from raftkv.database.rejections import REJECTIONS, rejection
-from raftkv.kv.commands import (
+from raftkv.kv.commands.commands import (
     BatchId,
     encode_grant,
     encode_level,
 )
-from raftkv.kv.levels import FEATURE_LEVEL
-from raftkv.kv.machine import KvMachine
-from raftkv.kv.places import LOCK, Place, Places, Queue
-from raftkv.kv.watch import Hub
+from raftkv.kv.commands.features import FEATURE_LEVEL
+from raftkv.kv.machine.machine import KvMachine
+from raftkv.kv.store.claims import LOCK, Place, Places, Queue
+from raftkv.kv.store.watch import Hub
 from tests.server.virtual_time import settle
 
 JOB = Queue(LOCK, b"job")

@@ -8,12 +8,12 @@ from typing import Any
 
 import pytest
 
-from raftkv.database.shard_admin import HOME
+from raftkv.database.sharding.shard_admin import HOME
 from raftkv.errors import NoQuorum, ShardMoved
-from raftkv.kv import copying, moves
-from raftkv.kv.commands import encode_put, encode_step, encode_tick, encode_txn
-from raftkv.kv.shards import Step
-from raftkv.kv.token import KEPT_MS
+from raftkv.kv.commands.commands import encode_put, encode_step, encode_tick, encode_txn
+from raftkv.kv.commands.idempotency_keys import KEPT_MS
+from raftkv.kv.machine import copying, moves
+from raftkv.kv.machine.shards import Step
 from tests.api.node import FakeService
 from tests.database.sharded import ShardedStore
 from tests.database.test_kept_promises import KEY, SHARD, before_each, move, restored
@@ -302,7 +302,7 @@ async def test_a_list_does_not_go_on_in_a_group_that_its_shard_has_left() -> Non
 
 @in_virtual_time
 async def test_a_long_poll_leaves_a_busy_group_with_its_shard(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("raftkv.kv.watch._LOOKED_AT", 0)  # as if each turn had thousands of changes
+    monkeypatch.setattr("raftkv.kv.store.watch._LOOKED_AT", 0)  # as if each turn had thousands of changes
     store = await begun()
     home = store.services[HOME]
     polling = asyncio.create_task(home.database.wait_for_change(KEY, 0, until=store.deadline))

@@ -8,13 +8,13 @@ from typing import Any
 import msgpack
 import pytest
 
-from raftkv.database.shard_admin import HOME
+from raftkv.database.sharding.shard_admin import HOME
 from raftkv.errors import CrossShard, NoQuorum, NoSuchLease, Outcome, ShardMoved
-from raftkv.kv.commands import encode_step, encode_tick
-from raftkv.kv.machine import KvMachine
-from raftkv.kv.ring import shard_of
-from raftkv.kv.row import FIRST_KEY, pack_row
-from raftkv.kv.shards import Step
+from raftkv.kv.commands.commands import encode_step, encode_tick
+from raftkv.kv.machine.machine import KvMachine
+from raftkv.kv.machine.shards import Step
+from raftkv.kv.store.ring import shard_of
+from raftkv.kv.store.row import FIRST_KEY, pack_row
 from tests.database.sharded import ShardedStore
 from tests.server.virtual_time import in_virtual_time
 

@@ -7,8 +7,8 @@ import asyncio
 import pytest
 
 from raftkv.database.listing import RangeView
-from raftkv.kv.history import History
-from raftkv.kv.store import Store
+from raftkv.kv.store.history import History
+from raftkv.kv.store.store import Store
 
 NEWER_KEYS = 12_000
 

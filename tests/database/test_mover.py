@@ -9,13 +9,13 @@ from random import Random
 
 import pytest
 
-from raftkv.database.shard_admin import HOME
+from raftkv.database.sharding.shard_admin import HOME
 from raftkv.errors import ChangeRefused, CrossShard, RaftkvError, ShardMoved
-from raftkv.kv.commands import encode_step
-from raftkv.kv.owners import Group
-from raftkv.kv.places import LOCK, Queue
-from raftkv.kv.ring import shard_of
-from raftkv.kv.shards import Step
+from raftkv.kv.commands.commands import encode_step
+from raftkv.kv.machine.owners import Group
+from raftkv.kv.machine.shards import Step
+from raftkv.kv.store.claims import LOCK, Queue
+from raftkv.kv.store.ring import shard_of
 from tests.database.sharded import ShardedStore
 from tests.scale import scaled, spread
 from tests.server.virtual_time import in_virtual_time

@@ -6,7 +6,7 @@ import asyncio
 
 import pytest
 
-from raftkv.database import passwords
+from raftkv.database.auth import passwords
 from raftkv.errors import TooManyLogins
 
 

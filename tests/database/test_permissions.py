@@ -8,8 +8,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from raftkv.database.needs import ADMIN, Need, needs_of
-from raftkv.database.permissions import (
+from raftkv.database.auth.needs import ADMIN, Need, needs_of
+from raftkv.database.auth.permissions import (
     Access,
     Action,
     KeySet,
@@ -17,9 +17,9 @@ from raftkv.database.permissions import (
     governing_keys,
     permission_text,
 )
-from raftkv.kv import commands as kv
-from raftkv.kv.commands import Compare, Relation, Target
-from raftkv.kv.hosted import encode_hosted
+from raftkv.kv.commands import commands as kv
+from raftkv.kv.commands.commands import Compare, Relation, Target
+from raftkv.kv.machine.custom_machine import encode_hosted
 from tests.scale import examples
 
 READ, WRITE, WATCH = Action.READ, Action.WRITE, Action.WATCH

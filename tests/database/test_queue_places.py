@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from raftkv.database import queues
+from raftkv.database import locks
 from raftkv.errors import (
     LockHeld,
     NoQuorum,
@@ -18,7 +18,7 @@ from raftkv.errors import (
     TooManyRequests,
     Unauthenticated,
 )
-from raftkv.kv.commands import (
+from raftkv.kv.commands.commands import (
     encode_delete,
     encode_put,
     encode_tick,
@@ -43,7 +43,7 @@ async def test_who_has_waited_long_enough_leaves_the_queue() -> None:
 
 @in_virtual_time
 async def test_so_many_wait_on_a_node_and_whoever_is_done_makes_room(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(queues, "MAX_WAITING", 1)
+    monkeypatch.setattr(locks, "MAX_WAITING", 1)
     table = Table()
     held = await table.acquire(ttl_ms=10**6)  # and waits no more
     given_up = table.acquire(ttl_ms=1000, wait_ms=700)

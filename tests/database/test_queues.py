@@ -7,14 +7,14 @@ from math import inf
 import pytest
 
 from raftkv.errors import LockHeld, NoQuorum, NoSuchLease, NotHolder
-from raftkv.kv.commands import (
+from raftkv.kv.commands.commands import (
     BatchId,
     encode_delete,
     encode_revoke,
     encode_tick,
 )
-from raftkv.kv.machine import KvMachine
-from raftkv.kv.places import ELECTION, LOCK, Places, Queue
+from raftkv.kv.machine.machine import KvMachine
+from raftkv.kv.store.claims import ELECTION, LOCK, Places, Queue
 from tests.database.table import JOB, Table, waiting
 from tests.server.virtual_time import advance, in_virtual_time, settle
 

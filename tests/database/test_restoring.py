@@ -7,12 +7,12 @@ from random import Random
 
 import pytest
 
-from raftkv.database.shard_admin import HOME
+from raftkv.database.sharding.shard_admin import HOME
 from raftkv.errors import ChangeRefused, NotInStore, RaftkvError, ShardMoved
-from raftkv.kv.commands import encode_step
-from raftkv.kv.ring import SHARDS, shard_of
-from raftkv.kv.row import FIRST_KEY
-from raftkv.kv.shards import GroupStatus, Stage, Step
+from raftkv.kv.commands.commands import encode_step
+from raftkv.kv.machine.shards import GroupStatus, Stage, Step
+from raftkv.kv.store.ring import SHARDS, shard_of
+from raftkv.kv.store.row import FIRST_KEY
 from tests.api.node import FakeService
 from tests.database.sharded import Backup, ShardedStore
 from tests.server.virtual_time import advance, in_virtual_time

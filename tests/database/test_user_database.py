@@ -11,14 +11,14 @@ import pytest
 
 from raftkv.consensus.types import NodeId, Remove
 from raftkv.database import Consistency, Database, QueueRequest, Service
+from raftkv.database.auth.permissions import Access, Action, Permission
+from raftkv.database.auth.sessions import Session
+from raftkv.database.authorized import UserDatabase
 from raftkv.database.batches import BatchPart, apply_batch
-from raftkv.database.permissions import Access, Action, Permission
-from raftkv.database.queues import Queues
-from raftkv.database.sessions import Session
-from raftkv.database.user_database import UserDatabase
+from raftkv.database.locks import Queues
 from raftkv.errors import PermissionDenied, Unauthenticated
-from raftkv.kv.commands import encode_delete, encode_put, encode_puts
-from raftkv.kv.places import LOCK, Queue
+from raftkv.kv.commands.commands import encode_delete, encode_put, encode_puts
+from raftkv.kv.store.claims import LOCK, Queue
 from tests.api.node import FakeService
 
 TOKEN = "0123456789abcdef0123"

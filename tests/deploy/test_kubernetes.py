@@ -13,7 +13,8 @@ import pytest
 import yaml
 from click.testing import CliRunner
 
-from raftkv.cli import main, serve
+from raftkv.cli import main
+from raftkv.cli.node import serve
 
 MANIFESTS = Path(__file__).parents[2] / "deploy" / "kubernetes" / "raftkv.yaml"
 OLDEST, NEWEST = "1.25", "1.37"

@@ -10,7 +10,8 @@ from pathlib import Path
 import pytest
 from click.testing import CliRunner
 
-from raftkv.cli import main, serve
+from raftkv.cli import main
+from raftkv.cli.node import serve
 
 ROOT = Path(__file__).parents[2]
 UNIT = ROOT / "deploy" / "raftkv.service"

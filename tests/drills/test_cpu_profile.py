@@ -6,7 +6,7 @@ import pytest
 from cpu_profile import Profile, part_of, shares_of, table
 
 LOOP = ["run (uvloop/__init__.py:48)", "RequestHandler.data_received (aiohttp/web_protocol.py:446)"]
-FAST_PATH = [*LOOP, "_Sieve.feed_data (raftkv/api/connection.py:129)"]
+FAST_PATH = [*LOOP, "_Sieve.feed_data (raftkv/api/http/connection.py:129)"]
 PLAIN = [*FAST_PATH, "Plain.take (raftkv/api/plain.py:60)"]
 TURN = ["run (uvloop/__init__.py:48)", "Driver._turn (raftkv/server/driver.py:200)"]
 
@@ -25,7 +25,7 @@ TURN = ["run (uvloop/__init__.py:48)", "Driver._turn (raftkv/server/driver.py:20
         ([*PLAIN, "Driver.propose (raftkv/server/driver.py:73)"], "driver"),
         ([*TURN, "Replica.apply (raftkv/replica/replica.py:9)"], "consensus and replica"),
         (
-            [*TURN, "Replica.apply (raftkv/replica/replica.py:9)", "Store.put (raftkv/kv/store.py:1)"],
+            [*TURN, "Replica.apply (raftkv/replica/replica.py:9)", "Store.put (raftkv/kv/store/store.py:1)"],
             "state machine",
         ),
         ([*TURN, "Disk.write (raftkv/storage/disk.py:80)"], "log"),

@@ -9,9 +9,9 @@ from typing import Any
 import grpc
 import pytest
 
-import raftkv.api.etcd.server  # noqa: F401 - declares the methods
-from raftkv.api.etcd.calls import GRPC_METHODS
-from raftkv.etcd.messages import class_of
+import raftkv.etcd.api.server  # noqa: F401 - declares the methods
+from raftkv.etcd.api.calls import GRPC_METHODS
+from raftkv.etcd.formats.messages import class_of
 from tests.etcd.servers import DEADLINE_S
 
 METHODS = {path.decode().rpartition("/")[2]: each for path, each in GRPC_METHODS.items()}

@@ -7,8 +7,8 @@ from typing import Any
 import grpc
 import pytest
 
-from raftkv.api.etcd.calls import JSON_METHODS
-from raftkv.database.etcd.logins import MAX_IDLE_MS
+from raftkv.database.auth.etcd_logins import MAX_IDLE_MS
+from raftkv.etcd.api.calls import JSON_METHODS
 from tests.api.client import Connection, request_bytes
 from tests.api.node import RestNode
 from tests.etcd.grpc_client import METHODS, Grpc, fails
@@ -48,7 +48,7 @@ ROWS: list[tuple[str, dict[str, Any], str]] = [
 
 @pytest.fixture(autouse=True)
 def _accounts(rpc: Grpc, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("raftkv.database.passwords._N", 2)
+    monkeypatch.setattr("raftkv.database.auth.passwords._N", 2)
     for name, (kind, key) in USERS.items():
         rpc("RoleAdd", name=name)
         rpc("RoleGrantPermission", name=name, perm={"permType": kind, "key": key, "range_end": key + b"z"})
@@ -158,7 +158,7 @@ def test_a_body_that_arrives_later_needs_credentials(
 
 
 def test_unfinished_logins_make_room(node: RestNode, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("raftkv.api.etcd.server._MAX_STRANGERS", 1)
+    monkeypatch.setattr("raftkv.etcd.api.server._MAX_STRANGERS", 1)
     with begin(node, "/v3/auth/authenticate") as oldest, begin(node, "/v3/auth/authenticate"):
         assert oldest.reply().status == 429
 
@@ -185,7 +185,7 @@ def test_logins_in_quick_succession_enter_the_log_once(node: RestNode, rpc: Grpc
 
 @pytest.mark.parametrize("node", [{"max_watches": 4}], indirect=True)
 def test_a_user_has_a_share_of_streams_and_leases(rpc: Grpc, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("raftkv.kv.txn.MAX_LEASES", 4)
+    monkeypatch.setattr("raftkv.kv.machine.txn.MAX_LEASES", 4)
     rpc("AuthEnable")
     log_in(rpc, "both")
     leases = [rpc("LeaseGrant", TTL=600).ID for _ in range(2)]

@@ -10,9 +10,9 @@ import ngh2
 import pytest
 
 from raftkv.errors import NoQuorum, Outcome, RaftkvError, ShuttingDown, TimedOut
-from raftkv.etcd.messages import POOL
-from raftkv.kv.commands import encode_step
-from raftkv.kv.shards import Step
+from raftkv.etcd.formats.messages import POOL
+from raftkv.kv.commands.commands import encode_step
+from raftkv.kv.machine.shards import Step
 from tests.api.node import RestNode
 from tests.etcd.grpc_client import METHODS, Grpc, fails
 from tests.etcd.servers import DEADLINE_S, Server

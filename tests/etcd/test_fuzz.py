@@ -16,9 +16,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from raftkv.api.etcd.authority import AuthorityRepair
-from raftkv.etcd.json_format import Json, Splitter
-from raftkv.etcd.messages import Protobuf, class_of
+from raftkv.etcd.api.authority import AuthorityRepair
+from raftkv.etcd.formats.json_format import Json, Splitter
+from raftkv.etcd.formats.messages import Protobuf, class_of
 from tests.api.client import request_bytes
 from tests.api.node import RestNode
 from tests.etcd.grpc_client import METHODS, Grpc
@@ -107,7 +107,7 @@ def test_headers_are_repaired_the_same_however_they_arrive(data: bytes, size: in
 @pytest.fixture
 def secured(rpc: Grpc, gateway: Server, monkeypatch: pytest.MonkeyPatch) -> Server:
     monkeypatch.setattr(
-        "raftkv.database.passwords._scrypt", lambda password, *_: password.encode("utf-8", "replace")
+        "raftkv.database.auth.passwords._scrypt", lambda password, *_: password.encode("utf-8", "replace")
     )
     rpc("UserAdd", name="root", password="the right one")
     rpc("UserGrantRole", user="root", role="root")

@@ -13,7 +13,7 @@ from click.testing import CliRunner
 
 from raftkv import Node
 from raftkv.cli import main
-from raftkv.cli.etcd_protection import Protection, lost_protection
+from raftkv.etcd.importing.protection import Protection, lost_protection
 from tests.certificates import node_files, user_files
 from tests.server.test_client_certificates import requiring
 from tests.server.test_embedding import DEADLINE_S

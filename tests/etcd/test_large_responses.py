@@ -11,8 +11,8 @@ import orjson
 import pytest
 
 from raftkv.database.etcd import operations
-from raftkv.etcd.messages import joined
-from raftkv.kv.commands import encode_puts
+from raftkv.etcd.formats.messages import joined
+from raftkv.kv.commands.commands import encode_puts
 from tests.api.node import RestNode
 from tests.etcd.grpc_client import Grpc
 from tests.etcd.servers import Server, encoded

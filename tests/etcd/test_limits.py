@@ -15,11 +15,11 @@ import aiohttp
 import ngh2
 import pytest
 
-from raftkv.api import logins
-from raftkv.api.etcd import watch
+from raftkv.api.http import logins
 from raftkv.database.large_requests import next_slice
-from raftkv.etcd.messages import Protobuf, class_of
-from raftkv.kv.commands import encode_put
+from raftkv.etcd.api import watch
+from raftkv.etcd.formats.messages import Protobuf, class_of
+from raftkv.kv.commands.commands import encode_put
 from tests.api.client import Connection, request_bytes
 from tests.api.node import RestNode
 from tests.etcd.grpc_client import METHODS, Grpc, fails
@@ -254,7 +254,7 @@ def test_each_message_counts_as_a_request(
 ) -> None:
     log_in_with_limits(gateway, rpc, ["all"], requests_per_s=100)
     admitted, count = [], logins.count
-    monkeypatch.setattr("raftkv.api.etcd.calls.count", lambda *given: admitted.append(count(*given)))
+    monkeypatch.setattr("raftkv.etcd.api.calls.count", lambda *given: admitted.append(count(*given)))
     stream = rpc.stream(name, *[message] * 110)
     for _ in range(110):  # beyond the limit, they wait instead of failing
         next(stream)

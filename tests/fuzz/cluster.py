@@ -15,8 +15,8 @@ import aiohttp
 
 from raftkv.consensus import ConsensusNode, Envelope, Log
 from raftkv.consensus.types import Membership, NodeId, Write
-from raftkv.kv.commands import encode_put
-from raftkv.kv.machine import KvMachine
+from raftkv.kv.commands.commands import encode_put
+from raftkv.kv.machine.machine import KvMachine
 from raftkv.replica.replica import Replica
 from raftkv.server.driver import Driver
 from raftkv.transport.events import PeerEvents

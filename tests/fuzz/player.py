@@ -20,8 +20,8 @@ from raftkv.consensus.types import (
     NodeId,
     Term,
 )
-from raftkv.kv.commands import BatchId, encode_batch, encode_put
-from raftkv.kv.machine import KvMachine
+from raftkv.kv.commands.commands import BatchId, encode_batch, encode_put
+from raftkv.kv.machine.machine import KvMachine
 from raftkv.replica.replica import Replica, ReplicaLimits
 from raftkv.transport.wire.codec import decode_envelopes, encode_envelopes
 from raftkv.transport.wire.frames import MAX_NUMBER

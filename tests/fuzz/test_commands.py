@@ -16,9 +16,9 @@ from hypothesis import strategies as st
 
 from raftkv.cli import main
 from raftkv.consensus.types import Entry, EntryKind, GroupId, HardState, Index, NodeId, Term, Write
-from raftkv.kv.commands import BATCH_VERSION
-from raftkv.kv.machine import KvMachine
-from raftkv.kv.work import MAX_WORK
+from raftkv.kv.commands.commands import BATCH_VERSION
+from raftkv.kv.commands.cost import MAX_WORK
+from raftkv.kv.machine.machine import KvMachine
 from raftkv.storage.disk import OsFiles
 from raftkv.storage.wal import Wal
 from tests.fuzz.mutations import mutated

@@ -12,7 +12,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from raftkv.errors import RaftkvError
-from raftkv.ports import PeerView
+from raftkv.replica.interfaces import PeerView
 from tests.api.client import Connection, Reply, chunked, quote, request_bytes
 from tests.api.node import N2, LoopThread, RestNode
 from tests.scale import examples

@@ -7,14 +7,21 @@ from typing import Any
 
 import pytest
 
-from raftkv.kv.client_tokens import ClientRow, pack_client
-from raftkv.kv.commands import BatchId, encode_delete, encode_grant, encode_level, encode_put, encode_step
-from raftkv.kv.levels import FEATURE_LEVEL
-from raftkv.kv.machine import KvMachine
-from raftkv.kv.owners import Group, Owner, Table
-from raftkv.kv.ring import SHARDS, shard_of
-from raftkv.kv.row import pack_row
-from raftkv.kv.shards import Step
+from raftkv.kv.commands.commands import (
+    BatchId,
+    encode_delete,
+    encode_grant,
+    encode_level,
+    encode_put,
+    encode_step,
+)
+from raftkv.kv.commands.features import FEATURE_LEVEL
+from raftkv.kv.commands.idempotency_numbers import ClientRow, pack_client
+from raftkv.kv.machine.machine import KvMachine
+from raftkv.kv.machine.owners import Group, Owner, Table
+from raftkv.kv.machine.shards import Step
+from raftkv.kv.store.ring import SHARDS, shard_of
+from raftkv.kv.store.row import pack_row
 from tests.scale import scaled
 
 KEY = b"k"

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from typing import Any
 
-from raftkv.kv.commands import BatchId, encode_level
-from raftkv.kv.levels import FEATURE_LEVEL
-from raftkv.kv.machine import KvMachine
+from raftkv.kv.commands.commands import BatchId, encode_level
+from raftkv.kv.commands.features import FEATURE_LEVEL
+from raftkv.kv.machine.machine import KvMachine
 
 
 class Driven:

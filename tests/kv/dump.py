@@ -10,8 +10,8 @@ from typing import Any
 
 import msgpack
 
-from raftkv.kv.commands import BatchId, Condition, ConditionKind, encode_delete, encode_put
-from raftkv.kv.machine import KvMachine
+from raftkv.kv.commands.commands import BatchId, Condition, ConditionKind, encode_delete, encode_put
+from raftkv.kv.machine.machine import KvMachine
 
 
 def seen(machine: KvMachine) -> Any:

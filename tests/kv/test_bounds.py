@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from raftkv.kv import history, work
-from raftkv.kv.commands import (
+from raftkv.kv.commands import cost
+from raftkv.kv.commands.commands import (
     encode_batch_of,
     encode_delete,
     encode_get,
@@ -13,7 +13,8 @@ from raftkv.kv.commands import (
     encode_range,
     encode_txn,
 )
-from raftkv.kv.results import GetResult, RangeResult, Reason, Rejected, TxnResult
+from raftkv.kv.commands.results import GetResult, RangeResult, Reason, Rejected, TxnResult
+from raftkv.kv.store import history
 from tests.kv.driven import Driven
 
 VALUE = b"v" * 100
@@ -22,7 +23,7 @@ VALUE = b"v" * 100
 @pytest.fixture
 def driven(monkeypatch: pytest.MonkeyPatch) -> Driven:
     """With three keys, of which a command may read two."""
-    monkeypatch.setattr(work, "MAX_READ_BYTES", 300)
+    monkeypatch.setattr(cost, "MAX_READ_BYTES", 300)
     driven = Driven()
     for key in (b"a", b"b", b"c"):
         driven.do(encode_put(key, VALUE))

@@ -5,7 +5,7 @@ from __future__ import annotations
 import msgpack
 import pytest
 
-from raftkv.kv.commands import (
+from raftkv.kv.commands.commands import (
     BatchId,
     Condition,
     ConditionKind,

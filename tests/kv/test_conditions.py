@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from raftkv.kv.commands import BatchId, Condition, ConditionKind, encode_delete, encode_put
-from raftkv.kv.machine import KvMachine
-from raftkv.kv.results import ConditionNotMet, DeleteResult, PutResult
+from raftkv.kv.commands.commands import BatchId, Condition, ConditionKind, encode_delete, encode_put
+from raftkv.kv.commands.results import ConditionNotMet, DeleteResult, PutResult
+from raftkv.kv.machine.machine import KvMachine
 
 # The key is absent (0) or was put second (2): condition -> does it hold then?
 TABLE = [

@@ -7,8 +7,7 @@ from typing import Any
 
 import pytest
 
-from raftkv.kv import history
-from raftkv.kv.commands import (
+from raftkv.kv.commands.commands import (
     BatchId,
     encode_delete_range,
     encode_grant,
@@ -17,15 +16,16 @@ from raftkv.kv.commands import (
     encode_tick,
     encode_txn,
 )
-from raftkv.kv.etcd.commands import EtcdStep, encode
-from raftkv.kv.etcd.importing import ANY_IMPORT, Part
-from raftkv.kv.etcd.ranges import Query
-from raftkv.kv.founding import founding_chunks
-from raftkv.kv.lease import MAX_CHOSEN_ID
-from raftkv.kv.machine import KvMachine
-from raftkv.kv.results import Malformed, Reason, Rejected
-from raftkv.kv.row import pack_row
-from raftkv.kv.watch import Hub
+from raftkv.kv.commands.etcd import EtcdStep, encode
+from raftkv.kv.commands.results import Malformed, Reason, Rejected
+from raftkv.kv.machine.etcd.importing import ANY_IMPORT, Part
+from raftkv.kv.machine.etcd.ranges import Query
+from raftkv.kv.machine.machine import KvMachine
+from raftkv.kv.machine.restore import founding_chunks
+from raftkv.kv.store import history
+from raftkv.kv.store.lease import MAX_CHOSEN_ID
+from raftkv.kv.store.row import pack_row
+from raftkv.kv.store.watch import Hub
 from tests.kv.driven import Driven, chunks_of, restored
 
 ODD = [None, True, -1, 0, 1, 2, 1 << 63, -(1 << 63), 1.0, "a", b"", b"a", b"a" * 40, [], [[]], {}]

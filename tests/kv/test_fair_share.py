@@ -9,9 +9,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from raftkv.kv import client_tokens, token, txn
-from raftkv.kv.client_tokens import client_token
-from raftkv.kv.commands import (
+from raftkv.kv.commands import idempotency_keys, idempotency_numbers
+from raftkv.kv.commands.commands import (
     encode_as_user,
     encode_batch_of,
     encode_delete,
@@ -24,11 +23,13 @@ from raftkv.kv.commands import (
     encode_tick,
     encode_txn,
 )
-from raftkv.kv.etcd.commands import EtcdStep, encode
-from raftkv.kv.fair_share import NO_USER, FairShares
-from raftkv.kv.founding import founding_chunks
-from raftkv.kv.machine import KvMachine
-from raftkv.kv.results import BatchResult, Malformed, Rejected
+from raftkv.kv.commands.etcd import EtcdStep, encode
+from raftkv.kv.commands.idempotency_numbers import client_token
+from raftkv.kv.commands.results import BatchResult, Malformed, Rejected
+from raftkv.kv.machine import txn
+from raftkv.kv.machine.machine import KvMachine
+from raftkv.kv.machine.restore import founding_chunks
+from raftkv.kv.store.fair_share import NO_USER, FairShares
 from tests.kv.driven import Driven, chunks_of, restored
 
 COUNT = encode_increment(b"n", 1)
@@ -51,9 +52,9 @@ WAYS: dict[str, Callable[[int], bytes]] = {
 
 @pytest.fixture(autouse=True)
 def _small_tables(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(token, "MAX_BYTES", ROOM * 220)
-    monkeypatch.setattr(client_tokens, "MAX_BYTES", ROOM * 220)
-    monkeypatch.setattr(client_tokens, "MAX_CLIENTS", ROOM)
+    monkeypatch.setattr(idempotency_keys, "MAX_BYTES", ROOM * 220)
+    monkeypatch.setattr(idempotency_numbers, "MAX_BYTES", ROOM * 220)
+    monkeypatch.setattr(idempotency_numbers, "MAX_CLIENTS", ROOM)
     monkeypatch.setattr(txn, "MAX_LEASES", ROOM)
 
 
@@ -86,7 +87,7 @@ def test_each_user_leaves_half_of_the_rest(way: str, past: Callable[[KvMachine],
     assert taken(driven, "greedy", way) == 0
     assert taken(driven, "second", way) == pytest.approx(ROOM / 4, abs=1)
     assert taken(driven, "third", way) > 0
-    driven.time_ms += token.KEPT_MS
+    driven.time_ms += idempotency_keys.KEPT_MS
     driven.do(encode_tick())
     assert taken(driven, "greedy", way) == pytest.approx(ROOM / 2, abs=1), "all of it has expired"
 

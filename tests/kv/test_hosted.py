@@ -7,10 +7,10 @@ from typing import Any
 import msgpack
 import pytest
 
-from raftkv.kv.commands import BatchId, encode_batch_of, encode_level, encode_once, encode_put
-from raftkv.kv.hosted import Guest, HostMachine, encode_hosted
-from raftkv.kv.machine import KvMachine
-from raftkv.kv.results import Malformed, PutResult
+from raftkv.kv.commands.commands import BatchId, encode_batch_of, encode_level, encode_once, encode_put
+from raftkv.kv.commands.results import Malformed, PutResult
+from raftkv.kv.machine.custom_machine import Guest, HostMachine, encode_hosted
+from raftkv.kv.machine.machine import KvMachine
 
 
 class Words:

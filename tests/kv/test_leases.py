@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from raftkv.kv.lease import HELD_MS, HELD_WITHOUT_SHARD_MS, MAX_ID, MIN_ID, NO_SHARD, Lease, Leases
+from raftkv.kv.store.lease import HELD_MS, HELD_WITHOUT_SHARD_MS, MAX_ID, MIN_ID, NO_SHARD, Lease, Leases
 
 FIRST_SHARDED = 256
 SHARD_OF = {MIN_ID: NO_SHARD, -1: NO_SHARD, 1: NO_SHARD, 256: 0, 257: 1, 513: 1, 769: 1, MAX_ID: 255}

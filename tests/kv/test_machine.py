@@ -13,13 +13,13 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from raftkv.kv.commands import BATCH_VERSION, BatchId, encode_level, encode_put, encode_step
-from raftkv.kv.interface import Applied
-from raftkv.kv.levels import FEATURE_LEVEL
-from raftkv.kv.machine import KvMachine
-from raftkv.kv.results import Malformed, PutResult
-from raftkv.kv.shards import Step
-from raftkv.kv.work import MAX_WORK
+from raftkv.kv.commands.commands import BATCH_VERSION, BatchId, encode_level, encode_put, encode_step
+from raftkv.kv.commands.cost import MAX_WORK
+from raftkv.kv.commands.features import FEATURE_LEVEL
+from raftkv.kv.commands.interface import Applied
+from raftkv.kv.commands.results import Malformed, PutResult
+from raftkv.kv.machine.machine import KvMachine
+from raftkv.kv.machine.shards import Step
 from tests.kv.dump import dump, seen
 
 SCALARS = (

@@ -7,8 +7,7 @@ from typing import Any
 
 import pytest
 
-from raftkv.kv import history
-from raftkv.kv.commands import (
+from raftkv.kv.commands.commands import (
     BatchId,
     encode_batch_of,
     encode_compact,
@@ -24,11 +23,7 @@ from raftkv.kv.commands import (
     encode_revoke,
     encode_txn,
 )
-from raftkv.kv.history import Compacted
-from raftkv.kv.lease import MAX_CHOSEN_ID, MAX_ID
-from raftkv.kv.machine import KvMachine
-from raftkv.kv.range_reader import RangeReader
-from raftkv.kv.results import (
+from raftkv.kv.commands.results import (
     CompactResult,
     DeleteResult,
     IncrementResult,
@@ -40,7 +35,12 @@ from raftkv.kv.results import (
     pack_result,
     unpack_result,
 )
-from raftkv.kv.row import item_of
+from raftkv.kv.machine.machine import KvMachine
+from raftkv.kv.store import history
+from raftkv.kv.store.history import Compacted
+from raftkv.kv.store.lease import MAX_CHOSEN_ID, MAX_ID
+from raftkv.kv.store.range_reader import RangeReader
+from raftkv.kv.store.row import item_of
 from tests.kv.driven import Driven, chunks_of, restored
 from tests.kv.model import Model
 from tests.scale import scaled

@@ -13,9 +13,9 @@ from typing import NamedTuple
 
 import pytest
 
-from raftkv.kv import owners
-from raftkv.kv.owners import Owner, Send, confirmation, next_action
-from raftkv.kv.shards import Holding, Stage, Step, advance
+from raftkv.kv.machine import owners
+from raftkv.kv.machine.owners import Owner, Send, confirmation, next_action
+from raftkv.kv.machine.shards import Holding, Stage, Step, advance
 
 MAX_WRITES = 2
 NAMES = "abc"

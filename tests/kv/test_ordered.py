@@ -11,7 +11,7 @@ import pytest
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, rule
 
-from raftkv.kv.ordered import MAX_BUCKET_KEYS, OrderedRows
+from raftkv.kv.store.ordered import MAX_BUCKET_KEYS, OrderedRows
 from tests.scale import examples
 
 KEYS = st.binary(max_size=2).map(lambda key: bytes(byte % 8 for byte in key))

@@ -5,9 +5,9 @@ from __future__ import annotations
 from hypothesis import given
 from hypothesis import strategies as st
 
-from raftkv.kv.places import LOCK, Places, Queue
-from raftkv.kv.row import item_of, pack_row
-from raftkv.kv.store import Store
+from raftkv.kv.store.claims import LOCK, Places, Queue
+from raftkv.kv.store.row import item_of, pack_row
+from raftkv.kv.store.store import Store
 
 _QUEUES = [Queue(LOCK, name) for name in (b"a", b"a\xff", b"b")]
 _KEYS = st.builds(Queue.key, st.sampled_from(_QUEUES), st.sampled_from([b"1", b"2", b"3", b"\xff"]))

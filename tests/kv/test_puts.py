@@ -8,8 +8,7 @@ from typing import Any
 import msgpack
 import pytest
 
-from raftkv.kv import history
-from raftkv.kv.commands import (
+from raftkv.kv.commands.commands import (
     BatchId,
     Condition,
     ConditionKind,
@@ -20,8 +19,9 @@ from raftkv.kv.commands import (
     encode_put,
     encode_puts,
 )
-from raftkv.kv.machine import KvMachine
-from raftkv.kv.results import BatchResult, Malformed, PutResult
+from raftkv.kv.commands.results import BatchResult, Malformed, PutResult
+from raftkv.kv.machine.machine import KvMachine
+from raftkv.kv.store import history
 from tests.kv.driven import Driven, chunks_of
 from tests.scale import scaled
 

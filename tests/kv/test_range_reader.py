@@ -8,10 +8,10 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from raftkv.kv import range_reader
-from raftkv.kv.history import History
-from raftkv.kv.range_reader import RangeReader
-from raftkv.kv.store import Store, prefix_end
+from raftkv.kv.store import range_reader
+from raftkv.kv.store.history import History
+from raftkv.kv.store.range_reader import RangeReader
+from raftkv.kv.store.store import Store, prefix_end
 from tests.scale import examples
 
 KEYS = st.text("ab/", min_size=1, max_size=5).map(str.encode) | st.sampled_from([b"\xff", b"\xff/\xff", b"/"])

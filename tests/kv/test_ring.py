@@ -9,7 +9,7 @@ from collections import Counter
 from itertools import product
 from pathlib import Path
 
-from raftkv.kv.ring import SHARDS, shard_of, spread, tag_of
+from raftkv.kv.store.ring import SHARDS, shard_of, spread, tag_of
 
 VECTORS = Path(__file__).resolve().parents[2] / "docs/shard-vectors.json"
 

@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from raftkv.kv.commands import BatchId, Sessions
+from raftkv.kv.commands.commands import BatchId, Sessions
 
 BATCHES = st.builds(
     BatchId,

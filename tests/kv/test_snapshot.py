@@ -10,13 +10,13 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from raftkv.kv import row as row_module
-from raftkv.kv import store_snapshot
-from raftkv.kv.commands import BatchId, Condition, ConditionKind, encode_delete, encode_put
-from raftkv.kv.machine import KvMachine
-from raftkv.kv.results import PutResult
-from raftkv.kv.snapshot import Export
-from raftkv.kv.store import MAX_OPEN_SNAPSHOTS
+from raftkv.kv.commands.commands import BatchId, Condition, ConditionKind, encode_delete, encode_put
+from raftkv.kv.commands.results import PutResult
+from raftkv.kv.machine.machine import KvMachine
+from raftkv.kv.machine.snapshot import Export
+from raftkv.kv.store import row as row_module
+from raftkv.kv.store import store_snapshot
+from raftkv.kv.store.store import MAX_OPEN_SNAPSHOTS
 from tests.kv.dump import seen
 
 KEYS = st.sampled_from([bytes([letter]) for letter in b"abcdefgh"] + [b"", b"a\0", b"\xff"])

@@ -12,10 +12,10 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from raftkv.kv.commands import BatchId, encode_delete, encode_put
-from raftkv.kv.machine import KvMachine
-from raftkv.kv.results import PutResult
-from raftkv.kv.snapshot import VERSION, UnknownVersion
+from raftkv.kv.commands.commands import BatchId, encode_delete, encode_put
+from raftkv.kv.commands.results import PutResult
+from raftkv.kv.machine.machine import KvMachine
+from raftkv.kv.machine.snapshot import VERSION, UnknownVersion
 from tests.scale import examples
 
 GOLDEN = [

@@ -7,9 +7,9 @@ from collections.abc import Callable
 import msgpack
 import pytest
 
-from raftkv.kv.commands import BatchId, encode_put
-from raftkv.kv.machine import KvMachine
-from raftkv.kv.snapshot import VERSION, SnapshotChecker, UnknownVersion
+from raftkv.kv.commands.commands import BatchId, encode_put
+from raftkv.kv.machine.machine import KvMachine
+from raftkv.kv.machine.snapshot import VERSION, SnapshotChecker, UnknownVersion
 from tests.kv.test_snapshot import chunks_of, filled
 
 

@@ -8,7 +8,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, rule
 
-from raftkv.kv.store import Item, Page, Store, prefix_end
+from raftkv.kv.store.store import Item, Page, Store, prefix_end
 from tests.scale import examples
 
 # Few bytes, short keys: collisions, prefixes of one another, and both ends of the order.

@@ -6,11 +6,11 @@ from typing import Any
 
 import pytest
 
-from raftkv.kv import client_tokens, results, token
-from raftkv.kv.client_tokens import client_token, parse_token
-from raftkv.kv.commands import encode_get, encode_increment, encode_once, encode_put, encode_txn
-from raftkv.kv.results import Done, GetResult, RangeResult, Reason, Rejected, TxnResult
-from raftkv.kv.row import Item
+from raftkv.kv.commands import idempotency_keys, idempotency_numbers, results
+from raftkv.kv.commands.commands import encode_get, encode_increment, encode_once, encode_put, encode_txn
+from raftkv.kv.commands.idempotency_numbers import client_token, parse_token
+from raftkv.kv.commands.results import Done, GetResult, RangeResult, Reason, Rejected, TxnResult
+from raftkv.kv.store.row import Item
 from tests.kv.driven import Driven, chunks_of, restored
 
 COUNT = encode_txn([], [encode_increment(b"n", 1)], [])
@@ -31,7 +31,7 @@ def reason_of(result: Any) -> Reason | None:
 
 
 def test_whatever_others_do_a_key_lasts_its_hour(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(token, "MAX_BYTES", 5_000)
+    monkeypatch.setattr(idempotency_keys, "MAX_BYTES", 5_000)
     driven = Driven()
     first = once(driven, "payment")
     results = []
@@ -42,10 +42,10 @@ def test_whatever_others_do_a_key_lasts_its_hour(monkeypatch: pytest.MonkeyPatch
     assert results[-1] is Reason.TOO_MANY_KEYS
     done = results.count(None)
     assert results == [None] * done + [Reason.TOO_MANY_KEYS] * (100 - done)
-    driven.time_ms = token.KEPT_MS - 1
+    driven.time_ms = idempotency_keys.KEPT_MS - 1
     assert once(driven, "payment") == first
     assert counted(driven) == 1 + done, "what is rejected isn't done"
-    driven.time_ms = token.KEPT_MS
+    driven.time_ms = idempotency_keys.KEPT_MS
     assert reason_of(once(driven, "late")) is None, "there is room again"
 
 
@@ -84,20 +84,20 @@ def test_a_write_that_was_given_up_before_it_arrived_is_never_applied() -> None:
 
 
 def test_clients_and_users_have_room_of_their_own(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(token, "MAX_BYTES", 1)
-    monkeypatch.setattr(client_tokens, "MAX_CLIENTS", 1)
+    monkeypatch.setattr(idempotency_keys, "MAX_BYTES", 1)
+    monkeypatch.setattr(idempotency_numbers, "MAX_CLIENTS", 1)
     driven = Driven()
     assert reason_of(once(driven, "a user's")) is None
     assert reason_of(once(driven, "another user's")) is Reason.TOO_MANY_KEYS
     for number in range(1, 1_000):  # however many one client writes
         assert reason_of(once(driven, client_token(ONE, number, number))) is None
     assert reason_of(once(driven, client_token(OTHER, 1, 1))) is Reason.TOO_MANY_CLIENTS
-    driven.time_ms = client_tokens.KEPT_MS  # it died without a word
+    driven.time_ms = idempotency_numbers.KEPT_MS  # it died without a word
     assert reason_of(once(driven, client_token(OTHER, 1, 1))) is None
 
 
 def test_results_that_a_client_may_still_ask_for_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(client_tokens, "MAX_BYTES", 2_000)
+    monkeypatch.setattr(idempotency_numbers, "MAX_BYTES", 2_000)
     driven = Driven()
     results = [reason_of(once(driven, client_token(ONE, number, 1))) for number in range(1, 50)]
     assert results[0] is None
@@ -116,7 +116,7 @@ def test_results_that_a_client_may_still_ask_for_are_bounded(monkeypatch: pytest
         f"client:{ONE}:1:2",
         f"client:{ONE}:x:1",
         f"client:{ONE}:{10**15}:{10**15}",
-        f"client:{ONE}:{client_tokens.MAX_SPAN + 1}:1",
+        f"client:{ONE}:{idempotency_numbers.MAX_SPAN + 1}:1",
     ],
 )
 def test_what_only_looks_like_a_clients_key_is_a_users(key: str) -> None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from raftkv.kv.commands import (
+from raftkv.kv.commands.commands import (
     Compare,
     Condition,
     ConditionKind,
@@ -17,7 +17,7 @@ from raftkv.kv.commands import (
     encode_put,
     encode_txn,
 )
-from raftkv.kv.results import (
+from raftkv.kv.commands.results import (
     ConditionNotMet,
     GetResult,
     IncrementResult,

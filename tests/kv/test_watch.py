@@ -11,11 +11,11 @@ import pytest
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, precondition, rule
 
-from raftkv.kv import watch
-from raftkv.kv.history import Compacted, History
-from raftkv.kv.row import mod_revision_of, pack_row
-from raftkv.kv.store import Store, prefix_end
-from raftkv.kv.watch import Hub, Watcher
+from raftkv.kv.store import watch
+from raftkv.kv.store.history import Compacted, History
+from raftkv.kv.store.row import mod_revision_of, pack_row
+from raftkv.kv.store.store import Store, prefix_end
+from raftkv.kv.store.watch import Hub, Watcher
 from tests.scale import examples
 
 KEYS = [b"a", b"ab", b"abc", b"b", b"ba", b"c", b"a\xff", b"\xff"]

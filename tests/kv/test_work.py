@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from raftkv.kv.commands import (
+from raftkv.kv.commands.commands import (
     BatchId,
     Compare,
     Relation,
@@ -26,11 +26,10 @@ from raftkv.kv.commands import (
     encode_tick,
     encode_txn,
 )
-from raftkv.kv.etcd.commands import EtcdStep, encode
-from raftkv.kv.etcd.ranges import Query
-from raftkv.kv.levels import FEATURES
-from raftkv.kv.machine import KvMachine
-from raftkv.kv.results import (
+from raftkv.kv.commands.cost import MAX_DELETED, MAX_LEASE_BYTES, MAX_LEASE_KEYS, MAX_WORK, OPERATION, RANGE
+from raftkv.kv.commands.etcd import EtcdStep, encode
+from raftkv.kv.commands.features import FEATURES
+from raftkv.kv.commands.results import (
     BatchResult,
     DeleteResult,
     LeaseResult,
@@ -41,7 +40,8 @@ from raftkv.kv.results import (
     RevokeResult,
     TxnResult,
 )
-from raftkv.kv.work import MAX_DELETED, MAX_LEASE_BYTES, MAX_LEASE_KEYS, MAX_WORK, OPERATION, RANGE
+from raftkv.kv.machine.etcd.ranges import Query
+from raftkv.kv.machine.machine import KvMachine
 from tests.kv.driven import Driven, restored
 
 KEYS = 30_000
@@ -217,7 +217,7 @@ def test_a_lease_of_an_older_backup_with_more_keys_ends_in_parts(
     driven = Costed()
     driven.do(encode_grant(1_000, 7))
     driven.do(encode_txn([], [encode_put(b"%d" % number, b"", lease=7) for number in range(10)], []))
-    monkeypatch.setattr("raftkv.kv.machine.MAX_REVOKED", 4)
+    monkeypatch.setattr("raftkv.kv.machine.machine.MAX_REVOKED", 4)
     if ends_by == "revocation":
         assert driven.is_too_costly(encode_revoke(7))
         return

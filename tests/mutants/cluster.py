@@ -14,12 +14,12 @@ from typing import Any, TypeVar
 
 from raftkv.database import Database
 from raftkv.server.runtime import NodeRuntime
-from raftkv.sim.checked_node import CheckedNode
-from raftkv.sim.plan import Plan
+from raftkv.sim.node.checked_node import CheckedNode
+from raftkv.sim.node.server import SimServer
 from raftkv.sim.programs.cluster import _NoChecks, _NoReference
 from raftkv.sim.report import Report, report
 from raftkv.sim.run import Simulation
-from raftkv.sim.server import SimServer
+from raftkv.sim.world.plan import Plan
 
 T = TypeVar("T")
 

@@ -5,13 +5,13 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any
 
-from raftkv.kv.client_tokens import ClientRow, ClientToken, ClientTokens
-from raftkv.kv.machine import KvMachine
-from raftkv.kv.results import Result
-from raftkv.kv.stored_result import StoredResult
-from raftkv.kv.token import TokenRejected
-from raftkv.kv.txn import OpenTxn
-from raftkv.kv.work import BudgetExceeded, Work
+from raftkv.kv.commands.cost import BudgetExceeded, Work
+from raftkv.kv.commands.idempotency_keys import TokenRejected
+from raftkv.kv.commands.idempotency_numbers import ClientRow, ClientToken, ClientTokens
+from raftkv.kv.commands.results import Result
+from raftkv.kv.commands.stored_result import StoredResult
+from raftkv.kv.machine.machine import KvMachine
+from raftkv.kv.machine.txn import OpenTxn
 from raftkv.replica.writes import PendingCommands
 
 Patch = tuple[Any, str, Any]

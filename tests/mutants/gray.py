@@ -11,7 +11,7 @@ from raftkv.consensus.replication import Progress
 from raftkv.consensus.resignation import Resignation
 from raftkv.consensus.types import Entry, Index, NodeId
 from raftkv.server import runtime as runtime_module
-from raftkv.server.space import OwnSpace
+from raftkv.server.monitors.disk_space import OwnSpace
 from raftkv.storage.datadir import Reserve
 
 Patch = tuple[Any, str, Any]

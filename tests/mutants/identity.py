@@ -10,14 +10,14 @@ from raftkv.consensus.changes import MembershipChanges
 from raftkv.consensus.log import Log
 from raftkv.consensus.roles import Leader
 from raftkv.consensus.types import Index, Membership
-from raftkv.server import founders as founders_module
-from raftkv.server import members as members_module
-from raftkv.server import rejection as rejection_module
 from raftkv.server import runtime as runtime_module
-from raftkv.server.creation import Founder
-from raftkv.server.founders import Founders
-from raftkv.server.rejection import RejectionMonitor
-from raftkv.storage.founding import NewCluster
+from raftkv.server.bootstrap import initial_members as founders_module
+from raftkv.server.bootstrap.initial_members import Founders
+from raftkv.server.bootstrap.rules import Founder
+from raftkv.server.monitors import eviction as rejection_module
+from raftkv.server.monitors import members as members_module
+from raftkv.server.monitors.eviction import RejectionMonitor
+from raftkv.storage.bootstrap import NewCluster
 from raftkv.transport import hello as hello_module
 from raftkv.transport import peers as peers_module
 

@@ -8,23 +8,23 @@ from typing import Any
 
 from raftkv.consensus.log import Log
 from raftkv.consensus.roles import Leader
-from raftkv.kv import machine as machine_module
-from raftkv.kv import snapshot as snapshot_module
-from raftkv.kv.client_tokens import ClientToken
-from raftkv.kv.history import Change, History
-from raftkv.kv.interface import Applied
-from raftkv.kv.lease import Lease, Leases
-from raftkv.kv.machine import KvMachine
-from raftkv.kv.once import execute_once
-from raftkv.kv.range_reader import RangeReader
-from raftkv.kv.results import Result, unpack_result
-from raftkv.kv.row import item_of
-from raftkv.kv.store import Item, Overlay, Store
-from raftkv.kv.stored_result import StoredResult
-from raftkv.kv.token import Tokens
-from raftkv.kv.txn import OpenTxn
-from raftkv.server.housekeeping import Housekeeping
-from raftkv.sim.checked_node import CheckedMachine
+from raftkv.kv.commands.idempotency_keys import Tokens
+from raftkv.kv.commands.idempotency_numbers import ClientToken
+from raftkv.kv.commands.interface import Applied
+from raftkv.kv.commands.results import Result, unpack_result
+from raftkv.kv.commands.stored_result import StoredResult
+from raftkv.kv.machine import machine as machine_module
+from raftkv.kv.machine import snapshot as snapshot_module
+from raftkv.kv.machine.idempotency import execute_once
+from raftkv.kv.machine.machine import KvMachine
+from raftkv.kv.machine.txn import OpenTxn
+from raftkv.kv.store.history import Change, History
+from raftkv.kv.store.lease import Lease, Leases
+from raftkv.kv.store.range_reader import RangeReader
+from raftkv.kv.store.row import item_of
+from raftkv.kv.store.store import Item, Overlay, Store
+from raftkv.server.monitors.housekeeping import Housekeeping
+from raftkv.sim.node.checked_node import CheckedMachine
 
 Execute = Callable[[list[Any]], Result]
 Token = str | ClientToken

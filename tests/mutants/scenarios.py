@@ -11,16 +11,16 @@ from unittest.mock import patch
 from raftkv.consensus.types import Limits, Timing
 from raftkv.database.consistency import Consistency
 from raftkv.errors import NoSuccessor, RevisionCompacted, TooCostly, TooManyKeys
-from raftkv.kv import token as token_module
-from raftkv.kv.commands import encode_put, encode_txn
-from raftkv.kv.founding import founding_chunks
-from raftkv.kv.work import MAX_LEASE_KEYS
+from raftkv.kv.commands import idempotency_keys as token_module
+from raftkv.kv.commands.commands import encode_put, encode_txn
+from raftkv.kv.commands.cost import MAX_LEASE_KEYS
+from raftkv.kv.machine.restore import founding_chunks
 from raftkv.server.environment import Intervals
-from raftkv.sim.durable import DurableState
-from raftkv.sim.files import SimFiles
-from raftkv.sim.founding import DIRECTORY
-from raftkv.sim.server import SimServer
-from raftkv.storage.founding import write_starting_data
+from raftkv.sim.node.bootstrap import DIRECTORY
+from raftkv.sim.node.server import SimServer
+from raftkv.sim.world.durable import DurableState
+from raftkv.sim.world.files import SimFiles
+from raftkv.storage.bootstrap import write_starting_data
 from tests.mutants.cluster import PLAN, ScriptedCluster, scenario
 
 MINUTE_MS = 60_000

@@ -14,12 +14,12 @@ from raftkv.consensus.transfer import Transfers
 from raftkv.consensus.types import NodeId, Run
 from raftkv.database import consistency as consistency_module
 from raftkv.database import reads as reads_module
-from raftkv.kv.stored_result import StoredResult
-from raftkv.kv.token import KEPT_MS, TokenRejected, Tokens
-from raftkv.kv.txn import OpenTxn
-from raftkv.server import founders as founders_module
-from raftkv.server.creation import Founder, missing
-from raftkv.server.retention import Retention
+from raftkv.kv.commands.idempotency_keys import KEPT_MS, TokenRejected, Tokens
+from raftkv.kv.commands.stored_result import StoredResult
+from raftkv.kv.machine.txn import OpenTxn
+from raftkv.server.bootstrap import initial_members as founders_module
+from raftkv.server.bootstrap.rules import Founder, missing
+from raftkv.server.snapshots.retention import Retention
 from raftkv.transport import hello as hello_module
 from raftkv.transport import peers as peers_module
 from tests.mutants import scenarios

@@ -5,18 +5,18 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
-from raftkv.database import mover as mover_module
-from raftkv.database.restoring import Confirmation
-from raftkv.database.shard_admin import ShardAdmin
-from raftkv.database.sharding import Sharding
-from raftkv.kv import copying as copying_module
-from raftkv.kv import moves as moves_module
-from raftkv.kv.copying import Rest
-from raftkv.kv.owners import Owner, Send, next_action
-from raftkv.kv.results import Result
-from raftkv.kv.ring import shard_of
-from raftkv.kv.shards import GroupStatus, Holding, Shards, Stage, Step, advance
-from raftkv.kv.state import State
+from raftkv.database.sharding import mover as mover_module
+from raftkv.database.sharding.restoring import Confirmation
+from raftkv.database.sharding.shard_admin import ShardAdmin
+from raftkv.database.sharding.sharding import Sharding
+from raftkv.kv.commands.results import Result
+from raftkv.kv.machine import copying as copying_module
+from raftkv.kv.machine import moves as moves_module
+from raftkv.kv.machine.copying import Rest
+from raftkv.kv.machine.owners import Owner, Send, next_action
+from raftkv.kv.machine.shards import GroupStatus, Holding, Shards, Stage, Step, advance
+from raftkv.kv.machine.state import State
+from raftkv.kv.store.ring import shard_of
 
 Patch = tuple[Any, str, Any]
 

@@ -12,12 +12,12 @@ from raftkv.consensus.messages import AppendEntriesReply, InstallSnapshot
 from raftkv.consensus.node import ConsensusNode
 from raftkv.consensus.ready import Ready
 from raftkv.consensus.types import Index, NodeId, SnapshotMeta
-from raftkv.kv.commands import Sessions
-from raftkv.kv.interface import Exporting
-from raftkv.kv.store_snapshot import StoreSnapshot
+from raftkv.kv.commands.commands import Sessions
+from raftkv.kv.commands.interface import Exporting
+from raftkv.kv.store.store_snapshot import StoreSnapshot
 from raftkv.replica.replica import Replica
-from raftkv.server.receiving import _IncomingSnapshot
-from raftkv.server.snapshots import Snapshots
+from raftkv.server.snapshots.receiving import _IncomingSnapshot
+from raftkv.server.snapshots.snapshots import Snapshots
 from raftkv.storage.snapshot import SnapshotWriter
 from raftkv.storage.snapshot_files import SnapshotFiles
 

@@ -20,7 +20,7 @@ from contextlib import suppress
 from subprocess import PIPE
 
 from raftkv import AsyncClient, Put, RaftkvError
-from raftkv.client.partitions import Partitions
+from raftkv.client.recipes.partitions import Partitions
 from raftkv.verify.history import Outcome
 from tests.cluster.access import CA_VARIABLE, TOKEN_VARIABLE, url_of
 from tests.nemesis.change_log import ChangeLog

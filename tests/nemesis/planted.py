@@ -14,12 +14,12 @@ from contextlib import AbstractContextManager, contextmanager, suppress
 from unittest import mock
 
 from raftkv.cli import main as command_line
-from raftkv.database import queues
-from raftkv.database.sessions import Session
-from raftkv.kv import copying
-from raftkv.kv.lease import Leases
-from raftkv.kv.places import Place
-from raftkv.kv.state import State
+from raftkv.database import locks
+from raftkv.database.auth.sessions import Session
+from raftkv.kv.machine import copying
+from raftkv.kv.machine.state import State
+from raftkv.kv.store.claims import Place
+from raftkv.kv.store.lease import Leases
 from raftkv.server.driver import Driver
 from raftkv.server.revisions import RevisionWaiters
 from raftkv.storage.disk import OsAppendFile
@@ -151,12 +151,12 @@ def min_revision_ignored() -> Iterator[None]:
 @contextmanager
 def locks_without_queue() -> Iterator[None]:
     """Every client believes to be the first in the queue for a lock."""
-    look = queues._Waiter._look
+    look = locks._Waiter._look
 
-    def look_at_own(self: queues._Waiter) -> tuple[Place, Place | None]:
+    def look_at_own(self: locks._Waiter) -> tuple[Place, Place | None]:
         return look(self)[0], None
 
-    with mock.patch.object(queues._Waiter, "_look", look_at_own):
+    with mock.patch.object(locks._Waiter, "_look", look_at_own):
         yield
 
 

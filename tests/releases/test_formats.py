@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from raftkv import Node, node_config
-from raftkv.kv.row import Item
+from raftkv.kv.store.row import Item
 from raftkv.testing.launcher import free_ports
 from tests.cli.test_backup import run, started
 from tests.kv.dump import seen

@@ -26,10 +26,10 @@ from raftkv.consensus.types import (
     SnapshotMeta,
     Term,
 )
-from raftkv.kv.commands import encode_put
-from raftkv.kv.interface import Restoring
-from raftkv.kv.machine import KvMachine
-from raftkv.kv.results import Result
+from raftkv.kv.commands.commands import encode_put
+from raftkv.kv.commands.interface import Restoring
+from raftkv.kv.commands.results import Result
+from raftkv.kv.machine.machine import KvMachine
 from raftkv.replica.replica import Replica
 from raftkv.replica.waiting import ReplicaLimits
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from raftkv.consensus.messages import AppendEntries
-from raftkv.kv.results import PutResult
+from raftkv.kv.commands.results import PutResult
 from raftkv.replica.waiting import ReplicaLimits
 from tests.replica.harness import Cluster
 

@@ -9,9 +9,9 @@ from raftkv.consensus.invariants import InvariantBroken
 from raftkv.consensus.messages import AppendEntries, Envelope, Propose
 from raftkv.consensus.types import MAX_ENTRY_BYTES, EntryKind, GroupId, Index, Term
 from raftkv.errors import Outcome, TooLarge
-from raftkv.kv.commands import encode_put
-from raftkv.kv.copying import PIECE_BYTES
-from raftkv.kv.results import PutResult
+from raftkv.kv.commands.commands import encode_put
+from raftkv.kv.commands.results import PutResult
+from raftkv.kv.machine.copying import PIECE_BYTES
 from raftkv.replica.waiting import ReplicaLimits
 from raftkv.replica.writes import MAX_COMMAND_BYTES
 from raftkv.transport.limits import LinkLimits

@@ -5,9 +5,9 @@ from __future__ import annotations
 import pytest
 
 from raftkv.consensus.roles import Leader
-from raftkv.kv.commands import encode_grant, encode_keep_alive, encode_level, encode_put, encode_tick
-from raftkv.kv.levels import FEATURE_LEVEL
-from raftkv.kv.results import Done, LeaseResult, PutResult
+from raftkv.kv.commands.commands import encode_grant, encode_keep_alive, encode_level, encode_put, encode_tick
+from raftkv.kv.commands.features import FEATURE_LEVEL
+from raftkv.kv.commands.results import Done, LeaseResult, PutResult
 from tests.replica.harness import Cluster, Server
 from tests.scale import scaled
 
@@ -23,7 +23,7 @@ def ask(cluster: Cluster, server: Server, command: bytes, ticket: str) -> object
 
 
 def keep_house(cluster: Cluster) -> None:
-    """As ``server/housekeeping.py`` does: who leads says when a lease is due."""
+    """As ``server/monitors/housekeeping.py`` does: who leads says when a lease is due."""
     for server in cluster.living:
         now_ms = server.replica.node.cluster_time_ms
         if now_ms is not None and server.machine.due_ms <= now_ms:

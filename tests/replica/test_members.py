@@ -28,7 +28,7 @@ from raftkv.errors import (
     TimedOut,
     TooManyRequests,
 )
-from raftkv.kv.results import PutResult
+from raftkv.kv.commands.results import PutResult
 from raftkv.replica.membership_changes import MAX_PENDING_CHANGES
 from tests.replica.harness import Cluster, Server
 

@@ -13,7 +13,7 @@ from raftkv.consensus.messages import (
 from raftkv.consensus.roles import Leader
 from raftkv.consensus.types import Limits
 from raftkv.errors import NoQuorum, Outcome, ShuttingDown, TimedOut, TooManyRequests
-from raftkv.kv.results import PutResult
+from raftkv.kv.commands.results import PutResult
 from raftkv.replica.waiting import ReplicaLimits
 from tests.replica.harness import Cluster, Server
 from tests.scale import scaled

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from raftkv.kv.results import PutResult
+from raftkv.kv.commands.results import PutResult
 from tests.replica.harness import Server
 from tests.replica.slow_links import SlowCluster
 

@@ -1,4 +1,4 @@
-"""What a replica does at once is bounded: by entry, and by turn. Counted in steps of ``kv/work.py``."""
+"""What a replica does at once is bounded: by entry, and by turn. Counted in steps of ``kv/commands/cost.py``."""
 
 from __future__ import annotations
 
@@ -7,10 +7,10 @@ import pytest
 from raftkv.consensus.ready import Ready
 from raftkv.consensus.types import Index
 from raftkv.errors import NoQuorum, Outcome
-from raftkv.kv.commands import encode_batch_of, encode_increment, encode_level, encode_puts
-from raftkv.kv.levels import FEATURE_LEVEL
-from raftkv.kv.results import BatchResult, IncrementResult, PutResult
-from raftkv.kv.work import PLAIN
+from raftkv.kv.commands.commands import encode_batch_of, encode_increment, encode_level, encode_puts
+from raftkv.kv.commands.cost import PLAIN
+from raftkv.kv.commands.features import FEATURE_LEVEL
+from raftkv.kv.commands.results import BatchResult, IncrementResult, PutResult
 from raftkv.replica.waiting import Answer, ReplicaLimits
 from tests.replica.harness import Cluster, Server
 

@@ -16,23 +16,23 @@ from random import Random
 from time import perf_counter
 from typing import Any, cast
 
+from raftkv.base.metrics import NodeHistograms
 from raftkv.config import Address, Config, parse_cluster
 from raftkv.consensus.messages import Envelope, Message
 from raftkv.consensus.node import ConsensusNode
 from raftkv.consensus.ready import Ready
 from raftkv.consensus.types import GroupId, Membership, NodeId, Term
-from raftkv.histograms import NodeHistograms
-from raftkv.kv.commands import encode_put
-from raftkv.kv.results import PutResult
+from raftkv.kv.commands.commands import encode_put
+from raftkv.kv.commands.results import PutResult
 from raftkv.replica.replica import Replica
-from raftkv.server import start
+from raftkv.server.bootstrap import start
 from raftkv.server.driver import Driver
 from raftkv.server.environment import NodeCore
-from raftkv.server.snapshots import Snapshots
+from raftkv.server.snapshots.snapshots import Snapshots
 from raftkv.server.worker import ThreadWorker
+from raftkv.storage.bootstrap import NewCluster, begin_log, open_identity
 from raftkv.storage.disk import Disk, OsFiles
 from raftkv.storage.files import AppendFile
-from raftkv.storage.founding import NewCluster, begin_log, open_identity
 from tests.cluster import harness
 from tests.server.virtual_time import after
 

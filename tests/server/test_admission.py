@@ -6,7 +6,7 @@ import pytest
 
 from raftkv.consensus.log import Log
 from raftkv.consensus.types import Entry, EntryKind, Index, Membership, NodeId, Run, Term
-from raftkv.server.creation import (
+from raftkv.server.bootstrap.rules import (
     Founder,
     FounderRejected,
     admission,
@@ -17,7 +17,7 @@ from raftkv.server.creation import (
     make_beginning,
     missing,
 )
-from raftkv.storage.founding import NewCluster
+from raftkv.storage.bootstrap import NewCluster
 
 FOUNDER = Founder(NodeId("n2"), "d2", "b:2", (NodeId("n1"), NodeId("n2")), "", 2)
 MEMBERS = Membership(

@@ -13,7 +13,7 @@ from raftkv import Node
 from raftkv.consensus.invariants import InvariantBroken
 from raftkv.errors import StartError
 from raftkv.server.background import BackgroundTasks
-from raftkv.server.housekeeping import Housekeeping
+from raftkv.server.monitors.housekeeping import Housekeeping
 from tests.kv.test_hosted import Words
 from tests.logs import capture_logs
 from tests.server.test_embedding import DEADLINE_S, configs

@@ -12,11 +12,11 @@ import pytest
 
 from raftkv.consensus.types import EntryKind, Index, NodeId
 from raftkv.errors import NoQuorum, TooManyRequests
-from raftkv.kv.machine import KvMachine
-from raftkv.kv.store import MAX_OPEN_SNAPSHOTS
-from raftkv.server import backup as backup_module
-from raftkv.server.backup import MachineBackup, backup_of
-from raftkv.server.throttle import Throttle
+from raftkv.kv.machine.machine import KvMachine
+from raftkv.kv.store.store import MAX_OPEN_SNAPSHOTS
+from raftkv.server.snapshots import backup as backup_module
+from raftkv.server.snapshots.backup import MachineBackup, backup_of
+from raftkv.server.snapshots.throttle import Throttle
 from raftkv.storage.backup import BackupSummary, check_backup
 from raftkv.storage.segment import FileOwner
 from tests.server.lone import Lone, lone
@@ -83,7 +83,7 @@ async def test_it_has_its_share_of_the_loop_and_no_more(
         ticks = count()
         with monkeypatch.context() as patch:
             patch.setattr(pieces, "_pace", Throttle(backup_module._SHARE, clock=lambda: float(next(ticks))))
-            patch.setattr("raftkv.server.throttle.asyncio", SimpleNamespace(sleep=sleep))
+            patch.setattr("raftkv.server.snapshots.throttle.asyncio", SimpleNamespace(sleep=sleep))
             for _ in range(3):
                 next(pieces)
                 await pieces.rest()

@@ -15,11 +15,11 @@ import pytest
 
 from raftkv import AsyncClient, Node, PermissionDenied, Unauthenticated
 from raftkv.api.app import ROUTES
-from raftkv.api.etcd.calls import GRPC_METHODS, JSON_METHODS
-from raftkv.api.etcd.server import SERVICES
 from raftkv.client.requests import Request, json_request
 from raftkv.config import Config
 from raftkv.errors import StartError
+from raftkv.etcd.api.calls import GRPC_METHODS, JSON_METHODS
+from raftkv.etcd.api.server import SERVICES
 from tests.certificates import node_files, user_files
 from tests.server.test_credentials import create_token, put
 from tests.server.test_embedding import DEADLINE_S, configs

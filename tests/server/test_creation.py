@@ -17,17 +17,17 @@ from raftkv.consensus.log import Log
 from raftkv.consensus.membership import decode_membership
 from raftkv.consensus.types import Entry, EntryKind, Index, NodeId, Run
 from raftkv.errors import StartError
-from raftkv.kv.levels import FEATURE_LEVEL
-from raftkv.kv.machine import KvMachine
-from raftkv.server.creation import (
+from raftkv.kv.commands.features import FEATURE_LEVEL
+from raftkv.kv.machine.machine import KvMachine
+from raftkv.server.bootstrap.initial_members import Founders
+from raftkv.server.bootstrap.rules import (
     Founder,
     admission,
     decode_answer,
     encode_answer,
 )
-from raftkv.server.founders import Founders
-from raftkv.sim.files import SimFiles
-from raftkv.storage.founding import NewCluster, begin_log, open_identity, write_starting_data
+from raftkv.sim.world.files import SimFiles
+from raftkv.storage.bootstrap import NewCluster, begin_log, open_identity, write_starting_data
 from raftkv.storage.identity import NodeIdentity, random_id
 from raftkv.storage.start import open_storage
 from tests.scale import scaled

@@ -13,7 +13,7 @@ import pytest
 from raftkv import AsyncClient, Node, PermissionDenied, Unauthenticated
 from raftkv.client.requests import JSON, Request, json_bytes
 from raftkv.errors import StartError
-from raftkv.server.discovery import http_discovery
+from raftkv.server.bootstrap.discovery import http_discovery
 from tests.certificates import node_files, user_files
 from tests.server.test_embedding import DEADLINE_S, configs
 

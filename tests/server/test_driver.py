@@ -17,7 +17,7 @@ from raftkv.consensus.messages import (
 )
 from raftkv.consensus.types import Index, NodeId, Term
 from raftkv.errors import NoQuorum, Outcome
-from raftkv.kv.results import PutResult
+from raftkv.kv.commands.results import PutResult
 from tests.server.rig import Heartbeat, Rig, append, outcome
 from tests.server.virtual_time import advance, after, in_virtual_time, settle
 

@@ -8,7 +8,7 @@ import pytest
 
 from raftkv.config import Address, Config
 from raftkv.consensus.types import NodeId
-from raftkv.server.exposure import warn_if_exposed
+from raftkv.server.monitors.exposure import warn_if_exposed
 from tests.logs import capture_logs
 
 

@@ -10,11 +10,11 @@ import pytest
 
 from raftkv.consensus.types import Membership, NodeId
 from raftkv.errors import NoQuorum
-from raftkv.kv.commands import encode_compact, encode_level, encode_put, encode_tick
-from raftkv.kv.levels import FEATURE_LEVEL
-from raftkv.ports import PeerView
+from raftkv.kv.commands.commands import encode_compact, encode_level, encode_put, encode_tick
+from raftkv.kv.commands.features import FEATURE_LEVEL
+from raftkv.replica.interfaces import PeerView
 from raftkv.server.environment import Intervals
-from raftkv.server.housekeeping import Housekeeping
+from raftkv.server.monitors.housekeeping import Housekeeping
 from tests.database.table import Table
 from tests.server.virtual_time import advance, in_virtual_time
 

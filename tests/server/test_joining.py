@@ -16,9 +16,9 @@ from aiohttp import web
 from raftkv.config import Address, Config, parse_cluster
 from raftkv.consensus.types import GroupId, HardState, NodeId, Term, Write
 from raftkv.errors import StartError
-from raftkv.server import joining
-from raftkv.server.discovery import http_discovery
-from raftkv.server.joining import read_cluster
+from raftkv.server.bootstrap import joining
+from raftkv.server.bootstrap.discovery import http_discovery
+from raftkv.server.bootstrap.joining import read_cluster
 from raftkv.storage.disk import OsFiles
 from raftkv.storage.identity import NodeIdentity
 from raftkv.storage.wal import Wal

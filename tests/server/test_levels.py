@@ -7,10 +7,10 @@ from typing import Any
 import pytest
 
 from raftkv.consensus.types import NodeId
-from raftkv.kv import levels as kv_levels
-from raftkv.ports import PeerView
-from raftkv.server import housekeeping
-from raftkv.server.housekeeping import common_level, own_report
+from raftkv.kv.commands import features as kv_levels
+from raftkv.replica.interfaces import PeerView
+from raftkv.server.monitors import housekeeping
+from raftkv.server.monitors.housekeeping import common_level, own_report
 
 N2, N3 = NodeId("n2"), NodeId("n3")
 

@@ -14,8 +14,8 @@ import pytest
 
 from raftkv import Node
 from raftkv.consensus.messages import AppendEntries, Envelope
-from raftkv.server import log_monitor
-from raftkv.server.log_monitor import LogMonitor
+from raftkv.server.monitors import log_monitor
+from raftkv.server.monitors.log_monitor import LogMonitor
 from raftkv.transport.network import PeerNetwork
 from tests.kv.test_hosted import Words
 from tests.replica.harness import Cluster, Server

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from raftkv.server.creation import encode_answer, make_beginning, own_founder
+from raftkv.server.bootstrap.rules import encode_answer, make_beginning, own_founder
 from tests.server.test_creation import machines
 from tests.server.virtual_time import advance, in_virtual_time
 

@@ -28,9 +28,9 @@ from raftkv.consensus.types import (
     Timing,
 )
 from raftkv.errors import ChangeRefused
-from raftkv.ports import PeerView
-from raftkv.server.members import MemberTracker
-from raftkv.server.rejection import committed_members
+from raftkv.replica.interfaces import PeerView
+from raftkv.server.monitors.eviction import committed_members
+from raftkv.server.monitors.members import MemberTracker
 from raftkv.storage.identity import NodeIdentity
 from raftkv.transport.hello import CloseCode
 from tests.logs import capture_logs

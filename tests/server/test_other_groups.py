@@ -14,15 +14,15 @@ from urllib.parse import parse_qs, urlsplit
 
 import pytest
 
-from raftkv.client.connections import Connections, Response
+from raftkv.base.cluster_id import FORWARDED
+from raftkv.client.http.connections import Connections, Response
 from raftkv.client.requests import Request
-from raftkv.database.sharding import Answer, Forwarded
+from raftkv.database.sharding.sharding import Answer, Forwarded
 from raftkv.errors import NoQuorum, Outcome, Overloaded, RaftkvError, TimedOut, Unauthenticated
-from raftkv.known_cluster import FORWARDED
-from raftkv.kv.owners import GroupIdentity
+from raftkv.kv.machine.owners import GroupIdentity
 from raftkv.server import other_groups
+from raftkv.server.os_environment import max_connections, max_forwarded
 from raftkv.server.other_groups import HttpGroups
-from raftkv.server.real import max_connections, max_forwarded
 from raftkv.testing.certificates import TrialCa
 from raftkv.testing.launcher import free_ports
 

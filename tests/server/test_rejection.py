@@ -15,8 +15,8 @@ from raftkv.consensus.replication import Progress
 from raftkv.consensus.roles import Follower, Leader
 from raftkv.consensus.types import Entry, EntryKind, HardState, Index, Membership, NodeId, Run, Term
 from raftkv.errors import StartError
-from raftkv.ports import PeerView
-from raftkv.server.rejection import RejectionMonitor
+from raftkv.replica.interfaces import PeerView
+from raftkv.server.monitors.eviction import RejectionMonitor
 from raftkv.transport.hello import CloseCode
 from tests.server.virtual_time import advance, in_virtual_time
 

@@ -10,7 +10,7 @@ from raftkv.consensus.clock import LeaderClock
 from raftkv.consensus.replication import Progress
 from raftkv.consensus.roles import Follower, Leader
 from raftkv.consensus.types import Index, NodeId
-from raftkv.server.retention import STALL_S, Retention
+from raftkv.server.snapshots.retention import STALL_S, Retention
 from tests.logs import capture_logs
 from tests.server.lone import Lone, lone, until
 

@@ -7,9 +7,9 @@ from pathlib import Path
 
 from raftkv.consensus.membership import encode_membership
 from raftkv.consensus.types import EntryKind, Membership, Run
-from raftkv.server import start
+from raftkv.server.bootstrap import start
+from raftkv.storage.bootstrap import NewCluster, begin_log, open_identity
 from raftkv.storage.disk import OsFiles
-from raftkv.storage.founding import NewCluster, begin_log, open_identity
 from tests.server.lone import config_of
 
 

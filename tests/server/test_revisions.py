@@ -10,8 +10,8 @@ import pytest
 from raftkv import Node
 from raftkv.database.consistency import Consistency
 from raftkv.errors import NotReached, Outcome, ShardMoved, ShuttingDown, TooManyRequests
-from raftkv.kv.ring import shard_of
-from raftkv.kv.shards import Step
+from raftkv.kv.machine.shards import Step
+from raftkv.kv.store.ring import shard_of
 from raftkv.server.revisions import RevisionWaiters
 from tests.server.test_embedding import configs
 from tests.server.virtual_time import after, in_virtual_time, settle

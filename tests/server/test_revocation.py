@@ -10,8 +10,8 @@ import pytest
 
 from raftkv import AsyncClient, Node, Unauthenticated
 from raftkv.client.requests import Request
-from raftkv.database.account_rows import User
-from raftkv.kv.etcd.importing import Part
+from raftkv.database.auth.account_rows import User
+from raftkv.kv.machine.etcd.importing import Part
 from tests.server.test_credentials import create_token, put
 from tests.server.test_embedding import DEADLINE_S
 from tests.server.test_secrets import OLD, running, with_token

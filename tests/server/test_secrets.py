@@ -19,12 +19,12 @@ import aiohttp
 import pytest
 
 from raftkv import AsyncClient, Node, Unauthenticated
-from raftkv.certificate_names import NODE_URI, common_name
+from raftkv.base.certificate_names import NODE_URI, common_name
+from raftkv.base.cluster_id import CERTIFIED, FORWARDED, NODE_TOKEN, RECEIVER, SENDER
 from raftkv.client.requests import Request, json_request
 from raftkv.config import Config
 from raftkv.errors import StartError
-from raftkv.known_cluster import CERTIFIED, FORWARDED, NODE_TOKEN, RECEIVER, SENDER
-from raftkv.kv.places import LOCK, Queue
+from raftkv.kv.store.claims import LOCK, Queue
 from raftkv.server.secrets import Secrets
 from raftkv.transport.tls.certificates import TlsFiles
 from tests.certificates import DAY_S, HOST, Minimal, install
@@ -40,7 +40,7 @@ WATCH = b"GET /v1/watch?prefix=k HTTP/1.1\r\nHost: localhost\r\n\r\n"
 
 @pytest.fixture(autouse=True)
 def _quickly(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("raftkv.secret_files._LOOK_S", 0.01)
+    monkeypatch.setattr("raftkv.base.secret_files._LOOK_S", 0.01)
 
 
 @asynccontextmanager
@@ -386,7 +386,7 @@ async def test_a_client_changes_its_certificate_once_the_node_accepts_it(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Although its connection is never idle for long."""
-    monkeypatch.setattr("raftkv.client.connections._LOOK_S", 0)
+    monkeypatch.setattr("raftkv.client.http.connections._LOOK_S", 0)
     ca, new_ca = Minimal("ca"), Minimal("new ca")
     own, user = Minimal("node", ca), install(tmp_path / "u", [Minimal("old", ca)], [ca])
     (config,) = with_tls(tmp_path, install(tmp_path / "node", [own], [ca]))

@@ -12,7 +12,7 @@ from typing import Any, cast
 
 from raftkv.consensus.ready import Ready
 from raftkv.consensus.types import Index, Mark, NodeId, Term
-from raftkv.server.sending import SnapshotSender
+from raftkv.server.snapshots.sending import SnapshotSender
 from raftkv.server.worker import ThreadWorker
 from raftkv.transport.snapshot_transfer import SnapshotNotAccepted
 from raftkv.transport.wire.snapshot_stream import SnapshotOffer

@@ -10,7 +10,7 @@ import pytest
 
 from raftkv.consensus.types import NO_SNAPSHOT, Index
 from raftkv.errors import SnapshotFailed
-from raftkv.server.throttle import Throttle, TokenBucket
+from raftkv.server.snapshots.throttle import Throttle, TokenBucket
 from tests.server.lone import Reluctant, lone, until
 from tests.server.virtual_time import in_virtual_time
 
@@ -130,7 +130,7 @@ async def test_a_margin_stays_in_the_log(tmp_path: Path) -> None:
 
 @pytest.mark.interpreted
 async def test_large_entries_are_freed_in_steps(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("raftkv.server.snapshots._COMPACTED_BYTES", 25_000)
+    monkeypatch.setattr("raftkv.server.snapshots.snapshots._COMPACTED_BYTES", 25_000)
     async with lone(tmp_path) as node:
         await node.fill(1, 20, value_bytes=10_000)
         log, compact = node.replica.node.log, node.replica.node.compact

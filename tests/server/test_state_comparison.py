@@ -10,11 +10,11 @@ import pytest
 from raftkv.consensus import ConsensusNode
 from raftkv.consensus.types import Membership, NodeId
 from raftkv.errors import StartError
-from raftkv.kv import history
-from raftkv.kv.commands import BatchId, encode_level, encode_put
-from raftkv.kv.machine import KvMachine
-from raftkv.ports import PeerView
-from raftkv.server.state_comparison import EXIT_DIVERGED, StateComparison
+from raftkv.kv.commands.commands import BatchId, encode_level, encode_put
+from raftkv.kv.machine.machine import KvMachine
+from raftkv.kv.store import history
+from raftkv.replica.interfaces import PeerView
+from raftkv.server.monitors.state_comparison import EXIT_DIVERGED, StateComparison
 
 N1, N2, N3 = NodeId("n1"), NodeId("n2"), NodeId("n3")
 

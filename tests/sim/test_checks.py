@@ -17,8 +17,8 @@ from raftkv.consensus.types import (
     Term,
     Write,
 )
-from raftkv.sim.checks import check_transfer_target
-from raftkv.sim.durable import DurableState
+from raftkv.sim.checks.checks import check_transfer_target
+from raftkv.sim.world.durable import DurableState
 
 TOLD = Envelope(GroupId(0), NodeId("n1"), NodeId("n2"), Term(1), TimeoutNow())
 LAST = SnapshotMeta(Index(2), Term(1), 0)

@@ -9,10 +9,16 @@ import pytest
 
 from raftkv.consensus.types import Entry, EntryKind, Index, Term
 from raftkv.sim import play
-from raftkv.sim.durable import DurableState
-from raftkv.sim.files import SimFiles, Tear
+from raftkv.sim.faults.swarm import (
+    DISK_REPLACEMENTS,
+    FOUNDER_FAULT,
+    draw,
+    with_disk_replacements,
+    with_founding,
+)
 from raftkv.sim.run import Simulation
-from raftkv.sim.swarm import DISK_REPLACEMENTS, FOUNDER_FAULT, draw, with_disk_replacements, with_founding
+from raftkv.sim.world.durable import DurableState
+from raftkv.sim.world.files import SimFiles, Tear
 
 NAME = Path("/data/wal-1.log")
 

@@ -7,7 +7,7 @@ from random import Random
 
 import pytest
 
-from raftkv.sim.files import PowerCut, SimFile, SimFiles, Tear
+from raftkv.sim.world.files import PowerCut, SimFile, SimFiles, Tear
 from raftkv.storage.files import LockHeldError
 from tests.scale import scaled
 

@@ -11,12 +11,12 @@ import pytest
 from raftkv.consensus.messages import AppendEntries, Envelope, Heartbeat
 from raftkv.consensus.types import Entry, EntryKind, GroupId, Index, NodeId, Term
 from raftkv.sim import play
-from raftkv.sim.files import SimFiles
-from raftkv.sim.network import Network
-from raftkv.sim.plan import NetworkPlan
+from raftkv.sim.faults.swarm import GRAY_FAULTS, TRIALS, draw, with_gray_failures
 from raftkv.sim.run import Simulation
-from raftkv.sim.swarm import GRAY_FAULTS, TRIALS, draw, with_gray_failures
-from raftkv.sim.world import World
+from raftkv.sim.world.files import SimFiles
+from raftkv.sim.world.network import Network
+from raftkv.sim.world.plan import NetworkPlan
+from raftkv.sim.world.world import World
 
 N1, N2 = NodeId("n1"), NodeId("n2")
 DIRECTORY = Path("/data")

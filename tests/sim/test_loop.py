@@ -8,8 +8,8 @@ from typing import Any
 
 import pytest
 
-from raftkv.sim.loop import VirtualLoop
-from raftkv.sim.world import World
+from raftkv.sim.world.loop import VirtualLoop
+from raftkv.sim.world.world import World
 
 
 async def virtually(seconds: float) -> None:

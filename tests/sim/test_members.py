@@ -9,11 +9,11 @@ import pytest
 from raftkv.consensus.membership import encode_membership
 from raftkv.consensus.types import Entry, EntryKind, Index, Membership, NodeId, Term
 from raftkv.sim import play
-from raftkv.sim.checks import Checks
-from raftkv.sim.operators import draw_change
+from raftkv.sim.checks.checks import Checks
+from raftkv.sim.faults.operators import draw_change
+from raftkv.sim.faults.swarm import MEMBER_CHANGE, draw, with_spares
 from raftkv.sim.run import Simulation
-from raftkv.sim.swarm import MEMBER_CHANGE, draw, with_spares
-from raftkv.sim.world import World
+from raftkv.sim.world.world import World
 
 
 def test_some_seeds_have_spares_and_damage_nothing() -> None:

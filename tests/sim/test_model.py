@@ -5,9 +5,8 @@ from __future__ import annotations
 import pytest
 
 from raftkv.consensus.invariants import InvariantBroken
-from raftkv.kv import work
-from raftkv.kv.client_tokens import client_token
-from raftkv.kv.commands import (
+from raftkv.kv.commands import cost
+from raftkv.kv.commands.commands import (
     BatchId,
     Compare,
     Relation,
@@ -29,9 +28,10 @@ from raftkv.kv.commands import (
     encode_tick,
     encode_txn,
 )
-from raftkv.kv.levels import FEATURE_LEVEL
-from raftkv.kv.machine import KvMachine
-from raftkv.sim.reference import Reference
+from raftkv.kv.commands.features import FEATURE_LEVEL
+from raftkv.kv.commands.idempotency_numbers import client_token
+from raftkv.kv.machine.machine import KvMachine
+from raftkv.sim.checks.reference import Reference
 
 CLIENT = "0123456789abcdef" * 2
 COUNT = encode_once("token", b"print", encode_increment(b"n", 2))
@@ -128,7 +128,7 @@ COSTLY = [
 ]
 
 
-@pytest.mark.parametrize("work_limit", range(0, 2 * work.RANGE + 150, 7))
+@pytest.mark.parametrize("work_limit", range(0, 2 * cost.RANGE + 150, 7))
 @pytest.mark.parametrize("together", [1, 3, len(COSTLY)])
 def test_it_knows_what_commands_cost(work_limit: int, together: int) -> None:
     """... to the step, by themselves and with others in their entry."""

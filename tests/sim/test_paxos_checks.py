@@ -6,8 +6,8 @@ import pytest
 
 from raftkv.consensus.invariants import InvariantBroken
 from raftkv.consensus.types import Entry, EntryKind, Index, NodeId, Term
-from raftkv.sim.paxos_checks import PaxosChecks
-from raftkv.sim.world import World
+from raftkv.sim.checks.paxos_checks import PaxosChecks
+from raftkv.sim.world.world import World
 
 A, B, C = NodeId("a"), NodeId("b"), NodeId("c")
 VOTERS = [(A, B, C)]

@@ -9,8 +9,8 @@ from click.testing import CliRunner
 
 from raftkv.cli import main
 from raftkv.sim import Report, play
-from raftkv.sim.plan import ScheduledFault
 from raftkv.sim.shrink import shrink
+from raftkv.sim.world.plan import ScheduledFault
 from tests.mutants.mutant import find_seed
 from tests.mutants.table import MUTANTS
 

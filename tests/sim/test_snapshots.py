@@ -19,14 +19,14 @@ from raftkv.consensus.types import (
     Term,
     Write,
 )
-from raftkv.kv.commands import BatchId, encode_delete, encode_put
-from raftkv.kv.machine import KvMachine
-from raftkv.sim.durable import DurableState
-from raftkv.sim.files import SimFiles, Tear
-from raftkv.sim.network import Network
-from raftkv.sim.plan import NetworkPlan
-from raftkv.sim.reference import Reference
-from raftkv.sim.world import World
+from raftkv.kv.commands.commands import BatchId, encode_delete, encode_put
+from raftkv.kv.machine.machine import KvMachine
+from raftkv.sim.checks.reference import Reference
+from raftkv.sim.world.durable import DurableState
+from raftkv.sim.world.files import SimFiles, Tear
+from raftkv.sim.world.network import Network
+from raftkv.sim.world.plan import NetworkPlan
+from raftkv.sim.world.world import World
 from raftkv.storage.segment import FileOwner
 from raftkv.storage.snapshot import DamagedSnapshotError, snapshot_name
 from raftkv.storage.snapshot_files import SnapshotFiles

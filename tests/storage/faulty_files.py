@@ -7,7 +7,7 @@ from collections.abc import Iterable
 from pathlib import Path
 from random import Random
 
-from raftkv.sim.files import SimFiles, Tear, split
+from raftkv.sim.world.files import SimFiles, Tear, split
 
 __all__ = ["FaultyFiles", "Tear", "split"]
 

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from raftkv.errors import StartError
-from raftkv.sim.files import SimLock
+from raftkv.sim.world.files import SimLock
 from raftkv.storage.datadir import lock_data_dir
 from raftkv.storage.disk import OsFiles
 from tests.storage.faulty_files import FaultyFiles

@@ -12,9 +12,9 @@ from queue import Empty, SimpleQueue
 
 import pytest
 
-from raftkv import ports
 from raftkv.consensus.types import Index
 from raftkv.errors import StartError
+from raftkv.replica import interfaces
 from raftkv.storage.disk import Disk, OsFiles
 from tests.storage.faulty_files import FaultyFiles, Tear
 from tests.storage.samples import DIRECTORY, G0, apply, entry, indexes, open_wal, write
@@ -63,7 +63,7 @@ class Owner:
 
 def test_it_is_a_storage() -> None:
     owner = Owner(FaultyFiles())
-    storage: ports.Storage = owner.disk
+    storage: interfaces.Storage = owner.disk
     assert storage is owner.disk
     owner.disk.close()
 

@@ -11,9 +11,9 @@ import pytest
 from raftkv.consensus.membership import encode_membership
 from raftkv.consensus.types import EntryKind, HardState, Index, Membership, NodeId, SnapshotMeta, Term
 from raftkv.errors import StartError
-from raftkv.kv.machine import KvMachine
-from raftkv.sim.files import PowerCut, SimFiles, Tear
-from raftkv.storage.founding import (
+from raftkv.kv.machine.machine import KvMachine
+from raftkv.sim.world.files import PowerCut, SimFiles, Tear
+from raftkv.storage.bootstrap import (
     STARTING_DATA_NAME,
     NewCluster,
     begin_log,

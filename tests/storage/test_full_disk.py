@@ -10,7 +10,7 @@ import pytest
 
 from raftkv.consensus.types import Index, NodeId
 from raftkv.errors import StartError
-from raftkv.sim.files import PowerCut
+from raftkv.sim.world.files import PowerCut
 from raftkv.storage.datadir import Reserve
 from raftkv.storage.disk import OsFiles
 from raftkv.storage.identity import NodeIdentity, read_identity, write_identity

@@ -14,7 +14,7 @@ import pytest
 
 from raftkv.consensus.types import Index, NodeId, SnapshotMeta, Term
 from raftkv.errors import StartError
-from raftkv.sim.files import PowerCut, SimFiles, Tear
+from raftkv.sim.world.files import PowerCut, SimFiles, Tear
 from raftkv.storage.disk import OsFiles
 from raftkv.storage.segment import FileOwner
 from raftkv.storage.snapshot import (

@@ -13,7 +13,7 @@ import pytest
 
 from raftkv.consensus.types import Entry, HardState, Index, NodeId, SnapshotMeta, Term
 from raftkv.errors import StartError
-from raftkv.sim.files import PowerCut, SimFiles, Tear
+from raftkv.sim.world.files import PowerCut, SimFiles, Tear
 from raftkv.storage.recovery import RecoveredLog
 from raftkv.storage.segment import FileOwner
 from raftkv.storage.snapshot_files import SnapshotFiles

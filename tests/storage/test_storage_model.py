@@ -17,7 +17,7 @@ from hypothesis.stateful import RuleBasedStateMachine, initialize, precondition,
 
 from raftkv.consensus.types import Entry, HardState, Index, NodeId, SnapshotMeta, Term, Write
 from raftkv.errors import StartError
-from raftkv.sim.files import PowerCut, SimFiles, Tear
+from raftkv.sim.world.files import PowerCut, SimFiles, Tear
 from raftkv.storage.inspect import verify
 from raftkv.storage.recovery import NO_HARD_STATE
 from tests.scale import examples

@@ -8,7 +8,7 @@ import pytest
 
 from raftkv.consensus.types import NO_SNAPSHOT, GroupId, Index, NodeId, SnapshotMeta
 from raftkv.errors import StartError
-from raftkv.sim.files import PowerCut, SimFiles, Tear
+from raftkv.sim.world.files import PowerCut, SimFiles, Tear
 from raftkv.storage.inspect import dump
 from raftkv.storage.record import Commit, RecordType, encode_commit
 from raftkv.storage.recovery import RecoveredLog, Recovery

@@ -11,7 +11,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from raftkv.certificate_names import common_name, is_node
+from raftkv.base.certificate_names import common_name, is_node
 from raftkv.testing.certificates import Issued, TrialCa
 from raftkv.transport.tls.certificates import CertificateError, TlsFiles, load
 from raftkv.transport.tls.reloading import Certificates
@@ -74,7 +74,7 @@ def replace(files: TlsFiles, issued: Issued) -> None:
 @pytest.mark.slow
 async def test_changed_files_are_loaded(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Broken ones aren't, and the log says why."""
-    monkeypatch.setattr("raftkv.secret_files._LOOK_S", 0.01)
+    monkeypatch.setattr("raftkv.base.secret_files._LOOK_S", 0.01)
     files = files_of(TrialCa(tmp_path).issue_node([HOST], days=30))
     found = Certificates(files, HOST)
     first = found.current
@@ -178,7 +178,7 @@ async def test_a_certificate_is_loaded_once_it_is_valid(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The CA's clock is ahead. The failure is logged once."""
-    monkeypatch.setattr("raftkv.secret_files._LOOK_S", 0.02)
+    monkeypatch.setattr("raftkv.base.secret_files._LOOK_S", 0.02)
     monkeypatch.setattr("raftkv.transport.tls.reloading._CLOCKS_DIFFER_S", 0)
     authority = Minimal("ca")
     found = Certificates(install(tmp_path, [Minimal("node", authority)], [authority]), HOST)

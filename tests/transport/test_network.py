@@ -19,7 +19,7 @@ from aiohttp import web
 from raftkv.consensus.messages import AppendEntries
 from raftkv.consensus.types import Entry, EntryKind, Index, NodeId, Term
 from raftkv.errors import StartError
-from raftkv.ports import Transport
+from raftkv.replica.interfaces import Transport
 from raftkv.transport.limits import LinkLimits
 from tests.logs import capture_logs
 from tests.transport.nodes import (

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from raftkv.kv import commands, results
-from raftkv.kv.commands import BatchId
-from raftkv.kv.machine import KvMachine
-from raftkv.kv.store import Item as StoreItem
+from raftkv.kv.commands import commands, results
+from raftkv.kv.commands.commands import BatchId
+from raftkv.kv.machine.machine import KvMachine
+from raftkv.kv.store.store import Item as StoreItem
 from raftkv.verify.history import (
     Action,
     Cas,

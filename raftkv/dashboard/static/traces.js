@@ -1,4 +1,4 @@
-// Recorded simulations, step by step. The format is that of sim/story.py.
+// Recorded simulations, step by step. The format is that of sim/world/story.py.
 
 import {
   button,

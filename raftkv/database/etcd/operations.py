@@ -11,23 +11,23 @@ from typing import TYPE_CHECKING, Any
 
 import msgpack
 
+from raftkv.database.auth.permissions import Action
 from raftkv.database.etcd.versions import Versions
 from raftkv.database.large_requests import TimeSlice
-from raftkv.database.permissions import Action
 from raftkv.database.rejections import rejection
 from raftkv.errors import CrossShard, Outcome, RaftkvError, TooCostly, TooLarge
-from raftkv.kv.etcd.commands import EtcdStep, Operation, encode
-from raftkv.kv.etcd.execution import SHARDED
-from raftkv.kv.etcd.ranges import Pair, Query, Selection
-from raftkv.kv.etcd.state import Phase
-from raftkv.kv.etcd.txn import EtcdTxn
-from raftkv.kv.history import Change
-from raftkv.kv.levels import FEATURES
-from raftkv.kv.machine import KvMachine
-from raftkv.kv.results import EtcdResult, LeaseResult, TxnResult
-from raftkv.kv.row import Item
-from raftkv.kv.txn import TxnFailed
-from raftkv.kv.work import MAX_DELETED, BudgetExceeded, Work
+from raftkv.kv.commands.cost import MAX_DELETED, BudgetExceeded, Work
+from raftkv.kv.commands.etcd import EtcdStep, Operation, encode
+from raftkv.kv.commands.features import FEATURES
+from raftkv.kv.commands.results import EtcdResult, LeaseResult, TxnResult
+from raftkv.kv.machine.etcd.execution import SHARDED
+from raftkv.kv.machine.etcd.ranges import Pair, Query, Selection
+from raftkv.kv.machine.etcd.state import Phase
+from raftkv.kv.machine.etcd.txn import EtcdTxn
+from raftkv.kv.machine.machine import KvMachine
+from raftkv.kv.machine.txn import TxnFailed
+from raftkv.kv.store.history import Change
+from raftkv.kv.store.row import Item
 
 if TYPE_CHECKING:
     from raftkv.database.database import Database

@@ -10,8 +10,8 @@ from itertools import chain
 
 from raftkv.database.large_requests import TimeSlice
 from raftkv.errors import TooManyRequests
-from raftkv.kv.machine import KvMachine
-from raftkv.kv.row import revisions_of
+from raftkv.kv.machine.machine import KvMachine
+from raftkv.kv.store.row import revisions_of
 
 _RUN_ROWS = 1_500  # sorted at once
 

@@ -13,11 +13,11 @@ from contextlib import ExitStack, contextmanager
 from functools import cache, wraps
 from typing import Any
 
-from raftkv.client.kv import KvCalls, TxnBuilder
-from raftkv.client.leases import KeptLease, LeaseCalls
-from raftkv.client.locks import Held, LockCalls
-from raftkv.client.partitions import Partitions
-from raftkv.client.services import ServiceCalls
+from raftkv.client.calls.kv import KvCalls, TxnBuilder
+from raftkv.client.calls.leases import KeptLease, LeaseCalls
+from raftkv.client.recipes.locks import Held, LockCalls
+from raftkv.client.recipes.partitions import Partitions
+from raftkv.client.recipes.services import ServiceCalls
 from raftkv.errors import RaftkvError
 from raftkv.sim.programs.formatting import call_text, error_text, result_text, short
 from raftkv.sim.programs.host import ProgramLoop

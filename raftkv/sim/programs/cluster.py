@@ -14,19 +14,19 @@ from raftkv.config import Config
 from raftkv.consensus.ready import Ready
 from raftkv.consensus.types import Entry, Timing
 from raftkv.database import Database
-from raftkv.kv.lease import Leases
+from raftkv.kv.store.lease import Leases
 from raftkv.server.environment import FrontEnd, Intervals
-from raftkv.server.real import limits_of
+from raftkv.server.os_environment import limits_of
 from raftkv.server.runtime import NodeRuntime
-from raftkv.sim.checked_node import CheckedNode
-from raftkv.sim.checks import Checks
-from raftkv.sim.environment import SimFrontEnd
-from raftkv.sim.loop import VirtualLoop
-from raftkv.sim.plan import FeaturesPlan, Plan, SnapshotPlan
+from raftkv.sim.checks.checks import Checks
+from raftkv.sim.checks.reference import Reference
+from raftkv.sim.node.checked_node import CheckedNode
+from raftkv.sim.node.environment import SimFrontEnd
+from raftkv.sim.node.server import SimServer
 from raftkv.sim.programs.host import HostLoop
-from raftkv.sim.reference import Reference
 from raftkv.sim.run import Simulation
-from raftkv.sim.server import SimServer
+from raftkv.sim.world.loop import VirtualLoop
+from raftkv.sim.world.plan import FeaturesPlan, Plan, SnapshotPlan
 
 if TYPE_CHECKING:
     from raftkv.sim.programs.run import ProgramRun

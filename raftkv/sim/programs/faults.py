@@ -15,14 +15,14 @@ from functools import partial
 from random import Random
 from typing import TYPE_CHECKING
 
+from raftkv.base.durations import seconds
 from raftkv.consensus.types import NodeId
-from raftkv.durations import seconds
-from raftkv.sim.plan import ScheduledFault
+from raftkv.sim.node.server import SimServer
 from raftkv.sim.programs.host import ProgramLoop
 from raftkv.sim.programs.processes import Process
 from raftkv.sim.programs.sockets import Manner, Proxy
-from raftkv.sim.server import SimServer
-from raftkv.sim.world import Call
+from raftkv.sim.world.plan import ScheduledFault
+from raftkv.sim.world.world import Call
 
 if TYPE_CHECKING:
     from raftkv.sim.programs.run import ProgramRun

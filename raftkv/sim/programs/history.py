@@ -15,7 +15,7 @@ from raftkv.client import operations, results
 from raftkv.client.encoding import data_bytes, key_bytes
 from raftkv.database import prefix_end
 from raftkv.errors import ConditionFailed, Outcome, RaftkvError
-from raftkv.sim.world import World
+from raftkv.sim.world.world import World
 from raftkv.verify import history
 
 Range = tuple[bytes, bytes | None]

@@ -12,7 +12,7 @@ from types import AsyncGeneratorType, CoroutineType, GeneratorType
 from typing import TYPE_CHECKING, Any, NoReturn
 
 from raftkv.errors import RaftkvError
-from raftkv.sim.loop import VirtualLoop
+from raftkv.sim.world.loop import VirtualLoop
 
 if TYPE_CHECKING:
     from raftkv.sim.programs.run import ProgramRun

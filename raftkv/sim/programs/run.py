@@ -19,8 +19,8 @@ from typing import Any, NoReturn
 
 from structlog import DropEvent
 
+from raftkv.base.logs import redirected
 from raftkv.client.client import ENDPOINTS_VARIABLE, AsyncClient
-from raftkv.logs import redirected
 from raftkv.sim.programs.cluster import SimCluster
 from raftkv.sim.programs.conditions import Conditions, RunFailure, summary
 from raftkv.sim.programs.faults import ProgramFaults
@@ -30,8 +30,8 @@ from raftkv.sim.programs.processes import Process
 from raftkv.sim.programs.sim import Sim
 from raftkv.sim.programs.sockets import Sockets
 from raftkv.sim.report import gc_disabled
-from raftkv.sim.story import Story
-from raftkv.sim.world import World
+from raftkv.sim.world.story import Story
+from raftkv.sim.world.world import World
 
 Test = Callable[[Sim], Awaitable[object]]
 

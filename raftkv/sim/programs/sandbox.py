@@ -247,7 +247,7 @@ def _is_tool() -> bool:
     """Whether the running callback of the event loop is within one of ``_TOOLS``."""
     for frame, _ in traceback.walk_stack(sys._getframe()):
         module = str(frame.f_globals.get("__name__"))
-        if module == "raftkv.sim.loop":
+        if module == "raftkv.sim.world.loop":
             break
         if module.partition(".")[0] in _TOOLS:
             return True

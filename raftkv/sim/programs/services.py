@@ -13,10 +13,10 @@ from functools import partial
 from typing import Any
 
 from raftkv.errors import Outcome, RaftkvError
-from raftkv.sim.loop import settle
 from raftkv.sim.programs.formatting import call_text, error_text, short
 from raftkv.sim.programs.host import ProgramLoop
-from raftkv.sim.story import StoryStep
+from raftkv.sim.world.loop import settle
+from raftkv.sim.world.story import StoryStep
 
 
 class ServiceError(RaftkvError, ConnectionError):

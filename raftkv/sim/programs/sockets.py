@@ -15,8 +15,8 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any, Literal
 
-from raftkv.sim.loop import VirtualLoop, settle
-from raftkv.sim.world import Call, World
+from raftkv.sim.world.loop import VirtualLoop, settle
+from raftkv.sim.world.world import Call, World
 
 Manner = Literal["closes", "drops", "answers"]
 

@@ -12,9 +12,9 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from raftkv.certificate_names import NODE_URI, Certificate, common_name, is_node
+from raftkv.base.certificate_names import NODE_URI, Certificate, common_name, is_node
+from raftkv.base.tls_contexts import new_context
 from raftkv.errors import one_line
-from raftkv.tls_contexts import new_context
 from raftkv.transport.tls.verified import Authorities, NodeContext, VerifiedConnections
 
 _STEPS = 8  # of a handshake; it takes three

@@ -15,7 +15,7 @@ from collections import deque
 from collections.abc import Callable
 from time import perf_counter
 
-from raftkv.logs import get_logger
+from raftkv.base.logs import get_logger
 from raftkv.transport.rejection_log import RejectionLog
 from raftkv.transport.tls.certificates import reason_of
 from raftkv.transport.tls.connection import TlsConnection

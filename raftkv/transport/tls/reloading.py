@@ -8,8 +8,8 @@ from __future__ import annotations
 import time
 from datetime import UTC, datetime
 
-from raftkv.logs import get_logger
-from raftkv.secret_files import SecretFiles
+from raftkv.base.logs import get_logger
+from raftkv.base.secret_files import SecretFiles
 from raftkv.transport.tls.certificates import Contexts, TlsFiles, load
 from raftkv.transport.tls.verified import VerifiedConnections
 

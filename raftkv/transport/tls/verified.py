@@ -12,7 +12,7 @@ import time
 from math import inf
 from typing import NamedTuple
 
-from raftkv.logs import get_logger
+from raftkv.base.logs import get_logger
 
 logger = get_logger(__name__)
 

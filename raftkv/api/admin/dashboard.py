@@ -1,0 +1,109 @@
+"""``/ui``: the dashboard; and ``/v1/overview``, which it asks each node for twice a second."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Any
+
+import orjson
+
+from raftkv import dashboard
+from raftkv.api.http.audit import RECORD
+from raftkv.api.http.origin_check import member_origins
+from raftkv.api.http.parameters import flag, string
+from raftkv.api.http.request import Request
+from raftkv.api.http.response import Response
+from raftkv.api.http.routes import Returns, Routes, json_only
+from raftkv.api.http.schema import text
+from raftkv.database.auth.permissions import ADMINISTRATOR, KEY_ACTIONS
+from raftkv.database.auth.sessions import Session
+from raftkv.database.rejections import text_or_base64
+from raftkv.errors import NotFound
+
+routes = Routes("nodes")
+
+_RECENT_S = 5.0
+_FILE = string("file", "The file's name", text(pattern=r"^[a-z]+\.(js|css|svg)$"), location="path")
+_ALL_EVENTS = flag("all_events", f"Also return events that are older than {_RECENT_S:g} seconds")
+_GROUPS = flag("groups", "Also ask all groups, and return those that don't answer")
+_GROUPS_TIMEOUT_S = 1.0
+_OF_PEERS = ("role", "term", "leader", "commit_index", "last_applied", "disk_full")
+
+
+@routes.add("GET /ui", returns=Returns("The page", {"text/html": {}}), ignores_query=True, is_open=True)
+async def get_dashboard(request: Request) -> Response:
+    """Open the dashboard.
+
+    The page has no data. If the cluster requires credentials, it asks for them.
+    """
+    return Response(*dashboard.page(member_origins(request.database.service)))
+
+
+@routes.add(
+    "GET /ui/{file}",
+    _FILE,
+    returns=Returns("The file", {"*/*": {}}),
+    errors=(NotFound,),
+    ignores_query=True,
+    is_open=True,
+)
+async def get_dashboard_file(request: Request) -> Response:
+    """Download a script or style sheet of the dashboard."""
+    if not request[_FILE]:
+        return Response(*dashboard.page(member_origins(request.database.service)))
+    if (found := dashboard.file(request[_FILE])) is None:
+        raise NotFound("there is no such file; the dashboard is at /ui")
+    return Response(*found)
+
+
+@routes.add(
+    "GET /v1/overview",
+    _ALL_EVENTS,
+    _GROUPS,
+    returns=json_only("The overview", {"type": "object"}),
+    shows_state=True,
+)
+async def get_overview(request: Request) -> Response:
+    """Show this node, its peers, recent events, and the user's permissions.
+
+    For the dashboard: the format may change.
+    """
+    database, service = request.database, request.database.service
+    histograms, table = service.histograms, database.sharding.table
+    overview = {
+        **service.brief_status(),
+        "peers": [
+            {
+                "node": peer.node,
+                "url": peer.client_url,
+                "connected": peer.connected,
+                "age_ms": peer.status_age_ms,
+            }
+            | {name: (peer.status or {}).get(name) for name in _OF_PEERS}
+            for peer in service.peers()
+        ],
+        "commits": sum(histograms.commit.counts),
+        "commit_s": histograms.commit.sum,
+        "group": database.sharding.shards and database.sharding.shards.group,
+        "shards_version": 0 if table is None else table.version,
+        **histograms.timeline.recent(float("inf") if request[_ALL_EVENTS] else _RECENT_S),
+        "user": _user_fields(database.session),
+    }
+    if request[_GROUPS]:
+        deadline = asyncio.get_running_loop().time() + _GROUPS_TIMEOUT_S
+        overview["silent_groups"] = await database.sharding.silent_groups(deadline)
+    if not request[_ALL_EVENTS]:
+        request.http[RECORD].is_written = True  # a page's first request is enough
+    return Response({"Content-Type": "application/json", "Cache-Control": "no-store"}, orjson.dumps(overview))
+
+
+def _user_fields(session: Session | None) -> dict[str, Any]:
+    access = ADMINISTRATOR if session is None else session.access
+    permissions = {
+        action.value: [
+            text_or_base64("start", start) | ({} if end is None else text_or_base64("end", end))
+            for start, end in access.ranges(action)
+        ]
+        for action in KEY_ACTIONS
+    }
+    return {"name": session and session.user, "is_admin": access.is_admin, "permissions": permissions}

@@ -1,0 +1,126 @@
+"""``/v1/groups`` and ``/v1/moves``: add and remove groups, and move shards between them. The home cluster
+does that, whichever node is asked.
+"""
+
+from __future__ import annotations
+
+from raftkv.api.admin.shards import TABLE, TABLE_FIELDS, table_fields
+from raftkv.api.http.parameters import TIMEOUT, WRITE_ERRORS, Errors, flag, integer, string
+from raftkv.api.http.request import Request
+from raftkv.api.http.response import Response, json_response
+from raftkv.api.http.routes import Routes, fields, json_only
+from raftkv.api.http.schema import FLAG, array, component, number, record, text
+from raftkv.errors import BadRequest, ChangeRefused, NotFound
+from raftkv.kv.machine.owners import Table
+from raftkv.kv.store.ring import SHARDS
+
+routes = Routes("groups")
+
+_NAME = string("name", "The group's name", text(), location="path", component="GroupName")
+_SHARD = integer("shard", 0, SHARDS - 1, 0, "The shard", location="path", component="Shard")
+_URLS = array(text())
+_DRY_RUN = flag("dry_run", "Only return the table with the moves")
+_ERRORS: Errors = (NotFound, ChangeRefused, *WRITE_ERRORS)
+_CHANGED = json_only("The table after the change", TABLE)
+
+
+@routes.add(
+    "POST /v1/groups",
+    TIMEOUT,
+    body=fields(component("NewGroup", record({"name": text(), "urls": _URLS}))),
+    returns=_CHANGED,
+    errors=(ChangeRefused, *WRITE_ERRORS),
+)
+async def add_group(request: Request) -> Response:
+    """Add an empty cluster to the store.
+
+    It gets keys when you rebalance.
+    """
+    body = await request.document()
+    return _changed(
+        await request.database.shard_admin.add(body["name"], _urls(body["urls"]), request.deadline)
+    )
+
+
+@routes.add("DELETE /v1/groups/{name}", _NAME, TIMEOUT, returns=_CHANGED, errors=_ERRORS)
+async def remove_group(request: Request) -> Response:
+    """Move all shards away from a group, and remove it when that is done."""
+    return _changed(await request.database.shard_admin.remove(request[_NAME], request.deadline))
+
+
+@routes.add("POST /v1/moves", _DRY_RUN, TIMEOUT, returns=_CHANGED, errors=(NotFound, *WRITE_ERRORS))
+async def rebalance(request: Request) -> Response:
+    """Give all groups equally many shards, by the fewest moves.
+
+    In the response, the shards that move have the new group as `wanted`.
+    """
+    table = await request.database.shard_admin.rebalance(request.deadline, dry_run=request[_DRY_RUN])
+    return _changed(table)
+
+
+@routes.add(
+    "PUT /v1/moves/{shard}",
+    _SHARD,
+    TIMEOUT,
+    body=fields(component("Destination", record({"to": text()}))),
+    returns=_CHANGED,
+    errors=(NotFound, *WRITE_ERRORS),
+)
+async def move_shard(request: Request) -> Response:
+    """Move a shard to another group."""
+    to = (await request.document())["to"]
+    return _changed(await request.database.shard_admin.move(request[_SHARD], to, request.deadline))
+
+
+@routes.add("DELETE /v1/moves/{shard}", _SHARD, TIMEOUT, returns=_CHANGED, errors=_ERRORS)
+async def abort_move(request: Request) -> Response:
+    """Leave a shard where it is, unless it has moved already."""
+    return _changed(await request.database.shard_admin.abort(request[_SHARD], request.deadline))
+
+
+@routes.add(
+    "POST /v1/shards/confirm",
+    TIMEOUT,
+    body=fields(
+        component(
+            "Confirmation",
+            record(optional={"replace": FLAG, "groups": {"type": "object", "additionalProperties": _URLS}}),
+        ),
+        required=False,
+    ),
+    returns=json_only(
+        "The table after the change",
+        component("Confirmed", record({**TABLE_FIELDS, "incomplete_shards": array(number(0, SHARDS - 1))})),
+    ),
+    errors=_ERRORS,
+    confirms_groups=True,
+)
+async def confirm_groups(request: Request) -> Response:
+    """Have restored groups serve again.
+
+    Send it to the home cluster. `groups` has the URLs of the groups that are at new addresses, by name.
+    With `replace`, the restored groups take the places of the old ones, for good. Without it, all groups must
+    be restored ones, and they become a separate store.
+
+    `incomplete_shards` lack keys, as they were in another group when the backup was made.
+    """
+    admin, body = request.database.shard_admin, await request.document()
+    named = body.get("groups", {})
+    if not isinstance(named, dict):
+        raise BadRequest('groups must be an object, such as {"g2": ["http://10.0.0.4:8001"]}')
+    addresses = {str(name): _urls(urls) for name, urls in named.items()}
+    done = await admin.confirm(request.deadline, replace=body.get("replace", False), addresses=addresses)
+    return json_response({**table_fields(done.table), "incomplete_shards": done.incomplete})
+
+
+def _urls(given: object) -> list[str]:
+    """Of a group's nodes. Raises ``BadRequest``."""
+    if not isinstance(given, list) or not given:
+        raise BadRequest("name at least one node of the group, in a list of URLs")
+    if not all(isinstance(url, str) and url.startswith(("http://", "https://")) for url in given):
+        raise BadRequest("the URL of a node begins with http:// or https://")
+    return given
+
+
+def _changed(table: Table) -> Response:
+    return json_response(table_fields(table))

@@ -1,0 +1,185 @@
+"""``GET /metrics``: the node's status and histograms in the format of Prometheus."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence
+from functools import partial
+from itertools import accumulate
+from typing import Any
+
+from prometheus_client import CollectorRegistry, ProcessCollector, generate_latest
+from prometheus_client.core import (
+    CounterMetricFamily,
+    GaugeMetricFamily,
+    HistogramMetricFamily,
+    InfoMetricFamily,
+    Metric,
+)
+from prometheus_client.exposition import CONTENT_TYPE_PLAIN_0_0_4
+from prometheus_client.registry import Collector
+
+from raftkv import __version__
+from raftkv.api.http.request import Request
+from raftkv.api.http.response import Response
+from raftkv.api.http.routes import Returns, Routes
+from raftkv.api.http.schema import text
+from raftkv.base.metrics import Histogram, NodeHistograms
+from raftkv.database import Database
+from raftkv.database.reads import Statistics
+from raftkv.database.sharding.shard_load import Load
+
+routes = Routes("nodes")
+
+PREFIX = "raftkv_"
+ROLES = ("follower", "pre_candidate", "candidate", "leader")
+
+
+@routes.add(
+    "GET /metrics",
+    returns=Returns("In the format of Prometheus", {CONTENT_TYPE_PLAIN_0_0_4: text()}),
+    shows_state=True,
+)
+async def get_metrics(request: Request) -> Response:
+    """Metrics of this node."""
+    # NB: not the library's global registry: a process may have several nodes.
+    registry = CollectorRegistry()
+    ProcessCollector(registry=registry)
+    database = request.database
+    shards = None if database.sharding.shards is None else await database.sharding.load.read()
+    registry.register(_NodeCollector(database, shards))
+    return Response({"Content-Type": CONTENT_TYPE_PLAIN_0_0_4}, generate_latest(registry))
+
+
+class _NodeCollector(Collector):
+    def __init__(self, database: Database, shards: Sequence[Load] | None) -> None:
+        """``shards``: None: the store isn't sharded."""
+        self._database = database
+        self._shards = shards
+
+    def collect(self) -> Iterator[Metric]:
+        service = self._database.service
+        yield InfoMetricFamily(
+            PREFIX + "node", "This node.", {"node": service.node_id, "version": __version__}
+        )
+        yield from _of_histograms(service.histograms)
+        yield from _of_status(service.status())
+        yield from _of_store(self._database.statistics(), self._database.quota_bytes)
+        if self._shards is not None:
+            yield from _of_shards(self._shards)
+
+
+def _of_histograms(histograms: NodeHistograms) -> Iterator[Metric]:
+    requests = HistogramMetricFamily(
+        PREFIX + "request_seconds",
+        "Duration of requests, including the time they waited. Streams aren't included.",
+        labels=("method", "route"),
+    )
+    for (method, route), histogram in sorted(histograms.requests.items()):
+        requests.add_metric((method, route), _buckets(histogram), histogram.sum)
+    yield requests
+    yield _counter("request_errors", "Errors by code.", histograms.errors, by="code")
+    for name, description, histogram in (
+        ("batch_commands", "Commands in a log entry of this node.", histograms.batch),
+        ("commit_seconds", "Time until a batch is replicated and applied.", histograms.commit),
+        ("apply_seconds", "Time to apply the committed entries of a turn.", histograms.apply),
+        ("turn_seconds", "Time that the node works without a pause.", histograms.turn),
+        ("fsync_seconds", "Duration of fdatasync of the log.", histograms.fsync),
+        ("loop_late_seconds", "Delay of the event loop's timers.", histograms.loop_late),
+        ("gc_pause_seconds", "Duration of garbage collections.", histograms.gc_pause),
+    ):
+        buckets = _buckets(histogram)
+        yield HistogramMetricFamily(PREFIX + name, description, buckets=buckets, sum_value=histogram.sum)
+    yield _counter("elections", "Elections that this node started.", histograms.elections)
+    yield _counter("leader_changes", "Changes of the leader that this node saw.", histograms.leader_changes)
+    yield _counter(
+        "task_failures",
+        "Failures of background tasks, which are restarted.",
+        histograms.task_failures,
+        by="task",
+    )
+
+
+def _buckets(histogram: Histogram) -> list[tuple[str, float]]:
+    return list(zip([*map(str, histogram.bounds), "+Inf"], accumulate(histogram.counts), strict=True))
+
+
+def _of_status(status: Mapping[str, Any]) -> Iterator[Metric]:
+    roles = {role: role == status["role"] for role in ROLES}
+    yield _gauge("role", "1 for the current role of this node.", roles, by="role")
+    yield _gauge("has_leader", "1 if this node knows a leader.", status["leader"] is not None)
+    yield _gauge("term", "Current term.", status["term"])
+    yield _gauge("last_index", "Index of the last log entry.", status["last_index"])
+    yield _gauge("commit_index", "Index of the last committed entry.", status["commit_index"])
+    yield _gauge("applied_index", "Index of the last applied entry.", status["last_applied"])
+    if status["staleness_ms"] is not None:
+        yield _gauge("staleness_seconds", "How old a stale read may be.", status["staleness_ms"] / 1000)
+    yield _gauge("disk_full", "1 if this node is short of disk space.", status.get("disk_full", False))
+    yield _gauge("log_stuck", "1 if the leader can't commit its entries.", status.get("log_stuck", False))
+    differs = status["alarm"] is not None
+    yield _gauge("data_differs", "1 if this node's data differs from another member's.", differs)
+    if (expires_s := status.get("certificate_expires_s")) is not None:
+        yield _gauge(
+            "certificate_expiry_timestamp_seconds",
+            "When the TLS certificate or one of its CAs expires, in Unix time.",
+            expires_s,
+        )
+    waiting = {**status["waiting"], "disk": status["disk"]["waiting"]}
+    yield _gauge("waiting", "Pending requests and changes, by kind.", waiting, by="kind")
+    yield _gauge("log_entries", "Log entries in memory.", status["log"]["entries"])
+    connected = {peer: link["connected"] for peer, link in status["links"].items()}
+    yield _gauge("peer_connected", "1 if the connection to the peer is up.", connected, by="peer")
+    yield _counter(
+        "peer_dropped_messages",
+        "Messages to the peer that couldn't be sent.",
+        status["dropped_messages"],
+        by="peer",
+    )
+    lag = {
+        peer: status["last_index"] - progress["match_index"]
+        for peer, progress in status.get("peers", {}).items()
+    }
+    yield _gauge(
+        "peer_lag_entries", "On the leader: entries that the peer hasn't acknowledged.", lag, by="peer"
+    )
+
+
+def _of_store(store: Statistics, quota_bytes: float) -> Iterator[Metric]:
+    yield _gauge("revision", "Current revision of the store.", store.revision)
+    yield _gauge("keys", "Number of keys.", store.keys)
+    yield _gauge("store_bytes", "Size of keys and values, as the quota counts them.", store.size_bytes)
+    yield _gauge("quota_bytes", "How large the store may become; +Inf without a limit.", quota_bytes)
+    yield _gauge("leases", "Number of leases.", store.leases)
+    yield _gauge("watchers", "Watches on this node.", store.watchers)
+
+
+def _of_shards(loads: Sequence[Load]) -> Iterator[Metric]:
+    """Only shards that this node has something to tell about."""
+    by_shard = {str(shard): load for shard, load in enumerate(loads) if any(load)}
+    requests = {shard: load.requests for shard, load in by_shard.items()}
+    keys = {shard: load.keys for shard, load in by_shard.items()}
+    sizes = {shard: load.bytes for shard, load in by_shard.items()}
+    yield _counter(
+        "shard_requests", "Reads and writes of keys, by shard, without lists.", requests, by="shard"
+    )
+    yield _gauge("shard_keys", "Number of keys, by shard.", keys, by="shard")
+    yield _gauge("shard_bytes", "Size of keys and values, by shard.", sizes, by="shard")
+
+
+def _metric(
+    family: type[GaugeMetricFamily | CounterMetricFamily],
+    name: str,
+    description: str,
+    value: float | Mapping[str, float],
+    *,
+    by: str = "",
+) -> Metric:
+    """``value``: one number, or one for each value of the label ``by``."""
+    if not isinstance(value, Mapping):
+        return family(PREFIX + name, description, value)
+    metric = family(PREFIX + name, description, labels=(by,))
+    for label, number in sorted(value.items()):
+        metric.add_metric((label,), number)
+    return metric
+
+
+_gauge, _counter = partial(_metric, GaugeMetricFamily), partial(_metric, CounterMetricFamily)

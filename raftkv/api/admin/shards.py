@@ -1,0 +1,152 @@
+"""``/v1/shards``: which group has which keys, and what nodes of different groups ask each other."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter
+from typing import Any
+
+import msgpack
+
+from raftkv.api.http.formats import MSGPACK
+from raftkv.api.http.parameters import TIMEOUT, flag
+from raftkv.api.http.request import Request
+from raftkv.api.http.response import Response, json_response
+from raftkv.api.http.routes import Body, Returns, Routes, json_only
+from raftkv.api.http.schema import FLAG, array, component, number, or_null, record, text
+from raftkv.database.sharding.groups import unpack_call
+from raftkv.database.sharding.shard_admin import HOME
+from raftkv.database.sharding.shard_load import NO_LOAD, Load, total
+from raftkv.errors import RaftkvError, WrongStep
+from raftkv.kv.machine.owners import Group, Owner, Table
+from raftkv.kv.store.ring import SHARDS
+
+routes = Routes("shards", are_large=True)
+
+_MAX_CALL_BYTES = 64 << 20  # all accounts, or all idempotency keys of 64 shards, need some megabytes
+_LOAD_S = 3.0  # for all nodes to tell their load
+_GROUP = record(
+    {
+        "name": text(),
+        "id": text(),
+        "cluster_id": text(),
+        "urls": array(text()),
+        "shards": number(),
+        "leaves": FLAG,
+    }
+)
+_SHARD = record(
+    {
+        "shard": number(0, 255),
+        "group": text(),
+        "epoch": number(),
+        "moves_to": or_null(text()),
+        "wanted": or_null(text()),
+        "refusal": or_null(text()),
+    },
+    {"requests": number(), "keys": number(), "bytes": number()},
+)
+_LOAD = flag("load", "Also return how many requests, keys and bytes each shard has")
+TABLE_FIELDS = {
+    "store_id": text(),
+    "home": text(),
+    "version": number(),
+    "first_lease": number(),
+    "groups": array(_GROUP),
+    "shards": array(_SHARD),
+}
+TABLE = component("Shards", record(TABLE_FIELDS))
+
+
+def table_fields(table: Table) -> dict[str, Any]:
+    owned = Counter(owner.group for owner in table.owners)
+    return {
+        "store_id": table.store_id,
+        "home": table.home,
+        "version": table.version,
+        "first_lease": table.first_lease,  # from there on, a lease's id modulo 256 is its shard
+        "groups": [
+            {
+                "name": name,
+                "id": group.id,
+                "cluster_id": group.cluster_id,
+                "urls": list(group.urls),
+                "shards": owned[name],
+                "leaves": group.leaves,
+            }
+            for name, group in table.groups.items()
+        ],
+        "shards": [
+            {
+                "shard": shard,
+                "group": owner.group,
+                "epoch": owner.epoch,
+                "moves_to": owner.target or None,
+                "wanted": owner.wanted if owner.wanted != owner.group and owner.wanted else None,
+                "refusal": owner.refusal or None,
+            }
+            for shard, owner in enumerate(table.owners)
+        ],
+    }
+
+
+@routes.add(
+    "GET /v1/shards",
+    _LOAD,
+    TIMEOUT,
+    returns=json_only("The groups, and the owner of each shard", TABLE),
+    shows_state=True,
+)
+async def get_shards(request: Request) -> Response:
+    """Show which group has which shards.
+
+    Nodes of other groups get a new table, which has a higher version, a moment after it has changed.
+
+    A key's shard is the first byte of the CRC-32 of its tag: the part between the first `{` and the next `}`,
+    or the whole key.
+
+    `load` asks all nodes. Requests are counted since each node's start, without lists; keys and bytes about
+    once a minute.
+    """
+    service, table = request.database.service, request.database.sharding.table
+    if table is None:  # the store isn't sharded
+        url = service.client_url(service.node_id)
+        group = Group(service.cluster_id, service.cluster_id, (url,) if url else ())
+        table = Table(HOME, {HOME: group}, [Owner(HOME)] * SHARDS, service.cluster_id)
+    fields = table_fields(table)
+    if request[_LOAD] and request.database.sharding.shards is not None:
+        loads = await (request.database.shard_load() if request.is_forwarded else _load(request, table))
+        for shard, load in zip(fields["shards"], loads, strict=True):
+            shard.update(load._asdict())
+    return json_response(fields)
+
+
+async def _load(request: Request, table: Table) -> list[Load]:
+    """Of each shard: the requests of all nodes together. Nodes that don't answer are left out."""
+    request.deadline = min(request.deadline, asyncio.get_running_loop().time() + _LOAD_S)
+
+    async def of_node(group: str, url: str) -> list[Load]:
+        try:
+            found, _ = await request.context.forwarding.ask(request, group, urls=[url])
+        except RaftkvError:
+            return [NO_LOAD] * SHARDS
+        return [Load(*(shard[name] for name in Load._fields)) for shard in found["shards"]]
+
+    asked = (of_node(name, url) for name, group in table.groups.items() for url in group.urls)
+    return [total(loads) for loads in zip([NO_LOAD] * SHARDS, *await asyncio.gather(*asked), strict=True)]
+
+
+@routes.add(
+    "POST /v1/shards/calls",
+    TIMEOUT,
+    body=Body({MSGPACK: {}}),
+    returns=Returns("The result", {MSGPACK: {}}),
+    errors=(WrongStep,),
+    confirms_groups=True,
+)
+async def call(request: Request) -> Response:
+    """For nodes of other groups only: read or change what this group has of moving shards."""
+    own = request.database.shard_admin.own
+    method, arguments = unpack_call(await request.body(_MAX_CALL_BYTES, "the call"))
+    result = await own.call(method, *arguments, deadline=request.deadline)
+    return Response({"Content-Type": MSGPACK}, bytes(msgpack.packb(result)))

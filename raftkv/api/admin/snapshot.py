@@ -1,0 +1,128 @@
+"""``/v1/snapshot``: download a backup, or write a snapshot to the node's disk.
+
+A backup is the state machine at one moment, streamed while the node continues to work. It ends with an END
+record, by which a client can tell that it is complete. It is sent in pieces, so that other requests are
+served in between. Its cost is limited: how many are sent at a time, how long a client may accept nothing, and
+the size of the old rows that are kept for it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import closing
+
+from aiohttp import web
+
+from raftkv.api.http.parameters import READ, TIMEOUT
+from raftkv.api.http.request import Request, timeout_s
+from raftkv.api.http.response import Response, common_headers, json_response
+from raftkv.api.http.routes import STORE_HEADERS, Returns, Routes, json_only
+from raftkv.api.http.schema import component, number, record
+from raftkv.base.cluster_id import SNAPSHOT_GROUP
+from raftkv.base.logs import get_logger
+from raftkv.database.node_interface import Backup
+from raftkv.errors import SnapshotFailed, TimedOut, TooManyRequests
+
+logger = get_logger(__name__)
+
+routes = Routes("nodes", are_large=True)
+
+_CONTENT_TYPE = "application/vnd.raftkv.snapshot"
+
+
+@routes.add(
+    "POST /v1/snapshot",
+    TIMEOUT,
+    returns=json_only(
+        "Written",
+        component(
+            "SnapshotTaken",
+            record({"index": number(), "term": number(), "time_ms": number(), "bytes": number()}),
+        ),
+    ),
+    errors=(SnapshotFailed, TimedOut),
+)
+async def take_snapshot(request: Request) -> Response:
+    """Write a snapshot to this node's disk.
+
+    Returns once it is durable. Large ones take long: the default `timeout` is the maximum.
+    """
+    limits, deadline = request.limits, request.deadline
+    if request[TIMEOUT] is None:
+        deadline = asyncio.get_running_loop().time() + timeout_s(limits, limits.max_request_timeout_ms)
+    return json_response(await request.database.service.take_snapshot(deadline))
+
+
+@routes.add(
+    "GET /v1/snapshot",
+    *READ,
+    returns=Returns(
+        "A snapshot file. Check that it is complete with `raftkv snapshot verify`",
+        {_CONTENT_TYPE: {}},
+        (*STORE_HEADERS, "Raftkv-Keys", SNAPSHOT_GROUP, "Content-Disposition"),
+    ),
+)
+async def download_snapshot(request: Request) -> web.StreamResponse:
+    """Download a backup.
+
+    Of a sharded store, it has only this node's group. `raftkv backup` saves all groups.
+    """
+    # A request that waits for a quorum isn't counted as a backup: it would block its own retries.
+    await request.refresh()
+    context = request.context
+    if context.backups >= request.limits.max_backups:
+        raise TooManyRequests(
+            f"this node is already sending {context.backups} backups; wait, or ask another node",
+            retry_after_ms=1000,
+        )
+    context.backups += 1
+    try:
+        with closing(request.database.service.backup()) as backup:
+            return await _send(request, backup)
+    finally:
+        context.backups -= 1
+
+
+async def _send(request: Request, backup: Backup) -> web.StreamResponse:
+    service = request.database.service
+    headers = common_headers(service, backup.revision, _CONTENT_TYPE, request.freshness)
+    headers["Content-Disposition"] = f'attachment; filename="{backup.name}"'
+    headers["Raftkv-Keys"] = str(backup.keys)
+    if (shards := request.database.sharding.shards) is not None:
+        headers[SNAPSHOT_GROUP] = shards.group
+    headers["Cache-Control"] = "no-store"
+    if request.http.method == "HEAD":
+        return Response(headers)
+    response = request.open_response(headers)
+    await response.prepare(request.http)
+    if why := await _interruption(request, response, backup):
+        logger.warning("Backup interrupted", reason=why)
+        if request.http.transport is not None:
+            request.http.transport.abort()
+        raise ConnectionResetError(why)
+    return response
+
+
+async def _interruption(request: Request, response: web.StreamResponse, backup: Backup) -> str:
+    """Send the backup. Returns why the rest can't be sent; "" if everything was. Raises ConnectionError if
+    the client is gone.
+    """
+    limits = request.limits
+    try:
+        for piece in backup:
+            if piece:
+                async with asyncio.timeout(limits.max_backup_stall_ms / 1000):
+                    await response.write(piece)
+            if backup.kept_bytes > limits.max_backup_kept_bytes:
+                return f"the client reads too slowly: {backup.kept_bytes} bytes of old rows are kept for it"
+            await backup.rest()
+    except TimeoutError:
+        return f"the client accepted nothing for {limits.max_backup_stall_ms:.0f} ms"
+    except ConnectionError:
+        raise
+    except asyncio.CancelledError:
+        return "this node is stopping"
+    except Exception:
+        logger.exception("Backup failed")  # too late for a problem document
+        return "internal error"
+    return ""

@@ -1,0 +1,1 @@
+"""What all routes share: connections, requests, responses and limits. This package knows no handler."""

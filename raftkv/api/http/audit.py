@@ -1,0 +1,157 @@
+"""The audit log: who did what, to which keys, and with what outcome. One line of JSON for each request.
+
+Rules:
+
+- It never has values, passwords or tokens: only the parts of a request are written that are listed here.
+- Writing it delays no request. If the disk can't keep up, or too many requests have no valid credentials,
+  records are dropped, and a line says how many.
+- The file is opened anew for each write, so that it can be renamed at any time.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import time
+from contextlib import suppress
+from dataclasses import dataclass, field
+from datetime import UTC, datetime
+from itertools import islice
+from pathlib import Path
+from typing import Any
+
+import orjson
+from aiohttp import web
+
+from raftkv.base.logs import get_logger
+from raftkv.database import Database
+from raftkv.database.auth.needs import Need, needs_of
+from raftkv.database.auth.permissions import permission_text
+from raftkv.errors import RaftkvError
+
+logger = get_logger(__name__)
+
+_DELAY_S = 0.1  # records are gathered for so long
+_MAX_WAITING_BYTES = 32 << 20
+_MAX_OPERATIONS = 1_000  # listed in a record
+# Clients without credentials must not be able to fill the disk.
+_MAX_STRANGERS_PER_S = 100  # records
+_MAX_STRANGE_CHARS = 200  # of a path
+
+
+@dataclass(slots=True)
+class AuditRecord:
+    """What is known about a request. ``query``: only if all of its parameters are: others could be anything.
+    ``commands``: what a transaction or batch consists of.
+    """
+
+    client: str  # address
+    method: str
+    path: str  # percent-encoded
+    query: str = ""
+    database: Database | None = None  # the user's; None: the request has no valid credentials
+    commands: list[bytes] = field(default_factory=list)
+    is_written: bool = False
+
+
+RECORD = web.RequestKey("record", AuditRecord)
+"""In each request of the general path. It is only written if there is an audit log."""
+
+
+class AuditLog:
+    """For the event loop of one node."""
+
+    def __init__(self, path: Path, node: str) -> None:
+        self._path = path
+        self._node = node
+        self._lines: list[bytes] = []
+        self._waiting_bytes = 0
+        self._lost = 0
+        self._strangers = 0  # records in the second that began at ``_since_s``
+        self._since_s = 0.0
+        self._writing: asyncio.Task[None] | None = None
+        self._closing = asyncio.Event()
+
+    def check(self) -> None:
+        """Raises ``OSError`` if the file can't be written."""
+        _append(self._path, b"")
+
+    def write(self, record: AuditRecord, status: int | None, error: RaftkvError | None = None) -> None:
+        """``status``: of the response; None: the client was gone. A record is written once: that of a stream
+        when it begins.
+        """
+        if record.is_written:
+            return
+        record.is_written = True
+        if record.database is None:
+            record.path = record.path[:_MAX_STRANGE_CHARS]
+            if not self._admits_stranger():
+                self._lost += 1
+                return
+        session = None if record.database is None else record.database.session
+        fields: dict[str, Any] = {
+            "time": datetime.fromtimestamp(time.time(), UTC).isoformat(timespec="milliseconds"),
+            "node": self._node,
+            "client": record.client,
+            "user": None if session is None else session.user,
+            "credential": None if session is None else session.credential,
+            "method": record.method,
+            "path": record.path,
+            "query": record.query,
+            "status": status,
+            "code": None if error is None else error.code,
+            "outcome": None if error is None else error.outcome.value,
+        }
+        if record.commands:
+            needs = (need for command in record.commands for need in needs_of(command))
+            fields["operations"] = [_text(each) for each in islice(needs, _MAX_OPERATIONS)]
+            fields["more_operations"] = sum(1 for _ in needs)
+        self._add(orjson.dumps(fields) + b"\n")
+
+    def _admits_stranger(self) -> bool:
+        now_s = time.monotonic()
+        if now_s - self._since_s >= 1:
+            self._strangers, self._since_s = 0, now_s
+        self._strangers += 1
+        return self._strangers <= _MAX_STRANGERS_PER_S
+
+    def _add(self, line: bytes) -> None:
+        if self._waiting_bytes + len(line) > _MAX_WAITING_BYTES:
+            self._lost += 1
+            return
+        self._lines.append(line)
+        self._waiting_bytes += len(line)
+        if self._writing is None:
+            self._writing = asyncio.create_task(self._write())
+
+    async def _write(self) -> None:
+        while self._lines:
+            with suppress(TimeoutError):
+                async with asyncio.timeout(_DELAY_S):
+                    await self._closing.wait()
+            lines, self._lines, self._waiting_bytes = self._lines, [], 0
+            lost, self._lost = self._lost, 0
+            end = orjson.dumps({"node": self._node, "lost_records": lost}) + b"\n" if lost else b""
+            try:
+                await asyncio.to_thread(_append, self._path, b"".join(lines) + end)
+            except OSError as error:
+                logger.error("Audit records lost", path=str(self._path), reason=str(error))
+                self._lost += lost + len(lines)
+        self._writing = None
+
+    async def close(self) -> None:
+        """Write the rest."""
+        self._closing.set()
+        if self._writing is not None:
+            await self._writing
+
+
+def _append(path: Path, data: bytes) -> None:
+    with os.fdopen(os.open(path, os.O_WRONLY | os.O_APPEND | os.O_CREAT, 0o600), "ab") as file:
+        file.write(data)
+
+
+def _text(need: Need) -> str:
+    if need.lease:
+        return f"{need.action}:lease {need.lease}"
+    return permission_text([need.action], need.start, need.end)

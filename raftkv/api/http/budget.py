@@ -1,0 +1,51 @@
+"""Limits the memory that clients can make a node use: bodies that are arriving, responses that they haven't
+read, and events for watches. Small requests and responses aren't counted, since their number is limited.
+"""
+
+from __future__ import annotations
+
+from raftkv.database.auth.usage import require_share
+from raftkv.errors import Overloaded
+from raftkv.kv.store.fair_share import FairShares
+
+SMALL_BYTES = 128 << 10  # a response up to this size is sent even if the budget is used up by then
+
+
+class ByteBudget:
+    """The budget of one node. Requests in progress may exceed it; new ones are rejected then."""
+
+    __slots__ = ("_limit_bytes", "_shares", "is_used_up", "used_bytes")
+
+    def __init__(self, limit_bytes: int) -> None:
+        self._limit_bytes = limit_bytes
+        self._shares = FairShares()  # of what requests hold
+        self.used_bytes = 0
+        self.is_used_up = False  # NB: an attribute, since every request reads it
+
+    def add(self, change_bytes: int) -> None:
+        """Count ``change_bytes`` more. Negative: fewer."""
+        self.used_bytes += change_bytes
+        self.is_used_up = self.used_bytes >= self._limit_bytes
+
+    def hold(self, user: str, size_bytes: int) -> None:
+        """Count bytes of a request of ``user``, until ``release``. Raises ``Overloaded``, ``UserLimit``."""
+        self.check()
+        require_share(self._shares, user, self._limit_bytes, "memory for requests (--max-buffer-bytes)")
+        self._shares.add(user, size_bytes)
+        self.add(size_bytes)
+
+    def release(self, user: str, size_bytes: int) -> None:
+        self._shares.add(user, -size_bytes)
+        self.add(-size_bytes)
+
+    def is_used_up_without(self, own_bytes: int) -> bool:
+        return self.used_bytes - own_bytes >= self._limit_bytes
+
+    def check(self) -> None:
+        """Raises ``Overloaded`` if the budget is used up."""
+        if self.is_used_up:
+            raise Overloaded(
+                f"requests and responses use {self.used_bytes} bytes of this node's memory, of at most "
+                f"{self._limit_bytes} (--max-buffer-bytes): try again in a moment, or ask another node",
+                retry_after_ms=1000,
+            )

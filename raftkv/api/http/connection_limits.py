@@ -1,0 +1,209 @@
+"""Limits the connections of a node's clients.
+
+Rules:
+
+- If there are too many, the ones that were idle for longest are closed. If none is idle, new clients get 503
+  (``Refusal``).
+- A client that reads nothing of its response for too long is disconnected. If unread responses use up the
+  byte budget, this happens sooner, and to watching clients first: they can resume.
+- Nothing here runs per request. All connections are checked once a second.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import socket
+import struct
+from heapq import nsmallest
+from typing import Any, NamedTuple, Protocol
+
+from raftkv.api.http.budget import ByteBudget
+from raftkv.api.http.client_certificates import has_certificate
+from raftkv.api.http.limits import ApiLimits
+from raftkv.api.http.response import problem
+from raftkv.base.logs import get_logger
+from raftkv.errors import Overloaded
+
+logger = get_logger(__name__)
+
+_CHECK_S = 1.0
+_MIN_IDLE_S = 0.5  # a client may be about to send its next request
+_MIN_SILENT_S = 0.02  # or its first one, which follows the handshake at once unless the connection was leaked
+_MIN_STALL_S = 2.0  # when the byte budget is used up
+_CLOSED_AT_ONCE = 64  # idle connections: finding them takes longer than closing them
+_MAX_REFUSALS = 32  # at a time; they use reserved file descriptors
+_REFUSAL_S = 2.0
+_RESET = struct.pack("ii", 1, 0)  # SO_LINGER: the kernel discards unsent data, too
+
+
+class ClientConnection(Protocol):
+    """A connection over HTTP/1 (``connection.Connection``, which describes these), or over gRPC."""
+
+    has_sent_nothing: bool
+    is_watcher: bool
+    lacks_certificate: bool
+    unread_bytes: int
+
+    @property
+    def queued_bytes(self) -> int:
+        """Of responses that its transport doesn't have yet."""
+        ...
+
+    @property
+    def unused_since_s(self) -> float | None: ...
+
+    def drain(self) -> None:
+        """The node is stopping."""
+        ...
+
+    def close_idle(self) -> bool: ...
+
+    def close_unused(self) -> bool: ...
+
+    def cut_short(self) -> None: ...
+
+
+class _Stall(NamedTuple):
+    since_s: float
+    left_bytes: int
+
+
+class Clients:
+    def __init__(self, limits: ApiLimits) -> None:
+        self.budget = ByteBudget(limits.max_buffer_bytes)
+        self.refusals = 0  # connections above the limit: see ``Refusal``
+        self._limits = limits
+        self._transports: dict[ClientConnection, asyncio.WriteTransport] = {}
+        self._stalls: dict[ClientConnection, _Stall] = {}
+        self._timer: asyncio.TimerHandle | None = None
+
+    def __len__(self) -> int:
+        return len(self._transports)
+
+    def all(self) -> list[ClientConnection]:
+        return list(self._transports)
+
+    def opened(self, connection: ClientConnection, transport: Any) -> None:
+        self._transports[connection] = transport
+        connection.lacks_certificate = self._limits.client_cert_auth and not has_certificate(transport)
+        if self._timer is None:
+            self._timer = asyncio.get_running_loop().call_later(_CHECK_S, self._check)
+
+    def closed(self, connection: ClientConnection) -> None:
+        self._transports.pop(connection, None)
+        self._stalls.pop(connection, None)
+        self.count(connection, 0)
+
+    # -- number --------------------------------------------------------------------------------------------
+
+    def has_room(self) -> bool:
+        """Whether one more client may connect, after closing idle connections if necessary."""
+        return len(self._transports) < self._limits.max_connections or self.make_room()
+
+    def make_room(self) -> bool:
+        """Close the connections that were idle for longest. Returns whether there were any."""
+        now_s = asyncio.get_running_loop().time()
+        idle = [
+            (since_s, number, connection)
+            for number, connection in enumerate(self._transports)
+            if (since_s := connection.unused_since_s) is not None
+            and now_s - since_s >= (_MIN_SILENT_S if connection.has_sent_nothing else _MIN_IDLE_S)
+        ]
+        longest = nsmallest(_CLOSED_AT_ONCE, idle)
+        closed = [connection for *_, connection in longest if connection.close_unused()]
+        if closed:
+            logger.info(
+                "Closed idle connections to accept new ones", closed=len(closed), connections=len(self)
+            )
+        for connection in closed:
+            self.closed(connection)
+        return bool(closed)
+
+    # -- unread responses ----------------------------------------------------------------------------------
+
+    def count(self, connection: ClientConnection, unread_bytes: int) -> None:
+        """``connection`` has ``unread_bytes`` of responses that its client hasn't read."""
+        self.budget.add(unread_bytes - connection.unread_bytes)
+        connection.unread_bytes = unread_bytes
+
+    def _check(self) -> None:
+        loop = asyncio.get_running_loop()
+        now_s = loop.time()
+        self._timer = loop.call_later(_CHECK_S, self._check) if self._transports else None
+        stalls: dict[ClientConnection, _Stall] = {}
+        for connection, transport in self._transports.items():
+            left_bytes = transport.get_write_buffer_size() + connection.queued_bytes
+            if left_bytes:
+                before = self._stalls.get(connection)
+                is_stalled = before is not None and left_bytes >= before.left_bytes
+                stalls[connection] = _Stall(before.since_s if before and is_stalled else now_s, left_bytes)
+            if left_bytes or connection.unread_bytes:
+                self.count(connection, 0 if connection.is_watcher else left_bytes)
+        self._stalls = stalls
+        self._disconnect_stalled(now_s)
+
+    def _disconnect_stalled(self, now_s: float) -> None:
+        """Disconnect clients that read nothing for too long, watching ones first."""
+        stalls = sorted(self._stalls.items(), key=lambda item: (not item[0].is_watcher, item[1].since_s))
+        limits = self._limits
+        for connection, stall in stalls:
+            max_s = (limits.max_watch_stall_ms if connection.is_watcher else limits.max_stall_ms) / 1000
+            if self.budget.is_used_up:
+                max_s = min(max_s, _MIN_STALL_S)
+            if now_s - stall.since_s >= max_s:
+                logger.info(
+                    "Disconnected a client that didn't read its response",
+                    unread_bytes=stall.left_bytes,
+                    stalled_ms=round((now_s - stall.since_s) * 1000),
+                )
+                disconnect(self._transports[connection])
+                self.closed(connection)
+
+
+def disconnect(transport: Any) -> None:
+    """Reset the connection, and discard unsent data, in the kernel too."""
+    own = transport.get_extra_info("socket")
+    if own is not None and own.family != socket.AF_UNIX:
+        own.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, _RESET)
+    transport.abort()
+
+
+class Refusal(asyncio.Protocol):
+    """Answers the first request with 503, and continues to read for a moment. Otherwise the client would see
+    a reset instead of the response. ``common_lines``: see ``Response.send``.
+    """
+
+    def __init__(self, clients: Clients, common_lines: str) -> None:
+        self._clients = clients
+        self._common_lines = common_lines
+        self._transport: Any = None
+        self._timer: asyncio.TimerHandle | None = None
+        self._has_answered = False
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        self._transport = transport
+        self._clients.refusals += 1
+        if self._clients.refusals <= _MAX_REFUSALS:
+            self._timer = asyncio.get_running_loop().call_later(_REFUSAL_S, self._transport.abort)
+        else:
+            self._transport.abort()
+
+    def data_received(self, data: bytes) -> None:
+        if self._has_answered:
+            return
+        self._has_answered = True
+        response = problem(
+            Overloaded(
+                f"this node has {len(self._clients)} connections, and none is idle (--max-connections): try "
+                "again in a moment, or ask another node",
+                retry_after_ms=1000,
+            )
+        )
+        response.force_close()
+        response.send(self._transport, self._common_lines)
+        self._transport.write_eof()
+
+    def connection_lost(self, exc: BaseException | None) -> None:
+        self._clients.refusals -= 1
+        if self._timer is not None:
+            self._timer.cancel()

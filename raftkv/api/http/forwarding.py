@@ -1,0 +1,408 @@
+"""Requests about keys that another group has. Any node accepts them, and forwards them to that group.
+
+Rules (decision 1801):
+
+- What a user asks travels as the REST request that it is, with the user's own credentials. The other group
+  checks them and the permissions. Its response is returned as it is, streams included.
+- A forwarded request isn't forwarded again: the group answers for its own shards, or says that they have
+  moved. Then the first node tries again, within the request's time.
+- A user's limits are counted where the user is connected.
+
+``parts`` and ``batches`` put together what several groups answer.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Coroutine, Iterator, Mapping, Sequence
+from contextlib import closing, contextmanager, nullcontext, suppress
+from http import HTTPStatus
+from typing import Any, cast
+
+import msgpack
+import orjson
+from aiohttp import web
+
+from raftkv.api.http.budget import SMALL_BYTES
+from raftkv.api.http.connection import Connection
+from raftkv.api.http.formats import MSGPACK
+from raftkv.api.http.logins import HEADER as AUTHORIZATION
+from raftkv.api.http.logins import user_headers
+from raftkv.api.http.origin_check import is_of_page
+from raftkv.api.http.parameters import (
+    ELECTION_NAME,
+    IDEMPOTENCY_KEY,
+    KEY,
+    LEASE_ID,
+    LOCK_NAME,
+    SERVICE_NAME,
+    STATE_NAME,
+)
+from raftkv.api.http.request import Request, check_encoding
+from raftkv.api.http.response import Response, Traffic
+from raftkv.base.cluster_id import FORWARDED, HEADER, REQUEST_ID, SENDER
+from raftkv.database import Database
+from raftkv.database.auth.usage import require_share
+from raftkv.database.large_requests import pause_if_large
+from raftkv.database.sharding.sharding import Answer, Forwarded
+from raftkv.database.terraform import PART_BYTES
+from raftkv.errors import NoQuorum, Outcome, Overloaded, RaftkvError, ShardMoved
+from raftkv.kv.store.fair_share import FairShares
+from raftkv.kv.store.ring import shard_of
+
+_NAMES = (KEY, LOCK_NAME, ELECTION_NAME, SERVICE_NAME)
+_HOME = frozenset({"accounts", "groups"})  # what the home cluster manages, by tag
+_FIRST_PAUSE_S, _MAX_PAUSE_S = 0.005, 0.08
+_LEAVE_S = 60.0  # to remove a place from a queue that is moving
+# The headers that handlers read, in addition to those that their route declares.
+_SENT = ("Accept", "Content-Encoding", "Content-MD5", "Content-Range", "X-Requested-With")
+_NOT_RETURNED = frozenset(
+    {"connection", "keep-alive", "content-length", "transfer-encoding", "date"}
+    | {HEADER.lower(), SENDER.lower()}
+)
+
+
+class Attempts:
+    """The attempts of a request while its shard is served by no group, with exponential backoff."""
+
+    def __init__(self, deadline: float) -> None:
+        self.failed = 0
+        self._deadline = deadline
+        self._pause_s = _FIRST_PAUSE_S
+
+    async def maybe_pause(self) -> bool:
+        """Return False at once if there is no time for another attempt."""
+        if asyncio.get_running_loop().time() + 2 * self._pause_s >= self._deadline:
+            return False
+        await asyncio.sleep(self._pause_s)
+        self.failed += 1
+        self._pause_s = min(2 * self._pause_s, _MAX_PAUSE_S)
+        return True
+
+
+class Forwarding:
+    def __init__(self, database: Database, traffic: Traffic) -> None:
+        self._sharding = database.sharding
+        self._others = database.other_groups
+        self._traffic = traffic
+        self._tasks: set[asyncio.Task[None]] = set()
+        self._waiting: set[Connection] = set()  # for a stream, a change or a lock
+        self._shares = FairShares()  # of those
+
+    async def handle(self, request: Request) -> web.StreamResponse:
+        """Call the request's handler, or have another group do it."""
+        if self._sharding.shards is not None and self._is_for_home(request):
+            table = self._sharding.table
+            if table is None:  # it has joined a moment ago
+                raise NoQuorum("this node doesn't know the home cluster yet", retry_after_ms=1000)
+            answer = await self._send(table.home, await _forwarded(request), request.answer_by)
+            return await self._returned(request, answer)
+        try:
+            return await self._here(request)
+        except ShardMoved as error:
+            if request.is_forwarded or self._others is None:
+                raise
+            moved = error
+        following = self._follow(request, moved)
+        found = await (following if request.wait_until is None else request.while_connected(following))
+        return await self._returned(request, found) if isinstance(found, Answer) else found
+
+    async def ask(
+        self,
+        request: Request,
+        group: str,
+        body: Any = None,
+        *,
+        headers: Mapping[str, str] = {},
+        urls: Sequence[str] | None = None,
+    ) -> tuple[dict[str, Any], Mapping[str, str]]:
+        """The document and the headers with which ``group`` answers ``request``, for its own shards.
+        ``body``: instead of the request's. ``headers``: additional ones. ``urls``: ask only these of its
+        nodes. Raises ``RaftkvError``.
+        """
+        sent = await _forwarded(request, b"" if body is None else bytes(msgpack.packb(body)))
+        sent = sent._replace(
+            method=request.route.method,
+            headers={**sent.headers, **headers, "Accept": MSGPACK, "Content-Type": MSGPACK},
+        )
+        answer = await self._send(group, sent, request.deadline, urls)
+        if answer.error is not None:
+            raise answer.error
+        data = await answer.read(request.deadline)
+        await pause_if_large(len(data))
+        is_msgpack = answer.headers.get("content-type") == MSGPACK
+        return msgpack.unpackb(data) if is_msgpack else orjson.loads(data), answer.headers
+
+    def answer_later(
+        self,
+        moved: ShardMoved,
+        request: Forwarded,
+        key: bytes,
+        deadline: float,
+        answer: Callable[[Response], None],
+    ) -> None:
+        """Forward a request of the fast path whose shard has moved since it was accepted."""
+        if self._others is None:
+            answer(self._traffic.failed(moved, request.method, request.path))
+            return
+
+        async def forward() -> None:
+            try:
+                found = await self._deliver(request, shard_of(key), deadline)
+                response = await _complete(found, request.method, deadline)
+            except Exception as error:
+                response = self._traffic.failed(error, request.method, request.path)
+            answer(response)
+
+        self._start(forward())
+
+    def drain(self) -> None:
+        """End the requests that wait in other groups: their clients must continue at another node."""
+        for connection in self._waiting:
+            connection.cut_short()
+
+    # -- finding the group ---------------------------------------------------------------------------------
+
+    def _is_for_home(self, request: Request) -> bool:
+        shards = self._sharding.shards
+        if shards is None or self._sharding.is_home or request.is_forwarded:
+            return False
+        if LEASE_ID in request.route.in_path:  # the home cluster has those that are older than the shards
+            return shards.shard_of_lease(request[LEASE_ID]) is None
+        return request.route.group.tag in _HOME
+
+    def _here(self, request: Request) -> Awaitable[web.StreamResponse]:
+        """What the handler returns. Raises ``ShardMoved`` at once if the path tells the shard. Other handlers
+        raise it before they wait for anything of this group.
+        """
+        if self._sharding.shards is not None and request.route.in_path:
+            first = request.route.in_path[0]
+            if first in _NAMES:
+                self._sharding.require(shard_of(request[first]))
+            elif first is LEASE_ID:
+                self._sharding.require_lease(request[LEASE_ID])
+        return request.route.handler(request)
+
+    async def _follow(self, request: Request, moved: ShardMoved) -> web.StreamResponse | Answer:
+        """Try the other groups and this one in turn, until one serves the request's shard."""
+        attempts, user = Attempts(request.answer_by), _user_of(request)  # NB: while the client is connected
+        place: ShardMoved | None = None  # tells the request's place in a queue, which moves with the shard
+        try:
+            while True:
+                place = moved if _has_place(moved) else place
+                request.resume(moved)
+                if moved.shard is not None:
+                    sent = await _forwarded(request)
+                    with nullcontext() if request.wait_until is None else self._lasting(request):
+                        answer = await self._ask_owner(sent, moved.shard, request.answer_by, with_own=False)
+                    if answer is not None and isinstance(answer.error, ShardMoved):
+                        place = answer.error if _has_place(answer.error) else place
+                        request.resume(answer.error)
+                    elif answer is not None:
+                        if answer.error is None:
+                            place = None
+                        elif place is not None and answer.status >= HTTPStatus.INTERNAL_SERVER_ERROR:
+                            raise answer.error  # that group doesn't know that the request has a place
+                        return answer
+                if not await attempts.maybe_pause():
+                    raise moved
+                try:
+                    request.resume(moved)
+                    response = await self._here(request)
+                except ShardMoved as error:
+                    moved = error
+                else:
+                    place = None
+                    return response
+        except RaftkvError as error:
+            if place is not None and error.status >= HTTPStatus.INTERNAL_SERVER_ERROR:
+                error.outcome = Outcome.UNKNOWN
+            raise
+        finally:
+            if place is not None and "lease" in place.extra:
+                self._leave_later(request, user, place.extra)
+
+    def _leave_later(self, request: Request, user: Mapping[str, str], place: Mapping[str, object]) -> None:
+        """Remove the place of a request that has failed, unless it was requested again since. If that fails,
+        too, the place ends with its lease.
+        """
+        path = f"{request.http.rel_url.raw_path}?lease={place['lease']}&if_revision={place['mod_revision']}"
+        leave = Forwarded("DELETE", path, user, b"", is_repeatable=True)
+        shard = shard_of(request[request.route.in_path[0]])
+
+        async def deliver() -> None:
+            attempts = Attempts(deadline := asyncio.get_running_loop().time() + _LEAVE_S)
+            while True:
+                with suppress(RaftkvError), closing(await self._deliver(leave, shard, deadline)) as answer:
+                    if answer.status < HTTPStatus.INTERNAL_SERVER_ERROR:
+                        return
+                if not await attempts.maybe_pause():
+                    return
+
+        self._start(deliver())
+
+    async def _deliver(self, request: Forwarded, shard: int, deadline: float) -> Answer:
+        """The answer of the group that serves ``shard``, which may be this one."""
+        attempts = Attempts(deadline)
+        while True:
+            answer = await self._ask_owner(request, shard, deadline, with_own=True)
+            if answer is not None and not isinstance(answer.error, ShardMoved):
+                return answer
+            if not await attempts.maybe_pause():
+                raise ShardMoved(f"shard {shard} is served by no group at the moment", retry_after_ms=100)
+
+    async def _ask_owner(
+        self, request: Forwarded, shard: int, deadline: float, *, with_own: bool
+    ) -> Answer | None:
+        """The answer of the group that serves ``shard`` by the table, or else of the one that it moves to.
+        None: there is none to ask. ``with_own``: ask this group, too.
+        """
+        table, shards, answer = self._sharding.table, self._sharding.shards, None
+        if table is None or shards is None:
+            return None
+        owner = table.owners[shard]
+        for name in filter(None, (owner.group, owner.target)):
+            if with_own or name != shards.group:
+                answer = await self._send(name, request, deadline)
+                error = answer.error
+                if not isinstance(error, ShardMoved) or "since" in error.extra or _has_place(error):
+                    break  # NB: a request that has waited there continues otherwise than it began
+        return answer
+
+    async def _send(
+        self, group: str, request: Forwarded, deadline: float, urls: Sequence[str] | None = None
+    ) -> Answer:
+        """Raises a ``RaftkvError`` if no node answers."""
+        table = self._sharding.table
+        if self._others is None or table is None or group not in table.groups:
+            raise ShardMoved(f"this node doesn't know group {group} now", retry_after_ms=100)
+        try:
+            urls = urls or table.groups[group].urls
+            answer = await self._others.send(urls, table.identity(group), request, deadline)
+        except RaftkvError as error:
+            error.detail = f"group {group}: {error.detail}"
+            error.extra["group_urls"] = list(table.groups[group].urls)
+            raise
+        return answer._replace(headers={**answer.headers, FORWARDED.lower(): group})
+
+    def _start(self, work: Coroutine[Any, Any, None]) -> None:
+        task = asyncio.create_task(work)
+        self._tasks.add(task)  # the loop itself holds tasks weakly
+        task.add_done_callback(self._tasks.discard)
+
+    # -- the response --------------------------------------------------------------------------------------
+
+    @contextmanager
+    def _lasting(self, request: Request) -> Iterator[None]:
+        """Within the block, ``request`` waits in another group. If it reads, it counts as a watch of its
+        user. Raises ``UserLimit`` and ``Overloaded``.
+        """
+        user, most = request.database.user, 0 if self._others is None else self._others.max_waiting
+        if len(self._waiting) >= most:
+            raise Overloaded(
+                f"{most} requests of this node wait in other groups, as many as its limit of open files "
+                "allows: ask a node of the key's own group, or raise the limit (ulimit -n)",
+                retry_after_ms=1000,
+            )
+        require_share(self._shares, user, most, "requests that may wait in other groups")
+        session, connection = request.database.session, cast(Connection, request.http.protocol)
+        usage = None if session is None or request.route.method != "GET" else session.usage
+        with nullcontext() if usage is None else usage.watching(), self._shares.holding(user):
+            self._waiting.add(connection)
+            if self._traffic.is_draining:
+                connection.cut_short()
+            try:
+                yield
+            finally:
+                self._waiting.discard(connection)
+
+    async def _returned(self, request: Request, answer: Answer) -> web.StreamResponse:
+        """Return ``answer`` to the client. A large one is passed on piece by piece, so it needs no memory."""
+        method, length = request.http.method, answer.headers.get("content-length")
+        is_small = length is not None and int(length) <= SMALL_BYTES
+        if is_small or method == "HEAD" or answer.status == HTTPStatus.NOT_MODIFIED or answer.error:
+            return await _complete(answer, method, request.answer_by)
+        with closing(answer), self._lasting(request) if length is None else nullcontext():
+            return await _streamed(request, answer, None if length is None else int(length))
+
+
+async def _forwarded(request: Request, body: bytes | None = None) -> Forwarded:
+    """``request`` as another group gets it. ``body``: instead of its own."""
+    http, route = request.http, request.route
+    names = (*_SENT, *(parameter.name for parameter in route.in_headers))
+    headers = {name: ", ".join(http.headers.getall(name)) for name in names if name in http.headers}
+    if "Content-Type" in http.headers:
+        headers["Content-Type"] = http.headers["Content-Type"]
+    if "Transfer-Encoding" in http.headers:  # it is for one connection, so the other node can't check it
+        check_encoding(http.headers)
+    if is_of_page(http.headers):  # this node has allowed the page. The rules for its body still apply
+        headers["Sec-Fetch-Site"] = "same-origin"
+    if request.wait_until is not None:
+        headers[REQUEST_ID] = request.id
+    if body is None:
+        body = await request.body(request.limits.max_request_bytes, "the body")
+    query = request.remaining_query
+    return Forwarded(
+        http.method,
+        f"{http.rel_url.raw_path}{'?' if query else ''}{query}",
+        headers | _user_of(request),
+        body,
+        is_repeatable=route.method == "GET" or route.is_repeatable or IDEMPOTENCY_KEY.name in headers,
+        wait_until=request.wait_until,
+        steps=1 + len(body) // PART_BYTES if STATE_NAME in route.in_path else 1,
+    )
+
+
+def _has_place(moved: ShardMoved) -> bool:
+    """Whether the request got a place in a queue before its shard moved."""
+    return moved.outcome is Outcome.UNKNOWN
+
+
+def _user_of(request: Request) -> dict[str, str]:
+    return user_headers(cast(Connection, request.http.protocol), request.headers.get(AUTHORIZATION))
+
+
+def _headers(answer: Answer) -> dict[str, str]:
+    """NB: values were read as Latin-1, but nodes write UTF-8."""
+    return {
+        name.title(): value.encode("latin-1").decode(errors="replace")
+        for name, value in answer.headers.items()
+        if name not in _NOT_RETURNED
+    }
+
+
+async def _complete(answer: Answer, method: str, deadline: float) -> Response:
+    headers = _headers(answer)
+    if method == "HEAD" and "content-length" in answer.headers:
+        headers["Content-Length"] = answer.headers["content-length"]
+    response = Response(headers, await answer.read(deadline), answer.status)
+    response.error = answer.error
+    return response
+
+
+async def _streamed(request: Request, answer: Answer, size_bytes: int | None) -> web.StreamResponse:
+    """``size_bytes``: None: it has no end."""
+    session, connection = request.database.session, cast(Connection, request.http.protocol)
+    connection.is_watcher = is_endless = size_bytes is None
+    response = request.open_response(_headers(answer), answer.status)
+    response.content_length = size_bytes
+
+    async def pass_on() -> None:
+        await response.prepare(request.http)
+        async for piece in answer.pieces:
+            if is_endless and session is not None and not session.is_valid:
+                return  # NB: this group may know it first, and only this node has seen a certificate
+            await response.write(piece)
+
+    try:
+        await (request.while_connected(pass_on()) if is_endless else pass_on())
+    except (Exception, asyncio.CancelledError) as error:
+        # It is too late for a problem document: that would become a part of the body.
+        if request.http.transport is not None:
+            request.http.transport.abort()
+        if isinstance(error, asyncio.CancelledError):
+            raise
+        raise ConnectionResetError("the response of the other group broke off") from error
+    if is_endless:
+        response.force_close()
+    return response

@@ -1,0 +1,231 @@
+"""Whose request it is: the ``Authorization`` header says it, or else the connection's client certificate.
+A request that another group forwards has its user's header, or the name that a node has read in the user's
+certificate. The node's own certificate gives it no rights.
+
+A user's database is remembered by the header, so that a client pays for its login once. It stays correct: a
+session always has the current permissions, and knows when its credentials have ended.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import binascii
+from base64 import b64decode
+from collections.abc import Callable
+from contextlib import nullcontext, suppress
+from dataclasses import replace
+from typing import Any, cast
+from urllib.parse import quote, unquote
+
+from aiohttp import web
+from multidict import MultiMapping
+
+from raftkv.api.http.connection import Connection
+from raftkv.base.certificate_names import NODE_URI, common_name, is_node
+from raftkv.base.cluster_id import CERTIFIED, FORWARDED, NODE_TOKEN, SENDER
+from raftkv.database import Database
+from raftkv.database.auth.accounts import ROOT
+from raftkv.database.auth.etcd_logins import PREFIX as LOGIN_PREFIX
+from raftkv.database.auth.passwords import Source
+from raftkv.database.auth.sessions import Authentication, Session
+from raftkv.database.auth.usage import Usage
+from raftkv.database.authorized import UserDatabase
+from raftkv.errors import RaftkvError, Unauthenticated
+
+HEADER = "Authorization"
+
+STATE_TIMEOUT_S = 0.5  # how long a request that shows the state waits for the latest users and tokens
+_MAX_NODE_TOKENS = 16  # a node has several while the root token is replaced
+_MAX_KNOWN = 10_000
+_OF_ETCD = "\n"  # before a token that only etcd's API accepts: no header can have it
+
+
+class Logins:
+    def __init__(self, database: Database) -> None:
+        self._database = database
+        self._authentication = Authentication(database.accounts)
+        # By what is in the header; a certificate's name after a NUL; two for a node's.
+        self._known: dict[str, UserDatabase] = {}
+
+    def known(self, headers: MultiMapping[str]) -> UserDatabase | None:
+        """The database of the user in a header that was accepted before; None: ``find`` must check it."""
+        found = self._known.get(headers.get(HEADER, ""))
+        if found is None or not found.session.is_valid or len(headers.getall(HEADER)) > 1:
+            return None
+        return found
+
+    def of_certificate(self, transport: Any) -> UserDatabase | None:
+        """The database of the user that a client certificate names; None: there is no certificate. Raises
+        ``Unauthenticated``.
+        """
+        return self._of_name(common_name(transport.get_extra_info("peercert")))
+
+    def _of_name(self, name: str) -> UserDatabase | None:
+        """``name``: in a verified certificate; "": there is none."""
+        return self._find_or_check(f"\0{name}", self._authentication.by_certificate, name) if name else None
+
+    async def check(self, http: web.BaseRequest, deadline: float, *, shows_state: bool) -> UserDatabase:
+        """As ``find``, but before, this node catches up with the changes of users and tokens if necessary.
+        Raises as ``catch_up``, too.
+        """
+        is_write = http.method not in ("GET", "HEAD", "OPTIONS")
+        if not self._database.accounts.are_known(for_write=is_write) and self._depends_on_accounts(http):
+            await self.catch_up(deadline, shows_state=shows_state)
+        database = await self.find(http)
+        if self.is_forwarded_by_node(http):  # that node counts the user's requests
+            session = replace(database.session, is_counted=False)
+            if CERTIFIED in http.headers:  # only the node's own token may prove it, which can be revoked
+                session = session.only_while(lambda: self.is_forwarded_by_node(http))
+            return UserDatabase(self._database, session)
+        return database
+
+    def is_forwarded_by_node(self, http: web.BaseRequest) -> bool:
+        """Whether a node has forwarded the request, as its certificate or the root token proves."""
+        if FORWARDED not in http.headers:
+            return False
+        tokens = http.headers.get(NODE_TOKEN, "").split()[:_MAX_NODE_TOKENS]
+        return is_node(_certificate(http.transport)) or any(map(self._authentication.is_root, tokens))
+
+    def client_of(self, http: web.BaseRequest) -> str:
+        """The address of the client, also of a forwarded request."""
+        return (
+            http.headers[FORWARDED]
+            if self.is_forwarded_by_node(http)
+            else cast(Connection, http.protocol).client
+        )
+
+    async def catch_up(self, deadline: float, *, shows_state: bool) -> None:
+        """``Accounts.catch_up``. ``shows_state``: without a quorum, what this node knows is enough."""
+        with suppress(RaftkvError) if shows_state else nullcontext():
+            await self._database.accounts.catch_up(deadline)
+
+    def _depends_on_accounts(self, http: web.BaseRequest) -> bool:
+        """False for the root token, and without credentials."""
+        if HEADER not in http.headers:
+            return CERTIFIED in http.headers or bool(_certificate(http.transport))
+        return not self._has_root_token(http)
+
+    def _has_root_token(self, http: web.BaseRequest) -> bool:
+        scheme, _, token = http.headers.get(HEADER, "").partition(" ")
+        if scheme.lower() == "basic":
+            name, password = _parse_basic(token)
+            return name == ROOT and self._authentication.is_root(password)
+        return scheme.lower() == "bearer" and self._authentication.is_root(token.strip())
+
+    async def find(self, http: web.BaseRequest) -> UserDatabase:
+        """The database of the user that sends ``http``. Raises ``Unauthenticated`` and ``TooManyLogins``."""
+        given = http.headers.getall(HEADER, ())
+        if CERTIFIED in http.headers and not self.is_forwarded_by_node(http):
+            raise Unauthenticated(f"only nodes may send {CERTIFIED}, with requests that they forward")
+        name = http.headers.get(CERTIFIED) if FORWARDED in http.headers else _certified(http.transport)
+        is_call = SENDER in http.headers and FORWARDED not in http.headers  # its token may be another group's
+        if name == NODE_URI and (is_call or not given):
+            return self._find_or_check("\0\0", self._authentication.by_node)
+        if not given:
+            found = self._of_name(unquote(name or ""))
+            if found is None:
+                raise Unauthenticated(
+                    "this cluster requires credentials: send a token, or a user and a password"
+                )
+            return found
+        if len(given) > 1:
+            raise Unauthenticated(f"the request has {len(given)} {HEADER} headers: send one")
+        if (known := self.known(http.headers)) is not None:
+            return known
+        scheme, _, credentials = given[0].partition(" ")
+        match scheme.lower():
+            case "bearer":
+                session = self._authentication.by_token(credentials.strip())
+            case "basic":
+                name, password = _parse_basic(credentials)
+                session = await self._authentication.by_password((self.client_of(http), name), password)
+            case _:
+                raise Unauthenticated(f"{HEADER} must be: Bearer TOKEN, or Basic with a user and a password")
+        return self._remember(given[0], session)
+
+    async def log_in(self, source: Source, password: str, timeout_s: float) -> tuple[str, UserDatabase]:
+        """A token for etcd's API: ``password`` itself, if that is one. Raises as ``find``."""
+        if (session := self._authentication.by_token_of(source[1], password)) is not None:
+            return password, UserDatabase(self._database, session)
+        session = await self._authentication.by_password(source, password)
+        token = await self._database.etcd_logins.create(
+            session, asyncio.get_running_loop().time() + timeout_s
+        )
+        return token, UserDatabase(self._database, session)
+
+    def knows_etcd_token(self, token: str) -> bool:
+        """Whether it was accepted before."""
+        return _OF_ETCD + token in self._known
+
+    async def of_etcd_token(self, token: str, deadline: float) -> UserDatabase:
+        """``token``: of ``log_in``, or any other of raftkv. Raises ``Unauthenticated``."""
+        logins, is_login = self._database.etcd_logins, token.startswith(LOGIN_PREFIX)
+        if is_login and not logins.use(token):
+            await self._database.accounts.catch_up(deadline)  # another node may have just created it
+            if not logins.use(token):
+                raise Unauthenticated("the token is unknown, or has expired")
+        found = self._known.get(name := _OF_ETCD + token)
+        if found is None:
+            session = (
+                logins.session(token)
+                if is_login
+                else self._authentication.by_token(token.removeprefix("Bearer "))
+            )
+            found = self._remember(name, session)
+        _ = found.session.access
+        return found
+
+    def _find_or_check(self, credentials: str, check: Callable[..., Session], *user: str) -> UserDatabase:
+        known = self._known.get(credentials)
+        if known is not None and known.session.is_valid:
+            return known
+        return self._remember(credentials, check(*user))
+
+    def _remember(self, credentials: str, session: Session) -> UserDatabase:
+        if len(self._known) >= _MAX_KNOWN:
+            self._known.clear()
+        found = self._known[credentials] = UserDatabase(self._database, session)
+        return found
+
+
+def user_headers(connection: Connection, authorization: str | None) -> dict[str, str]:
+    """The headers that tell another group whose request it is, and what it has shown to prove that."""
+    headers = {FORWARDED: connection.client}
+    if authorization:
+        headers[HEADER] = authorization
+    if (name := _certified(connection.transport)) is not None:
+        headers[CERTIFIED] = name
+    return headers
+
+
+def _certified(transport: Any) -> str | None:
+    """The name in the client's certificate, percent-encoded; ``NODE_URI`` for a node; None: it has none."""
+    if not (certificate := _certificate(transport)):
+        return None
+    return NODE_URI if is_node(certificate) else quote(common_name(certificate), safe="")
+
+
+def _certificate(transport: Any) -> Any:
+    """The client's, if it has shown one."""
+    return None if transport is None else transport.get_extra_info("peercert")
+
+
+def count(usage: Usage, connection: Connection) -> None:
+    """Count a request on ``connection``, which belongs to the user who sent the last one. Raises
+    ``UserLimit``.
+    """
+    if connection.usage is not usage and connection.usage is not None:
+        connection.usage.disconnected(connection)
+    usage.request(connection, asyncio.get_running_loop().time())
+    connection.usage = usage
+
+
+def _parse_basic(credentials: str) -> tuple[str, str]:
+    """User and password (RFC 7617)."""
+    try:
+        name, separator, password = b64decode(credentials.strip(), validate=True).decode().partition(":")
+    except (binascii.Error, ValueError):
+        separator = ""
+    if not separator:
+        raise Unauthenticated(f"{HEADER}: Basic must be followed by USER:PASSWORD in base64")
+    return name, password

@@ -1,0 +1,206 @@
+"""The OpenAPI 3.1 document of the API, generated from the declared routes.
+
+It is only imported when ``/openapi.json`` is requested. ``tests/api/test_openapi.py`` and
+``test_described.py`` check it against a real node.
+"""
+
+from __future__ import annotations
+
+import inspect
+import re
+from collections import defaultdict
+from collections.abc import Iterable, Set
+from typing import Any
+
+from raftkv import __version__, errors
+from raftkv.api.http.parameters import CONSISTENCY, REDIRECT, Parameter
+from raftkv.api.http.response import PROBLEM_JSON
+from raftkv.api.http.routes import Returns, Route
+from raftkv.api.http.schema import COMPONENTS, LEASE_FIELD, Schema, number, ref, text
+from raftkv.database.consistency import LEVELS
+from raftkv.errors import RaftkvError
+
+_DESCRIPTION = """\
+A replicated key-value store. Any node accepts any request.
+
+**Bytes.** Values are sent and returned as raw bytes. In JSON, bytes that aren't UTF-8 are in fields named
+`NAME_base64`. In msgpack, they are bytes. Keys in a path are percent-encoded, except `/`.
+
+**Errors.** `outcome` says whether a write was applied: `not_applied`, or `unknown` if it may have been
+applied or may still be. Unknown query parameters are errors.
+
+**Credentials.** If the cluster requires them, send a token or a user's password with each request, or use a
+client certificate. Only `/livez`, `/readyz` and the files of `/ui` need none.
+
+**Clusters.** Each response has the cluster's id in `Raftkv-Cluster`. If a request has this header, nodes of
+other clusters reject it with 421.
+"""
+_TAGS = {
+    "keys": "Keys, ranges and watches",
+    "transactions": "Several operations in one request",
+    "leases": "Time limits that must be renewed. Attached keys are deleted when a lease expires",
+    "locks": "Locks with a fair queue and fencing tokens",
+    "elections": "Leader elections. The leader publishes a value",
+    "services": "Service discovery",
+    "terraform": "States of Terraform and OpenTofu. The methods LOCK and UNLOCK are `x-lock` and `x-unlock`",
+    "members": "Members of the cluster",
+    "accounts": "Users, their roles, and access tokens",
+    "nodes": "State of a node and its cluster",
+}
+_HEADERS: dict[str, tuple[Schema, str]] = {
+    "Raftkv-Revision": (number(), "The revision of the write, or of the state that was read"),
+    "Raftkv-Cluster": (text(), "The id of the node's cluster"),
+    "Raftkv-Node": (text(), "The node that answered"),
+    "Raftkv-Leader": (text(), "The leader known to that node"),
+    "Raftkv-Consistency": (text(enum=list(LEVELS)), "The consistency level of the read"),
+    "Raftkv-Staleness-Ms": (number(), "How old a stale read may be, in milliseconds"),
+    "Raftkv-Create-Revision": (number(1), "The revision at which the key was created"),
+    "Raftkv-Mod-Revision": (number(1), "The revision at which the key was last changed"),
+    "Raftkv-Version": (number(1), "How often the key was written since its creation"),
+    "Raftkv-Lease": (LEASE_FIELD, "The lease that the key is attached to"),
+    "Raftkv-Keys": (number(), "The number of keys in the snapshot"),
+    "Raftkv-Snapshot-Group": (text(), "In a sharded store: the only group that the snapshot contains"),
+    "ETag": (
+        text(pattern='^"[0-9]+(-[a-z]+)?"$'),
+        "The key's `mod_revision` in quotes, with a suffix if the response isn't the raw value",
+    ),
+    "Content-Disposition": (text(), "A file name"),
+    "Location": (text(), "The URL of the same request at the leader"),
+    "Retry-After": (number(), "Repeat the request after this many seconds. It wasn't applied"),
+    "WWW-Authenticate": (text(), "How to authenticate"),
+}
+_ERRORS = {  # of all routes
+    errors.BadRequest,
+    errors.CrossSite,
+    errors.UnknownHost,
+    errors.RequestTimeout,
+    errors.UriTooLong,
+    errors.WrongCluster,
+    errors.Overloaded,
+    RaftkvError,
+}
+_LOGIN_ERRORS = {errors.Unauthenticated, errors.PermissionDenied, errors.TooManyLogins, errors.UserLimit}
+_BODY_ERRORS = {errors.TooLarge, errors.UnsupportedMediaType}
+_SCHEMES = {
+    "token": {"type": "http", "scheme": "bearer"},
+    "password": {"type": "http", "scheme": "basic"},
+    "certificate": {"type": "mutualTLS"},
+}
+_REDIRECTED = Returns("Redirect to the leader", {}, ("Location", "Raftkv-Node", "Raftkv-Leader"), status=307)
+
+
+def document(routes: Iterable[Route]) -> dict[str, Any]:
+    return _Document().build(routes)
+
+
+class _Document:
+    def __init__(self) -> None:
+        self._parameters: dict[str, Schema] = {}
+        self._responses: dict[str, Schema] = {}
+
+    def build(self, routes: Iterable[Route]) -> dict[str, Any]:
+        paths: dict[str, dict[str, Any]] = defaultdict(dict)
+        for route in sorted(routes, key=lambda route: (route.path, route.method)):
+            operation = self._operation(route)
+            extension = "x-" if route.method.endswith("LOCK") else ""  # OpenAPI 3.1 has no such methods
+            paths[route.path][extension + route.method.lower()] = operation
+            if route.method == "GET":
+                paths[route.path]["head"] = operation | {"operationId": f"{operation['operationId']}Head"}
+        return {
+            "openapi": "3.1.0",
+            "info": {
+                "title": "raftkv",
+                "version": __version__,
+                "description": _DESCRIPTION,
+                "license": {"name": "Apache-2.0", "identifier": "Apache-2.0"},
+            },
+            "servers": [{"url": "/"}],
+            "tags": [{"name": name, "description": description} for name, description in _TAGS.items()],
+            "paths": paths,
+            "security": [{name: []} for name in _SCHEMES],
+            "components": {
+                "securitySchemes": _SCHEMES,
+                "schemas": dict(sorted(COMPONENTS.items())),
+                "parameters": dict(sorted(self._parameters.items())),
+                "responses": dict(sorted(self._responses.items())),
+                "headers": {
+                    name: {"description": description, "schema": schema}
+                    for name, (schema, description) in _HEADERS.items()
+                },
+            },
+        }
+
+    def _operation(self, route: Route) -> dict[str, Any]:
+        """Named after the handler, and described by its docstring."""
+        name: str = route.handler.__name__
+        summary, _, description = (inspect.getdoc(route.handler) or "").partition("\n\n")
+        operation: dict[str, Any] = {
+            "operationId": re.sub("_([a-z])", lambda match: match[1].upper(), name),
+            "tags": [route.group.tag],
+            "summary": " ".join(summary.split()).rstrip("."),
+        }
+        if description:
+            operation["description"] = " ".join(description.split())
+        if route.parameters:
+            operation["parameters"] = [self._parameter(each) for each in route.parameters]
+        if route.body is not None:
+            operation["requestBody"] = {
+                "required": route.body.required,
+                "content": {name: {"schema": schema} for name, schema in route.body.content.items()},
+            }
+        if route.is_open:
+            operation["security"] = []
+        operation["responses"] = self._responses_of(route)
+        return operation
+
+    def _parameter(self, parameter: Parameter[Any]) -> Schema:
+        described: dict[str, Any] = {"name": parameter.name, "in": parameter.location}
+        if parameter.location == "path":
+            described["required"] = True
+        described |= {"description": parameter.description, "schema": parameter.schema}
+        component = parameter.component or parameter.name
+        if self._parameters.setdefault(component, described) != described:
+            raise ValueError(f"two parameters are called {component}")
+        return {"$ref": f"#/components/parameters/{component}"}
+
+    def _responses_of(self, route: Route) -> dict[str, Any]:
+        possible = _ERRORS.union(route.errors, *(parameter.errors for parameter in route.parameters))
+        if not route.is_open:
+            possible |= _LOGIN_ERRORS
+        if route.body is not None:
+            possible |= _BODY_ERRORS
+        freshness = ("Raftkv-Consistency", "Raftkv-Staleness-Ms") if CONSISTENCY in route.parameters else ()
+        responses = {each.status: _success(each, freshness) for each in route.returns}
+        if REDIRECT in route.parameters:
+            responses[_REDIRECTED.status] = _success(_REDIRECTED)
+        for status in {error.status for error in possible}:
+            problem = self._problem(status, {error for error in possible if error.status == status})
+            if status in responses:  # it is one or the other
+                responses[status]["content"] |= self._responses[problem]["content"]
+            else:
+                responses[status] = {"$ref": f"#/components/responses/{problem}"}
+        return {str(status): response for status, response in sorted(responses.items())}
+
+    def _problem(self, status: int, possible: Set[type[RaftkvError]]) -> str:
+        """The name of the response that is one of the ``possible`` errors, which all have ``status``."""
+        by_code = {error.code: error for error in sorted(possible, key=lambda error: error.code)}
+        name = f"{status}-{'-'.join(by_code)}"
+        only: Schema = {"properties": {"status": {"const": status}, "code": {"enum": list(by_code)}}}
+        header = "WWW-Authenticate" if status == errors.Unauthenticated.status else "Retry-After"
+        self._responses[name] = {
+            "description": "; ".join(f"{error.title} (`{code}`)" for code, error in by_code.items()),
+            "headers": _headers(header),
+            "content": {PROBLEM_JSON: {"schema": {"allOf": [ref("Problem"), only]}}},
+        }
+        return name
+
+
+def _success(returns: Returns, more_headers: tuple[str, ...] = ()) -> dict[str, Any]:
+    response = {"description": returns.description, "headers": _headers(*returns.headers, *more_headers)}
+    if returns.content:
+        response["content"] = {name: {"schema": schema} for name, schema in returns.content.items()}
+    return response
+
+
+def _headers(*names: str) -> Schema:
+    return {name: {"$ref": f"#/components/headers/{name}"} for name in ("Raftkv-Cluster", *names)}

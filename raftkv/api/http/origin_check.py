@@ -1,0 +1,213 @@
+"""Rejects requests for other clusters, and requests of web pages that aren't allowed.
+
+**Clusters.** Each response has its cluster's id in ``Raftkv-Cluster``, and clients send it with their next
+requests. So no client mixes two clusters, even if its endpoints belong to another one now: a new cluster, or
+a restored copy. Requests between the groups of a store name their sender and their receiver (decision 3701).
+
+**Web pages.** Browsers may only send requests for the members' own pages, and for sites that are allowed.
+
+A page can send requests to every address that the browser's machine can reach, also in a private network. Two
+checks prevent that foreign sites use a cluster:
+
+- **Host.** A site can point its own name to the node's address (DNS rebinding). Then its pages have the
+  node's origin. So ``Host`` must be a name that no foreign site can have, or one that belongs to this
+  cluster.
+- **Origin.** Browsers send the origin of a request in ``Sec-Fetch-Site`` and ``Origin``. Programs send
+  neither, and aren't restricted.
+
+Over plain HTTP to another machine, browsers send no such header with a GET for an image, a script or a link.
+Pages can't read these responses: see ``response.content_lines``.
+"""
+
+from __future__ import annotations
+
+import re
+from functools import lru_cache
+from ipaddress import AddressValueError, IPv4Address
+
+from aiohttp import HttpVersion11
+from aiohttp.http import RawRequestMessage
+from multidict import MultiMapping
+
+from raftkv.api.http.response import Headers, Response
+from raftkv.base.cluster_id import FORWARDED, HEADER, RECEIVER, SENDER
+from raftkv.dashboard import origins_of
+from raftkv.database import Database, Service
+from raftkv.errors import BadRequest, CrossSite, NoQuorum, NotInStore, UnknownHost, WrongCluster
+from raftkv.kv.machine.owners import GroupIdentity
+
+ANY = "*"
+EXPOSED = (  # headers that pages may read, in addition to a few standard ones
+    "ETag, Location, Retry-After, Raftkv-Cluster, Raftkv-Consistency, Raftkv-Create-Revision, Raftkv-Keys, "
+    "Raftkv-Leader, Raftkv-Lease, Raftkv-Mod-Revision, Raftkv-Node, Raftkv-Revision, Raftkv-Staleness-Ms, "
+    "Raftkv-Snapshot-Group, Raftkv-Version, Content-Disposition, WWW-Authenticate"
+)
+_METHODS = "GET, HEAD, PUT, POST, DELETE"
+_PREFLIGHT_S = 7200  # how long a browser may remember what a preflight allowed; Chrome's maximum
+_HOST = re.compile(r"(\[[0-9A-Fa-f:.]+(?:%[\w.~%-]+)?\]|[^\s:/?#@\[\]]*)(?::[0-9]*)?")
+# Names that public DNS doesn't have: RFC 6761 and 6762, ICANN's private-use domain, Kubernetes' services.
+_PRIVATE = (".localhost", ".local", ".internal", ".svc")
+
+
+class Guard:
+    """``hosts``: names that are accepted beside those of the cluster, ``*.example.com`` for all below one,
+    ``*`` for all. ``origins``: those whose pages may use this node, ``*`` for all.
+    """
+
+    def __init__(
+        self, database: Database, hosts: tuple[str, ...] = (), origins: tuple[str, ...] = ()
+    ) -> None:
+        self._service = database.service
+        self._sharding = database.sharding
+        self._hosts = {host for host in hosts if not host.startswith("*.")}
+        self._domains = tuple(host[1:] for host in hosts if host.startswith("*."))
+        self._origins = frozenset(origins)
+
+    def check(self, message: RawRequestMessage) -> None:
+        """Raises ``BadRequest``, ``UnknownHost``, ``CrossSite``, ``WrongCluster`` or ``NoQuorum``."""
+        headers, url = message.headers, message.url
+        hosts = headers.getall("Host", ())
+        if len(hosts) > 1 or (not hosts and message.version == HttpVersion11):
+            raise BadRequest("a request must have one Host header")
+        # In an absolute target, the host counts, whatever the header says (RFC 9112 section 3.2.2).
+        host = url.raw_authority if url.absolute else hosts[0] if hosts else ""
+        self._check_host(host)
+        if _is_cross_site(headers, host) and not (
+            self._is_allowed(headers.get("Origin")) or _is_link(message)
+        ):
+            raise _cross_site(headers.get("Origin"))
+        if FORWARDED in headers or RECEIVER in headers:
+            self._check_groups(headers)
+        service = self._service
+        known = headers.get(HEADER, service.cluster_id)
+        if known != service.cluster_id and not self._sharding.has_group(known):
+            previous = list(service.previous_cluster_ids)
+            if known not in previous:
+                self._require_table()
+            raise WrongCluster(
+                f"this node belongs to cluster {service.cluster_id}, not to {headers[HEADER][:64]!r}",
+                extra={"cluster_id": service.cluster_id, "previous_cluster_ids": previous},
+            )
+
+    def _check_groups(self, headers: MultiMapping[str]) -> None:
+        """Of a request from another group. The calls of moves name their authors themselves."""
+        try:
+            sender, receiver = (GroupIdentity.parse(headers.get(name, "")) for name in (SENDER, RECEIVER))
+        except ValueError:
+            raise BadRequest(f"a request between groups names them in {SENDER} and {RECEIVER}") from None
+        if not receiver.means(own := self._sharding.identity):
+            raise WrongCluster(f"this node belongs to {own}, not to {str(receiver)[:200]}")
+        if FORWARDED in headers:
+            try:
+                self._sharding.check_sender(sender)
+            except NotInStore:
+                self._require_table()
+                raise
+
+    def _require_table(self) -> None:
+        """Before a cluster is refused: after a start, the table of groups may still be in the log."""
+        if self._service.staleness_ms() is None:
+            detail = "this node has just started, and doesn't know yet which groups its store has"
+            raise NoQuorum(detail, retry_after_ms=100) from None
+
+    def _check_host(self, host: str) -> None:
+        name = _name_of(host)
+        if name is None:
+            raise BadRequest(f"the Host header isn't HOST or HOST:PORT: {host[:100]!r}")
+        if _is_private(name) or name in self._hosts or ANY in self._hosts or name.endswith(self._domains):
+            return
+        service = self._service
+        addresses = [service.client_url(service.node_id)]
+        for peer in service.peers():
+            addresses += [peer.client_url, peer.address]
+        if name not in {_name_of(each.rpartition("://")[2].rstrip("/")) for each in addresses if each}:
+            raise UnknownHost(
+                f"the host name {name[:100]!r} isn't allowed. To let clients use it, start the node with "
+                f"--allow-host {name[:100]}"
+            )
+
+    def _is_allowed(self, origin: str | None) -> bool:
+        origin = (origin or "").lower()
+        return ANY in self._origins or origin in self._origins or origin in member_origins(self._service)
+
+    def cors_headers(self, headers: MultiMapping[str]) -> Headers:
+        """The headers that let an allowed page read the response; {} for others."""
+        origin = headers.get("Origin")
+        if origin is None or not self._is_allowed(origin):
+            return {}
+        # NB: never Access-Control-Allow-Credentials: pages must not use a proxy's credentials.
+        allowed = ANY if ANY in self._origins else origin
+        return {
+            "Access-Control-Allow-Origin": allowed,
+            "Access-Control-Expose-Headers": EXPOSED,
+            "Vary": "Origin",
+        }
+
+    def preflight(self, headers: MultiMapping[str]) -> Response:
+        """The response to a browser that checks if it may send a page's request (Fetch section 3.2.2)."""
+        allowed = {"Access-Control-Allow-Methods": _METHODS, "Access-Control-Max-Age": str(_PREFLIGHT_S)}
+        if names := headers.get("Access-Control-Request-Headers"):
+            allowed["Access-Control-Allow-Headers"] = names
+        if "Access-Control-Request-Private-Network" in headers:
+            allowed["Access-Control-Allow-Private-Network"] = "true"
+        return Response(allowed if self._is_allowed(headers.get("Origin")) else {})
+
+
+def member_origins(service: Service) -> set[str]:
+    """Those of the members' dashboards."""
+    return _origins_of((service.client_url(service.node_id), *(peer.client_url for peer in service.peers())))
+
+
+_origins_of = lru_cache(maxsize=8)(origins_of)
+
+
+def _is_link(message: RawRequestMessage) -> bool:
+    """Whether a person opens the dashboard, which changes nothing until they tell it to."""
+    is_window = message.headers.get("Sec-Fetch-Dest", "document") == "document"
+    is_opened = message.method == "GET" and message.headers.get("Sec-Fetch-Mode") == "navigate"
+    return is_window and is_opened and message.url.raw_path in ("/ui", "/ui/")
+
+
+def is_of_page(headers: MultiMapping[str]) -> bool:
+    """Whether a browser sent the request for a page, of any site."""
+    return "Origin" in headers or any(name.lower().startswith("sec-fetch-") for name in headers)
+
+
+def _is_cross_site(headers: MultiMapping[str], host: str) -> bool:
+    """NB: ``same-site`` is another port or subdomain: another program, which isn't trusted for that."""
+    site = headers.get("Sec-Fetch-Site")
+    if site is not None:
+        return site not in ("same-origin", "none")  # none: a person entered the address
+    origin = headers.get("Origin")
+    # The scheme doesn't count: a proxy may have taken TLS off.
+    return origin is not None and not origin.lower().endswith(f"://{host.lower()}")
+
+
+def _cross_site(origin: str | None) -> CrossSite:
+    if origin in (None, "null"):  # null: a local file or a sandboxed page
+        return CrossSite(
+            "web pages of other sites can't use this node. To open this address yourself, enter it in the "
+            "browser's address bar"
+        )
+    return CrossSite(
+        f"web pages of {origin} can't use this node. To allow them, start it with --allow-origin {origin}"
+    )
+
+
+@lru_cache(maxsize=256)
+def _name_of(host: str) -> str | None:
+    """The name or address in ``HOST:PORT``, in lower case; None if it is invalid."""
+    match = _HOST.fullmatch(host)
+    return None if match is None else match[1].lower().removesuffix(".")
+
+
+@lru_cache(maxsize=256)
+def _is_private(name: str) -> bool:
+    """Whether no foreign site can have ``name``. HTTP/1.0 health checks send an empty one."""
+    if "." not in name or name.startswith("[") or name.endswith(_PRIVATE):
+        return True
+    try:
+        IPv4Address(name)
+    except AddressValueError:
+        return False
+    return True

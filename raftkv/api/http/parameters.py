@@ -1,0 +1,302 @@
+"""Parameters of requests. Each is declared once: this is what checks it, and what ``/openapi.json`` says.
+
+An invalid value is an error, and so is an unknown parameter: a typo must not change what a request means.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import Any, Generic, Literal, TypeVar
+
+from raftkv.api.http.limits import ApiLimits
+from raftkv.api.http.schema import KEY_FIELD, LEASE_FIELD, NODE_FIELD, Schema, number, text
+from raftkv.base.durations import PATTERN, milliseconds
+from raftkv.consensus.types import NodeId
+from raftkv.database.consistency import LEVELS
+from raftkv.errors import (
+    BadRequest,
+    CrossShard,
+    FutureRevision,
+    Importing,
+    KeyReleased,
+    NoQuorum,
+    NoSuchLease,
+    NotInStore,
+    NotReached,
+    RaftkvError,
+    RevisionCompacted,
+    ShardMoved,
+    ShuttingDown,
+    TimedOut,
+    TokenReused,
+    TooCostly,
+    TooLarge,
+    TooManyKeys,
+    TooManyLeases,
+    TooManyRequests,
+    TooStale,
+    UpgradeUnfinished,
+)
+from raftkv.kv.store.lease import MAX_ID, MAX_TTL_MS, MIN_ID, MIN_TTL_MS
+
+T = TypeVar("T")
+C = TypeVar("C", bound=str)
+Errors = tuple[type[RaftkvError], ...]
+
+MAX_REVISION = 10**18 - 1
+_NUMBER = re.compile(r"[0-9]{1,19}|-[1-9][0-9]{0,18}")
+_NODE_ID = re.compile(r"[A-Za-z0-9._-]{1,64}")
+_FLAGS = {"true": True, "1": True, "": True, "false": False, "0": False}
+_MAX_CONTENT_TYPE_CHARS = 256
+
+
+@dataclass(frozen=True, slots=True, eq=False)
+class Parameter(Generic[T]):
+    """``parse`` returns the value of its decoded bytes, and raises ``BadRequest`` or ``TooLarge``.
+    ``default``: the value if a request doesn't have the parameter. ``errors``: what it may lead to.
+    ``component``: its name in the OpenAPI document, if another parameter has the same ``name``.
+    """
+
+    name: str
+    description: str
+    schema: Schema
+    parse: Callable[[bytes, ApiLimits], T]
+    default: T
+    location: Literal["query", "path", "header"] = "query"
+    errors: Errors = ()
+    component: str = ""
+
+
+def flag(name: str, description: str) -> Parameter[bool]:
+    def parse(data: bytes, _: ApiLimits) -> bool:
+        value = _FLAGS.get(decoded(data))
+        if value is None:
+            raise BadRequest(f"{name} must be true or false, got {decoded(data)!r}")
+        return value
+
+    return Parameter(name, description, {"type": "boolean", "default": False}, parse, default=False)
+
+
+def choice(name: str, choices: tuple[C, ...], default: T, description: str) -> Parameter[C | T]:
+    def parse(data: bytes, _: ApiLimits) -> C:
+        for each in choices:
+            if each == decoded(data):
+                return each
+        raise BadRequest(f"{name} must be one of {', '.join(choices)}, got {decoded(data)!r}")
+
+    schema = text(enum=list(choices)) | ({"default": default} if default else {})
+    return Parameter(name, description, schema, parse, default)
+
+
+def integer(
+    name: str, low: int, high: int, default: T, description: str, **options: Any
+) -> Parameter[int | T]:
+    def parse(data: bytes, _: ApiLimits) -> int:
+        digits = decoded(data)
+        if _NUMBER.fullmatch(digits) is None or not low <= int(digits) <= high:
+            raise BadRequest(f"{name} must be a whole number from {low} to {high}, got {digits!r}")
+        return int(digits)
+
+    schema = number(low, high) | ({"default": default} if default else {})
+    return Parameter(name, description, schema, parse, default, **options)
+
+
+def lease_id(name: str, default: T, description: str, **options: Any) -> Parameter[int | T]:
+    """Clients of etcd's API may choose negative ones."""
+    any_number = integer(name, MIN_ID, MAX_ID, 0, description)
+
+    def parse(data: bytes, limits: ApiLimits) -> int:
+        if not (lease := any_number.parse(data, limits)):
+            raise BadRequest(f"{name} must be the id of a lease, got 0")
+        return lease
+
+    return Parameter(name, description, LEASE_FIELD, parse, default, **options)
+
+
+def duration(
+    name: str, low_ms: int, high_ms: int | None, description: str, *, example: str = "5s", **options: Any
+) -> Parameter[int | None]:
+    """In milliseconds. ``high_ms`` None: at most ``--max-request-timeout``."""
+
+    def parse(data: bytes, limits: ApiLimits) -> int:
+        most_ms = high_ms or round(limits.max_request_timeout_ms)
+        return duration_ms(decoded(data), name, low_ms, most_ms)
+
+    schema = text(pattern=f"^{PATTERN}$", examples=[example])
+    return Parameter(name, description, schema, parse, None, **options)
+
+
+def duration_ms(value: object, name: str, low_ms: int, high_ms: int) -> int:
+    """See ``raftkv.base.durations``."""
+    try:
+        found_ms = milliseconds(value)
+    except ValueError as error:
+        raise BadRequest(f"{name}: {error}") from None
+    if not low_ms <= found_ms <= high_ms:
+        limit = f"at least {low_ms}ms" if found_ms < low_ms else f"at most {high_ms}ms"
+        raise BadRequest(f"{name} must be {limit}, got {value!r}")
+    return found_ms
+
+
+def ttl_ms(value: object) -> int:
+    """A lease's time to live."""
+    return duration_ms(value, "ttl", MIN_TTL_MS, MAX_TTL_MS)
+
+
+def raw(name: str, description: str, schema: Schema | None = None, **options: Any) -> Parameter[bytes | None]:
+    """Any bytes."""
+    return Parameter(name, description, schema or text(), lambda data, _: data, None, **options)
+
+
+def string(name: str, description: str, schema: Schema, **options: Any) -> Parameter[str]:
+    """Any text. Default: an empty one."""
+    return Parameter(name, description, schema, lambda data, _: decoded(data), "", **options)
+
+
+def header(name: str, description: str, schema: Schema, errors: Errors = ()) -> Parameter[str | None]:
+    return Parameter(name, description, schema, lambda data, _: decoded(data), None, "header", errors)
+
+
+def decoded(data: bytes) -> str:
+    return data.decode("utf-8", "replace")
+
+
+# -- in paths ----------------------------------------------------------------------------------------------
+
+
+def parse_key(key: bytes, limits: ApiLimits) -> bytes:
+    """Raises unless clients may use ``key``: those that begin with a NUL byte are reserved."""
+    if len(key) > limits.max_key_bytes:
+        most = limits.max_key_bytes
+        raise TooLarge(f"the key has {len(key)} bytes; at most {most} are allowed (--max-key-bytes)")
+    if not key:
+        raise BadRequest("the key is empty. To see all keys, list them (with REST: GET /v1/kv)")
+    if not key[0]:
+        raise BadRequest("a key can't begin with a NUL byte")
+    return key
+
+
+def parse_name(name: bytes, limits: ApiLimits) -> bytes:
+    """The name of a lock, election, service or instance."""
+    if not name or b"\x00" in name:
+        raise BadRequest("a name must not be empty, and can't contain a NUL byte")
+    if len(name) > limits.max_key_bytes:
+        most = limits.max_key_bytes
+        raise TooLarge(f"the name has {len(name)} bytes; at most {most} are allowed (--max-key-bytes)")
+    return name
+
+
+def node_id(value: object) -> NodeId:
+    if not isinstance(value, str) or _NODE_ID.fullmatch(value) is None:
+        raise BadRequest("a node's id has 1 to 64 characters of A-Z a-z 0-9 . _ -")
+    return NodeId(value)
+
+
+def _name(name: str, of: str, component: str) -> Parameter[bytes]:
+    description = f"{of}. Any bytes except NUL, percent-encoded, including `/` as `%2F`"
+    schema = text(minLength=1, pattern="^[^\\x00]+$")
+    return Parameter(name, description, schema, parse_name, b"", "path", (TooLarge,), component)
+
+
+KEY = Parameter(
+    "key",
+    "The key. Any bytes, percent-encoded except `/`. It can't begin with a NUL byte",
+    KEY_FIELD,
+    parse_key,
+    b"",
+    "path",
+    (TooLarge,),
+    "Key",
+)
+LEASE_ID = lease_id("id", 0, "The lease", location="path", errors=(NoSuchLease,), component="LeaseId")
+LOCK_NAME = _name("name", "The lock's name", "LockName")
+ELECTION_NAME = _name("name", "The election's name", "ElectionName")
+SERVICE_NAME = _name("name", "The service's name", "ServiceName")
+STATE_NAME = _name("name", "The state's name", "StateName")
+INSTANCE_ID = _name("id", "The instance's id", "InstanceId")
+NODE_ID = Parameter(
+    "id",
+    "The node",
+    NODE_FIELD,
+    lambda data, _: node_id(decoded(data)),
+    NodeId(""),
+    "path",
+    component="NodeId",
+)
+
+# -- of many routes ----------------------------------------------------------------------------------------
+
+TIMEOUT = duration("timeout", 1, None, "How long the request may take. Default: 5s")
+REDIRECT = flag("redirect", "Redirect to the leader (307) instead of forwarding the request")
+CONSISTENCY = choice("consistency", LEVELS, LEVELS[0], "How fresh the data must be")
+MAX_STALENESS = duration(
+    "max_staleness",
+    1,
+    24 * 3_600_000,
+    "With `consistency=stale`: return 503 `too_stale` if the data may be older",
+)
+MIN_REVISION = integer(
+    "min_revision",
+    0,
+    MAX_REVISION,
+    0,
+    "Wait until the node has this revision",
+    errors=(
+        NoQuorum,
+        TooStale,
+        NotReached,
+        RevisionCompacted,
+        ShuttingDown,
+        TooManyRequests,
+        ShardMoved,
+        NotInStore,
+        CrossShard,
+    ),
+)
+READ = (TIMEOUT, CONSISTENCY, MAX_STALENESS, MIN_REVISION)
+"""The parameters of all reads. See ``Request.refresh``."""
+
+CLUSTER_ERRORS: Errors = (NoQuorum, TimedOut, ShuttingDown, TooManyRequests)  # of any change
+WRITE_ERRORS: Errors = (*CLUSTER_ERRORS, UpgradeUnfinished, ShardMoved, NotInStore, CrossShard, Importing)
+IDEMPOTENCY_KEY = header(
+    "Idempotency-Key",
+    "Makes the request safe to retry for an hour, at any node: it is applied once",
+    text(minLength=1, maxLength=256, pattern="^[!-~]([ -~]*[!-~])?$"),
+    (*WRITE_ERRORS, TokenReused, KeyReleased, TooManyKeys, TooCostly),
+)
+WRITE = (TIMEOUT, IDEMPOTENCY_KEY)
+"""The parameters of all writes."""
+
+PREFIX = raw("prefix", "Select keys that begin with this text")
+START = raw("start", "Select keys from this one on")
+END = raw("end", "Select keys before this one", text(minLength=1))
+RANGE = (PREFIX, START, END)
+REVISION = integer(
+    "revision",
+    1,
+    MAX_REVISION,
+    None,
+    "Read the state at this revision",
+    errors=(FutureRevision, RevisionCompacted),
+)
+TTL = duration(
+    "ttl",
+    MIN_TTL_MS,
+    MAX_TTL_MS,
+    f"Delete the key after this time ({MIN_TTL_MS} ms to {MAX_TTL_MS // 3_600_000} h)",
+    example="30s",
+    errors=(TooManyLeases,),
+)
+LEASE = lease_id("lease", None, "Attach the key to this lease", errors=(NoSuchLease,))
+
+
+def check_content_type(content_type: object) -> None:
+    """Raises unless it can be stored, and sent as a header."""
+    if (
+        not isinstance(content_type, str)
+        or len(content_type) > _MAX_CONTENT_TYPE_CHARS
+        or not content_type.isprintable()
+    ):
+        raise BadRequest(f"a content type must be printable, at most {_MAX_CONTENT_TYPE_CHARS} characters")

@@ -1,0 +1,376 @@
+"""A request as handlers see it: checked against its route's declaration, with a deadline and a body."""
+
+from __future__ import annotations
+
+import asyncio
+import re
+from collections.abc import Coroutine, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, field
+from http import HTTPStatus
+from secrets import token_hex
+from string import punctuation
+from typing import TYPE_CHECKING, Any, TypedDict, TypeVar
+from urllib.parse import quote, unquote_to_bytes
+
+from aiohttp import web
+from multidict import MultiMapping
+
+from raftkv.api.http.audit import RECORD, AuditLog
+from raftkv.api.http.events import SharedEvents, StreamEvent
+from raftkv.api.http.formats import JSON, Form, check_document_type, form_of, parse_document
+from raftkv.api.http.limits import ApiLimits
+from raftkv.api.http.parameters import (
+    CONSISTENCY,
+    IDEMPOTENCY_KEY,
+    KEY,
+    MAX_STALENESS,
+    MIN_REVISION,
+    REDIRECT,
+    TIMEOUT,
+    Parameter,
+)
+from raftkv.api.http.response import EXTRA_HEADERS, Headers, Response, common_headers
+from raftkv.api.http.routes import Route
+from raftkv.api.http.schema import check_fields, field_names
+from raftkv.base.cluster_id import FORWARDED, HEADER, REQUEST_ID
+from raftkv.database import Consistency, Database, Freshness
+from raftkv.database.large_requests import LARGE_BYTES, TimeSlice
+from raftkv.errors import (
+    BadRequest,
+    RequestTimeout,
+    ShardMoved,
+    TooLarge,
+    Unauthenticated,
+    UnsupportedMediaType,
+)
+
+if TYPE_CHECKING:
+    from raftkv.api.http.forwarding import Forwarding
+
+T = TypeVar("T")
+
+MAX_DOCUMENT_BYTES = 4096  # of most routes
+_BAD_PERCENT = re.compile(rb"%(?![0-9A-Fa-f]{2})")
+_WAIT, _SINCE = "wait", "since"  # parameters of requests that wait
+_NODE_SHARE = 0.95  # of the timeout: the response must arrive before the client gives up
+
+
+@dataclass(slots=True)
+class Context:
+    """What the requests of one node share."""
+
+    limits: ApiLimits
+    forwarding: Forwarding
+    audit: AuditLog | None = None
+    events: SharedEvents[StreamEvent] = field(default_factory=SharedEvents)
+    backups: int = 0  # being sent
+
+
+class WriteOptions(TypedDict):
+    deadline: float
+    idempotency_key: str | None
+
+
+class Request:
+    """``request[LIMIT]`` is the value of a declared parameter, or its default. ``deadline``: of the event
+    loop's clock, as are ``wait_until``, when its ``wait`` ends (None: it has none), and ``answer_by``, the
+    deadline including that. ``http``: aiohttp's request.
+    """
+
+    __slots__ = (
+        "_body",
+        "_form",
+        "_id",
+        "_overridden",
+        "_values",
+        "answer_by",
+        "context",
+        "database",
+        "deadline",
+        "freshness",
+        "headers",
+        "http",
+        "limits",
+        "route",
+        "timeout_s",
+        "wait_until",
+    )
+
+    def __init__(
+        self,
+        context: Context,
+        database: Database,
+        http: web.BaseRequest,
+        route: Route,
+        in_path: Sequence[str],
+    ) -> None:
+        """``database``: as the user may use it. Raises ``BadRequest`` or ``TooLarge`` for an invalid or
+        unknown parameter.
+        """
+        self.context = context
+        self.database, self.limits = database, context.limits
+        self.http, self.headers = http, http.headers
+        self.route = route
+        self.freshness: Freshness | None = None  # of what was read, after ``refresh``
+        self._body: bytes | None = None  # once it was read
+        self._form: Form | None = None
+        self._id = ""
+        self._overridden: dict[str, object] = {}
+        self._values = dict(route.defaults)
+        for parameter, value in zip(route.in_path, in_path, strict=True):
+            if "/" in value and parameter is not KEY:
+                raise BadRequest(f"the {parameter.name} is one part of the path; write a / in it as %2F")
+            self._parse(parameter, value)
+        if (query := http.rel_url.raw_query_string) and not route.ignores_query:
+            self._parse_query(query)
+        for parameter in route.in_headers:
+            if parameter.name in self.headers:
+                lines = ", ".join(self.headers.getall(parameter.name))  # RFC 9110 section 5.3
+                self._values[parameter.name] = parameter.parse(_encoded(lines), self.limits)
+        self.timeout_s = timeout_s(self.limits, self._values.get("timeout"))
+        now_s, wait_s = asyncio.get_running_loop().time(), (self._values.get(_WAIT) or 0) / 1000
+        self.deadline = now_s + self.timeout_s
+        self.wait_until = now_s + wait_s if wait_s else None
+        self.answer_by = self.deadline + wait_s
+
+    def _parse_query(self, query: str) -> None:
+        known, seen = self.route.in_query, set()
+        for part in filter(None, query.split("&")):
+            name, _, value = part.partition("=")
+            if name not in known:
+                names = ", ".join(known) or "none"
+                raise BadRequest(f"unknown query parameter {name!r}; this request takes {names}")
+            if name in seen:
+                raise BadRequest(f"query parameter {name!r} is given twice")
+            seen.add(name)
+            self._parse(known[name], value.replace("+", " "))
+
+    def _parse(self, parameter: Parameter[Any], value: str) -> None:
+        """``value``: percent-encoded."""
+        data = _encoded(value)
+        if b"%" in data:
+            if _BAD_PERCENT.search(data):
+                raise BadRequest(f"{parameter.name} has a % without two hex digits; write a literal % as %25")
+            data = unquote_to_bytes(data)
+        self._values[parameter.name] = parameter.parse(data, self.limits)
+
+    def __getitem__(self, parameter: Parameter[T]) -> T:
+        value: T = self._values[parameter.name]
+        return value
+
+    @property
+    def write_options(self) -> WriteOptions:
+        """The parameters ``WRITE``, as the writes of a ``Database`` take them."""
+        return {"deadline": self.deadline, "idempotency_key": self[IDEMPOTENCY_KEY]}
+
+    # -- between groups ------------------------------------------------------------------------------------
+
+    @property
+    def is_forwarded(self) -> bool:
+        """Whether it comes from another group, and is only for this group's shards."""
+        return FORWARDED in self.headers
+
+    @property
+    def id(self) -> str:
+        """Random, and the same in each group that the request is forwarded to."""
+        if not self._id:
+            given = self.headers.get(REQUEST_ID, "") if self.is_forwarded else ""
+            self._id = quote(_encoded(given)) or token_hex(16)
+        return self._id
+
+    @property
+    def remaining_query(self) -> str:
+        """Its query for another group: see ``Forwarded.path``."""
+        left_out = {TIMEOUT.name, REDIRECT.name, *self._overridden, _WAIT if self.wait_until else ""}
+        given = filter(None, self.http.rel_url.raw_query_string.split("&"))
+        kept = [part for part in given if part.partition("=")[0] not in left_out]
+        added = [f"{name}={value}" for name, value in self._overridden.items() if value is not None]
+        return quote(_encoded("&".join(kept + added)), safe=punctuation)
+
+    def override(self, parameter: Parameter[Any], value: int | None) -> None:
+        """Change a parameter of the query, here and in other groups. None: its default."""
+        self._overridden[parameter.name] = value
+        self._values[parameter.name] = parameter.default if value is None else value
+
+    def resume(self, moved: ShardMoved) -> None:
+        """Prepare another attempt after ``moved``: a request that waits continues where it was."""
+        if self.wait_until is None:
+            return
+        wait_s = max(0.001, self.wait_until - asyncio.get_running_loop().time())
+        self._values[_WAIT], self.deadline = wait_s * 1000, self.answer_by - wait_s
+        if isinstance(since := moved.extra.pop(_SINCE, None), int):
+            self.override(self.route.in_query[_SINCE], since)
+
+    # -- reading -------------------------------------------------------------------------------------------
+
+    async def refresh(self) -> Freshness:
+        """Return once this node's state is as fresh as the parameters ``READ`` require. Raises as
+        ``Database.refresh``.
+        """
+        level, max_staleness_ms = self[CONSISTENCY], self[MAX_STALENESS]
+        if max_staleness_ms is not None and level != "stale":
+            raise BadRequest("max_staleness requires consistency=stale: the other levels aren't stale")
+        consistency = Consistency(level, self[MIN_REVISION], max_staleness_ms)
+        self.freshness = await self.database.refresh(consistency, self.deadline)
+        return self.freshness
+
+    async def while_connected(self, work: Coroutine[Any, Any, T]) -> T:
+        """The result of ``work``, which may take long. It is cancelled when the client closes its connection,
+        or its side of it.
+        """
+        connection: Any = self.http.protocol  # a ``connection.Connection``
+        task = asyncio.ensure_future(work)
+        if self.http.transport is None or connection.has_ended:
+            task.cancel()
+        connection.when_lost.add(task)
+        try:
+            return await task
+        except asyncio.CancelledError:
+            task.cancel()
+            raise
+        finally:
+            connection.when_lost.discard(task)
+
+    def hold(self, size_bytes: int) -> None:
+        """Count so many bytes towards the byte budget until the response. Raises ``Overloaded``."""
+        connection: Any = self.http.protocol
+        connection.hold(size_bytes, self.database.user)
+
+    def note(self, command: bytes) -> None:
+        """The request applies ``command``: for the audit log."""
+        if self.context.audit is not None:
+            self.http[RECORD].commands.append(command)
+
+    # -- the body ------------------------------------------------------------------------------------------
+
+    async def document(self, max_bytes: int = MAX_DOCUMENT_BYTES) -> dict[str, Any]:
+        """The body: an object with the declared fields. {} if there is none, and none is required.
+
+        Raises ``UnsupportedMediaType``, and as ``body``.
+        """
+        declared = self.route.body
+        assert declared is not None
+        if self.http.body_exists:
+            check_encoding(self.headers)
+            check_document_type(self.headers)
+        body = await self.body(max_bytes, "the body")
+        if not declared.required and not body.strip():
+            return {}
+        if not body:
+            names = field_names(declared.content[JSON])
+            raise BadRequest(f"the body is empty, but must be a JSON object. Its fields: {names}")
+        document = parse_document(self.headers, body)
+        check_fields(document, declared.content[JSON])
+        return document
+
+    async def body(self, max_bytes: int, name: str, option: str = "") -> bytes:
+        """Raises ``TooLarge``, ``RequestTimeout`` if it doesn't arrive before the deadline, ``BadRequest`` if
+        it can't be read, and ``Overloaded`` if there is no memory for it. ``option``: the one that sets
+        ``max_bytes``.
+        """
+        if self._body is None:
+            self._body = await self._receive(max_bytes, name, f" ({option})" if option else "")
+        return self._body
+
+    async def _receive(self, max_bytes: int, name: str, hint: str) -> bytes:
+        http = self.http
+        length = http.content_length
+        if length is not None and length > max_bytes:
+            raise TooLarge(f"{name} has {length} bytes; at most {max_bytes} are allowed{hint}")
+        if not http.body_exists:
+            return b""
+        if self.headers.get("Expect", "").lower() == "100-continue":
+            await http.writer.write(b"HTTP/1.1 100 Continue\r\n\r\n")
+        try:
+            if http.content.is_eof():  # usually, it arrived together with the head
+                body = http.content.read_nowait()
+            else:
+                async with asyncio.timeout_at(self.deadline):
+                    body = await self._read(max_bytes)
+                if self.database.session is None and self.database.accounts.required:
+                    raise Unauthenticated("this cluster has begun to require credentials meanwhile")
+        except TimeoutError:
+            raise RequestTimeout("the body did not arrive within the request's timeout") from None
+        except web.RequestPayloadError as error:
+            raise BadRequest(f"the body can't be read: {' '.join(str(error).split())[:200]}") from None
+        if len(body) > max_bytes:
+            raise TooLarge(f"{name} is larger than {max_bytes} bytes{hint}")
+        return body
+
+    async def _read(self, max_bytes: int) -> bytes:
+        """A body that is still arriving, or its first bytes if it is too large. It counts towards the byte
+        budget until the request is answered.
+        """
+        pieces: list[bytes] = []
+        size_bytes = 0
+        try:
+            while size_bytes <= max_bytes and (piece := await self.http.content.readany()):
+                self.hold(len(piece))
+                pieces.append(piece)
+                size_bytes += len(piece)
+            return b"".join(pieces)
+        finally:  # NB: aiohttp keeps the error of a broken body, whose traceback has this frame: a cycle
+            pieces, piece = [], b""
+
+    # -- responses -----------------------------------------------------------------------------------------
+
+    def open_response(self, headers: Headers, status: int = HTTPStatus.OK) -> web.StreamResponse:
+        """A response that is sent in pieces. ``prepare`` it first."""
+        if self.context.audit is not None:
+            self.context.audit.write(self.http[RECORD], status)
+        cluster = {HEADER: self.database.service.cluster_id}
+        return web.StreamResponse(status=status, headers=headers | cluster | self.http.get(EXTRA_HEADERS, {}))
+
+    @property
+    def form(self) -> Form:
+        """The format of the response: JSON or msgpack."""
+        if self._form is None:
+            self._form = form_of(self.headers)
+        return self._form
+
+    def respond(self, document: dict[str, Any], revision: int | None = None, status: int = 200) -> Response:
+        """``revision``: the store's at a write. Default: the current one."""
+        return Response(self._headers_at(revision), self.form.dump(document), status)
+
+    async def respond_large(self, document: dict[str, Any], revision: int, size_bytes: int) -> Response:
+        """As ``respond``, with keys and values of ``size_bytes``. Others run while it is encoded."""
+        if size_bytes <= LARGE_BYTES:
+            return self.respond(document, revision)
+        return Response(self._headers_at(revision), await TimeSlice().collect(self.form.pieces(document)))
+
+    def _headers_at(self, revision: int | None) -> Headers:
+        revision = self.database.revision if revision is None else revision
+        return common_headers(self.database.service, revision, self.form.content_type, self.freshness)
+
+
+def timeout_s(limits: ApiLimits, timeout_ms: float | None = None) -> float:
+    """How long the node may work on a request."""
+    return (timeout_ms or limits.request_timeout_ms) * _NODE_SHARE / 1000
+
+
+def timeout_before_login_s(http: web.BaseRequest, limits: ApiLimits) -> float:
+    """The ``timeout_s`` of a request that isn't parsed yet. An invalid one is only rejected later."""
+    if (given := http.rel_url.query.get(TIMEOUT.name)) is not None:
+        with suppress(BadRequest):
+            return timeout_s(limits, TIMEOUT.parse(_encoded(given), limits))
+    return timeout_s(limits)
+
+
+def check_encoding(headers: MultiMapping[str]) -> None:
+    """Raises ``UnsupportedMediaType`` for a compressed body. Stored without its encoding, a value would be
+    returned as something else than was sent (RFC 9110 section 8.4).
+    """
+    for name, plain in (("Content-Encoding", "identity"), ("Transfer-Encoding", "chunked")):
+        for coding in ",".join(headers.getall(name, ())).split(","):
+            if coding.strip().lower() not in ("", plain):
+                raise UnsupportedMediaType(
+                    f"{name} {coding.strip()[:40]!r} isn't supported: send the body uncompressed. To store "
+                    "compressed bytes, leave this header out, and name their format in Content-Type, like "
+                    "application/gzip",
+                    headers={"Accept-Encoding": "identity"},
+                )
+
+
+def _encoded(value: str) -> bytes:
+    return value.encode("utf-8", "surrogateescape")

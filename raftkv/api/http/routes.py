@@ -1,0 +1,177 @@
+"""How handlers declare their routes, and how a request's path is resolved to one::
+
+    routes = Routes("leases")
+
+    @routes.add("DELETE /v1/leases/{id}", LEASE_ID, *WRITE, returns=structured("Revoked", DELETED))
+    async def revoke_lease(request: Request) -> Response:
+        \"""Revoke a lease, and delete its keys.\"""
+        ... request[LEASE_ID] ...
+
+The declaration checks the request before the handler is called (``request.py``). With the function's name and
+docstring, it is also what ``/openapi.json`` says about the route (``openapi.py``).
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+from aiohttp import web
+
+from raftkv.api.http.formats import JSON, MSGPACK
+from raftkv.api.http.parameters import REDIRECT, Errors, Parameter
+from raftkv.api.http.response import KEY_PATH, KEY_ROUTE
+from raftkv.api.http.schema import Schema
+
+if TYPE_CHECKING:
+    from raftkv.api.http.request import Request
+
+Handler = Callable[["Request"], Awaitable[web.StreamResponse]]
+
+STORE_HEADERS = ("Raftkv-Revision", "Raftkv-Node", "Raftkv-Leader")
+
+
+@dataclass(frozen=True, slots=True)
+class Returns:
+    """A successful response. ``content``: schemas by media type. ``headers``: in addition to those of all."""
+
+    description: str
+    content: Mapping[str, Schema]
+    headers: tuple[str, ...] = ()
+    status: int = 200
+
+
+@dataclass(frozen=True, slots=True)
+class Body:
+    """What a request's body may be. ``content``: schemas by media type."""
+
+    content: Mapping[str, Schema]
+    required: bool = True
+
+
+def structured(description: str, schema: Schema, status: int = 200) -> Returns:
+    """A document about the store, as JSON or msgpack. See ``Request.respond``."""
+    return Returns(description, {JSON: schema, MSGPACK: schema}, STORE_HEADERS, status)
+
+
+def json_only(description: str, schema: Schema, status: int = 200) -> Returns:
+    """A document about the node or its cluster. See ``response.json_response``."""
+    return Returns(description, {JSON: schema}, (), status)
+
+
+def fields(schema: Schema, *, required: bool = True) -> Body:
+    """An object, as JSON or msgpack. See ``Request.document``."""
+    return Body({JSON: schema, MSGPACK: schema}, required)
+
+
+class Routes:
+    """The routes of one module. ``tag``: their group in the OpenAPI document. ``are_large``: requests or
+    responses may need much memory.
+    """
+
+    def __init__(self, tag: str, *, are_large: bool = False) -> None:
+        self.tag = tag
+        self.are_large = are_large
+        self.all: list[Route] = []
+
+    def add(
+        self,
+        name: str,
+        *parameters: Parameter[Any],
+        returns: Returns | tuple[Returns, ...],
+        body: Body | None = None,
+        errors: Errors = (),
+        **options: bool,
+    ) -> Callable[[Handler], Handler]:
+        """Declare the route of a handler. ``name``: method and path. A GET also answers HEAD. ``errors``: in
+        addition to those of all requests, of the parameters and of the body. ``options``: see ``Route``.
+        """
+        if " /v1/" in name:
+            parameters = (*parameters, REDIRECT)
+        responses = returns if isinstance(returns, tuple) else (returns,)
+
+        def declare(handler: Handler) -> Handler:
+            self.all.append(Route(name, self, handler, parameters, responses, body, errors, **options))
+            return handler
+
+        return declare
+
+
+@dataclass(slots=True, eq=False)
+class Route:
+    """See ``Routes.add``."""
+
+    name: str
+    group: Routes
+    handler: Handler
+    parameters: tuple[Parameter[Any], ...]
+    returns: tuple[Returns, ...]
+    body: Body | None
+    errors: Errors
+    ignores_query: bool = False
+    is_open: bool = False  # it needs no credentials
+    shows_state: bool = False  # of the node or its cluster, also without a quorum
+    confirms_groups: bool = False  # so it works in a group that isn't a member of its store
+    is_repeatable: bool = False  # a write that does no harm if it is applied twice
+    defaults: dict[str, Any] = field(init=False)
+    in_path: list[Parameter[Any]] = field(init=False)
+    in_query: dict[str, Parameter[Any]] = field(init=False)
+    in_headers: list[Parameter[Any]] = field(init=False)
+
+    def __post_init__(self) -> None:
+        self.defaults = {each.name: each.default for each in self.parameters}
+        self.in_path = [each for each in self.parameters if each.location == "path"]
+        self.in_query = {each.name: each for each in self.parameters if each.location == "query"}
+        self.in_headers = [each for each in self.parameters if each.location == "header"]
+
+    @property
+    def method(self) -> str:
+        return self.name.partition(" ")[0]
+
+    @property
+    def path(self) -> str:
+        return self.name.partition(" ")[2]
+
+
+class Match(NamedTuple):
+    """What was declared for a path."""
+
+    label: str  # of its requests in the metrics
+    methods: Mapping[str, Route]  # {}: there is nothing at this path
+    arguments: Sequence[str]  # in the place of its parameters
+
+
+class Router:
+    """Finds the routes of a path."""
+
+    def __init__(self, routes: Iterable[Route]) -> None:
+        self.paths: dict[str, dict[str, Route]] = {}
+        for route in routes:
+            methods = self.paths.setdefault(route.path, {})
+            methods[route.method] = route
+            if route.method == "GET":
+                methods["HEAD"] = route
+        self._patterns = [
+            (_pattern(path), re.sub("{.*", "...", path), self.paths[path])
+            for path in sorted(self.paths, key=lambda path: path.count("/"), reverse=True)
+            if "{" in path
+        ]
+
+    def find(self, path: str) -> Match:
+        if path.startswith(KEY_PATH):
+            return Match(KEY_ROUTE, self.paths[KEY_ROUTE], (path[len(KEY_PATH) :],))
+        if "{" not in path and path in self.paths:
+            return Match(path, self.paths[path], ())
+        for pattern, label, methods in self._patterns:
+            if match := pattern.fullmatch(path):
+                return Match(label, methods, match.groups())
+        return Match("other", {}, ())
+
+
+def _pattern(path: str) -> re.Pattern[str]:
+    """Names may contain a /, but percent-encoded. If it isn't, ``Request`` says so."""
+    *parts, end = map(re.escape, re.split(r"{\w+}", path))
+    last = "(.*)" if "{name}" in path else "([^/]*)"
+    return re.compile(f"{'([^/]*)'.join(parts)}{last}{end}")

@@ -1,0 +1,256 @@
+"""Responses without an end: events as they happen, as server-sent events or as lines of JSON.
+
+Rules:
+
+- All events of a revision are written at once. The id of an event is where to resume after it.
+- Nothing is prepared before the socket accepts it. A client that accepts nothing for too long is disconnected
+  (``clients.py``). It can resume after the last event that it received, on this node or another.
+- The last event of a stream that the node ends says why, and where to resume.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Iterable, Sequence
+from typing import Any, NamedTuple, Protocol
+
+from aiohttp import web
+
+from raftkv.api.http.accept import accept_of, best_of
+from raftkv.api.http.events import NDJSON, SSE, StreamEvent
+from raftkv.api.http.request import Request
+from raftkv.api.http.response import Response, common_headers
+from raftkv.api.http.routes import STORE_HEADERS, Returns
+from raftkv.api.http.schema import Schema, component, number, record, text
+from raftkv.base.logs import get_logger
+from raftkv.database.large_requests import LARGE_BYTES, next_slice
+from raftkv.database.watching import Compacted, Watch
+from raftkv.errors import CrossShard, PermissionDenied, ShardMoved, Unauthenticated
+
+logger = get_logger(__name__)
+
+_JOINED_BYTES = 16 << 10  # more isn't copied
+_EVENTS_AT_ONCE = 200
+_MOVED = "these keys have moved to another group of nodes: watch again"
+
+
+class TakenEvents(NamedTuple):
+    events: Iterable[StreamEvent]  # may be made while they are sent: a revision can have gigabytes
+    more: bool = False  # there may be others already
+
+
+class StreamSource(Protocol):
+    """Where the events of one stream come from."""
+
+    watch: Watch
+
+    @property
+    def id(self) -> str | None:
+        """Where to resume after all events that were taken."""
+        ...
+
+    @property
+    def revision(self) -> int:
+        """The revision up to which all events were taken."""
+        ...
+
+    def begin(self) -> list[StreamEvent]:
+        """The first events."""
+        ...
+
+    def take(self) -> TakenEvents:
+        """What has happened since. Takes no longer than some milliseconds. Raises ``Compacted`` and
+        ``ShardMoved``.
+        """
+        ...
+
+
+class States:
+    """The states of one thing: an event ``name`` with what ``read`` returns, whenever that has changed.
+    States that lasted only for a moment may be skipped. Streams whose watches begin at the same key share
+    their events.
+    """
+
+    id = None  # it can't be resumed, only started again
+
+    def __init__(self, request: Request, watch: Watch, name: str, read: Callable[[], dict[str, Any]]) -> None:
+        self.watch = watch
+        self._events = request.context.events
+        self.revision = watch.position
+        self._name = name
+        self._read = read
+        self._last = b""
+
+    def begin(self) -> list[StreamEvent]:
+        return list(self.take().events)
+
+    def take(self) -> TakenEvents:
+        self.watch.skip()
+        self.revision = self.watch.position
+        at = (self.watch.start, self.revision)
+        event = self._events.get(at, lambda: StreamEvent(self._name, None, self._read()))
+        if (encoded := event.encoded(NDJSON)) == self._last:
+            return TakenEvents([])
+        self._last = encoded
+        return TakenEvents([event])
+
+
+def open_watch(request: Request, start: bytes, end: bytes | None, after: int | None = None) -> Watch:
+    """See ``Database.watch``. Raises ``TooManyRequests`` and ``ShuttingDown``."""
+    request.database.check_watches(request.limits.max_watches)
+    return request.database.watch(start, end, after)
+
+
+async def stream(request: Request, source: StreamSource) -> web.StreamResponse:
+    """Send events until the client is gone, or the node can't continue."""
+    media_type = best_of((SSE, NDJSON), accept_of(request.headers))
+    database = request.database
+    content_type = f"{SSE}; charset=utf-8" if media_type == SSE else NDJSON
+    headers = common_headers(database.service, database.revision, content_type, request.freshness)
+    headers["Cache-Control"] = "no-store"
+    headers["X-Accel-Buffering"] = "no"  # otherwise nginx holds the events back
+    if request.http.method == "HEAD":
+        return Response(headers)
+    response = request.open_response(headers)
+    connection: Any = request.http.protocol  # a ``connection.Connection``
+    connection.is_watcher = True
+    writer = await response.prepare(request.http)
+    sender = _Sender(request, media_type, is_chunked=getattr(writer, "chunked", False))
+    try:
+        await request.while_connected(sender.run(source))
+    except ConnectionError:
+        raise
+    except Exception:
+        logger.exception("Stream failed")  # too late for a problem document
+        if request.http.transport is not None:
+            request.http.transport.abort()
+        raise ConnectionResetError("internal error") from None
+    response.force_close()
+    return response
+
+
+class _Sender:
+    def __init__(self, request: Request, media_type: str, *, is_chunked: bool) -> None:
+        """``is_chunked``: else the response ends with the connection, as in HTTP/1.0."""
+        self._request = request
+        self._http = request.http
+        self._connection: Any = request.http.protocol
+        self._media_type = media_type
+        self._is_chunked = is_chunked
+
+    async def run(self, source: StreamSource) -> None:
+        try:
+            await self._run(source)
+        except (PermissionDenied, Unauthenticated, ShardMoved, CrossShard) as error:  # since the stream began
+            why = _MOVED if isinstance(error, ShardMoved) else error.detail
+            end = {"revision": source.revision, "end": why}
+            await self._write([StreamEvent("progress", source.id, end)])
+
+    async def _run(self, source: StreamSource) -> None:
+        watch = source.watch
+        await self._write(source.begin())
+        while True:
+            try:
+                taken = source.take()
+            except Compacted as error:
+                end = "the next changes are compacted: read the current state, then watch again"
+                await self._write([StreamEvent("compacted", None, {"oldest": error.oldest + 1, "end": end})])
+                return
+            why = self._why_it_ends(watch, more=taken.more)  # NB: the shard may move during the write
+            has_sent = await self._write_all(taken.events)
+            progress = {"revision": source.revision}
+            if why is not None:
+                await self._write([StreamEvent("progress", source.id, {**progress, "end": why})])
+                return
+            if taken.more:
+                await asyncio.sleep(0)
+                continue
+            if watch.has_beaten() and not has_sent:
+                await self._write([StreamEvent("progress", source.id, progress)])
+            await watch.wait()
+
+    def _why_it_ends(self, watch: Watch, *, more: bool) -> str | None:
+        """``more``: there are earlier changes to send."""
+        if watch.has_ended:
+            return "this node is stopping"
+        if not more and self._request.database.sharding.left_at(watch.start, watch.end) is not None:
+            return _MOVED
+        freshness = self._request.freshness
+        if freshness is None or freshness.staleness_ms is None:  # stale events weren't asked for
+            staleness_ms = self._request.database.service.staleness_ms()
+            if staleness_ms is None or staleness_ms > self._request.limits.max_watch_staleness_ms:
+                return "this node has no connection to a leader"
+        return None
+
+    async def _write_all(self, events: Iterable[StreamEvent]) -> bool:
+        """In slices, between which other tasks run. Returns whether there were any."""
+        some: list[StreamEvent] = []
+        size_bytes = 0
+        for each in events:
+            if size_bytes > LARGE_BYTES or len(some) == _EVENTS_AT_ONCE:
+                await self._write(some)
+                await next_slice()
+                some, size_bytes = [], 0
+            some.append(each)
+            size_bytes += len(each.encoded(self._media_type))
+        await self._write(some)
+        return bool(some)
+
+    async def _write(self, events: Sequence[StreamEvent]) -> None:
+        """Returns when the client has read nearly all. Raises ConnectionError if it is gone."""
+        if not events:
+            return
+        pieces = [event.encoded(self._media_type) for event in events]
+        size_bytes = sum(map(len, pieces))
+        if size_bytes > LARGE_BYTES:
+            await next_slice()
+        transport = self._http.transport
+        if transport is None or transport.is_closing():
+            raise ConnectionResetError("the client is gone")
+        if self._is_chunked:
+            pieces = [b"%x\r\n" % size_bytes, *pieces, b"\r\n"]
+        if size_bytes <= _JOINED_BYTES:
+            transport.write(b"".join(pieces))
+        else:
+            transport.writelines(pieces)
+        if self._connection.writing_paused:
+            await self._drain(events)
+
+    async def _drain(self, events: Sequence[StreamEvent]) -> None:
+        """Meanwhile each event counts towards the byte budget, once for all clients that haven't read it."""
+        budget = self._connection.clients.budget
+        for event in events:
+            event.readers += 1
+            if event.readers == 1:
+                budget.add(len(event.encoded(self._media_type)))
+        try:
+            await self._http.writer.drain()
+        finally:
+            for event in events:
+                event.readers -= 1
+                if not event.readers:
+                    budget.add(-len(event.encoded(self._media_type)))
+
+
+# -- in the OpenAPI document -------------------------------------------------------------------------------
+
+PROGRESS = record({"revision": number()}, {"end": text()})
+
+
+def event(names: list[str], data: Schema, *, has_id: bool = False) -> Schema:
+    """An event of ``text/event-stream``. In ``application/x-ndjson``, a line is its data with ``event`` and
+    ``id`` added.
+    """
+    held: Schema = {"type": "string", "contentMediaType": "application/json", "contentSchema": data}
+    required: Schema = {"event": text(enum=names), "data": held}
+    return record(required | ({"id": text(pattern="^[0-9]+(\\.[0-9]+)?$")} if has_id else {}))
+
+
+def states(name: str, event_name: str, data: Schema) -> dict[str, Schema]:
+    """The content of a response with ``States``. ``name``: of the schema."""
+    schema = component(name, {"anyOf": [event([event_name], data), event(["progress"], PROGRESS)]})
+    return {SSE: schema, NDJSON: {}}
+
+
+def streamed(description: str, content: dict[str, Schema]) -> Returns:
+    return Returns(description, content, STORE_HEADERS)

@@ -1,0 +1,1 @@
+"""The routes that applications use: keys, transactions, watches, leases, locks and services."""

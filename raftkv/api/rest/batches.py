@@ -1,0 +1,196 @@
+"""Batches in a sharded store. Each group gets the operations for its shards, as a batch of the same user with
+the same idempotency key. Its response lists those that it doesn't serve any more, as ``moved``.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from typing import Any
+
+import msgpack
+
+from raftkv.api.http.formats import item_in
+from raftkv.api.http.forwarding import Attempts
+from raftkv.api.http.parameters import IDEMPOTENCY_KEY
+from raftkv.api.http.request import Request
+from raftkv.api.rest.operations import Encoder
+from raftkv.base.cluster_id import WHOLE_BATCH
+from raftkv.database.batches import PART_OPERATIONS, BatchKey, BatchPart, HeadStart, apply_in_shards
+from raftkv.database.fingerprint import fingerprint_of
+from raftkv.database.large_requests import TimeSlice, within_read_limit
+from raftkv.errors import BadRequest, CrossShard, Outcome, RaftkvError, ShardMoved, TimedOut
+from raftkv.kv.commands.results import BatchResult, GetResult, RangeResult, Reason, Rejected, TxnResult
+from raftkv.kv.commands.stored_result import FINGERPRINT_BYTES
+from raftkv.kv.machine.shards import SeveralShards
+
+_WHOLE_BATCH = re.compile(f"[0-9a-f]{{{2 * FINGERPRINT_BYTES}}}( [0-9]{{1,3}}:[0-9]{{1,9}})*")
+_MOVING = "shards are moving, and some are served by no group at the moment"
+
+
+class ShardedBatch:
+    """``operations``: as requested; they are valid."""
+
+    def __init__(self, request: Request, operations: Sequence[Mapping[str, Any]]) -> None:
+        self._request = request
+        self._sharding = request.database.sharding
+        self._operations = operations
+        self._pending: dict[int, list[int]] = {}  # positions of operations, by shard
+        self._results: dict[int, Any] = {}  # by position; None: it wasn't kept
+        self._is_begun = False  # whether an operation was applied
+        self._revision = 0
+        self._key: BatchKey | None = None
+
+    @property
+    def moved(self) -> list[int]:
+        """The positions of the operations that weren't applied, because another group has their shard."""
+        return [at for at in range(len(self._operations)) if at not in self._results]
+
+    async def apply(self, parts: Sequence[BatchPart]) -> BatchResult:
+        """As ``database.batches.apply_batch``; of a forwarded request, only what this group serves.
+        ``parts``: the encoded operations. Results of other groups that have read nothing stay documents.
+        """
+        request, attempts = self._request, Attempts(self._request.deadline)
+        await self._sort(parts)
+        self._key, head_start = self._key_of(parts), HeadStart(request.deadline)
+        try:
+            while True:
+                await self._apply_here()
+                if request.is_forwarded:
+                    break
+                for group, shards in self._by_group(to_targets=attempts.failed % 2 == 1).items():
+                    if any(result is None for result in self._results.values()):
+                        await head_start.give()
+                    await self._apply_in(group, shards)
+                if not self._pending:
+                    break
+                if not await attempts.maybe_pause():
+                    # NB: after ``ShardMoved``, the whole request would be tried again.
+                    raise TimedOut(_MOVING) if self._is_begun else ShardMoved(_MOVING, retry_after_ms=100)
+        except RaftkvError as error:
+            if self._is_begun:
+                error.outcome = Outcome.UNKNOWN
+                error.detail += " (a part of the batch was applied)"
+            raise
+        moved = Rejected(Reason.MOVED, "another group serves the shard", 0)
+        results = tuple(self._results.get(at, moved) for at in range(len(self._operations)))
+        is_kept = all(result is not None for result in results)
+        return BatchResult(results if is_kept else None, self._revision or request.database.revision)
+
+    async def _sort(self, parts: Sequence[BatchPart]) -> None:
+        """Find the shard of each operation. Raises ``PermissionDenied`` before any is applied."""
+        database, shards, pace = self._request.database, self._sharding.shards, TimeSlice()
+        assert shards is not None
+        commands = []
+        for part in parts:
+            with suppress(ShardMoved, CrossShard):  # a lease is checked by its group
+                database.authorize(part.command)
+            commands += msgpack.unpackb(part.command)[1]
+            await pace.step()
+        for at, command in enumerate(commands):
+            try:
+                self._pending.setdefault(shards.shard_of(command) or 0, []).append(at)
+            except SeveralShards as error:
+                self._results[at] = Rejected(Reason.CROSS_SHARD, str(error), database.revision)
+            await pace.step()
+
+    def _key_of(self, parts: Sequence[BatchPart]) -> BatchKey | None:
+        """Raises ``BadRequest``."""
+        request = self._request
+        if (key := request[IDEMPOTENCY_KEY]) is None:
+            return None
+        if request.is_forwarded:
+            return _key_in(key, request.headers.get(WHOLE_BATCH, ""))
+        first_parts, operations = {}, 0
+        for shard, positions in sorted(self._pending.items()):
+            first_parts[shard] = operations // PART_OPERATIONS
+            operations += len(positions)
+        return BatchKey(key, fingerprint_of(b"".join(part.command for part in parts)), first_parts)
+
+    def _by_group(self, *, to_targets: bool) -> dict[str, list[int]]:
+        """The pending shards by the other group to ask. ``to_targets``: the one that they move to."""
+        table, shards = self._sharding.table, self._sharding.shards
+        found: dict[str, list[int]] = {}
+        if table is not None and shards is not None:
+            for shard in self._pending:
+                owner = table.owners[shard]
+                group = owner.target if to_targets and owner.target else owner.group
+                if group != shards.group:
+                    found.setdefault(group, []).append(shard)
+        return found
+
+    async def _apply_here(self) -> None:
+        request, shards, pace = self._request, self._sharding.shards, TimeSlice()
+        assert shards is not None
+        encoder, parts = Encoder(request.limits), {}
+        for shard in [shard for shard in self._pending if shards.serving[shard]]:
+            parts[shard] = await pace.collect(
+                encoder.batch([self._operations[at] for at in self._pending[shard]])
+            )
+        found, revision = await apply_in_shards(
+            request.database, parts, adds_bytes=encoder.adds_bytes, deadline=request.deadline, key=self._key
+        )
+        applied = {
+            at: result
+            for shard, results in found.items()
+            for at, result in zip(self._pending[shard], results, strict=False)
+        }
+        self._note(applied, revision)
+
+    async def _apply_in(self, group: str, shards: Sequence[int]) -> None:
+        request = self._request
+        sent = [at for shard in shards for at in self._pending[shard]]
+        try:
+            answer, _ = await request.context.forwarding.ask(
+                request, group, {"ops": [self._operations[at] for at in sent]}, headers=_headers_of(self._key)
+            )
+        except ShardMoved:
+            return
+        results = await TimeSlice().collect(map(_result_in, answer["results"] or [None] * len(sent)))
+        moved = set(answer["moved"])
+        applied = {at: results[number] for number, at in enumerate(sent) if number not in moved}
+        self._note(applied, answer["revision"])
+
+    def _note(self, applied: Mapping[int, Any], revision: int) -> None:
+        if not applied:
+            return
+        self._is_begun, self._revision = True, max(self._revision, revision)
+        results = {**applied, **self._results}
+        kept, _ = within_read_limit(list(results.values()))  # don't keep what can't be returned
+        self._results = dict.fromkeys(results) if kept is None else dict(zip(results, kept, strict=True))
+        for shard, positions in list(self._pending.items()):
+            if not (left := [at for at in positions if at not in results]):
+                del self._pending[shard]
+            elif self._key is None:
+                self._pending[shard] = left
+            # With a key, all operations of a shard are sent again, so that they are divided as before.
+
+
+def _headers_of(key: BatchKey | None) -> dict[str, str]:
+    if key is None:
+        return {}
+    first_parts = (f"{shard}:{number}" for shard, number in key.first_parts.items() if number)
+    return {WHOLE_BATCH: " ".join([key.fingerprint.hex(), *first_parts])}
+
+
+def _key_in(key: str, header: str) -> BatchKey:
+    """The reverse of ``_headers_of``. Raises ``BadRequest``."""
+    if _WHOLE_BATCH.fullmatch(header) is None:
+        raise BadRequest(f"a forwarded batch with an idempotency key needs a valid {WHOLE_BATCH} header")
+    fingerprint, *pairs = header.split()
+    first_parts = {int(shard): int(number) for shard, _, number in (pair.partition(":") for pair in pairs)}
+    return BatchKey(key, bytes.fromhex(fingerprint), first_parts)
+
+
+def _result_in(outcome: Any) -> Any:
+    """The result of an operation that has read something, from its document; for others, the document."""
+    match outcome:
+        case {"get": {"item": item}}:
+            return GetResult(item and item_in(item), 0)
+        case {"get": {"items": items, "more": more}}:
+            return RangeResult(tuple((each["key"], item_in(each)) for each in items), more, 0)
+        case {"txn": {"succeeded": succeeded, "results": results}}:
+            return TxnResult(succeeded, results and tuple(map(_result_in, results)), 0)
+        case _:
+            return outcome

@@ -1,0 +1,87 @@
+"""Conditional requests (RFC 9110 section 13): a key's entity tag is its ``mod_revision`` in quotes."""
+
+from __future__ import annotations
+
+import re
+
+from raftkv.api.http.parameters import MAX_REVISION, flag, header, integer
+from raftkv.api.http.request import Request
+from raftkv.api.http.schema import text
+from raftkv.errors import BadRequest, ConditionFailed
+from raftkv.kv.commands.commands import Condition, ConditionKind
+
+# An entity tag and what separates it from the next one (section 5.6.1: elements of a list may be empty).
+_TAG = re.compile(r'[ \t,]*(W/)?"([^"]*)"[ \t]*(?:,[ \t,]*|$)')
+_REVISION = re.compile(r"([1-9][0-9]{0,17})(-[a-z]+)?")
+_TAGS = '^[ \\t]*(\\*|[ \\t,]*(W/)?"[^"]*"[ \\t]*(,[ \\t,]*(W/)?"[^"]*"[ \\t]*)*)[ \\t]*$'
+
+IF_MATCH = header(
+    "If-Match",
+    "The key must be at one of these revisions. `*`: it must exist",
+    text(examples=['"42"'], pattern=_TAGS),
+    (ConditionFailed,),
+)
+IF_NONE_MATCH = header(
+    "If-None-Match",
+    "The key must not be at any of these revisions. `*`: it must not exist",
+    text(examples=["*"], pattern=_TAGS),
+)
+IF_REVISION = integer("if_revision", 0, MAX_REVISION, None, "Like `If-Match`. 0: the key must not exist")
+IF_ABSENT = flag("if_absent", "Like `If-None-Match: *`")
+READ_CONDITIONS = (IF_MATCH, IF_NONE_MATCH)
+WRITE_CONDITIONS = (*READ_CONDITIONS, IF_REVISION, IF_ABSENT)
+
+
+def read_condition(request: Request, variant: str) -> Condition | None:
+    """``variant``: what the entity tag of the response has after the revision. A cache that has another
+    variant doesn't have this one.
+    """
+    return _only_one(_of_headers(request, variant))
+
+
+def write_condition(request: Request) -> Condition | None:
+    """A condition on the key, whatever variant of it was read."""
+    found = _of_headers(request, None)
+    if (revision := request[IF_REVISION]) is not None:
+        found.append(Condition(ConditionKind.REVISION_IN, (revision,)))
+    if request[IF_ABSENT]:
+        found.append(Condition(ConditionKind.ABSENT))
+    return _only_one(found)
+
+
+def _only_one(conditions: list[Condition]) -> Condition | None:
+    if len(conditions) > 1:
+        raise BadRequest("give one condition: If-Match, If-None-Match, if_revision or if_absent")
+    return conditions[0] if conditions else None
+
+
+def _of_headers(request: Request, variant: str | None) -> list[Condition]:
+    found = []
+    if (tags := request[IF_MATCH]) is not None:
+        if tags.strip() == "*":
+            found.append(Condition(ConditionKind.EXISTS))
+        else:  # compares strongly: a weak tag never matches
+            found.append(Condition(ConditionKind.REVISION_IN, _revisions(tags, "If-Match", weak=False)))
+    if (tags := request[IF_NONE_MATCH]) is not None:
+        if tags.strip() == "*":
+            found.append(Condition(ConditionKind.ABSENT))
+        else:
+            revisions = _revisions(tags, "If-None-Match", weak=True, variant=variant)
+            found.append(Condition(ConditionKind.REVISION_NOT_IN, revisions))
+    return found
+
+
+def _revisions(tags: str, name: str, *, weak: bool, variant: str | None = None) -> tuple[int, ...]:
+    """The revisions in a list of entity tags. Tags that no revision has match nothing."""
+    revisions = []
+    position = 0
+    while position < len(tags) or not position:
+        match = _TAG.match(tags, position)
+        if match is None:
+            raise BadRequest(f'{name} must be * or a list of quoted revisions like "42", got {tags!r}')
+        # NB: 0 stands for "absent" in a condition; no entity tag means that.
+        tag = _REVISION.fullmatch(match[2])
+        if tag and (weak or not match[1]) and variant in (None, tag[2] or ""):
+            revisions.append(int(tag[1]))
+        position = match.end()
+    return tuple(revisions)

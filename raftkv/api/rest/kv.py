@@ -1,0 +1,230 @@
+"""``/v1/kv/{key}``: read, store and delete a key. Most requests take the fast path (``fast_path.py``)."""
+
+from __future__ import annotations
+
+import asyncio
+
+from multidict import MultiMapping
+
+from raftkv.api.http.accept import accept_of, favourites
+from raftkv.api.http.formats import IN_JSON, IN_MSGPACK, JSON, MSGPACK, Form, envelope
+from raftkv.api.http.parameters import (
+    KEY,
+    LEASE,
+    MAX_REVISION,
+    READ,
+    REVISION,
+    TTL,
+    WRITE,
+    check_content_type,
+    choice,
+    duration,
+    integer,
+)
+from raftkv.api.http.request import Request, check_encoding
+from raftkv.api.http.response import (
+    Response,
+    common_lines,
+    content_lines,
+    freshness_lines,
+    item_lines,
+    no_such_key,
+    put_response,
+    type_line,
+    value_head,
+)
+from raftkv.api.http.routes import STORE_HEADERS, Body, Returns, Routes, structured
+from raftkv.api.http.schema import DELETED, ENVELOPE, FLAG, KEY_FIELD, LEASE_FIELD, component, number, record
+from raftkv.api.rest.conditions import READ_CONDITIONS, WRITE_CONDITIONS, read_condition, write_condition
+from raftkv.database.rejections import condition_failed, text_or_base64
+from raftkv.errors import BadRequest, DiskFull, KeyNotFound, QuotaExceeded, UpgradeUnfinished
+from raftkv.kv.commands.commands import ConditionKind
+
+routes = Routes("keys", are_large=True)
+
+_CURL_TYPE = "application/x-www-form-urlencoded"  # curl sends it by default: it means nothing
+_TEXT = "text/plain; charset=utf-8"
+_OCTETS = "application/octet-stream"
+_ENVELOPE_OR_VALUE = {"anyOf": [ENVELOPE, {"description": "the raw value, if it was stored with this type"}]}
+_PUT = component(
+    "Put",
+    record(
+        {"revision": number(), "version": number(1), "created": FLAG},
+        {"lease": LEASE_FIELD},
+        data={"key": KEY_FIELD},
+    ),
+)
+_FORMAT = choice("format", ("raw", "json"), None, "`json`: return the value with its revisions")
+_WAIT = duration("wait", 0, None, "Wait for a change after `since`. Without a change in this time: 304")
+_SINCE = integer(
+    "since", 0, MAX_REVISION, None, "With `wait`: the last revision you know. Default: the current one"
+)
+
+
+@routes.add(
+    "PUT /v1/kv/{key}",
+    KEY,
+    *WRITE,
+    *WRITE_CONDITIONS,
+    TTL,
+    LEASE,
+    body=Body({_OCTETS: {}, "*/*": {}}, required=False),
+    returns=(
+        Returns("The value was replaced", {JSON: _PUT}, (*STORE_HEADERS, "ETag")),
+        Returns("The key was created", {JSON: _PUT}, (*STORE_HEADERS, "ETag"), status=201),
+    ),
+    errors=(QuotaExceeded, DiskFull),
+)
+async def put_key(request: Request) -> Response:
+    """Store the body as the value of a key.
+
+    The Content-Type is stored and returned.
+    """
+    check_encoding(request.headers)
+    if "Content-Range" in request.headers:  # a part would replace the whole (RFC 9110 section 14.5)
+        raise BadRequest("a value can't be written in parts: send all of it, without Content-Range")
+    if request[LEASE] is not None and request[TTL] is not None:
+        raise BadRequest("give lease or ttl, not both")
+    condition, content_type = write_condition(request), content_type_of(request.headers)
+    result = await request.database.put(
+        request[KEY],
+        await request.body(request.limits.max_value_bytes, "the value", "--max-value-bytes"),
+        content_type=content_type,
+        if_revision=condition,
+        lease=request[LEASE] or 0,
+        ttl_ms=request[TTL] or 0,
+        **request.write_options,
+    )
+    return put_response(request.database.service, text_or_base64("key", request[KEY]), result)
+
+
+@routes.add(
+    "DELETE /v1/kv/{key}",
+    KEY,
+    *WRITE,
+    *WRITE_CONDITIONS,
+    returns=structured("1, or 0 if the key didn't exist", DELETED),
+)
+async def delete_key(request: Request) -> Response:
+    """Delete a key."""
+    condition = write_condition(request)
+    await request.body(request.limits.max_value_bytes, "the body")
+    result = await request.database.delete(request[KEY], if_revision=condition, **request.write_options)
+    return request.respond({"deleted": result.deleted, "revision": result.revision}, result.revision)
+
+
+@routes.add(
+    "GET /v1/kv/{key}",
+    KEY,
+    *READ,
+    _FORMAT,
+    REVISION,
+    _WAIT,
+    _SINCE,
+    *READ_CONDITIONS,
+    returns=(
+        Returns(
+            "The value with its content type, or the envelope",
+            {_OCTETS: {}, JSON: _ENVELOPE_OR_VALUE, MSGPACK: _ENVELOPE_OR_VALUE, "*/*": {}},
+            (
+                *STORE_HEADERS,
+                "ETag",
+                "Raftkv-Create-Revision",
+                "Raftkv-Mod-Revision",
+                "Raftkv-Version",
+                "Raftkv-Lease",
+            ),
+        ),
+        Returns("The key is at this revision, or didn't change within `wait`", {}, STORE_HEADERS, status=304),
+    ),
+    errors=(KeyNotFound, UpgradeUnfinished),
+)
+async def get_key(request: Request) -> Response:
+    """Read a key."""
+    database, key = request.database, request[KEY]
+    if request[_FORMAT] is None:
+        form = envelope_form(request.headers)
+        variant = _variant_of(form, request.headers)
+    else:
+        form, variant = IN_JSON if request[_FORMAT] == "json" else None, ""
+    condition = read_condition(request, variant)
+    freshness = await request.refresh()
+    if (unchanged_at := await _unchanged_at(request)) is not None:
+        lines = common_lines(database.service, unchanged_at) + freshness_lines(freshness)
+        return Response(lines, status=304)
+    item = database.item(key, request[REVISION] or 0)
+    if item is None:
+        raise no_such_key(database.service, database.revision, freshness)
+    lines = value_head(database.service, database.revision, freshness) + item_lines(item, variant)
+    if condition is not None and not condition.holds(item.mod_revision):
+        if condition.kind in (ConditionKind.EXISTS, ConditionKind.REVISION_IN):
+            raise condition_failed(item.mod_revision, database.revision, condition)
+        return Response(lines, status=304)
+    if form is not None:
+        return Response(type_line(form.content_type) + lines, form.dump(envelope(key, item, form.fields)))
+    content_type = item.content_type or (_TEXT if variant and _is_text(item.value) else None)
+    return Response(content_lines(content_type) + lines, item.value)
+
+
+async def _unchanged_at(request: Request) -> int | None:
+    """None if the key changes after ``since`` within ``wait``, and without ``wait``. Else the revision from
+    which the client can go on waiting. That is returned early if this node stops.
+    """
+    wait_ms, since = request[_WAIT], request[_SINCE]
+    if wait_ms is None:
+        if since is not None:
+            raise BadRequest("since requires wait: how long to wait for a change")
+        return None
+    if request[REVISION] is not None:
+        raise BadRequest("give revision or wait: what was stored at a revision doesn't change")
+    database = request.database
+    database.check_watches(request.limits.max_watches)
+    until = asyncio.get_running_loop().time() + wait_ms / 1000
+    after = database.revision if since is None else since
+
+    async def wait() -> int | None:
+        # NB: the revision is read in the same step as the last look at the key.
+        return None if await database.wait_for_change(request[KEY], after, until=until) else database.revision
+
+    if (unchanged_at := await request.while_connected(wait())) is None:
+        database.sharding.require_watched(request[KEY], after)  # else the next group would wait again
+    return unchanged_at
+
+
+def content_type_of(headers: MultiMapping[str]) -> str | None:
+    """Of the value in a request. Raises ``BadRequest``."""
+    content_type = headers.get("Content-Type")
+    if content_type is None or content_type == _CURL_TYPE:
+        return None
+    check_content_type(content_type)
+    return content_type
+
+
+def envelope_form(headers: MultiMapping[str]) -> Form | None:
+    """The format of the envelope, if a client prefers it to everything else; None: return the value itself.
+
+    Most libraries name JSON among other types in every request: that doesn't ask for an envelope.
+    """
+    wanted = favourites(accept_of(headers))
+    if not wanted or not {JSON, MSGPACK}.issuperset(wanted):
+        return None
+    return IN_MSGPACK if wanted[0] == MSGPACK else IN_JSON
+
+
+def shows_pages(headers: MultiMapping[str]) -> bool:
+    """Whether the client is a browser that displays the response. Without a type, it would download it."""
+    return "text/html" in favourites(accept_of(headers))
+
+
+def _variant_of(form: Form | None, headers: MultiMapping[str]) -> str:
+    """What distinguishes the entity tags of responses to the same URL (RFC 9110 section 8.8.3)."""
+    if form is not None:
+        return form.variant
+    return "-page" if shows_pages(headers) else ""
+
+
+def _is_text(value: bytes) -> bool:
+    try:
+        return "\0" not in value.decode()
+    except UnicodeDecodeError:
+        return False

@@ -1,0 +1,111 @@
+"""``/v1/terraform/{name}``: the ``http`` backend of Terraform and OpenTofu, with locks.
+
+They accept no other success than 200, repeat a request that got no response, and show the body of a 423 as
+the lock's holder.
+
+Their settings can send each request with any method, and those of another server may have been left over. So
+the method alone never decides that a state changes: the body must fit it, too.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from base64 import b64encode
+from collections.abc import Awaitable
+from hashlib import md5
+
+from raftkv.api.http.formats import JSON
+from raftkv.api.http.parameters import STATE_NAME, TIMEOUT, WRITE_ERRORS, string
+from raftkv.api.http.request import Request, check_encoding
+from raftkv.api.http.response import Response, content_lines, lines_of
+from raftkv.api.http.routes import Body, Returns, Routes
+from raftkv.api.http.schema import Schema, text
+from raftkv.database.terraform import Locked, TerraformState, is_lock
+from raftkv.errors import BadRequest, DiskFull, NotFound, NotHolder, QuotaExceeded
+
+routes = Routes("terraform", are_large=True)
+
+MAX_STATE_BYTES = 32 << 20
+_MAX_LOCK_BYTES = 16 << 10
+_PATH = "/v1/terraform/{name}"
+_ID = string("ID", "The id of the lock that the client holds", text())
+_ANY: dict[str, Schema] = {JSON: {}}
+_DONE = (Returns("Done", {}), Returns("Another client holds the lock: what it sent", _ANY, status=423))
+_WRONG_METHOD = (
+    "Nothing was changed. Remove lock_method, unlock_method and update_method from the backend's settings: "
+    "raftkv uses their defaults"
+)
+_ERRORS = (*WRITE_ERRORS, NotHolder, DiskFull, QuotaExceeded)
+
+
+@routes.add(
+    f"GET {_PATH}", STATE_NAME, TIMEOUT, returns=Returns("The state", _ANY), errors=(*WRITE_ERRORS, NotFound)
+)
+async def get_state(request: Request) -> Response:
+    """Read a state."""
+    await _require_no_body(request)
+    if (data := await _state(request).read(request.hold)) is None:
+        raise NotFound("there is no such state")
+    headers = {"Content-MD5": await _digest(data), "Cache-Control": "no-store"}
+    return Response(content_lines(JSON) + lines_of(headers), data)
+
+
+@routes.add(f"POST {_PATH}", STATE_NAME, _ID, TIMEOUT, body=Body(_ANY), returns=_DONE, errors=_ERRORS)
+async def put_state(request: Request) -> Response:
+    """Write a state."""
+    check_encoding(request.headers)
+    data = await request.body(MAX_STATE_BYTES, "the state")
+    if "Content-MD5" in request.headers and request.headers["Content-MD5"] != await _digest(data):
+        raise BadRequest("the state doesn't match its Content-MD5: it was damaged on its way")
+    if len(data) <= _MAX_LOCK_BYTES and (not data.strip() or is_lock(data)):
+        raise BadRequest(f"the body is a lock, or empty, but POST writes a state. {_WRONG_METHOD}")
+    return await _unless_locked(_state(request).write(data, request[_ID]))
+
+
+@routes.add(f"DELETE {_PATH}", STATE_NAME, _ID, TIMEOUT, returns=_DONE, errors=_ERRORS)
+async def delete_state(request: Request) -> Response:
+    """Delete a state.
+
+    Lock it first, and send the lock's `ID`.
+    """
+    await _require_no_body(request)
+    return await _unless_locked(_state(request).delete(request[_ID]))
+
+
+@routes.add(f"LOCK {_PATH}", STATE_NAME, TIMEOUT, body=Body(_ANY), returns=_DONE, errors=_ERRORS)
+async def lock_state(request: Request) -> Response:
+    """Lock a state, until it is unlocked."""
+    return await _unless_locked(_state(request).lock(await request.body(_MAX_LOCK_BYTES, "the lock")))
+
+
+@routes.add(
+    f"UNLOCK {_PATH}", STATE_NAME, TIMEOUT, body=Body(_ANY, required=False), returns=_DONE, errors=_ERRORS
+)
+async def unlock_state(request: Request) -> Response:
+    """Unlock a state.
+
+    Without a body, it doesn't matter who holds the lock.
+    """
+    body = await request.body(_MAX_LOCK_BYTES, "the lock")
+    return await _unless_locked(_state(request).unlock(body if body.strip() else None))
+
+
+def _state(request: Request) -> TerraformState:
+    return TerraformState(request.database, request[STATE_NAME], request.timeout_s)
+
+
+async def _require_no_body(request: Request) -> None:
+    if await request.body(MAX_STATE_BYTES, "the body"):
+        raise BadRequest(f"{request.http.method} of a state takes no body. {_WRONG_METHOD}")
+
+
+async def _unless_locked(change: Awaitable[None]) -> Response:
+    try:
+        await change
+    except Locked as locked:
+        return Response(content_lines(JSON), locked.holder, 423)
+    return Response({})
+
+
+async def _digest(data: bytes) -> str:
+    return b64encode((await asyncio.to_thread(md5, data, usedforsecurity=False)).digest()).decode()

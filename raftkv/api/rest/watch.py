@@ -1,0 +1,202 @@
+"""``GET /v1/watch``: changes in order, each exactly once, starting at any revision that is kept.
+
+An event's id is its revision ``N`` if the stream has no more events of this revision; otherwise ``N.k`` for
+the k-th. So a client that resumes after the last id that it received loses nothing and gets nothing twice,
+also if the connection broke within a revision.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator, Sequence
+from functools import partial
+from itertools import groupby
+from typing import Any, NamedTuple
+
+from aiohttp import web
+
+from raftkv.api.http.events import NDJSON, SSE, StreamEvent
+from raftkv.api.http.formats import envelope
+from raftkv.api.http.limits import ApiLimits
+from raftkv.api.http.parameters import MAX_REVISION, RANGE, READ, Parameter, decoded, flag, integer, parse_key
+from raftkv.api.http.request import Request
+from raftkv.api.http.routes import Routes
+from raftkv.api.http.schema import (
+    ENVELOPE,
+    ITEM_FIELDS,
+    KEY_FIELD,
+    NAME_FIELD,
+    component,
+    number,
+    or_null,
+    record,
+    text,
+)
+from raftkv.api.http.streams import PROGRESS, TakenEvents, event, open_watch, stream, streamed
+from raftkv.api.rest.operations import key_range
+from raftkv.database.rejections import text_or_base64
+from raftkv.database.watching import Change, Compacted, Watch
+from raftkv.errors import BadRequest, RevisionCompacted, TooLarge, UpgradeUnfinished
+from raftkv.kv.store.row import item_of
+
+routes = Routes("keys", are_large=True)
+
+_ID = re.compile(r"([0-9]{1,18})(?:\.([1-9][0-9]{0,8}))?")
+
+
+class Point(NamedTuple):
+    """All changes up to ``revision``, and the first ``events`` of the next one."""
+
+    revision: int
+    events: int = 0
+
+    @staticmethod
+    def parse(data: bytes, _: ApiLimits) -> Point:
+        match = _ID.fullmatch(decoded(data).strip())
+        if match is None or (match[2] and not int(match[1])):
+            raise BadRequest(f"Last-Event-ID isn't the id of an event: {decoded(data)[:40]!r}")
+        return Point(int(match[1]) - 1, int(match[2])) if match[2] else Point(int(match[1]))
+
+    @property
+    def id(self) -> str:
+        return f"{self.revision + 1}.{self.events}" if self.events else str(self.revision)
+
+
+_KEY: Parameter[bytes | None] = Parameter(
+    "key", "Watch a single key", KEY_FIELD, parse_key, None, errors=(TooLarge,), component="WatchedKey"
+)
+_FROM = integer(
+    "from", 1, MAX_REVISION, None, "Start with the changes of this revision. Default: new changes"
+)
+_PREV = flag("prev", "Add the previous value to each event, as `prev`")
+_LAST_EVENT_ID: Parameter[Point | None] = Parameter(
+    "Last-Event-ID",
+    "Continue after this event. Takes precedence over `from`",
+    text(pattern="^[0-9]{1,18}(\\.[1-9][0-9]{0,8})?$"),
+    Point.parse,
+    None,
+    "header",
+)
+_PUT_FIELDS = {"revision": number(), **ITEM_FIELDS}
+_PREV_FIELD = {"prev": or_null(ENVELOPE)}
+_EVENT = component(
+    "WatchEvent",
+    {
+        "anyOf": [
+            event(
+                ["put"],
+                record(_PUT_FIELDS, _PREV_FIELD, data={"key": NAME_FIELD, "value": text()}),
+                has_id=True,
+            ),
+            event(
+                ["delete"], record({"revision": number()}, _PREV_FIELD, data={"key": NAME_FIELD}), has_id=True
+            ),
+            event(["progress"], PROGRESS, has_id=True),
+            event(["compacted"], record({"oldest": number(), "end": text()})),
+        ]
+    },
+)
+
+
+@routes.add(
+    "GET /v1/watch",
+    _KEY,
+    *RANGE,
+    _FROM,
+    _PREV,
+    *READ,
+    _LAST_EVENT_ID,
+    returns=streamed(
+        "A stream of `put`, `delete`, `progress` and `compacted` events", {SSE: _EVENT, NDJSON: {}}
+    ),
+    errors=(UpgradeUnfinished, RevisionCompacted),
+)
+async def watch(request: Request) -> web.StreamResponse:
+    """Watch changes, in order and without gaps.
+
+    Requires `key`, `prefix`, `start` or `end`. An empty `prefix` selects all keys.
+    """
+    start, end = _range_of(request)
+    request.database.sharding.require_range(start, end)
+    request.database.check_watches(request.limits.max_watches)
+    await request.refresh()
+    first = request[_FROM] or request.database.revision + 1
+    # NB: an EventSource that reconnects repeats its first query, and adds the later Last-Event-ID.
+    point = request[_LAST_EVENT_ID] or Point(first - 1)
+    asked = point.revision or 1
+    if (here := request.database.sharding.revision(start, end, asked)) != asked:
+        point = Point(here)  # the shard came from another group: nothing has changed in between
+    await request.database.require_history(point.revision, request.deadline)
+    with open_watch(request, start, end, point.revision) as watching:
+        return await stream(request, Changes(request, watching, point))
+
+
+def _range_of(request: Request) -> tuple[bytes, bytes | None]:
+    key = request[_KEY]
+    if key is None:
+        return key_range(*(request[each] for each in RANGE))
+    if any(request[each] is not None for each in RANGE):
+        raise BadRequest("give one of key, prefix, or start and end")
+    return key, key + b"\0"
+
+
+class Changes:
+    """All changes that a watch sees after ``point``."""
+
+    def __init__(self, request: Request, watch: Watch, point: Point) -> None:
+        self.watch = watch
+        self._point = point
+        self._with_prev = request[_PREV]
+        self._events = request.context.events
+        self._sharding = request.database.sharding
+        self._came_at = self._sharding.came_at(watch.start, watch.end)
+
+    @property
+    def id(self) -> str:
+        return self._point.id
+
+    @property
+    def revision(self) -> int:
+        return self._point.revision
+
+    def begin(self) -> list[StreamEvent]:
+        return [StreamEvent("progress", self._point.id, {"revision": self._point.revision})]
+
+    def take(self) -> TakenEvents:
+        came_at = self._sharding.came_at(self.watch.start, self.watch.end)
+        if came_at != self._came_at:  # the shard was away, and has returned before this stream could end
+            raise Compacted(came_at)
+        # NB: never beyond the move. Where the shard is now, later revisions have other changes.
+        left_at = self._sharding.left_at(self.watch.start, self.watch.end)
+        until = MAX_REVISION if left_at is None else left_at
+        pulled = self.watch.pull(until)
+        events = self._events_after(self._point, pulled.changes)
+        position = until if left_at is not None and not pulled.more else min(self.watch.position, until)
+        if position > self._point.revision:
+            self._point = Point(position)
+        return TakenEvents(events, pulled.more and position < until)
+
+    def _events_after(self, point: Point, changes: Sequence[Change]) -> Iterator[StreamEvent]:
+        for revision, together in groupby(changes, key=lambda change: change[0]):
+            skipped = point.events if revision == point.revision + 1 else 0
+            yield from self._events_of(revision, list(together), skipped)
+
+    def _events_of(self, revision: int, changes: Sequence[Change], skipped: int) -> Iterator[StreamEvent]:
+        for count, change in enumerate(changes[skipped:], start=skipped + 1):
+            point = Point(revision) if count == len(changes) else Point(revision - 1, count)
+            _, key, old, new = change
+            size_bytes = len(key) + len(new or b"") + (len(old or b"") if self._with_prev else 0)
+            make = partial(_event, point.id, change, with_prev=self._with_prev)
+            yield self._events.get((point.id, key, self._with_prev), make, size_bytes)
+
+
+def _event(event_id: str, change: Change, *, with_prev: bool) -> StreamEvent:
+    revision, key, old, new = change
+    data: dict[str, Any] = {"revision": revision}
+    if new is None:
+        data |= text_or_base64("key", key)
+    else:
+        data |= envelope(key, item_of(new))
+    if with_prev:
+        data["prev"] = None if old is None else envelope(key, item_of(old))
+    return StreamEvent("delete" if new is None else "put", event_id, data)

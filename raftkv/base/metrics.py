@@ -1,0 +1,79 @@
+"""Histograms and counters of a node, for ``/metrics``. The callers measure the time.
+
+A histogram is like one of Prometheus' client library, but takes a tenth of the time per observation, because
+it is used on the hot path. Most values are observed once per batch, turn or fsync. Only requests that aren't
+answered together are observed one by one.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_left
+from collections import defaultdict
+from collections.abc import Iterable
+from dataclasses import dataclass, field
+
+from raftkv.base.timeline import Timeline
+
+_SECONDS = (0.0001, 0.00025, 0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0)
+_COMMANDS = (1, 2, 5, 10, 20, 50, 100, 200, 500, 1_000)
+
+
+class Histogram:
+    """``counts[i]`` is the number of values up to ``bounds[i]`` and above the previous bound; the last one is
+    for larger values. Values must be observed on one thread, but can be read on any.
+    """
+
+    __slots__ = ("bounds", "counts", "sum")
+
+    def __init__(self, bounds: Iterable[float]) -> None:
+        """``bounds`` must be in ascending order."""
+        self.bounds = tuple(bounds)
+        self.counts = [0] * (len(self.bounds) + 1)
+        self.sum = 0.0
+
+    def observe(self, value: float, times: int = 1) -> None:
+        self.counts[bisect_left(self.bounds, value)] += times
+        self.sum += value * times
+
+
+def seconds() -> Histogram:
+    """A histogram of durations, from a tenth of a millisecond to five seconds."""
+    return Histogram(_SECONDS)
+
+
+def commands() -> Histogram:
+    """A histogram of numbers of commands."""
+    return Histogram(_COMMANDS)
+
+
+@dataclass(slots=True)
+class NodeHistograms:
+    """All histograms and counters of one node since its start."""
+
+    requests: defaultdict[tuple[str, str], Histogram] = field(default_factory=lambda: defaultdict(seconds))
+    """Time to answer a request, by method and route, including the waiting time of long polls and lock
+    requests. Plain reads that are answered together get the same time: from the arrival of the first to the
+    last response.
+    """
+    errors: defaultdict[str, int] = field(default_factory=lambda: defaultdict(int))
+    """Error responses, by code."""
+    batch: Histogram = field(default_factory=commands)
+    """Commands per batch of this node's clients."""
+    commit: Histogram = field(default_factory=seconds)
+    """Time from creating a batch until it is applied on this node, which is when its clients are answered."""
+    apply: Histogram = field(default_factory=seconds)
+    """Time to apply the committed entries of a turn."""
+    turn: Histogram = field(default_factory=seconds)
+    """Duration of a turn, during which the event loop does nothing else."""
+    fsync: Histogram = field(default_factory=seconds)
+    loop_late: Histogram = field(default_factory=seconds)
+    """Delay of a timer of the event loop."""
+    gc_pause: Histogram = field(default_factory=seconds)
+    """Duration of garbage collections, which stop everything else."""
+    elections: int = 0
+    """Elections that this node started."""
+    leader_changes: int = 0
+    """Leader changes that this node observed."""
+    task_failures: dict[str, int] = field(default_factory=dict)
+    """Failures of background tasks, by the name of the task."""
+    timeline: Timeline = field(default_factory=Timeline)

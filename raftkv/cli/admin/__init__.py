@@ -1,0 +1,1 @@
+"""Commands that show and change a running cluster: members, shards and accounts."""

@@ -1,0 +1,142 @@
+"""``raftkv import``: copy the data of etcd into a new cluster."""
+
+from __future__ import annotations
+
+import signal
+import threading
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+import click
+
+from raftkv.cli.cluster import Cluster
+from raftkv.cli.options import endpoint_list, with_cluster
+from raftkv.cli.output import Failure, counted, reported, show
+from raftkv.client.http.tls import TlsSettings
+
+if TYPE_CHECKING:
+    from raftkv.etcd.formats.snapshot_file import EtcdSnapshot
+    from raftkv.etcd.importing.copy import Copy
+
+_FILE = click.Path(exists=True, dir_okay=False, path_type=Path)
+_cluster_options = with_cluster("30s", "How long to try each step until a node responds.")
+_only_users_option = click.option(
+    "--only-users", is_flag=True, help="Only add the users and roles that an import has left out."
+)
+_AGAIN = "Run the import again"
+
+
+@click.group("import")
+def import_data() -> None:
+    """Copy the data of etcd into a new cluster.
+
+    The cluster at --endpoints must be running, and have no keys. It gets etcd's keys, revisions, history,
+    leases, users and roles. An interrupted import can be run again. See docs/etcd.md.
+    """
+
+
+@import_data.command("etcd-snapshot")
+@click.argument("file", type=_FILE)
+@_only_users_option
+@_cluster_options
+def from_snapshot(*, file: Path, only_users: bool, cluster: Cluster, output: str) -> None:
+    """Import FILE, which etcdctl snapshot save has written."""
+    from raftkv.etcd.importing.copy import Copy, opened  # noqa: PLC0415 - needs an extra
+
+    with reported(cluster.endpoints, _AGAIN), file.open("rb") as raw, opened(raw, str(file)) as snapshot:
+        copy = Copy(cluster, output)
+        if only_users:
+            _add_users(copy, snapshot, output)
+            return
+        copy.load(snapshot)
+        copy.finish()
+    _report(copy, output)
+
+
+@import_data.command("etcd")
+@click.argument("urls", metavar="URL[,URL...]", callback=endpoint_list)
+@click.option("--etcd-user", metavar="NAME[:PASSWORD]", help="A user of etcd with the role root.")
+@click.option("--etcd-ca", type=_FILE, help="For https: the CA that signs etcd's certificates.")
+@click.option("--etcd-cert", type=_FILE, help="For https: your certificate for etcd.")
+@click.option("--etcd-key", type=_FILE, help="The private key of --etcd-cert.")
+@click.option("--follow/--no-follow", default=True, help="Copy further changes until Ctrl-C.")
+@_only_users_option
+@_cluster_options
+def from_cluster(
+    *, urls: tuple[str, ...], follow: bool, only_users: bool, cluster: Cluster, output: str, **etcd: Any
+) -> None:
+    """Copy a running etcd, and follow it until you switch over.
+
+    Meanwhile raftkv is read-only. To switch over: stop the clients of etcd, press Ctrl-C here, and start
+    the clients with raftkv's address.
+    """
+    from raftkv.etcd.importing.copy import Copy  # noqa: PLC0415 - needs an extra
+    from raftkv.etcd.importing.source import Source  # noqa: PLC0415
+
+    user, has_password, password = (etcd["etcd_user"] or "").partition(":")
+    if user and not has_password:
+        password = click.prompt(f"Password of {user} in etcd", hide_input=True, err=True)
+    tls = TlsSettings(*(str(etcd[name] or "") for name in ("etcd_ca", "etcd_cert", "etcd_key")))
+    source, switch = Source(urls, tls, user, password), threading.Event()
+    with reported(cluster.endpoints, _AGAIN):
+        copy = Copy(cluster, output)
+        with copy.downloaded(source) as snapshot:
+            if only_users:
+                _add_users(copy, snapshot, output)
+                return
+            copy.load(snapshot, source)
+        if follow:
+            for number in (signal.SIGINT, signal.SIGTERM):
+                signal.signal(number, lambda *_: switch.set())
+            click.echo(
+                f"Copied up to revision {copy.revision}. Following etcd; raftkv is read-only.\n"
+                "To switch over: stop the clients of etcd, then press Ctrl-C.",
+                err=True,
+            )
+            copy.follow(source, switch)
+        copy.finish()
+    _report(copy, output)
+
+
+@import_data.command()
+@_cluster_options
+def finish(cluster: Cluster, output: str) -> None:
+    """Accept writes after an import has stopped following etcd.
+
+    The cluster keeps what was copied. It lacks later changes of etcd, and etcd's users and roles.
+    """
+    from raftkv.etcd.importing.copy import finish_any  # noqa: PLC0415 - needs an extra
+
+    revision = finish_any(cluster)
+    show({"revision": revision}, output, f"The cluster accepts writes, after revision {revision}.")
+
+
+def _add_users(copy: Copy, snapshot: EtcdSnapshot, output: str) -> None:
+    copy.copy_accounts(snapshot, may_exist=True)
+    text = f"Imported {counted(copy.users, 'user')} and {counted(copy.roles, 'role')}."
+    show({"users": copy.users, "roles": copy.roles, "missing": copy.missing}, output, text)
+    _check_complete(copy)
+
+
+def _report(copy: Copy, output: str) -> None:
+    counts = {"change": copy.changes, "lease": len(copy.leases), "user": copy.users, "role": copy.roles}
+    text = (
+        f"Imported {', '.join(counted(number, noun) for noun, number in counts.items())}, up to revision "
+        f"{copy.revision}. The cluster accepts writes.\n"
+        "To compare it with etcd, run etcdctl endpoint hashkv on both."
+    )
+    if copy.requires_credentials:
+        text += "\nLike etcd, it requires credentials now."
+    text += "".join(f"\nWarning: {warning}." for warning in copy.warnings)
+    fields = {f"{noun}s": number for noun, number in counts.items()}
+    show(
+        {"revision": copy.revision, **fields, "missing": copy.missing, "warnings": copy.warnings},
+        output,
+        text,
+    )
+    _check_complete(copy)
+
+
+def _check_complete(copy: Copy) -> None:
+    if copy.missing:
+        raise Failure("not everything was imported:\n  " + "\n  ".join(copy.missing))

@@ -1,0 +1,389 @@
+"""``raftkv shards``: the groups of a sharded store, and which of them owns which shards.
+
+Every command shows the groups when its change is done. The home cluster moves the shards, and goes on if the
+command is interrupted.
+"""
+
+from __future__ import annotations
+
+import time
+from collections import Counter, defaultdict
+from collections.abc import Callable, Collection, Iterator
+from contextlib import suppress
+from itertools import islice, pairwise
+from typing import TYPE_CHECKING, Any
+
+import click
+
+from raftkv.cli.cluster import Cluster
+from raftkv.cli.options import cluster_options, endpoint_list, limit_option, raw_key
+from raftkv.cli.output import (
+    Failure,
+    console,
+    counted,
+    on_terminal,
+    print_json,
+    print_rows,
+    ranges,
+    rich_table,
+    show_rows,
+)
+from raftkv.cli.progress import bar
+from raftkv.client.encoding import name_path
+from raftkv.client.requests import Request, flag, json_request, query_of
+from raftkv.kv.store.ring import SHARDS, shard_of
+
+if TYPE_CHECKING:
+    from rich.console import Group
+
+LOOK_S = 0.1
+COLUMNS = ("group", "shards", "moving", "ring 0-255", "nodes")
+LOAD_COLUMNS = ("shard", "group", "requests", "keys", "bytes")
+STYLES = {"group": "bold", "moving": "yellow", "ring 0-255": "green"}
+HEIGHTS = "·▁▂▃▄▅▆▇█"  # for 0 to 8 shards of 8
+
+Table = dict[str, Any]
+"""As ``/v1/shards`` has it."""
+
+
+class _Shards(click.Group):
+    """Without a command, it shows the shards."""
+
+    def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
+        is_help = bool(args) and args[0] in ctx.help_option_names
+        if not (ctx.resilient_parsing or is_help) and (not args or args[0].startswith("-")):
+            args = ["show", *args]
+        return super().parse_args(ctx, args)
+
+
+@click.group(cls=_Shards)
+def shards() -> None:
+    """Show the groups of a sharded store, and move shards.
+
+    Without a command: show.
+    """
+
+
+no_wait_option = click.option(
+    "--no-wait", is_flag=True, help="Return at once. The shards move in the background."
+)
+shard_argument = click.argument("shard", type=click.IntRange(0, SHARDS - 1))
+
+
+@shards.command()
+@click.option("--watch", is_flag=True, help="Follow all changes until Ctrl-C.")
+@limit_option
+@cluster_options
+def show(watch: bool, limit: int | None, cluster: Cluster, output: str) -> None:
+    """Show each group and its shards.
+
+    MOVING counts the shards that the group is about to get (+) and to lose (-). RING has a bar for every 8
+    of the 256 shards: the higher, the more of them the group owns.
+
+    In a pipe, --watch prints a line when a shard has moved: its number, the former group and the new one,
+    separated by tabs.
+    """
+    if not watch:
+        _print(table := _table(cluster), output)
+        if output == "table" and not on_terminal():  # the other formats have them
+            for line in _refusal_lines(table):
+                click.echo(line, err=True)
+        return
+    with suppress(KeyboardInterrupt):
+        _follow(_changes(cluster), limit, output)
+
+
+@shards.command()
+@click.argument("key", callback=raw_key)
+@cluster_options
+def where(key: bytes, cluster: Cluster, output: str) -> None:
+    """Show which group has KEY. For a lock, an election or a service, give its name."""
+    table = _table(cluster)
+    found = table["shards"][shard_of(key)]
+    urls = next(group["urls"] for group in table["groups"] if group["name"] == found["group"])
+    row = (str(found["shard"]), found["group"], found["wanted"] or found["moves_to"] or "", " ".join(urls))
+    show_rows({**found, "urls": urls}, output, ("shard", "group", "moves to", "nodes"), [row])
+
+
+@shards.command()
+@click.option("--limit", type=click.IntRange(1, SHARDS), default=10, help="Number of shards.")
+@cluster_options
+def busiest(limit: int, cluster: Cluster, output: str) -> None:
+    """List the shards with the most requests since their nodes were started.
+
+    Nodes count the keys and bytes about once a minute.
+    """
+    table = cluster.get("/v1/shards", load=True)
+    if len(table["groups"]) < 2:
+        raise Failure("this store has a single group")
+    found = sorted(table["shards"], key=lambda shard: -shard["requests"])[:limit]
+    rows = [[str(each[name]) for name in LOAD_COLUMNS] for each in found]
+    show_rows(found, output, LOAD_COLUMNS, rows, styles=STYLES)
+
+
+# -- groups --------------------------------------------------------------------------------------------------
+
+
+@shards.command()
+@click.argument("name")
+@click.argument("urls", callback=endpoint_list, metavar="URL,URL,...")
+@cluster_options
+def add(name: str, urls: tuple[str, ...], cluster: Cluster, output: str) -> None:
+    """Add the empty cluster at these URLs as the group NAME.
+
+    It gets shards when you run raftkv shards rebalance. The store stays sharded for good: etcd's API
+    stops working, leases need a key, and watches and deletions of a prefix need a tag.
+    """
+    _print(cluster.call(json_request("POST", "/v1/groups", {"name": name, "urls": urls})), output)
+
+
+@shards.command()
+@click.argument("group")
+@no_wait_option
+@cluster_options
+def remove(group: str, no_wait: bool, cluster: Cluster, output: str) -> None:
+    """Move all shards away from GROUP, and remove it from the store."""
+    changed = cluster.call(Request("DELETE", name_path("/v1/groups", group)))
+
+    def left(table: Table) -> int:
+        is_there = any(each["name"] == group for each in table["groups"])
+        owned = [each["shard"] for each in table["shards"] if each["group"] == group]
+        refused = sum(map(len, _refusals(table, owned).values()))
+        return len(owned) - refused if refused else max(is_there, len(owned))
+
+    groups = {each["name"]: each for each in changed["groups"]}
+    if groups[group]["cluster_id"] == cluster.id:  # once it is removed, it can't tell that
+        cluster = Cluster(groups[changed["home"]]["urls"], cluster.timeout_s)
+    _print(changed if no_wait else _completed(cluster, changed, left, output), output)
+
+
+def _addresses(ctx: click.Context, parameter: click.Parameter, given: tuple[str, ...]) -> dict[str, Any]:
+    pairs = [each.partition("=") for each in given]
+    if not all(name and urls for name, _, urls in pairs):
+        raise click.BadParameter("give a group's name and its URLs, such as g2=http://10.0.0.4:8001")
+    return {name: endpoint_list(ctx, parameter, urls) for name, _, urls in pairs}
+
+
+@shards.command()
+@click.option("--replace", is_flag=True, help="The restored groups replace the old ones, for good.")
+@click.option(
+    "--group",
+    "groups",
+    multiple=True,
+    callback=_addresses,
+    metavar="NAME=URL,URL,...",
+    help="A group at new addresses, except the home cluster. Can be repeated.",
+)
+@cluster_options
+def confirm(replace: bool, groups: dict[str, Any], cluster: Cluster, output: str) -> None:
+    """Let restored groups serve again.
+
+    Use the --endpoints of the home cluster (g1): the restored one, if it was restored. All groups must be
+    running.
+
+    With --replace, the restored groups take the places of the old ones, which can never serve again. The
+    groups that weren't restored keep their keys.
+
+    Without it, all groups must be restored ones. They become a separate store, as for a drill, and the old
+    store is not affected.
+    """
+    table = cluster.call(json_request("POST", "/v1/shards/confirm", {"replace": replace, "groups": groups}))
+    _print(table, output)
+    if incomplete := table["incomplete_shards"]:
+        click.echo(
+            f"Warning: keys are missing in {counted(len(incomplete), 'shard')} ({ranges(incomplete)}) that "
+            "moved after the backup was made. To get them back, restore all groups from one backup.",
+            err=True,
+        )
+
+
+# -- moves ---------------------------------------------------------------------------------------------------
+
+
+@shards.command()
+@click.option("--dry-run", is_flag=True, help="Only show what would move.")
+@no_wait_option
+@cluster_options
+def rebalance(dry_run: bool, no_wait: bool, cluster: Cluster, output: str) -> None:
+    """Give all groups equally many shards, by the fewest moves."""
+    changed = cluster.call(Request("POST", "/v1/moves", query_of(dry_run=flag(dry_run))))
+    if dry_run and output == "table":
+        _print_moves(changed)
+    else:
+        _print(changed if no_wait or dry_run else _completed(cluster, changed, moving, output), output)
+
+
+@shards.command()
+@shard_argument
+@click.argument("group")
+@no_wait_option
+@cluster_options
+def move(shard: int, group: str, no_wait: bool, cluster: Cluster, output: str) -> None:
+    """Move SHARD, a number from 0 to 255, to GROUP."""
+    changed = cluster.call(json_request("PUT", f"/v1/moves/{shard}", {"to": group}))
+    if not no_wait:
+        changed = _completed(cluster, changed, lambda table: moving(table, [shard]), output, [shard])
+        if (owner := changed["shards"][shard]["group"]) != group:
+            raise Failure(f"the move was aborted: shard {shard} is in group {owner}")
+    _print(changed, output)
+
+
+@shards.command()
+@shard_argument
+@cluster_options
+def abort(shard: int, cluster: Cluster, output: str) -> None:
+    """Cancel the move of SHARD, unless it is complete."""
+    changed = cluster.call(Request("DELETE", f"/v1/moves/{shard}"))
+    _print(settled(cluster, changed, lambda table: moving(table, [shard]), output), output)
+
+
+def settled(cluster: Cluster, table: Table, left: Callable[[Table], int], output: str) -> Table:
+    """Wait until ``left`` of the table is 0, with a progress bar. ``table``: the first that counts."""
+    before = left(table)
+    try:
+        with bar("shards", before, output, short=1) as advance:
+            while before:
+                time.sleep(LOOK_S)
+                table = _table(cluster, table["version"])
+                now = left(table)
+                advance(before - now)
+                before = now
+    except KeyboardInterrupt:
+        raise Failure("not waiting any longer. The shards still move: see raftkv shards --watch") from None
+    return table
+
+
+def _completed(
+    cluster: Cluster,
+    table: Table,
+    left: Callable[[Table], int],
+    output: str,
+    shards: Collection[int] = range(SHARDS),
+) -> Table:
+    """As ``settled``, but fails if a move is refused that ``table`` asks for one of ``shards``."""
+    asked = [shard for shard in shards if moving(table, [shard])]
+    table = settled(cluster, table, left, output)
+    if lines := _refusal_lines(table, asked):
+        raise Failure("\n".join([*lines, "Then repeat this command."]))
+    return table
+
+
+def _refusals(table: Table, shards: Collection[int]) -> dict[str, list[int]]:
+    """Those of ``shards`` that stay because their last move was refused, by the reason."""
+    found = defaultdict[str, list[int]](list)
+    for shard in shards:
+        if (refusal := table["shards"][shard]["refusal"]) and not moving(table, [shard]):
+            found[refusal].append(shard)
+    return found
+
+
+def _refusal_lines(table: Table, shards: Collection[int] = range(SHARDS)) -> list[str]:
+    return [
+        f"{counted(len(refused), 'shard')} ({ranges(refused)}) did not move, because {refusal}."
+        for refusal, refused in _refusals(table, shards).items()
+    ]
+
+
+# -- the table -----------------------------------------------------------------------------------------------
+
+
+def _table(cluster: Cluster, version: int = 0) -> Table:
+    """A table that has at least this version: other groups get it a moment after it has changed."""
+    while True:
+        table = cluster.poll("/v1/shards") if version else cluster.get("/v1/shards")
+        if not {"home", "version", "groups", "shards"} <= table.keys():
+            raise Failure("the response does not list the shards: is this a raftkv node?")
+        if table["version"] >= version:
+            return table
+        time.sleep(LOOK_S)
+
+
+def _changes(cluster: Cluster) -> Iterator[Table]:
+    """The current table, and each later one that is seen."""
+    version = -1
+    while True:
+        table = _table(cluster, version + 1)
+        version = table["version"]
+        yield table
+
+
+def _goal(shard: Table) -> str:
+    return str(shard["wanted"] or shard["moves_to"] or shard["group"])
+
+
+def moving(table: Table, shards: Collection[int] = range(SHARDS)) -> int:
+    """How many of ``shards`` move, or shall move."""
+    return sum(
+        bool(table["shards"][shard]["wanted"] or table["shards"][shard]["moves_to"]) for shard in shards
+    )
+
+
+def _print(table: Table, output: str) -> None:
+    if output == "table" and on_terminal():
+        console().print(_view(table))
+    else:
+        show_rows(table, output, COLUMNS, _rows(table))
+
+
+def _view(table: Table) -> Group:
+    """For a terminal."""
+    from rich.console import Group  # noqa: PLC0415 - it is slow to import
+
+    shown = rich_table(COLUMNS, _rows(table), styles=STYLES, whole=COLUMNS[:-1])
+    return Group(shown, f"\n{_summary(table)}", *_refusal_lines(table))
+
+
+def _rows(table: Table) -> list[list[str]]:
+    coming = Counter(_goal(each) for each in table["shards"] if _goal(each) != each["group"])
+    going = Counter(each["group"] for each in table["shards"] if _goal(each) != each["group"])
+    rows = []
+    for group in table["groups"]:
+        name = group["name"]
+        moving = [f"{sign}{count[name]}" for sign, count in (("+", coming), ("-", going)) if count[name]]
+        owned = [each["group"] == name for each in table["shards"]]
+        ring = "".join(HEIGHTS[sum(owned[first : first + 8])] for first in range(0, SHARDS, 8))
+        rows.append([name, str(group["shards"]), " ".join(moving), ring, " ".join(group["urls"])])
+    return rows
+
+
+def _summary(table: Table) -> str:
+    count = moving(table)
+    leaving = [f"{group['name']} is being removed. " for group in table["groups"] if group["leaves"]]
+    return (
+        f"{table['home']} is the home cluster, which moves the shards. {''.join(leaving)}"
+        f"{counted(count, 'shard') if count else 'No shard'} {'is' if count < 2 else 'are'} moving"
+    )
+
+
+def _follow(tables: Iterator[Table], limit: int | None, output: str) -> None:
+    if output == "json":
+        for table in islice(tables, limit):
+            print_json(table)
+    elif not on_terminal():
+        for line in islice(_moved(tables), limit):
+            click.echo(line)
+    else:
+        from rich.live import Live  # noqa: PLC0415 - it is slow to import
+
+        with Live(console=console(), auto_refresh=False) as live:
+            for table in islice(tables, limit):
+                live.update(_view(table), refresh=True)
+
+
+def _moved(tables: Iterator[Table]) -> Iterator[str]:
+    for before, after in pairwise(tables):
+        for old, new in zip(before["shards"], after["shards"], strict=True):
+            if old["group"] != new["group"]:
+                yield f"{new['shard']}\t{old['group']}\t{new['group']}"
+
+
+def _print_moves(table: Table) -> None:
+    moves = defaultdict[tuple[str, str], list[int]](list)
+    for each in table["shards"]:
+        if (goal := _goal(each)) != each["group"]:
+            moves[each["group"], goal].append(each["shard"])
+    rows = [(*groups, str(len(numbers)), ranges(numbers)) for groups, numbers in sorted(moves.items())]
+    if rows:
+        print_rows(("from", "to", "count", "shards"), rows)
+    else:
+        click.echo("nothing to move: the shares are equal")

@@ -1,0 +1,183 @@
+"""``raftkv status`` shows the state of each node, once or continuously. ``raftkv health`` checks one node,
+for Docker's HEALTHCHECK and similar.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import signal
+import time
+from contextlib import suppress
+from typing import Any
+
+import click
+
+from raftkv.cli.admin.observation import ClusterEvent, ClusterObserver, leader_elsewhere, leader_of
+from raftkv.cli.admin.polling import Look, advertised, exchange, look_at, look_at_all
+from raftkv.cli.options import endpoints_option, output_option, timeout_option
+from raftkv.cli.output import (
+    ExitCode,
+    Failure,
+    console,
+    on_terminal,
+    print_json,
+    reported,
+)
+from raftkv.client.encoding import json_object
+from raftkv.client.http.http1 import NoReply, NotSent
+from raftkv.client.requests import Request
+from raftkv.errors import PermissionDenied, Unauthenticated
+
+INTERVAL_S = 0.25
+REFRESH_S = 0.125
+SHOWN_EVENTS = 10
+
+
+@click.command()
+@click.option("--watch", is_flag=True, help="Update the table until Ctrl-C.")
+@click.option("--discover", is_flag=True, help="Also ask the other members, at the URLs they advertise.")
+@endpoints_option
+@timeout_option("1s", "How long to wait for each node.")
+@output_option
+def status(watch: bool, discover: bool, endpoints: tuple[str, ...], timeout_s: float, output: str) -> None:
+    """Show the state of each node.
+
+    LAG is the number of committed entries that a node hasn't applied yet. LAST is the index of its last log
+    entry, and LINKS shows its connections to peers. In a pipe, --watch prints a line for each event. Exits
+    with 1 if no node answers, and with 4 if there is no leader.
+    """
+    if discover:
+        # A node may advertise another URL than the one that was given for it.
+        asked = {look.report.get("url") for look in look_at_all(endpoints, timeout_s) if look.report}
+        others = (url for url in advertised(endpoints, timeout_s) if url not in asked)
+        endpoints = tuple(dict.fromkeys((*endpoints, *others)))
+    observer = ClusterObserver(endpoints, time.monotonic())
+    if watch:
+        with suppress(KeyboardInterrupt, asyncio.CancelledError):
+            asyncio.run(_watch(observer, endpoints, timeout_s, output))
+        return
+    looks = look_at_all(endpoints, timeout_s)
+    for look in looks:
+        _note(observer, look)
+        is_denied = isinstance(look.rejection, Unauthenticated | PermissionDenied)
+        if look.rejection is not None and is_denied and not any(each.report for each in looks):
+            with reported(endpoints):
+                raise look.rejection
+    if output == "json":
+        print_json(_document(observer))
+    else:
+        _print(observer)
+    if all(view.report is None for view in observer.views):
+        if failed := next((look for look in looks if look.has_tls_failed), None):
+            raise Failure(f"{failed.endpoint}: {failed.reason}")
+        raise Failure("no node returned its status. Start the cluster, or check --endpoints")
+    if leader_of(observer.views) is None and leader_elsewhere(observer.views) is None:
+        why = "a majority of the nodes is unreachable, or an election is in progress. Start any stopped nodes"
+        if all(view.role == "founder" for view in observer.views if view.report is not None):
+            why = "the cluster isn't created yet. All founding members must run and reach each other"
+        raise Failure(f"no leader: {why}", ExitCode.NO_QUORUM)
+
+
+def _note(observer: ClusterObserver, look: Look) -> list[ClusterEvent]:
+    """Returns what has happened since the last look."""
+    if look.report is None:
+        return observer.lost(look.endpoint, look.reason, time.monotonic())
+    return observer.answered(look.endpoint, look.report, time.monotonic())
+
+
+def _print(observer: ClusterObserver) -> None:
+    # rich takes a tenth of a second to import: JSON and usage errors need not pay for it.
+    from raftkv.cli.admin import status_table  # noqa: PLC0415
+
+    now_s = time.monotonic()
+    if not on_terminal():
+        click.echo(status_table.plain_table(observer.views, now_s))
+        for line in status_table.obstacles(observer.views):
+            click.echo(line, err=True)  # a program that reads the columns isn't disturbed
+        return
+    screen = console()
+    screen.print(status_table.rich_table(observer.views, now_s, screen.width))
+    screen.print(*status_table.notes(observer.views, now_s), sep="\n")
+
+
+async def _watch(
+    observer: ClusterObserver, endpoints: tuple[str, ...], timeout_s: float, output: str
+) -> None:
+    """Endless."""
+    task = asyncio.current_task()
+    assert task is not None
+    asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, task.cancel)
+    is_table = output == "table" and on_terminal()
+
+    async def poll(endpoint: str) -> None:
+        while True:
+            events = _note(observer, await look_at(endpoint, timeout_s))
+            if output == "table" and not is_table:
+                _print_events(events)
+            await asyncio.sleep(INTERVAL_S)
+
+    async with asyncio.TaskGroup() as group:
+        for endpoint in endpoints:
+            group.create_task(poll(endpoint))
+        if is_table:
+            await _show_table(observer)
+        while output == "json":
+            await asyncio.sleep(INTERVAL_S)
+            if observer.complete:
+                print_json(_document(observer))
+
+
+async def _show_table(observer: ClusterObserver) -> None:
+    from rich.live import Live  # noqa: PLC0415
+
+    from raftkv.cli.admin.status_table import live_view  # noqa: PLC0415
+
+    screen = console()
+    with Live(console=screen, auto_refresh=False) as live:
+        while True:
+            # On a small screen the table matters more than the events.
+            lost = sum(view.report is None for view in observer.views)  # each has a line with its reason
+            room = max(0, screen.height - len(observer.views) - lost - 5)
+            shown = min(SHOWN_EVENTS, room)
+            view = live_view(observer.views, observer.events, time.monotonic(), screen.width, shown)
+            live.update(view, refresh=True)
+            await asyncio.sleep(REFRESH_S)
+
+
+def _print_events(events: list[ClusterEvent]) -> None:
+    from raftkv.cli.admin.status_table import event_text  # noqa: PLC0415
+
+    for event in events:
+        click.echo(event_text(event, time.monotonic()))
+
+
+def _document(observer: ClusterObserver) -> list[dict[str, Any]]:
+    return [
+        {"endpoint": view.endpoint, "reachable": True, **view.report}
+        if view.report is not None
+        else {"endpoint": view.endpoint, "reachable": False, "node": view.node, "error": view.lost}
+        for view in observer.views
+    ]
+
+
+# -- health ------------------------------------------------------------------------------------------------
+
+
+@click.command()
+@click.option(
+    "--ready", is_flag=True, help="Check whether the node can serve requests, not only whether it is running."
+)
+@endpoints_option
+@timeout_option("3s", "How long to wait for a response.")
+def health(ready: bool, endpoints: tuple[str, ...], timeout_s: float) -> None:
+    """Check whether the first endpoint is running. Exits with 0 or 1."""
+    endpoint, what = endpoints[0], "ready" if ready else "running"
+    try:
+        request = Request("GET", "/readyz" if ready else "/livez")
+        reply = asyncio.run(exchange(endpoint, request, timeout_s))
+    except (NotSent, NoReply) as error:
+        raise Failure(f"{endpoint} is not {what}: {error}") from error
+    if reply.status != 200:
+        reason = (json_object(reply.body) or {}).get("status", f"it answered {reply.status}")
+        raise Failure(f"{endpoint} is not {what}: {reason}")
+    click.echo(f"{endpoint} is {what}")

@@ -1,0 +1,174 @@
+"""The status table: the same cells for a terminal (rich) and for a pipe (plain columns)."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Sequence
+
+from rich.console import Group, RenderableType
+from rich.table import Table
+from rich.text import Text
+
+from raftkv.cli.admin.observation import ClusterEvent, NodeView, lag, leader_elsewhere, leader_of
+from raftkv.cli.output import plain_columns
+
+COLUMNS = (
+    *("NODE", "ROLE", "TERM", "LEADER", "COMMIT", "APPLIED", "LAST", "LAG", "REVISION"),
+    *("CONSENSUS", "LINKS"),
+)
+NUMBERS = frozenset({"TERM", "COMMIT", "APPLIED", "LAST", "LAG", "REVISION"})
+WIDE_ONLY = frozenset({"LAST", "REVISION", "CONSENSUS"})
+WIDE_CHARACTERS = 110
+ROLE_STYLES = {
+    "leader": "bold green",
+    "old leader": "yellow",
+    "follower": "blue",
+    "candidate": "bold yellow",
+    "pre-candidate": "yellow",
+    "founder": "yellow",
+    "unreachable": "bold red",
+}
+EVENT_STYLES = {
+    "leader": "green",
+    "leaderless": "red",
+    "election": "yellow",
+    "lost": "red",
+    "returned": "cyan",
+}
+LAG_NOTICED_ENTRIES = 1_000  # nodes are asked at slightly different times, so a smaller lag means nothing
+
+
+def plain_table(views: Sequence[NodeView], now_s: float) -> str:
+    """Aligned columns without colours: a header, and a line for each node."""
+    leader = leader_of(views)
+    return plain_columns([COLUMNS, *(_cells(view, leader, now_s) for view in _sorted(views))])
+
+
+def live_view(
+    views: Sequence[NodeView], events: Sequence[ClusterEvent], now_s: float, width: int, shown_events: int
+) -> RenderableType:
+    """For ``status --watch``: the table, a summary, and the latest events."""
+    recent = list(events)[-shown_events:] if shown_events > 0 else []
+    lines = [_event_line(event, now_s) for event in recent] or [Text("no events yet", style="dim")]
+    return Group(rich_table(views, now_s, width), Text(), *notes(views, now_s), Text(), *lines)
+
+
+def rich_table(views: Sequence[NodeView], now_s: float, width: int) -> Table:
+    """``width``: in characters. On a narrow screen, the least important columns are left out."""
+    columns = [name for name in COLUMNS if width >= WIDE_CHARACTERS or name not in WIDE_ONLY]
+    leader = leader_of(views)
+    table = Table(box=None, pad_edge=False, header_style="bold", expand=False)
+    for column in columns:
+        table.add_column(column, justify="right" if column in NUMBERS else "left", no_wrap=column != "LINKS")
+    for view in _sorted(views):
+        cells = dict(zip(COLUMNS, _cells(view, leader, now_s), strict=True))
+        row = [Text(cells[column] or "-", style=_style(column, cells, view)) for column in columns]
+        row[-1] = _links(view)
+        table.add_row(*row)
+    return table
+
+
+def notes(views: Sequence[NodeView], now_s: float) -> list[Text]:
+    """The lines below ``rich_table``, whose columns are too narrow for the reason why a node is lost."""
+    lost = (view for view in _sorted(views) if view.report is None)
+    reasons = [Text(f"{view.name} is unreachable: {_reason(view, now_s)}", style="red") for view in lost]
+    return [summary(views), *reasons, *obstacles(views)]
+
+
+def summary(views: Sequence[NodeView]) -> Text:
+    """The leader, how many nodes are up, and how many more failures the cluster tolerates."""
+    leader = leader_of(views)
+    up = sum(view.report is not None for view in views)
+    if leader is None and (name := leader_elsewhere(views)):
+        return Text(f"Leader {name}, which was not asked. To see all nodes, add --discover")
+    if leader is None:
+        return Text(f"No leader. {up} of {len(views)} nodes respond", style="bold red")
+    members = len(leader.links) + 1
+    linked = sum(up for _, up in leader.links) + 1
+    spare = linked - (members // 2 + 1)
+    text = f"Leader {leader.name}, term {leader.number('term')}. {linked} of {members} nodes up: "
+    if spare < 0:
+        return Text(f"{text}no quorum", style="bold red")
+    if leader.report is not None and leader.report.get("log_stuck"):
+        return Text(f"{text}the log is stuck, and writes time out", style="bold red")
+    tolerated = (
+        f"tolerates {spare} more failure{'s' * (spare > 1)}" if spare else "no further failure is tolerated"
+    )
+    return Text(text + tolerated, style="green" if spare else "yellow")
+
+
+def obstacles(views: Sequence[NodeView]) -> list[Text]:
+    """Why nodes aren't working members, one line each."""
+    return [Text(line, style="yellow") for view in _sorted(views) for line in view.obstacles]
+
+
+def event_text(event: ClusterEvent, now_s: float) -> str:
+    """``14:03:22.1  n2 is the leader, term 4``, in local time."""
+    wall_s = time.time() - (now_s - event.at_s)
+    clock = time.strftime("%H:%M:%S", time.localtime(wall_s))
+    return f"{clock}.{int(wall_s * 10) % 10}  {event.text}"
+
+
+def _event_line(event: ClusterEvent, now_s: float) -> Text:
+    return Text(event_text(event, now_s), style=EVENT_STYLES[event.kind], overflow="ellipsis", no_wrap=True)
+
+
+def _sorted(views: Sequence[NodeView]) -> list[NodeView]:
+    return sorted(views, key=lambda view: (view.node is None, view.name))
+
+
+def _cells(view: NodeView, leader: NodeView | None, now_s: float) -> list[str]:
+    if view.report is None:
+        return [view.name, "unreachable", *[""] * (len(COLUMNS) - 3), _reason(view, now_s)]
+    numbers = [view.number(name) for name in ("commit_index", "last_applied", "last_index")]
+    behind = lag(view, leader)
+    return [
+        view.name,
+        _role(view, leader),
+        _shown(view.number("term")),
+        str(view.report.get("leader") or ""),
+        *map(_shown, numbers),
+        _shown(behind),
+        _shown(view.number("revision")),
+        str(view.report.get("consensus") or ""),
+        ", ".join(f"{node} {'up' if up else 'DOWN'}" for node, up in view.links),
+    ]
+
+
+def _reason(view: NodeView, now_s: float) -> str:
+    return f"{view.lost}, {_age(now_s - view.since_s)}" if view.lost else ""
+
+
+def _role(view: NodeView, leader: NodeView | None) -> str:
+    if view.role == "leader" and view is not leader:
+        return "old leader"  # it doesn't know yet that it was replaced
+    return view.role.replace("_", "-")
+
+
+def _style(column: str, cells: dict[str, str], view: NodeView) -> str:
+    role_style = ROLE_STYLES.get(cells["ROLE"], "")
+    if column in ("NODE", "ROLE"):
+        return role_style
+    if view.report is None:
+        return "red"
+    if column == "LAG" and cells["LAG"].isdigit() and int(cells["LAG"]) >= LAG_NOTICED_ENTRIES:
+        return "yellow"
+    return "bold" if cells["ROLE"] == "leader" else ""
+
+
+def _links(view: NodeView) -> Text:
+    parts = [
+        Text(f"{node} {'up' if up else 'DOWN'}", style="green" if up else "bold red")
+        for node, up in view.links
+    ]
+    return Text(", ").join(parts) if parts else Text("-")
+
+
+def _shown(number: int | None) -> str:
+    return "" if number is None else str(number)
+
+
+def _age(seconds: float) -> str:
+    if seconds < 1:
+        return "just now"
+    return f"{seconds:.0f} s ago" if seconds < 120 else f"{seconds / 60:.0f} min ago"

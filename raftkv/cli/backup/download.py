@@ -1,0 +1,299 @@
+"""Downloads a backup: the snapshot of a cluster, or one of each group of a sharded store.
+
+A shard is in no part if its target is read before it moves, and its source afterwards. So all groups are
+asked at once, which leaves a move almost no time. The parts show whether one was fast enough; then all are
+taken again. Moves never wait for a backup.
+
+It needs the storage, which is slow to import. So commands import it only when they run.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+import os
+import sys
+import tempfile
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import ExitStack, closing, contextmanager, suppress
+from pathlib import Path
+from typing import IO, Any, cast
+
+import click
+
+from raftkv.base.cluster_id import HEADER, SNAPSHOT_GROUP
+from raftkv.cli.backup.parts import (
+    BackupPart,
+    Incomplete,
+    check_part,
+    check_snapshot,
+    describe_store,
+    file_digest,
+    group_lines,
+    write_archive,
+)
+from raftkv.cli.cluster import Cluster, DownloadReader
+from raftkv.cli.output import Failure, counted, os_errors_reported, show
+from raftkv.client.errors import Unreachable
+from raftkv.client.http.caller import Caller
+from raftkv.client.http.connections import Response
+from raftkv.client.http.endpoints import Endpoints
+from raftkv.client.http.http1 import NotSent
+from raftkv.client.requests import Reply, Request, query_of
+from raftkv.errors import RaftkvError, StartError, Unauthenticated, WrongCluster
+from raftkv.storage.disk import OsFiles
+
+STALL_S = 30.0  # how long a node may send nothing in the middle
+ATTEMPTS = 10  # to get parts that cover a sharded store
+
+_TABLE = Request("GET", "/v1/shards")
+
+
+def save(cluster: Cluster, path: Path | None, consistency: str, output: str) -> None:
+    """Make one backup, and say what it contains. ``path``: None: standard output. Raises ``Failure`` and
+    ``RaftkvError``.
+    """
+    request = Request("GET", "/v1/snapshot", query_of(consistency=consistency))
+    label = path or Path("the backup")
+    with closing(DownloadReader(cluster, request, STALL_S)) as download, _destination(path) as sink:
+        if SNAPSHOT_GROUP.lower() in download.headers:
+            download.close()  # NB: it is taken again, at the same time as the others
+            with closing(_Store(cluster, download.endpoint, download.headers[HEADER.lower()])) as store:
+                done = store.save(request, label, sink, output)
+            groups = counted(len(done["groups"]), "group")
+            what = f"in {groups}, {sink.size_bytes:,} bytes\n{group_lines(done)}"
+        else:
+            done = _save_snapshot(download, label, sink, output)
+            what = f"at revision {done['revision']}, {sink.size_bytes:,} bytes, from {download.endpoint}"
+    text = f"{path or 'standard output'}: {counted(done['keys'], 'key')} {what}"
+    if path is None:
+        click.echo(text, err=True)
+    else:
+        file = {"file": str(path), "bytes": sink.size_bytes, "sha256": sink.hash.hexdigest()}
+        show({**file, **done, "endpoint": download.endpoint}, output, text)
+
+
+# -- where it is written -------------------------------------------------------------------------------------
+
+
+class _Sink:
+    """Writes to ``file``. ``directory``: for temporary files; None: the system's."""
+
+    def __init__(self, file: IO[bytes], directory: Path | None) -> None:
+        self._file = file
+        self._directory = directory
+        self.hash = hashlib.sha256()
+        self.size_bytes = 0
+
+    def write(self, data: bytes) -> None:
+        with os_errors_reported("writing the backup failed"):
+            self._file.write(data)
+        self.hash.update(data)
+        self.size_bytes += len(data)
+
+    def temporary_file(self) -> IO[bytes]:
+        """It has no name, so nothing is left of it if this process is killed."""
+        with os_errors_reported(f"no temporary file can be created in {self._directory or 'TMPDIR'}"):
+            return tempfile.TemporaryFile(dir=self._directory)
+
+
+@contextmanager
+def _destination(path: Path | None) -> Iterator[_Sink]:
+    """A file gets its name only after the block has succeeded, and the disk has returned what was written."""
+    if path is None:
+        yield _Sink(sys.stdout.buffer, None)
+        sys.stdout.buffer.flush()
+        return
+    temporary = path.with_name(f"{path.name}.tmp")
+    try:
+        with os_errors_reported(temporary):
+            with open(temporary, "wb", opener=_private) as file:
+                sink = _Sink(file, path.parent)
+                yield sink
+                file.flush()
+                os.fsync(file.fileno())
+            with temporary.open("rb") as written:
+                if file_digest(temporary, written) != sink.hash.hexdigest():
+                    raise Failure(f"{temporary} can't be read back: the disk has other data than was written")
+        with os_errors_reported(path):
+            temporary.replace(path)
+            OsFiles().sync_directory(path.parent)
+    finally:
+        with suppress(OSError):
+            temporary.unlink(missing_ok=True)
+
+
+def _private(path: str, flags: int) -> int:
+    """Only its owner may read the file, because it contains all values."""
+    return os.open(path, flags, 0o600)
+
+
+# -- a single cluster ----------------------------------------------------------------------------------------
+
+
+def _save_snapshot(download: DownloadReader, path: Path, sink: _Sink, output: str) -> dict[str, Any]:
+    """Copy the snapshot to ``sink``, and check it on the way. Returns its description."""
+    announced = download.headers.get("raftkv-keys", "")
+    keys = int(announced) if announced.isdecimal() else None
+    try:
+        checked = check_snapshot(path, _Copied(download, sink), keys, output)
+    except Unreachable as error:
+        raise Failure(f"{error}. No backup was made. Try again") from error
+    except StartError as error:
+        raise Failure(f"{download.endpoint} sent an incomplete backup: {error}") from error
+    if checked.group is not None:
+        raise Failure(
+            f"{download.endpoint} sent only group {checked.group} of a sharded store, without the header "
+            f"{SNAPSHOT_GROUP}. No backup was made. Check that no proxy removes this header"
+        )
+    return checked.describe()
+
+
+class _Copied:
+    """A download whose bytes go to ``sink`` as they are read (``storage.files.ReadFile``)."""
+
+    def __init__(self, download: DownloadReader, sink: _Sink) -> None:
+        self._download = download
+        self._sink = sink
+
+    def read(self, size_bytes: int) -> bytes:
+        data = self._download.read(size_bytes)
+        self._sink.write(data)
+        return data
+
+    def close(self) -> None:
+        self._download.close()
+
+
+# -- a sharded store -----------------------------------------------------------------------------------------
+
+
+class _Store:
+    """The store of the node at ``endpoint``, which belongs to the cluster ``asked_id``. Close it."""
+
+    def __init__(self, cluster: Cluster, endpoint: str, asked_id: str) -> None:
+        self._cluster = cluster
+        self._endpoint = endpoint
+        self._asked_id = asked_id
+        self._callers: dict[str, _GroupCaller] = {}  # by cluster id. They remember which node answers
+
+    def save(self, request: Request, path: Path, sink: _Sink, output: str) -> dict[str, Any]:
+        """Write the archive, if its parts cover the store. Returns their description."""
+        for _ in range(ATTEMPTS):
+            groups = self._cluster.run(self._groups())
+            with ExitStack() as stack:
+                files = {name: stack.enter_context(sink.temporary_file()) for name in groups}
+                try:
+                    self._cluster.run(_download_all(groups, request, files))
+                except (RaftkvError, Failure) as error:
+                    if self._cluster.run(self._groups()) == groups:
+                        raise
+                    problem = str(error)  # perhaps of a group that was just removed
+                    continue
+                parts = [BackupPart(path / name, name, file, 0, file.tell()) for name, file in files.items()]
+                try:
+                    done = describe_store([check_part(part, output) for part in parts])
+                except StartError as error:
+                    raise Failure(f"a group sent an incomplete backup: {error}") from error
+                except Incomplete as error:
+                    problem = str(error)
+                    continue
+                write_archive(parts, cast(IO[bytes], sink))
+                return done
+        raise Failure(
+            f"the groups' snapshots didn't cover the store in {ATTEMPTS} attempts: {problem}. No backup was "
+            "made. Check the groups with raftkv shards, and try again"
+        )
+
+    async def _groups(self) -> dict[str, _GroupCaller]:
+        """By name, as the home cluster lists them. The one that was asked comes first."""
+        asked = self._caller(self._asked_id, ())
+        copy = await asked.table()
+        home = next(group for group in copy["groups"] if group["name"] == copy["home"])
+        with _failing_as(home["name"]):
+            table = await self._caller(home["cluster_id"], home["urls"]).table()
+        groups = sorted(table["groups"], key=lambda group: group["cluster_id"] != self._asked_id)
+        if groups[0]["cluster_id"] != self._asked_id:
+            raise Failure(
+                f"no backup was made, because the cluster at {self._endpoint} isn't a group of its store "
+                "now: it was removed or replaced, or was restored and waits for raftkv shards confirm"
+            )
+        return {group["name"]: self._caller(group["cluster_id"], group["urls"]) for group in groups}
+
+    def _caller(self, cluster_id: str, urls: Sequence[str]) -> _GroupCaller:
+        """The given endpoints are tried, too: the URLs that nodes advertise may not work from here."""
+        if cluster_id not in self._callers:
+            first = [self._endpoint] if cluster_id == self._asked_id else []
+            endpoints = Endpoints(self._cluster.endpoints).starting_with([*first, *urls])
+            self._callers[cluster_id] = _GroupCaller(endpoints, self._cluster.caller, cluster_id)
+        return self._callers[cluster_id]
+
+    def close(self) -> None:
+        for caller in self._callers.values():
+            self._cluster.run(caller.close())
+
+
+class _GroupCaller(Caller):
+    """Downloads from one cluster only. Unlike other callers, it accepts neither another group of the store,
+    nor a cluster that was restored from this one: their nodes count as unreachable.
+    """
+
+    def __init__(self, endpoints: Endpoints, like: Caller, cluster_id: str) -> None:
+        """``like``: has the timeout and the credentials."""
+        super().__init__(
+            endpoints, like.timeout_s, learn=False, idempotent=False, credentials=like.credentials
+        )
+        self.cluster.id = cluster_id
+        self._strangers: set[str] = set()
+
+    async def open(self, endpoint: str, request: Request, *, head_s: float, stall_s: float) -> Response:
+        if endpoint not in self._strangers:
+            with suppress(WrongCluster):
+                response = await super().open(endpoint, request, head_s=head_s, stall_s=stall_s)
+                if response.headers.get(HEADER.lower()) == self.cluster.id:
+                    return response
+                response.close()
+            self._strangers.add(endpoint)
+        raise self._unreachable(endpoint, NotSent(f"not a node of cluster {self.cluster.id}"))
+
+    async def table(self) -> dict[str, Any]:
+        endpoint, response, first = await self.download(_TABLE, stall_s=self.timeout_s)
+        with closing(response):
+            return Reply(endpoint, response.status, response.headers, first + await response.read()).json()
+
+    async def copy(self, request: Request, write: Callable[[bytes], object]) -> None:
+        _, response, first = await self.download(request, stall_s=STALL_S)
+        with closing(response):
+            write(first)
+            async for piece in response.pieces:
+                write(piece)
+
+
+async def _download_all(
+    groups: Mapping[str, _GroupCaller], request: Request, files: Mapping[str, IO[bytes]]
+) -> None:
+    """All at once. Raises the first error."""
+
+    async def download(name: str) -> None:
+        with _failing_as(name), os_errors_reported("writing the backup failed"):
+            await groups[name].copy(request, files[name].write)
+            files[name].flush()
+
+    try:
+        async with asyncio.TaskGroup() as tasks:
+            for name in groups:
+                tasks.create_task(download(name))
+    except ExceptionGroup as errors:
+        raise errors.exceptions[0] from None
+
+
+@contextmanager
+def _failing_as(group: str) -> Iterator[None]:
+    """Errors within the block name the group, and say that there is no backup."""
+    try:
+        yield
+    except RaftkvError as error:
+        error.detail = f"no backup was made, because group {group} can't be read: {error.detail}"
+        if isinstance(error, Unauthenticated):  # the first group has accepted it
+            error.detail += ". Give all groups the same root token, or use an administrator's token"
+        raise

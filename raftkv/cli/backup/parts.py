@@ -1,0 +1,311 @@
+"""The parts of a backup file: reads them, checks them, and decides whether they cover the whole store.
+
+The backup of a single cluster is a snapshot. That of a sharded store is an uncompressed tar archive with a
+snapshot of each group, ``groups/NAME.snap``. The first is of the group that was asked for the backup. There
+is no index that could disagree with them: the parts themselves say which groups and shards there are.
+
+It needs the storage, which is slow to import. So commands import it only when they run.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import os
+import shutil
+import sys
+import tarfile
+import tempfile
+from collections import Counter
+from collections.abc import Collection, Iterable, Iterator, Sequence
+from contextlib import ExitStack, contextmanager
+from io import BufferedReader
+from pathlib import Path
+from typing import IO, Any, NamedTuple, cast
+
+from raftkv.cli.output import Failure, counted, os_errors_reported, ranges
+from raftkv.cli.progress import bar
+from raftkv.kv.machine.owners import TABLE_KEY, Table
+from raftkv.kv.machine.shards import STATE_KEY, Holding, Shards, Stage
+from raftkv.kv.machine.snapshot import SnapshotChecker
+from raftkv.kv.store.claims import shard_of_row
+from raftkv.kv.store.ring import SHARDS
+from raftkv.kv.store.row import item_of
+from raftkv.storage.backup import BackupSummary, BadBackup, check_backup
+from raftkv.storage.files import ReadFile
+from raftkv.storage.segment import FORMAT_VERSION, disk_errors
+from raftkv.storage.snapshot import SnapshotReader
+
+GROUP_ROWS = b"\x00shards/"  # the prefix of the rows in which a group keeps its place in the store
+
+_DIRECTORY, _SUFFIX = "groups/", ".snap"
+_TAR_MAGIC, _TAR_MAGIC_AT = b"ustar", 257  # a snapshot has zeros there
+
+
+class BackupPart(NamedTuple):
+    """A snapshot within an open file."""
+
+    path: Path  # for messages
+    group: str  # its name in the archive; "": it is the whole file
+    file: IO[bytes]
+    offset: int
+    size_bytes: int
+
+    def open(self) -> _PartReader:
+        return _PartReader(self)
+
+
+class _PartReader:
+    def __init__(self, part: BackupPart) -> None:
+        self._descriptor = part.file.fileno()
+        self._offset, self._end = part.offset, part.offset + part.size_bytes
+
+    def read(self, size_bytes: int = sys.maxsize) -> bytes:
+        data = os.pread(self._descriptor, min(size_bytes, self._end - self._offset), self._offset)
+        self._offset += len(data)
+        return data
+
+    def close(self) -> None:
+        pass  # the file has other parts
+
+
+# -- the file ------------------------------------------------------------------------------------------------
+
+
+@contextmanager
+def opened(path: Path) -> Iterator[IO[bytes]]:
+    """A backup file, in which one can seek even if ``path`` is a pipe. Raises ``StartError``."""
+    with ExitStack() as stack:
+        with disk_errors(path, "reading a backup"):
+            file: IO[bytes] = stack.enter_context(path.open("rb"))
+            if not file.seekable():
+                pipe, file = file, stack.enter_context(tempfile.TemporaryFile())
+                shutil.copyfileobj(pipe, file)
+                file.flush()
+        yield file
+
+
+def parts_of(path: Path, file: IO[bytes]) -> Iterator[BackupPart]:
+    """At least one. Raises ``StartError``, after the parts that come before the damage."""
+    with disk_errors(path, "reading a backup"):
+        if os.pread(file.fileno(), len(_TAR_MAGIC), _TAR_MAGIC_AT) != _TAR_MAGIC:
+            yield BackupPart(path, "", file, 0, os.fstat(file.fileno()).st_size)
+            return
+        file.seek(0)
+        try:
+            with tarfile.open(fileobj=file, mode="r:") as archive:
+                for member in archive:
+                    group = member.name.removeprefix(_DIRECTORY).removesuffix(_SUFFIX)
+                    if not group or member.name != _member_name(group):
+                        raise BadBackup(path, member.offset, f"{member.name!r} is not a part of a backup")
+                    yield BackupPart(path / member.name, group, file, member.offset_data, member.size)
+        except tarfile.TarError as error:
+            offset = min(file.tell(), os.fstat(file.fileno()).st_size)
+            raise BadBackup(path, offset, f"the archive can't be read: {error}") from error
+
+
+def part_of(path: Path, file: IO[bytes], group: str | None) -> BackupPart:
+    """The part for ``group``; None: the first. A file that is a snapshot is returned for any group. Raises
+    ``Failure`` and ``StartError``.
+    """
+    others = []
+    for part in parts_of(path, file):
+        if group is None or part.group in ("", group):
+            return part
+        others.append(part.group)
+    raise Failure(f"{path} has no group {group}. Its groups are {', '.join(others)}")
+
+
+class Origin(NamedTuple):
+    """The cluster that a part is from, and the last entry of its log that the part covers."""
+
+    cluster_id: str
+    last_index: int
+
+
+def origins_of(path: Path) -> dict[str, Origin]:
+    """By the names of the parts. Reads and checks only their headers. Raises ``StartError``."""
+    found = {}
+    with opened(path) as file:
+        for part in parts_of(path, file):
+            with SnapshotReader(part.open(), part.path) as reader:
+                found[part.group] = Origin(reader.owner.cluster_id, reader.meta.index)
+    return found
+
+
+def write_archive(parts: Iterable[BackupPart], sink: IO[bytes]) -> None:
+    """``sink`` only needs ``write``."""
+    with tarfile.open(fileobj=sink, mode="w|") as archive:
+        for part in parts:
+            member = tarfile.TarInfo(_member_name(part.group))
+            member.size, member.mode = part.size_bytes, 0o600
+            archive.addfile(member, part.open())
+
+
+def _member_name(group: str) -> str:
+    return f"{_DIRECTORY}{group}{_SUFFIX}"
+
+
+def file_digest(path: Path, file: IO[bytes]) -> str:
+    """Its SHA-256, hexadecimal. Raises ``Failure``."""
+    with os_errors_reported(path):
+        file.seek(0)
+        return hashlib.file_digest(cast(BufferedReader, file), "sha256").hexdigest()
+
+
+# -- one part ------------------------------------------------------------------------------------------------
+
+
+class Survey(SnapshotChecker):
+    """Checks a snapshot, and notes which keys and shards it has."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.shards: Shards | None = None  # None: the cluster isn't a group of a sharded store
+        self.table: Table | None = None
+        self._keys_by_shard = Counter[int | None]()  # None: accounts
+
+    def _append(self, key: bytes, row: bytes) -> None:
+        super()._append(key, row)
+        if key == STATE_KEY:
+            self.shards = Shards.decode(item_of(row).value, self._machine.store.restored_revision)
+        elif key == TABLE_KEY:
+            self.table = Table.decode(item_of(row).value)
+        elif not key.startswith(GROUP_ROWS):
+            self._keys_by_shard[shard_of_row(key)] += 1
+
+    @property
+    def is_home(self) -> bool:
+        return self.shards is not None and self.table is not None and self.table.home == self.shards.group
+
+    def keys_in(self, shards: Collection[int]) -> int:
+        """Their number. Accounts count in the home cluster: other groups only have copies."""
+        accounts = self._keys_by_shard[None] if self.is_home else 0
+        return accounts + sum(self._keys_by_shard[shard] for shard in shards)
+
+
+class CheckedPart(NamedTuple):
+    """A part that was read to its end, and is intact."""
+
+    summary: BackupSummary
+    survey: Survey
+
+    @property
+    def group(self) -> str | None:
+        """None: the store isn't sharded."""
+        return None if self.survey.shards is None else self.survey.shards.group
+
+    @property
+    def held(self) -> Sequence[Holding]:
+        return () if self.survey.shards is None else self.survey.shards.held
+
+    def describe(self, shards: Collection[int] | None = None) -> dict[str, Any]:
+        """As JSON. ``shards``: those whose keys count; None: all that it has completely."""
+        summary, survey = self
+        if shards is None:
+            shards = [shard for shard, held in enumerate(self.held) if held.is_complete]
+        return {
+            "format": FORMAT_VERSION,  # others can't be read
+            "group": self.group,
+            "shards": len(shards) if self.group else SHARDS,
+            "keys": survey.keys_in(shards) if self.group else survey.keys,
+            "revision": survey.revision,
+            "index": summary.meta.index,
+            "term": summary.meta.term,
+            "time_ms": summary.meta.time_ms,
+            "cluster_id": summary.source.cluster_id,
+            "previous_cluster_ids": list(summary.cluster_ids[1:]),
+            "node": summary.source.node_id,
+            "bytes": summary.size_bytes,
+            "sha256": summary.digest,
+        }
+
+
+def check_snapshot(path: Path, file: ReadFile, keys: int | None, output: str) -> CheckedPart:
+    """Read all of it, with a progress bar. ``keys``: how many are expected. Raises ``StartError``."""
+    survey = Survey()
+    with bar("keys", keys, output) as advance:
+
+        def feed(chunk: bytes) -> None:
+            before = survey.keys
+            survey.feed(chunk)
+            advance(survey.keys - before)
+
+        summary = check_backup(path, file, feed)
+    try:
+        survey.finish()
+    except ValueError as error:
+        raise BadBackup(path, summary.size_bytes, str(error)) from error
+    return CheckedPart(summary, survey)
+
+
+def check_part(part: BackupPart, output: str) -> CheckedPart:
+    """Raises ``StartError`` if it is damaged, or of another group than its name says."""
+    checked = check_snapshot(part.path, part.open(), None, output)
+    if part.group and checked.group != part.group:
+        raise BadBackup(part.path, 0, f"it is not a snapshot of group {part.group}")
+    return checked
+
+
+# -- all parts -----------------------------------------------------------------------------------------------
+
+
+class Incomplete(Exception):
+    """The parts are intact, but don't cover a store. The message says what is missing."""
+
+
+def describe_store(parts: Sequence[CheckedPart]) -> dict[str, Any]:
+    """The parts of a sharded store, as JSON. Each key counts once. Raises ``Incomplete``."""
+    table = _home_table(parts)
+    sources = [
+        source_of([part.held[shard] for part in parts], owner.epoch)
+        for shard, owner in enumerate(table.owners)
+    ]
+    if missing := [shard for shard, source in enumerate(sources) if source is None]:
+        count = counted(len(missing), "shard")
+        raise Incomplete(f"no part has the current keys of {count}: {ranges(missing)}")
+    groups = [
+        part.describe([shard for shard, source in enumerate(sources) if source == at])
+        for at, part in enumerate(parts)
+    ]
+    return {"keys": sum(group["keys"] for group in groups), "home": table.home, "groups": groups}
+
+
+def _home_table(parts: Sequence[CheckedPart]) -> Table:
+    """Raises ``Incomplete`` unless it lists exactly the clusters that the parts are from, and all serve."""
+    table = next((part.survey.table for part in parts if part.survey.is_home), None)
+    if table is None:
+        raise Incomplete("there is no part for the home cluster")
+    names = [part.group for part in parts]
+    if missing := [name for name in table.groups if name not in names]:
+        raise Incomplete(f"there is no part for group {', '.join(missing)}")
+    expected = {name: group.cluster_id for name, group in table.groups.items()}
+    for part in parts:
+        cluster_id = part.summary.source.cluster_id
+        if expected.pop(str(part.group), None) != cluster_id:
+            raise Incomplete(f"the home cluster doesn't list cluster {cluster_id} as group {part.group}")
+        if part.survey.shards is not None and not part.survey.shards.is_member:  # its shards may be outdated
+            raise Incomplete(f"group {part.group} wasn't confirmed by the home cluster")
+    return table
+
+
+def source_of(held: Sequence[Holding], table_epoch: int) -> int | None:
+    """The index of the part that has the last state of a shard, by what each part has of it. None: no part is
+    sure to have all its writes from before the first snapshot. ``table_epoch``: in the home cluster's part.
+
+    A group that serves a shard has all its writes. A frozen copy has them unless the target of the move began
+    to serve earlier. Then the target's part serves the shard, or else there was a later move.
+    """
+    having = [at for at, each in enumerate(held) if each.is_complete]
+    last = max(having, key=lambda at: (held[at].epoch, held[at].stage is Stage.SERVING), default=None)
+    if last is None or any(each.stage is Stage.SERVING for each in held):
+        return last
+    return last if held[last].epoch >= max(table_epoch, *(each.epoch for each in held)) else None
+
+
+def group_lines(store: dict[str, Any]) -> str:
+    """A line for each group of ``describe_store``'s result."""
+    return "\n".join(
+        f"  {group['group']}: {counted(group['shards'], 'shard')} at revision {group['revision']}, "
+        f"from node {group['node']} of cluster {group['cluster_id']}"
+        for group in store["groups"]
+    )

@@ -1,0 +1,99 @@
+"""``raftkv recover``: create a new cluster of one node from the data of a surviving node."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import click
+
+from raftkv.cli.backup.restore import NEXT_STEPS, bump_revision_option
+from raftkv.cli.options import output_option
+from raftkv.cli.output import Failure, counted, print_json, start_errors_reported
+
+WARNING = """\
+Recovery replaces {node}'s cluster with a new one. Use it only if the majority is permanently lost.
+- Acknowledged writes that aren't in {node}'s log are lost. It ends at entry {index} of term {term}.
+  Check all surviving nodes first, and use the one whose log ends last: highest term, then highest index.
+- Writes at the end of this log may reappear although they were never acknowledged.
+- Never start the other members with their old data again: add them as new members, with empty directories."""
+
+
+@click.command()
+@click.option(
+    "--data-dir",
+    required=True,
+    type=click.Path(exists=True, file_okay=False, path_type=Path),
+    help="Data directory of the surviving node, which must be stopped. It isn't changed.",
+)
+@click.option(
+    "--new-data-dir",
+    required=True,
+    type=click.Path(path_type=Path),
+    help="Empty directory for the new cluster's only node.",
+)
+@click.option("--id", "node_id", required=True, help="Id of the new cluster's only node.")
+@click.option("--cluster", required=True, help="Its id and peer address: ID=HOST:PORT.")
+@bump_revision_option
+@click.option(
+    "--force-new-cluster",
+    is_flag=True,
+    help="Create the cluster. Without this option, only show what the node has.",
+)
+@output_option
+def recover(
+    *,
+    data_dir: Path,
+    new_data_dir: Path,
+    node_id: str,
+    cluster: str,
+    bump_revision: int | None,
+    force_new_cluster: bool,
+    output: str,
+) -> None:
+    """Create a new cluster from one node, if the majority is lost.
+
+    Acknowledged writes that this node lacks are lost. Afterwards, start the node with raftkv serve and the
+    same --id and --cluster, and add the others as new members: raftkv serve --join, raftkv member add.
+    """
+    from raftkv.cli.backup import files  # noqa: PLC0415 - slow
+    from raftkv.config import parse_cluster  # noqa: PLC0415
+    from raftkv.server.bootstrap.force_new_cluster import read_survivor  # noqa: PLC0415
+    from raftkv.storage.disk import OsFiles  # noqa: PLC0415
+
+    with start_errors_reported():
+        if list(parse_cluster(cluster)) != [node_id]:
+            raise click.UsageError(f"--cluster must name {node_id} alone: add the other members later")
+        with files.locked(data_dir):
+            survivor = read_survivor(OsFiles(), data_dir)
+            revision = files.first_revision(survivor.machine.store.revision, bump_revision)
+            if not survivor.last.index:
+                raise Failure(f"{data_dir}: the log of this node is empty, so there is nothing to recover")
+            config = files.founder_config(node_id, new_data_dir, cluster)
+            cluster_id = files.create_from(config, survivor, revision) if force_new_cluster else None
+    last, shards = survivor.last, survivor.machine.shards
+    warning = WARNING.format(node=survivor.owner.node_id, index=last.index, term=last.term)
+    if output == "json":
+        print_json(
+            {
+                "survivor": survivor.owner.node_id,
+                "lost_cluster_id": survivor.owner.cluster_id,
+                "group": None if shards is None else shards.group,
+                "last_index": last.index,
+                "last_term": last.term,
+                "current_term": survivor.current_term,
+                "keys": len(survivor.machine.store),
+                "revision": survivor.machine.store.revision,
+                "cluster_id": cluster_id,
+                "warning": warning,
+            }
+        )
+    else:
+        click.secho(warning, fg="yellow", err=True)
+        click.echo(f"{survivor.owner.node_id} has {counted(len(survivor.machine.store), 'key')}")
+        if cluster_id is not None:
+            click.echo(f"{node_id} of the new cluster {cluster_id} starts with this data from {new_data_dir}")
+            click.echo(f"It continues after revision {revision}")
+            if shards is not None:
+                click.echo(NEXT_STEPS.format(group=shards.group))
+    if cluster_id is None:
+        click.echo("Nothing was changed. To create the new cluster, add --force-new-cluster.", err=True)

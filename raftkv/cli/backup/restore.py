@@ -1,0 +1,188 @@
+"""``raftkv restore``: create a founding member's data directory from a backup; and ``raftkv snapshot``."""
+
+from __future__ import annotations
+
+import os
+from pathlib import Path
+from typing import Any
+
+import click
+
+from raftkv.cli.cluster import Cluster
+from raftkv.cli.options import output_option, with_cluster
+from raftkv.cli.output import Failure, counted, reported, show, start_errors_reported
+from raftkv.client.requests import Request
+
+bump_revision_option = click.option(
+    "--bump-revision",
+    type=click.IntRange(min=0),
+    metavar="N",
+    help="Skip N revisions. N must exceed the number used since the backup. Default: derived from the clock.",
+)
+
+NEXT_STEPS = """\
+This is only group {group} of a sharded store. It serves nothing until you confirm it.
+Start its members, and those of all other groups. Then run one of these:
+- to replace the old group {group}: raftkv shards confirm --replace
+- for a separate store, if all groups are restored: raftkv shards confirm
+Give the URLs of the home cluster (g1) as --endpoints: the restored one, if it was restored.
+Add --group NAME=URLS for each other group whose nodes have new addresses."""
+
+_BACKUP = click.argument("file", type=click.Path(exists=True, dir_okay=False, readable=True, path_type=Path))
+
+
+@click.command()
+@_BACKUP
+@click.option(
+    "--data-dir", required=True, type=click.Path(path_type=Path), help="Empty directory for the node's data."
+)
+@click.option("--id", "node_id", required=True, help="Id of the node, as in --cluster.")
+@click.option("--cluster", required=True, help="Members of the new cluster, as for raftkv serve.")
+@click.option(
+    "--group",
+    metavar="NAME",
+    help="Of a sharded store: the group to restore. Default: the first that raftkv snapshot verify lists.",
+)
+@bump_revision_option
+@click.option("--dry-run", is_flag=True, help="Check everything without writing.")
+@output_option
+def restore(
+    *,
+    file: Path,
+    data_dir: Path,
+    node_id: str,
+    cluster: str,
+    group: str | None,
+    bump_revision: int | None,
+    dry_run: bool,
+    output: str,
+) -> None:
+    """Create a new cluster from the backup FILE.
+
+    Run it once for each member in --cluster, with the same FILE. Only --id and --data-dir may differ. Then
+    start all members with raftkv serve and the same --cluster.
+
+    Each group of a sharded store is restored to a cluster of its own. It serves after raftkv shards confirm.
+    """
+    from raftkv.cli.backup import files  # noqa: PLC0415 - slow
+    from raftkv.cli.backup import parts as backup_parts  # noqa: PLC0415 - slow
+    from raftkv.storage.bootstrap import check_empty  # noqa: PLC0415
+    from raftkv.storage.disk import OsFiles  # noqa: PLC0415
+
+    with start_errors_reported(), backup_parts.opened(file) as opened:
+        config = files.founder_config(node_id, data_dir, cluster)
+        if data_dir.is_dir():
+            check_empty(OsFiles(), data_dir)
+        part = backup_parts.part_of(file, opened, group)
+        checked = backup_parts.check_part(part, output)
+        if group not in (None, checked.group):
+            has = f"contains only group {checked.group}" if checked.group else "is not of a sharded store"
+            raise Failure(f"{file} has no group {group}: it {has}")
+        found = checked.describe()
+        revision = files.first_revision(found["revision"], bump_revision)
+        by_clock = bump_revision is None
+        checksum = None
+        if not dry_run:
+            checksum = files.prepare_from_backup(
+                config, part, checked.summary, output, revision=revision, by_clock=by_clock
+            )
+    shown = {
+        "node": node_id,
+        "group": checked.group,
+        "data_dir": str(data_dir),
+        "checksum": checksum,
+        "revision": revision,
+        "dry_run": dry_run,
+        "backup": {"file": str(file), **found},
+    }
+    starts, continues = ("would start", "continue") if dry_run else ("starts", "continues")
+    where = "at a new revision derived from the clock" if by_clock else f"after revision {revision}"
+    text = (
+        f"{node_id} {starts} with {counted(found['keys'], 'key')}, and {continues} {where} "
+        f"(the backup ends at revision {found['revision']})"
+    )
+    if checksum is not None:
+        text += f"\nchecksum {checksum}: it must be the same on all members"
+    if checked.group is not None:
+        text += "\n" + NEXT_STEPS.format(group=checked.group)
+    show(shown, output, text)
+
+
+@click.group()
+def snapshot() -> None:
+    """Take snapshots, and check snapshots and backups."""
+
+
+@snapshot.command()
+@with_cluster("1m", "How long to wait. Then the node continues, and the exit code is 3.")
+def take(cluster: Cluster, output: str) -> None:
+    """Let the first endpoint write a snapshot to its disk now."""
+    done = Cluster(cluster.endpoints[:1], cluster.timeout_s).call(
+        Request("POST", "/v1/snapshot", is_patient=True)
+    )
+    text = f"up to entry {done.get('index')} of term {done.get('term')}, {done.get('bytes'):,} bytes"
+    show(done, output, text)
+
+
+@snapshot.command()
+@_BACKUP
+@click.option(
+    "--restore",
+    "restores",
+    is_flag=True,
+    help="Also restore it to a temporary cluster of three nodes on this machine, and compare all keys.",
+)
+@output_option
+def verify(file: Path, restores: bool, output: str) -> None:
+    """Check FILE, a backup or a snapshot, and show what it contains.
+
+    Exits with 1 if the file is damaged or incomplete. The backup of a sharded store must have all groups and
+    all shards.
+    """
+    from raftkv.cli.backup import parts as backup_parts  # noqa: PLC0415 - slow
+
+    with reported(()), start_errors_reported(), backup_parts.opened(file) as opened:
+        parts = list(backup_parts.parts_of(file, opened))
+        checked = [backup_parts.check_part(part, output) for part in parts]
+        found: dict[str, Any] = {"file": str(file)}
+        if parts[0].group:
+            try:
+                found |= backup_parts.describe_store(checked)
+            except backup_parts.Incomplete as error:
+                raise Failure(f"{file} is incomplete: {error}. Take another backup") from error
+            found |= {"bytes": opened.seek(0, os.SEEK_END), "sha256": backup_parts.file_digest(file, opened)}
+            described = found["groups"]
+            text = f"""\
+{counted(found["keys"], "key")} in {counted(len(parts), "group")}, with all shards
+{backup_parts.group_lines(found)}
+{found["bytes"]:,} bytes, SHA-256 {found["sha256"]}"""
+        else:
+            found |= checked[0].describe()
+            described = [found]
+            text = _snapshot_lines(found)
+        text += "\n" + click.style("intact", fg="green")
+        if restores:
+            from raftkv.cli.backup.trial_restore import restore_to_temporary_cluster  # noqa: PLC0415
+
+            for part, (summary, _), description in zip(parts, checked, described, strict=True):
+                restored = description["restored"] = restore_to_temporary_cluster(part, summary, output)
+                text += (
+                    f"\n{part.group}{part.group and ' '}restored to {restored['nodes']} nodes: each has the "
+                    f"same {counted(restored['compared_keys'], 'key')} (including users and roles; keys with "
+                    "a lease aren't compared)"
+                )
+    show(found, output, text)
+
+
+def _snapshot_lines(found: dict[str, Any]) -> str:
+    text = f"""\
+{counted(found["keys"], "key")} at revision {found["revision"]}
+up to entry {found["index"]} of term {found["term"]}
+from node {found["node"]} of cluster {found["cluster_id"]}
+{found["bytes"]:,} bytes, format {found["format"]}, SHA-256 {found["sha256"]}"""
+    if found["group"] is not None:
+        text += (
+            f"\nThis is only group {found['group']} of a sharded store, with "
+            f"{counted(found['shards'], 'shard')}. raftkv backup saves all groups"
+        )
+    return text

@@ -1,0 +1,166 @@
+"""Repeated backups in a directory: when the next one is due, its name, and which ones are deleted.
+
+- A backup is named after the time (UTC) when it began, so that names sort by time. If the clock was set back,
+  the name still follows the newest one.
+- The next backup is due an interval after the newest one began, also after a restart.
+- After a failure, it is tried again after a minute, then after two, and so on up to the interval. Nothing is
+  deleted until a newer backup is complete.
+- A backup is deleted only if the new one continues its history. Others may be the last copy of data that was
+  lost: they stay, don't count, and cause a warning (decision 3752).
+"""
+
+from __future__ import annotations
+
+import time
+from collections import defaultdict
+from collections.abc import Callable, Mapping
+from contextlib import suppress
+from datetime import UTC, datetime, timedelta
+from pathlib import Path
+from typing import NoReturn
+
+import click
+
+from raftkv.cli.backup.parts import Origin, origins_of
+from raftkv.cli.output import Failure, counted, os_errors_reported, start_errors_reported
+from raftkv.errors import StartError
+from raftkv.storage.disk import OsFiles
+from raftkv.storage.files import LockHeldError
+
+FIRST_RETRY_S = 60.0
+_NAME = "raftkv-%Y%m%dT%H%M%SZ.snap"
+_TEMPORARY = "raftkv-*.snap.tmp"  # left by a process that was killed
+
+# Why a backup is kept, and what to do.
+_OTHER_CLUSTER = "of another cluster. If yours has lost its data and was created anew, restore it"
+_AHEAD = "ahead of the new backup, whose node lacks writes. Check the cluster with raftkv status"
+_UNREADABLE = "unreadable, and perhaps of another cluster. Use raftkv snapshot verify to see why"
+
+
+def repeat(
+    save: Callable[[Path], None],
+    directory: Path,
+    every_s: float,
+    keep: int | None,
+    end_if_told: Callable[[], None],
+) -> NoReturn:
+    """Call ``save`` with the path of each new backup. It raises ``Failure`` if there is none.
+
+    ``keep``: how many backups to keep; None: all. ``end_if_told``: called before each pause, to exit if this
+    process was told to. Raises ``Failure`` if ``directory`` can't be used.
+    """
+    try:
+        with os_errors_reported(directory):
+            directory.mkdir(mode=0o700, exist_ok=True)
+            _lock = OsFiles().lock(directory / ".lock")  # until this process ends
+            for path in directory.glob(_TEMPORARY):
+                path.unlink()
+    except LockHeldError as error:
+        raise Failure(f"{directory} is in use by another raftkv backup, process {error.owner}") from error
+    while True:
+        due_s = 0.0
+        with suppress(Failure):  # the attempt reports it
+            due_s = due_in_s(directory, _now(), every_s)
+        end_if_told()
+        time.sleep(due_s)
+        new = _save_next(save, directory, every_s, end_if_told)
+        try:
+            rotate(directory, new, keep)
+        except Failure as error:
+            _warn(f"{new} is complete, but old backups weren't deleted: {error}")
+
+
+def _save_next(
+    save: Callable[[Path], None], directory: Path, every_s: float, end_if_told: Callable[[], None]
+) -> Path:
+    """Try until there is a new backup."""
+    retry_s = FIRST_RETRY_S
+    while True:
+        try:
+            path = next_path(directory, _now())
+            save(path)
+        except Failure as error:
+            retry_s = min(retry_s, every_s)
+            click.echo(f"Backup failed: {error}. Next attempt in {timedelta(seconds=retry_s)}", err=True)
+            end_if_told()
+            time.sleep(retry_s)
+            retry_s *= 2
+        else:
+            return path
+
+
+def due_in_s(directory: Path, now: datetime, every_s: float) -> float:
+    """Seconds until the next backup is due: from 0 to ``every_s``."""
+    backups = _backups(directory)
+    if not backups:
+        return 0.0
+    return min(max(every_s - (now - _begun(backups[-1])).total_seconds(), 0.0), every_s)
+
+
+def next_path(directory: Path, now: datetime) -> Path:
+    backups = _backups(directory)
+    begun = max(now, _begun(backups[-1]) + timedelta(seconds=1)) if backups else now
+    return directory / begun.strftime(_NAME)
+
+
+def rotate(directory: Path, new: Path, keep: int | None) -> None:
+    """Of ``new`` and the backups whose history it continues, delete all but the newest ``keep``. Warn of the
+    other backups. Raises ``Failure``.
+    """
+    with start_errors_reported():
+        origins = origins_of(new)
+    by_reason = defaultdict[str, list[Path]](list)
+    for path in _backups(directory):
+        if path != new:
+            by_reason[_reason_to_keep(path, origins)].append(path)
+    replaced = [*by_reason.pop("", []), new]
+    for reason, paths in by_reason.items():
+        names = " to ".join(dict.fromkeys((paths[0].name, paths[-1].name)))
+        _warn(
+            f"{counted(len(paths), 'backup')} in {directory} ({names}) won't be deleted: {reason}. "
+            "To end this warning, move such files elsewhere"
+        )
+    for path in [] if keep is None else replaced[:-keep]:
+        with os_errors_reported(path):
+            path.unlink(missing_ok=True)
+
+
+def _reason_to_keep(path: Path, new: Mapping[str, Origin]) -> str:
+    """Why the backup with the parts ``new`` doesn't continue the one at ``path``; "": it does.
+
+    NB: groups may have been added or removed in between. A group that was restored is another cluster.
+    """
+    try:
+        old = origins_of(path)
+    except StartError:
+        return _UNREADABLE
+    now = dict(new.values())  # the last index of each cluster
+    shared = [origin for origin in old.values() if origin.cluster_id in now]
+    if not shared or any(old[name].cluster_id != new[name].cluster_id for name in old if name in new):
+        return _OTHER_CLUSTER
+    return _AHEAD if any(origin.last_index > now[origin.cluster_id] for origin in shared) else ""
+
+
+def _warn(text: str) -> None:
+    click.secho(f"Warning: {text}", fg="yellow", err=True)
+
+
+def _backups(directory: Path) -> list[Path]:
+    """The complete ones, oldest first. Raises ``Failure``."""
+    with os_errors_reported(directory):
+        return sorted(path for path in directory.iterdir() if _is_backup(path))
+
+
+def _is_backup(path: Path) -> bool:
+    try:
+        return _begun(path).strftime(_NAME) == path.name
+    except ValueError:
+        return False
+
+
+def _begun(path: Path) -> datetime:
+    return datetime.strptime(path.name, _NAME).replace(tzinfo=UTC)
+
+
+def _now() -> datetime:
+    return datetime.now(UTC)

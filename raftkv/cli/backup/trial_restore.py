@@ -1,0 +1,120 @@
+"""``raftkv snapshot verify --restore``: restore a backup to a temporary cluster, and compare the keys.
+
+The nodes run in this process, on free ports of the loopback interface. Keys that are attached to a lease
+aren't compared: they may be deleted as soon as the cluster runs.
+
+The groups of a sharded store are restored one after the other. They aren't confirmed, so they contact no
+other group.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+import tempfile
+from contextlib import AsyncExitStack
+from pathlib import Path
+from typing import Any, NamedTuple
+
+from raftkv.cli.backup.files import first_revision, prepare_from_backup
+from raftkv.cli.backup.parts import GROUP_ROWS, BackupPart
+from raftkv.cli.output import Failure
+from raftkv.config import Config
+from raftkv.kv.machine.snapshot import SnapshotChecker
+from raftkv.kv.store.row import lease_of
+from raftkv.server.embedding import Node, node_config
+from raftkv.storage.backup import BackupSummary, check_backup
+from raftkv.storage.disk import OsFiles
+from raftkv.storage.files import ReadFile
+from raftkv.testing.launcher import NodeProcess
+
+NODES = 3
+_TIMEOUT_S = 300.0  # for the nodes to create their cluster
+
+
+class Content(NamedTuple):
+    """The keys without a lease: their number, and a SHA-256 of them with their values and revisions."""
+
+    keys: int
+    digest: str
+
+
+def restore_to_temporary_cluster(part: BackupPart, summary: BackupSummary, output: str) -> dict[str, Any]:
+    """``part`` was checked, with the result ``summary``. Returns what was compared, as JSON. Raises
+    ``Failure``, ``StartError`` and ``RaftkvError``.
+    """
+    expected, revision = _content(part.path, part.open()), first_revision(0, None)
+    try:
+        with tempfile.TemporaryDirectory(prefix="raftkv-restore-") as directory:
+            configs = _configs(Path(directory))
+            checksums = {
+                prepare_from_backup(config, part, summary, output, revision=revision, by_clock=True)
+                for config in configs
+            }
+            if len(checksums) > 1:
+                raise Failure(f"{part.path}: the members would start with different data")
+            restored = asyncio.run(_contents(configs))
+    except OSError as error:
+        raise Failure(f"the backup can't be restored here: {error}") from error
+    for node, content in restored.items():
+        if content != expected:
+            raise Failure(f"{part.path}: {node} of the restored cluster has other keys than the backup")
+    return {"nodes": len(restored), "compared_keys": expected.keys, "keys_sha256": expected.digest}
+
+
+def _configs(directory: Path) -> list[Config]:
+    return [
+        node_config(
+            node.name,
+            node.data_dir,
+            listen=f"{node.host}:{node.port}",
+            peer_listen=node.peer_address,
+            cluster=node.cluster,
+        )
+        for node in NodeProcess.plan_cluster(directory, NODES)
+    ]
+
+
+async def _contents(configs: list[Config]) -> dict[str, Content]:
+    """What each node has once the cluster serves."""
+    async with AsyncExitStack() as stack:
+        nodes = [await stack.enter_async_context(Node(config)) for config in configs]
+        for node in nodes:
+            await node.barrier(timeout=_TIMEOUT_S)
+        return {node.id: await _content_of(node, config) for node, config in zip(nodes, configs, strict=True)}
+
+
+async def _content_of(node: Node, config: Config) -> Content:
+    path = config.data_dir.with_suffix(".snap")
+    backup = node.database.service.backup()
+    try:
+        with path.open("wb") as file:
+            for piece in backup:
+                file.write(piece)
+                await asyncio.sleep(0)  # let the nodes work
+    finally:
+        backup.close()
+    try:
+        return await asyncio.to_thread(_content, path, OsFiles().open(path))
+    finally:
+        path.unlink()
+
+
+def _content(path: Path, file: ReadFile) -> Content:
+    survey = _ContentChecker()
+    check_backup(path, file, survey.feed)
+    survey.finish()
+    return Content(survey.compared, survey.hash.hexdigest())
+
+
+class _ContentChecker(SnapshotChecker):
+    def __init__(self) -> None:
+        super().__init__()
+        self.compared = 0
+        self.hash = hashlib.sha256()
+
+    def _append(self, key: bytes, row: bytes) -> None:
+        super()._append(key, row)
+        if not lease_of(row) and not key.startswith(GROUP_ROWS):
+            self.compared += 1
+            self.hash.update(b"%d %d " % (len(key), len(row)) + key + row)

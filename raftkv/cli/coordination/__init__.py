@@ -1,0 +1,1 @@
+"""Commands for leases, locks, elections, services and partitions."""

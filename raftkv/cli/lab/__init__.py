@@ -1,0 +1,1 @@
+"""Commands for experiments: simulations, benchmarks and the playground."""

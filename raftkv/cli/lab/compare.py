@@ -1,0 +1,55 @@
+"""``raftkv compare``: the same scenario with Raft and with Paxos, side by side."""
+
+from __future__ import annotations
+
+from dataclasses import asdict
+from pathlib import Path
+
+import click
+
+from raftkv.cli.lab.trace import record_option, write_trace
+from raftkv.cli.options import output_option
+from raftkv.cli.output import (
+    console,
+    print_json,
+    show_rows,
+)
+
+
+def _names(ctx: click.Context, parameter: click.Parameter, incomplete: str) -> list[str]:
+    from raftkv.sim.explain.compare import SCENARIOS  # noqa: PLC0415
+
+    return [name for name in SCENARIOS if name.startswith(incomplete)]
+
+
+@click.command()
+@click.argument("name", metavar="[SCENARIO]", required=False, shell_complete=_names)
+@output_option
+@record_option
+def compare(name: str | None, output: str, record: Path | None) -> None:
+    """Compare Raft and Paxos in a short SCENARIO.
+
+    Without SCENARIO, list the scenarios. No cluster is needed.
+    """
+    from raftkv.sim.explain.compare import ALGORITHMS, SCENARIOS, play  # noqa: PLC0415 - not for other commands
+
+    if name is None and record is not None:
+        raise click.UsageError(f"--record needs a scenario: choose one of {', '.join(SCENARIOS)}")
+    if name is None:
+        rows = [(scenario.name, scenario.summary) for scenario in SCENARIOS.values()]
+        show_rows(dict(rows), output, ("scenario", "what happens"), rows, styles={"scenario": "bold"})
+        return
+    if name not in SCENARIOS:
+        raise click.BadParameter(f"there is no scenario {name!r}: choose one of {', '.join(SCENARIOS)}")
+    recordings = {algorithm: play(SCENARIOS[name], algorithm) for algorithm in ALGORITHMS}
+    if record is not None:
+        write_trace(record, recordings.values())
+    if output == "json":
+        print_json({algorithm: asdict(each) for algorithm, each in recordings.items()})
+        return
+    from raftkv.cli.lab.side_by_side import page  # noqa: PLC0415 - rich is slow to import
+
+    screen = console()
+    with screen.capture() as capture:
+        screen.print(page(SCENARIOS[name], recordings, screen.width))
+    click.echo("\n".join(line.rstrip() for line in capture.get().rstrip().splitlines()))

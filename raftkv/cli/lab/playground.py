@@ -1,0 +1,73 @@
+"""``raftkv playground``: a cluster on this machine, and a web page with which to break it."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import signal
+import threading
+import webbrowser
+from contextlib import suppress
+from typing import TYPE_CHECKING, BinaryIO
+
+import click
+
+from raftkv.cli.lab.trace import read_trace
+from raftkv.cli.node.local import MAX_NODES, MAX_PORT, require_free
+from raftkv.cli.output import Failure
+from raftkv.testing.launcher import HOST, PEER_PORT_OFFSET
+
+if TYPE_CHECKING:
+    from raftkv.playground.server import Settings
+
+
+@click.command()
+@click.option("--nodes", type=click.IntRange(1, MAX_NODES), default=5, help="Number of nodes.")
+@click.option(
+    "--consensus", type=click.Choice(["raft", "paxos", "mixed"]), default="raft", help="Election algorithm."
+)
+@click.option(
+    "--port",
+    type=click.IntRange(1, MAX_PORT),
+    default=8200,
+    help="Port of the page. The nodes use the next nine, and those 1000 higher.",
+)
+@click.option(
+    "--trace", type=click.File("rb"), help="Show this recorded simulation. See raftkv trace --help."
+)
+@click.option("--open/--no-open", "opens", default=True, help="Open the page in a browser.")
+def playground(*, nodes: int, consensus: str, port: int, trace: BinaryIO | None, opens: bool) -> None:
+    """Start a cluster, and break it from a web page.
+
+    Kill nodes, cut links and fill disks under load, follow guided stories, or play recorded simulations.
+    Ctrl-C stops the nodes, and deletes their data.
+    """
+    import raftkv.server  # noqa: F401, PLC0415 - raises if the nodes couldn't start
+    from raftkv.playground.cluster import PlaygroundError  # noqa: PLC0415
+    from raftkv.playground.server import Settings  # noqa: PLC0415
+
+    settings = Settings(port, nodes, consensus, read_trace(trace, "--trace") if trace else ())
+    require_free([port, *settings.node_ports, *(each + PEER_PORT_OFFSET for each in settings.node_ports)])
+    for name in [name for name in os.environ if name.startswith("RAFTKV_")]:
+        del os.environ[name]  # they are meant for another cluster, and the nodes would read them
+    try:
+        with suppress(asyncio.CancelledError):
+            asyncio.run(_run(settings, opens=opens))
+    except (PlaygroundError, OSError) as error:
+        raise Failure(f"can't start the playground: {error}") from None
+
+
+async def _run(settings: Settings, *, opens: bool) -> None:
+    from raftkv.playground.server import running  # noqa: PLC0415
+
+    task = asyncio.current_task()
+    assert task is not None
+    for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
+        asyncio.get_running_loop().add_signal_handler(number, lambda: task.cancelling() or task.cancel())
+    async with running(settings) as cluster:
+        url = f"http://{HOST}:{settings.port}/ui{'#traces' if settings.traces else ''}"
+        click.echo(f"The playground is at {url}")
+        click.echo(f"Its nodes are real. Try: curl {cluster.nodes['n1'].url}/v1/cluster\nCtrl-C stops them.")
+        if opens:
+            threading.Thread(target=webbrowser.open, args=(url,), daemon=True).start()  # it may block
+        await asyncio.Event().wait()

@@ -1,0 +1,86 @@
+"""The output of ``raftkv compare``: the situation, two diagrams, figures and an explanation."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+
+from rich import box
+from rich.console import Group, RenderableType
+from rich.constrain import Constrain
+from rich.table import Table
+from rich.text import Text
+
+from raftkv.sim.explain.compare import Scenario
+from raftkv.sim.explain.diagram import SequenceDiagram
+from raftkv.sim.explain.recording import Recording
+
+MAX_LINE = 100  # characters of prose
+MIN_WIDTH = 76  # for two diagrams
+RULES = {
+    "raft": "A node that lacks entries is denied the votes.",
+    "paxos": "A node that lacks entries gets them with the votes.",
+}
+LEGEND = (
+    ("●──▶", "a node sends others a request"),
+    ("✓ ✗", "they accept or reject it; a candidate also votes for itself"),
+    ("112", "a log: each digit is an entry, and shows its term"),
+    ("11₂", "small: as far as this node knows, the entry isn't committed (final) yet"),
+    ("term", "the numbered period of one leader; in Paxos: a ballot"),
+    ("PreVote", "a poll: only a node that would win asks for votes (in Paxos: WouldPromise)"),
+)
+FIGURES: Mapping[str, Callable[[Recording], str]] = {
+    "leader": lambda recording: recording.leader or "none",
+    "ms without a leader": lambda recording: f"{recording.leaderless_ms:,}",
+    "messages": lambda recording: f"{recording.messages:,}",
+    "bytes": lambda recording: f"{recording.bytes:,}",
+    "log entries sent": lambda recording: f"{recording.entries:,}",
+}
+
+
+def page(scenario: Scenario, recordings: Mapping[str, Recording], width: int) -> RenderableType:
+    """``width``: of the terminal, in characters."""
+    parts = (
+        Constrain(Text.assemble((scenario.name, "bold"), ": ", scenario.situation), MAX_LINE),
+        _legend(),
+        _diagrams(recordings, width),
+        _figures(recordings),
+        Constrain(Text.assemble(("Explanation: ", "bold"), scenario.explanation), MAX_LINE),
+    )
+    return Group(*(line for part in parts for line in (part, "")))
+
+
+def _legend() -> Table:
+    grid = Table.grid(padding=(0, 2))
+    for sign, meaning in LEGEND:
+        grid.add_row(Text(sign, style="bold"), Text(meaning, style="dim"))
+    return grid
+
+
+def _diagrams(recordings: Mapping[str, Recording], width: int) -> RenderableType:
+    """Side by side if there is room, otherwise one below the other."""
+    is_wide = width >= MIN_WIDTH
+    table = Table(box=box.MINIMAL, show_edge=False, pad_edge=False, show_header=False, expand=True)
+    heads = [Text.assemble((name.upper(), "bold"), f"  {RULES[name]}") for name in recordings]
+    diagrams = [
+        SequenceDiagram(recording, (width - 3) // 2 if is_wide else width).drawn()
+        for recording in recordings.values()
+    ]
+    if is_wide:
+        for _ in recordings:
+            table.add_column(ratio=1)
+        table.add_row(*heads, end_section=True)
+        table.add_row(*diagrams)
+    else:
+        for head, diagram in zip(heads, diagrams, strict=True):
+            table.add_row(head, end_section=True)
+            table.add_row(diagram, end_section=True)
+    return table
+
+
+def _figures(recordings: Mapping[str, Recording]) -> Table:
+    table = Table("", box=None, pad_edge=False, header_style="bold")
+    for name in recordings:
+        table.add_column(name.upper(), justify="right")
+    for name, figure in FIGURES.items():
+        table.add_row(name, *map(figure, recordings.values()))
+    return table

@@ -1,0 +1,163 @@
+"""``raftkv simulate``: clusters in virtual time, with failures, checked after every step."""
+
+from __future__ import annotations
+
+import time
+from collections import Counter
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from functools import partial
+from hashlib import blake2b
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+import click
+
+from raftkv.cli.lab.trace import record_option, write_trace
+from raftkv.cli.output import Failure, on_terminal
+
+if TYPE_CHECKING:
+    from raftkv.sim.report import Report
+
+SHOWN_FAILURES = 5
+
+
+@click.command()
+@click.option("--seeds", type=click.IntRange(min=1), default=100, help="Number of clusters to simulate.")
+@click.option("--from", "first", metavar="SEED", type=int, default=0, help="First seed.")
+@click.option(
+    "--consensus",
+    type=click.Choice(["raft", "paxos", "mixed"]),
+    default="raft",
+    help="Election algorithm. mixed: random at each start of a node.",
+)
+@click.option(
+    "--groups",
+    type=click.IntRange(1, 9),
+    default=1,
+    help="Simulate sharded stores with so many groups of nodes.",
+    show_default=True,
+)
+@click.option("--jobs", type=click.IntRange(min=1), help="Number of processes. Default: one per core.")
+@click.option("--only", metavar="N,N...", help="Inject only these failures of a single seed, by number.")
+@click.option("--trace", is_flag=True, help="Show the end of each trace, not only of failed runs.")
+@click.option("--probes", is_flag=True, help="Show how often each rare case occurred. Fail if one never did.")
+@record_option
+def simulate(
+    *,
+    seeds: int,
+    first: int,
+    consensus: str,
+    groups: int,
+    jobs: int | None,
+    only: str | None,
+    trace: bool,
+    probes: bool,
+    record: Path | None,
+) -> None:
+    """Test simulated clusters under failures.
+
+    The nodes are real; time, network and disks are simulated. A seed determines everything that happens, so
+    a failed run can be repeated: raftkv simulate --seeds 1 --from SEED. The same code, seeds and Python
+    version always print the same hash. Exits with 1 if a run failed.
+    """
+    from raftkv.sim.probes import PROBES, missed  # noqa: PLC0415 - no other command needs the simulator
+    from raftkv.sim.report import record as record_story  # noqa: PLC0415
+
+    chosen = _numbers(only)
+    if chosen is not None and seeds != 1:
+        raise click.UsageError("--only needs a single seed: add --seeds 1 --from SEED.")
+    if record is not None and seeds != 1:
+        raise click.UsageError("--record needs a single seed: add --seeds 1 --from SEED.")
+    if probes and groups > 1:
+        raise click.UsageError("--probes is for clusters without --groups.")
+    if record is not None:
+        write_trace(record, [record_story(first, chosen, consensus, groups)])
+    started = time.perf_counter()
+    total = _play(first, seeds, jobs=jobs, only=chosen, consensus=consensus, groups=groups, trace=trace)
+    seconds = time.perf_counter() - started
+    click.echo(
+        f"{seeds} seeds, {len(total.failures)} failed; {total.events} events, "
+        f"{total.virtual_ms / 1000:.0f} virtual s in {seconds:.1f} s ({total.events / seconds:.0f} events/s)"
+        f"; hash {total.digest.hexdigest()}"
+    )
+    if probes:
+        for name in PROBES:
+            click.echo(f"{total.hits[name]:>10}  {name}")
+        if never := missed(total.hits):
+            raise Failure("rare cases that never occurred: " + ", ".join(never))
+    if total.failures:
+        shown = ", ".join(map(str, total.failures[:20])) + (", ..." if len(total.failures) > 20 else "")
+        raise Failure(f"failing seeds: {shown}")
+
+
+def _numbers(only: str | None) -> frozenset[int] | None:
+    try:
+        return None if only is None else frozenset(int(number) for number in only.split(",") if number)
+    except ValueError:
+        raise click.UsageError(
+            f"--only {only}: use numbers separated by commas, such as --only 3,7"
+        ) from None
+
+
+@dataclass(slots=True)
+class _Total:
+    events: int = 0
+    virtual_ms: float = 0.0
+    hits: Counter[str] = field(default_factory=Counter)
+    failures: list[int] = field(default_factory=list)
+    digest: blake2b = field(default_factory=partial(blake2b, digest_size=8))  # of the runs' hashes
+
+    def add(self, report: Report) -> None:
+        self.events += report.events
+        self.virtual_ms += report.virtual_ms
+        self.hits.update(report.probes)
+        self.digest.update(report.digest.encode())
+        if report.failure is not None:
+            self.failures.append(report.seed)
+
+
+def _play(
+    first: int,
+    seeds: int,
+    *,
+    jobs: int | None,
+    only: frozenset[int] | None,
+    consensus: str,
+    groups: int,
+    trace: bool,
+) -> _Total:
+    from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, TimeRemainingColumn  # noqa: PLC0415
+
+    from raftkv.sim.report import play, play_all  # noqa: PLC0415
+    from raftkv.sim.shrink import shrink  # noqa: PLC0415
+
+    play_one = partial(play, consensus=consensus, groups=groups)
+    options = "" if consensus == "raft" else f" --consensus {consensus}"
+    options += "" if groups == 1 else f" --groups {groups}"
+    total = _Total()
+    columns = (TextColumn("{task.description}"), BarColumn(), MofNCompleteColumn(), TimeRemainingColumn())
+    with Progress(*columns, disable=not on_terminal(), transient=True) as progress:
+        say = partial(progress.console.print, markup=False, highlight=False, soft_wrap=True)
+        task = progress.add_task("simulating", total=seeds)
+        for report in play_all(range(first, first + seeds), partial(play_one, only=only), jobs):
+            progress.advance(task)
+            total.add(report)
+            if report.failure is not None:
+                progress.update(task, description=f"simulating, {len(total.failures)} failed")
+                if len(total.failures) == 1 and only is None:
+                    _show_shrunk(shrink(report, play_only=play_one), len(report.faults), options, say)
+            if (report.failure is not None and len(total.failures) <= SHOWN_FAILURES) or trace:
+                say(report.trace)
+                say(f"seed {report.seed} ({report.size} nodes): {report.failure or 'passed'}")
+    return total
+
+
+def _show_shrunk(report: Report, before: int, options: str, say: Callable[[str], None]) -> None:
+    """The first failed run, with as few of its ``before`` faults as necessary. ``options``: to repeat it."""
+    say(f"seed {report.seed} also fails with only {len(report.faults)} of its {before} faults:")
+    for fault in report.faults:
+        say(f"  {fault}")
+    say(f"  {report.failure}")
+    numbers = ",".join(str(fault.number) for fault in report.faults)
+    say(f"  repeat it: raftkv simulate --seeds 1 --from {report.seed} --only '{numbers}'{options}\n")

@@ -1,0 +1,51 @@
+"""``raftkv trace``: show a recorded simulation."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from pathlib import Path
+from typing import TYPE_CHECKING, BinaryIO
+
+import click
+
+from raftkv.cli.output import console, os_errors_reported
+
+if TYPE_CHECKING:
+    from raftkv.sim.world.story import Story
+
+record_option = click.option(
+    "--record",
+    type=click.Path(dir_okay=False, path_type=Path),
+    help="Write what happens to this file. raftkv trace shows it.",
+)
+
+
+@click.command()
+@click.argument("file", type=click.File("rb"))
+@click.option("--messages/--no-messages", default=True, help="Show the messages between nodes (default).")
+def trace(file: BinaryIO, *, messages: bool) -> None:
+    """Show a recorded simulation, step by step.
+
+    FILE is from raftkv simulate --record, raftkv compare --record, or pytest --raftkv-record.
+    """
+    from raftkv.sim.explain.diagram import as_text  # noqa: PLC0415
+
+    for story in read_trace(file, "FILE"):
+        story.steps = [step for step in story.steps if messages or not step.message]
+        click.echo(f"{story.title}\n\n{as_text(story, console())}\n")
+
+
+def read_trace(file: BinaryIO, parameter: str) -> list[Story]:
+    from raftkv.sim.world.story import decode_stories  # noqa: PLC0415
+
+    try:
+        return decode_stories(file.read())
+    except ValueError as error:
+        raise click.BadParameter(f"it is not a recorded simulation: {error}", param_hint=parameter) from None
+
+
+def write_trace(path: Path, stories: Iterable[Story]) -> None:
+    from raftkv.sim.world.story import encode_stories  # noqa: PLC0415
+
+    with os_errors_reported(f"{path} can't be written"):
+        path.write_text(encode_stories(stories), encoding="utf-8")

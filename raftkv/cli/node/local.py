@@ -1,0 +1,329 @@
+"""``raftkv local``: a cluster on this machine, for trying things out."""
+
+from __future__ import annotations
+
+import shlex
+import shutil
+import signal
+import subprocess
+import sys
+import threading
+import time
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from pathlib import Path
+from types import FrameType
+from typing import IO
+
+import click
+
+from raftkv.cli.admin.observation import NodeView, leader_of
+from raftkv.cli.admin.polling import look_at_all
+from raftkv.cli.node.access import NOT_SECURED, SecuritySetup, secured
+from raftkv.cli.node.local_groups import MAX_GROUPS, PORTS, directories_of, join
+from raftkv.cli.output import Failure, endpoints_argument, plain_columns
+from raftkv.cli.settings import CONFIG_META
+from raftkv.client.http.endpoints import DEFAULT_ENDPOINTS
+from raftkv.testing.launcher import PEER_PORT_OFFSET, NodeProcess, is_free, stop_all
+
+START_S = 30.0
+STOP_S = 10.0
+LOOK_EVERY_S = 0.1
+REPEAT_S = 0.5  # NB: `timeout` sends its signal twice, to its child and to the process group
+MAX_NODES = 9
+MAX_PORT = 65_535 - PEER_PORT_OFFSET - MAX_GROUPS * PORTS
+LOG_TAIL_LINES = 3
+TLS_DIRECTORY = "tls"  # of a secured cluster
+
+
+@click.command()
+@click.option("--nodes", type=click.IntRange(1, MAX_NODES), default=3, help="Number of nodes in a group.")
+@click.option(
+    "--groups",
+    "group_count",
+    type=click.IntRange(1, MAX_GROUPS),
+    default=1,
+    help="Number of groups that share the keys. See docs/sharding.md.",
+)
+@click.option(
+    "--port",
+    type=click.IntRange(1, MAX_PORT),
+    default=8001,
+    help="Client port of the first node. The others use the next ones. The ports of the next group begin 10 "
+    "higher, and peer ports are 1000 higher.",
+)
+@click.option(
+    "--data-dir",
+    type=click.Path(file_okay=False, path_type=Path),
+    default="raftkv-data",
+    help="Directory for the nodes' data. Kept for the next run.",
+)
+@click.option(
+    "--consensus",
+    type=click.Choice(["raft", "paxos"]),
+    show_default="raft",
+    help="Election algorithm. See raftkv serve --help.",
+)
+@click.option(
+    "--secure",
+    is_flag=True,
+    help="Encrypt all connections, and require credentials. Certificates and a token are created in DIR/tls.",
+)
+@click.option("--client-cert-auth", is_flag=True, help="Like --secure, and require client certificates, too.")
+@click.option("--logs", is_flag=True, help="Print the nodes' logs instead of writing them to files.")
+@click.pass_context
+def local(
+    ctx: click.Context,
+    *,
+    nodes: int,
+    group_count: int,
+    port: int,
+    data_dir: Path,
+    consensus: str | None,
+    secure: bool,
+    client_cert_auth: bool,
+    logs: bool,
+) -> None:
+    """Run a cluster on this machine until Ctrl-C.
+
+    Node n1 has its data in DIR/n1 and its log in DIR/n1.log. With several groups, these are in DIR/g1, DIR/g2
+    and so on.
+
+    A node that dies is reported, and not started again: kill one and look at `raftkv status --watch`. If this
+    command itself is killed by kill -9, the nodes keep running.
+    """
+    import raftkv.server  # noqa: F401, PLC0415 - raises if the nodes couldn't start
+
+    directories = directories_of(data_dir, group_count, nodes)
+    secure = secure or client_cert_auth
+    if not secure and (data_dir / TLS_DIRECTORY).exists():
+        raise Failure(f"{data_dir} has a secured cluster: add --secure, or use another --data-dir")
+    access = secured(data_dir / TLS_DIRECTORY, client_cert_auth=client_cert_auth) if secure else NOT_SECURED
+    config = ctx.meta.get(CONFIG_META)
+    groups = [
+        plan_nodes(nodes, port + number * PORTS, directory, config, consensus, access=access, group=name)
+        for number, (name, directory) in enumerate(directories.items())
+    ]
+    children = [child for group in groups for child in group]
+    require_free([port for child in children for port in (child.port, child.peer_port)])
+    readers: list[threading.Thread] = []
+    with _stop_signals() as (stopping, hurry):
+        try:
+            for child in children:  # all of them first: their number is the size of the cluster
+                child.data_dir.mkdir(parents=True, exist_ok=True)
+            for child in children:
+                child.start(output=subprocess.PIPE if logs else None)
+                readers += [_forward_log(child)] if logs else []
+            leaders = [_await_leader(group, stopping) for group in groups]
+            if len(groups) > 1:
+                join({group[0].group: [child.url for child in group] for group in groups}, stopping)
+            if not stopping.is_set():
+                _introduce(groups, leaders, data_dir, logs, access)
+                _report_deaths(children, stopping)
+        except OSError as error:
+            raise Failure(f"cannot start the nodes: {error}") from error
+        finally:
+            killed = stop_all(children, STOP_S, hurry)
+            for reader in readers:
+                reader.join(1.0)
+            if killed:
+                names = ", ".join(child.title for child in killed)
+                click.echo(f"killed, because they did not stop in time: {names}", err=True)
+    click.echo(f"stopped; the data is in {data_dir}", err=True)
+
+
+def require_free(needed: Sequence[int]) -> None:
+    """Raises ``Failure`` if any of these ports is in use."""
+    if taken := [port for port in needed if not is_free(port)]:
+        ports = ", ".join(map(str, taken))
+        raise Failure(
+            f"ports in use: {ports}. Is a cluster running already? Stop it, or choose another --port"
+        )
+
+
+def plan_nodes(
+    count: int,
+    port: int,
+    data_dir: Path,
+    config: Path | None,
+    consensus: str | None,
+    *,
+    access: SecuritySetup = NOT_SECURED,
+    group: str = "",
+) -> list[NodeProcess]:
+    """``config``: a file with options of ``raftkv serve``. ``consensus``: None: not given here. ``group``: ""
+    if there is only one.
+    """
+    nodes = NodeProcess.plan_cluster(data_dir, count, first_port=port)
+    for node in nodes:
+        node.tls, node.group = access.tls, group
+        if config is not None:
+            node.program = (*node.program, "--config", str(config))
+        # NB: as arguments, because an option in the environment or the file applies to all nodes.
+        node.options = (f"--advertise={node.url}",)
+        node.options += (f"--consensus={consensus}",) if consensus else ()
+        node.options += access.options
+    return nodes
+
+
+@contextmanager
+def _stop_signals() -> Iterator[tuple[threading.Event, threading.Event]]:
+    """SIGINT, SIGTERM and SIGHUP set the first event, so that this process can stop its nodes. The next
+    signal sets the second event: kill them.
+
+    NB: the main thread must not ``wait`` for an event: the signal handler calls ``set`` in the same thread,
+    which would deadlock.
+    """
+    stopping, hurry = threading.Event(), threading.Event()
+    first_s = 0.0
+
+    def on_signal(number: int, frame: FrameType | None) -> None:
+        nonlocal first_s
+        if not stopping.is_set():
+            first_s = time.monotonic()
+            stopping.set()
+        elif time.monotonic() - first_s >= REPEAT_S:
+            hurry.set()
+
+    numbers = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
+    before = [signal.signal(number, on_signal) for number in numbers]
+    try:
+        yield stopping, hurry
+    finally:
+        for number, handler in zip(numbers, before, strict=True):
+            signal.signal(number, handler)
+
+
+def _await_leader(children: Sequence[NodeProcess], stopping: threading.Event) -> str:
+    """Wait until there is a leader and every node responds. Returns the leader's URL; "" if stopped."""
+    deadline = time.monotonic() + START_S
+    while not stopping.is_set():
+        time.sleep(LOOK_EVERY_S)
+        for child in children:
+            if (status := child.exit_status) is not None:
+                raise Failure(_death(child, status))
+        looks = look_at_all([child.url for child in children], 1.0)
+        views = [NodeView(look.endpoint, None, look.report, look.reason, 0.0) for look in looks]
+        leader = leader_of(views)
+        if leader is not None and all(view.report is not None for view in views):
+            return leader.endpoint
+        if time.monotonic() > deadline:
+            logs = ", ".join(str(child.log_path) for child in children)
+            reasons = "; ".join(dict.fromkeys(look.reason for look in looks if look.reason))
+            why = f" ({reasons})" if reasons else ""
+            raise Failure(f"no leader after {START_S:.0f} s{why}. See the logs: {logs}")
+    return ""
+
+
+def _introduce(
+    groups: Sequence[Sequence[NodeProcess]],
+    leaders: Sequence[str],
+    data_dir: Path,
+    logs: bool,
+    access: SecuritySetup,
+) -> None:
+    """``leaders``: the URL of each group's."""
+    rows = [("NODE", "ROLE", "CLIENTS", "PEERS", "PID", "DATA", "LOG")]
+    for child in (child for group in groups for child in group):
+        role = "leader" if child.url in leaders else "follower"
+        peers = str(child.peer_port)
+        log_name = "here" if logs else str(child.log_path)
+        rows.append((child.title, role, child.url, peers, str(child.pid), str(child.data_dir), log_name))
+    table = plain_columns(rows).splitlines()
+    click.secho(table[0], bold=True)
+    for line, row in zip(table[1:], rows[1:], strict=True):
+        click.secho(line, fg="green" if row[1] == "leader" else None)
+    home = groups[0]
+    first, last = home[0].url, groups[-1][-1].url
+    option = endpoints_argument([child.url for child in home]) + access.raftkv
+    victim = next(child for child in home if child.url in leaders)
+    shards = f"  {_program()} shards{option}\n" if len(groups) > 1 else ""
+    click.echo(
+        f"""
+Dashboard: {first}/ui
+
+Try, in another terminal:
+
+  curl{access.curl} -X PUT --data-binary hello {first}/v1/kv/greeting
+  curl{access.curl} {last}/v1/kv/greeting
+{shards}  {_program()} status --watch{option}
+  kill -9 {victim.pid}    # the leader, {victim.title}: watch the failover
+{_variables(home, access)}
+Ctrl-C stops all nodes; the data stays in {data_dir}."""
+    )
+
+
+def _variables(children: Sequence[NodeProcess], access: SecuritySetup) -> str:
+    """What other commands and Python programs need to reach the cluster; "" if their defaults do."""
+    urls = ",".join(child.url for child in children)
+    if urls == DEFAULT_ENDPOINTS:  # which a secured cluster never has
+        return ""
+    credentials = f"  export {access.variables}\n" if access.variables else ""
+    return f"""
+For other raftkv commands, and for Python programs:
+
+  export RAFTKV_ENDPOINTS={urls}
+{credentials}"""
+
+
+def _program() -> str:
+    """The command to type in another terminal, in which no virtual environment is active."""
+    installed = Path(sys.executable).with_name("raftkv")
+    if not installed.exists():
+        return f"{shlex.quote(sys.executable)} -m raftkv"
+    found = shutil.which("raftkv")
+    is_virtual = sys.prefix != sys.base_prefix
+    if found and installed.samefile(found) and not (is_virtual and Path(found).parent == installed.parent):
+        return "raftkv"
+    return shlex.quote(str(installed))
+
+
+def _report_deaths(children: Sequence[NodeProcess], stopping: threading.Event) -> None:
+    """Runs until it is stopped. Raises ``Failure`` once all nodes are dead."""
+    reported = set[str]()
+    while not stopping.is_set():
+        time.sleep(LOOK_EVERY_S)
+        for child in children:
+            status = child.exit_status
+            if status is not None and child.title not in reported:
+                reported.add(child.title)
+                command = f"cd {shlex.quote(str(Path.cwd()))} && {shlex.join(child.command)}"
+                click.secho(
+                    f"{_death(child, status)}\nTo restart it, run this in another terminal:\n  {command}",
+                    fg="red",
+                    err=True,
+                )
+        if len(reported) == len(children):
+            raise Failure("all nodes that this command started have stopped")
+
+
+def _death(child: NodeProcess, status: int) -> str:
+    text = f"{child.title} (pid {child.pid}) {_end_in_words(status)}."
+    # A node that was killed couldn't log the reason.
+    tail = child.log_tail(LOG_TAIL_LINES) if status > 0 else ""
+    return f"{text} Its log, {child.log_path}, ends:\n{tail}" if tail else text
+
+
+def _end_in_words(status: int) -> str:
+    """``was killed by SIGKILL`` or ``ended with exit code 74``."""
+    if status < 0:
+        try:
+            return f"was killed by {signal.Signals(-status).name}"
+        except ValueError:
+            return f"was killed by signal {-status}"
+    return f"ended with exit code {status}"
+
+
+def _forward_log(child: NodeProcess) -> threading.Thread:
+    """Copy its output to stderr, with its name before each line."""
+    assert child.process is not None
+    assert child.process.stdout is not None
+
+    def forward(lines: IO[bytes]) -> None:
+        for line in lines:
+            sys.stderr.write(f"{child.title} | {line.decode('utf-8', 'replace').rstrip()}\n")
+            sys.stderr.flush()
+
+    thread = threading.Thread(target=forward, args=(child.process.stdout,), daemon=True)
+    thread.start()
+    return thread

@@ -1,0 +1,69 @@
+"""``raftkv local --groups``: where the nodes of each group are, and how the groups become one store."""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+
+from raftkv.cli.admin.shards import moving, settled
+from raftkv.cli.cluster import Cluster
+from raftkv.cli.output import Failure, reported
+from raftkv.client.requests import Request, json_request
+
+MAX_GROUPS = 16
+PORTS = 10  # from the first port of a group to that of the next one
+CALL_S = 30.0
+
+
+def directories_of(data_dir: Path, groups: int, nodes: int) -> dict[str, Path]:
+    """The data directory of each group, by its name; "" if there is only one. Raises ``Failure`` if there is
+    data of another number of nodes, or of more groups.
+    """
+    known = sum(path.is_dir() and path.name[1:].isdigit() for path in data_dir.glob("g*"))
+    if known > groups:
+        raise Failure(
+            f"{data_dir} has the data of {known} groups: use --groups {known}, or another --data-dir"
+        )
+    if groups > 1 and _nodes_in(data_dir):
+        raise Failure(
+            f"{data_dir} has the data of a single group. To make it the first one of several, move it: "
+            f"mkdir {data_dir}/g1 && mv {data_dir}/n* {data_dir}/g1"
+        )
+    found = {"": data_dir} if groups == 1 and not known else _named(data_dir, groups)
+    for directory in found.values():
+        # With another number of nodes, majorities of the old and the new cluster may not overlap.
+        if (size := _nodes_in(directory)) not in (0, nodes):
+            raise Failure(
+                f"{directory} has the data of {size} nodes: use --nodes {size}, or another --data-dir"
+            )
+    return found
+
+
+def _named(data_dir: Path, groups: int) -> dict[str, Path]:
+    return {f"g{number}": data_dir / f"g{number}" for number in range(1, groups + 1)}
+
+
+def _nodes_in(directory: Path) -> int:
+    return sum(path.is_dir() and path.name[1:].isdigit() for path in directory.glob("n*"))
+
+
+def join(groups: Mapping[str, Sequence[str]], stopping: threading.Event) -> None:
+    """Add the groups that the first one doesn't know yet, and wait until all have shards. Shares of
+    groups that all have some already stay as they are.
+
+    ``groups``: the URLs of their nodes, by name.
+    """
+    first, *others = groups
+    cluster = Cluster(groups[first], CALL_S)
+    with reported(groups[first]):
+        table = cluster.get("/v1/shards")
+        known = {group["name"] for group in table["groups"]}
+        for name in others:
+            if stopping.is_set():
+                return
+            if name not in known:
+                table = cluster.call(json_request("POST", "/v1/groups", {"name": name, "urls": groups[name]}))
+        if not all(group["shards"] for group in table["groups"]):
+            table = cluster.call(Request("POST", "/v1/moves"))
+            settled(cluster, table, lambda table: 0 if stopping.is_set() else moving(table), "table")

@@ -1,0 +1,295 @@
+"""``raftkv serve``: run one node.
+
+Imports nothing heavy before its handlers for SIGTERM and SIGINT are there.
+"""
+
+from __future__ import annotations
+
+import signal
+import sys
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Any
+
+import click
+
+from raftkv.base.durations import seconds
+from raftkv.errors import StartError
+
+
+def _duration(ctx: click.Context, parameter: click.Parameter, value: str) -> float:
+    try:
+        return seconds(value)
+    except ValueError as error:
+        raise click.BadParameter(str(error)) from None
+
+
+def ms(value: str | float) -> float:
+    """The type of options in milliseconds. They also take a unit, as in 5s. Raises ValueError."""
+    try:
+        return float(value)
+    except ValueError:
+        return seconds(value) * 1000
+
+
+@click.command()
+@click.option("--id", "node_id", required=True, help="Id of this node, such as n1.")
+@click.option(
+    "--data-dir", required=True, type=click.Path(path_type=Path), help="Directory for this node's data."
+)
+@click.option("--listen", default="127.0.0.1:8001", help="HOST:PORT for clients.")
+@click.option(
+    "--peer-listen",
+    show_default="127.0.0.1, with this node's port in --cluster, or 9001",
+    help="HOST:PORT for the other nodes.",
+)
+@click.option(
+    "--cluster",
+    default="",
+    show_default=False,
+    help="Ids and peer addresses of all founding members, this node included: n1=HOST:PORT,n2=HOST:PORT,...",
+)
+@click.option(
+    "--join",
+    multiple=True,
+    metavar="URL",
+    help="Join an existing cluster instead: client URLs of one or more of its members.",
+)
+@click.option(
+    "--advertise-peer",
+    default="",
+    show_default=False,
+    metavar="HOST:PORT",
+    help="Address at which other nodes reach this one. Default: from --cluster or --peer-listen.",
+)
+@click.option(
+    "--advertise",
+    default="",
+    show_default="from --listen",
+    help="URL at which clients reach this node.",
+)
+@click.option(
+    "--allow-host",
+    multiple=True,
+    metavar="NAME",
+    help="Accept requests for this host name, such as kv.example.com or *.example.com.",
+)
+@click.option(
+    "--allow-origin",
+    multiple=True,
+    metavar="ORIGIN",
+    help="Allow web pages of this site, such as https://app.example.com, to read and write all keys.",
+)
+@click.option(
+    "--tls-cert",
+    type=click.Path(path_type=Path),
+    help="Certificate of this node, in PEM format. With it, clients and nodes must use TLS.",
+)
+@click.option("--tls-key", type=click.Path(path_type=Path), help="Private key of --tls-cert.")
+@click.option(
+    "--tls-ca",
+    type=click.Path(path_type=Path),
+    help="The CA that signs the certificates of nodes and users, in PEM format.",
+)
+@click.option(
+    "--client-cert-auth",
+    is_flag=True,
+    help="Reject clients without a certificate of the CA, except for health probes.",
+)
+@click.option(
+    "--insecure",
+    is_flag=True,
+    help="Don't warn if other machines can connect without encryption or credentials.",
+)
+@click.option(
+    "--root-token-file",
+    type=click.Path(path_type=Path),
+    metavar="FILE",
+    help="Turn on authentication. FILE has the administrator's token, or one per line.",
+)
+@click.option(
+    "--audit-log",
+    type=click.Path(path_type=Path),
+    metavar="FILE",
+    help="Add a line to FILE for each request: who did what, to which keys, and with what outcome.",
+)
+@click.option("--heartbeat-ms", type=ms, default=50.0, help="Heartbeat interval of the leader.")
+@click.option("--election-timeout-min-ms", type=ms, default=300.0, help="Minimum election timeout.")
+@click.option("--election-timeout-max-ms", type=ms, default=600.0, help="Maximum election timeout.")
+@click.option(
+    "--consensus",
+    type=click.Choice(["raft", "paxos"]),
+    default="raft",
+    help="Election algorithm. With paxos, a node can become leader even if its log lacks entries. "
+    "It may differ between nodes.",
+)
+@click.option(
+    "--lease-ms",
+    type=ms,
+    default=0.0,
+    help="Leader lease for ?consistency=lease. 0: none. A longer one delays the failover.",
+)
+@click.option(
+    "--max-clock-drift",
+    default=0.1,
+    help="Maximum error of the clocks' rate (0.1: 10 %). Leader leases are only safe within it.",
+)
+@click.option(
+    "--disk-timeout-ms",
+    type=ms,
+    default=1200.0,
+    help="A leader steps down if a disk write takes longer than this.",
+)
+@click.option("--segment-bytes", default=16 << 20, help="Size of a log file.")
+@click.option(
+    "--snapshot-bytes", default=64 << 20, help="Take a snapshot each time the log has grown by this much."
+)
+@click.option(
+    "--snapshot-margin-bytes",
+    default=8 << 20,
+    help="Log to keep after a snapshot, for followers that are slightly behind.",
+)
+@click.option(
+    "--max-kept-log-bytes",
+    default=1 << 30,
+    help="Maximum log to keep in memory for members that are behind. Beyond it, they get a snapshot.",
+)
+@click.option("--snapshot-send-bytes-per-s", default=64 << 20, help="Bandwidth for sending snapshots.")
+@click.option(
+    "--history-changes",
+    default=50_000,
+    help="Changes to keep for reads of earlier revisions and interrupted watches. At most 100000.",
+)
+@click.option("--history-ms", type=ms, default=3_600_000.0, help="How long to keep old revisions.")
+@click.option("--max-key-bytes", default=4096, help="Maximum size of a key.")
+@click.option("--max-value-bytes", default=1 << 20, help="Maximum size of a value.")
+@click.option("--max-request-bytes", default=3 << 19, help="Maximum size of a request.")
+@click.option(
+    "--work-budget",
+    default=8_000,
+    help="Reject transactions that cost more than this. A small put costs about 24, a large one more. "
+    "From 8000 to 100000: raising it lets large transactions delay other requests.",
+)
+@click.option(
+    "--quota-bytes",
+    default=0,
+    help="Maximum size of the store. Beyond it, keys can only be deleted. 0: unlimited.",
+)
+@click.option("--max-watches", default=20_000, help="Maximum number of watches.")
+@click.option(
+    "--max-connections",
+    default=0,
+    show_default="from the limit of open files",
+    help="Maximum number of client connections. Beyond it, idle ones are closed.",
+)
+@click.option(
+    "--keep-alive",
+    "keep_alive_s",
+    callback=_duration,
+    default="75s",
+    metavar="DURATION",
+    help="Close client connections that are idle for this long.",
+)
+@click.option(
+    "--max-buffer-bytes",
+    default=256 << 20,
+    help="Maximum memory for requests that are being received and responses that are being sent.",
+)
+@click.option(
+    "--min-free-disk",
+    default=0,
+    show_default="5 % of the disk, at most 1 GiB",
+    metavar="BYTES",
+    help="With less free disk space, a node gives up leadership. Writes fail if a majority has less.",
+)
+@click.option("--request-timeout-ms", type=ms, default=5000.0, help="Timeout of requests without ?timeout=.")
+@click.option(
+    "--drain-ms", type=ms, default=5000.0, help="Time to finish pending requests when the node stops."
+)
+@click.option("--log-level", default="info", help="debug, info, warning or error.")
+@click.option("--log-format", default="auto", help="json, console or auto.")
+def serve(**options: Any) -> None:
+    """Run one node of a cluster until SIGTERM or Ctrl-C.
+
+    With --cluster, it creates a new cluster together with the other members. With --join, it waits to be
+    added to an existing one (raftkv member add). Keep the option for later starts; the members are then read
+    from the data directory.
+
+    When it is stopped, it transfers leadership and finishes pending requests. A second signal ends it
+    immediately.
+
+    \b
+    Exit codes:
+      0   stopped, or removed from the cluster
+      65  data is damaged, lost or replaced
+      70  internal error
+      73  the data directory or a port can't be used
+      74  the disk failed
+      76  its data differs from the cluster's
+      78  wrong configuration
+    """
+    if not options["cluster"] and not options["join"]:
+        raise click.UsageError(
+            "missing --cluster (to create a cluster) or --join (to join one). Restarts need the option, too"
+        )
+    with signals_end_it() as end_if_told:  # until the server has its own handlers
+        _serve(options, end_if_told)
+
+
+@contextmanager
+def signals_end_it() -> Iterator[Callable[[], None]]:
+    """Within the block, SIGTERM and SIGINT exit with 0.
+
+    NB: Python ignores exceptions in finalizers, SystemExit included, and every import runs some. So call the
+    function that this yields before anything that lasts: it exits if a signal has come.
+    """
+    is_told = False
+
+    def end(number: int, frame: Any) -> None:
+        nonlocal is_told
+        is_told = True
+        sys.exit(0)
+
+    def end_if_told() -> None:
+        if is_told:
+            sys.exit(0)
+
+    kept = {number: signal.signal(number, end) for number in (signal.SIGTERM, signal.SIGINT)}
+    try:
+        yield end_if_told
+    finally:
+        for number, handler in kept.items():
+            signal.signal(number, handler)
+
+
+def _serve(options: dict[str, Any], end_if_told: Callable[[], None]) -> None:
+    # The server takes long to import, and signals must work before.
+    from raftkv.config import Address, Config, parse_allowed, parse_cluster, parse_join  # noqa: PLC0415
+    from raftkv.server.fast_import import fast_imports, is_console  # noqa: PLC0415
+
+    try:
+        advertised, cluster = options["advertise_peer"], parse_cluster(options["cluster"])
+        if options["peer_listen"] is None:
+            # NB: not the host in --cluster: the peer port is opened to other machines only on request.
+            own = cluster.get(options["node_id"])
+            options["peer_listen"] = f"127.0.0.1:{own.port if own else 9001}"
+        options.update(
+            listen=Address.parse(options["listen"], "--listen"),
+            peer_listen=Address.parse(options["peer_listen"], "--peer-listen"),
+            cluster=cluster,
+            join=parse_join(options["join"]),
+            allow_host=parse_allowed(options["allow_host"]),
+            allow_origin=parse_allowed(options["allow_origin"]),
+            advertise_peer=Address.parse(advertised, "--advertise-peer") if advertised else None,
+        )
+        config = Config(**options)
+        with fast_imports(config.log_format, config.join):
+            from raftkv.base import logs  # noqa: PLC0415
+            from raftkv.server import process  # noqa: PLC0415
+        logs.configure(config.log_level, config.node_id, console=is_console(config.log_format))
+        end_if_told()
+        process.serve(config)
+    except StartError as error:
+        click.echo(f"Error: {error}", err=True)
+        sys.exit(error.exit_code)

@@ -1,0 +1,118 @@
+"""``raftkv wal``: inspect a node's write-ahead log, without changing it. The node may be running.
+
+If the log is damaged, the exit code is 1, and the message is that of the node when it refuses to start.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any
+
+import click
+
+from raftkv.cli.options import output_option
+from raftkv.cli.output import Failure, counted, print_json, start_errors_reported
+
+DIRECTORY = click.argument(
+    "directory", metavar="DIR", type=click.Path(exists=True, file_okay=False, path_type=Path)
+)
+
+
+@click.group()
+def wal() -> None:
+    """Inspect the write-ahead log in DIR, the --data-dir of a node."""
+
+
+@wal.command()
+@DIRECTORY
+@output_option
+def dump(directory: Path, output: str) -> None:
+    """Print the records of the log in DIR.
+
+    It starts after the oldest snapshot, and stops at the first damaged record. If the node is running, the
+    last records may be missing.
+    """
+    from raftkv.cli.node.log_commands import record_as_json, record_in_words  # noqa: PLC0415
+    from raftkv.storage import inspect  # noqa: PLC0415 - no other command needs the storage
+
+    empty, file = True, ""
+    with start_errors_reported():
+        for line in inspect.dump(directory):
+            empty = False
+            if output == "json":
+                print_json(record_as_json(line))
+                continue
+            if line.file != file:
+                file = line.file
+                click.secho(file, bold=True)
+            place = f"{line.offset:>10}  {line.size_bytes:>7}  batch {line.batch:<6}"
+            group = f" group={line.group}" if line.group else ""
+            click.echo(f"{place}  {line.type.name:<10}{group} {record_in_words(line.detail)}")
+    if empty:
+        raise _no_log(directory)
+
+
+@wal.command()
+@DIRECTORY
+@output_option
+def verify(directory: Path, output: str) -> None:
+    """Check whether a node could start with the data in DIR.
+
+    Exits with 1 if it couldn't. If a snapshot is damaged, an older one may be enough.
+    """
+    from raftkv.storage import inspect  # noqa: PLC0415
+
+    with start_errors_reported():
+        report = inspect.verify(directory)
+    if report["segments"] == 0 and report["damage"] is None:
+        raise _no_log(directory)
+    if output == "json":
+        print_json(report)
+    else:
+        _print_report(report)
+    if report["damage"] is not None:
+        raise Failure(f"the node would not start. {report['damage']}")
+
+
+def _print_report(document: Mapping[str, Any]) -> None:
+    starts = counted(document["incarnation"], "time")
+    click.echo(f"node {document['node']}, cluster {document['cluster_id']}, started {starts}")
+    sizes = (
+        f"{counted(document['batches'], 'batch', 'batches')}, {counted(document['records'], 'record')}, "
+        f"{document['total_bytes']:,} bytes"
+    )
+    click.echo(f"{counted(document['segments'], 'segment')}, {sizes}")
+    for group in document["groups"]:
+        entries = counted(group["entries"], "entry", "entries")
+        if group["entries"]:
+            entries += (
+                f", {group['first_index']} to {group['last_index']}, the last of term {group['last_term']}"
+            )
+        if group["begins_after_index"]:
+            entries += f", after {group['begins_after_index']} of term {group['begins_after_term']}"
+        vote = f"voted for {group['voted_for']}" if group["voted_for"] else "no vote"
+        name = f"log of group {group['group']}" if group["group"] else "log"
+        click.echo(f"{name}: {entries}; in term {group['term']}, {vote}")
+    for snapshot in document["snapshots"]:
+        if snapshot["damage"] is not None:
+            click.secho(f"a snapshot that can't be used: {snapshot['damage']}", fg="yellow")
+            continue
+        size = f"{counted(snapshot['chunks'], 'chunk')}, {snapshot['size_bytes']:,} bytes"
+        use = "; a start restores it" if snapshot["used"] else ""
+        click.echo(f"snapshot up to {snapshot['index']} of term {snapshot['term']}: {size}{use}")
+    if document["torn_tail"]:
+        tail = f"{document['torn_tail_bytes']:,} bytes at the end were never acknowledged"
+        click.echo(f"{tail}; the next start drops them: {document['torn_tail']}")
+    if document["damage"] is None:
+        click.secho("intact", fg="green")
+
+
+def _no_log(directory: Path) -> Failure:
+    from raftkv.storage.identity import IDENTITY_NAME  # noqa: PLC0415
+
+    if (directory / IDENTITY_NAME).exists():
+        return Failure(f"there is no log in {directory} yet: its node has not joined a cluster so far")
+    inner = sorted(path.parent.name for path in directory.glob("*/wal-*.log"))
+    hint = f": did you mean {directory / inner[0]}?" if inner else ": give a node's --data-dir"
+    return Failure(f"there is no log in {directory}{hint}")

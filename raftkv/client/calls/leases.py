@@ -1,0 +1,205 @@
+"""Leases: grant, inspect, and renew them in the background."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager, suppress
+from datetime import UTC, datetime
+from types import TracebackType
+
+from raftkv.base.durations import Duration, seconds
+from raftkv.client.encoding import Key, duration_text, field, key_bytes
+from raftkv.client.errors import LeaseLost, Unreachable
+from raftkv.client.http.caller import Calls
+from raftkv.client.requests import Request, json_request, query_of
+from raftkv.client.results import DeleteResult, LeaseInfo, read, read_lease
+from raftkv.client.tasks import Background, is_ours
+from raftkv.errors import NoSuchLease, RaftkvError
+
+_RENEWALS = 3  # in the life of a lease
+_LEAST_PAUSE_S = 0.05
+
+
+class LeaseCalls(Calls):
+    async def grant(
+        self, ttl: Duration, *, key: Key | None = None, id: int | None = None, timeout: Duration | None = None
+    ) -> LeaseInfo:
+        """Create a lease, for ``put`` and others. It ends after ``ttl`` unless it is renewed. ``key``: one of
+        the keys that it is for. A sharded store requires it, and the others must have the same tag.
+        """
+        about = None if key is None else key_bytes(key)
+        named = {} if about is None else field("key", about)
+        document = {"ttl": duration_text(ttl)} | ({} if id is None else {"id": id}) | named
+        # NB: without an idempotency key, if the cluster chooses the id: a lost lease ends by itself.
+        request = json_request("POST", "/v1/leases", document, is_write=id is not None, about=about)
+        return read_lease(await self._json(request, timeout))
+
+    async def keep_alive(self, lease: int, *, timeout: Duration | None = None) -> LeaseInfo:
+        """Renew the lease for its whole TTL. Raises ``NoSuchLease`` if it has ended."""
+        request = Request("POST", f"/v1/leases/{lease}/keepalive")
+        return read_lease(await self._json(request, timeout))
+
+    async def revoke(self, lease: int, *, timeout: Duration | None = None) -> DeleteResult:
+        """End the lease now, and delete the keys attached to it. Raises ``NoSuchLease``."""
+        # NB: repeated without an idempotency key, it raises ``NoSuchLease`` where the first attempt ended it.
+        request = Request("DELETE", f"/v1/leases/{lease}", is_write=self._caller.idempotent)
+        return read(DeleteResult, await self._json(request, timeout))
+
+    async def lease(self, lease: int, *, timeout: Duration | None = None) -> LeaseInfo:
+        """TTL, remaining time and keys of a lease. Raises ``NoSuchLease``."""
+        return read_lease(await self._look(f"/v1/leases/{lease}", timeout=timeout))
+
+    async def leases(self, *, timeout: Duration | None = None) -> tuple[LeaseInfo, ...]:
+        """All leases, ordered by id."""
+        found: list[LeaseInfo] = []
+        after: int | None = None
+        while True:
+            document = await self._look("/v1/leases", query_of(after=after), timeout)
+            found += map(read_lease, document["leases"])
+            after = document.get("after")
+            if after is None:
+                return tuple(found)
+
+    def kept_lease(self, ttl: Duration, *, key: Key | None = None) -> KeptLease:
+        """``async with client.kept_lease(10) as lease``: renewed in the block, and revoked at its end.
+        ``key``: as for ``grant``.
+        """
+        return KeptLease(self, ttl, key)
+
+
+class KeptLease(Background):
+    """A lease that a background task renews.
+
+    It counts as lost when the cluster says so, or when the TTL has passed since the last confirmed renewal
+    was *sent*: never later than the cluster ends it, however slow the network is. It is also lost when the
+    cluster is restored or recovered.
+
+    NB: a call into C code that doesn't release the interpreter lock stops the renewals. ``ttl`` must be
+    longer than any such call.
+    """
+
+    def __init__(
+        self, calls: LeaseCalls, ttl: Duration, key: Key | None = None, *, survives_outages: bool = False
+    ) -> None:
+        """``key``: see ``LeaseCalls.grant``. ``survives_outages``: it is lost only if the cluster ends it,
+        however long no node responds.
+        """
+        self._calls = calls
+        self._key = key
+        self._survives_outages = survives_outages
+        self.ttl_s = seconds(ttl)
+        self._lease: int | None = None
+        self._valid_until = 0.0
+        self._lost = asyncio.Event()
+        self._why_lost = ""
+
+    @property
+    def id(self) -> int:
+        """Raises ``LeaseLost`` before it is granted."""
+        if self._lease is None:
+            raise LeaseLost("the lease was not granted yet")
+        return self._lease
+
+    @property
+    def lost(self) -> bool:
+        return time.monotonic() >= self.valid_until
+
+    @property
+    def valid_until(self) -> float:
+        """The lease certainly lives until then, by ``time.monotonic()``. -inf: it has ended, or may have."""
+        if self._lease is None or self._lost.is_set():
+            return float("-inf")
+        return float("inf") if self._survives_outages else self._valid_until
+
+    @property
+    def why_lost(self) -> str:
+        """When and why it was lost."""
+        return self._why_lost or f"the lease was not renewed within its TTL of {self.ttl_s:g} s"
+
+    def check(self) -> None:
+        """Raises ``LeaseLost``."""
+        if self.lost:
+            raise LeaseLost(f"lease {self.id} is lost: {self.why_lost}")
+
+    async def wait_lost(self) -> None:
+        if self._task is None or is_ours(self._task):
+            await self._lost.wait()
+        else:  # the loop that renewed it has ended
+            await asyncio.sleep(max(0.0, self._valid_until - time.monotonic()))
+
+    async def start(self) -> None:
+        """Get the lease, and start to renew it. Raises ``RaftkvError``."""
+        self._lost = asyncio.Event()
+        sent = time.monotonic()
+        granted = await self._calls.grant(self.ttl_s, key=self._key)
+        self._lease, self.ttl_s = granted.lease, granted.ttl_s
+        self._valid_until = sent + self.ttl_s
+        self._task = asyncio.create_task(self._keep(granted.lease))
+
+    async def stop(self) -> None:
+        """Stop the renewals, and revoke the lease. If no node responds, it ends after its TTL."""
+        with suppress(RaftkvError):
+            await self.end(self.ttl_s)
+
+    async def end(self, timeout: Duration) -> None:
+        """Like ``stop``, but raises ``RaftkvError`` if no node responds in time."""
+        await super().stop()
+        if self._lease is not None and not self._lost.is_set():
+            self._lost.set()
+            with suppress(NoSuchLease):  # an earlier attempt may have ended it
+                await self._calls.revoke(self._lease, timeout=timeout)
+
+    def _lose(self, reason: str) -> None:
+        self._why_lost = f"{reason} (noticed at {datetime.fromtimestamp(time.time(), UTC):%F %T} UTC)"
+        self._lost.set()
+
+    async def _keep(self, lease: int) -> None:
+        pause_s, cluster = self.ttl_s / _RENEWALS, self._calls.cluster_id
+        while True:
+            left_s = self._valid_until - time.monotonic()
+            await asyncio.sleep(pause_s if self._survives_outages else max(0.0, min(pause_s, left_s)))
+            sent = time.monotonic()
+            left_s = self.ttl_s if self._survives_outages else self._valid_until - sent
+            try:
+                if left_s <= 0:
+                    raise Unreachable("no renewal was answered in time")
+                await self._calls.keep_alive(lease, timeout=left_s)
+            except RaftkvError as error:
+                if isinstance(error, NoSuchLease):
+                    self._lose("the lease has expired or was revoked, or an earlier backup was restored")
+                    return
+                if time.monotonic() >= self.valid_until:
+                    self._lose(f"the lease could not be renewed within its TTL of {self.ttl_s:g} s: {error}")
+                    return
+                pause_s = _LEAST_PAUSE_S
+            except RuntimeError as error:  # the client was closed
+                self._lose(f"the lease can't be renewed: {error}")
+                return
+            else:
+                if self._calls.cluster_id != cluster:
+                    self._lose("the cluster was restored from a backup or recovered")
+                    return
+                self._valid_until = sent + self.ttl_s
+                pause_s = self.ttl_s / _RENEWALS
+
+    async def __aexit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        """Raises ``LeaseLost`` if the lease was lost in the block, unless the block raised another error."""
+        was_lost = self.lost
+        await self.stop()
+        if was_lost and error is None:
+            raise LeaseLost(f"lease {self._lease} was lost before its block ended: {self.why_lost}")
+
+
+@asynccontextmanager
+async def starting(lease: KeptLease) -> AsyncIterator[None]:
+    """Start ``lease``, for a block that attaches something to it. It is stopped only if the block fails."""
+    await lease.start()
+    try:
+        yield
+    except BaseException:
+        await asyncio.shield(lease.stop())
+        raise

@@ -1,0 +1,122 @@
+"""Watches: every change of a key, a prefix or a range, in order and exactly once, even if nodes fail."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncGenerator, AsyncIterator, Mapping
+from contextlib import aclosing
+from types import TracebackType
+from typing import Any, Self
+
+from raftkv.client.encoding import Key, key_bytes, key_text, read_field
+from raftkv.client.http.caller import Caller, Calls
+from raftkv.client.http.streams import EventGroup, ServerEvent, follow
+from raftkv.client.requests import Query, flag, key_range, query_of
+from raftkv.client.results import Event, read_item
+from raftkv.errors import BadRequest
+
+PUT, DELETE = "put", "delete"
+
+
+class Watch:
+    """``async for event in client.watch(prefix="a/")``. Endless: leave the loop, or call ``aclose``.
+
+    Without ``from_revision``, it starts with its ``async with`` block, or else with the first read.
+
+    ``revision``: all changes up to it were delivered. A new watch from ``revision + 1`` misses nothing.
+    """
+
+    def __init__(self, caller: Caller, query: Query, from_revision: int | None) -> None:
+        self.revision = 0 if from_revision is None else from_revision - 1
+        begin = query_of(**{"from": from_revision})
+        self._has_start = from_revision is not None
+        self._received = self._read(follow(caller, "/v1/watch", query, start=begin))
+        self._first: list[tuple[Event, ...]] = []  # received by ``start``
+        self._together = self._all()
+        self._events = _one_by_one(self._together)
+
+    async def start(self) -> None:
+        """Return when a node watches, so that no later change is missed. Raises ``RaftkvError``."""
+        if not self._has_start:
+            self._first.append(await anext(self._received))
+
+    async def _read(self, groups: AsyncGenerator[EventGroup]) -> AsyncGenerator[tuple[Event, ...]]:
+        async with aclosing(groups):
+            async for group in groups:
+                self._has_start = True
+                events = tuple(_event(sent) for sent in group.events if sent.name in (PUT, DELETE))
+                last = group.events[-1].data.get("revision")
+                if isinstance(last, int):
+                    self.revision = max(self.revision, last)
+                yield events
+
+    async def _all(self) -> AsyncGenerator[tuple[Event, ...]]:
+        if self._first:
+            yield self._first.pop()
+        async with aclosing(self._received):
+            async for events in self._received:
+                yield events
+
+    def __aiter__(self) -> AsyncIterator[Event]:
+        """The changes. Raises ``RevisionCompacted`` if some of them were compacted. Its ``extra`` has the
+        ``oldest`` revision that can still be read.
+        """
+        return self._events
+
+    def together(self) -> AsyncIterator[tuple[Event, ...]]:
+        """The changes of each revision as one tuple. An empty tuple means that the watch has reached
+        ``revision``; the first one comes at once.
+        """
+        return self._together
+
+    async def aclose(self) -> None:
+        await self._events.aclose()
+        await self._together.aclose()
+        await self._received.aclose()
+
+    async def __aenter__(self) -> Self:
+        await self.start()
+        return self
+
+    async def __aexit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        await self.aclose()
+
+
+class WatchCalls(Calls):
+    def watch(
+        self,
+        key: Key | None = None,
+        *,
+        prefix: Key | None = None,
+        start: Key | None = None,
+        end: Key | None = None,
+        from_revision: int | None = None,
+        previous: bool = False,
+    ) -> Watch:
+        """Changes of ``key``, of the keys under ``prefix``, or from ``start`` to before ``end``. They start
+        with ``from_revision``, or when the ``with`` block begins. ``previous``: include the previous item of
+        each key.
+        """
+        if (key is not None) + (prefix is not None) + (start is not None or end is not None) != 1:
+            raise BadRequest("watch a key, a prefix, or from start to end; all keys: prefix=''")
+        keys = key_range(prefix, start, end) if key is None else (("key", key_bytes(key)),)
+        return Watch(self._caller, (*keys, *query_of(prev=flag(previous))), from_revision)
+
+
+async def _one_by_one(groups: AsyncGenerator[tuple[Event, ...]]) -> AsyncGenerator[Event]:
+    async for events in groups:
+        for event in events:
+            yield event
+
+
+def _event(sent: ServerEvent) -> Event:
+    data = sent.data
+    previous: Mapping[str, Any] | None = data.get("prev")
+    return Event(
+        kind=sent.name,
+        key=key_text(read_field(data, "key")),
+        revision=int(data["revision"]),
+        item=read_item(data) if sent.name == PUT else None,
+        previous=None if previous is None else read_item(previous),
+    )

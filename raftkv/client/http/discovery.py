@@ -1,0 +1,158 @@
+"""Learns which nodes a store has, and if it has several groups of nodes, which of them has a key.
+
+A client starts with the endpoints that were given. It learns the other members in the background: after the
+first response, and again after a node has failed.
+
+A node forwards requests for keys that another group has, and says so in its response. Then the client reads
+the store's table of shards, and sends such requests to their group itself. When a shard moves, they are
+forwarded again, so the client reads the table again. An outdated table costs some time, and does no harm.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
+from typing import Any, NamedTuple, TypeVar
+from urllib.parse import unquote_to_bytes
+
+from raftkv.client.http.endpoints import Endpoints
+from raftkv.client.http.http1 import NoReply, NotSent
+from raftkv.client.http.retries import GivenEndpoints
+from raftkv.client.requests import Reply, Request
+from raftkv.errors import RaftkvError
+from raftkv.kv.store.ring import shard_of, tag_of
+
+T = TypeVar("T")
+
+_TIMEOUT_S = 2.0
+_PAUSE_S = 5.0  # between two readings of the table because of forwarded requests
+
+
+class _Shards(NamedTuple):
+    """``owners``: for each shard, the endpoints of its group. Leases from ``first_lease`` on tell their
+    shard.
+    """
+
+    owners: Sequence[Endpoints]
+    first_lease: int
+
+
+class EndpointDiscovery(GivenEndpoints):
+    """For one event loop at a time."""
+
+    def __init__(
+        self,
+        endpoints: Endpoints,
+        exchange: Callable[[Request, str, float], Awaitable[Reply]],
+        *,
+        is_on: bool,
+    ) -> None:
+        """``endpoints``: those given. ``exchange``: sends a request to one of them, with a time limit.
+        ``is_on``: False: learn nothing.
+        """
+        super().__init__(endpoints)
+        self.is_on = is_on
+        self._exchange = exchange
+        self._learning: asyncio.Task[None] | None = None
+        self._is_closed = False
+        self._is_sharded = False
+        self._shards: _Shards | None = None
+        self._read_s = float("-inf")  # when the table was read
+
+    def endpoints_for(self, request: Request) -> Endpoints:
+        """Those of the group that has the request's key, if it is known."""
+        shards = self._shards
+        shard = None if shards is None else _shard_of(request, shards)
+        return self._endpoints if shards is None or shard is None else shards.owners[shard]
+
+    def begin(self) -> None:
+        """Learn the members, unless that has begun before."""
+        if self._learning is None and self.is_on and not self._is_closed:
+            self._learning = asyncio.create_task(self._learn())
+
+    def refresh(self) -> None:
+        """Learn the members again, because a node has failed."""
+        if self._learning is not None and self._learning.done():
+            self._learning = None
+        self.begin()
+
+    def note_forwarded(self) -> None:
+        """The node that was asked is of another group than the one that has the key."""
+        self._is_sharded = True
+        if asyncio.get_running_loop().time() >= self._read_s + _PAUSE_S:
+            self.refresh()
+
+    def restart(self) -> None:
+        """Another event loop runs now."""
+        self._learning, self._read_s = None, float("-inf")
+
+    async def close(self) -> None:
+        self._is_closed = True
+        if self._learning is not None:
+            self._learning.cancel()
+            await asyncio.gather(self._learning, return_exceptions=True)
+
+    async def _learn(self) -> None:
+        known = self._endpoints
+        known.learn(await self._ask(known.all, "/v1/cluster", _members) or ())
+        if not self._is_sharded:
+            return
+        self._read_s = asyncio.get_running_loop().time()
+        table = await self._ask(known.all, "/v1/shards", _Table.read)
+        if table is None:
+            return
+        # NB: this client may not be able to reach a group's nodes. Then others forward its requests.
+        reached = await asyncio.gather(
+            *(self._ask(urls, "/v1/cluster", _members) for urls in table.groups.values())
+        )
+        groups = {
+            name: known.starting_with(members) if members else known
+            for name, members in zip(table.groups, reached, strict=True)
+        }
+        self._shards = _Shards([groups[name] for name in table.owners], table.first_lease)
+
+    async def _ask(self, endpoints: Iterable[str], path: str, read: Callable[[Any], T]) -> T | None:
+        """What ``read`` finds in the response of the first node that has one."""
+        for endpoint in endpoints:
+            try:
+                return read((await self._exchange(Request("GET", path), endpoint, _TIMEOUT_S)).json())
+            except (NotSent, NoReply, RaftkvError, ValueError, KeyError, TypeError, AttributeError):
+                continue
+        return None
+
+
+class _Table(NamedTuple):
+    """``groups``: the URLs of their nodes. ``owners``: the group of each shard."""
+
+    groups: Mapping[str, Sequence[str]]
+    owners: Sequence[str]
+    first_lease: int
+
+    @staticmethod
+    def read(document: Mapping[str, Any]) -> _Table:
+        groups = {each["name"]: each["urls"] for each in document["groups"]}
+        return _Table(groups, [each["group"] for each in document["shards"]], int(document["first_lease"]))
+
+
+def _members(document: Mapping[str, Any]) -> list[str]:
+    """The URLs of a group's nodes, its leader first."""
+    urls = [document.get("leader_url"), *(each["url"] for each in document["members"])]
+    return [url.rstrip("/") for url in urls if isinstance(url, str) and url]
+
+
+def _shard_of(request: Request, shards: _Shards) -> int | None:
+    """None: it is about no key, or may be about several."""
+    count = len(shards.owners)
+    kind, _, rest = request.path.removeprefix("/v1/").partition("/")
+    name = rest if kind == "kv" else rest.partition("/")[0]
+    if kind == "leases" and name:
+        return int(name) % count if int(name) >= shards.first_lease else None
+    if kind in ("kv", "locks", "elections", "services") and name:
+        return shard_of(unquote_to_bytes(name), count)
+    if request.about is not None:
+        return shard_of(request.about, count)
+    for parameter, value in request.query:
+        key = value.encode() if isinstance(value, str) else value
+        if parameter == "key" or (parameter == "prefix" and tag_of(key) != key):
+            return shard_of(key, count)
+    return None

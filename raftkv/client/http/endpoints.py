@@ -1,0 +1,104 @@
+"""The endpoints of a cluster: which one to use next, and why others have failed."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from copy import copy
+from urllib.parse import urlsplit
+
+from raftkv.client.http.http1 import Absent, NoReply, NotSent, TlsFailed
+
+DEFAULT_ENDPOINTS = "http://127.0.0.1:8001,http://127.0.0.1:8002,http://127.0.0.1:8003"
+
+
+def parse_endpoint(text: str) -> str:
+    """``http://host:port``; ``http://`` may be missing in ``text``. Raises ``ValueError``."""
+    url = text.strip().removesuffix("/")
+    url = url if "://" in url else f"http://{url}"
+    try:
+        parts = urlsplit(url)
+        host, _ = parts.hostname, parts.port  # NB: either may raise
+    except ValueError as error:
+        raise ValueError(f"{text!r} is not an endpoint: {error}") from None
+    extra = parts.path or parts.query or parts.fragment or parts.username
+    if parts.scheme not in ("http", "https") or not host or extra:
+        raise ValueError(f"{text!r} is not an endpoint: use http://host:port")
+    return url
+
+
+class Endpoints:
+    """Those given, followed by those learned from the cluster. One is used until it fails."""
+
+    def __init__(self, given: str | Sequence[str]) -> None:
+        if not isinstance(given, Iterable):
+            raise TypeError(f"endpoints are text such as 'http://127.0.0.1:8001', got {given!r}")
+        texts = given.split(",") if isinstance(given, str) else given
+        self.given = tuple(dict.fromkeys(parse_endpoint(text) for text in texts if text.strip()))
+        if not self.given:
+            raise ValueError("a client needs at least one endpoint: http://host:port")
+        self.all = self.given
+        self._current = 0
+        self._has_answered = False  # whether any of them ever has
+        self._failures: dict[str, tuple[str, type[Exception]]] = {}  # the reason, and its kind
+
+    def __len__(self) -> int:
+        return len(self.all)
+
+    @property
+    def current(self) -> str:
+        return self.all[self._current]
+
+    def answered(self, endpoint: str) -> None:
+        self._has_answered = True
+        self._failures.pop(endpoint, None)
+
+    def failed(self, endpoint: str, error: NotSent | NoReply) -> None:
+        self._failures[endpoint] = str(error), type(error)  # NB: its traceback would keep the request alive
+
+    def leave(self, endpoint: str) -> None:
+        """Use the next one, unless another task has moved on already."""
+        if self.current == endpoint:
+            self._current = (self._current + 1) % len(self.all)
+
+    @property
+    def are_wrong(self) -> bool:
+        """Nothing listens at any of them, and no node has ever answered: they can't be right, or the cluster
+        isn't started.
+        """
+        absent = [endpoint for endpoint, (_, kind) in self._failures.items() if issubclass(kind, Absent)]
+        return not self._has_answered and set(absent).issuperset(self.all)
+
+    @property
+    def failures(self) -> str:
+        """An error message with the endpoints that failed last time, and each reason once. Errors of TLS come
+        first: those nodes are running.
+        """
+        by_failure: dict[tuple[str, type[Exception]], list[str]] = {}
+        for endpoint in self.all:
+            if endpoint in self._failures:
+                by_failure.setdefault(self._failures[endpoint], []).append(endpoint)
+        found = [(", ".join(failed), reason, kind) for (reason, kind), failed in by_failure.items()]
+        tls = "; ".join(f"{urls}: {reason}" for urls, reason, kind in found if kind is TlsFailed)
+        others = "; ".join(f"{urls} ({reason})" for urls, reason, kind in found if kind is not TlsFailed)
+        if tls:
+            return f"{tls}. No answer from {others}" if others else tls
+        return f"no node answered: {others}. Check the endpoints, and whether the cluster is running"
+
+    def learn(self, members: Iterable[str]) -> None:
+        """``members``: the URLs of the current members. The given endpoints stay, because a node may only be
+        reachable by another name than the one it advertises.
+        """
+        current = self.current
+        self.all = tuple(dict.fromkeys([*self.given, *self._usable(members)]))
+        self._current = self.all.index(current) if current in self.all else 0
+
+    def starting_with(self, members: Iterable[str]) -> Endpoints:
+        """``members``, followed by these. What is known of failures is shared."""
+        found = copy(self)
+        found.all, found._current = tuple(dict.fromkeys([*self._usable(members), *self.all])), 0
+        return found
+
+    def _usable(self, members: Iterable[str]) -> Iterable[str]:
+        """With a given endpoint that has TLS, only such members: credentials must not be sent without."""
+        has_tls = any(endpoint.startswith("https:") for endpoint in self.given)
+        return [endpoint for endpoint in members if not has_tls or endpoint.startswith("https:")]

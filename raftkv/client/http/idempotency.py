@@ -1,0 +1,60 @@
+"""Idempotency keys that a client generates, so that it can retry writes.
+
+Nodes store them separately, and delete each key as soon as the client confirms that it has the response; the
+next key does that (see ``kv/commands/idempotency_numbers.py``).
+"""
+
+from __future__ import annotations
+
+import secrets
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+
+from raftkv.client.forks import notify_after_fork
+from raftkv.kv.commands.idempotency_numbers import MAX_RETRY_MS, MAX_SPAN, client_token
+
+MAX_RETRY_S = MAX_RETRY_MS / 1000
+"""How long after the first attempt a write may be sent again with such a key."""
+
+
+def _draw_id() -> str:
+    return secrets.token_hex(16)
+
+
+class WriteKeys:
+    """Numbers the writes of one client."""
+
+    def __init__(self, draw_id: Callable[[], str] = _draw_id) -> None:
+        """``draw_id`` returns 32 random hexadecimal digits, different for each client and process."""
+        self.max_retry_s = MAX_RETRY_S
+        self._draw_id = draw_id
+        self._begin()
+        notify_after_fork(self)
+
+    def _begin(self) -> None:
+        self._client = self._draw_id()
+        self._next = 1
+        self._open: dict[int, None] = {}  # in their order
+
+    def after_fork(self) -> None:
+        """The child process needs a new id: the parent continues with its own numbers."""
+        self._begin()
+
+    @contextmanager
+    def one(self) -> Iterator[str]:
+        """A key for one write, which is never sent again after the block."""
+        if self._next - self._low >= MAX_SPAN:  # one hangs, and thousands have overtaken it
+            self._begin()
+        client, number = self._client, self._next
+        self._next += 1
+        self._open[number] = None
+        try:
+            yield client_token(client, number, self._low)
+        finally:
+            if client == self._client:
+                del self._open[number]
+
+    @property
+    def _low(self) -> int:
+        """All writes with smaller numbers are settled."""
+        return next(iter(self._open), self._next)

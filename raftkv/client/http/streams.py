@@ -1,0 +1,178 @@
+"""Endless responses (server-sent events). If the connection breaks, the stream continues at the next node,
+after the last event that had an ``id``.
+
+Rules: the id of a revision's last event is ``N``, the ids of earlier ones are ``N.k``. The events of one
+revision are delivered together, once the last one has arrived, and the stream resumes after the last group
+that was delivered. So there are no duplicates, and no partial revisions.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Mapping
+from contextlib import aclosing, closing
+from dataclasses import dataclass
+from typing import Any, NamedTuple
+
+from raftkv.client.encoding import json_object
+from raftkv.client.errors import BadAnswer, Unreachable, error_from
+from raftkv.client.http.attempts import Attempt
+from raftkv.client.http.caller import Caller
+from raftkv.client.http.connections import Response
+from raftkv.client.requests import Query, Request
+from raftkv.errors import RaftkvError
+
+# A restored cluster has always compacted this, so the client reads everything again.
+_BEFORE_ALL = "0"
+_STALL_S = 30.0  # without any data, heartbeats included: then another node is used
+_PAUSES_S = (0.0, 0.05, 0.1, 0.2, 0.5)
+
+
+@dataclass(frozen=True, slots=True)
+class ServerEvent:
+    """One event. ``id``: the stream can resume after it; None: it can't."""
+
+    name: str
+    data: Mapping[str, Any]
+    id: str | None = None
+
+
+@dataclass(frozen=True, slots=True)
+class EventGroup:
+    """The events up to an id; "" if the stream has none."""
+
+    id: str
+    events: tuple[ServerEvent, ...]
+
+
+class _Opened(NamedTuple):
+    """A stream that begins after the event ``last_id`` of ``cluster``; None: as its query says."""
+
+    endpoint: str
+    response: Response
+    cluster: str
+    last_id: str | None
+
+
+async def follow(
+    caller: Caller,
+    path: str,
+    query: Query = (),
+    *,
+    start: Query = (),
+    has_ids: bool = True,
+    patience_s: float = float("inf"),
+    on_moved: Callable[[str], None] = lambda reason: None,
+) -> AsyncGenerator[EventGroup]:
+    """Endless. ``start``: a part of the query that is sent until there is an id to resume from. ``has_ids``
+    False: each event is a complete state, and is left out if it equals the one before.
+
+    Raises ``RaftkvError`` for an error that every node would return, and for an event ``compacted``. Raises
+    the same if the cluster was restored, because old ids mean nothing there. Also raises it if no node
+    accepts the request within the client's timeout, or later within ``patience_s``. ``on_moved`` is called
+    with the reason when the stream moves to another node.
+    """
+    last_id: str | None = None
+    cluster = caller.cluster.id  # that ``start`` and ``last_id`` are of
+
+    async def begin(attempt: Attempt) -> _Opened | RaftkvError:
+        request, asked_for, after = attempt.request, caller.cluster.id, last_id
+        if cluster and cluster != asked_for and has_ids and (start or after is not None):
+            after = _BEFORE_ALL
+        if after is None:
+            request = request._replace(query=(*request.query, *start))
+        else:
+            request = request._replace(headers={**request.headers, "Last-Event-ID": after})
+        head_s = min(attempt.limit_s, _STALL_S)
+        try:
+            response = await caller.open(attempt.endpoint, request, head_s=head_s, stall_s=_STALL_S)
+        except RaftkvError as error:
+            # An internal error of this node: another one may do it.
+            return Unreachable(error.detail) if error.status == RaftkvError.status else error
+        # NB: another request may have followed a restored cluster during this one.
+        return _Opened(attempt.endpoint, response, asked_for or caller.cluster.id, after)
+
+    request = Request("GET", path, query, {"Accept": "text/event-stream"})
+    breaks = 0  # since the last event
+    state: tuple[ServerEvent, ...] = ()  # the last one that was delivered, if there are no ids
+    while True:
+        endpoint, response, cluster, last_id = await caller.first_success(
+            request, caller.timeout_s, begin, discard=lambda late: late.response.close()
+        )
+        reason = "the connection ended"
+        try:
+            with closing(response):
+                async with aclosing(_parsed(response, has_ids=has_ids)) as groups:
+                    async for group in groups:
+                        _raise_if_compacted(group)
+                        breaks, last_id = 0, group.id or last_id
+                        reason = str(group.events[-1].data.get("end", reason))
+                        if has_ids or group.events[-1].name == "progress":
+                            yield group
+                        elif group.events != state:  # each connection begins with the current state
+                            state = group.events
+                            yield group
+        except Unreachable as error:
+            reason = error.detail
+        on_moved(reason)
+        request = request._replace(wait_s=max(0.0, patience_s - caller.timeout_s))
+        endpoints = caller.discovery.endpoints_for(request)
+        endpoints.leave(endpoint)
+        caller.discovery.refresh()
+        await asyncio.sleep(_PAUSES_S[min(breaks // len(endpoints), len(_PAUSES_S) - 1)])
+        breaks += 1
+
+
+def _raise_if_compacted(group: EventGroup) -> None:
+    for event in group.events:
+        if event.name == "compacted":
+            oldest = event.data.get("oldest")
+            document = {
+                "code": "compacted",
+                "detail": f"the changes were compacted: revision {oldest} is the oldest that can be read",
+                **event.data,
+            }
+            raise error_from(document, 410, "a node")
+
+
+async def _parsed(response: Response, *, has_ids: bool) -> AsyncGenerator[EventGroup]:
+    """The events, by the rules of the HTML standard, as far as nodes use them."""
+    name, data, last_id, own_id = "message", list[bytes](), "", None
+    gathered: list[ServerEvent] = []
+    is_last = not has_ids  # in its revision
+    async for line in _lines(response):
+        if not line:
+            if data:
+                document = json_object(b"\n".join(data))
+                if document is None:
+                    raise BadAnswer(f"an event without a JSON object: {data[0][:100]!r}")
+                gathered.append(ServerEvent(name, document, own_id))
+                if is_last or name == "compacted":
+                    yield EventGroup(last_id, tuple(gathered))
+                    gathered.clear()
+            name, data, is_last, own_id = "message", [], not has_ids, None
+            continue
+        label, _, value = line.partition(b":")
+        value = value.removeprefix(b" ")
+        match label:
+            case b"event":
+                name = value.decode()
+            case b"data":
+                data.append(value)
+            case b"id":
+                last_id = own_id = value.decode()
+                is_last = b"." not in value
+            case _:  # a comment, or a field of later releases
+                pass
+
+
+async def _lines(response: Response) -> AsyncIterator[bytes]:
+    """Lines of any length, without their line ends."""
+    rest: list[bytes] = []
+    async for chunk in response.pieces:
+        *complete, last = chunk.split(b"\n")
+        for line in complete:
+            yield (b"".join((*rest, line)) if rest else line).removesuffix(b"\r")
+            rest.clear()
+        if last:
+            rest.append(last)

@@ -1,0 +1,103 @@
+"""TLS settings of a client: the CA that it trusts, and the certificate that it shows to nodes."""
+
+from __future__ import annotations
+
+import os
+import ssl
+from collections.abc import Callable
+from typing import NamedTuple
+
+from raftkv.base.tls_contexts import new_context
+from raftkv.client.http.credentials import Stamp, stamp_of
+from raftkv.errors import BadRequest
+
+CA_VARIABLE = "RAFTKV_CA"
+CERT_VARIABLE = "RAFTKV_CERT"
+KEY_VARIABLE = "RAFTKV_CERT_KEY"
+_NOT_VALID_NOW = (9, 10)  # OpenSSL's X509_V_ERR_CERT_NOT_YET_VALID and _HAS_EXPIRED
+
+File = str | os.PathLike[str]
+CurrentContext = Callable[[], ssl.SSLContext]
+"""Returns the same context until the certificates are replaced."""
+
+
+class TlsSettings(NamedTuple):
+    """Files in PEM format, "" for none. Without a ``ca``, the system's CAs are trusted."""
+
+    ca: str = ""
+    cert: str = ""
+    key: str = ""  # "": in ``cert``
+
+    @classmethod
+    def of(cls, ca: File | None = None, cert: File | None = None, key: File | None = None) -> TlsSettings:
+        """None: as in the environment. Raises ``ValueError``."""
+        if key is not None and cert is None:
+            raise ValueError("key is the private key of cert: give both")
+        get = os.environ.get
+        ca = get(CA_VARIABLE, "") if ca is None else ca
+        if cert is None:
+            cert, key = get(CERT_VARIABLE, ""), get(KEY_VARIABLE, "")
+        return cls(*(os.fspath(each) for each in (ca, cert, key or "")))
+
+
+class Tls:
+    """Creates the TLS context, and another one when the files have changed: certificates are replaced while
+    programs run.
+    """
+
+    def __init__(self, settings: TlsSettings) -> None:
+        self._settings = settings
+        self._context: ssl.SSLContext | None = None
+        self._stamp: list[Stamp] = []
+
+    def context(self) -> ssl.SSLContext:
+        """Raises ``BadRequest`` if a file can't be used."""
+        try:
+            stamp = [stamp_of(name) for name in self._settings if name]
+            if self._context is None or stamp != self._stamp:
+                self._context, self._stamp = self._load(), stamp
+        except OSError as error:  # which ssl.SSLError is, too
+            if self._context is not None:  # they are being replaced
+                return self._context
+            names = ", ".join(filter(None, self._settings))
+            raise BadRequest(f"can't use the TLS files {names}: {_why_not_loaded(error)}") from None
+        return self._context
+
+    def _load(self) -> ssl.SSLContext:
+        ca, cert, key = self._settings
+        context = new_context(ssl.SSLContext, ca)
+        if cert:
+            context.load_cert_chain(cert, key or None, _no_password)
+        return context
+
+
+def _why_not_loaded(error: OSError) -> str:
+    if not isinstance(error, ssl.SSLError):
+        return error.strerror or str(error)
+    match error.reason:
+        case "KEY_VALUES_MISMATCH":
+            return "the private key isn't that of the certificate"
+        case "NO_CERTIFICATE_OR_CRL_FOUND":
+            return "the CA's file has no certificate in PEM format"
+        case _:  # OpenSSL gives no reason if it doesn't find what it needs
+            return (
+                "the certificate or its private key is missing, or isn't in PEM format. Give the key with "
+                "--cert-key, or key= in Python"
+            )
+
+
+def _no_password() -> str:
+    """Otherwise OpenSSL would ask at the terminal."""
+    raise BadRequest("the private key is encrypted: store it without a password")
+
+
+def why_no_tls(error: ssl.SSLError) -> str:
+    """Why a connection with TLS could not be made."""
+    if isinstance(error, ssl.SSLCertVerificationError):
+        advice = ". To trust its CA, use --ca, or ca= in Python"
+        if "mismatch" in error.verify_message:
+            advice = ""
+        elif error.verify_code in _NOT_VALID_NOW:
+            advice = ". Check the dates of the certificate and its CAs, and this machine's clock"
+        return f"the node's certificate is rejected: {error.verify_message}{advice}"
+    return f"no TLS connection: {(error.reason or str(error)).lower().replace('_', ' ')}"

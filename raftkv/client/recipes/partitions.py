@@ -1,0 +1,310 @@
+"""Partitions: a fixed number of shares of some work, divided among the processes that take part.
+
+Each worker has a registration, attached to its lease. Whichever worker first sees that the table doesn't
+match the live workers corrects it, so that as few partitions as possible move (``kv/store/ring.py``). Rules:
+
+- To own a partition is to have created its key. This fails while the key exists: until the former owner has
+  deleted it, or its lease has expired. So the table only says who is to own a partition, and a worker may use
+  an old one without harm.
+- The first worker sets the number of partitions. Others can only register with the same number.
+- A worker decides only between two steps of its loop, by comparing the keys with what it owns. So an
+  interrupted step loses nothing: the next one finds the same keys.
+- A worker that can't renew its lease is told that its partitions are lost while a third of the TTL is left.
+  So it can finish before others own them. If the lease is renewed after all, it gains them again.
+
+For the keys, see ``partition_table``.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import time
+from collections.abc import AsyncGenerator
+from contextlib import suppress
+
+from raftkv.base.durations import Duration, limit
+from raftkv.client.calls.kv import KvCalls
+from raftkv.client.calls.leases import KeptLease, LeaseCalls, starting
+from raftkv.client.encoding import Data, Key, data_bytes, key_bytes
+from raftkv.client.errors import LeaseLost
+from raftkv.client.http.caller import Caller, Calls
+from raftkv.client.operations import (
+    Compare,
+    CreateRevision,
+    Delete,
+    Get,
+    ModRevision,
+    Put,
+    Txn,
+    Value,
+    absent,
+)
+from raftkv.client.recipes.locks import this_process
+from raftkv.client.recipes.partition_table import PartitionTable, prefix_of
+from raftkv.client.recipes.view import TEMPORARY_STATUS, View
+from raftkv.client.results import Holder, Item, PartitionChange, TxnResult
+from raftkv.client.tasks import Background
+from raftkv.errors import BadRequest, ConditionFailed, NoSuchLease, RaftkvError
+from raftkv.kv.store.ring import shard_of, spread
+
+MAX_PARTITIONS = 1024
+_PAUSE_S = 0.2
+_TIME_TO_FINISH = 1 / 3  # of the TTL
+_NEVER = float("inf")
+
+
+class PartitionCalls(Calls):
+    def partitions(
+        self, name: str, count: int, *, ttl: Duration = 10.0, value: Data | None = None
+    ) -> Partitions:
+        """Take part in the work ``name``, which is divided into ``count`` partitions, by ``async with``. All
+        workers must use the same ``count``, at most 1,024. For ``ttl`` and ``value``, see ``Partitions``.
+        """
+        return Partitions(self._caller, name, count, ttl=ttl, value=value)
+
+    async def partition_table(self, name: str) -> PartitionTable:
+        """The workers and owners of the partitions ``name`` now, also for processes that don't take part."""
+        items = KvCalls(self._caller).scan(prefix_of(name))
+        return PartitionTable(name, {item.key: item async for item in items})
+
+
+class Partitions(Background):
+    """The partitions that this process owns. Use it in one loop, which is either::
+
+        async for change in partitions.changes():  # for work that goes on between the changes
+            ...                                    # finish the work on change.lost, begin it on change.gained
+
+        async for owned in partitions.rounds():    # for work that is done within the loop
+            ...
+
+    No partition is given to another worker while the loop's body runs, unless the lease expires: then
+    ``owned`` is empty. So the body should not take long.
+
+    Pitfall: a process that was paused may believe that it still owns its partitions. Use ``held``, or pass
+    the fencing tokens to whatever the work changes, as with locks.
+    """
+
+    def __init__(
+        self, caller: Caller, name: str, count: int, *, ttl: Duration, value: Data | None = None
+    ) -> None:
+        """``ttl``: if this process dies, others can have its partitions after this time. ``value``: shown to
+        other clients, such as an address; None: host and process id.
+        """
+        if not 1 <= count <= MAX_PARTITIONS:
+            raise ValueError(f"the number of partitions must be from 1 to {MAX_PARTITIONS}, got {count}")
+        self.name = name
+        self.count = count
+        self._caller = caller
+        self._kv = KvCalls(caller)
+        self._ttl = ttl
+        self._value = this_process() if value is None else data_bytes(value)
+        self._view = View(caller, prefix_of(name))
+        self._table = PartitionTable(name, self._view)
+        self._kept: KeptLease | None = None
+        self._owned: dict[int, int] = {}
+        self._ending: frozenset[int] = frozenset()  # owned until the next step
+
+    @property
+    def owned(self) -> dict[int, int]:
+        """The partitions that this process owns, with their fencing tokens. The token of a partition grows
+        with every new owner.
+        """
+        return {} if self._kept is None or self._kept.lost else dict(self._owned)
+
+    def partition_of(self, key: Key) -> int:
+        """The partition that ``key`` belongs to: always the same, from 0 to ``count`` - 1. Keys with the same
+        ``{tag}`` belong to the same one.
+        """
+        return shard_of(key_bytes(key), self.count)
+
+    def owner_of(self, key: Key) -> Holder | None:
+        """The worker that owns the partition of ``key``, and its ``value``, as far as this process knows."""
+        return self._table.owner(self.partition_of(key))
+
+    def held(self, partition: int) -> Compare:
+        """A condition for ``when`` of a transaction: the transaction is applied only while this process owns
+        the partition, according to the cluster. Raises ``LeaseLost`` if it doesn't.
+        """
+        token = self.owned.get(partition)
+        if token is None:
+            raise LeaseLost(f"this process doesn't own partition {partition} of {self.name!r}")
+        return CreateRevision(self._table.owned_key(partition)) == token
+
+    async def changes(self) -> AsyncGenerator[PartitionChange]:
+        """What this process gains and loses. Endless. The lost partitions are given to others when the loop
+        continues, so finish the work on them first.
+        """
+        while True:
+            change = await self.changed()
+            if change is not None:
+                yield change
+
+    async def rounds(self, pause: Duration = 1.0) -> AsyncGenerator[dict[int, int]]:
+        """The owned partitions and their fencing tokens: now, and again after each change, or after
+        ``pause``. Endless.
+        """
+        while True:
+            yield await self.round(pause)
+
+    async def round(self, pause: Duration = 1.0) -> dict[int, int]:
+        """One step of ``rounds``."""
+        change = await self.changed(pause)
+        while change is not None:  # nothing is in use now, so all changes can be made at once
+            change = await self.changed(0)
+        return self.owned
+
+    async def changed(self, timeout: Duration | None = None) -> PartitionChange | None:
+        """One step of ``changes``: give up what the last step has returned as lost, and wait for the next
+        change. Returns None if there is none within ``timeout``.
+
+        Raises ``BadRequest`` if other workers use another number of partitions, and errors that don't go away
+        by themselves. Without a majority of nodes, it waits.
+        """
+        wait_s = limit(timeout)
+        deadline = _NEVER if wait_s is None else time.monotonic() + wait_s
+        self._owned = {number: token for number, token in self._owned.items() if number not in self._ending}
+        self._ending = frozenset()
+        while True:
+            seen = self._view.revision
+            try:
+                change = await self._step()
+            except RaftkvError as error:
+                if error.status < TEMPORARY_STATUS and not isinstance(error, NoSuchLease):
+                    raise
+                await asyncio.sleep(max(0.0, min(_PAUSE_S, deadline - time.monotonic())))
+            else:
+                if change is not None:
+                    return change
+                await self._reached(seen + 1, deadline)
+            if time.monotonic() >= deadline:
+                return None
+
+    async def start(self) -> None:
+        """Join the workers. Raises the errors of ``changed``, and others if there is no majority."""
+        await self._join()
+        try:
+            await self._view.start()
+        except BaseException:
+            await asyncio.shield(self.stop())
+            raise
+
+    async def stop(self) -> None:
+        """Give all partitions to the other workers. If no node responds, they get them after ``ttl``."""
+        self._owned = {}
+        await self._view.stop()
+        kept, self._kept = self._kept, None
+        if kept is not None:
+            await kept.stop()
+
+    @property
+    def _me(self) -> str | None:
+        """This worker's id. None: it must join again."""
+        me = None if self._kept is None or self._kept.lost else str(self._kept.id)
+        return me if me in self._table.workers else None
+
+    def _assigned(self) -> list[str]:
+        """For each partition, the worker that is to own it; "": none yet."""
+        assigned = self._table.assigned
+        return assigned if len(assigned) == self.count else [""] * self.count
+
+    @property
+    def _safe_until(self) -> float:
+        """When this worker must begin to finish, unless the lease is renewed before."""
+        kept = self._kept
+        return -_NEVER if kept is None else kept.valid_until - kept.ttl_s * _TIME_TO_FINISH
+
+    async def _reached(self, revision: int, deadline: float = _NEVER) -> None:
+        """Wait until the view has reached ``revision``, the deadline, or the next time that matters to the
+        lease.
+        """
+        now = time.monotonic()
+        until = self._safe_until
+        if until <= now and self._kept is not None:
+            until = self._kept.valid_until
+        with suppress(TimeoutError):
+            await self._view.wait_for(revision, max(0.0, min(until, deadline) - now))
+
+    async def _step(self) -> PartitionChange | None:
+        """The next change to tell. None: it depends on others."""
+        while True:
+            me, left_s = self._me, self._safe_until - time.monotonic()
+            change = self._difference(me if left_s > 0 else None)
+            if change is not None:
+                self._owned, self._ending = self._owned | change.gained, change.lost
+                return change
+            written: int | None = None
+            # NB: ``me`` is from before the comparison, so a worker that joins again owns nothing.
+            if me is None:
+                written = await self._join()
+            elif left_s > 0:
+                written = await self._write(me, min(left_s, self._caller.timeout_s))
+            if written is None:
+                return None
+            await self._reached(written)
+
+    def _difference(self, me: str | None) -> PartitionChange | None:
+        """Between what was told, and what the worker ``me`` owns according to the keys and is to keep."""
+        assigned = [] if me is None else self._assigned()
+        mine = {
+            number: holder.fencing_token
+            for number, holder in self._table.owners.items()
+            if me is not None and str(holder.lease) == me == assigned[number]
+        }
+        lost = frozenset(number for number, token in self._owned.items() if mine.get(number) != token)
+        gained = {number: token for number, token in mine.items() if number not in self._owned}
+        return PartitionChange(gained, lost) if gained or lost else None
+
+    async def _write(self, me: str, timeout_s: float) -> int | None:
+        """Write what is up to this worker. Returns the revision; None: there was nothing to write, or another
+        worker has changed the keys in the meantime.
+        """
+        assigned, revision = self._assigned(), self._table.revision
+        fitting = spread(assigned, list(self._table.workers))
+        if fitting != assigned:
+            table = json.dumps([int(worker) for worker in fitting], separators=(",", ":"))
+            try:
+                put = await self._kv.put(self._table.key, table, if_revision=revision, timeout=timeout_s)
+            except ConditionFailed:
+                return None
+            return put.revision
+        changes = self._exchange(me, assigned)
+        results = (await self._kv.batch(changes, timeout=timeout_s)).results if changes else ()
+        done = [each.revision for each in results if isinstance(each, TxnResult) and each.succeeded]
+        return max(done, default=None)
+
+    async def _join(self) -> int:
+        """Register as a new worker, which owns nothing yet. Raises ``BadRequest``."""
+        if self._kept is not None:
+            await self._kept.stop()
+        table, count = self._table, str(self.count)
+        kept = KeptLease(LeaseCalls(self._caller), self._ttl, table.key)
+        async with starting(kept):
+            register = Put(table.worker_key(kept.id), self._value, lease=kept.id)
+            as_first = Txn((CreateRevision(*table.worker_range) == 0,), (Put(table.count_key, count),))
+            if_equal = Txn((Value(table.count_key) == count,), (register,), (Get(table.count_key),))
+            joined = await self._kv.commit(Txn(then=(as_first, if_equal)))
+            _, registered = joined.results
+            assert isinstance(registered, TxnResult)
+            if not registered.succeeded:
+                (theirs,) = registered.results
+                used = theirs.text if isinstance(theirs, Item) else "another number of"
+                raise BadRequest(
+                    f"{self.name!r} is divided into {used} partitions, not {count}. To change the "
+                    "number, stop all workers first. A worker that was killed counts until its TTL is over"
+                )
+        self._kept = kept
+        return joined.revision
+
+    def _exchange(self, me: str, assigned: list[str]) -> list[Txn]:
+        """Give up the partitions that are assigned to others, and take those that are free."""
+        owners, changes = self._table.owners, list[Txn]()
+        for number, worker in enumerate(assigned):
+            key, owner = self._table.owned_key(number), owners.get(number)
+            if owner is None and worker == me:
+                # The table may have changed. Without this condition, the partition would move twice.
+                when = (absent(key), ModRevision(self._table.key) == self._table.revision)
+                changes.append(Txn(when, (Put(key, b"", lease=int(me)),)))
+            elif owner is not None and str(owner.lease) == me != worker:
+                changes.append(Txn((CreateRevision(key) == owner.fencing_token,), (Delete(key),)))
+        return changes

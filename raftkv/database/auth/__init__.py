@@ -1,0 +1,1 @@
+"""Access control: users, roles, tokens, sessions and permissions."""

@@ -1,0 +1,380 @@
+"""Users, roles and tokens: rows under a reserved prefix, which only this module reads and writes. So they are
+replicated, and part of snapshots and backups.
+
+Each change also writes the row ``CHANGED``. So one revision tells whether permissions that were read before
+are still valid, on any node and after a restore.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from hashlib import sha256
+from itertools import starmap
+from secrets import token_hex, token_urlsafe
+from typing import TYPE_CHECKING, Any
+
+import msgpack
+
+from raftkv.database.auth.account_rows import Role, Token, User, check_name, role_of, token_of, user_of
+from raftkv.database.auth.permissions import ADMINISTRATOR, NOTHING, Access, Permission
+from raftkv.database.auth.usage import Usage
+from raftkv.database.large_requests import TimeSlice
+from raftkv.errors import BadRequest, NoQuorum, NotFound, TooCostly
+from raftkv.kv.commands.commands import (
+    Compare,
+    Relation,
+    Target,
+    encode_delete,
+    encode_delete_range,
+    encode_increment,
+    encode_put,
+    encode_txn,
+)
+from raftkv.kv.commands.cost import MAX_DELETED
+from raftkv.kv.commands.results import TxnResult
+from raftkv.kv.store.row import ACCOUNTS, item_of
+from raftkv.kv.store.store import Store, prefix_end
+from raftkv.kv.store.watch import Hub
+
+if TYPE_CHECKING:
+    from raftkv.database.database import Database
+
+USER, ROLE, TOKEN = ACCOUNTS + b"user/", ACCOUNTS + b"role/", ACCOUNTS + b"token/"
+REQUIRED = ACCOUNTS + b"required"  # exists if all nodes must authenticate clients
+CHANGED = ACCOUNTS + b"changed"
+CHANGES = ACCOUNTS + b"changes"  # their number
+
+MAX_ROLE_PERMISSIONS = 1_000
+MAX_USER_PERMISSIONS = 3_000  # in all roles. They are merged at the user's first request after any change
+_MAX_SPREAD_S = 2.0
+_USERS_AT_ONCE = 100  # are changed by one command, within the work budget
+_LOOK_S = 0.05  # nodes report four times a second what they have applied
+
+ROOT = "root"  # the user with the token of ``--root-token-file``; in etcd's API, also a password and a role
+
+
+class Accounts:
+    """The users, roles and tokens of a ``Database``. Reads show this node's state: see ``Database.refresh``.
+    Writes raise as ``Database.execute``.
+    """
+
+    def __init__(self, database: Database, store: Store, hub: Hub, root_tokens: Sequence[str]) -> None:
+        """``root_tokens``: of a node that requires credentials from its first request."""
+        self.required = True  # whether clients must authenticate, as far as this node knows
+        self.is_open = False  # whether they needn't, for certain
+        self.version = 0  # changes with every change
+        self._is_settled = False
+        self._database = database
+        self._store = store
+        self._hub = hub
+        self._access: dict[str, Access] = {}  # by user
+        self._usage: dict[str, Usage] = {}
+        hub.note(CHANGED, self._renew)
+        self.set_root_tokens(root_tokens)
+
+    def set_root_tokens(self, tokens: Sequence[str]) -> None:
+        """Accept these from now on. The sessions and watches of the former ones end."""
+        self.root_digests = [_digest(token) for token in tokens]
+        self._renew()
+
+    def _renew(self) -> None:
+        """Something has changed."""
+        self.version += 1
+        self._access.clear()
+        self.required = bool(self.root_digests) or self._store.row(REQUIRED) is not None
+        self.is_open = self._is_settled and not self.required
+        self._hub.beat()  # watches check their permissions
+
+    def settles(self) -> bool:
+        """Whether this node has applied what was committed when it started. Before, it can't know that
+        clients needn't authenticate. Updates ``is_open``.
+        """
+        self._is_settled = self._is_settled or self._database.service.staleness_ms() is not None
+        self.is_open = self._is_settled and not self.required
+        return self._is_settled
+
+    async def settle(self, deadline: float) -> None:
+        """Return once it ``settles``. Raises as ``Service.barrier``."""
+        if not self.settles():
+            await self.catch_up(deadline)
+
+    async def catch_up(self, deadline: float) -> None:
+        """Return once this node knows all changes before the call. Raises as ``Service.barrier``."""
+        try:
+            await self._database.service.barrier(deadline)
+        except NoQuorum as error:
+            if not self.settles():
+                error.detail += ". This node has just started, and serves its data once it reaches a leader"
+            raise
+        self._is_settled = True
+        self.settles()
+
+    def are_known(self, *, for_write: bool) -> bool:
+        """Whether this node knows them well enough to check credentials: as they were when it started; for a
+        write, as they were seconds ago. Otherwise a deleted token could write through a node that was cut off
+        or restarted, while it catches up.
+        """
+        if not for_write:
+            return self.settles()
+        staleness_ms = self._database.service.staleness_ms()
+        return staleness_ms is not None and staleness_ms <= _MAX_SPREAD_S * 1000
+
+    # -- reading -------------------------------------------------------------------------------------------
+
+    @property
+    def changes(self) -> int:
+        """How many there were. As in etcd, beginning to require credentials doesn't count."""
+        item = self._store.get(CHANGES)
+        return 0 if item is None else int(item.value)
+
+    def user(self, name: str) -> User | None:
+        row = self._fields(USER, name)
+        return None if row is None else user_of(name, row)
+
+    def role(self, name: str) -> Role | None:
+        row = self._fields(ROLE, name)
+        return None if row is None else role_of(name, row)
+
+    def token(self, token_id: str) -> Token | None:
+        row = self._fields(TOKEN, token_id)
+        return None if row is None else token_of(token_id, row)
+
+    def users(self) -> Iterator[User]:
+        """As they are now, however long the iteration takes. So are ``roles`` and ``tokens``."""
+        return starmap(user_of, self._all(USER))
+
+    def roles(self) -> Iterator[Role]:
+        return starmap(role_of, self._all(ROLE))
+
+    def tokens(self) -> Iterator[Token]:
+        return starmap(token_of, self._all(TOKEN))
+
+    def access(self, user: str) -> Access:
+        """What the user's roles permit."""
+        found = self._access.get(user)
+        if found is None:
+            known = self.user(user)
+            roles = [role for name in (known.roles if known else ()) if (role := self.role(name))]
+            permissions = [permission for role in roles for permission in role.permissions]
+            found = Access(permissions) if roles else NOTHING
+            # As in etcd, the role root needn't be created.
+            if known and (user == ROOT or (ROOT in known.roles and self.role(ROOT) is None)):
+                found = ADMINISTRATOR
+            self._access[user] = found
+        return found
+
+    def usage(self, user: str) -> Usage | None:
+        """How much the user uses this node; None: without limits, it isn't counted."""
+        known = self.user(user)
+        if known is None or not any(known.limits):
+            self._usage.pop(user, None)
+            return None
+        usage = self._usage.setdefault(user, Usage())
+        usage.limits = known.limits
+        return usage
+
+    def _fields(self, kind: bytes, name: str) -> dict[str, Any] | None:
+        item = self._store.get(kind + name.encode("utf-8", "surrogatepass"))
+        return None if item is None else msgpack.unpackb(item.value)
+
+    def _all(self, kind: bytes) -> Iterable[tuple[str, dict[str, Any]]]:
+        rows = list(self._store.rows(kind, prefix_end(kind)))
+        return ((key[len(kind) :].decode(), msgpack.unpackb(item_of(row).value)) for key, row in rows)
+
+    # -- writing -------------------------------------------------------------------------------------------
+
+    async def put_user(
+        self,
+        name: str,
+        *,
+        roles: Sequence[str] | None,
+        password: str | None,
+        limits: Mapping[str, int] = {},
+        deadline: float,
+    ) -> bool:
+        """Create or change a user. ``password``: hashed; "": none. None: as before. ``limits``: the fields of
+        ``UserLimits`` that change. Returns whether the user is new. Raises ``NotFound`` for a role that
+        doesn't exist.
+        """
+
+        def changed(before: User | None) -> User:
+            if name == ROOT and before is None:
+                raise BadRequest(
+                    f"{ROOT} is the user with the token of --root-token-file: choose another name"
+                )
+            for role in roles or ():
+                if self.role(role) is None:
+                    raise NotFound(f"there is no role {role[:100]!r}")
+            user = before or User(name)
+            return User(
+                name,
+                user.roles if roles is None else tuple(roles),
+                user.password if password is None else password,
+                user.limits._replace(**limits),
+            )
+
+        return await self.update_user(name, changed, deadline=deadline)
+
+    async def update_user(
+        self, name: str, changed: Callable[[User | None], User], *, deadline: float
+    ) -> bool:
+        """Atomically replace a user by what ``changed`` makes of it. Returns whether the user is new. Raises
+        ``TooCostly`` if the user would have too many permissions.
+        """
+        check_name(name)
+        await self._database.service.barrier(deadline)
+        while True:
+            before = self.user(name)
+            _, roles, password, limits = user = changed(before)
+            compares = [self._unchanged(USER, name), *(self._unchanged(ROLE, role) for role in roles)]
+            if not set(roles).issubset(before.roles if before else ()):
+                await self._limit_permissions([user], {})
+            row = {"roles": sorted(set(roles)), "password": password, "limits": limits._asdict()}
+            if await self._change([_put(USER, name, row)], deadline, compares):
+                return before is None
+
+    async def put_role(self, name: str, permissions: Iterable[Permission], *, deadline: float) -> bool:
+        """Create or replace a role. Returns whether it is new."""
+        given = tuple(permissions)
+        return await self.update_role(name, lambda _: given, deadline=deadline)
+
+    async def update_role(
+        self, name: str, changed: Callable[[Role | None], Iterable[Permission]], *, deadline: float
+    ) -> bool:
+        """Like ``update_user``. ``changed`` returns the role's permissions."""
+        check_name(name)
+        await self._database.service.barrier(deadline)
+        while True:
+            before = self.role(name)
+            rows = [[sorted(map(str, actions)), start, end] for actions, start, end in changed(before)]
+            unchanged = self._unchanged(ROLE, name)
+            if len(rows) > len(before.permissions if before else ()):
+                if len(rows) > MAX_ROLE_PERMISSIONS:
+                    raise _too_many(f"role {name}", len(rows), MAX_ROLE_PERMISSIONS)
+                unchanged = self._all_unchanged()  # another role of a user may grow, too
+                users = await TimeSlice().collect(self.users())
+                await self._limit_permissions([u for u in users if name in u.roles], {name: len(rows)})
+            if await self._change([_put(ROLE, name, {"permissions": rows})], deadline, [unchanged]):
+                return before is None
+
+    async def _limit_permissions(self, users: Iterable[User], counts: dict[str, int]) -> None:
+        """Raises ``TooCostly`` if one of them has too many. ``counts``: of roles that are being changed."""
+        pace = TimeSlice()
+        for user in users:
+            for role in set(user.roles).difference(counts):
+                counts[role] = len((self._fields(ROLE, role) or {}).get("permissions", ()))
+                await pace.step()
+            if (count := sum(counts[role] for role in set(user.roles))) > MAX_USER_PERMISSIONS:
+                raise _too_many(f"user {user.name}", count, MAX_USER_PERMISSIONS)
+            await pace.step()
+
+    async def create_token(
+        self, user: str, *, ttl_s: float | None, description: str, deadline: float
+    ) -> tuple[Token, str]:
+        """A new token, and its text, which isn't stored. ``ttl_s`` None: it doesn't expire. Raises
+        ``NotFound``.
+        """
+        now_s, secret = int(time.time()), token_urlsafe(32)
+        expires_s = 0 if ttl_s is None else int(now_s + ttl_s) + 1
+        made = Token(f"{user}~{token_hex(6)}", _digest(secret), description, now_s, expires_s)
+        fields = made._asdict()
+        del fields["id"]
+        if not await self._change([_put(TOKEN, made.id, fields)], deadline, [_exists(USER, user)]):
+            raise NotFound(f"there is no user {user!r}")
+        return made, f"raftkv~{made.id}~{secret}"
+
+    async def delete_user(self, name: str, *, deadline: float) -> bool:
+        """Also deletes the user's tokens. Returns whether the user existed."""
+        tokens = TOKEN + name.encode() + b"~"
+        end = prefix_end(tokens)
+        await self._database.service.barrier(deadline)
+        while self._store.count(tokens, end) > MAX_DELETED:
+            await self._change([encode_delete_range(tokens, end, MAX_DELETED)], deadline)
+        return await self._delete(USER, name, deadline, encode_delete_range(tokens, end))
+
+    async def delete_role(self, name: str, *, deadline: float) -> bool:
+        """Also takes it from its users: a later one of this name isn't theirs. Returns whether it existed.
+        After an error, some of very many users may have lost it.
+        """
+        await self._database.service.barrier(deadline)
+        while self.role(name) is not None:
+            unchanged = self._all_unchanged()
+            found = await TimeSlice().collect(self._all(USER))
+            users = [(user, row) for user, row in found if name in row["roles"]]
+            users, others = users[:_USERS_AT_ONCE], users[_USERS_AT_ONCE:]
+            without = [
+                _put(USER, user, {**row, "roles": [role for role in row["roles"] if role != name]})
+                for user, row in users
+            ]
+            if others:
+                await self._change(without, deadline, [unchanged])
+            elif await self._change([encode_delete(ROLE + name.encode()), *without], deadline, [unchanged]):
+                return True
+        return False
+
+    async def delete_token(self, token_id: str, *, deadline: float) -> bool:
+        return await self._delete(TOKEN, token_id, deadline)
+
+    async def require_everywhere(self, deadline: float, *, required: bool = True) -> None:
+        """Whether all nodes authenticate clients. Those with a root token do in any case."""
+        await self._database.service.barrier(deadline)
+        if required is (self._store.row(REQUIRED) is None):
+            enable = [encode_put(REQUIRED, b""), encode_increment(CHANGES, -1)]
+            await self._change(enable if required else [encode_delete(REQUIRED)], deadline)
+
+    async def _delete(self, kind: bytes, name: str, deadline: float, *more: bytes) -> bool:
+        delete = encode_delete(kind + name.encode())
+        return await self._change([delete, *more], deadline, [_exists(kind, name)])
+
+    def _unchanged(self, kind: bytes, name: str) -> Compare:
+        if self._database.etcd.is_importing:  # changes take no revision then, but they are counted
+            if counted := self._store.get(CHANGES):
+                return Compare(CHANGES, Target.VALUE, Relation.EQUAL, counted.value)
+            kind, name = CHANGES, ""
+        key = kind + name.encode()
+        return Compare(key, Target.MOD_REVISION, Relation.EQUAL, self._store.mod_revision(key))
+
+    def _all_unchanged(self) -> Compare:
+        return self._unchanged(CHANGED, "")
+
+    async def _change(self, then: Sequence[bytes], deadline: float, compares: Sequence[Compare] = ()) -> bool:
+        """Whether ``compares`` held, and so ``then`` was done."""
+        command = encode_txn(compares, [*then, encode_increment(CHANGES, 1), encode_put(CHANGED, b"")], [])
+        result: TxnResult = await self._database.execute(command, deadline=deadline, feature="transactions")
+        if result.succeeded:
+            await self.reach_all(deadline)
+        return result.succeeded
+
+    async def reach_all(self, deadline: float) -> None:
+        """Return when all nodes that are connected to this one have applied what this one has. So a new token
+        can be used at any of them, and a deleted one at none. It waits for two seconds at most.
+        """
+        service, loop = self._database.service, asyncio.get_running_loop()
+        index, until_s = service.status().get("last_applied", 0), min(deadline, loop.time() + _MAX_SPREAD_S)
+        while any(
+            peer.connected and (peer.status or {}).get("last_applied", 0) < index for peer in service.peers()
+        ):
+            if loop.time() >= until_s:
+                return
+            await asyncio.sleep(_LOOK_S)
+
+
+def _too_many(whose: str, count: int, most: int) -> TooCostly:
+    return TooCostly(
+        f"{whose} would have {count} permissions, and at most {most} are allowed. Nothing was changed. "
+        "Grant a prefix instead of single keys"
+    )
+
+
+def _digest(secret: str) -> bytes:
+    return sha256(secret.encode()).digest()
+
+
+def _exists(kind: bytes, name: str) -> Compare:
+    return Compare(kind + name.encode(), Target.EXISTS, Relation.EQUAL, 1)
+
+
+def _put(kind: bytes, name: str, fields: dict[str, Any]) -> bytes:
+    return encode_put(kind + name.encode(), bytes(msgpack.packb(fields)))

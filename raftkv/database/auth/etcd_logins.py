@@ -1,0 +1,77 @@
+"""The tokens that etcd's clients get for a password. Every node accepts them, until they were unused there
+for an hour, or the password changes. Only their digests enter the log.
+
+Logins of a user that follow each other closely get the same token. So a user that logs in again and again,
+even one without permissions, neither fills the log nor pushes the tokens of others out of their table.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from hashlib import sha256
+from secrets import token_urlsafe
+from typing import TYPE_CHECKING, NamedTuple
+
+from raftkv.database.auth.sessions import Session
+from raftkv.kv.commands.etcd import EtcdStep, encode
+from raftkv.kv.machine.machine import KvMachine
+
+if TYPE_CHECKING:
+    from raftkv.database.database import Database
+
+PREFIX = "login."
+MAX_IDLE_MS = 3_600_000
+_SAME_TOKEN_S = 5.0  # NB: not for long. A node that lacks the token only learns of a new one
+
+
+class _Issued(NamedTuple):
+    token: str
+    password: bytes  # see ``Login``
+    at_s: float  # the event loop's time
+
+
+class EtcdLogins:
+    def __init__(self, database: Database, machine: KvMachine) -> None:
+        self._database = database
+        self._machine = machine
+        self._latest: dict[str, _Issued] = {}  # by user
+
+    async def create(self, session: Session, deadline: float) -> str:
+        """A token for a user whose password was just checked."""
+        _ = session.access  # NB: the password may have changed while it was being checked
+        user, password, now_s = session.user, self._password(session.user), asyncio.get_running_loop().time()
+        issued = self._latest.get(user)
+        if issued is None or issued.password != password or now_s - issued.at_s >= _SAME_TOKEN_S:
+            issued = self._latest[user] = _Issued(PREFIX + token_urlsafe(24), password, now_s)
+        if not self.use(issued.token):
+            command = encode([EtcdStep.LOGIN, _digest(issued.token), user, password])
+            await self._database.execute(command, deadline=deadline, feature="etcd")
+        return issued.token
+
+    def use(self, token: str) -> bool:
+        """Whether this node knows the token. If so, its hour begins again."""
+        logins, digest = self._machine.etcd.logins, _digest(token)
+        login, (now_ms, _) = logins.get(digest), self._database.service.cluster_time()
+        if login is None or now_ms - login.used_ms > MAX_IDLE_MS:
+            return False
+        login.used_ms = max(login.used_ms, now_ms)
+        logins.move_to_end(digest)
+        return True
+
+    def session(self, token: str) -> Session:
+        """Of a token that is in ``use``."""
+        login = self._machine.etcd.logins[_digest(token)]
+        return Session(
+            self._database.accounts,
+            login.user,
+            f"the password of {login.user}",
+            lambda: self._password(login.user) == login.password,
+        )
+
+    def _password(self, name: str) -> bytes:
+        user = self._database.accounts.user(name)
+        return b"" if user is None else _digest(user.password)
+
+
+def _digest(text: str) -> bytes:
+    return sha256(text.encode("utf-8", "surrogatepass")).digest()

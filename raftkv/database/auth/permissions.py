@@ -1,0 +1,126 @@
+"""What a user may do: actions on ranges of keys. Pure.
+
+Rules:
+
+- What isn't granted is denied.
+- A lock, an election or a service called NAME is governed by the permissions for the key NAME, and a range of
+  keys by those for all of it.
+- Other reserved keys, such as those of users and tokens, are for administrators only.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_right
+from collections.abc import Iterable, Iterator, Mapping
+from enum import StrEnum
+from typing import NamedTuple
+
+from raftkv.kv.store.claims import governing_keys
+from raftkv.kv.store.row import FIRST_KEY
+from raftkv.kv.store.store import prefix_end
+
+
+class Action(StrEnum):
+    READ = "read"
+    WRITE = "write"
+    WATCH = "watch"
+    ADMIN = "admin"  # everything, on all keys
+
+
+KEY_ACTIONS = (Action.READ, Action.WRITE, Action.WATCH)
+
+
+class Permission(NamedTuple):
+    """``actions`` on the keys from ``start`` to before ``end`` (None: to the last)."""
+
+    actions: frozenset[Action]
+    start: bytes = FIRST_KEY
+    end: bytes | None = None
+
+
+class KeySet:
+    """Ranges of keys, in order and without overlaps."""
+
+    __slots__ = ("_ends", "_starts")
+
+    def __init__(self, ranges: Iterable[tuple[bytes, bytes | None]]) -> None:
+        self._starts: list[bytes] = []
+        self._ends: list[bytes | None] = []
+        for start, end in sorted(ranges, key=lambda each: each[0]):
+            if end is not None and end <= start:
+                continue
+            if self._ends and ((last := self._ends[-1]) is None or start <= last):
+                self._ends[-1] = None if last is None or end is None else max(last, end)
+            else:
+                self._starts.append(start)
+                self._ends.append(end)
+
+    def __bool__(self) -> bool:
+        return bool(self._starts)
+
+    def __iter__(self) -> Iterator[tuple[bytes, bytes | None]]:
+        return zip(self._starts, self._ends, strict=True)
+
+    def __contains__(self, key: bytes) -> bool:
+        at = bisect_right(self._starts, key) - 1
+        return at >= 0 and ((end := self._ends[at]) is None or key < end)
+
+    def covers(self, start: bytes, end: bytes | None) -> bool:
+        """Whether it has all keys from ``start`` to before ``end`` (None: to the last)."""
+        at = bisect_right(self._starts, start) - 1
+        if at < 0:
+            return False
+        last = self._ends[at]
+        return last is None or (end is not None and start < last and end <= last)
+
+
+class Access:
+    """The permissions of all roles of a user."""
+
+    def __init__(self, permissions: Iterable[Permission] = (), *, has_role: bool = True) -> None:
+        permissions = tuple(permissions)
+        self.is_admin = any(Action.ADMIN in each.actions for each in permissions)
+        self.has_role = has_role  # without one, nothing is permitted
+        self._keys: Mapping[Action, KeySet] = {
+            action: KeySet((each.start, each.end) for each in permissions if action in each.actions)
+            for action in KEY_ACTIONS
+        }
+
+    def has_any(self, action: Action) -> bool:
+        """Whether ``action`` is permitted on any key."""
+        return self.is_admin or bool(self._keys[action])
+
+    def ranges(self, action: Action) -> Iterable[tuple[bytes, bytes | None]]:
+        """The keys on which ``action`` is permitted."""
+        return [(FIRST_KEY, None)] if self.is_admin else self._keys[action]
+
+    def permits_key(self, action: Action, key: bytes) -> bool:
+        if self.is_admin or (key and key[0] and key in self._keys[action]):
+            return True
+        return key[:1] == b"\0" and self.permits(action, key, key + b"\0")
+
+    def permits(self, action: Action, start: bytes, end: bytes | None) -> bool:
+        """Whether all keys from ``start`` to before ``end`` (None: to the last) are permitted."""
+        if self.is_admin:
+            return True
+        governing = governing_keys(start, end)
+        return governing is not None and self._keys[action].covers(*governing)
+
+
+ADMINISTRATOR = Access([Permission(frozenset({Action.ADMIN}))])
+NOTHING = Access(has_role=False)
+
+
+def permission_text(actions: Iterable[Action], start: bytes = FIRST_KEY, end: bytes | None = None) -> str:
+    """As the command line takes it: ``admin``, ``read,write:app/*``, ``read:key`` or ``read:a..b``."""
+    names = sorted(actions, key=list(Action).index)
+    if Action.ADMIN in names:
+        return Action.ADMIN
+    first, last = (b"" if key in (None, FIRST_KEY) else key for key in (start, end))
+    if end == start + b"\0":
+        keys = first
+    elif end == prefix_end(first):
+        keys = first + b"*"
+    else:
+        keys = first + b".." + last
+    return f"{','.join(names)}:{keys.decode('utf-8', 'backslashreplace')}"

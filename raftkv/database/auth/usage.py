@@ -1,0 +1,95 @@
+"""How much a user may use a node: requests per second, connections and watches.
+
+Each node counts for itself, and only for users who have limits. Every user also has only a share of what the
+node has room for: ``require_share``.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Hashable, Iterator
+from contextlib import contextmanager
+from typing import NamedTuple
+
+from raftkv.errors import UserLimit
+from raftkv.kv.store.fair_share import NO_USER, FairShares, share_used_up
+
+_SPARE_STREAMS = 8  # beyond the limit of watches
+
+
+def require_share(shares: FairShares, user: str, capacity: int, what: str) -> None:
+    """Raises ``UserLimit`` if ``user`` has its share of something that this node limits, such as "watches".
+    The caller checks the limit itself.
+    """
+    if user != NO_USER and not shares.admits(user, capacity):
+        raise UserLimit(f"{share_used_up(user, what)}: ask another node", retry_after_ms=1000)
+
+
+class UserLimits(NamedTuple):
+    """0: unlimited."""
+
+    requests_per_s: int = 0
+    connections: int = 0
+    watches: int = 0
+
+
+class Usage:
+    """Of one user, with all of its credentials. All methods raise ``UserLimit``."""
+
+    def __init__(self) -> None:
+        self.limits = UserLimits()
+        self._connections: set[Hashable] = set()
+        self._watches: set[Hashable] = set()
+        self._streams: dict[Hashable, set[Hashable]] = {}  # by kind
+        self._left = 0.0  # requests that may be sent at once: as many as in a second
+        self._at_s = float("-inf")
+
+    def request(self, connection: Hashable, now_s: float) -> None:
+        """The user sends a request on ``connection``. ``now_s``: the event loop's time."""
+        most = self.limits.connections
+        if most and connection not in self._connections and len(self._connections) >= most:
+            raise UserLimit(f"the user has {most} connections to this node, and may not have more")
+        rate = self.limits.requests_per_s
+        if rate:
+            self._left = min(rate, self._left + (now_s - self._at_s) * rate)
+            self._at_s = now_s
+            if self._left < 1:
+                wait_ms = max(1, round((1 - self._left) / rate * 1000))
+                raise UserLimit(f"the user may send {rate} requests per second", retry_after_ms=wait_ms)
+            self._left -= 1
+        self._connections.add(connection)
+
+    def disconnected(self, connection: Hashable) -> None:
+        self._connections.discard(connection)
+
+    def watch(self, watch: Hashable) -> None:
+        """The user begins to watch, until ``unwatch``."""
+        most = self.limits.watches
+        if most and len(self._watches) >= most:
+            raise UserLimit(f"the user has {most} watches on this node, and may not have more")
+        self._watches.add(watch)
+
+    @contextmanager
+    def watching(self) -> Iterator[None]:
+        """Within the block, the user watches something."""
+        watch = object()
+        self.watch(watch)
+        try:
+            yield
+        finally:
+            self.unwatch(watch)
+
+    def unwatch(self, watch: Hashable) -> None:
+        self._watches.discard(watch)
+
+    def maybe_open_stream(self, kind: Hashable, stream: Hashable) -> bool:
+        """Whether the user may begin a call of etcd's API that takes any time, until ``close_stream``. Each
+        ``kind`` has its own limit.
+        """
+        streams = self._streams.setdefault(kind, set())
+        if self.limits.watches and len(streams) >= self.limits.watches + _SPARE_STREAMS:
+            return False
+        streams.add(stream)
+        return True
+
+    def close_stream(self, kind: Hashable, stream: Hashable) -> None:
+        self._streams.get(kind, set()).discard(stream)

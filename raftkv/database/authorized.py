@@ -1,0 +1,305 @@
+"""The database as one user may use it: this page says which permission each operation needs.
+
+``UserDatabase`` has the operations of ``Database``, and nothing of its state. So an operation that isn't
+listed here fails, and ``tests/database/test_user_database.py`` names it.
+
+Checks use the state of this node at the time of the operation: for a read, that is after ``refresh``.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable
+from contextlib import ExitStack, nullcontext
+from dataclasses import replace
+from typing import Any
+
+from raftkv.database.auth.accounts import Accounts
+from raftkv.database.auth.needs import needs_of
+from raftkv.database.auth.permissions import Action
+from raftkv.database.auth.sessions import Session
+from raftkv.database.auth.usage import require_share
+from raftkv.database.authorized_node import UserService
+from raftkv.database.consistency import Consistency, Freshness
+from raftkv.database.database import Database
+from raftkv.database.etcd.operations import EtcdOperations
+from raftkv.database.listing import RangeView
+from raftkv.database.locks import QueueRequest, Queues, held
+from raftkv.database.reads import LeaseState, Statistics
+from raftkv.database.sharding.shard_admin import ShardAdmin
+from raftkv.database.sharding.shard_load import Load
+from raftkv.database.watching import Pulled, Watch
+from raftkv.errors import LockHeld
+from raftkv.kv.commands.commands import encode_put
+from raftkv.kv.commands.results import CompactResult, DeleteResult, LeaseResult, PutResult, RevokeResult
+from raftkv.kv.store.claims import Place, Places, Queue
+from raftkv.kv.store.fair_share import NO_USER
+from raftkv.kv.store.row import MAX_REVISION, Item
+
+READ, WRITE, WATCH = Action.READ, Action.WRITE, Action.WATCH
+
+
+class UserDatabase(Database):
+    """See ``Database``. Every operation raises ``PermissionDenied`` and ``Unauthenticated``, too."""
+
+    session: Session
+
+    def __init__(self, database: Database, session: Session) -> None:
+        # NB: doesn't call the superclass: see above.
+        self.session = session
+        self._all = database
+        self.sharding = database.sharding
+        self.service = UserService(database.service, session)
+        self.queues = UserQueues(database.queues, self)
+        self.etcd = EtcdOperations(self, database, database._machine)
+
+    # -- keys ----------------------------------------------------------------------------------------------
+
+    def put(
+        self, key: bytes, value: bytes, *, deadline: float, content_type: str | None = None, **options: Any
+    ) -> Awaitable[PutResult]:
+        self.session.require_key(WRITE, key)
+        if not options:  # NB: nearly always, and passing them on takes longer than the check
+            return self._all.put(key, value, deadline=deadline, content_type=content_type)
+        if lease := options.get("lease"):
+            self.sharding.require_command(encode_put(key, b"", lease=lease))
+            self._require_lease(WRITE, lease)
+        return self._all.put(
+            key, value, deadline=deadline, content_type=content_type, user=self.session.user, **options
+        )
+
+    def delete(self, key: bytes, **options: Any) -> Awaitable[DeleteResult]:
+        self.session.require_key(WRITE, key)
+        return self._all.delete(key, user=self.session.user, **options)
+
+    async def delete_range(self, start: bytes, end: bytes | None, **options: Any) -> DeleteResult:
+        self.session.require(WRITE, start, end)
+        return await self._all.delete_range(start, end, user=self.session.user, **options)
+
+    def authorize(self, command: bytes) -> None:
+        if self.session.access.is_admin:
+            return
+        needs = dict.fromkeys(needs_of(command))  # a lease has many keys
+        for action, start, end, lease in needs:
+            if action is Action.ADMIN:
+                self.session.require_admin()
+            elif not lease:
+                self.session.require(action, start, end)
+        if not self.session.access.has_any(READ):  # even a command without keys takes room in the log
+            self.session.require_any(WRITE)
+        if leases := [need for need in needs if need.lease]:
+            self.sharding.require_command(command)  # NB: only its group knows the keys of a lease
+            for need in leases:
+                self._require_lease(need.action, need.lease)
+
+    async def require_room(
+        self, adds_bytes: int, deadline: float, idempotency_key: str | None, user: str = NO_USER
+    ) -> None:
+        self.session.require_any(WRITE)
+        await self._all.require_room(adds_bytes, deadline, idempotency_key, self.session.user)
+
+    async def transact(self, command: bytes, **options: Any) -> Any:
+        self.authorize(command)
+        return await self._all.transact(command, user=self.session.user, **options)
+
+    async def execute(self, command: bytes, **options: Any) -> Any:
+        self.authorize(command)
+        return await self._all.execute(command, user=self.session.user, **options)
+
+    def item(self, key: bytes, revision: int = 0) -> Item | None:
+        self.session.require_key(READ, key)
+        return self._all.item(key, revision)
+
+    def view(self, start: bytes, end: bytes | None, revision: int = 0, *, partial: bool = False) -> RangeView:
+        self.session.require(READ, start, end)
+        return self._all.view(start, end, revision, partial=partial)
+
+    def watch(self, start: bytes, end: bytes | None, after: int | None = None) -> Watch:
+        return UserWatch(self._all, self.session, start, end, after)
+
+    async def wait_for_change(self, key: bytes, since: int, *, until: float) -> bool:
+        self.session.require_key(WATCH, key)
+        usage, shares = self.session.usage, self._all.watch_shares
+        with nullcontext() if usage is None else usage.watching(), shares.holding(self.session.user):
+            return await self._all.wait_for_change(key, since, until=until)
+
+    async def admit_moved(self, adds_bytes: int, deadline: float) -> None:
+        self.session.require_admin()
+        await self._all.admit_moved(adds_bytes, deadline)
+
+    async def compact(self, revision: int, **options: Any) -> CompactResult:
+        self.session.require_admin()
+        return await self._all.compact(revision, user=self.session.user, **options)
+
+    # -- leases: using one needs the permissions for all of its keys ---------------------------------------
+
+    async def grant_lease(self, ttl_ms: int, **options: Any) -> LeaseResult:
+        self.session.require_any(WRITE)
+        return await self._all.grant_lease(ttl_ms, user=self.session.user, **options)
+
+    async def renew_lease(self, lease: int, *, deadline: float) -> LeaseResult:
+        self._require_lease(WRITE, lease)
+        return await self._all.renew_lease(lease, deadline=deadline)
+
+    async def revoke_lease(self, lease: int, *, deadline: float, **options: Any) -> RevokeResult:
+        if not self.session.access.is_admin:
+            await self._all.service.barrier(deadline)  # this node may not know all of its keys yet
+        self._require_lease(WRITE, lease)
+        return await self._all.revoke_lease(lease, deadline=deadline, user=self.session.user, **options)
+
+    def lease(self, lease: int) -> LeaseState | None:
+        self._require_lease(READ, lease)
+        return self._all.lease(lease)
+
+    def leases(self, after: int, limit: int) -> list[LeaseState]:
+        self.session.require_any(READ)
+        return self._all.leases(after, limit)
+
+    def leased_keys(self, lease: int) -> list[bytes]:
+        self._require_lease(READ, lease)
+        return self._all.leased_keys(lease)
+
+    def _require_lease(self, action: Action, lease: int) -> None:
+        """``action`` on all keys of ``lease``, of which there are some thousands at most."""
+        database, session = self._all, self.session
+        session.require_any(action)
+        access, sharding = session.access, database.sharding
+        if access.is_admin:
+            return
+        sharding.require_lease(lease)  # NB: only its group knows its keys
+        shards = sharding.shards
+        is_elsewhere = shards is not None and shards.shard_of_lease(lease) is None and not sharding.is_home
+        keys = database.leased_keys(lease)
+        is_covered = keys and keys[0][0] and access.permits(action, keys[0], keys[-1] + b"\0")
+        if is_elsewhere or not (is_covered or all(access.permits_key(action, key) for key in keys)):
+            raise session.denied(f"{action} on all keys of lease {lease}")  # NB: without their names
+
+    # -- administration ------------------------------------------------------------------------------------
+
+    @property
+    def accounts(self) -> Accounts:
+        self.session.require_admin()
+        return self._all.accounts
+
+    @property
+    def shard_admin(self) -> ShardAdmin:
+        self.session.require_admin()
+        return self._all.shard_admin
+
+    async def shard_load(self) -> list[Load]:
+        self.session.require_role()
+        return await self._all.shard_load()
+
+    def statistics(self) -> Statistics:
+        self.session.require_role()
+        return self._all.statistics()
+
+    @property
+    def quota_bytes(self) -> float:
+        self.session.require_role()
+        return self._all.quota_bytes
+
+    def close_watches(self) -> None:
+        self.session.require_admin()
+        self._all.close_watches()
+
+    # -- open to every user: they show and change nothing --------------------------------------------------
+
+    @property
+    def revision(self) -> int:
+        return self._all.revision
+
+    def refresh(self, consistency: Consistency, deadline: float) -> Awaitable[Freshness]:
+        return self._all.refresh(consistency, deadline)
+
+    def check_watches(self, most: int) -> None:
+        self._all.check_watches(most)
+        require_share(self._all.watch_shares, self.session.user, most, "watches")
+
+    async def require_history(self, after: int, deadline: float) -> None:
+        await self._all.require_history(after, deadline)
+
+    def has_applied(self, idempotency_key: str | None, user: str = NO_USER) -> bool:
+        return self._all.has_applied(idempotency_key, self.session.user)
+
+
+class UserWatch(Watch):
+    """``pull`` and ``skip`` raise ``PermissionDenied`` once the permission is withdrawn. What is stored under
+    reserved keys, such as a service's instances, is read when it changes. So watching it needs ``read``, too.
+    """
+
+    __slots__ = ("_counted", "_usage")
+
+    def __init__(
+        self, database: Database, session: Session, start: bytes, end: bytes | None, after: int | None
+    ) -> None:
+        def check() -> None:
+            session.require(WATCH, start, end)
+            if start.startswith(b"\0"):
+                session.require(READ, start, end)
+
+        def pull(until: int = MAX_REVISION) -> Pulled:
+            check()
+            return unchecked_pull(until)
+
+        def skip() -> None:
+            check()
+            unchecked_skip()
+
+        check()
+        self._usage = session.usage
+        if self._usage is not None:
+            self._usage.watch(self)
+        super().__init__(database._hub, start, end, after)
+        self._counted = ExitStack()
+        self._counted.enter_context(database.watch_shares.holding(session.user))
+        unchecked_pull, unchecked_skip = self.pull, self.skip
+        self.pull, self.skip = pull, skip
+
+    def close(self) -> None:
+        super().close()
+        self._counted.close()
+        if self._usage is not None:
+            self._usage.unwatch(self)
+
+
+class UserQueues(Queues):
+    """Locks and elections. For one called NAME, the permissions for the key NAME count."""
+
+    def __init__(self, queues: Queues, database: UserDatabase) -> None:
+        self._all = queues
+        self._session = database.session
+        self._require_lease = database._require_lease
+        self._sharding = database.sharding
+
+    def places(self, queue: Queue) -> Places:
+        self._session.require_key(READ, queue.name)
+        return self._all.places(queue)
+
+    def require_room(self, service: Queue, key: bytes, value: bytes) -> None:
+        self._session.require_key(WRITE, service.name)
+        self._all.require_room(service, key, value)
+
+    async def acquire(self, queue: Queue, candidate: QueueRequest, **options: Any) -> Place:
+        self._session.require_key(WRITE, queue.name)
+        if candidate.lease:
+            self._sharding.require_command(encode_put(queue.name, b"", lease=candidate.lease))
+            self._require_lease(WRITE, candidate.lease)
+
+        def check() -> None:
+            self._session.require_key(WRITE, queue.name)
+
+        own = replace(candidate, user=self._session.user, check=check)
+        try:
+            return await self._all.acquire(queue, own, **options)
+        except LockHeld:
+            if self._session.access.permits_key(READ, queue.name):
+                raise
+            raise held(queue) from None  # not by whom
+
+    async def release(self, queue: Queue, **options: Any) -> DeleteResult:
+        self._session.require_key(WRITE, queue.name)
+        return await self._all.release(queue, user=self._session.user, **options)
+
+    async def proclaim(self, queue: Queue, lease: int, value: bytes, **options: Any) -> Place:
+        self._session.require_key(WRITE, queue.name)
+        return await self._all.proclaim(queue, lease, value, user=self._session.user, **options)

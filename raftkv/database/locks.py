@@ -1,0 +1,479 @@
+"""Locks and elections: queues whose first place holds the lock, or leads.
+
+Rules:
+
+- A place is a key attached to a lease (``kv/store/claims.py``). When a client dies, its place is deleted with
+  its lease, and the next one moves up, whether the node that it waits on is alive or not.
+- A lock is granted only after a majority has confirmed that its place still exists: the lease may have
+  expired meanwhile, and a node that lags behind wouldn't know.
+- Each waiter watches two keys, its own place and the one before it. So a release wakes one waiter, however
+  many there are.
+- A waiter that gives up deletes its place. A place that was requested by name (by its lease, or with an
+  idempotency key) can be requested again, on any node, and keeps its position. Only the last request for it
+  may delete it. One with the same idempotency key writes nothing, so others can't know of it: they don't
+  delete a place that has become the first.
+- With ``keeps_place``, the end of a request isn't the end of the wait: the place stays until it is released,
+  or its lease ends. So a client can wait with many short requests. Only the first of them writes.
+- A request without an idempotency key stores none, so it never depends on room in their table.
+- A place moves along with its shard. Its waiter raises ``ShardMoved`` then, with an unknown outcome, and with
+  the ``lease`` and ``mod_revision`` of a place that must be deleted unless it is requested again.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import secrets
+from collections.abc import Callable
+from dataclasses import dataclass
+from hashlib import sha256
+from typing import TYPE_CHECKING, Any, cast
+
+from raftkv.base.logs import get_logger
+from raftkv.database.auth.usage import require_share
+from raftkv.database.fingerprint import fingerprint_of
+from raftkv.database.rejections import text_or_base64
+from raftkv.errors import (
+    LockHeld,
+    NoSuchLease,
+    NotHolder,
+    Outcome,
+    PermissionDenied,
+    RaftkvError,
+    ShardMoved,
+    ShuttingDown,
+    TimedOut,
+    TooCostly,
+    TooManyRequests,
+)
+from raftkv.kv.commands.commands import (
+    Compare,
+    Relation,
+    Target,
+    encode_delete,
+    encode_get,
+    encode_put,
+    encode_range,
+    encode_txn,
+)
+from raftkv.kv.commands.results import DeleteResult, PutResult, TxnResult
+from raftkv.kv.store.claims import ELECTION, LOCK, Place, Places, Queue
+from raftkv.kv.store.fair_share import NO_USER, FairShares
+from raftkv.kv.store.store import Store
+from raftkv.kv.store.watch import Hub
+
+if TYPE_CHECKING:
+    from raftkv.database.database import Database
+
+logger = get_logger(__name__)
+
+MAX_WAITING = 10_000  # on one node
+MAX_INSTANCES = 2_000  # of one service
+MAX_SERVICE_BYTES = 1 << 20
+_LEAVE_TIMEOUT_MS = 10_000.0
+_MAX_SHOWN_BYTES = 512  # of a holder's value, to others who want its place
+_RETRY_S = 0.2  # after a confirmation that found no majority
+_NOTHING = encode_txn([Compare(LOCK, Target.EXISTS, Relation.EQUAL, 1)], [], [])  # no key is called that
+
+
+@dataclass(frozen=True, slots=True)
+class QueueRequest:
+    """A request for a place, with an existing ``lease``, or with a new one of ``ttl_ms``. ``check`` raises an
+    error once its client may no longer wait. ``request_id``: if the same request comes again because the
+    shard has moved, it finds its place by this.
+    """
+
+    value: bytes = b""
+    lease: int = 0
+    ttl_ms: int = 0
+    idempotency_key: str | None = None
+    keeps_place: bool = False  # only with a ``lease``
+    user: str = NO_USER
+    check: Callable[[], None] = lambda: None
+    request_id: str = ""
+
+    @property
+    def may_return(self) -> bool:
+        """Whether its client may repeat it, and expects to find its place."""
+        return self.keeps_place or self.idempotency_key is not None
+
+
+class Queues:
+    """The locks and elections of a ``Database``. All methods raise as ``Database.execute`` does."""
+
+    def __init__(self, database: Database, store: Store, hub: Hub) -> None:
+        self._hub = hub
+        self._database = database
+        self._store = store
+        self._waiting = FairShares()
+        self._leaving: set[asyncio.Task[None]] = set()
+
+    def places(self, queue: Queue) -> Places:
+        """The places in a queue on this node, in order. See ``Database.refresh``. Raises ``ShardMoved``."""
+        self._database.sharding.require_range(queue.prefix, queue.end)
+        return Places(self._store, queue)
+
+    def require_room(self, service: Queue, key: bytes, value: bytes) -> None:
+        """Raises ``TooCostly`` if a service would grow too large with this instance: each of its watchers
+        gets all instances after each change. Registrations that are in progress aren't counted.
+        """
+        instances = Places(self._store, service)
+        former = instances.at(key)
+        added_bytes = len(value) - len(former.value) if former else len(key) + len(value)
+        if former is None and len(instances) >= MAX_INSTANCES:
+            most = f"{MAX_INSTANCES} instances"
+        elif added_bytes > 0 and instances.size_bytes + added_bytes > MAX_SERVICE_BYTES:
+            most = f"{MAX_SERVICE_BYTES >> 20} MiB of ids, addresses and metadata"
+        else:
+            return
+        raise TooCostly(
+            f"the instance was not registered: a service can have at most {most}. "
+            "Divide the instances among several services, such as one for each zone"
+        )
+
+    async def acquire(
+        self, queue: Queue, candidate: QueueRequest, *, wait_ms: float, timeout_ms: float
+    ) -> Place:
+        """The candidate's place once it is the first, after ``wait_ms`` at most. ``timeout_ms`` is for each
+        write and each confirmation. A place that its lease or idempotency key has already is returned again.
+
+        If cancelled, it gives the place up. Raises ``LockHeld`` (it has no place then), and ``NoSuchLease``
+        if the lease doesn't exist or has expired. With ``keeps_place``, it never gives the place up.
+        """
+        key = queue.key(_suffix_of(candidate))
+        if not wait_ms:
+            return await self._try(queue, key, candidate, timeout_ms)
+        if self._waiting.total >= MAX_WAITING:
+            raise TooManyRequests(
+                f"{MAX_WAITING} requests wait for locks on this node; ask another", retry_after_ms=1000
+            )
+        require_share(self._waiting, candidate.user, MAX_WAITING, "requests that may wait for locks")
+        with self._waiting.holding(candidate.user):
+            return await self._queue_up(queue, key, candidate, wait_ms, timeout_ms)
+
+    async def release(
+        self,
+        queue: Queue,
+        *,
+        deadline: float,
+        lease: int = 0,
+        token: int = 0,
+        if_revision: int = 0,
+        idempotency_key: str | None = None,
+        user: str = NO_USER,
+    ) -> DeleteResult:
+        """Delete the place with this ``lease``, or with this fencing ``token``. It needn't be the first.
+        ``if_revision``: only if this is its ``mod_revision``.
+        """
+        await self._database.service.barrier(deadline)
+        place = self.places(queue).find(lease=lease, token=token)
+        if place is None and idempotency_key is None:
+            return DeleteResult(0, self._store.revision)
+        left: TxnResult = await self._database.execute(
+            _NOTHING if place is None else _encode_leave(place, if_revision),
+            deadline=deadline,
+            idempotency_key=idempotency_key,
+            user=user,
+            feature="leases",
+            fingerprint=fingerprint_of(b"release %b%d %d %d" % (queue.prefix, lease, token, if_revision)),
+        )
+        return DeleteResult(int(left.succeeded), left.revision)
+
+    async def proclaim(
+        self,
+        queue: Queue,
+        lease: int,
+        value: bytes,
+        *,
+        deadline: float,
+        idempotency_key: str | None = None,
+        user: str = NO_USER,
+    ) -> Place:
+        """Change the value of the first place, which must have this ``lease``. Raises ``NotHolder``."""
+        await self._database.service.barrier(deadline)
+        first = self.places(queue).first
+        own = first if first and first.lease == lease else None
+        if own or self._database.has_applied(idempotency_key, user):
+            result: TxnResult = await self._database.execute(
+                _encode_proclaim(own, value) if own else _NOTHING,
+                deadline=deadline,
+                idempotency_key=idempotency_key,
+                user=user,
+                feature="leases",
+                adds_bytes=len(queue.prefix) + len(value),
+                fingerprint=fingerprint_of(b"proclaim %b%d " % (queue.prefix, lease) + value),
+            )
+            if result.succeeded:
+                assert result.results is not None  # without the value, it is small enough to be kept
+                ((key, item),) = result.results[1].items
+                return Place(key, lease, item.create_revision, item.mod_revision, value)
+        raise NotHolder(f"lease {lease} isn't the leader's: it was not elected, or has expired")
+
+    # -- without waiting -----------------------------------------------------------------------------------
+
+    async def _try(self, queue: Queue, key: bytes, candidate: QueueRequest, timeout_ms: float) -> Place:
+        """The place at once, or none. The log decides which: one write, and no confirmation."""
+        free = Compare(queue.prefix, Target.CREATE_REVISION, Relation.EQUAL, 0, queue.end)
+        command = encode_txn([free], [_encode_put(key, candidate)], [encode_get(key)])
+        result: TxnResult = await self._request(queue, candidate, command, timeout_ms)
+        first = Places(self._store, queue).first
+        if first and (first.key == key or first.lease == candidate.lease):
+            return first
+        if result.succeeded:
+            raise NoSuchLease("it was granted, and its lease has expired since")
+        raise held(queue, first)
+
+    async def _request(self, queue: Queue, candidate: QueueRequest, command: bytes, timeout_ms: float) -> Any:
+        return await self._database.execute(
+            command,
+            deadline=_after(timeout_ms),
+            idempotency_key=candidate.idempotency_key,
+            user=candidate.user,
+            feature="leases",
+            adds_bytes=len(queue.prefix) + len(candidate.value),
+        )
+
+    # -- waiting -------------------------------------------------------------------------------------------
+
+    async def _queue_up(
+        self, queue: Queue, key: bytes, candidate: QueueRequest, wait_ms: float, timeout_ms: float
+    ) -> Place:
+        end_s = _after(wait_ms)
+        lease, revision = await self._enter(queue, key, candidate, timeout_ms)
+        first = Places(self._store, queue).first
+        if first and first.lease == lease and first.key != key:
+            # It was acquired with a ttl, whose lease comes back now: it must not wait for itself.
+            await self._leave(key, revision, timeout_ms)
+            return first
+        waiter = _Waiter(self._database, self._hub, queue, key, lease, candidate=candidate)
+        try:
+            while (granted := await waiter.turn(end_s, timeout_ms)) is None and not candidate.keeps_place:
+                behind = Places(self._store, queue).first if candidate.may_return else None
+                if await self._leave(key, revision, timeout_ms, behind):
+                    break
+        except ShardMoved as error:
+            error.outcome = Outcome.UNKNOWN
+            if not candidate.may_return:
+                error.extra |= {"lease": lease, "mod_revision": revision}
+            raise
+        except (RaftkvError, asyncio.CancelledError) as error:  # cancelled: the client is gone
+            goes_on = isinstance(error, ShuttingDown) and candidate.lease
+            # NB: if only its credentials were revoked, it may return with new ones.
+            if not (candidate.may_return or goes_on or isinstance(error, NoSuchLease)):
+                self._leave_later(key, revision)
+            elif isinstance(error, PermissionDenied):
+                ahead = Places(self._store, queue).first
+                if ahead is not None and ahead.key != key:  # else a repetition may hold the lock by now
+                    self._leave_later(key, revision, ahead)
+            raise
+        if granted is None:
+            raise held(queue, Places(self._store, queue).first, " and was not released in time")
+        return granted
+
+    async def _enter(
+        self, queue: Queue, key: bytes, candidate: QueueRequest, timeout_ms: float
+    ) -> tuple[int, int]:
+        """Get a place, or find it again. Returns its lease, and the revision of its last write. If cancelled,
+        the write goes on, and its place is given up afterwards.
+        """
+
+        def leave(done: asyncio.Task[Any]) -> None:
+            if not done.cancelled() and done.exception() is None and not candidate.may_return:
+                self._leave_later(key, done.result().revision)
+
+        if candidate.keeps_place and Places(self._store, queue).at(key):
+            await self._database.service.barrier(_after(timeout_ms))
+            if (own := self.places(queue).at(key)) and own.value == candidate.value:
+                return own.lease, own.mod_revision
+        writing = asyncio.create_task(self._take_place(queue, key, candidate, timeout_ms))
+        try:
+            result = await asyncio.shield(writing)
+        except asyncio.CancelledError:
+            writing.add_done_callback(leave)
+            raise
+        return result.lease, result.revision
+
+    async def _take_place(
+        self, queue: Queue, key: bytes, candidate: QueueRequest, timeout_ms: float
+    ) -> PutResult:
+        """Put the candidate's place. One that it has already keeps its position, and its lease."""
+        command = _encode_put(key, candidate)
+        if candidate.lease or candidate.idempotency_key or self._database.sharding.shards is None:
+            return cast(PutResult, await self._request(queue, candidate, command, timeout_ms))
+        lease = 0  # that the place is known to have; 0: it doesn't exist
+        while True:
+            put = encode_put(key, candidate.value, lease=lease) if lease else command
+            txn = encode_txn([Compare(key, Target.LEASE, Relation.EQUAL, lease)], [put], [encode_get(key)])
+            (result,) = (await self._request(queue, candidate, txn, timeout_ms)).results
+            if isinstance(result, PutResult):
+                return result
+            lease = 0 if result.item is None else result.item.lease
+
+    async def _leave(
+        self, key: bytes, mod_revision: int, timeout_ms: float, behind: Place | None = None
+    ) -> bool:
+        """Delete the place, unless it was requested again since ``mod_revision``. ``behind``: only while this
+        earlier place exists. Returns False if it doesn't.
+        """
+        unchanged = Compare(key, Target.MOD_REVISION, Relation.EQUAL, mod_revision)
+        earlier = [] if behind is None else [_exists(behind)]
+        command = encode_txn(earlier, [encode_txn([unchanged], [encode_delete(key)], [])], [])
+        try:
+            left: TxnResult = await self._database.execute(
+                command, deadline=_after(timeout_ms), feature="leases"
+            )
+        except ShardMoved:
+            raise
+        except RaftkvError as error:
+            raise TimedOut(
+                "it was not granted in time, and the place in the queue could not be given up "
+                f"({error.detail}): release it, or let its lease expire",
+                outcome=Outcome.UNKNOWN,
+            ) from error
+        return left.succeeded
+
+    def _leave_later(self, key: bytes, mod_revision: int, behind: Place | None = None) -> None:
+        """Nobody waits for it. If it fails, the place ends with its lease."""
+        task = asyncio.create_task(self._leave_quietly(key, mod_revision, behind))
+        self._leaving.add(task)  # the loop itself holds tasks weakly
+        task.add_done_callback(self._leaving.discard)
+
+    async def _leave_quietly(self, key: bytes, mod_revision: int, behind: Place | None) -> None:
+        try:
+            await self._leave(key, mod_revision, _LEAVE_TIMEOUT_MS, behind)
+        except RaftkvError as error:
+            logger.info(
+                "Place in a queue not removed: it expires with its lease", key=key, reason=error.detail
+            )
+
+
+class _Waiter:
+    """One request that waits for its turn. ``key`` and ``lease``: of its place."""
+
+    def __init__(
+        self, database: Database, hub: Hub, queue: Queue, key: bytes, lease: int, *, candidate: QueueRequest
+    ) -> None:
+        self._database, self._hub = database, hub
+        self._queue, self._key, self._lease = queue, key, lease
+        self._check = candidate.check
+        # A lease that was made here is renewed here: its client doesn't know it yet.
+        self._alive_s = candidate.ttl_ms / 3000 if candidate.ttl_ms else float("inf")
+
+    async def turn(self, end_s: float, timeout_ms: float) -> Place | None:
+        """The place, confirmed, when it is the first; None if it isn't by ``end_s``.
+
+        Raises ``NoSuchLease``, ``ShuttingDown``, or at the end why no majority could confirm it.
+        """
+        loop = asyncio.get_running_loop()
+        waited = False
+        alive_due_s = loop.time() + self._alive_s
+        while True:
+            self._check()  # NB: a change of permissions wakes it
+            own, before = self._look()
+            if before is None and not waited:
+                return own  # as of the write that made it, or the read that found it
+            if before is None:
+                try:
+                    await self._confirm(timeout_ms)
+                    self._check()
+                    return self._look()[0]
+                except RaftkvError as error:
+                    if isinstance(error, NoSuchLease | ShuttingDown) or loop.time() >= end_s:
+                        raise
+                await self._changed([self._key], min(end_s, loop.time() + _RETRY_S))
+                continue
+            if loop.time() >= end_s:
+                return None
+            waited = True
+            await self._changed([self._key, before.key], min(end_s, alive_due_s))
+            if loop.time() >= alive_due_s:
+                alive_due_s = loop.time() + self._alive_s
+                await self._keep_alive(min(timeout_ms, self._alive_s * 1000))
+
+    def _look(self) -> tuple[Place, Place | None]:
+        """Our place, and the one before it, on this node."""
+        places = self._database.queues.places(self._queue)
+        if (own := places.at(self._key)) is not None:
+            return own, places.before(own)
+        raise NoSuchLease("the place in the queue is gone: its lease has expired, or it was released")
+
+    async def _confirm(self, timeout_ms: float) -> None:
+        """Return when everything decided before now is applied here. Renews a lease that was made here."""
+        if self._alive_s == float("inf"):
+            await self._database.service.barrier(_after(timeout_ms))
+        else:
+            await self._database.renew_lease(self._lease, deadline=_after(timeout_ms))
+
+    async def _keep_alive(self, timeout_ms: float) -> None:
+        try:
+            await self._database.renew_lease(self._lease, deadline=_after(timeout_ms))
+        except ShuttingDown:
+            raise
+        except RaftkvError as error:  # without a leader, the time of leases stands still, too
+            logger.debug("Lease of a waiting client not renewed", lease=self._lease, reason=error.detail)
+
+    async def _changed(self, keys: list[bytes], until_s: float) -> None:
+        event, hub = asyncio.Event(), self._hub
+        watchers = [hub.watch_key(key, None, event.set) for key in keys]
+        hub.for_queues += len(watchers)
+        try:
+            async with asyncio.timeout_at(until_s):
+                await event.wait()
+        except TimeoutError:
+            return
+        finally:
+            hub.for_queues -= len(watchers)
+            for watcher in watchers:
+                hub.remove(watcher)
+        if hub.is_closed:
+            raise ShuttingDown("this node is stopping; ask another", retry_after_ms=1000)
+
+
+def _after(delay_ms: float) -> float:
+    """The event loop's time after this delay."""
+    return asyncio.get_running_loop().time() + delay_ms / 1000
+
+
+def _suffix_of(candidate: QueueRequest) -> bytes:
+    """The last part of the place's key."""
+    if candidate.lease:
+        return b"%016x" % candidate.lease
+    if candidate.idempotency_key is not None:
+        name = candidate.user + "\n" + candidate.idempotency_key  # another user's key names another place
+        return b"t" + sha256(name.encode()).hexdigest()[:32].encode()
+    return b"r" + sha256((candidate.request_id or secrets.token_hex(16)).encode()).hexdigest()[:32].encode()
+
+
+def _encode_put(key: bytes, candidate: QueueRequest) -> bytes:
+    return encode_put(key, candidate.value, lease=candidate.lease, ttl_ms=candidate.ttl_ms)
+
+
+def _exists(place: Place) -> Compare:
+    return Compare(place.key, Target.CREATE_REVISION, Relation.EQUAL, place.token)
+
+
+def _encode_leave(place: Place, mod_revision: int) -> bytes:
+    there = _exists(place)
+    if mod_revision:
+        there = Compare(place.key, Target.MOD_REVISION, Relation.EQUAL, mod_revision)
+    return encode_txn([there], [encode_delete(place.key)], [])
+
+
+def _encode_proclaim(own: Place, value: bytes) -> bytes:
+    # NB: who is first stays first while its place is there.
+    there = _exists(own)
+    put = encode_put(own.key, value, lease=own.lease)
+    return encode_txn([there], [put, encode_range(own.key, own.key + b"\0", 1, keys_only=True)], [])
+
+
+def held(queue: Queue, first: Place | None = None, waited: str = "") -> LockHeld:
+    """The error for a lock or election that has another holder. ``first``: its place; None: don't name it."""
+    what = "leadership of" if queue.kind == ELECTION else "lock"
+    name = queue.name.decode("utf-8", "backslashreplace")
+    if first is None:  # it may be released since
+        return LockHeld(f"the {what} {name!r} was held by another{waited}", extra={"holder": None})
+    holder: dict[str, object] = {"lease": first.lease, "fencing_token": first.token}
+    who = f"lease {first.lease}"
+    if 0 < len(first.value) <= _MAX_SHOWN_BYTES:
+        holder |= text_or_base64("value", first.value)
+        who = f"{first.value.decode('utf-8', 'backslashreplace')!r} ({who})"
+    return LockHeld(f"the {what} {name!r} is held by {who}{waited}", extra={"holder": holder})

@@ -1,0 +1,187 @@
+"""What the database needs of its node, as an interface: the node's driver, and what the node reports.
+
+Every ``deadline`` is a time of the event loop's clock in seconds, as ``asyncio.timeout_at`` takes it. A call
+that isn't done by then raises an error whose ``outcome`` says whether it may have been applied.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Iterator, Sequence
+from typing import Any, Protocol
+
+from raftkv.base.metrics import NodeHistograms
+from raftkv.consensus.types import Change, Index, NodeId, Term
+from raftkv.replica.interfaces import PeerView
+
+
+class Backup(Iterator[bytes], Protocol):
+    """The state machine as it was at one moment, as the bytes of a snapshot, in pieces. A piece may be empty.
+    Close it: until then it costs memory with every write.
+    """
+
+    @property
+    def name(self) -> str:
+        """A file name for it, without a directory."""
+        ...
+
+    @property
+    def revision(self) -> int: ...
+
+    @property
+    def keys(self) -> int: ...
+
+    @property
+    def kept_bytes(self) -> int:
+        """The size of the rows that were changed since, and are kept because they are still to be read."""
+        ...
+
+    def rest(self) -> Awaitable[None]:
+        """Await it after each piece: it gives other tasks their share of the event loop."""
+        ...
+
+    def close(self) -> None: ...
+
+
+class Service(Protocol):
+    """The node that a database runs on."""
+
+    # -- the state machine ---------------------------------------------------------------------------------
+
+    def propose(self, command: bytes, deadline: float) -> Awaitable[Any]:
+        """Replicate an encoded command. Returns the state machine's result, once applied *on this node*.
+
+        Raises ``TooLarge`` at once if the command couldn't be replicated, what ``rejections.rejection``
+        returns if the state machine rejects it, and otherwise a ``RaftkvError`` whose ``outcome`` says
+        whether the command may have been applied.
+        """
+        ...
+
+    def barrier(self, deadline: float, *, by_lease: bool = False) -> Awaitable[None]:
+        """Return once this node holds every write that was acknowledged anywhere before the call (ReadIndex).
+        ``by_lease``: the leader may answer under its lease, which saves a round trip and relies on bounded
+        clock drift.
+
+        Raises a ``RaftkvError`` (``not_applied``) if no majority confirmed in time.
+        """
+        ...
+
+    def reached(self, revision: int, deadline: float) -> Awaitable[None]:
+        """Return once this node has applied ``revision``.
+
+        Raises ``NotReached``, ``TooManyRequests`` or ``ShuttingDown``; ``ShardMoved`` if any shard comes or
+        leaves meanwhile.
+        """
+        ...
+
+    def require(self, feature: str, deadline: float) -> Awaitable[None]:
+        """Return once all members support ``feature``, one of ``kv.commands.features.FEATURES``: usually at
+        once.
+
+        Raises ``UpgradeUnfinished`` (``not_applied``).
+        """
+        ...
+
+    def staleness_ms(self) -> float | None:
+        """How long ago this node last heard that it has applied everything committed, in ms; None: it has not
+        heard from a leader yet. NB: the time that the leader's message took isn't included.
+        """
+        ...
+
+    def confirmed_age_ms(self) -> float | None:
+        """Everything acknowledged anywhere earlier than so many ms ago is certainly applied on this node;
+        None: it has never asked.
+        """
+        ...
+
+    @property
+    def is_log_stuck(self) -> bool:
+        """Whether the leader has had entries for seconds, and none was applied: writes time out."""
+        ...
+
+    def cluster_time(self) -> tuple[int, bool]:
+        """The cluster time in ms, and whether it is exact: a follower knows that of the last heartbeat."""
+        ...
+
+    def backup(self) -> Backup:
+        """The state machine as it is now.
+
+        Raises ``NoQuorum`` if nothing has been applied yet, ``TooManyRequests`` if too many are being read,
+        and ``BadRequest`` if the node has a program's own state machine.
+        """
+        ...
+
+    def take_snapshot(self, deadline: float) -> Awaitable[dict[str, Any]]:
+        """Take a snapshot on this node, or wait for the one that is being taken. Returns what it covers once
+        it is durable: ``index``, ``term``, ``time_ms``, ``bytes``.
+
+        Raises ``SnapshotFailed``, or ``TimedOut`` (``unknown``: it continues).
+        """
+        ...
+
+    # -- the node and its cluster --------------------------------------------------------------------------
+
+    @property
+    def node_id(self) -> NodeId: ...
+
+    @property
+    def cluster_id(self) -> str: ...
+
+    @property
+    def previous_cluster_ids(self) -> Sequence[str]:
+        """The clusters that this one was restored or recovered from, newest first."""
+        ...
+
+    @property
+    def leader(self) -> NodeId | None:
+        """The leader, as far as this node knows."""
+        ...
+
+    @property
+    def term(self) -> int:
+        """The latest term that this node knows."""
+        ...
+
+    @property
+    def stopping(self) -> bool:
+        """Whether this node is shutting down. It still answers, but should get no new requests."""
+        ...
+
+    @property
+    def histograms(self) -> NodeHistograms:
+        """This node's counters and histograms."""
+        ...
+
+    def client_url(self, node: NodeId) -> str | None:
+        """The URL that ``node`` advertises to clients; None until it is known."""
+        ...
+
+    def status(self) -> dict[str, Any]:
+        """This node's state, as ``GET /v1/status`` returns it (JSON types only)."""
+        ...
+
+    def brief_status(self) -> dict[str, Any]:
+        """The part of ``status`` that the dashboard shows."""
+        ...
+
+    def peers(self) -> Sequence[PeerView]:
+        """The other members, sorted by id."""
+        ...
+
+    def members(self) -> dict[str, Any]:
+        """The members, as ``GET /v1/cluster/members`` returns them (JSON types only)."""
+        ...
+
+    def transfer(self, target: NodeId | None, deadline: float) -> Awaitable[tuple[NodeId, Term]]:
+        """Transfer leadership to ``target``; None: to the fittest member. Returns the new leader and term.
+
+        Raises ``BadRequest`` if ``target`` isn't a member, and otherwise a ``RaftkvError``: ``not_applied``
+        if it could not be tried, ``unknown`` if it didn't happen in time and still may.
+        """
+        ...
+
+    def change_members(self, change: Change, *, force: bool, deadline: float) -> Awaitable[Index]:
+        """Change the membership. Returns the index at which the change is complete, once applied here.
+
+        Raises ``ChangeRefused`` (``not_applied``), and otherwise a ``RaftkvError``.
+        """
+        ...

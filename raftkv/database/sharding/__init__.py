@@ -1,0 +1,1 @@
+"""A store with several groups of nodes: where its keys are, and how shards move."""

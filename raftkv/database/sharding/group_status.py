@@ -1,0 +1,185 @@
+"""Keeps the groups of a store informed of each other (decision 3701).
+
+The home cluster copies its table and its accounts to the other groups, and confirms those that wait. The
+others report where they are, and learn from the answer whether they are still members.
+
+All of this may be done by several nodes at once, and with a table that is outdated: each step names the
+state that it is meant for.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Mapping
+from contextlib import suppress
+from typing import Any, NamedTuple, TypeVar
+
+from raftkv.base.logs import get_logger
+from raftkv.database.sharding.groups import GroupApi, GroupState
+from raftkv.errors import RaftkvError, WrongStep
+from raftkv.kv.machine.owners import Owner, Table, confirmation
+from raftkv.kv.machine.shards import GroupStatus, Shards, Step
+
+logger = get_logger(__name__)
+
+REPORT_S = 1.0  # between two reports of a group
+_CALL_S = 5.0
+
+K = TypeVar("K")
+T = TypeVar("T")
+Groups = Mapping[str, GroupApi]
+ChangeTable = Callable[[Callable[[Table], Table], float], Awaitable[Table]]
+"""Applies a function to the home cluster's current table, until a deadline, and returns the result."""
+
+
+class Seen(NamedTuple):
+    """What a group has said."""
+
+    state: GroupState
+    shards: Shards
+
+
+def call_deadline() -> float:
+    """Of a call between groups that no client waits for."""
+    return asyncio.get_running_loop().time() + _CALL_S
+
+
+async def ask_each(calls: Mapping[K, Awaitable[T]]) -> tuple[dict[K, T], dict[K, RaftkvError]]:
+    """Await calls of several groups together. Returns the results and the errors, by the same keys."""
+    results: dict[K, T] = {}
+    errors: dict[K, RaftkvError] = {}
+    for name, found in zip(calls, await asyncio.gather(*calls.values(), return_exceptions=True), strict=True):
+        if isinstance(found, RaftkvError):
+            errors[name] = found
+        elif isinstance(found, BaseException):
+            raise found
+        else:
+            results[name] = found
+    return results, errors
+
+
+async def look(groups: Groups, deadline: float) -> dict[str, Seen]:
+    """What the groups have; those that don't answer are left out."""
+    found, errors = await ask_each(
+        {name: each.call("state", deadline=deadline) for name, each in groups.items()}
+    )
+    for name, error in errors.items():
+        logger.debug("Group doesn't answer", group=name, reason=error.detail)
+    states = {name: GroupState(*state) for name, state in found.items()}
+    return {name: Seen(state, shards) for name, state in states.items() if (shards := state.shards())}
+
+
+async def send_step(group: GroupApi, home: str, *step: Any, deadline: float) -> None:
+    """Apply one step of the incarnation ``home``. Raises ``WrongStep`` if it isn't possible."""
+    if why := (await group.call("steps", home, [step], deadline=deadline))[0]:
+        raise WrongStep(why)
+
+
+async def save_owners(
+    change_table: ChangeTable, seen: Table, owners: Mapping[int, Owner], deadline: float
+) -> Table:
+    """Store ``owners``, which were decided by the table ``seen``, as far as that is still current."""
+
+    def change(table: Table) -> Table:
+        if table.fenced != seen.fenced:  # what the replaced group had doesn't count any more
+            return table
+        return table.change({at: each for at, each in owners.items() if table.owners[at] == seen.owners[at]})
+
+    return await change_table(change, deadline)
+
+
+# -- what the home cluster does ----------------------------------------------------------------------------
+
+
+async def publish(
+    table: Table, groups: Groups, states: Mapping[str, Seen], deadline: float
+) -> dict[str, RaftkvError]:
+    """Give the groups in ``states`` the table and the current accounts. Returns why some didn't get them."""
+    home = groups[table.home]
+    version = await home.call("accounts_version", deadline=deadline)
+    others = {name: seen.state for name, seen in states.items() if name != table.home}
+    lacking = {name for name, state in others.items() if state.accounts_version < version}
+    version, accounts = await home.call("accounts", deadline=deadline) if lacking else (version, None)
+    copy = table._replace(accounts_version=version).encode()
+    _, errors = await ask_each(
+        {
+            name: groups[name].call("keep", copy, accounts if name in lacking else None, deadline=deadline)
+            for name, state in others.items()
+            if name in lacking or state.version < table.version
+        }
+    )
+    return errors
+
+
+async def confirm_waiting(
+    groups: Groups, states: Mapping[str, Seen], change_table: ChangeTable, deadline: float
+) -> list[str]:
+    """Make members of the groups in the table that aren't, and tell them what they own. Returns the names of
+    the groups that must answer before.
+    """
+    # NB: read after the states. While a group isn't a member, it neither gets nor loses a shard.
+    table = await change_table(lambda table: table, deadline)
+    states = {name: seen for name, seen in states.items() if table.name_of(seen.state.cluster_id) == name}
+    waiting = {name: seen.shards for name, seen in states.items() if waits(table, name, seen.shards)}
+    if undone := _undone_moves(table, waiting):
+        table = await save_owners(change_table, table, undone, deadline)
+    # All groups learn of a new incarnation first. Otherwise one could still send requests to the old one.
+    failed = await publish(table, groups, states, deadline)
+    missing = [
+        name
+        for name, group in table.groups.items()
+        if (name in failed or name not in states) and not (group.leaves and name not in table.involved())
+    ]
+    if missing or _undone_moves(table, waiting):
+        return missing
+    epochs = [owner.epoch for owner in table.owners]
+    for name in sorted(waiting, key=lambda name: name == table.home):  # clients wait for the home cluster
+        shards = waiting[name]
+        stages = bytes(confirmation(table.owners[at], name, held)[0] for at, held in enumerate(shards.held))
+        step = (Step.CONFIRM, shards.affiliation.changed_at, epochs, stages)
+        if not (await groups[name].call("steps", table.author, [step], deadline=deadline))[0]:
+            logger.info("Group confirmed", group=name)
+    return []
+
+
+def waits(table: Table, name: str, shards: Shards) -> bool:
+    """Whether a group of the table must be confirmed."""
+    status = shards.affiliation.status
+    return status is GroupStatus.WAITING or (status is GroupStatus.REMOVED and not table.groups[name].leaves)
+
+
+def _undone_moves(table: Table, waiting: Mapping[str, Shards]) -> dict[int, Owner]:
+    """The owners that must be stored before these groups can be confirmed."""
+    return {
+        shard: after
+        for name, shards in waiting.items()
+        for shard, owner in enumerate(table.owners)
+        if (after := confirmation(owner, name, shards.held[shard])[1]) != owner
+    }
+
+
+# -- what each group does ----------------------------------------------------------------------------------
+
+
+async def report(table: Table, name: str, groups: Groups, successors: Groups) -> None:
+    """Tell the home cluster where the group ``name`` is, and stop serving if that is no longer a member.
+    ``successors``: the other groups, in whichever incarnation is at their addresses.
+    """
+    own = (await look({name: groups[name]}, call_deadline())).get(name)
+    if own is None or not own.shards.is_member:
+        return
+    affiliation, status = own.shards.affiliation, None
+    call = ("report", own.state.cluster_id, affiliation.home, own.state.urls)
+    if name != table.home:
+        with suppress(RaftkvError):
+            status = await groups[table.home].call(*call, deadline=call_deadline())
+    if status is None:  # the home cluster may have been replaced, and only the new store knows of that
+        calls = {other: group.call(*call, deadline=call_deadline()) for other, group in successors.items()}
+        if GroupStatus.REPLACED in (await ask_each(calls))[0].values():
+            status = GroupStatus.REPLACED
+    deadline = call_deadline()
+    if status == GroupStatus.REPLACED:
+        await groups[name].call("fence", own.state.cluster_id, deadline=deadline)
+    elif status == GroupStatus.REMOVED:
+        await send_step(groups[name], affiliation.home, Step.LEAVE, affiliation.changed_at, deadline=deadline)
+        logger.warning("Group was removed from the store: it serves no client", group=name)

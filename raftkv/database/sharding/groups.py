@@ -1,0 +1,293 @@
+"""What a mover asks of a group: of its own, or of another one through one of its nodes.
+
+``await group.call("steps", ...)``: the methods are those of ``OwnGroup``.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterable, Iterator, Sequence
+from functools import lru_cache
+from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
+
+import msgpack
+
+from raftkv.base.logs import get_logger
+from raftkv.database.auth.accounts import CHANGED, REQUIRED
+from raftkv.database.large_requests import TimeSlice
+from raftkv.errors import BadRequest, WrongStep
+from raftkv.kv.commands.commands import (
+    Compare,
+    Relation,
+    Target,
+    encode_delete,
+    encode_put,
+    encode_step,
+    encode_txn,
+)
+from raftkv.kv.machine import copying
+from raftkv.kv.machine.machine import KvMachine
+from raftkv.kv.machine.moves import added_bytes
+from raftkv.kv.machine.owners import TABLE_KEY, Table
+from raftkv.kv.machine.shards import GroupStatus, Shards, Step
+from raftkv.kv.store.history import Compacted
+from raftkv.kv.store.lease import MIN_ID
+from raftkv.kv.store.row import ACCOUNTS, FIRST_KEY, Item
+from raftkv.kv.store.store import Store, prefix_end
+
+if TYPE_CHECKING:
+    from raftkv.database.database import Database
+
+logger = get_logger(__name__)
+
+NO_COPY = -1
+_CHANGED_AT_ONCE, _BYTES_AT_ONCE = 100, 256 << 10  # users, roles and tokens: within the work budget
+
+
+_decode_shards = lru_cache(maxsize=32)(Shards.decode)  # the mover asks every second, and they seldom change
+
+
+class GroupState(NamedTuple):
+    """What a cluster says of itself."""
+
+    cluster_id: str
+    urls: tuple[str, ...]
+    held: bytes  # see ``Shards.encode``; b"": it has no shards
+    restored_revision: int
+    # Of its copies of the table and the accounts. ``NO_COPY``: it has none of the home cluster that it obeys.
+    version: int
+    accounts_version: int
+
+    def shards(self) -> Shards | None:
+        """Read-only. None: it has none."""
+        return _decode_shards(self.held, self.restored_revision) if self.held else None
+
+
+class GroupApi(Protocol):
+    async def call(self, method: str, *arguments: Any, deadline: float) -> Any:
+        """The result has lists instead of tuples if the group is another one. Raises ``RaftkvError``."""
+        ...
+
+
+class OwnGroup:
+    """The group of this node."""
+
+    def __init__(self, database: Database, machine: KvMachine) -> None:
+        self._database = database
+        self._machine = machine
+
+    async def call(self, method: str, *arguments: Any, deadline: float) -> Any:
+        """Raises ``BadRequest`` for an unknown method or wrong arguments, too."""
+        found = _METHODS.get(method)
+        if found is None:
+            raise BadRequest(f"unknown method {method!r}")
+        if method not in ("steps", "freeze"):  # the log puts these in order
+            await self._database.service.barrier(deadline)
+        try:
+            return await found(self, *arguments, deadline=deadline)
+        except (copying.NotFrozen, copying.Pinned, Compacted) as error:
+            raise WrongStep(str(error)) from None
+        except (TypeError, ValueError) as error:
+            raise BadRequest(f"{method}: {error}") from None
+
+    async def state(self, *, deadline: float) -> GroupState:
+        """What the group has."""
+        service, shards, copy = self._database.service, self._machine.shards, self._copy()
+        members = service.status().get("members", [])
+        return GroupState(
+            service.cluster_id,
+            tuple(url for member in members if (url := service.client_url(member))),
+            b"" if shards is None else shards.encode(),
+            self._machine.store.restored_revision,
+            NO_COPY if copy is None else copy.version,
+            NO_COPY if copy is None else copy.accounts_version,
+        )
+
+    async def table(self, *, deadline: float) -> bytes:
+        """Its copy of the home cluster's table; b"" if it has none."""
+        table = self._database.sharding.table
+        return b"" if table is None else table.encode()
+
+    async def is_empty(self, *, deadline: float) -> bool:
+        """Whether it has neither keys nor leases."""
+        has_keys = next(self._machine.store.rows(FIRST_KEY, None), None) is not None
+        return not (has_keys or self._machine.leases.page(MIN_ID - 1, 1))
+
+    async def steps(self, home: str, steps: Sequence[Sequence[Any]], *, deadline: float) -> list[str]:
+        """Apply steps that the incarnation ``home`` sends. Returns for each why it wasn't possible, or "".
+        Raises ``QuotaExceeded`` or ``DiskFull``, and applies none, if there is no room for their rows.
+        """
+        await self._database.service.require("shards", deadline)
+        if adds_bytes := sum(map(added_bytes, steps)):
+            await self._database.admit_moved(adds_bytes, deadline)
+        proposed = [self._database.service.propose(encode_step(home, *step), deadline) for step in steps]
+        results = await asyncio.gather(*proposed, return_exceptions=True)
+        for result in results:
+            if isinstance(result, BaseException) and not isinstance(result, WrongStep):
+                raise result
+        return [result.detail if isinstance(result, WrongStep) else "" for result in results]
+
+    # -- moves: see ``kv.machine.copying``
+    # --------------------------------------------------------------------------
+
+    async def rows(self, shards: Sequence[int], after: bytes, *, deadline: float) -> copying.Piece:
+        return copying.read_rows(self._machine, frozenset(shards), after)
+
+    async def pinned(self, shards: Sequence[int], *, deadline: float) -> list[int]:
+        found = await TimeSlice().collect(copying.pinned(self._machine))
+        return sorted(set(shards).intersection(found))
+
+    async def changes(self, shards: Sequence[int], since: Sequence[int], *, deadline: float) -> copying.Piece:
+        return copying.read_changes(self._machine, frozenset(shards), since)
+
+    async def freeze(
+        self,
+        home: str,
+        lot: Sequence[tuple[int, int]],
+        since: Sequence[int],
+        copied_ms: int,
+        *,
+        deadline: float,
+    ) -> tuple[copying.Piece, copying.Rest]:
+        """Stop serving shards, each with the epoch of its move. Returns the beginning of ``changes``
+        and of ``rest``. Raises ``WrongStep`` if another group may serve one of them.
+        """
+        await self.steps(home, [(Step.FREEZE, *each) for each in lot], deadline=deadline)
+        shards = frozenset(shard for shard, _ in lot)
+        rest = copying.read_rest(self._machine, dict(lot), copied_ms)
+        return copying.read_changes(self._machine, shards, since), rest
+
+    async def rest(
+        self, lot: Sequence[tuple[int, int]], copied_ms: int, after: Sequence[Any], *, deadline: float
+    ) -> copying.Rest:
+        return copying.read_rest(self._machine, dict(lot), copied_ms, after)
+
+    async def left(
+        self, shards: Sequence[int], after: bytes, *, deadline: float
+    ) -> tuple[dict[int, list[bytes]], bytes | None]:
+        return copying.read_left(self._machine, frozenset(shards), after)
+
+    # -- copies of what the home cluster has ----------------------------------------------------------------
+
+    async def accounts(self, *, deadline: float) -> tuple[int, list[tuple[bytes, bytes]]]:
+        """The version of the users, roles and tokens, and all their rows."""
+        store = self._machine.store
+        rows = {key: item.value for key, item in _account_rows(store)}
+        if self._database.accounts.required:  # NB: the row of a root token may not be written yet
+            rows[REQUIRED] = b""
+        return store.mod_revision(CHANGED), list(rows.items())
+
+    async def accounts_version(self, *, deadline: float) -> int:
+        return self._machine.store.mod_revision(CHANGED)
+
+    async def keep(
+        self, table: bytes, accounts: Sequence[tuple[bytes, bytes]] | None, *, deadline: float
+    ) -> None:
+        """Keep copies of the home cluster's table, and of its accounts unless they are None, where they are
+        newer. Returns when the nodes of this group have applied the accounts. Raises ``WrongStep`` if the
+        group obeys another home cluster.
+        """
+        while not await self._try_to_keep(Table.decode(table), accounts, deadline):
+            pass
+        if accounts is not None:
+            await self._database.accounts.reach_all(deadline)
+
+    async def _try_to_keep(
+        self, table: Table, accounts: Sequence[tuple[bytes, bytes]] | None, deadline: float
+    ) -> bool:
+        """Returns False if another change came in between. ``accounts``: of ``table.accounts_version``."""
+        store, shards, known = self._machine.store, self._machine.shards, self._copy()
+        if shards is None or shards.affiliation.home != table.author:
+            raise WrongStep("this cluster obeys another home cluster")
+        version = NO_COPY if known is None else known.accounts_version
+        changes: list[bytes] = []
+        if accounts is not None and table.accounts_version > version:
+            changes, version = _differences(store, accounts), table.accounts_version
+        newest = table if known is None or table.version > known.version else known
+        newest = newest._replace(accounts_version=version)
+        if newest == known:
+            return True
+        # Each command holds only if the table and the accounts are as they were after the one before. NB: so
+        # two copies that arrive together aren't mixed.
+        revisions = {key: store.mod_revision(key) for key in (TABLE_KEY, CHANGED)}
+        commands = [[*page, encode_put(CHANGED, b"")] for page in _pages(changes)]
+        for then in (*commands, [encode_put(TABLE_KEY, newest.encode())]):
+            unchanged = [
+                Compare(key, Target.MOD_REVISION, Relation.EQUAL, at) for key, at in revisions.items()
+            ]
+            result = await self._database.service.propose(encode_txn(unchanged, then, []), deadline)
+            if not result.succeeded:
+                return False
+            revisions[CHANGED] = result.revision
+        return True
+
+    def _copy(self) -> Table | None:
+        """The table, if it is from the home cluster that this group obeys."""
+        table, shards = self._database.sharding.table, self._machine.shards
+        is_current = table is not None and shards is not None and table.author == shards.affiliation.home
+        return table if is_current else None
+
+    async def fence(self, incarnation: str, *, deadline: float) -> None:
+        """Stop serving for good, if this is the ``incarnation`` that was replaced."""
+        if incarnation == self._database.service.cluster_id:
+            await self.steps("", [(Step.FENCE,)], deadline=deadline)
+            logger.error("Group was replaced by a restored one, and serves no client. Stop its nodes")
+
+    async def report(
+        self, incarnation: str, home: str, urls: Sequence[str], *, deadline: float
+    ) -> GroupStatus:
+        """Another group says where it is, and which home cluster it obeys. Returns what has become of it.
+        Only the home cluster can tell that it was removed, and notes its addresses.
+        """
+        sharding, table = self._database.sharding, self._copy()
+        # NB: a group that is newer than all backups is in neither list. Others have its shards now.
+        if table is not None and not table.name_of(incarnation) and {incarnation, home} & set(table.fenced):
+            return GroupStatus.REPLACED
+        sharding.require_member()
+        if table is None or not sharding.is_home:
+            return GroupStatus.MEMBER
+        if table.name_of(incarnation) is None:
+            return GroupStatus.REMOVED
+        await self._database.shard_admin.change_table(lambda now: now.located(incarnation, urls), deadline)
+        return GroupStatus.MEMBER
+
+
+_METHODS = {
+    name: getattr(OwnGroup, name)
+    for name in (
+        *("state", "table", "is_empty", "steps", "pinned", "rows", "changes", "freeze", "rest", "left"),
+        *("accounts", "accounts_version", "keep", "report", "fence"),
+    )
+}
+
+
+def _account_rows(store: Store) -> Sequence[tuple[bytes, Item]]:
+    return store.page(ACCOUNTS, prefix_end(ACCOUNTS), len(store) or 1).items
+
+
+def _differences(store: Store, accounts: Iterable[tuple[bytes, bytes]]) -> list[bytes]:
+    """The encoded changes that turn this group's accounts into ``accounts``."""
+    new = {key: value for key, value in accounts if key.startswith(ACCOUNTS) and key != CHANGED}
+    old = {key: item.value for key, item in _account_rows(store) if key != CHANGED}
+    deleted = [encode_delete(key) for key in old if key not in new]
+    return deleted + [encode_put(key, value) for key, value in new.items() if old.get(key) != value]
+
+
+def _pages(changes: Iterable[bytes]) -> Iterator[list[bytes]]:
+    page: list[bytes] = []
+    for change in changes:
+        page.append(change)
+        if len(page) == _CHANGED_AT_ONCE or sum(map(len, page)) >= _BYTES_AT_ONCE:
+            yield page
+            page = []
+    if page:
+        yield page
+
+
+def unpack_call(data: bytes) -> tuple[str, list[Any]]:
+    """Raises ``BadRequest``."""
+    try:
+        method, *arguments = msgpack.unpackb(data, strict_map_key=False)
+    except (ValueError, TypeError, msgpack.UnpackException) as error:
+        raise BadRequest(f"not a call: {error}") from None
+    return str(method), arguments

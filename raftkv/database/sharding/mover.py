@@ -1,0 +1,395 @@
+"""Moves shards between groups. The leader of the home cluster does it, but any number of movers do no harm.
+
+A mover looks at the table and at what both groups have, takes the next step of each move, and looks again
+(``kv/machine/owners.py``). So another one can take over at any moment. Only the copy starts again then: the
+move is given up, and begins anew.
+
+To keep the time short in which no group serves a shard, all its rows are copied before, and then what has
+changed meanwhile, until that is little.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, field
+from functools import partial
+from typing import Any
+
+from raftkv.base.logs import get_logger
+from raftkv.database.sharding.group_status import (
+    ChangeTable,
+    Groups,
+    Seen,
+    call_deadline,
+    confirm_waiting,
+    look,
+    publish,
+    save_owners,
+    send_step,
+    waits,
+)
+from raftkv.errors import DiskFull, QuotaExceeded, RaftkvError, WrongStep
+from raftkv.kv.machine.copying import Piece, Rest
+from raftkv.kv.machine.moves import piece_number
+from raftkv.kv.machine.owners import Owner, Send, Table, is_left_over, next_action, start
+from raftkv.kv.machine.shards import GroupStatus, Holding, Step
+
+logger = get_logger(__name__)
+
+LOT = 32  # shards that move together. NB: with 64, no group serves them for twice as long
+_FEW_ROUNDS = 5  # of copying changes, before writes must wait
+_FEW_CHANGES = 200
+# Why a move is refused. NB: the table may have one for each shard.
+_PINNED = "keys are attached to leases from before the second group: wait until these end"
+_NEAR_QUOTA = "{} would be too near its quota: delete keys there, or raise its --quota-bytes"
+_NO_DISK_SPACE = "the disks of {} are nearly full: delete keys there, or enlarge them"
+_LOOK_S = 0.05  # for a change of the table
+_LOOKS = 20  # then the other groups are asked, too
+
+
+@dataclass(slots=True)
+class _Copy:
+    """What was copied of a lot."""
+
+    id: int  # see ``piece_number``
+    began_ms: int  # the source's cluster time
+    since: Sequence[int]  # later changes of the source aren't copied yet: see ``read_changes``
+    pieces: Counter[int] = field(default_factory=Counter)  # by shard
+
+    def last_piece(self, shard: int) -> int:
+        return piece_number(self.id, self.pieces[shard])
+
+
+class Mover:
+    def __init__(
+        self,
+        groups: Callable[[], Groups],
+        read_table: Callable[[], Table | None],
+        change_table: ChangeTable,
+    ) -> None:
+        """``groups``: all groups of the store, by name. ``read_table``: returns the home cluster's."""
+        self._groups = groups
+        self._read_table = read_table
+        self._change_table = change_table
+        self._copies: dict[int, _Copy] = {}  # by shard; those of a lot share one
+        self._warned: object = None
+
+    async def run(self, may_move: Callable[[], bool]) -> None:
+        """Run until cancelled. ``may_move``: whether this node leads the home cluster."""
+        while True:
+            table = self._read_table() if may_move() else None
+            table_version = 0 if table is None else table.version
+            if table is None:
+                self._copies.clear()
+            else:
+                try:
+                    while may_move() and await self.round():
+                        pass
+                except RaftkvError as error:
+                    self._warn("Shards not moved, retrying", error.detail)
+            for _ in range(_LOOKS):
+                await asyncio.sleep(_LOOK_S)
+                if may_move() and (now := self._read_table()) is not None and now.version != table_version:
+                    break
+
+    async def round(self) -> bool:
+        """Take the next steps. Returns whether there may be others at once."""
+        table = self._read_table()
+        if table is None:
+            return False
+        groups = self._groups()
+        states = await look({table.home: groups[table.home]}, call_deadline())
+        if not _is_in_charge(table, states):
+            return False  # NB: a restored copy has the addresses of the live groups, and must not use them
+        states |= await look({name: groups[name] for name in groups if name != table.home}, call_deadline())
+        if any(seen.shards.affiliation.home != table.author for seen in states.values()):
+            await groups[table.home].call("fence", table.author, deadline=call_deadline())  # it was replaced
+            return False
+        if any(waits(table, name, seen.shards) for name, seen in states.items()):
+            missing = await confirm_waiting(groups, states, self._change_table, call_deadline())
+            if not missing:
+                return True
+            self._warn("Groups not confirmed, retrying", f"no answer from {', '.join(missing)}")
+        for name, error in (await publish(table, groups, states, call_deadline())).items():
+            logger.warning("Table and accounts not copied, retrying", group=name, reason=error.detail)
+        ready = frozenset(name for name, seen in states.items() if seen.shards.is_member)
+        if changed := self._started(table, ready) or _left_over(table, states, ready):
+            await self._save(table, changed)
+            return True
+        lot = self._next_lot(table, ready)
+        if lot:
+            owners = {shard: table.owners[shard] for shard in lot}
+            moving = _Lot(self._copies, groups, states, owners, table.author)
+            return await moving.advance(partial(self._save, table))
+        await self._tidy(table, groups, states)
+        return False
+
+    async def _save(self, table: Table, owners: Mapping[int, Owner]) -> None:
+        await save_owners(self._change_table, table, owners, call_deadline())
+
+    def _warn(self, message: str, reason: str) -> None:
+        """Log it, unless it was the last warning, and the table hasn't changed since."""
+        table = self._read_table()
+        warning = (message, reason, table and table.version)
+        if warning != self._warned:
+            self._warned = warning
+            logger.warning(message, reason=reason)
+
+    # -- what begins -------------------------------------------------------------------------------------
+
+    def _started(self, table: Table, ready: frozenset[str]) -> dict[int, Owner]:
+        """The moves that begin now: one lot at a time."""
+        if any(owner.target or owner.former for owner in table.owners if _is_ready(owner, ready)):
+            return {}
+        begun: dict[int, Owner] = {}
+        first: Owner | None = None
+        for shard, owner in enumerate(table.owners):
+            after = start(owner)
+            if after == owner or not _is_ready(after, ready) or len(begun) == LOT:
+                continue
+            first = first or after
+            if (after.group, after.target) == (first.group, first.target):
+                begun[shard] = after
+        return begun
+
+    def _next_lot(self, table: Table, ready: frozenset[str]) -> list[int]:
+        """Shards that move between the same groups."""
+        moving = [
+            (owner.group, owner.target, owner.former, shard)
+            for shard, owner in enumerate(table.owners)
+            if (owner.target or owner.former) and _is_ready(owner, ready)
+        ]
+        return [shard for *groups, shard in moving if groups == list(moving[0][:3])][:LOT]
+
+    async def _tidy(self, table: Table, groups: Groups, states: Mapping[str, Seen]) -> None:
+        """Remove the groups that shall leave and own nothing, and update the home cluster's addresses."""
+        gone = [name for name, group in table.groups.items() if group.leaves and name not in table.involved()]
+        for name in gone:
+            # One that doesn't answer learns it when it next reports.
+            if name in states and (own := states[name].shards.affiliation).status is not GroupStatus.REMOVED:
+                await send_step(
+                    groups[name], table.author, Step.LEAVE, own.changed_at, deadline=call_deadline()
+                )
+        after = table._replace(groups={name: each for name, each in table.groups.items() if name not in gone})
+        after = after.located(table.author, states[table.home].state.urls)
+        if after != table:
+            await self._change_table(lambda now: after if now == table else now, call_deadline())
+
+
+def _is_in_charge(table: Table, states: Mapping[str, Seen]) -> bool:
+    """Whether the home cluster is the incarnation in its table, and hasn't been replaced."""
+    own = states.get(table.home)
+    return (
+        own is not None
+        and own.state.cluster_id == table.author
+        and own.shards.affiliation.status is not GroupStatus.REPLACED
+    )
+
+
+def _left_over(table: Table, states: Mapping[str, Seen], ready: frozenset[str]) -> dict[int, Owner]:
+    """The owners of shards of which another group has a part that no move takes care of."""
+    return {
+        shard: owner._replace(former=name)
+        for name in sorted(ready)
+        for shard, (owner, held) in enumerate(zip(table.owners, states[name].shards.held, strict=True))
+        if name != owner.group and not (owner.target or owner.former) and is_left_over(owner, held)
+    }
+
+
+def _is_ready(owner: Owner, ready: frozenset[str]) -> bool:
+    """Whether all groups that a move needs answer, and serve."""
+    return ready.issuperset(name for name in (owner.group, owner.target, owner.former) if name)
+
+
+class _Lot:
+    """Shards that move between the same two groups: one round of it."""
+
+    def __init__(
+        self,
+        copies: dict[int, _Copy],
+        groups: Groups,
+        states: Mapping[str, Seen],
+        owners: Mapping[int, Owner],
+        home: str,
+    ) -> None:
+        """``home``: the incarnation of the home cluster."""
+        self._home = home
+        self._copies = copies
+        self._groups = groups
+        self._states = states
+        self._owners = owners
+        first = next(iter(owners.values()))
+        self._source, self._target = first.group, first.target
+        self._deadline = call_deadline()
+
+    def _held(self, name: str, shard: int) -> Holding:
+        return self._states[name].shards.held[shard]
+
+    async def advance(self, save: Callable[[Mapping[int, Owner]], Any]) -> bool:
+        actions = {
+            shard: next_action(owner, lambda name, shard=shard: self._held(name, shard))  # type: ignore[misc]
+            for shard, owner in self._owners.items()
+        }
+        decided = {shard: action for shard, action in actions.items() if isinstance(action, Owner)}
+        if decided:
+            for shard in decided:
+                self._copies.pop(shard, None)
+            await save(decided)
+            return True
+        sends = {shard: action for shard, action in actions.items() if isinstance(action, Send)}
+        # FREEZE and ACTIVATE come last, for all shards at once.
+        order = [Step.STAGE, Step.REFUSE, Step.THAW, Step.DROP, Step.SWEEP, Step.FREEZE, Step.ACTIVATE]
+        step = min((each.step for each in sends.values()), key=order.index, default=None)
+        if step is None:
+            return False
+        lot = [shard for shard, each in sends.items() if each.step is step]
+        try:
+            match step:
+                case Step.SWEEP:
+                    await self._sweep(sends[lot[0]].group, lot)
+                case Step.FREEZE:
+                    if pinned := await self._groups[self._source].call(
+                        "pinned", lot, deadline=self._deadline
+                    ):
+                        await save(self._refused(pinned, _PINNED))
+                        return True
+                    await self._copy_all(lot)
+                    await self._finish(lot)
+                case Step.ACTIVATE:
+                    await self._finish(lot)
+                case _:
+                    await self._send(sends[lot[0]].group, step, lot)
+        except (QuotaExceeded, DiskFull) as error:
+            refusal = _NEAR_QUOTA if isinstance(error, QuotaExceeded) else _NO_DISK_SPACE
+            await save(self._refused(lot, refusal.format(self._target), detail=error.detail))
+        except WrongStep as error:  # pinned, or the changes are compacted, or another mover has copied a part
+            logger.warning("Move given up", shards=lot, reason=error.detail)
+            await save({shard: self._owners[shard]._replace(gives_up=True) for shard in lot})
+        return True
+
+    def _refused(self, lot: Sequence[int], refusal: str, **details: str) -> dict[int, Owner]:
+        """The owners of shards that stay until the operator moves them again."""
+        logger.warning("Move refused", shards=lot, target=self._target, reason=refusal, **details)
+        return {
+            shard: owner._replace(
+                gives_up=True, wanted="" if owner.wanted == owner.target else owner.wanted, refusal=refusal
+            )
+            for shard, owner in self._owners.items()
+            if shard in lot
+        }
+
+    async def _send(self, name: str, step: Step, lot: Sequence[int]) -> None:
+        steps = [(step, shard, self._owners[shard].epoch) for shard in lot]
+        await self._groups[name].call("steps", self._home, steps, deadline=self._deadline)
+
+    async def _sweep(self, name: str, lot: Sequence[int]) -> None:
+        """Delete what is left of shards in a group that doesn't have them."""
+        epochs = {shard: self._held(name, shard).epoch for shard in lot}
+        after: Any = b""
+        while after is not None:
+            left, after = await self._groups[name].call("left", lot, after, deadline=call_deadline())
+            if left:
+                steps = [(Step.SWEEP, shard, epochs[shard], keys) for shard, keys in left.items()]
+                await self._groups[name].call("steps", self._home, steps, deadline=call_deadline())
+        while lot:  # each time, some leases without keys go. The step is rejected when nothing is left
+            steps = [(Step.SWEEP, shard, epochs[shard], []) for shard in lot]
+            rejected = await self._groups[name].call("steps", self._home, steps, deadline=call_deadline())
+            lot = [shard for shard, why in zip(lot, rejected, strict=True) if not why]
+
+    # -- copying -----------------------------------------------------------------------------------------
+
+    async def _copy_all(self, lot: Sequence[int]) -> None:
+        """Copy all rows, and then what changes meanwhile, until that is little."""
+        if any(self._held(self._target, shard).pieces for shard in lot):
+            raise WrongStep("another mover has copied a part of it")
+        piece = await self._read("rows", lot, b"")
+        copy_id = int(asyncio.get_running_loop().time() * 1e6) % (1 << 30)  # no other mover begins just now
+        copy = _Copy(copy_id, piece.time_ms, (piece.revision, 0))
+        await self._import(self._steps_of(copy, piece))
+        while not piece.is_last:
+            piece = await self._read("rows", lot, piece.then)
+            await self._import(self._steps_of(copy, piece))
+        self._copies.update(dict.fromkeys(lot, copy))
+        for _ in range(_FEW_ROUNDS):
+            if await self._catch_up(copy, lot) <= _FEW_CHANGES:
+                return
+
+    async def _catch_up(self, copy: _Copy, lot: Sequence[int]) -> int:
+        """Copy what has changed until now. Returns how many keys. NB: not until nothing is left: clients may
+        write faster than this copies.
+        """
+        changed, until = 0, None
+        while until is None or copy.since[0] < until:
+            piece = await self._read("changes", lot, copy.since)
+            await self._import(self._steps_of(copy, piece))
+            changed += sum(map(len, piece.rows.values())) // 2
+            copy.since, until = piece.then, piece.revision if until is None else until
+        return changed
+
+    async def _finish(self, lot: Sequence[int]) -> None:
+        """Freeze the shards in the source, copy what has changed since, and activate them in the target.
+        No group serves them meanwhile, so this takes as few calls as possible.
+        """
+        copy = self._copies.get(lot[0])
+        if copy is None or any(self._copies.get(shard) is not copy for shard in lot):
+            raise WrongStep("another mover has copied it")
+        source = self._groups[self._source]
+        epochs = [(shard, self._owners[shard].epoch) for shard in lot]
+        began = asyncio.get_running_loop().time()
+        changes, page = await source.call(
+            "freeze", self._home, epochs, copy.since, copy.began_ms, deadline=call_deadline()
+        )
+        piece, rest = Piece(*changes), Rest(*page)
+        steps = self._steps_of(copy, piece)
+        if not piece.is_last:
+            await self._import(steps)
+            copy.since, steps = piece.then, []
+            await self._catch_up(copy, lot)
+        steps += [self._step(copy, shard, piece.revision, None, [], [], []) for shard in lot]
+        while True:
+            steps += [self._step(copy, shard, piece.revision, [], *others) for shard, *others in rest.pieces]
+            if rest.then is None:
+                break
+            await self._import(steps)
+            page = await source.call("rest", epochs, copy.began_ms, rest.then, deadline=call_deadline())
+            rest, steps = Rest(*page), []
+        if len(lot) > 1:  # NB: what they have in common comes with one of them, whose pieces may be rejected
+            await self._import(steps)
+            steps = []
+        for shard, epoch in epochs:
+            last = copy.last_piece(shard)
+            steps.append((Step.ACTIVATE, shard, epoch, last, *rest.frozen[shard], rest.next_lease))
+        await self._import(steps)
+        stopped_ms = round((asyncio.get_running_loop().time() - began) * 1000)
+        logger.info(
+            "Shards moved", shards=len(lot), source=self._source, target=self._target, stopped_ms=stopped_ms
+        )
+
+    async def _read(self, method: str, lot: Sequence[int], begin: Any) -> Piece:
+        return Piece(
+            *await self._groups[self._source].call(method, list(lot), begin, deadline=call_deadline())
+        )
+
+    def _steps_of(self, copy: _Copy, piece: Piece) -> list[tuple[Any, ...]]:
+        """The steps that import ``piece``."""
+        return [
+            self._step(copy, shard, piece.revision, rows, piece.leases.get(shard, []), [], [])
+            for shard, rows in piece.rows.items()
+        ]
+
+    def _step(self, copy: _Copy, shard: int, *content: Any) -> tuple[Any, ...]:
+        """The step that imports the next piece of ``shard``."""
+        copy.pieces[shard] += 1
+        return (Step.IMPORT, shard, self._owners[shard].epoch, copy.last_piece(shard), *content)
+
+    async def _import(self, steps: Sequence[Any]) -> None:
+        """Apply ``steps`` in the target. Raises ``WrongStep`` unless all are applied."""
+        failed = (
+            await self._groups[self._target].call("steps", self._home, steps, deadline=call_deadline())
+            if steps
+            else ()
+        )
+        if any(failed):
+            raise WrongStep(next(filter(None, failed)))

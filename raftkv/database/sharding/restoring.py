@@ -1,0 +1,331 @@
+"""``raftkv shards confirm``: decides which clusters form the store after a restore, and who owns each shard.
+
+Decision 3701 has the design. Nothing is changed until all groups have answered and fit together. The decision
+is one change of the home cluster's table; ``group_status.confirm_waiting`` carries it out. After a failure in
+between, the same command continues.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Callable, Mapping, Sequence
+from operator import itemgetter
+from typing import NamedTuple
+
+from raftkv.base.logs import get_logger
+from raftkv.database.sharding.group_status import ChangeTable, Seen, ask_each, look, send_step
+from raftkv.database.sharding.groups import GroupApi, GroupState
+from raftkv.errors import BadRequest, ChangeRefused, NoQuorum, NotFound, Outcome, RaftkvError
+from raftkv.kv.machine.owners import Group, GroupIdentity, Table, recovered
+from raftkv.kv.machine.restore import unused_revision
+from raftkv.kv.machine.shards import Affiliation, GroupStatus, Step
+
+logger = get_logger(__name__)
+
+Connect = Callable[[Sequence[str], GroupIdentity | None], GroupApi]
+"""``OtherGroups.connect``."""
+
+_Urls = tuple[str, ...]
+_ASKING_SHARE = 0.25  # of the time that is left, for clusters that may be gone
+
+
+class Found(NamedTuple):
+    """A cluster that has answered. ``api`` reaches only this incarnation."""
+
+    api: GroupApi
+    urls: tuple[str, ...]
+    state: GroupState
+    affiliation: Affiliation | None
+    table: Table | None
+    is_empty: bool  # it isn't a group, and has no keys or leases
+
+    @property
+    def is_live(self) -> bool:
+        """Whether it is a group of a running store."""
+        return self.affiliation is not None and self.affiliation.status is GroupStatus.MEMBER
+
+    @property
+    def is_removed(self) -> bool:
+        return self.affiliation is not None and self.affiliation.status is GroupStatus.REMOVED
+
+
+class Confirmed(NamedTuple):
+    """``incomplete``: the shards whose owners don't have them, as they were elsewhere during the backup."""
+
+    table: Table
+    incomplete: list[int]
+
+
+async def inspect(connect: Connect, urls: Sequence[str], deadline: float) -> Found:
+    """Ask whichever cluster is at ``urls`` what it is. Raises ``RaftkvError``."""
+    state = GroupState(*await connect(urls, None).call("state", deadline=deadline))
+    shards = state.shards()
+    ids = ("", "") if shards is None else (shards.affiliation.store_id, shards.affiliation.group_id)
+    return await _found(connect(urls, GroupIdentity(*ids, state.cluster_id)), urls, state, deadline)
+
+
+async def _found(api: GroupApi, urls: Sequence[str], state: GroupState, deadline: float) -> Found:
+    shards, urls = state.shards(), tuple(state.urls or urls)
+    if shards is None:
+        return Found(api, urls, state, None, None, await api.call("is_empty", deadline=deadline))
+    table = await api.call("table", deadline=deadline)
+    return Found(api, urls, state, shards.affiliation, Table.decode(table) if table else None, is_empty=False)
+
+
+class Confirmation:
+    """One ``raftkv shards confirm``, on a node of the home cluster."""
+
+    def __init__(
+        self,
+        own: GroupApi,
+        connect: Connect,
+        change_table: ChangeTable,
+        ancestors: Sequence[str],
+        *,
+        replace: bool,
+    ) -> None:
+        """``ancestors``: the clusters that this one was restored from. ``replace``: the restored groups take
+        the places of the old ones. Otherwise, they become a separate store.
+        """
+        self._own = own
+        self._connect = connect
+        self._change_table = change_table
+        self._ancestors = ancestors
+        self._replace = replace
+
+    async def decide(self, addresses: Mapping[str, Sequence[str]], deadline: float) -> Confirmed:
+        """Store the table with the new incarnations. ``addresses``: by the names of the groups that aren't
+        where the table says. Raises ``ChangeRefused`` if they don't form a store.
+        """
+        home = await _found(self._own, (), await self._own.call("state", deadline=deadline), deadline)
+        _check_home(home, addresses)
+        old, found = await self._find(home, addresses, deadline)
+        if not (new := self._new_incarnations(old, found)):
+            if all(each.is_live for each in found.values()):
+                raise ChangeRefused(
+                    "all groups serve, so there is nothing to confirm. If a restored one is elsewhere, name "
+                    "it with --group NAME=URLS"
+                )
+            return Confirmed(old, [])  # it was decided before
+        try:
+            states = await self._claim(old, found, deadline)
+            if self._replace:
+                await self._fence(old, new, deadline)
+            table = await self._change_table(lambda now: self._decided(now, old, found, states), deadline)
+        except RaftkvError as error:
+            error.detail = f"the confirmation isn't complete, so repeat it: {error.detail}"
+            error.outcome = Outcome.UNKNOWN
+            raise
+        held = {name: seen.shards.held for name, seen in states.items() if name in new}
+        incomplete = [
+            shard
+            for shard, owner in enumerate(table.owners)
+            if owner.group in held and not held[owner.group][shard].is_complete
+        ]
+        logger.warning("Restore confirmed", groups=new, replace=self._replace, incomplete_shards=incomplete)
+        return Confirmed(table, incomplete)
+
+    # -- which clusters there are --------------------------------------------------------------------------
+
+    async def _find(
+        self, home: Found, addresses: Mapping[str, Sequence[str]], deadline: float
+    ) -> tuple[Table, dict[str, Found]]:
+        """The latest table, and a cluster for each group. After a restore of the home cluster, the others
+        know better which groups there are.
+        """
+        table, is_current = home.table, home.table is not None and home.table.author == home.state.cluster_id
+        answers: dict[_Urls, Found] = {}
+        errors: dict[_Urls, RaftkvError] = {}
+        while True:
+            former = {} if table is None else {name: group.urls for name, group in table.groups.items()}
+            places = {name: tuple(urls) for name, urls in {**former, **addresses}.items()}
+            if table is not None:
+                if table.home in addresses:
+                    raise BadRequest(f"{table.home} is the home cluster: name only other groups with --group")
+                del places[table.home]
+                if not (self._replace or is_current or set(home.urls) & set(former[table.home])):
+                    _check_named([name for name in places if name not in addresses])
+            # The clusters that are replaced may still run, and know of groups that no backup has.
+            wanted = (*places.values(), *(former.values() if self._replace and not is_current else ()))
+            left = [urls for urls in dict.fromkeys(wanted) if urls not in answers and urls not in errors]
+            if not left:
+                break
+            until = _share_of(deadline)
+            results, failed = await ask_each({urls: inspect(self._connect, urls, until) for urls in left})
+            answers, errors = answers | results, errors | failed
+            if not is_current:
+                table = self._latest(home, list(answers.values()))
+        for name, urls in places.items():
+            if urls in errors:
+                raise ChangeRefused(
+                    f"nothing was changed: group {name} doesn't answer at {','.join(urls)} "
+                    f"({errors[urls].detail}). All groups must be running. If it is at new addresses, name "
+                    f"them with --group {name}=URLS. If it is lost, name a restored or an empty cluster"
+                )
+        if table is None:
+            raise ChangeRefused("this cluster was not restored from the home cluster of these groups")
+        found = {name: answers[urls] for name, urls in places.items()}
+        if self._replace and not is_current:  # the last table of a removed group still lists it
+            found = {name: each for name, each in found.items() if not each.is_removed}
+        return table, {table.home: home, **found}
+
+    def _latest(self, home: Found, others: Sequence[Found]) -> Table | None:
+        """Of the tables of this home cluster's store: that of the live groups, else of the last backup."""
+        own_ids = self._ancestors if home.affiliation is None else [home.affiliation.group_id]
+        having = [
+            ((each.is_live, table.version), table)
+            for each in (home, *others)
+            if (table := each.table) is not None
+            and (table.groups[table.home].id in own_ids or table.author in self._ancestors)
+        ]
+        return max(having, key=itemgetter(0))[1] if having else None
+
+    def _new_incarnations(self, old: Table, found: Mapping[str, Found]) -> list[str]:
+        """The names of the groups whose clusters aren't those in the table. Raises ``ChangeRefused``."""
+        home = found[old.home].state.cluster_id
+        new = [name for name, each in found.items() if old.name_of(each.state.cluster_id) != name]
+        for name, each in found.items():
+            if why := self._objection(old, name, each, home):
+                raise ChangeRefused(f"nothing was changed: the cluster at {','.join(each.urls)} {why}")
+        if new and not self._replace:
+            if live := [name for name in found if name not in new]:
+                raise ChangeRefused(
+                    f"nothing was changed: {', '.join(new)} would serve together with {', '.join(live)} of "
+                    "the running store. To replace the old groups for good, add --replace. For a separate "
+                    "store, restore all groups, and name them with --group NAME=URLS"
+                )
+            if lacking := [name for name, each in found.items() if each.affiliation is None]:
+                raise ChangeRefused(
+                    f"nothing was changed: the cluster for {lacking[0]} was not restored from a backup of "
+                    "this store. To use it all the same, add --replace"
+                )
+        return new
+
+    def _objection(self, old: Table, name: str, found: Found, home: str) -> str:
+        """Why a cluster can't be the group ``name``; "": it can. ``home``: this cluster's id."""
+        joined, group, cluster_id = found.affiliation, old.groups.get(name), found.state.cluster_id
+        if cluster_id in old.fenced or (joined is not None and joined.status is GroupStatus.REPLACED):
+            return "was replaced for good. Restore it again"
+        if joined is None:
+            is_fit = name == old.home or (found.is_empty and group is not None and cluster_id != home)
+            return "" if is_fit else f"is neither group {name}, nor an empty cluster that could replace it"
+        if group is None:  # it was removed after the backup
+            is_same = joined.name == name and (joined.store_id == old.store_id or joined.home == home)
+        else:
+            is_same = joined.name == name and joined.group_id == group.id
+        if not is_same:
+            return f"is not group {name} of this store"
+        is_free = joined.status is GroupStatus.WAITING and joined.home in ("", home)
+        return (
+            "" if is_free or old.name_of(cluster_id) == name else "belongs to another store, or was removed"
+        )
+
+    # -- the decision --------------------------------------------------------------------------------------
+
+    def _store_id(self, old: Table, found: Mapping[str, Found]) -> str:
+        return old.store_id if self._replace else found[old.home].state.cluster_id
+
+    async def _claim(self, old: Table, found: Mapping[str, Found], deadline: float) -> dict[str, Seen]:
+        """Have all clusters obey this one, and return what they have then. It no longer changes, unless this
+        home cluster wasn't restored.
+        """
+        home, store_id = found[old.home].state.cluster_id, self._store_id(old, found)
+        revision = max(each.state.restored_revision for each in found.values())
+        if any(each.affiliation is None for name, each in found.items() if name != old.home):
+            revision = unused_revision(max(revision, old.version), time.time())  # as a restore would
+        for name, each in found.items():
+            step: tuple[object, ...]
+            if each.affiliation is not None:
+                step = (Step.FOLLOW, store_id, each.affiliation.home, revision)
+            elif name == old.home:
+                step = (Step.TAKE_OVER, old.encode())
+            else:
+                step = (Step.JOIN, name, store_id, old.groups[name].id, old.first_lease, revision)
+            await send_step(each.api, home, *step, deadline=deadline)
+        states = await look({name: each.api for name, each in found.items()}, deadline)
+        if missing := [name for name in found if name not in states]:
+            raise NoQuorum(f"there is no answer from {', '.join(missing)}")
+        return states
+
+    def _decided(
+        self, now: Table, old: Table, found: Mapping[str, Found], states: Mapping[str, Seen]
+    ) -> Table:
+        """``now``: the home cluster's table. ``old``: the one that ``found`` was checked against."""
+        home = found[old.home].state.cluster_id
+        groups = {
+            name: Group(states[name].shards.affiliation.group_id, each.state.cluster_id, each.urls)
+            for name, each in found.items()
+        }
+        if _incarnations(now.groups) == _incarnations(groups):
+            return now  # the same command was faster
+        if now.author == home and _incarnations(now.groups) != _incarnations(old.groups):
+            raise ChangeRefused("the groups have changed meanwhile")
+        former = {group.cluster_id for name, group in old.groups.items() if name in found}
+        # NB: a home cluster whose confirmation was interrupted is in no table.
+        former |= {each.affiliation.home for each in found.values() if each.affiliation is not None}
+        replaced = sorted(former - {"", *_incarnations(groups), *old.fenced})
+        fenced = (*old.fenced, *replaced) if self._replace else ()
+        if now.author == home:
+            groups = {
+                name: group._replace(leaves=now.groups.get(name, group).leaves)
+                for name, group in groups.items()
+            }
+            return now._replace(groups=groups, fenced=fenced)
+        live = [name for name, seen in states.items() if seen.shards.is_member]
+        owners = [
+            recovered(owner, old.home, {name: seen.shards.held[shard] for name, seen in states.items()}, live)
+            for shard, owner in enumerate(old.owners)
+        ]
+        return now._replace(groups=groups, owners=owners, store_id=self._store_id(old, found), fenced=fenced)
+
+    async def _fence(self, old: Table, new: Sequence[str], deadline: float) -> None:
+        """Tell the old incarnations, if they still run. The others learn it when they next ask any group."""
+        until = _share_of(deadline)
+        former = {name: old.identity(name) for name in new if name in old.groups}
+        _, errors = await ask_each(
+            {
+                name: self._connect(old.groups[name].urls, each).call(
+                    "fence", each.incarnation, deadline=until
+                )
+                for name, each in former.items()
+            }
+        )
+        if errors:
+            logger.warning("Replaced clusters don't answer: stop them if they still run", groups=list(errors))
+
+
+def _share_of(deadline: float) -> float:
+    """The deadline of calls to clusters that may be gone."""
+    now = asyncio.get_running_loop().time()
+    return now + (deadline - now) * _ASKING_SHARE
+
+
+def _check_home(home: Found, addresses: Mapping[str, Sequence[str]]) -> None:
+    """Raises an error unless this cluster can be a home cluster."""
+    joined, table = home.affiliation, home.table
+    if joined is None:
+        if not addresses:
+            raise NotFound(
+                "this store has a single group. If it was restored from a backup that is older than its "
+                "other groups, name them with --replace --group NAME=URLS"
+            )
+    elif table is None or table.home != joined.name:
+        raise ChangeRefused(
+            f"this is group {joined.name}: send the command to the home cluster, with --group "
+            f"{joined.name}={','.join(home.urls)}"
+        )
+
+
+def _check_named(unnamed: Sequence[str]) -> None:
+    """A copy on other machines doesn't even look at the old addresses: what runs there isn't part of it."""
+    if unnamed:
+        options = " ".join(f"--group {name}=URLS" for name in unnamed)
+        raise ChangeRefused(
+            "nothing was changed: this home cluster was restored at new addresses. For a separate store, "
+            f"restore all groups, and add {options}. To replace the old home cluster for good, add --replace"
+        )
+
+
+def _incarnations(groups: Mapping[str, Group]) -> set[str]:
+    return {group.cluster_id for group in groups.values()}

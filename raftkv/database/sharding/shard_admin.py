@@ -1,0 +1,293 @@
+"""What administrators do with groups and shards: changes of the home cluster's table. ``mover`` carries them
+out.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import re
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
+from typing import TYPE_CHECKING
+
+from raftkv.database.sharding.group_status import ask_each, confirm_waiting, look, report, send_step
+from raftkv.database.sharding.groups import GroupApi, OwnGroup
+from raftkv.database.sharding.restoring import Confirmation, Confirmed, Connect, Found, inspect
+from raftkv.errors import BadRequest, ChangeRefused, NoQuorum, NotFound, Outcome, RaftkvError, WrongStep
+from raftkv.kv.commands.commands import Compare, Relation, Target, encode_put, encode_txn
+from raftkv.kv.machine.machine import KvMachine
+from raftkv.kv.machine.owners import TABLE_KEY, Table
+from raftkv.kv.machine.owners import Group as TableGroup
+from raftkv.kv.machine.shards import GroupStatus, Step
+from raftkv.kv.store.ring import spread
+
+if TYPE_CHECKING:
+    from raftkv.database.database import Database
+
+HOME = "g1"  # the name of the first group
+_COPY_S = 2.5  # for all groups to apply a change of the accounts
+_NAME = re.compile(r"[A-Za-z0-9._-]{1,32}")
+
+
+class ShardAdmin:
+    """All methods raise as ``Database.execute``."""
+
+    def __init__(self, database: Database, machine: KvMachine, connect: Connect) -> None:
+        self._database = database
+        self._store = machine.store
+        self._connect = connect
+        self.own = OwnGroup(database, machine)
+
+    def groups(self) -> dict[str, GroupApi]:
+        """All groups that this node knows."""
+        table, shards = self.table(), self._database.sharding.shards
+        if table is None or shards is None:
+            return {}
+        return {
+            name: self.own if name == shards.group else self._connect(group.urls, table.identity(name))
+            for name, group in table.groups.items()
+        }
+
+    def table(self) -> Table | None:
+        """This node's copy."""
+        return self._database.sharding.table
+
+    async def change_table(self, change: Callable[[Table], Table], deadline: float) -> Table:
+        """Apply ``change`` to the current table, and return the result. Raises what ``change`` raises."""
+        while True:
+            await self._database.service.barrier(deadline)
+            table = self._database.sharding.table
+            if table is None:
+                raise NotFound("this store has a single group: raftkv shards add NAME URLS adds another")
+            after = change(table)
+            if after == table:
+                return after
+            if version := await self._store_table(after, deadline):
+                return after._replace(version=version)
+
+    async def _store_table(self, table: Table, deadline: float) -> int:
+        """Replace the version that ``table`` has. Returns the new one; 0: there is another already."""
+        unchanged = Compare(TABLE_KEY, Target.MOD_REVISION, Relation.EQUAL, table.version)
+        command = encode_txn([unchanged], [encode_put(TABLE_KEY, table._replace(version=0).encode())], [])
+        result = await self._database.service.propose(command, deadline)
+        return result.revision if result.succeeded else 0
+
+    # -- groups ------------------------------------------------------------------------------------------
+
+    async def add(self, name: str, urls: Sequence[str], deadline: float) -> Table:
+        """Add an empty cluster as the group ``name``. It owns nothing until ``rebalance``. For a group of the
+        store, this notes its addresses. Raises ``ChangeRefused`` if it has keys, or belongs to another store.
+        """
+        if _NAME.fullmatch(name) is None:
+            raise BadRequest("the name of a group has 1 to 32 characters of A-Z a-z 0-9 . _ -")
+        found = await self._check_new(name, urls, deadline)  # NB: ``_begin`` can't be undone
+        table = await self._begin(deadline)
+        cluster_id, joined = found.state.cluster_id, found.affiliation
+        try:
+            if joined is None:
+                join = (Step.JOIN, name, table.store_id, cluster_id, table.first_lease, 0)
+                await send_step(found.api, table.author, *join, deadline=deadline)
+            elif joined.home != table.author:  # it was no member when the home cluster was replaced
+                follow = (Step.FOLLOW, table.store_id, joined.home, 0)
+                await send_step(found.api, table.author, *follow, deadline=deadline)
+        except WrongStep as error:
+            raise ChangeRefused(f"group {name} can't be added: {error.detail}") from None
+        added = TableGroup(cluster_id if joined is None else joined.group_id, cluster_id, found.urls)
+
+        def change(table: Table) -> Table:
+            if table.groups.get(name, added).cluster_id != cluster_id:
+                raise ChangeRefused(f"there is another group {name} already: choose another name")
+            return table._replace(groups={**table.groups, name: added})
+
+        table = await self.change_table(change, deadline)
+        with suppress(RaftkvError):  # the mover continues it
+            await self._confirm_waiting(_halfway(deadline))
+        return table
+
+    async def _check_new(self, name: str, urls: Sequence[str], deadline: float) -> Found:
+        """A cluster that can be added. Raises as ``add``, and changes nothing."""
+        own, where = self._database.service, ", ".join(urls)
+        await own.barrier(deadline)
+        self._database.sharding.require_member()
+        if self._database.accounts.required:
+            self.require_node_credentials()
+        try:
+            found = await inspect(self._connect, urls, _halfway(deadline))
+        except RaftkvError as error:
+            # NB: it keeps its code, which tells whether to try again: the nodes may be starting.
+            error.detail = f"nothing was changed: can't use {where}: {error.detail}"
+            error.outcome = Outcome.NOT_APPLIED
+            raise
+        table, cluster_id, joined = self.table(), found.state.cluster_id, found.affiliation
+        known = (
+            {HOME: own.cluster_id} if table is None else {n: g.cluster_id for n, g in table.groups.items()}
+        )
+        if cluster_id == own.cluster_id or any(cluster_id == each and name != n for n, each in known.items()):
+            raise ChangeRefused("these nodes belong to a group of this store already")
+        if joined is not None:
+            _check_joined(name, found, table)
+        if known.get(name, cluster_id) != cluster_id:
+            raise ChangeRefused(
+                f"there is another group {name} already: choose another name. If it is lost, run "
+                f"raftkv shards confirm --replace --group {name}={','.join(urls)}"
+            )
+        if joined is None and not found.is_empty:
+            raise ChangeRefused(f"the cluster at {where} has keys or leases: only an empty one can be added")
+        return found
+
+    async def _begin(self, deadline: float) -> Table:
+        """The table; a new one if this is the first group."""
+        await self._database.service.barrier(deadline)
+        while (table := self._database.sharding.table) is None:
+            state = await self.own.call("state", deadline=deadline)
+            try:
+                await send_step(self.own, state.cluster_id, Step.BEGIN, HOME, state.urls, deadline=deadline)
+            except WrongStep as error:
+                raise ChangeRefused(f"no group can be added to this cluster: {error.detail}") from None
+        return table
+
+    async def _confirm_waiting(self, deadline: float) -> list[str]:
+        """As ``confirm_waiting``."""
+        groups = self.groups()
+        return await confirm_waiting(
+            groups, await look(groups, _halfway(deadline)), self.change_table, deadline
+        )
+
+    async def remove(self, name: str, deadline: float) -> Table:
+        """Move all shards away from a group, and then remove it."""
+
+        def change(table: Table) -> Table:
+            if name not in table.groups:
+                raise NotFound(f"there is no group {name!r}: raftkv shards lists the groups")
+            if name == table.home:
+                raise ChangeRefused(f"{name} is the home cluster: it can't be removed")
+            groups = {**table.groups, name: table.groups[name]._replace(leaves=True)}
+            return _spread(table._replace(groups=groups))
+
+        return await self.change_table(change, deadline)
+
+    # -- shards ------------------------------------------------------------------------------------------
+
+    async def rebalance(self, deadline: float, *, dry_run: bool = False) -> Table:
+        """Have all groups own equally many shards, by the fewest moves. ``dry_run``: only plan it."""
+        if dry_run and (table := self.table()) is not None:
+            return _spread(table)
+        return await self.change_table(_spread, deadline)
+
+    async def move(self, shard: int, name: str, deadline: float) -> Table:
+        """Move a shard to the group ``name``."""
+
+        def change(table: Table) -> Table:
+            if name not in table.groups or table.groups[name].leaves:
+                raise NotFound(f"there is no group {name!r}: raftkv shards lists the groups")
+            return table.change({shard: table.owners[shard]._replace(wanted=name)})
+
+        return await self.change_table(change, deadline)
+
+    async def abort(self, shard: int, deadline: float) -> Table:
+        """Leave a shard where it is. A move that is done already stays so. Raises ``ChangeRefused`` if its
+        group is being removed.
+        """
+
+        def change(table: Table) -> Table:
+            owner = table.owners[shard]
+            if table.groups[owner.group].leaves:
+                raise ChangeRefused(
+                    f"shard {shard} can't stay: group {owner.group} is being removed. To keep the group, add "
+                    "it again"
+                )
+            return table.change({shard: owner._replace(wanted="", gives_up=bool(owner.target))})
+
+        return await self.change_table(change, deadline)
+
+    # -- restores, accounts and addresses ----------------------------------------------------------------
+
+    async def confirm(
+        self, deadline: float, *, replace: bool = False, addresses: Mapping[str, Sequence[str]] = {}
+    ) -> Confirmed:
+        """Have restored groups serve again: see ``restoring``. ``addresses``: of the groups that aren't where
+        the table says. Raises ``ChangeRefused``, and then nothing was changed.
+        """
+        ancestors = self._database.service.previous_cluster_ids
+        confirmation = Confirmation(self.own, self._connect, self.change_table, ancestors, replace=replace)
+        confirmed = await confirmation.decide(addresses, deadline)
+        try:
+            if missing := await self._confirm_waiting(deadline):
+                raise NoQuorum(f"there is no answer from {', '.join(missing)}")
+        except RaftkvError as error:
+            error.detail = f"the groups will serve as soon as all of them answer: {error.detail}"
+            error.outcome = Outcome.UNKNOWN
+            raise
+        return confirmed
+
+    def require_node_credentials(self) -> None:
+        """Raises ``BadRequest`` if groups that require credentials would refuse the calls of this node."""
+        others = self._database.other_groups
+        if others is not None and not others.has_credentials():
+            raise BadRequest(
+                "nothing was changed: groups that require credentials would refuse each other. First start "
+                "the nodes of all groups with the same --root-token-file, or with certificates of the same CA"
+            )
+
+    async def copy_accounts(self, deadline: float) -> list[str]:
+        """Give all groups the current users, roles and tokens. Returns the names of those that have not
+        confirmed in time that their nodes have applied them. The mover keeps trying.
+        """
+        table, groups = self.table(), self.groups()
+        if table is None:
+            return []
+        deadline = min(_halfway(deadline), asyncio.get_running_loop().time() + _COPY_S)
+        try:
+            version, accounts = await self.own.call("accounts", deadline=deadline)
+        except RaftkvError:
+            return [name for name in groups if name != table.home]
+        copy = table._replace(accounts_version=version).encode()
+        others = ((name, group) for name, group in groups.items() if name != table.home)
+        calls = {name: group.call("keep", copy, accounts, deadline=deadline) for name, group in others}
+        return list((await ask_each(calls))[1])
+
+    async def report(self) -> None:
+        """As ``group_status.report``."""
+        table, shards = self.table(), self._database.sharding.shards
+        if table is None or shards is None:
+            return
+        successors = {
+            name: self._connect(group.urls, table.identity(name)._replace(incarnation=""))
+            for name, group in table.groups.items()
+            if name != shards.group
+        }
+        with suppress(RaftkvError):  # there will be another one
+            await report(table, shards.group, {**self.groups(), shards.group: self.own}, successors)
+
+
+def _check_joined(name: str, found: Found, table: Table | None) -> None:
+    """Raises ``ChangeRefused`` unless a cluster that is a group already can be added to this table."""
+    joined = found.affiliation
+    assert joined is not None
+    confirm = f"raftkv shards confirm --replace --group {joined.name}={','.join(found.urls)}"
+    if joined.status is GroupStatus.REPLACED or (table and found.state.cluster_id in table.fenced):
+        raise ChangeRefused(f"these nodes were group {joined.name}, and were replaced for good")
+    if not joined.home:
+        raise ChangeRefused(f"these nodes are a restored group. If it replaces {joined.name}, run {confirm}")
+    if table is None or joined.store_id != table.store_id:
+        raise ChangeRefused(
+            f"these nodes are group {joined.name} of another store. If this cluster was restored to replace "
+            f"its home cluster, run {confirm}"
+        )
+    if joined.home != table.author and (found.is_live or joined.home not in table.fenced):
+        raise ChangeRefused(f"these nodes are group {joined.name} of another incarnation of the home cluster")
+    if joined.name != name:
+        raise ChangeRefused(f"these nodes are group {joined.name} of this store: add them by this name")
+
+
+def _halfway(deadline: float) -> float:
+    """The deadline of a first part that may wait for a group which doesn't answer."""
+    return (asyncio.get_running_loop().time() + deadline) / 2
+
+
+def _spread(table: Table) -> Table:
+    staying = [name for name, group in table.groups.items() if not group.leaves]
+    wanted = spread([owner.wanted or owner.target or owner.group for owner in table.owners], staying)
+    return table._replace(
+        owners=[owner._replace(wanted=group) for owner, group in zip(table.owners, wanted, strict=True)]
+    )

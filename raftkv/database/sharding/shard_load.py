@@ -1,0 +1,72 @@
+"""How busy and how large the shards are that this node serves, so that hot ones can be moved or divided.
+
+Requests are counted as they come. Keys and bytes are counted by going through the store in small pieces, when
+they are asked for and the last count is old: keeping them up to date would cost every write.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterable, Sequence
+from itertools import islice
+from typing import NamedTuple
+
+from raftkv.database.large_requests import let_others_run
+from raftkv.kv.store.claims import shard_of_row
+from raftkv.kv.store.ring import SHARDS
+from raftkv.kv.store.row import FIRST_KEY
+from raftkv.kv.store.store import Store
+
+_PIECE = 1_000  # rows: about a millisecond
+_KEPT_S = 60.0
+_WAIT_S = 1.0  # for the first count of a large store
+
+
+class Load(NamedTuple):
+    """``requests``: reads and writes since the node's start. ``bytes``: of keys and values."""
+
+    requests: int
+    keys: int
+    bytes: int
+
+
+NO_LOAD = Load(0, 0, 0)
+
+
+def total(loads: Iterable[Sequence[int]]) -> Load:
+    """What several nodes count of a shard: each has served its own requests, and all have the same keys."""
+    requests, keys, sizes = zip(*loads, strict=True)
+    return Load(sum(requests), max(keys), max(sizes))
+
+
+class ShardLoad:
+    def __init__(self, store: Store) -> None:
+        self._store = store
+        self.requests = [0] * SHARDS
+        self._sizes = [(0, 0)] * SHARDS  # keys and bytes
+        self._counting: asyncio.Task[None] | None = None
+        self._count_again_at = 0.0
+
+    async def read(self) -> list[Load]:
+        """By shard. The sizes are at most a minute old, or older if counting takes longer than a second."""
+        loop = asyncio.get_running_loop()
+        if (self._counting is None or self._counting.done()) and loop.time() >= self._count_again_at:
+            self._counting = loop.create_task(self._count())
+        if self._counting is not None and not self._counting.done():
+            await asyncio.wait({self._counting}, timeout=_WAIT_S)
+        return [Load(requests, *size) for requests, size in zip(self.requests, self._sizes, strict=True)]
+
+    async def _count(self) -> None:
+        keys, sizes = [0] * SHARDS, [0] * SHARDS
+        after: bytes | None = FIRST_KEY
+        while after is not None:
+            start, after = after, None
+            for key, row in islice(self._store.rows(start, None), _PIECE):
+                shard = shard_of_row(key)
+                if shard is not None:
+                    keys[shard] += 1
+                    sizes[shard] += len(key) + len(row)
+                after = key + b"\0"
+            await let_others_run()
+        self._sizes = list(zip(keys, sizes, strict=True))
+        self._count_again_at = asyncio.get_running_loop().time() + _KEPT_S

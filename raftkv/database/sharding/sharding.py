@@ -1,0 +1,347 @@
+"""Where the keys of a sharded store are. A store with a single group has no table, and pays nothing for this.
+
+The group's own log decides what it serves (``kv/machine/shards.py``). The table says which group to ask for
+the rest.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Callable, Mapping, Sequence
+from contextlib import suppress
+from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
+
+import msgpack
+
+from raftkv.database.sharding.shard_load import ShardLoad
+from raftkv.errors import (
+    CrossShard,
+    NotInStore,
+    Outcome,
+    RaftkvError,
+    RevisionCompacted,
+    ShardMoved,
+    TimedOut,
+)
+from raftkv.kv.commands.commands import Opcode
+from raftkv.kv.machine.machine import KvMachine
+from raftkv.kv.machine.owners import TABLE_KEY, GroupIdentity, Table
+from raftkv.kv.machine.shards import GroupStatus, SeveralShards, Shards, shard_of_range
+from raftkv.kv.store.claims import shard_of_row
+from raftkv.kv.store.ring import shard_of
+
+if TYPE_CHECKING:
+    from raftkv.database.sharding.groups import GroupApi
+
+_BODY_S = 1.0  # for the body of a response that has begun at its deadline
+
+
+class Answer(NamedTuple):
+    """Of a node of another group. ``headers`` have lower-case names. ``pieces`` raises ``RaftkvError``.
+    ``error``: that its body is about. Read or close it, unless it has one.
+    """
+
+    status: int
+    headers: Mapping[str, str]
+    pieces: AsyncIterator[bytes]
+    close: Callable[[], None]
+    error: RaftkvError | None = None
+
+    async def read(self, deadline: float) -> bytes:
+        """The body. Raises ``RaftkvError``."""
+        try:
+            async with asyncio.timeout_at(deadline + _BODY_S):
+                return b"".join([piece async for piece in self.pieces])
+        except TimeoutError:
+            raise TimedOut("another group's response did not end in time", outcome=Outcome.UNKNOWN) from None
+        finally:
+            self.close()
+
+
+class Forwarded(NamedTuple):
+    """A request for another group. ``path``: with the query, but without ``timeout`` and ``wait``: they
+    depend on when it is sent.
+    """
+
+    method: str
+    path: str
+    headers: Mapping[str, str]
+    body: bytes
+    is_repeatable: bool = False  # applying it twice does no harm
+    wait_until: float | None = None  # when its ``wait`` ends; the time after that is its ``timeout``
+    steps: int = 1  # each may take its ``timeout``
+
+    def wait_s(self, now_s: float) -> float:
+        """What is left of its ``wait``."""
+        return 0.0 if self.wait_until is None else max(0.0, self.wait_until - now_s)
+
+
+class Layout(NamedTuple):
+    """Which rows a list has. One that was read while this changed may have too many or too few."""
+
+    serving: bytes  # see ``Shards``
+    hides_rows: bool
+
+
+class OtherGroups(Protocol):
+    """Connections to the nodes of other groups."""
+
+    own_identity: Callable[[], GroupIdentity]  # of this node's group. Its ``Database`` sets it
+    max_waiting: int  # streams and other requests that wait: each keeps a connection open
+
+    def has_credentials(self) -> bool:
+        """Whether this node can prove that it is one: with a certificate, or a root token."""
+        ...
+
+    def connect(self, urls: Sequence[str], identity: GroupIdentity | None) -> GroupApi:
+        """``urls``: of its nodes. Only a cluster that ``identity`` means may answer; None: any cluster."""
+        ...
+
+    async def send(
+        self, urls: Sequence[str], identity: GroupIdentity | None, request: Forwarded, deadline: float
+    ) -> Answer:
+        """The answer of one of a group's nodes. Raises a ``RaftkvError`` if none answers; its outcome is
+        ``not_applied`` if none can have applied the request.
+        """
+        ...
+
+    async def close(self) -> None: ...
+
+
+class Sharding:
+    """What this node knows of the groups."""
+
+    def __init__(self, machine: KvMachine, cluster_id: str = "") -> None:
+        self._machine = machine
+        self._cluster_id = cluster_id
+        self._store = machine.store
+        self.groups: Callable[[], Mapping[str, GroupApi]] = dict  # by name; none can be reached
+        self._row: bytes | None = None  # that ``_table`` was decoded from
+        self._table: Table | None = None
+        self.load = ShardLoad(machine.store)
+
+    @property
+    def shards(self) -> Shards | None:
+        """Of this group; None: there are no others."""
+        return self._machine.shards
+
+    @property
+    def table(self) -> Table | None:
+        """This node's copy, with its version."""
+        row = self._store.row(TABLE_KEY)
+        if row is not self._row:
+            self._row, self._table = row, None
+            if (item := self._store.get(TABLE_KEY)) is not None:
+                table = Table.decode(item.value)
+                self._table = table._replace(version=table.version or item.mod_revision)
+        return self._table
+
+    @property
+    def is_home(self) -> bool:
+        """Whether this group keeps the table."""
+        table, shards = self.table, self.shards
+        return table is not None and shards is not None and table.home == shards.group
+
+    @property
+    def identity(self) -> GroupIdentity:
+        """Of this group."""
+        if self.shards is None:
+            return GroupIdentity("", "", self._cluster_id)
+        own = self.shards.affiliation
+        return GroupIdentity(own.store_id, own.group_id, self._cluster_id)
+
+    @property
+    def layout(self) -> Layout:
+        return Layout(b"" if self.shards is None else self.shards.serving, self.hides() is not None)
+
+    @property
+    def has_accounts(self) -> bool:
+        """Whether the users and tokens that this group has are its store's. Only members get changes."""
+        shards = self.shards
+        if shards is None or shards.is_member:
+            return True
+        return self.is_home and shards.affiliation.status is GroupStatus.WAITING
+
+    @property
+    def has_left(self) -> bool:
+        """Whether this group was removed or replaced."""
+        shards = self.shards
+        return shards is not None and shards.affiliation.status in (GroupStatus.REMOVED, GroupStatus.REPLACED)
+
+    def has_group(self, cluster_id: str) -> bool:
+        """Whether this is a group of the store, or was one until it was restored."""
+        table = self.table
+        return table is not None and (table.name_of(cluster_id) is not None or cluster_id in table.fenced)
+
+    def require_member(self) -> None:
+        """Raises ``NotInStore`` unless this group answers clients."""
+        shards = self.shards
+        if shards is not None and not shards.is_member:
+            extra: dict[str, object] = {"group_status": shards.affiliation.status.name.lower()}
+            raise NotInStore(shards.why_idle(), retry_after_ms=1000, extra=extra)
+
+    def check_sender(self, sender: GroupIdentity) -> None:
+        """Raises ``NotInStore`` unless both this group and ``sender`` are members of the same store."""
+        self.require_member()
+        table = self.table
+        name = None if table is None else table.name_of(sender.incarnation)
+        if table is None or name is None or table.identity(name) != sender:
+            detail = "the group that forwarded the request is not part of this store. Use another group"
+            raise NotInStore(detail, retry_after_ms=1000)
+
+    async def silent_groups(self, deadline: float) -> list[str]:
+        """The names of the groups that don't answer a linearizable read until then."""
+        groups = dict(self.groups())
+        calls = (group.call("state", deadline=deadline) for group in groups.values())
+        answers = await asyncio.gather(*calls, return_exceptions=True)
+        return [name for name, answer in zip(groups, answers, strict=True) if isinstance(answer, Exception)]
+
+    # -- checks: each raises ``ShardMoved`` if another group serves the keys ---------------------------------
+
+    def require(self, shard: int | None) -> None:
+        """``shard``: None: it isn't clients' data."""
+        shards = self.shards
+        if shards is not None and shard is not None and not shards.serving[shard]:
+            raise self.moved(shard)
+
+    def take(self, key: bytes) -> None:
+        """Check and count a request for one key."""
+        shards = self._machine.shards
+        shard = shard_of(key) if key[:1] != b"\0" else shard_of_row(key)
+        if shards is None or shard is None:
+            return
+        if not shards.serving[shard]:
+            raise self.moved(shard)
+        self.load.requests[shard] += 1
+
+    def spans_groups(self, start: bytes, end: bytes | None) -> bool:
+        """Whether the keys of a range may be in several groups. Raises ``ShardMoved``."""
+        if self.shards is None:
+            return False
+        try:
+            self.require(shard_of_range(start, end))
+        except SeveralShards:
+            return True
+        return False
+
+    def require_range(self, start: bytes, end: bytes | None) -> int | None:
+        """The shard of a range; None without shards. Raises ``CrossShard``, too."""
+        shard = None if self.shards is None else _one_shard(start, end)
+        self.require(shard)
+        return shard
+
+    def take_command(self, command: bytes) -> None:
+        """Check and count an encoded command. Raises ``CrossShard``, too."""
+        shards = self.shards
+        if shards is None:
+            return
+        decoded = msgpack.unpackb(command, use_list=True)
+        if decoded[0] == Opcode.BATCH:  # each of its operations is checked when it is applied
+            self._count_batch(shards, decoded[1])
+            return
+        if (shard := self._require_decoded(shards, decoded)) is not None:
+            self.load.requests[shard] += 1
+
+    def require_command(self, command: bytes) -> None:
+        """Check that all of an encoded command is for one shard of this group. Raises ``CrossShard``, too."""
+        if self.shards is not None:
+            self._require_decoded(self.shards, msgpack.unpackb(command, use_list=True))
+
+    def _require_decoded(self, shards: Shards, command: Any) -> int | None:
+        try:
+            shard = shards.shard_of(command)
+        except SeveralShards as error:
+            raise CrossShard(str(error)) from None
+        if shard is None and command[0] in (Opcode.KEEP_ALIVE, Opcode.REVOKE) and not self.is_home:
+            raise ShardMoved(f"lease {command[1]} is older than the shards: only the home cluster has those")
+        self.require(shard)
+        return shard
+
+    def _count_batch(self, shards: Shards, commands: Sequence[Any]) -> None:
+        """Its commands are for one shard."""
+        with suppress(SeveralShards, IndexError):
+            shard = shards.shard_of(commands[0])
+            self.load.requests[shard or 0] += len(commands)
+
+    def require_watched(self, key: bytes, since: int) -> None:
+        """Check a key whose changes after the revision ``since`` are waited for. The error has ``since``."""
+        try:
+            self.require_range(key, key + b"\0")
+        except ShardMoved as error:
+            error.extra["since"] = since
+            raise
+
+    def require_lease(self, lease: int) -> None:
+        if self.shards is not None:
+            self.require(self.shards.shard_of_lease(lease))
+
+    def moved(self, shard: int) -> ShardMoved:
+        shards = self.shards
+        assert shards is not None
+        error = ShardMoved(shards.moved(shard, 0).detail, retry_after_ms=10)
+        error.shard = shard
+        return error
+
+    def revision(self, start: bytes, end: bytes | None, revision: int) -> int:
+        """What ``revision`` of a range means in this group: before a move, its shard had other numbers.
+        Raises ``RevisionCompacted`` if it is too old.
+        """
+        if self.shards is None or not revision:
+            return revision
+        shard = self.require_range(start, end)
+        found = revision if shard is None else self.shards.since(shard, revision)
+        if found is None:
+            oldest = self.shards.held[shard or 0].since
+            detail = (
+                f"revision {revision} is from before the shard moved; the oldest that can be read is {oldest}"
+            )
+            raise RevisionCompacted(detail, extra={"oldest": oldest})
+        return found
+
+    def came_at(self, start: bytes, end: bytes | None) -> int:
+        """The revision at which the shard of a range came to this group; 0: it was always here."""
+        shard = None if self.shards is None else _one_shard(start, end)
+        return 0 if self.shards is None or shard is None else self.shards.held[shard].since
+
+    def stay_check(self, start: bytes, end: bytes | None) -> Callable[[], None]:
+        """A function that raises ``ShardMoved`` once the shard of a range has left, even if it is back."""
+        shard = None if self.shards is None else _one_shard(start, end)
+        came_at = self.came_at(start, end)
+
+        def check() -> None:
+            self.require(shard)
+            if shard is not None and came_at != self.came_at(start, end):
+                raise self.moved(shard)
+
+        return check
+
+    def left_at(self, start: bytes, end: bytes | None) -> int | None:
+        """The revision at which the shard of a range left this group; None: it is here; 0: not known."""
+        shard = None if self.shards is None else _one_shard(start, end)
+        if self.shards is None or shard is None or self.shards.serving[shard]:
+            return None
+        return self.shards.held[shard].frozen_at
+
+    def hides(self) -> Callable[[bytes], bool] | None:
+        """Tells rows that are here only because their shard is moving; None: there are none."""
+        shards = self.shards
+        if shards is None or not any(
+            (each.has_rows or each.pieces) and not serves
+            for each, serves in zip(shards.held, shards.serving, strict=True)
+        ):
+            return None
+        serving = shards.serving
+
+        def is_hidden(key: bytes) -> bool:
+            shard = shard_of_row(key)
+            return shard is not None and not serving[shard]
+
+        return is_hidden
+
+
+def _one_shard(start: bytes, end: bytes | None) -> int | None:
+    """As ``shard_of_range``, but raises the error for clients."""
+    try:
+        return shard_of_range(start, end)
+    except SeveralShards as error:
+        raise CrossShard(str(error)) from None

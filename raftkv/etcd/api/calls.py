@@ -1,0 +1,261 @@
+"""A call as its handler sees it, over JSON or gRPC, and how handlers declare their methods::
+
+    @method("etcdserverpb.KV.Put", "kv/put")
+    async def put(call: Call, request: Message) -> Fields: ...
+
+A handler whose method takes a stream gets no request: it calls ``receive``. One that returns a stream calls
+``send``, and returns None.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+from collections.abc import Awaitable, Callable
+from dataclasses import dataclass
+from functools import lru_cache
+from hashlib import sha256
+from typing import TYPE_CHECKING, Any, TypeVar
+
+from raftkv.api.http.budget import SMALL_BYTES
+from raftkv.api.http.logins import count
+from raftkv.database import Database
+from raftkv.database.auth.usage import Usage
+from raftkv.database.large_requests import TimeSlice
+from raftkv.errors import Outcome, RaftkvError, UserLimit
+from raftkv.etcd.api.status import Code, Status
+from raftkv.etcd.formats.messages import POOL, Descriptor, Fields, Format, Message
+from raftkv.kv.commands.etcd import Operation
+
+if TYPE_CHECKING:
+    from raftkv.etcd.api.server import EtcdServer
+
+Handler = TypeVar("Handler", bound=Callable[..., Awaitable[Fields | None]])
+
+_ITEM_BYTES = 400  # of memory for a key in a response, besides its own bytes
+_MESSAGE_BYTES = 64  # the same for a request that waits
+_TINY_BYTES = 4 << 10  # instead of ``SMALL_BYTES``, if the client hasn't read earlier responses
+_MAX_WAITING_BYTES = 8 << 20  # of the requests in one stream
+
+
+@dataclass(slots=True)
+class Method:
+    """``is_read``: it changes nothing. ``is_open``: it needs no credentials. ``shows_state``: of the node or
+    its cluster, also without a quorum. ``waits``: it may take any time.
+    """
+
+    grpc_path: str
+    handler: Callable[..., Awaitable[Fields | None]]
+    request: Descriptor
+    response: Descriptor
+    takes_stream: bool
+    returns_stream: bool
+    is_read: bool = False
+    is_open: bool = False
+    shows_state: bool = False
+    waits: bool = False
+
+
+GRPC_METHODS: dict[bytes, Method] = {}
+JSON_METHODS: dict[str, Method] = {}
+"""Both by path."""
+
+
+def method(name: str, *paths: str, **options: bool) -> Callable[[Handler], Handler]:
+    """``name``: in ``etcd/proto``. ``paths``: in the gateway, after ``/v3/``. ``options``: see ``Method``."""
+    found = POOL.FindMethodByName(name)
+    kinds = found.input_type, found.output_type, found.client_streaming, found.server_streaming
+
+    def declare(handler: Handler) -> Handler:
+        made = Method(f"/{found.containing_service.full_name}/{found.name}", handler, *kinds, **options)
+        GRPC_METHODS[made.grpc_path.encode()] = made
+        JSON_METHODS.update({f"/{version}/{path}": made for version in ("v3", "v3beta") for path in paths})
+        return handler
+
+    return declare
+
+
+class EtcdCall:
+    """A transport passes on what arrives (``feed``, ``end``), and implements ``write`` and ``finish``."""
+
+    format: Format
+    token = ""
+    needs_leader = False  # its client wants an error as soon as there is none
+    has_ended = False  # no more requests will come
+    request_bytes = 0  # of the last request
+    operation: Operation | None = None  # for the audit log
+    query = ""  # the same: what else the request names, such as a user or a lease
+    usage: Usage | None = None  # of its user, who has limits
+    is_throttled = False  # see ``admit``
+    max_waiting_bytes = _MAX_WAITING_BYTES
+    failure: RaftkvError | None = None  # why it was aborted
+    task: asyncio.Task[Any] | None = None  # while its handler runs
+    database: Database  # as its user may use it, once that is known
+    _held_bytes = _waiting_bytes = 0
+    _waiter: asyncio.Future[None] | None = None
+
+    def __init__(self, server: EtcdServer, called: Method, connection: Any, timeout_s: float) -> None:
+        self.server = server
+        self.method = called
+        self.connection = connection
+        self.timeout_s = timeout_s
+        is_long = called.waits or called.returns_stream
+        self.max_message_bytes = server.max_stream_message_bytes if is_long else server.max_message_bytes
+        self.requests = deque[bytes]()
+
+    @property
+    def deadline(self) -> float:
+        """Of a step that begins now."""
+        return self.server.time() + self.timeout_s
+
+    def header(self, revision: int = 0) -> Fields:
+        """``revision``: of a write or read. Default: the current one."""
+        server = self.server
+        return {
+            "cluster_id": server.cluster_id,
+            "member_id": server.member_id,
+            "revision": revision or server.database.revision or 1,
+            "raft_term": server.service.term,
+        }
+
+    # -- requests ------------------------------------------------------------------------------------------
+
+    def feed(self, request: bytes) -> None:
+        if self.failure is not None:
+            return
+        self.requests.append(request)
+        if self.method.takes_stream:
+            self._count_waiting(len(request) + _MESSAGE_BYTES)
+            most_bytes = SMALL_BYTES if self.server.budget.is_used_up else _MAX_WAITING_BYTES
+            if self._waiting_bytes > min(most_bytes, self.max_waiting_bytes):
+                self.abort(Status(Code.UNAVAILABLE, "raftkv: too many requests of this stream are waiting"))
+        self.wake()
+
+    def _count_waiting(self, change_bytes: int) -> None:
+        self._waiting_bytes += change_bytes
+        self.server.budget.add(change_bytes)
+
+    def end(self) -> None:
+        self.has_ended = True
+        self.wake()
+
+    def wake(self) -> None:
+        if self._waiter is not None and not self._waiter.done():
+            self._waiter.set_result(None)
+
+    def wait(self) -> Awaitable[None]:
+        """Until the next ``feed``, ``end`` or ``wake``."""
+        self._waiter = asyncio.get_running_loop().create_future()
+        return self._waiter
+
+    async def receive_some(self, most: int) -> list[Message]:
+        """The next requests of a stream, as far as ``admit`` allows; []: there are no more."""
+        while not (admitted := self.admit(min(most, len(self.requests)))):
+            if self.has_ended and not self.requests:
+                return []
+            await self.wait()
+        return [self.take() for _ in range(admitted)]
+
+    async def receive(self) -> Message | None:
+        """The next request; None: there are no more."""
+        while not (self.requests or self.has_ended):
+            await self.wait()
+        return self.take() if self.requests else None
+
+    def take(self) -> Message:
+        """The first of the ``requests``."""
+        data, is_stream = self.requests.popleft(), self.method.takes_stream
+        if is_stream:
+            self._count_waiting(-len(data) - _MESSAGE_BYTES)
+        self.request_bytes = len(data)
+        try:
+            return self.format.decode(self.method.request, data)
+        except ValueError as error:
+            raise Status(Code.UNKNOWN if is_stream else Code.INVALID_ARGUMENT, str(error)) from None
+
+    def admit(self, most: int) -> int:
+        """How many of a stream's next requests may be taken now, up to ``most``. Beyond its user's rate, they
+        wait while it ``is_throttled``: an error would end the stream's other watches, too.
+        """
+        if self.usage is None or not self.usage.limits.requests_per_s or self.connection.transport is None:
+            return most
+        for admitted in range(0 if self.is_throttled else most):
+            try:
+                count(self.usage, self.connection)
+            except UserLimit as error:
+                self.is_throttled = True
+                asyncio.get_running_loop().call_later((error.retry_after_ms or 1000) / 1000, self._continue)
+                return admitted
+        return 0 if self.is_throttled else most
+
+    def _continue(self) -> None:
+        self.is_throttled = False
+        self.wake()
+
+    def abort(self, failure: RaftkvError) -> None:
+        """End it with this error."""
+        if self.failure is None:
+            self.failure = failure
+            if self.task is not None:
+                self.task.cancel()
+
+    # -- responses -----------------------------------------------------------------------------------------
+
+    def count(self, items: int, size_bytes: int) -> None:
+        """The next response has so many more keys and bytes."""
+        size_bytes += items * _ITEM_BYTES
+        self._held_bytes += size_bytes
+        self.server.budget.add(size_bytes)
+
+    def hold(self, items: int, size_bytes: int) -> None:
+        """As ``count``. Raises an error if there is no memory for them."""
+        self.count(items, size_bytes)
+        if self.server.budget.is_used_up and self._is_large:
+            if self._held_bytes > self.server.limits.max_buffer_bytes // 2:
+                text = "raftkv: the response is too large: read in pages (limit), or raise --max-buffer-bytes"
+                raise Status(Code.RESOURCE_EXHAUSTED, text)
+            self.server.budget.check()
+
+    def check_written(self) -> None:
+        """A write was applied. Raises an error if other requests have left no memory for its response."""
+        if self._is_large and self.server.budget.is_used_up_without(self._held_bytes):
+            text = "raftkv: the request was executed, but its response was dropped (--max-buffer-bytes)"
+            raise Status(Code.RESOURCE_EXHAUSTED, text, Outcome.UNKNOWN)
+
+    @property
+    def _is_large(self) -> bool:
+        return self._held_bytes > (_TINY_BYTES if self.connection.unread_bytes else SMALL_BYTES)
+
+    def release(self) -> None:
+        """It has ended."""
+        self.server.budget.add(-self._held_bytes - self._waiting_bytes)
+        self._held_bytes = self._waiting_bytes = 0
+
+    async def encode(self, response: Fields) -> list[bytes]:
+        if self._held_bytes <= SMALL_BYTES:
+            return [self.format.encode(self.method.response, response)]
+        return list(
+            filter(None, await TimeSlice().collect(self.format.pieces(self.method.response, response)))
+        )
+
+    async def send(self, response: Fields) -> None:
+        """One message of a stream. Returns when the client has read nearly all."""
+        await self.send_encoded(await self.encode(response))
+
+    async def send_encoded(self, pieces: list[bytes]) -> None:
+        await self.write(pieces)
+        self.count(0, -self._held_bytes)
+
+    async def write(self, pieces: list[bytes]) -> None:
+        """One encoded message of a stream. Raises ConnectionError if the client is gone."""
+        raise NotImplementedError
+
+    def finish(self, response: list[bytes], error: Status | None) -> None:
+        """End it. ``response``: encoded; [] after an ``error``, and at the end of a stream."""
+        raise NotImplementedError
+
+
+@lru_cache(maxsize=256)
+def number_of(*names: str) -> int:
+    """The id that etcd's clients see of a cluster, or of a cluster's member. It has 16 hex digits."""
+    return int.from_bytes(sha256("/".join(names).encode()).digest()[:8]) >> 2 | 1 << 62

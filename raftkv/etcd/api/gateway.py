@@ -1,0 +1,263 @@
+"""etcd's JSON gateway: ``POST /v3/...``, ``/version`` and ``/health``.
+
+In a stream, each message is one line and exactly one HTTP chunk, or one WebSocket frame. Clients rely on
+that.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import re
+from contextlib import suppress
+from http import HTTPStatus
+
+import orjson
+from aiohttp import WSMsgType, web
+
+from raftkv.api.http.audit import RECORD
+from raftkv.api.http.connection import Connection
+from raftkv.api.http.formats import check_document_type
+from raftkv.api.http.origin_check import Guard
+from raftkv.api.http.response import EXTRA_HEADERS, Response, lines_of
+from raftkv.database.large_requests import LARGE_BYTES
+from raftkv.errors import BadRequest, Outcome, RaftkvError
+from raftkv.etcd.api.calls import JSON_METHODS, EtcdCall, Method
+from raftkv.etcd.api.maintenance import ALARMS, VERSION
+from raftkv.etcd.api.server import EtcdServer
+from raftkv.etcd.api.status import Code, Status, status_of, too_large
+from raftkv.etcd.formats.json_format import Json, Splitter
+
+_LARGE_TEXT_FRAME = b"\x81\x7f"  # its length follows (RFC 6455 section 5.2)
+_JSON = {"Content-Type": "application/json"}
+_JSON_LINE = lines_of(_JSON)
+_TEXT = {"Content-Type": "text/plain; charset=utf-8", "X-Content-Type-Options": "nosniff"}
+_MAX_TIMEOUT_S = 3.0  # Patroni gives each of three nodes 3.3 s
+_HEALTH_TIMEOUT_S = 1.0
+_READ_BYTES = 8 << 10  # of a stream's requests, in one pass of the event loop
+
+
+class Gateway:
+    def __init__(self, server: EtcdServer, guard: Guard) -> None:
+        self.server = server
+        self._guard = guard
+        self._timeout_s = min(_MAX_TIMEOUT_S, server.limits.request_timeout_ms / 1000)
+        self.simple = {
+            path.encode(): each
+            for path, each in JSON_METHODS.items()
+            if not (each.waits or each.returns_stream)
+        }
+        self._start = asyncio.get_running_loop().create_task
+
+    def take(self, connection: Connection, path: bytes, token: str, body: bytes) -> None:
+        """For the fast path: begin to answer a complete request for one of the ``simple`` methods."""
+        call = _SimpleCall(self.server, self.simple[path], connection, self._timeout_s)
+        call.token = token
+        call.requests.append(body)
+        connection.handling = self._start(self.server.run(call))
+
+    async def handle(self, http: web.BaseRequest) -> web.StreamResponse:
+        path = http.rel_url.raw_path
+        try:
+            self._guard.check(http._message)
+            if http.method == "POST":
+                check_document_type(http.headers)
+        except RaftkvError as error:
+            return _failure(status_of(error))
+        if http.method == "OPTIONS":
+            return self._guard.preflight(http.headers)
+        if path in ("/version", "/health"):
+            http[RECORD].is_written = True
+            return await self._probe(http) if http.method in ("GET", "HEAD") else _plain(405, Allow="GET")
+        if "//" in path or path.count("/") == 1:
+            return Response({"Location": re.sub("/+", "/", path) if "//" in path else f"{path}/"}, status=301)
+        if (method := JSON_METHODS.get(path)) is None:
+            return _plain(404)
+        is_socket = method.returns_stream and http.headers.get("Upgrade", "").lower() == "websocket"
+        if http.method != ("GET" if is_socket else "POST"):
+            return _plain(405, Allow="POST")
+        http[RECORD].is_written = True  # the call has a record of its own
+        kind = _SocketCall if is_socket else _HttpCall
+        return await kind(self.server, method, http, self._timeout_s).serve()
+
+    async def _probe(self, http: web.BaseRequest) -> Response:
+        if http.path == "/version":
+            return Response(_JSON, orjson.dumps({"etcdserver": VERSION, "etcdcluster": VERSION}))
+        reason, server = "", self.server
+        try:
+            if http.query.get("serializable") != "true":
+                await server.service.barrier(server.time() + _HEALTH_TIMEOUT_S)
+                reason = "RAFT LOG STUCK" if server.service.is_log_stuck else ""
+        except RaftkvError:
+            reason = "RAFT NO LEADER"
+        for _, kind in server.database.etcd.alarms:
+            if ALARMS[kind] not in http.query.getall("exclude", ()):
+                reason = f"ALARM {ALARMS[kind]}"
+        body = orjson.dumps({"health": "false" if reason else "true", "reason": reason})
+        return Response(_JSON, body + b"\n", 503) if reason else Response(_JSON, body)
+
+
+class _SimpleCall(EtcdCall):
+    format = Json()
+
+    def finish(self, response: list[bytes], error: Status | None) -> None:
+        answer = _answer(response, error)
+        if self.server.traffic.is_draining:
+            answer.force_close()
+        self.connection.handling = None
+        self.connection.answer(answer)
+
+
+class _HttpCall(EtcdCall):
+    format = Json()
+
+    def __init__(self, server: EtcdServer, method: Method, http: web.BaseRequest, timeout_s: float) -> None:
+        super().__init__(server, method, http.protocol, timeout_s)
+        self.token = http.headers.get("Authorization", "")
+        self.needs_leader = http.headers.get("Grpc-Metadata-Hasleader") == "true"
+        self._http = http
+        self._stream: web.StreamResponse | None = None
+        self._response: list[bytes] = []
+        self._error: Status | None = None
+
+    async def serve(self) -> web.StreamResponse:
+        await self._run()
+        if self._stream is None:
+            response = _answer(self._response, self._error)
+            if not self.has_ended:
+                response.force_close()
+            return response
+        if self._error is not None:
+            self._stream.force_close()
+            with suppress(ConnectionError):
+                await self._stream.write(_last_message(self._error) + b"\n")
+        return self._stream
+
+    async def _run(self) -> None:
+        reading, connection = asyncio.create_task(self._read_all()), self.connection
+        task = asyncio.current_task()
+        if self.method.waits or self.method.returns_stream:
+            connection.when_lost.add(task)
+            if connection.transport is None or connection.has_ended:
+                self.abort(Status(Code.CANCELED, "context canceled"))
+        try:
+            await self.server.run(self)
+        finally:
+            connection.when_lost.discard(task)
+            connection.is_watcher = False
+            reading.cancel()
+            await asyncio.wait([reading])
+
+    async def _read_all(self) -> None:
+        try:
+            await self._read()
+            self.end()
+        except RaftkvError as error:
+            self.abort(error)
+        except (ConnectionError, web.RequestPayloadError) as error:
+            error.__traceback__ = None  # NB: aiohttp keeps the error, so the body would stay in a cycle
+            if self.connection.transport is not None:
+                self.abort(BadRequest("the body can't be read"))
+            self.end()
+
+    async def _read(self) -> None:
+        http, body, is_stream = self._http, Splitter(), self.method.takes_stream
+        if http.headers.get("Expect", "").lower() == "100-continue":
+            await http.writer.write(b"HTTP/1.1 100 Continue\r\n\r\n")
+        most_bytes = _READ_BYTES
+        while piece := await (http.content.read(_READ_BYTES) if is_stream else http.content.readany()):
+            if is_stream:
+                for request in body.feed(piece):
+                    self.feed(request)
+                await asyncio.sleep(0)
+            else:
+                body.rest += piece
+            if len(body.rest) > 2 * self.max_message_bytes:  # in base64
+                raise too_large((http.content_length or len(body.rest)) * 3 // 4, self.max_message_bytes)
+            if len(body.rest) > most_bytes and not self.method.waits:
+                self.connection.hold(len(body.rest) - most_bytes)
+                most_bytes = len(body.rest)
+        if body.rest.strip() or not is_stream:
+            self.feed(bytes(body.rest))
+
+    async def write(self, pieces: list[bytes]) -> None:
+        if self._stream is None:
+            self.connection.is_watcher = self.method.waits
+            headers = _JSON | {"X-Accel-Buffering": "no"} | self._http.get(EXTRA_HEADERS, {})
+            self._stream = web.StreamResponse(headers=headers)
+            await self._stream.prepare(self._http)
+        pieces = [b'{"result":', *pieces, b"}\n"]
+        if (size_bytes := sum(map(len, pieces))) <= LARGE_BYTES:
+            await self._stream.write(b"".join(pieces))
+        elif getattr(self._http.writer, "chunked", False):
+            await self._write_large([b"%x\r\n" % size_bytes, *pieces, b"\r\n"])
+        else:
+            await self._write_large(pieces)
+
+    async def _write_large(self, pieces: list[bytes]) -> None:
+        """aiohttp would need them joined, and a revision with previous values can have gigabytes."""
+        transport = self._http.transport
+        if transport is None or transport.is_closing():
+            raise ConnectionResetError("the client is gone")
+        transport.writelines(pieces)
+        await self._http.writer.drain()
+
+    def finish(self, response: list[bytes], error: Status | None) -> None:
+        self._response, self._error = response, error
+
+
+class _SocketCall(_HttpCall):
+    async def serve(self) -> web.StreamResponse:
+        most_bytes = 2 * self.max_message_bytes  # in base64
+        self._socket = web.WebSocketResponse(max_msg_size=most_bytes, compress=False, timeout=1.0)
+        if not self._socket.can_prepare(self._http):
+            return _plain(400)
+        await self._socket.prepare(self._http)
+        self.connection.is_watcher = True
+        await self._run()
+        with suppress(ConnectionError):
+            if self._error is not None:
+                await self._socket.send_frame(_last_message(self._error), WSMsgType.TEXT)
+        return self._socket
+
+    async def _read(self) -> None:
+        async for frame in self._socket:
+            if frame.type in (WSMsgType.TEXT, WSMsgType.BINARY) and not self.has_ended:
+                self.feed(frame.data.encode() if frame.type == WSMsgType.TEXT else frame.data)
+                self.has_ended = not self.method.takes_stream
+        raise Status(Code.CANCELED, "context canceled")
+
+    async def write(self, pieces: list[bytes]) -> None:
+        pieces = [b'{"result":', *pieces, b"}"]
+        if (size_bytes := sum(map(len, pieces))) <= LARGE_BYTES or self._socket.closed:
+            await self._socket.send_frame(b"".join(pieces), WSMsgType.TEXT)
+        else:
+            await self._write_large([_LARGE_TEXT_FRAME + size_bytes.to_bytes(8), *pieces])
+
+
+def _answer(response: list[bytes], error: Status | None) -> Response:
+    if error is not None:
+        return _failure(error)
+    return Response(_JSON_LINE, response[0] if len(response) == 1 else response or b"")
+
+
+def _failure(error: Status) -> Response:
+    # NB: after UNAVAILABLE, clients repeat a write on another node.
+    number = Code.UNKNOWN if error.outcome is Outcome.UNKNOWN else error.number
+    body = orjson.dumps({"error": error.detail, "code": number, "message": error.detail})
+    response = Response(_JSON_LINE, body, error.status)
+    response.error = error
+    if error.number == Code.UNAVAILABLE:
+        response.force_close()
+    return response
+
+
+def _last_message(error: Status) -> bytes:
+    """With the fields of etcd 3.5, and ``code`` as in 3.6."""
+    fields = {"grpc_code": error.number, "http_code": error.status, "message": error.detail}
+    return orjson.dumps(
+        {"error": fields | {"http_status": HTTPStatus(error.status).phrase, "code": error.number}}
+    )
+
+
+def _plain(status: int, **headers: str) -> Response:
+    return Response(_TEXT | headers, f"{HTTPStatus(status).phrase}\n".encode(), status)

@@ -1,0 +1,334 @@
+"""gRPC on the client port: a connection that begins like HTTP/2 is passed on to ``GrpcConnection``.
+
+nghttp2 does all of HTTP/2, and answers pings however often they come. gRPC adds five bytes before each
+message, and a status after the last: https://github.com/grpc/grpc/blob/master/doc/PROTOCOL-HTTP2.md. See
+docs/decisions.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import suppress
+from struct import Struct
+from typing import Any
+from urllib.parse import quote
+
+import ngh2
+
+from raftkv.api.http.connection_limits import Clients
+from raftkv.api.http.request import timeout_s
+from raftkv.database.auth.usage import Usage
+from raftkv.database.large_requests import TimeSlice, in_batches
+from raftkv.errors import Outcome, Overloaded
+from raftkv.etcd.api.authority import MAX_HEADERS_BYTES, AuthorityRepair
+from raftkv.etcd.api.calls import GRPC_METHODS, EtcdCall
+from raftkv.etcd.api.server import EtcdServer
+from raftkv.etcd.api.status import NO_LEADER, TRY_ANOTHER, Code, Status, too_large
+from raftkv.etcd.formats.messages import Protobuf
+
+_PREFIX = Struct(">?I")  # is compressed, size
+_HEAD = ((b":status", b"200"), (b"content-type", b"application/grpc"))
+_OK = ((b"grpc-status", b"0"),)
+_PRINTABLE = bytes(range(0x20, 0x7F)).replace(b"%", b"")
+_WINDOW_BYTES = 4 << 20
+_READ_BYTES = 4 << 10  # between two looks at the clock
+_WRITE_BYTES = 1 << 20  # in one pass of the event loop
+_QUEUED_BYTES = 64 << 10  # of a stream, before its handler waits
+_CALL_BYTES = 4 << 10  # of memory
+_FEW_CALLS = 8  # of a connection; they are served even if the byte budget is used up
+_SETTINGS = {ngh2.Setting.MAX_CONCURRENT_STREAMS: 10_000, ngh2.Setting.INITIAL_WINDOW_SIZE: _WINDOW_BYTES}
+_CONFIGURATION = ngh2.Configuration(
+    stream_reset_rate_limit=(20_000, 2_000),  # clients end each watch with a reset
+    max_inbound_header_list_size=MAX_HEADERS_BYTES,
+)
+
+
+class GrpcConnection(asyncio.Protocol):
+    """A ``clients.ClientConnection``. ``client``: its address."""
+
+    has_sent_nothing = is_watcher = lacks_certificate = False
+
+    def __init__(self, server: EtcdServer, clients: Clients, client: str) -> None:
+        self.client = client
+        self.transport: Any = None
+        self.unread_bytes = 0
+        self.usage: Usage | None = None
+        self.http2 = ngh2.Connection(ngh2.Role.SERVER, _CONFIGURATION)
+        self.calls: dict[int, _GrpcCall] = {}  # by stream
+        self.blocked: set[_GrpcCall] = set()  # until their client has read more
+        self._server = server
+        self._clients = clients
+        self._unread = bytearray()
+        self._repair = AuthorityRepair()
+        self._timeout_s = timeout_s(server.limits)
+        self._loop = asyncio.get_running_loop()
+        self._used_s = self._loop.time()
+        self._is_paused = self._will_flush = False
+        self._idle_timer = self._loop.call_later(server.limits.keep_alive_s, self._close_if_idle)
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        self.transport = transport
+        self._clients.opened(self, transport)
+        self.http2.initiate_connection(_SETTINGS)
+        self.http2.set_local_window_size(_WINDOW_BYTES)
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        self.transport = None
+        self._idle_timer.cancel()
+        self._clients.closed(self)
+        if self.usage is not None:
+            self.usage.disconnected(self)
+        self.cut_short()
+
+    # -- reading -------------------------------------------------------------------------------------------
+
+    def data_received(self, data: bytes) -> None:
+        is_reading = bool(self._unread)
+        self._unread += data
+        if not is_reading and self._read_some():
+            self.transport.pause_reading()
+
+    def _read_more(self) -> None:
+        if self.transport is not None and not self._read_some() and not self.transport.is_closing():
+            self.transport.resume_reading()
+
+    def _read_some(self) -> bool:
+        """One read may have thousands of calls. Returns whether some are left for the loop's next pass."""
+        pace = TimeSlice()
+        self.flush_soon()
+        while data := bytes(self._unread[:_READ_BYTES]):
+            del self._unread[:_READ_BYTES]
+            try:
+                self.http2.receive_data(self._repair.feed(data) if self._repair.is_needed else data)
+            except (ngh2.NGH2Error, ValueError):
+                self.transport.abort()
+                break
+            self._handle_events()
+            if self._unread and pace.is_due:
+                self._loop.call_soon(self._read_more)
+                return True
+        return False
+
+    def _handle_events(self) -> None:
+        event: Any
+        for event in self.http2.events():
+            kind = type(event)
+            if kind is ngh2.RequestReceived:
+                self._begin(event.stream_id, dict(event.headers), has_ended=event.end_stream)
+            elif kind is ngh2.DataReceived and (call := self.calls.get(event.stream_id)):
+                call.arrived(event.data, is_last=event.end_stream)
+            elif kind is ngh2.StreamClosed and (call := self.calls.get(event.stream_id)):
+                call.cancel()
+
+    def _begin(self, stream: int, headers: dict[Any, Any], *, has_ended: bool) -> None:
+        server, method = self._server, GRPC_METHODS.get(headers.get(b":path", b""))
+        if not headers.get(b"content-type", b"").startswith(b"application/grpc"):
+            with suppress(ngh2.NGH2Error):
+                self.http2.reset_stream(stream, ngh2.ErrorCode.HTTP_1_1_REQUIRED)
+        elif method is None:
+            service, _, name = headers.get(b":path", b"")[1:200].decode("latin-1").rpartition("/")
+            self._reject(stream, Status(Code.UNIMPLEMENTED, f"unknown method {name} for service {service}"))
+        elif server.budget.is_used_up and (len(self.calls) >= _FEW_CALLS or self.unread_bytes):
+            self._reject(stream, Status(Code.UNAVAILABLE, TRY_ANOTHER))
+        else:
+            call = self.calls[stream] = _GrpcCall(server, method, self, self._timeout_s)
+            call.stream, call.has_ended = stream, has_ended
+            call.token = (headers.get(b"token") or headers.get(b"authorization", b"")).decode("latin-1")
+            call.needs_leader = headers.get(b"hasleader") == b"true"
+            call.count_requests(0 if method.waits else _CALL_BYTES)
+            self._loop.create_task(server.run(call))
+
+    def _reject(self, stream: int, error: Status) -> None:
+        with suppress(ngh2.NGH2Error):  # the client has cancelled it
+            self.http2.send_response(stream, _HEAD + _trailers(error), end_stream=True)
+
+    # -- writing -------------------------------------------------------------------------------------------
+
+    def flush_soon(self) -> None:
+        """All responses of one pass of the event loop are sent together."""
+        if not self._will_flush:
+            self._will_flush = True
+            self._loop.call_soon(self._flush)
+
+    def _flush(self) -> None:
+        self._will_flush, self._used_s = False, self._loop.time()
+        if self.transport is None or self.transport.is_closing():
+            return
+        try:
+            data = b"" if self._is_paused else self.http2.data_to_send(_WRITE_BYTES)
+        except ngh2.NGH2Error:
+            self.transport.abort()
+            return
+        self.transport.write(data)
+        self._handle_events()
+        self.count_unread()
+        for call in self.blocked:
+            call.wake()
+        if len(data) == _WRITE_BYTES:
+            self.flush_soon()
+        elif not (self._is_paused or self.http2.want_read or self.http2.want_write):
+            self.transport.close()
+
+    def count_unread(self) -> None:
+        if self.transport is not None and not self.transport.is_closing():
+            self._clients.count(self, self.queued_bytes + self.transport.get_write_buffer_size())
+
+    def pause_writing(self) -> None:
+        self._is_paused = True
+
+    def resume_writing(self) -> None:
+        self._is_paused = False
+        self.flush_soon()
+
+    # -- as a client of this node --------------------------------------------------------------------------
+
+    @property
+    def queued_bytes(self) -> int:
+        try:
+            return self.http2.queued_body_size()
+        except ngh2.NGH2Error:  # it has failed
+            return 0
+
+    @property
+    def unused_since_s(self) -> float | None:
+        return None if self.calls or self.queued_bytes else self._used_s
+
+    def drain(self) -> None:
+        """Tell the client to send further calls elsewhere, and which ones weren't received."""
+        with suppress(ngh2.NGH2Error):
+            self.http2.send_goaway()
+        self._flush()
+
+    def close_idle(self) -> bool:
+        if self.transport is None or self.unused_since_s is None:
+            return False
+        self.drain()
+        self.transport.close()
+        return True
+
+    close_unused = close_idle
+
+    def _close_if_idle(self) -> None:
+        """After ``--keep-alive``. NB: a ping counts as a use."""
+        now_s = self._loop.time()
+        due_s = (self.unused_since_s or now_s) + self._server.limits.keep_alive_s
+        if due_s > now_s:
+            self._idle_timer = self._loop.call_at(due_s, self._close_if_idle)
+        else:
+            self.close_idle()
+
+    def cut_short(self) -> None:
+        in_batches(_GrpcCall.cancel, self.calls.values())
+
+
+class _GrpcCall(EtcdCall):
+    format = Protobuf()
+    connection: GrpcConnection
+    stream = 0
+    _has_head = _is_cancelled = False
+    _partial: bytearray | None = None  # the beginning of a message
+    _counted_bytes = 0  # for the call and its request, in the byte budget
+
+    def count_requests(self, size_bytes: int) -> None:
+        self.server.budget.add(size_bytes - self._counted_bytes)
+        self._counted_bytes = size_bytes
+
+    def arrived(self, data: bytes, *, is_last: bool) -> None:
+        if self.failure is None and not self.has_ended:
+            if self._partial is not None:
+                self._partial += data
+            try:
+                self._split(self._partial or data)
+            except (Status, Overloaded) as error:
+                self.abort(error)
+        if is_last:
+            self.end()
+
+    def _split(self, data: bytes | bytearray) -> None:
+        at = 0
+        while len(data) - at >= _PREFIX.size and not self.has_ended:
+            is_compressed, size_bytes = _PREFIX.unpack_from(data, at)
+            if is_compressed:
+                raise Status(Code.UNIMPLEMENTED, "grpc: compressed requests aren't supported")
+            if size_bytes > self.max_message_bytes:
+                raise too_large(size_bytes, self.max_message_bytes)
+            if (end := at + _PREFIX.size + size_bytes) > len(data):
+                break
+            self.feed(bytes(data[at + _PREFIX.size : end]))
+            at, self.has_ended = end, not self.method.takes_stream
+        if at or self._partial is None:
+            self._partial = bytearray(data[at:]) if at < len(data) else None
+        if len(data) > max(self._counted_bytes, _CALL_BYTES) and not self.method.waits:
+            self.server.budget.check()
+            self.count_requests(len(data))
+
+    def cancel(self) -> None:
+        if self.task is None:
+            self.abort(Status(Code.UNAVAILABLE, TRY_ANOTHER))
+        elif not self._is_cancelled:
+            self._is_cancelled = True
+            self.task.cancel()
+
+    def _queue(self, pieces: list[bytes]) -> None:
+        http2, size_bytes = self.connection.http2, sum(map(len, pieces))
+        if not self._has_head:
+            self._has_head = True
+            http2.send_response(self.stream, _HEAD)
+        http2.send_data(self.stream, b"".join([_PREFIX.pack(False, size_bytes), *pieces[:1]]))
+        for piece in pieces[1:]:
+            http2.send_data(self.stream, piece)
+        if size_bytes > _CALL_BYTES:
+            self.connection.count_unread()
+
+    async def write(self, pieces: list[bytes]) -> None:
+        connection = self.connection
+        try:
+            self._queue(pieces)
+            connection.flush_soon()
+            while (left_bytes := connection.http2.queued_body_size(self.stream)) > _QUEUED_BYTES:
+                connection.blocked.add(self)
+                await self._until_read(left_bytes)
+        except ngh2.NGH2Error:
+            raise ConnectionResetError("the client is gone") from None
+        finally:
+            connection.blocked.discard(self)
+
+    async def _until_read(self, left_bytes: int) -> None:
+        """A stream that isn't read is reset, so that the others of its connection can continue."""
+        http2 = self.connection.http2
+        try:
+            async with asyncio.timeout(self.server.limits.max_watch_stall_ms / 1000):
+                while http2.queued_body_size(self.stream) >= left_bytes:
+                    await self.wait()
+        except TimeoutError:
+            http2.reset_stream(self.stream, ngh2.ErrorCode.INTERNAL_ERROR)  # clients resume after this one
+            self.connection.flush_soon()
+            raise ConnectionResetError("the client doesn't read") from None
+
+    def finish(self, response: list[bytes], error: Status | None) -> None:
+        connection, http2 = self.connection, self.connection.http2
+        del connection.calls[self.stream]
+        self.count_requests(0)
+        trailers = _OK if error is None else _trailers(self._for_retry(error))
+        try:
+            if response:
+                self._queue(response)
+            if self._has_head:
+                http2.send_trailers(self.stream, trailers)
+            else:
+                http2.send_response(self.stream, _HEAD + trailers, end_stream=True)
+        except ngh2.NGH2Error:
+            return  # the client has cancelled it
+        connection.flush_soon()
+
+    def _for_retry(self, error: Status) -> Status:
+        """A write that this node can't take is repeated on another one."""
+        is_write = not (self.method.is_read or self.method.returns_stream)
+        can_repeat = error.number == Code.UNAVAILABLE and error.outcome is Outcome.NOT_APPLIED
+        if is_write and can_repeat and error.detail != NO_LEADER:
+            return Status(error.number, TRY_ANOTHER)
+        return error
+
+
+def _trailers(error: Status) -> tuple[tuple[bytes, bytes], ...]:
+    return (b"grpc-status", b"%d" % error.number), (b"grpc-message", quote(error.detail, _PRINTABLE).encode())

@@ -1,0 +1,290 @@
+"""The service KV: checks requests as etcd does, and turns them into operations of ``kv.machine.etcd``."""
+
+from __future__ import annotations
+
+from bisect import bisect_left
+from collections.abc import Awaitable, Iterable, Sequence
+from itertools import starmap
+from typing import Any
+
+from raftkv.api.http.parameters import parse_key
+from raftkv.database import Consistency
+from raftkv.database.large_requests import TimeSlice, let_others_run, pause_if_large
+from raftkv.errors import QuotaExceeded, RevisionCompacted, TooCostly
+from raftkv.etcd.api.calls import EtcdCall, method
+from raftkv.etcd.api.maintenance import check_alarms, raise_no_space
+from raftkv.etcd.api.status import invalid
+from raftkv.etcd.formats.messages import Fields, Message, key_value
+from raftkv.kv.commands import cost
+from raftkv.kv.commands.commands import Relation, Target
+from raftkv.kv.commands.etcd import EtcdStep, Operation
+from raftkv.kv.commands.results import Pairs
+from raftkv.kv.machine.etcd.ranges import Order, Query, SortBy
+from raftkv.kv.machine.etcd.txn import MAX_DEPTH
+from raftkv.kv.store.row import FIRST_KEY
+
+Span = tuple[bytes, bytes | None]
+
+_STALE = Consistency("stale")
+_RELATIONS = dict(enumerate([Relation.EQUAL, Relation.GREATER, Relation.LESS, Relation.NOT_EQUAL]))
+_TARGETS = dict(
+    enumerate([Target.VERSION, Target.CREATE_REVISION, Target.MOD_REVISION, Target.VALUE, Target.LEASE])
+)
+
+
+@method("etcdserverpb.KV.Range", "kv/range", is_read=True)
+async def get(call: EtcdCall, request: Message) -> Fields:
+    query = _query(request)
+    call.operation = EtcdStep.RANGE, query.start, query.end
+    await _refresh(call, is_serializable=request.serializable)
+    found = await call.database.etcd.read(query, call.hold)
+    kvs = await _key_values(found.items)
+    return {"header": call.header(found.revision), "kvs": kvs, "more": found.more, "count": found.count}
+
+
+@method("etcdserverpb.KV.Put", "kv/put")
+async def put(call: EtcdCall, request: Message) -> Fields:
+    operation = _put(request, call)
+    result = await write(call, operation, len(operation[1]) + len(operation[2] or b""))
+    header = call.header(result.revision)
+    return await _response(call, operation, result, header) if request.prev_kv else {"header": header}
+
+
+@method("etcdserverpb.KV.DeleteRange", "kv/deleterange")
+async def delete(call: EtcdCall, request: Message) -> Fields:
+    call.operation = _delete(request)
+    await check_alarms(call, adds=False)
+    result = await call.database.etcd.delete(call.operation, call.deadline, call.hold)
+    return await _response(call, call.operation, result, call.header(result.revision))
+
+
+@method("etcdserverpb.KV.Txn", "kv/txn")
+async def transact(call: EtcdCall, request: Message) -> Fields:
+    parsed = _Parser(call)
+    operation = call.operation = parsed.txn(request)
+    if parsed.writes:
+        if parsed.writes > 1:
+            if (steps := _least_steps(operation)) > (budget := call.server.limits.work_budget):
+                raise TooCostly(cost.too_costly(budget, steps))
+            await _written([operation], TimeSlice())
+        await pause_if_large(call.request_bytes)
+        result = await write(call, operation, parsed.adds_bytes)
+    else:
+        await _refresh(call, is_serializable=parsed.serializable == {True})
+        result = await call.database.etcd.read_txn(operation, call.hold)
+    return await _response(call, operation, result, call.header(result.revision))
+
+
+@method("etcdserverpb.KV.Compact", "kv/compaction")
+async def compact(call: EtcdCall, request: Message) -> Fields:
+    database = call.database
+    database.etcd.require_admin()
+    await database.service.barrier(call.deadline)
+    if request.revision <= (database.etcd.compacted or -1):
+        raise RevisionCompacted("it is compacted already")
+    result = await database.compact(request.revision, deadline=call.deadline)
+    return {"header": call.header(result.revision)}
+
+
+async def write(call: EtcdCall, operation: Operation, adds_bytes: int) -> Any:
+    """Apply a PUT or TXN, unless there is an alarm."""
+    database, call.operation = call.database, operation
+    if database.etcd.alarms:
+        await check_alarms(call, adds=adds_bytes > 0)
+    try:
+        if operation[3:] == (0, False) and operation[2] is not None:  # a plain put costs every node less
+            return await database.put(operation[1], operation[2], deadline=call.deadline)
+        return await database.etcd.write(operation, call.deadline, adds_bytes)
+    except QuotaExceeded:
+        await raise_no_space(call)
+        raise
+
+
+def _refresh(call: EtcdCall, *, is_serializable: bool) -> Awaitable[Any]:
+    if is_serializable:
+        return call.database.refresh(_STALE, call.deadline)
+    return call.server.service.barrier(call.deadline)
+
+
+# -- requests ----------------------------------------------------------------------------------------------
+
+
+def span_of(key: bytes, range_end: bytes) -> Span:
+    """The first key and the end of a range, without raftkv's reserved keys."""
+    if not key:
+        raise invalid("key is not provided")
+    start = key if key[0] else FIRST_KEY
+    return start, None if range_end == b"\0" else max(start, range_end or key + b"\0")
+
+
+def check_key(call: EtcdCall, key: bytes) -> bytes:
+    """Raises an error unless it can be written."""
+    if not key:
+        raise invalid("key is not provided")
+    return parse_key(key, call.server.limits)
+
+
+def _query(request: Message) -> Query:
+    start, end = span_of(request.key, request.range_end)
+    order, sort_by = request.sort_order, request.sort_target
+    if (order or sort_by) and not (0 <= order < len(Order) and 0 <= sort_by < len(SortBy)):
+        order = sort_by = 0
+    return Query(
+        start,
+        end,
+        request.limit,
+        request.revision,
+        order,
+        sort_by,
+        request.keys_only,
+        request.count_only,
+        request.min_mod_revision,
+        request.max_mod_revision,
+        request.min_create_revision,
+        request.max_create_revision,
+    )
+
+
+def _put(request: Message, call: EtcdCall) -> Operation:
+    key, value, lease = check_key(call, request.key), request.value, request.lease
+    if request.ignore_value:
+        if value:
+            raise invalid("value is provided")
+        value = None
+    if request.ignore_lease:
+        if lease:
+            raise invalid("lease is provided")
+        lease = None
+    return EtcdStep.PUT, key, value, lease, request.prev_kv
+
+
+def _delete(request: Message) -> Operation:
+    return EtcdStep.DELETE, *span_of(request.key, request.range_end), request.prev_kv, 0
+
+
+def _compare(compare: Message) -> Sequence[Any]:
+    start, end = span_of(compare.key, compare.range_end)
+    target, relation = _TARGETS.get(compare.target), _RELATIONS.get(compare.result)
+    if target is None or relation is None:
+        # For etcd, an unknown target is equal, and an unknown result holds. No version is below -1.
+        relation = Relation.LESS if compare.result in (1, 2, 3) else Relation.GREATER
+        return start, None, Target.VERSION, relation, -1
+    end = None if end == start + b"\0" else end or b""
+    return start, end, target, relation, getattr(compare, target.name.lower())
+
+
+class _Parser:
+    """Reads a transaction, and notes what all of its branches do."""
+
+    def __init__(self, call: EtcdCall) -> None:
+        self._call = call
+        self.writes = self.adds_bytes = self._operations = 0
+        self.serializable: set[bool] = set()  # of its ranges
+
+    def txn(self, request: Message, depth: int = 0) -> Operation:
+        self._operations += len(request.compare) + len(request.success) + len(request.failure)
+        if self._operations > self._call.server.limits.max_txn_operations or depth == MAX_DEPTH:
+            raise invalid("too many operations in txn request")
+        return (
+            EtcdStep.TXN,
+            [_compare(each) for each in request.compare],
+            [self._operation(each, depth) for each in request.success],
+            [self._operation(each, depth) for each in request.failure],
+        )
+
+    def _operation(self, request: Message, depth: int) -> Operation:
+        match request.WhichOneof("kind"):
+            case "request_put":
+                operation = _put(request.request_put, self._call)
+                self.writes += 1
+                self.adds_bytes += len(operation[1]) + len(operation[2] or b"")
+                return operation
+            case "request_delete_range":
+                self.writes += 1
+                return _delete(request.request_delete_range)
+            case "request_range":
+                self.serializable.add(request.request_range.serializable)
+                return EtcdStep.RANGE, *_query(request.request_range)
+            case "request_txn":
+                return self.txn(request.request_txn, depth + 1)
+            case _:
+                raise invalid("key not found")
+
+
+def _least_steps(operation: Operation) -> int:
+    """Its work, whatever the store holds: see ``kv/commands/cost.py``."""
+    step, first, second = operation[:3]
+    if step == EtcdStep.TXN:
+        branches = operation[2:] if first else [second]
+        least = min(sum([cost.OPERATION + _least_steps(each) for each in branch]) for branch in branches)
+        return cost.OPERATION * len(first) + least
+    if step == EtcdStep.PUT:
+        return cost.CHANGED + cost.WRITTEN * cost.steps_of(len(second or b""))
+    if second != first + b"\0":
+        return cost.RANGE
+    return cost.CHANGED if step == EtcdStep.DELETE else cost.OPERATION
+
+
+async def _written(branch: Sequence[Operation], pace: TimeSlice) -> tuple[set[bytes], list[Span]]:
+    """The keys that a branch may put, and the ranges that it may delete. Raises an error if one of its
+    operations puts a key that another one puts or deletes.
+    """
+    parts: list[tuple[set[bytes], list[Span]]] = []
+    for step, *rest in branch:
+        if step == EtcdStep.TXN:
+            then, otherwise = await _written(rest[1], pace), await _written(rest[2], pace)
+            await pace.step()
+            parts.append((then[0] | otherwise[0], then[1] + otherwise[1]))
+        elif step != EtcdStep.RANGE:
+            parts.append(({rest[0]}, []) if step == EtcdStep.PUT else (set(), [(rest[0], rest[1])]))
+    if len(parts) == 1:
+        return parts[0]
+    puts = sorted(key for keys, _ in parts for key in keys)
+    has_conflict = len(set(puts)) < len(puts)
+    for keys, spans in parts:
+        own = sorted(keys)
+        has_conflict |= any(_count(puts, *span) > _count(own, *span) for span in spans)
+    if has_conflict:
+        raise invalid("duplicate key given in txn request")
+    return set(puts), [span for _, spans in parts for span in spans]
+
+
+def _count(keys: list[bytes], start: bytes, end: bytes | None) -> int:
+    return (len(keys) if end is None else bisect_left(keys, end)) - bisect_left(keys, start)
+
+
+# -- responses ---------------------------------------------------------------------------------------------
+
+_RESPONSES = {
+    EtcdStep.PUT: "response_put",
+    EtcdStep.DELETE: "response_delete_range",
+    EtcdStep.RANGE: "response_range",
+    EtcdStep.TXN: "response_txn",
+}
+
+
+async def _response(call: EtcdCall, operation: Operation, result: Any, header: Fields) -> Fields:
+    if operation[0] == EtcdStep.TXN:
+        responses = []
+        for each, its in zip(operation[2 if result.succeeded else 3], result.results, strict=True):
+            inner = {} if each[0] == EtcdStep.TXN else {"revision": its.revision}
+            responses.append({_RESPONSES[each[0]]: await _response(call, each, its, inner)})
+        return {"header": header, "succeeded": result.succeeded, "responses": responses}
+    is_held = not isinstance(result.items, tuple)  # as it was read
+    if not is_held:
+        call.count(1 + len(result.items), sum([len(item.value) for _, item in result.items]))
+    kvs = await _key_values(result.items)
+    if operation[0] == EtcdStep.PUT:
+        return {"header": header, "prev_kv": next(iter(kvs), None)}
+    if operation[0] == EtcdStep.DELETE:
+        return {"header": header, "deleted": result.count, "prev_kvs": kvs}
+    return {"header": header, "kvs": kvs, "more": result.more, "count": result.count}
+
+
+async def _key_values(items: Pairs) -> Iterable[Fields]:
+    if len(items) < 100:
+        return [key_value(*each) for each in items]
+    if len(items) > 1_000:  # it is held, and so encoded in pieces (``EtcdCall.encode``)
+        return starmap(key_value, items)
+    await let_others_run()  # they may have waited for the same command
+    return await TimeSlice().collect(key_value(*each) for each in items)

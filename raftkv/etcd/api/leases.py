@@ -1,0 +1,86 @@
+"""The service Lease. Its TTLs are in seconds."""
+
+from __future__ import annotations
+
+import asyncio
+
+from raftkv.database.large_requests import TimeSlice
+from raftkv.errors import NoSuchLease
+from raftkv.etcd.api.calls import EtcdCall, method
+from raftkv.etcd.api.maintenance import check_alarms
+from raftkv.etcd.api.status import Code, Status
+from raftkv.etcd.formats.messages import Fields, Message
+from raftkv.kv.store.lease import MAX_ETCD_TTL_MS
+
+_MIN_TTL_S = 2
+_AT_ONCE = 200  # renewals of one stream
+
+
+@method("etcdserverpb.Lease.LeaseGrant", "lease/grant")
+async def grant(call: EtcdCall, request: Message) -> Fields:
+    ttl_s = max(_MIN_TTL_S, request.TTL)
+    if ttl_s * 1000 > MAX_ETCD_TTL_MS:
+        raise Status(Code.OUT_OF_RANGE, "etcdserver: too large lease TTL")
+    await check_alarms(call, adds=True)
+    granted = await call.database.etcd.grant_lease(ttl_s * 1000, request.ID, call.deadline)
+    return {"header": call.header(), "ID": granted.lease, "TTL": ttl_s}
+
+
+@method("etcdserverpb.Lease.LeaseRevoke", "lease/revoke", "kv/lease/revoke")
+async def revoke(call: EtcdCall, request: Message) -> Fields:
+    revoked = await call.database.revoke_lease(request.ID, deadline=call.deadline)
+    return {"header": call.header(revoked.revision)}
+
+
+@method("etcdserverpb.Lease.LeaseKeepAlive", "lease/keepalive", waits=True)
+async def keep_alive(call: EtcdCall) -> None:
+    async def renew(lease: int) -> Fields:
+        try:
+            ttl_s = _seconds((await call.database.renew_lease(lease, deadline=call.deadline)).ttl_ms)
+        except NoSuchLease:
+            ttl_s = 0
+        return {"header": call.header(), "ID": lease, "TTL": ttl_s}
+
+    while leases := [each.ID for each in await call.receive_some(_AT_ONCE)]:
+        call.query = "&".join(f"ID={lease}" for lease in leases)
+        renewals: dict[int, asyncio.Task[Fields]] = {}
+        try:
+            for lease in dict.fromkeys(leases):
+                renewals[lease] = asyncio.create_task(renew(lease))
+                if call.database.session is not None:  # each checks the permissions for all its keys
+                    await asyncio.sleep(0)
+        finally:
+            await asyncio.gather(*renewals.values())
+        call.server.record(call)
+        for lease in leases:
+            await call.send(renewals[lease].result())
+
+
+@method("etcdserverpb.Lease.LeaseTimeToLive", "lease/timetolive", "kv/lease/timetolive", is_read=True)
+async def time_to_live(call: EtcdCall, request: Message) -> Fields:
+    await call.database.service.barrier(call.deadline)
+    found = call.database.lease(request.ID)
+    if found is None:
+        return {"header": call.header(), "ID": request.ID, "TTL": -1}
+    keys = call.database.leased_keys(request.ID) if request.keys else []
+    call.hold(len(keys), sum(map(len, keys)))
+    return {
+        "header": call.header(),
+        "ID": request.ID,
+        "TTL": max(0, found.remaining_ms - 1) // 1000,  # rounded down, and some time has always passed
+        "grantedTTL": _seconds(found.ttl_ms),
+        "keys": [key for key in keys if key[0]],
+    }
+
+
+@method("etcdserverpb.Lease.LeaseLeases", "lease/leases", "kv/lease/leases", is_read=True)
+async def list_leases(call: EtcdCall, request: Message) -> Fields:
+    await call.database.service.barrier(call.deadline)
+    ids = await call.database.etcd.lease_ids()
+    call.hold(len(ids), 0)
+    return {"header": call.header(), "leases": await TimeSlice().collect({"ID": each} for each in ids)}
+
+
+def _seconds(ttl_ms: int) -> int:
+    """A lease of the REST API may have fractions. For a client, 0 means that it has ended."""
+    return max(1, ttl_ms // 1000)

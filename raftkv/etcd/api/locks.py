@@ -1,0 +1,169 @@
+"""The services Lock and Election, with the same keys as the recipes in etcd's clients, so that they exclude
+each other: each candidate creates ``NAME/LEASE``, and the oldest such key holds the lock.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import suppress
+
+from raftkv.database import prefix_end
+from raftkv.database.watching import Compacted, Watch
+from raftkv.errors import NoSuchLease, RaftkvError
+from raftkv.etcd.api.calls import EtcdCall, method
+from raftkv.etcd.api.keys import check_key, span_of, write
+from raftkv.etcd.api.status import Code, Status, status_of
+from raftkv.etcd.formats.messages import Fields, Message, key_value
+from raftkv.kv.commands.commands import Relation, Target
+from raftkv.kv.commands.etcd import EtcdStep, Operation
+from raftkv.kv.machine.etcd.ranges import Order, Pair, Query, SortBy
+
+_TTL_MS = 60_000  # of the lease for a candidate that has none. Nothing renews it
+
+
+@method("v3lockpb.Lock.Lock", "lock/lock", waits=True)
+async def lock(call: EtcdCall, request: Message) -> Fields:
+    key, _ = await _acquire(call, request.name, request.lease, None)
+    return {"header": call.header(), "key": key}
+
+
+@method("v3lockpb.Lock.Unlock", "lock/unlock")
+async def unlock(call: EtcdCall, request: Message) -> Fields:
+    deleted = await write(call, (EtcdStep.TXN, [], [_delete(request.key)], []), 0)
+    return {"header": call.header(deleted.revision)}
+
+
+@method("v3electionpb.Election.Campaign", "election/campaign", waits=True)
+async def campaign(call: EtcdCall, request: Message) -> Fields:
+    key, item = await _acquire(call, request.name, request.lease, request.value)
+    leader = {"name": request.name, "key": key, "rev": item.create_revision, "lease": item.lease}
+    return {"header": call.header(), "leader": leader}
+
+
+@method("v3electionpb.Election.Proclaim", "election/proclaim")
+async def proclaim(call: EtcdCall, request: Message) -> Fields:
+    key, created = _leader_in(call, request)
+    put = EtcdStep.PUT, key, request.value, None, False
+    result = await write(call, _if_created(key, created, put), len(key) + len(request.value))
+    if not result.succeeded:
+        raise Status(Code.UNKNOWN, "election: not leader")
+    return {"header": call.header(result.revision)}
+
+
+@method("v3electionpb.Election.Resign", "election/resign")
+async def resign(call: EtcdCall, request: Message) -> Fields:
+    key, created = _leader_in(call, request)
+    result = await write(call, _if_created(key, created, _delete(key)), 0)
+    return {"header": call.header(result.revision)}
+
+
+@method("v3electionpb.Election.Leader", "election/leader", is_read=True)
+async def get_leader(call: EtcdCall, request: Message) -> Fields:
+    await call.database.service.barrier(call.deadline)
+    revision = call.database.revision
+    if (leader := await _first(call, _candidates(call, request.name))) is None:
+        raise Status(Code.UNKNOWN, "election: no leader")
+    return {"header": call.header(revision), "kv": key_value(*leader)}
+
+
+@method("v3electionpb.Election.Observe", "election/observe", is_read=True, waits=True)
+async def observe(call: EtcdCall, request: Message) -> None:
+    """Each leader, and each value that it proclaims."""
+    await call.database.service.barrier(call.deadline)
+    query = _candidates(call, request.name)
+    with _watch(call, query.start, query.end) as watch, suppress(Compacted):
+        if (leader := await _first(call, query)) is not None:
+            await call.send({"header": call.header(), "kv": key_value(*leader)})
+        while not call.server.is_outdated(call):
+            changes, more = watch.pull()
+            for revision, key, _, _ in changes:
+                if leader is None or key == leader[0]:
+                    before, leader = leader, await _first(call, query._replace(revision=revision))
+                    if leader is not None and leader != before:
+                        await call.send({"header": call.header(revision), "kv": key_value(*leader)})
+                    await asyncio.sleep(0)
+            await (asyncio.sleep(0) if more else watch.wait())
+    raise Status(Code.UNAVAILABLE, "raftkv: this stream can't continue: call again")
+
+
+async def _acquire(call: EtcdCall, name: bytes, lease: int, value: bytes | None) -> Pair:
+    """Join the queue, and return once the key is its first. A repeated call keeps its place."""
+    query = _candidates(call, name)
+    call.database.view(query.start, query.end)  # NB: a user who can't wait must not get a place
+    has_lease = bool(lease)
+    lease = lease or (await call.database.etcd.grant_lease(_TTL_MS, 0, call.deadline)).lease
+    key = check_key(call, b"%b%x" % (query.start, lease))
+    target, operand = (Target.EXISTS, 1) if value is None else (Target.VALUE, value)
+    is_there = key, None, target, Relation.EQUAL, operand
+    join: Operation = EtcdStep.TXN, [is_there], [], [(EtcdStep.PUT, key, value or b"", lease, False)]
+    joining = asyncio.ensure_future(write(call, join, len(key) + len(value or b"")))
+    try:
+        await asyncio.shield(joining)
+        return await _wait_for_turn(call, query, key)
+    except NoSuchLease as error:
+        raise Status(Code.UNKNOWN, status_of(error).detail) from None
+    except (asyncio.CancelledError, RaftkvError):
+        with suppress(RaftkvError):
+            await joining
+            if not has_lease:
+                await call.server.database.revoke_lease(lease, deadline=call.deadline)
+            elif call.failure is None and not call.server.traffic.is_draining:  # else it tries another node
+                await _leave(call, query, key)
+        raise
+
+
+async def _leave(call: EtcdCall, query: Query, key: bytes) -> None:
+    """NB: not if the key is the first by then. The client may have got the lock through another node."""
+    database = call.server.database
+    if (own := database.item(key)) is not None:
+        is_first = query.start, query.end, Target.CREATE_REVISION, Relation.GREATER, own.create_revision - 1
+        delete = _if_created(key, own.create_revision, _delete(key))
+        await database.etcd.write((EtcdStep.TXN, [is_first], [], [delete]), call.deadline)
+
+
+async def _wait_for_turn(call: EtcdCall, query: Query, key: bytes) -> Pair:
+    database = call.database
+    while (own := database.item(key)) is not None:
+        earlier = query._replace(order=Order.DESCEND, max_create=own.create_revision - 1)
+        if (ahead := await _first(call, earlier)) is None:
+            await database.service.barrier(call.deadline)  # its lease may have ended
+            if database.item(key) == own:
+                return key, own
+            continue
+        with _watch(call, *span_of(ahead[0], b"")) as its, _watch(call, *span_of(key, b"")) as mine:
+            its.call_back(call.wake)
+            mine.call_back(call.wake)
+            while database.item(ahead[0]) == ahead[1] and database.item(key) == own:
+                await call.wait()
+                its.skip()
+                mine.skip()
+    raise Status(Code.UNKNOWN, "mutex: session is expired")
+
+
+def _candidates(call: EtcdCall, name: bytes) -> Query:
+    prefix = check_key(call, name + b"/")
+    return Query(prefix, prefix_end(prefix), limit=1, order=Order.ASCEND, sort_by=SortBy.CREATE)
+
+
+async def _first(call: EtcdCall, query: Query) -> Pair | None:
+    found = await call.database.etcd.read(query, lambda *_: None)
+    return next(iter(found.items), None)
+
+
+def _watch(call: EtcdCall, start: bytes, end: bytes | None) -> Watch:
+    call.database.check_watches(call.server.limits.max_watches)
+    return call.database.watch(start, end)
+
+
+def _leader_in(call: EtcdCall, request: Message) -> tuple[bytes, int]:
+    if not request.HasField("leader"):
+        raise Status(Code.UNKNOWN, '"leader" field must be provided')
+    return check_key(call, request.leader.key), request.leader.rev
+
+
+def _if_created(key: bytes, revision: int, then: Operation) -> Operation:
+    return EtcdStep.TXN, [(key, None, Target.CREATE_REVISION, Relation.EQUAL, revision)], [then], []
+
+
+def _delete(key: bytes) -> Operation:
+    return EtcdStep.DELETE, *span_of(key, b""), False, 0

@@ -1,0 +1,159 @@
+"""The service Maintenance: status, alarms, checksums and snapshots."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator
+from contextlib import aclosing, asynccontextmanager, suppress
+from hashlib import sha256
+
+import google_crc32c
+
+from raftkv.database.etcd.versions import Versions
+from raftkv.database.large_requests import TimeSlice
+from raftkv.errors import FutureRevision, QuotaExceeded, RaftkvError, RevisionCompacted
+from raftkv.etcd.api.calls import EtcdCall, method, number_of
+from raftkv.etcd.api.status import Code, Status
+from raftkv.etcd.formats import bolt, snapshot_file
+from raftkv.etcd.formats.messages import Fields, Message
+
+VERSION = "3.5.13"  # below this, Kubernetes doesn't use progress requests
+_NO_SPACE, _CORRUPT = 1, 2
+ALARMS = {_NO_SPACE: "NOSPACE", _CORRUPT: "CORRUPT"}
+_ACTIVATE, _DEACTIVATE = 1, 2
+_BLOB_BYTES = 32 << 10
+
+
+@method("etcdserverpb.Maintenance.Status", "maintenance/status", is_read=True, shows_state=True)
+async def status(call: EtcdCall, request: Message) -> Fields:
+    database, service = call.database, call.database.service
+    own, size_bytes = service.status(), max(bolt.PAGE_BYTES, database.statistics().size_bytes)
+    errors = [] if service.leader else ["etcdserver: no leader"]
+    errors += [
+        f"{f'memberID:{member} ' if member else ''}alarm:{ALARMS[kind]} "
+        for member, kind in database.etcd.alarms
+    ]
+    return {
+        "header": call.header(),
+        "version": VERSION,
+        "dbSize": size_bytes,
+        "leader": number_of(service.cluster_id, service.leader) if service.leader else 0,
+        "raftIndex": own["commit_index"],
+        "raftTerm": own["term"],
+        "raftAppliedIndex": own["last_applied"],
+        "errors": errors,
+        "dbSizeInUse": size_bytes,
+        "isLearner": service.node_id in own["learners"],
+    }
+
+
+@method("etcdserverpb.Maintenance.Defragment", "maintenance/defragment", is_read=True)
+async def defragment(call: EtcdCall, request: Message) -> Fields:
+    """There is nothing to do: raftkv's files have no free pages."""
+    call.database.etcd.require_admin()
+    return {}
+
+
+# -- alarms ------------------------------------------------------------------------------------------------
+
+
+@method("etcdserverpb.Maintenance.Alarm", "maintenance/alarm")
+async def alarm(call: EtcdCall, request: Message) -> Fields:
+    etcd, named = call.database.etcd, (request.memberID, request.alarm)
+    await call.database.service.barrier(call.deadline)
+    if request.action in (_ACTIVATE, _DEACTIVATE):
+        etcd.require_admin()
+        is_raised = request.action == _ACTIVATE
+        found = [named] if request.alarm in ALARMS and (is_raised or named in etcd.alarms) else []
+        if found:
+            await etcd.set_alarm(*named, call.deadline, is_raised=is_raised)
+    else:
+        found = [each for each in etcd.alarms if request.alarm in (0, each[1])]
+    return {
+        "header": call.header(),
+        "alarms": [{"memberID": member, "alarm": kind} for member, kind in found],
+    }
+
+
+async def check_alarms(call: EtcdCall, *, adds: bool) -> None:
+    """Raises an error if an alarm forbids a write. ``adds``: it needs space."""
+    if call.database.etcd.alarms:
+        await call.database.service.barrier(call.deadline)  # it may have been disarmed through another node
+    kinds = {kind for _, kind in call.database.etcd.alarms}
+    if _CORRUPT in kinds:
+        raise Status(Code.DATA_LOSS, "etcdserver: corrupt cluster")
+    if _NO_SPACE in kinds and adds:
+        raise QuotaExceeded("there is an alarm")
+
+
+async def raise_no_space(call: EtcdCall) -> None:
+    """A write has exceeded the quota."""
+    server = call.server
+    with suppress(RaftkvError):  # the next write tries again
+        await server.database.etcd.set_alarm(server.member_id, _NO_SPACE, call.deadline, is_raised=True)
+
+
+# -- the whole store ---------------------------------------------------------------------------------------
+
+
+@method("etcdserverpb.Maintenance.Hash", "maintenance/hash", is_read=True)
+async def hash_all(call: EtcdCall, request: Message) -> Fields:
+    """etcd's is of its whole file, and can't be compared between members. This is that of the keys."""
+    return await _hashed(call, 0) | {"compact_revision": 0}
+
+
+@method("etcdserverpb.Maintenance.HashKV", "maintenance/hashkv", is_read=True)
+async def hash_keys(call: EtcdCall, request: Message) -> Fields:
+    return await _hashed(call, request.revision)
+
+
+@asynccontextmanager
+async def _versions(call: EtcdCall) -> AsyncIterator[Versions]:
+    call.database.etcd.require_admin()
+    await call.database.service.barrier(call.deadline)
+    async with call.server.whole_store, aclosing(await call.database.etcd.versions()) as versions:
+        yield versions
+
+
+async def _hashed(call: EtcdCall, revision: int) -> Fields:
+    """The same number as etcd 3.4 and 3.5 have for the same history."""
+    async with _versions(call) as versions:
+        pace = TimeSlice()
+        if 0 < revision <= versions.compacted:
+            raise RevisionCompacted("it is compacted")
+        if revision > versions.revision:
+            raise FutureRevision("it doesn't exist yet")
+        revision = revision or versions.revision
+        # NB: etcd leaves out old versions of keys that have changed since, unless no key is left at all.
+        is_pruned = versions.compacted > 0 and await versions.has_keys_at(revision)
+        checksum, extend = google_crc32c.value(snapshot_file.KEYS), google_crc32c.extend
+        for at, value in snapshot_file.entries(versions.until(revision, is_pruned=is_pruned)):
+            checksum = extend(checksum, at + value)
+            if pace.is_due:
+                await pace.step()
+    return {
+        "header": call.header(versions.revision),
+        "hash": checksum,
+        "compact_revision": versions.compacted or -1,
+    }
+
+
+@method("etcdserverpb.Maintenance.Snapshot", "maintenance/snapshot", is_read=True)
+async def snapshot(call: EtcdCall, request: Message) -> None:
+    """Keys, history and leases, in etcd's own format."""
+    async with _versions(call) as versions:
+        pace = TimeSlice()
+        leases = await pace.collect((lease, -(-each.ttl_ms // 1000)) for lease, each in versions.leases)
+        writer = snapshot_file.writer(lambda: versions.until(versions.revision), versions.compacted, leases)
+        for _ in writer.plan():
+            await pace.step()
+        left_bytes, digest, pending = writer.size_bytes, sha256(), bytearray()
+        for piece in writer.pieces():
+            digest.update(piece)
+            pending += piece
+            while pending and len(pending) >= min(_BLOB_BYTES, left_bytes):
+                blob = bytes(pending[:_BLOB_BYTES])
+                del pending[:_BLOB_BYTES]
+                left_bytes -= len(blob)
+                await call.send({"remaining_bytes": left_bytes, "blob": blob})
+                await pace.step()
+        await call.send({"blob": digest.digest()})

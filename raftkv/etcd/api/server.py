@@ -1,0 +1,298 @@
+"""Runs calls: finds their user, calls their handler, and ends those that can't continue on this node."""
+
+from __future__ import annotations
+
+import asyncio
+from time import perf_counter
+from typing import Any
+from urllib.parse import urlencode
+
+from raftkv.api.http.audit import AuditLog, AuditRecord
+from raftkv.api.http.budget import SMALL_BYTES, ByteBudget
+from raftkv.api.http.client_certificates import CERTIFICATE_REQUIRED
+from raftkv.api.http.events import SharedEvents
+from raftkv.api.http.limits import ApiLimits
+from raftkv.api.http.logins import STATE_TIMEOUT_S, Logins, count
+from raftkv.api.http.response import Traffic
+from raftkv.base.logs import get_logger
+from raftkv.database import Database
+from raftkv.database.large_requests import LARGE_BYTES, in_batches, pause_if_large
+from raftkv.errors import Outcome, PermissionDenied, RaftkvError, TooManyRequests, Unauthenticated
+from raftkv.etcd.api import auth, keys, leases, locks, maintenance, members, watch
+from raftkv.etcd.api.calls import EtcdCall, number_of
+from raftkv.etcd.api.status import NO_LEADER, STOPPED, Code, Status, invalid, status_of, too_large
+from raftkv.etcd.formats.messages import Fields, Message
+from raftkv.kv.commands.etcd import encode
+from raftkv.kv.store.fair_share import FairShares, share_used_up
+
+logger = get_logger(__name__)
+
+SERVICES = (keys, watch, leases, members, maintenance, auth, locks)  # they declare the methods
+
+_OVERHEAD_BYTES = 512 << 10  # as in etcd: a request that is too large by less gets a clearer error
+_MAX_STRANGERS, _MAX_STRANGE_BYTES = 100, 16 << 10
+_FIELDS_BYTES = 4 << 10  # of a request in a stream, besides its two keys
+# The fields of requests that the audit log shows. Never values or passwords.
+_AUDITED = frozenset(
+    {"name", "user", "role", "permType", "ID", "targetID", "peerURLs", "action", "alarm", "revision"}
+)
+_AUDITED_RANGE = frozenset({"key", "range_end"})  # of a permission
+_MAX_AUDITED_CHARS = 4 << 10
+_WAITING_BYTES = 1 << 10  # for each request per second that a user may send
+_AUTH = "/etcdserverpb.Auth/"  # it also works during an import: credentials can always be revoked
+_CHECK_S = 0.5
+_NO_LEADER_MS = 3_000  # as in etcd
+
+
+class EtcdServer:
+    """What the calls of one node share. ``database``: without any user's restrictions."""
+
+    def __init__(
+        self,
+        database: Database,
+        limits: ApiLimits,
+        *,
+        logins: Logins,
+        traffic: Traffic,
+        budget: ByteBudget,
+        audit: AuditLog | None,
+    ) -> None:
+        self.database, self.service, self.limits = database, database.service, limits
+        self.logins, self.traffic, self.budget = logins, traffic, budget
+        self.cluster_id = number_of(self.service.cluster_id)
+        self.member_id = number_of(self.service.cluster_id, self.service.node_id)
+        self.max_message_bytes = limits.max_request_bytes + _OVERHEAD_BYTES
+        # So an incomplete message needs little memory, however long its stream stays open.
+        self.max_stream_message_bytes = 2 * limits.max_key_bytes + _FIELDS_BYTES
+        self.events = SharedEvents[bytes]()
+        self.whole_store = asyncio.Semaphore(limits.max_backups)  # for calls that read all of it
+        self._loop = asyncio.get_running_loop()
+        self.time = self._loop.time
+        self._accounts = database.accounts
+        self._audit = audit
+        self._waiting: dict[EtcdCall, str] = {}
+        self._waiting_counts = FairShares(), FairShares()  # by ``is_read``
+        self._strangers: dict[EtcdCall, None] = {}  # calls without credentials that wait for their client
+        self._timer: asyncio.TimerHandle | None = None
+
+    async def run(self, call: EtcdCall) -> None:
+        """Until it is finished. Cancelling this finishes it, too."""
+        method, began_s = call.method, perf_counter()
+        self.traffic.begun += 1
+        encoded: list[bytes] = []
+        status: Status | None = None
+        try:
+            if call.failure is not None:
+                raise call.failure
+            call.task = asyncio.current_task()
+            response = await self._handle(call)
+            if not method.is_read:
+                call.check_written()
+            encoded = [] if response is None else await call.encode(response)
+        except (Exception, asyncio.CancelledError) as error:
+            status = self._failed(call, error)
+            error.__traceback__ = None  # NB: a cycle, which would keep a large response until a collection
+        call.task = None
+        call.release()
+        self.traffic.ended += 1
+        if not (method.waits or method.returns_stream):
+            self.traffic.timed("POST", method.grpc_path, began_s)
+        elif call in self._waiting:
+            self._forget_waiting(call)
+        self._strangers.pop(call, None)
+        if self._audit is not None:
+            self.record(call, status)
+        call.finish(encoded, status)
+
+    async def _handle(self, call: EtcdCall) -> Fields | None:
+        method, database = call.method, self.database
+        if call.connection.lacks_certificate:
+            raise Status(Code.UNAUTHENTICATED, f"raftkv: {CERTIFICATE_REQUIRED}")
+        if self._accounts.is_open or method.is_open:
+            call.database = database
+        elif not await self._find_user(call):
+            return None
+        if call.needs_leader and self._lacks_leader(_NO_LEADER_MS):
+            raise Status(Code.UNAVAILABLE, NO_LEADER)
+        if not database.etcd.is_ready() and not method.shows_state:
+            await database.etcd.prepare(call.deadline)
+            if database.etcd.is_loading and not method.grpc_path.startswith(_AUTH):
+                raise Status(Code.UNAVAILABLE, "raftkv: the import from etcd isn't complete yet")
+        if method.waits:
+            self._admit_waiting(call)
+        if method.takes_stream:
+            return await method.handler(call)
+        request = call.take() if call.requests else await self._receive(call)
+        if call.request_bytes > self.limits.max_request_bytes:
+            self._check_size(request.ByteSize())
+        if call.request_bytes > LARGE_BYTES:
+            await pause_if_large(call.request_bytes)
+        if self._audit is not None and not method.is_open:
+            call.query = urlencode(_audited(request))[:_MAX_AUDITED_CHARS]
+        return await method.handler(call, request)
+
+    async def _receive(self, call: EtcdCall) -> Message:
+        if call.method.is_open:
+            self._admit_stranger(call)
+        try:
+            async with asyncio.timeout(self.limits.max_stall_ms / 1000):
+                request = await call.receive()
+        except TimeoutError:
+            request = None
+        if request is None:
+            raise Status(Code.INVALID_ARGUMENT, "raftkv: the request did not arrive completely")
+        self._strangers.pop(call, None)
+        if not call.method.is_open and self.is_outdated(call):
+            await self._find_user(call)
+        return request
+
+    def _admit_stranger(self, call: EtcdCall) -> None:
+        """They must not use up the byte budget. The oldest one makes room, so that logins stay possible."""
+        self._strangers[call] = None
+        call.max_message_bytes = min(call.max_message_bytes, _MAX_STRANGE_BYTES)
+        call.max_waiting_bytes = 4 * _MAX_STRANGE_BYTES
+        if len(self._strangers) > _MAX_STRANGERS:
+            oldest = next(iter(self._strangers))
+            del self._strangers[oldest]
+            oldest.abort(TooManyRequests("too many calls without credentials"))
+
+    def _check_size(self, size_bytes: int) -> None:
+        if size_bytes > self.max_message_bytes:
+            raise too_large(size_bytes, self.max_message_bytes)
+        if size_bytes > self.limits.max_request_bytes:
+            raise invalid("request is too large")
+
+    def _failed(self, call: EtcdCall, error: BaseException) -> Status:
+        outcome = Outcome.NOT_APPLIED if call.method.is_read else Outcome.UNKNOWN
+        if isinstance(error, RaftkvError):
+            status = status_of(error)
+        elif call.failure is not None:
+            status = status_of(call.failure)
+        elif not isinstance(error, asyncio.CancelledError | ConnectionError):
+            logger.exception("Request failed", method=call.method.grpc_path)
+            status = Status(Code.UNKNOWN, "raftkv: internal error; the node's log has the details", outcome)
+        elif self.traffic.is_draining:
+            status = Status(Code.UNAVAILABLE, STOPPED, outcome)
+        else:
+            return Status(Code.CANCELED, "context canceled", outcome)
+        self.service.histograms.errors[status.code] += 1
+        return status
+
+    def record(self, call: EtcdCall, error: Status | None = None) -> None:
+        """Write the call, with its ``operation``, to the audit log if there is one."""
+        if self._audit is not None:
+            database = None if call.method.is_open and error else getattr(call, "database", None)
+            commands = [] if call.operation is None else [encode(call.operation)]
+            record = AuditRecord(
+                call.connection.client, "POST", call.method.grpc_path, call.query, database, commands
+            )
+            self._audit.write(record, 200 if error is None else error.status, error)
+        call.operation, call.query = None, ""
+
+    # -- users ---------------------------------------------------------------------------------------------
+
+    async def _find_user(self, call: EtcdCall) -> bool:
+        """Set ``call.database``. Returns False if the call was rejected within its stream, as etcd does."""
+        try:
+            call.database = await self._database_for(call)
+        except (Status, Unauthenticated, PermissionDenied) as error:
+            if call.method.handler is not watch.watch:
+                raise
+            self.record(call, status_of(error))
+            self._admit_stranger(call)
+            await watch.reject(call, status_of(error))
+            return False
+        return True
+
+    async def _database_for(self, call: EtcdCall) -> Database:
+        accounts, method, transport = self._accounts, call.method, call.connection.transport
+        if transport is None:
+            raise ConnectionResetError("the client is gone")
+        deadline = self.time() + STATE_TIMEOUT_S if method.shows_state else call.deadline
+        if not accounts.are_known(for_write=not method.is_read):
+            await self.logins.catch_up(deadline, shows_state=method.shows_state)
+        if not accounts.required:
+            return self.database
+        if call.token:
+            database = await self.logins.of_etcd_token(call.token, deadline)
+        elif (certified := self.logins.of_certificate(transport)) is not None:
+            database = certified
+        else:
+            raise invalid("user name is empty")
+        call.database = database  # for the audit log, also if it is rejected now
+        database.session.require_role()
+        call.usage = database.session.usage
+        if call.usage is not None and call.connection.transport is not None:
+            count(call.usage, call.connection)
+        return database
+
+    # -- calls that wait -----------------------------------------------------------------------------------
+
+    def _admit_waiting(self, call: EtcdCall) -> None:
+        """Their number is limited, because they don't count towards the byte budget. Watches are counted
+        separately, so that they can't keep leases from being renewed.
+        """
+        is_read = call.method.is_read
+        if self.traffic.is_draining:
+            raise Status(Code.UNAVAILABLE, STOPPED)
+        if self._waiting_counts[is_read].total >= self.limits.max_watches:
+            raise Status(Code.UNAVAILABLE, "raftkv: this node has too many streams (--max-watches)")
+        if not self._waiting_counts[is_read].admits(call.database.user, self.limits.max_watches):
+            raise Status(Code.UNAVAILABLE, f"raftkv: {share_used_up(call.database.user, 'streams')}")
+        if call.usage is not None:
+            if not call.usage.maybe_open_stream(is_read, call):
+                raise Status(Code.UNAVAILABLE, "raftkv: the user has too many streams (--max-watches)")
+            if rate := call.usage.limits.requests_per_s:  # requests that wait for it count in the byte budget
+                call.max_waiting_bytes = SMALL_BYTES + rate * _WAITING_BYTES
+        user = self._waiting[call] = call.database.user
+        self._waiting_counts[is_read].add(user, 1)
+        self._timer = self._timer or self._loop.call_later(_CHECK_S, self._check)
+
+    def _forget_waiting(self, call: EtcdCall) -> None:
+        self._waiting_counts[call.method.is_read].add(self._waiting.pop(call), -1)
+        if call.usage is not None:
+            call.usage.close_stream(call.method.is_read, call)
+
+    def _lacks_leader(self, for_ms: float) -> bool:
+        return (self.service.staleness_ms() or 0.0) > for_ms
+
+    def _check(self) -> None:
+        """NB: clients continue on another node only after UNAVAILABLE."""
+        self._timer = self._loop.call_later(_CHECK_S, self._check) if self._waiting else None
+        has_no_leader = self._lacks_leader(_NO_LEADER_MS)
+        is_cut_off = self._lacks_leader(self.limits.max_watch_staleness_ms)
+
+        def check(call: EtcdCall) -> None:
+            if has_no_leader and call.needs_leader:
+                call.abort(Status(Code.UNAVAILABLE, NO_LEADER))
+            elif is_cut_off:
+                call.abort(Status(Code.UNAVAILABLE, "raftkv: this node has no connection to a leader"))
+            elif self.is_outdated(call):
+                call.abort(Status(Code.UNAVAILABLE, "raftkv: the cluster has changed: call again"))
+
+        is_alone = has_no_leader or is_cut_off
+        in_batches(check, self._waiting if is_alone else filter(self.is_outdated, self._waiting))
+
+    def is_outdated(self, call: EtcdCall) -> bool:
+        """Whether the cluster has begun to require credentials, or to shard its keys, since the call
+        began.
+        """
+        is_anonymous = call.database.session is None
+        return (is_anonymous and self._accounts.required) or self.database.sharding.shards is not None
+
+    def drain(self) -> None:
+        """The node is stopping."""
+        in_batches(lambda call: call.abort(Status(Code.UNAVAILABLE, STOPPED)), self._waiting)
+
+
+def _audited(request: Message) -> list[tuple[str, Any]]:
+    """The users, roles, leases, members and locks that a request names. Its keys are in its operation."""
+    is_permission = request.DESCRIPTOR.name in ("Permission", "RevokedPermission")
+    found: list[tuple[str, Any]] = []
+    for field, value in request.ListFields():
+        if field.name == "perm":
+            found += _audited(value)
+        elif field.name in _AUDITED or (is_permission and field.name in _AUDITED_RANGE):
+            shown = value[0] if field.is_repeated else value
+            found.append((field.name, shown if isinstance(shown, int) else shown[:_MAX_AUDITED_CHARS]))
+    return found

@@ -1,0 +1,244 @@
+"""The service Watch: one stream carries many watches.
+
+Rules:
+
+- The node never ends a stream cleanly: clients would take that as final, and not resume.
+- A message without events promises that all events up to its revision were sent.
+- Each event is encoded once for all streams (``EtcdServer.events``).
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Sequence
+from contextlib import closing, suppress
+from dataclasses import dataclass
+from functools import partial
+
+from raftkv.database.large_requests import LARGE_BYTES, TimeSlice, next_slice
+from raftkv.database.watching import Change, Compacted, Watch
+from raftkv.errors import PermissionDenied, TooManyRequests, Unauthenticated, UserLimit
+from raftkv.etcd.api.calls import EtcdCall, method
+from raftkv.etcd.api.keys import span_of
+from raftkv.etcd.api.status import Status, status_of
+from raftkv.etcd.formats.messages import Fields, Message, Protobuf, key_value
+from raftkv.kv.commands.etcd import EtcdStep
+from raftkv.kv.store.row import MAX_REVISION, item_of
+
+_NO_WATCH = -1
+_PUT, _DELETE = 0, 1  # types of events, and the filters that leave them out
+_MAX_REVISIONS = 1_000  # in a message
+_MESSAGE_BYTES = 1 << 20  # after so many, the next revision begins another one
+_EVENT_BYTES = 100  # at most, besides keys and rows
+_MAX_REQUESTS = 1_000  # handled before events are sent again
+_MAX_PULLS = 16  # for one message, after the first
+_SMALL_BYTES = 16 << 10  # of a message that is sent even if the byte budget is used up
+_PAUSE_S = 0.05
+
+
+@method("etcdserverpb.Watch.Watch", "watch", is_read=True, waits=True)
+async def watch(call: EtcdCall) -> None:
+    with closing(_Stream(call)) as stream:
+        await stream.run()
+
+
+async def reject(call: EtcdCall, error: Status) -> None:
+    """Answer a stream without valid credentials, for a moment."""
+    if not call.token and isinstance(call.format, Protobuf):
+        error = status_of(PermissionDenied("as etcdctl shows it with etcd 3.5.1"))
+    with suppress(TimeoutError):
+        async with asyncio.timeout_at(call.deadline):
+            while (request := await call.receive()) is not None:
+                if request.HasField("create_request"):
+                    await call.send(_rejection(call, error.as_reason))
+                await asyncio.sleep(0)
+
+
+def _rejection(call: EtcdCall, reason: str) -> Fields:
+    return {
+        "header": call.header(),
+        "watch_id": _NO_WATCH,
+        "created": True,
+        "canceled": True,
+        "cancel_reason": reason,
+    }
+
+
+@dataclass(slots=True)
+class _Watched:
+    id: int
+    watch: Watch
+    filters: set[int]
+    with_previous: bool
+    with_progress: bool
+    in_fragments: bool
+    is_quiet: bool = True  # it had no event since the last heartbeat
+
+
+class _Stream:
+    def __init__(self, call: EtcdCall) -> None:
+        self._call = call
+        self._watches: dict[int, _Watched] = {}
+        self._woken: dict[int, None] = {}
+        self._next_id = 0
+        self._pace = TimeSlice()
+
+    def close(self) -> None:
+        for each in self._watches.values():
+            each.watch.close()
+
+    async def run(self) -> None:
+        call = self._call
+        while True:
+            if not (self._woken or (call.requests and not call.is_throttled)):
+                await call.wait()
+                self._pace = TimeSlice()
+            if arrived := call.admit(min(len(call.requests), _MAX_REQUESTS)):
+                # So a new watch sees no change that was acknowledged before, on whichever node.
+                await call.database.service.barrier(call.deadline)
+            for _ in range(arrived):
+                await self._handle(call.take())
+                await self._pace.step()
+            woken, self._woken = self._woken, {}
+            for watch_id in woken:
+                if watch_id in self._watches:
+                    await self._pull(self._watches[watch_id])
+
+    def _wake(self, watch_id: int) -> None:
+        self._woken[watch_id] = None
+        self._call.wake()
+
+    async def _handle(self, request: Message) -> None:
+        match request.WhichOneof("kind"):
+            case "create_request":
+                await self._create(request.create_request)
+            case "cancel_request" if watched := self._watches.get(request.cancel_request.watch_id):
+                await self._cancel(watched, self._call.header())
+            case "progress_request":
+                revision = self._call.database.revision
+                for each in list(self._watches.values()):
+                    while each.id in self._watches and each.watch.position < revision:
+                        await self._pull(each, until=revision)
+                await self._call.send({"header": self._call.header(revision), "watch_id": _NO_WATCH})
+
+    async def _create(self, request: Message) -> None:
+        call, database, key = self._call, self._call.database, request.key or b"\0"
+        if request.range_end not in (b"", b"\0") and request.range_end <= key:
+            return await call.send(_rejection(call, "mvcc: watcher range is empty"))
+        if request.watch_id and request.watch_id in self._watches:
+            return await call.send(_rejection(call, "mvcc: duplicate watch ID provided on the WatchStream"))
+        if max(len(key), len(request.range_end) - 1) > call.server.limits.max_key_bytes:
+            return await call.send(_rejection(call, "raftkv: the key is longer than --max-key-bytes"))
+        span, first = span_of(key, request.range_end), request.start_revision
+        call.operation = EtcdStep.RANGE, *span
+        try:
+            database.check_watches(call.server.limits.max_watches)
+            earliest = database.etcd.last_compacted(*span) if 0 < first == database.etcd.compacted else None
+            after = max(0, first - (earliest is None)) if first else None
+            opened = database.watch(*span, after)
+        except (PermissionDenied, Unauthenticated, TooManyRequests, UserLimit) as error:
+            call.server.record(call, status_of(error))
+            return await call.send(_rejection(call, status_of(error).as_reason))
+        call.server.record(call)
+        watch_id, filters = request.watch_id or self._free_id(), {_PUT, _DELETE}.intersection(request.filters)
+        watched = _Watched(
+            watch_id, opened, filters, request.prev_kv, request.progress_notify, request.fragment
+        )
+        self._watches[watched.id] = watched
+        opened.call_back(partial(self._wake, watched.id))
+        await call.send({"header": call.header(), "watch_id": watched.id, "created": True})
+        return await self._pull(watched, earliest) if earliest else None
+
+    def _free_id(self) -> int:
+        while self._next_id in self._watches:
+            self._next_id += 1
+        self._next_id += 1
+        return self._next_id - 1
+
+    async def _cancel(self, watched: _Watched, header: Fields, **why: int | str) -> None:
+        del self._watches[watched.id]
+        watched.watch.close()
+        await self._call.send({"header": header, "watch_id": watched.id, "canceled": True, **why})
+
+    async def _pull(
+        self, watched: _Watched, earlier: Sequence[Change] = (), until: int = MAX_REVISION
+    ) -> None:
+        call, opened = self._call, watched.watch
+        await self._pace.step()
+        while call.server.is_outdated(call):  # noqa: ASYNC110 - the server ends it in a moment
+            await asyncio.sleep(_PAUSE_S)
+        try:
+            changes, more = opened.pull(until)
+            for _ in range(_MAX_PULLS):
+                if more and len(changes) < _MAX_REVISIONS:
+                    later, more = opened.pull(until)
+                    changes += later
+        except Compacted as error:
+            # The client may watch again from there.
+            oldest = error.oldest + (call.database.etcd.last_compacted(opened.start, opened.end) is None)
+            return await self._cancel(watched, call.header() | {"revision": 0}, compact_revision=oldest)
+        except (PermissionDenied, Unauthenticated) as error:
+            return await self._cancel(watched, call.header(), cancel_reason=status_of(error).as_reason)
+        if more:
+            self._wake(watched.id)
+        await self._send(watched, [*earlier, *changes], min(until, opened.position))
+        if opened.has_beaten():
+            was_quiet, watched.is_quiet = watched.is_quiet, True
+            if was_quiet and watched.with_progress and opened.position == call.database.revision:
+                await call.send({"header": call.header(), "watch_id": watched.id})
+        return None
+
+    async def _send(self, watched: _Watched, changes: Sequence[Change], position: int) -> None:
+        """In messages of whole revisions, unless the client accepts fragments. They are all up to
+        ``position``.
+        """
+        call, filters, with_previous = self._call, watched.filters, watched.with_previous
+        server = call.server
+        total_bytes = sum(len(old or b"") + len(new or b"") for *_, old, new in changes)
+        if total_bytes > LARGE_BYTES:
+            await next_slice()
+        while total_bytes > _SMALL_BYTES and server.budget.is_used_up:
+            await asyncio.sleep(_PAUSE_S)
+            await next_slice()
+        max_bytes = server.limits.max_request_bytes if watched.in_fragments else float("inf")
+        events: list[bytes] = []
+        last = revisions = size_bytes = 0
+        for revision, key, old, new in changes:
+            if (_DELETE if new is None else _PUT) in filters:
+                continue
+            previous = old if with_previous else None
+            more_bytes = 2 * len(key) + len(previous or b"") + len(new or b"") + _EVENT_BYTES
+            is_full = revision != last and (revisions == _MAX_REVISIONS or size_bytes >= _MESSAGE_BYTES)
+            if is_full or (events and size_bytes + more_bytes > max_bytes):
+                await self._send_events(
+                    watched, events, last * (revisions < _MAX_REVISIONS), is_fragment=revision == last
+                )
+                events, revisions, size_bytes = [], 0, 0
+            call.count(1, more_bytes)
+            encode = partial(_encoded, call, (revision, key, previous, new))
+            name = type(call.format), revision, key, previous is None
+            events.append(server.events.get(name, encode, more_bytes))
+            last, revisions, size_bytes = revision, revisions + (revision != last), size_bytes + more_bytes
+            if self._pace.is_due:
+                await self._pace.step()
+        if events:
+            await self._send_events(watched, events, position, is_fragment=False)
+
+    async def _send_events(
+        self, watched: _Watched, events: list[bytes], revision: int, *, is_fragment: bool
+    ) -> None:
+        """``revision``: for the header; 0: the current one. NB: npm's etcd3 resumes after it. So it is only
+        ahead of what was sent where etcd's is, too: after a message with a thousand revisions.
+        """
+        watched.is_quiet, call = False, self._call
+        fields = {"header": call.header(revision), "watch_id": watched.id, "fragment": is_fragment}
+        await call.send_encoded(call.format.with_elements(call.method.response, fields, "events", events))
+
+
+def _encoded(call: EtcdCall, change: Change) -> bytes:
+    revision, key, old, new = change
+    event: Fields = {"type": _DELETE, "kv": {"key": key, "mod_revision": revision}}
+    if new is not None:
+        event = {"kv": key_value(key, item_of(new))}
+    event["prev_kv"] = None if old is None else key_value(key, item_of(old))
+    return call.format.element(call.method.response, "events", event)

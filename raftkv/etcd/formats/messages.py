@@ -1,0 +1,155 @@
+"""The messages in ``proto/``, which are compiled when the package is built (``setup.py``).
+
+A message that is read is a protobuf object. One that is written is a dict of its fields, which is faster.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+from functools import cache
+from pathlib import Path
+from typing import Any, Protocol
+
+from google.protobuf import descriptor_pb2, descriptor_pool, message_factory
+from google.protobuf.message import DecodeError
+
+from raftkv.kv.store.row import Item
+
+Message = Any
+Descriptor = Any
+Fields = dict[str, Any]
+"""In the order of their numbers. One that is None is left out."""
+
+_SLICE_ITEMS = 200
+_SLICE_BYTES = 256 << 10
+
+# NB: not the default pool. A program with an embedded node may use a client of etcd, with the same names.
+POOL = descriptor_pool.DescriptorPool()
+_COMPILED = Path(__file__).with_name("proto") / "compiled.binpb"
+for _file in descriptor_pb2.FileDescriptorSet.FromString(_COMPILED.read_bytes()).file:
+    POOL.Add(_file)
+
+class_of = cache(message_factory.GetMessageClass)
+
+
+def named(name: str) -> Any:
+    """The class of a message, such as ``mvccpb.KeyValue``."""
+    return class_of(POOL.FindMessageTypeByName(name))
+
+
+def key_value(key: bytes, item: Item) -> Fields:
+    """A ``KeyValue``."""
+    value, created, modified, version, _, lease = item
+    return {
+        "key": key,
+        "create_revision": created,
+        "mod_revision": modified,
+        "version": version,
+        "value": value,
+        "lease": lease,
+    }
+
+
+class Format(Protocol):
+    """An encoding of messages."""
+
+    def decode(self, kind: Descriptor, data: bytes) -> Message:
+        """Raises ValueError."""
+        ...
+
+    def encode(self, kind: Descriptor, fields: Fields) -> bytes: ...
+
+    def pieces(self, kind: Descriptor, fields: Fields) -> Iterator[bytes]:
+        """``encode`` for a large message: each piece takes about a millisecond, and may be empty. A
+        repeated field may be an iterator.
+        """
+        ...
+
+    def element(self, kind: Descriptor, name: str, fields: Fields) -> bytes:
+        """One element of the repeated field ``name``. Many messages can share it: see ``with_elements``."""
+        ...
+
+    def with_elements(
+        self, kind: Descriptor, fields: Fields, name: str, elements: list[bytes]
+    ) -> list[bytes]:
+        """The pieces of a message with ``fields``, followed by the field ``name``. Neither may be empty."""
+        ...
+
+
+class Protobuf:
+    """The ``Format`` of gRPC."""
+
+    def decode(self, kind: Descriptor, data: bytes) -> Message:
+        try:
+            return class_of(kind).FromString(data)
+        except DecodeError as error:
+            raise ValueError(f"grpc: error unmarshalling request: {error}") from None
+
+    def encode(self, kind: Descriptor, fields: Fields) -> bytes:
+        encoded: bytes = class_of(kind)(**fields).SerializeToString()
+        return encoded
+
+    def pieces(self, kind: Descriptor, fields: Fields) -> Iterator[bytes]:
+        """Encoded messages, one after the other, are one message with the fields of all."""
+        for name, value in fields.items():
+            field = kind.fields_by_name[name]
+            if not is_nested(field, value):
+                for part in slices(value or ()) if field.is_repeated else [value]:
+                    yield self.encode(kind, {name: part})
+                continue
+            for each in value if field.is_repeated else [value]:
+                inner = []
+                for piece in self.pieces(field.message_type, each):
+                    if piece:  # NB: the empty ones would double with each level
+                        inner.append(piece)
+                    yield b""
+                yield _varint(field.number << 3 | 2) + _varint(sum(map(len, inner)))
+                yield from inner
+
+    def element(self, kind: Descriptor, name: str, fields: Fields) -> bytes:
+        return self.encode(kind, {name: [fields]})
+
+    def with_elements(
+        self, kind: Descriptor, fields: Fields, name: str, elements: list[bytes]
+    ) -> list[bytes]:
+        return [self.encode(kind, fields), *joined(elements, b"")]
+
+
+def is_nested(field: Descriptor, value: Any) -> bool:
+    """Whether a field has responses within a transaction, each of which may be large."""
+    return bool(value) and field.name.startswith("response")
+
+
+def joined(elements: list[bytes], separator: bytes) -> list[bytes]:
+    """As one piece, unless copying them would take long."""
+    if sum(map(len, elements)) <= _SLICE_BYTES:
+        return [separator.join(elements)]
+    pieces = elements[:1]
+    for each in elements[1:]:
+        pieces += (separator, each) if separator else (each,)
+    return pieces
+
+
+def slices(values: Iterable[Any]) -> Iterator[list[Any]]:
+    """A repeated field in parts that are quickly encoded."""
+    part: list[Any] = []
+    size_bytes = 0
+    for value in values:
+        part.append(value)
+        size_bytes += size_of(value)
+        if len(part) == _SLICE_ITEMS or size_bytes >= _SLICE_BYTES:
+            yield part
+            part, size_bytes = [], 0
+    if part:
+        yield part
+
+
+def size_of(value: Any) -> int:
+    """The bytes of a key, or of the key and value in a ``KeyValue``."""
+    if type(value) is not dict:
+        return len(value or b"")
+    return len(value.get("key", b"")) + len(value.get("value", b""))
+
+
+def _varint(number: int) -> bytes:
+    return bytes([number]) if number < 0x80 else bytes([number & 0x7F | 0x80]) + _varint(number >> 7)

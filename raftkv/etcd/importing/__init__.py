@@ -1,0 +1,1 @@
+"""Copies the data of an etcd cluster, or of its snapshot file, into a new raftkv cluster."""

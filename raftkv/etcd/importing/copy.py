@@ -1,0 +1,288 @@
+"""Sends etcd's data to a cluster, in the parts that ``kv/machine/etcd/importing.py`` describes."""
+
+from __future__ import annotations
+
+import mmap
+import queue
+import secrets
+import tempfile
+import threading
+import time
+from base64 import b64encode
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager, suppress
+from typing import IO, Any
+
+import click
+import msgpack
+
+from raftkv.cli.admin.polling import exchange
+from raftkv.cli.cluster import Cluster
+from raftkv.cli.output import Failure, printable
+from raftkv.cli.progress import Advance, bar
+from raftkv.client.http.http1 import NoReply, NotSent
+from raftkv.client.requests import Request
+from raftkv.etcd.formats.json_format import Json
+from raftkv.etcd.formats.messages import named
+from raftkv.etcd.formats.snapshot_file import EtcdSnapshot, Version
+from raftkv.etcd.importing.protection import Protection, lost_protection, protection_of
+from raftkv.etcd.importing.source import Source, SourceError
+from raftkv.kv.commands.cost import MAX_WORK
+from raftkv.kv.machine.etcd.importing import ANY_IMPORT, Part
+from raftkv.kv.store.lease import MIN_TTL_MS
+
+_PART_CHANGES = MAX_WORK // 2
+_REVISION_CHANGES = MAX_WORK  # in a part that has only one
+_PART_BYTES = 1 << 20
+_CHANGE_BYTES = 20  # besides its key and row
+_CHECK_S = 1.0  # for leases and compactions, which no watch reports
+_POLL_S = 0.1
+_CATCH_UP_S = 30.0  # without any progress
+_QUEUED_REVISIONS = 500
+
+Changes = queue.Queue[list[Version] | Exception]
+
+
+@contextmanager
+def opened(file: IO[bytes], name: str) -> Iterator[EtcdSnapshot]:
+    """Raises ``Failure`` if it is damaged, also where that shows later."""
+    try:
+        with mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ) as data:
+            yield EtcdSnapshot(data)
+    except ValueError as error:
+        raise Failure(f"can't import {name}: {error}") from None
+
+
+def finish_any(cluster: Cluster) -> int:
+    """Finish the import of another process. Returns the store's revision."""
+    return int(cluster.call(_request([ANY_IMPORT, 1, Part.FINISH]))["revision"])
+
+
+def _request(part: list[Any]) -> Request:
+    headers = {"Content-Type": "application/msgpack", "Accept": "application/json"}
+    return Request("POST", "/v1/import", headers=headers, body=msgpack.packb(part))
+
+
+class Copy:
+    """``load``, perhaps ``follow``, then ``finish``. They raise ``Failure`` and ``RaftkvError``."""
+
+    def __init__(self, cluster: Cluster, output: str) -> None:
+        self.revision = 1  # of etcd, up to which all is copied
+        self.changes = self.users = self.roles = 0
+        self.leases: dict[int, int] = {}  # TTLs in seconds
+        self.requires_credentials = False
+        self.missing: list[str] = []  # what wasn't imported, and why
+        self.warnings: list[str] = []  # where the copy is less protected than etcd
+        self._cluster, self._output = cluster, output
+        self._id, self._number = 1 + secrets.randbits(62), 0
+        self._compacted = 0
+
+    @contextmanager
+    def downloaded(self, source: Source) -> Iterator[EtcdSnapshot]:
+        """NB: only a snapshot has the positions of old keys within their revisions, and passwords."""
+        with tempfile.TemporaryFile() as file:
+            with bar("bytes downloaded", None, self._output) as advance:
+                for message in source.snapshot():
+                    advance(file.write(message.blob))
+            file.flush()
+            with opened(file, "the snapshot of etcd") as snapshot:
+                yield snapshot
+
+    def load(self, snapshot: EtcdSnapshot, source: Source | None = None) -> None:
+        """``source``: of the snapshot; None: a file."""
+        self._accounts = snapshot
+        while self._send(Part.BEGIN):
+            pass
+        self._warn_if_less_protected(snapshot, source)
+        self._compact(snapshot.compacted)
+        self._set_leases(snapshot.leases)
+        with bar("changes imported", snapshot.count, self._output) as advance:
+            self._add(snapshot.versions(), advance)
+        self._send(Part.FOLLOW)
+
+    def _warn_if_less_protected(self, snapshot: EtcdSnapshot, source: Source | None) -> None:
+        """Before any key is copied, so that the operator can still stop it."""
+        of_connections = () if source is None else (source.requires_certificates(), source.encrypts)
+        etcd, own = Protection(snapshot.requires_credentials, *of_connections), protection_of(self._cluster)
+        self.warnings = lost_protection(etcd, own)
+        for warning in self.warnings:
+            click.echo(f"Warning: {warning}.", err=True)
+        if etcd.requires_credentials and not own.requires_credentials:
+            click.echo(
+                "Warning: etcd requires credentials, but raftkv doesn't until the import is finished. To "
+                "protect it meanwhile, start its nodes with --root-token-file.",
+                err=True,
+            )
+
+    def finish(self) -> None:
+        self._send(Part.FINISH)
+        if self._accounts.users or self._accounts.roles:
+            click.echo(
+                "Copying users and roles. If this is interrupted, run it again with --only-users.", err=True
+            )
+            self.copy_accounts(self._accounts, may_exist=False)
+
+    # -- parts ---------------------------------------------------------------------------------------------
+
+    def _send(self, *part: Any) -> bool:
+        """Returns whether it must be sent again."""
+        self._number += 1
+        return bool(self._cluster.call(_request([self._id, self._number, *part]))["more"])
+
+    def _compact(self, revision: int) -> None:
+        if revision > self._compacted:
+            self._send(Part.COMPACT, revision)
+            self._compacted, self.revision = revision, max(self.revision, revision)
+
+    def _set_leases(self, leases: dict[int, int]) -> None:
+        changed = [(lease, MIN_TTL_MS) for lease in self.leases if lease not in leases]
+        changed += [
+            (lease, max(1, ttl) * 1000) for lease, ttl in leases.items() if self.leases.get(lease) != ttl
+        ]
+        for at in range(0, len(changed), _PART_CHANGES):
+            self._send(Part.LEASES, [number for pair in changed[at : at + _PART_CHANGES] for number in pair])
+        self.leases = leases
+
+    def _add(self, versions: Iterable[Version], advance: Advance = lambda _: None) -> None:
+        for part in _parts(versions):
+            self._send(Part.CHANGES, part)
+            self.revision = max(self.revision, part[-3])
+            self.changes += len(part) // 3
+            advance(len(part) // 3)
+
+    # -- following -----------------------------------------------------------------------------------------
+
+    def follow(self, source: Source, switch: threading.Event) -> None:
+        """Copy changes until ``switch`` is set, and then those that etcd has made by then."""
+        changes, failure = Changes(_QUEUED_REVISIONS), ""
+        threading.Thread(target=_watch, args=(source, self.revision, changes), daemon=True).start()
+        while not switch.is_set():
+            until_s = time.monotonic() + _CHECK_S
+            while time.monotonic() < until_s and not switch.is_set():
+                self._take(changes)
+            try:
+                self._copy_unwatched(source)
+                before, failure = failure, ""
+            except SourceError as error:
+                before, failure = failure, f"{error.message}. Retrying."
+            if failure != before:
+                click.echo(failure or "etcd responds again.", err=True)
+        try:
+            self._catch_up(source, changes)
+        except SourceError as error:
+            raise Failure(
+                f"{error.message}. Changes after revision {self.revision} may be missing, so raftkv stays "
+                "read-only. Run the import again, or accept this with: raftkv import finish"
+            ) from None
+
+    def _catch_up(self, source: Source, changes: Changes) -> None:
+        if source.has_accounts() or self._accounts.users or self._accounts.roles:
+            with self.downloaded(source) as snapshot:  # they may have changed
+                self._accounts = snapshot
+        last, progress_s = source.revision(), time.monotonic()
+        while self.revision < last:
+            if self._take(changes):
+                progress_s = time.monotonic()
+            elif time.monotonic() > progress_s + _CATCH_UP_S:
+                raise SourceError("etcd doesn't send its latest changes")
+        self._copy_unwatched(source)
+        if source.revision() > self.revision:
+            self.missing.append(f"changes after revision {self.revision}: a client still writes to etcd")
+
+    def _copy_unwatched(self, source: Source) -> None:
+        self._compact(source.compacted(self._compacted, self.revision))
+        self._set_leases(source.leases(self.leases))
+
+    def _take(self, changes: Changes) -> bool:
+        """Copy the revisions that have arrived. Returns whether there were any."""
+        versions: list[Version] = []
+        with suppress(queue.Empty):
+            while len(versions) < _PART_CHANGES:
+                found = changes.get(block=not versions, timeout=_POLL_S)
+                if isinstance(found, Exception):
+                    raise found
+                versions += found
+        self._add(versions)
+        return bool(versions)
+
+    # -- users and roles: they come last, because they may change in etcd until then ---------------------
+
+    def copy_accounts(self, snapshot: EtcdSnapshot, *, may_exist: bool) -> None:
+        """``may_exist``: an earlier attempt has created some of them."""
+        self._may_exist = may_exist
+        added = {"root"}
+        for role in snapshot.roles:
+            name = role.name.decode("utf-8", "replace")
+            if self._change(f"role {name}", "role/add", "NewRole", name=name):
+                self.roles += 1
+                added.add(name)
+                for each in role.keyPermission:
+                    given = {"permType": each.permType, "key": each.key, "range_end": each.range_end}
+                    self._change(
+                        f"a permission of {name}", "role/grant", "GrantedPermission", name=name, perm=given
+                    )
+        for user in snapshot.users:
+            name, stored = user.name.decode("utf-8", "replace"), b64encode(user.password).decode()
+            password: dict[str, Any] = {"options": {"no_password": not stored}, "hashedPassword": stored}
+            if self._change(f"user {name}", "user/add", "NewUser", name=name, **password):
+                self.users += 1
+                for role in sorted(added.intersection(user.roles)):  # NB: another one may permit more
+                    self._change(f"role {role} of {name}", "user/grant", "GrantedRole", user=name, role=role)
+        if snapshot.requires_credentials:
+            self.requires_credentials = self._change("that credentials are required", "enable", "Nothing")
+
+    def _change(self, what: str, path: str, kind: str, **fields: Any) -> bool:
+        body = Json().encode(named(f"etcdserverpb.{kind}").DESCRIPTOR, fields)
+        request = Request("POST", f"/v3/auth/{path}", body=body, timed=False)
+        may_exist = self._may_exist
+        for endpoint in self._cluster.endpoints:
+            try:
+                reply = self._cluster.run(exchange(endpoint, request, self._cluster.timeout_s))
+            except (NotSent, NoReply) as error:
+                failure, may_exist = f"no response: {error}", may_exist or isinstance(error, NoReply)
+                continue
+            failure = "" if reply.status == 200 else str(reply.json().get("message", reply.status))
+            failure = "" if may_exist and failure.endswith("already exists") else failure
+            if reply.status != 503:
+                break
+        if failure:
+            self.missing.append(f"{what}: {failure}")
+        return not failure
+
+
+def _parts(versions: Iterable[Version]) -> Iterator[list[Any]]:
+    """A revision is only divided if it is larger than a part."""
+    part: list[Any] = []
+    size_bytes = whole = whole_bytes = 0  # ``whole``: how much of it is complete revisions
+    for revision, _, key, row in versions:
+        if key[:1] <= b"\0":
+            raise Failure(
+                f"raftkv reserves keys that begin with a NUL byte: {printable(key[:100])}. "
+                "Delete it in etcd, and compact"
+            )
+        if part and part[-3] != revision:
+            whole, whole_bytes = len(part), size_bytes
+        more_bytes = len(key) + len(row or b"") + _CHANGE_BYTES
+        while part and (
+            len(part) >= 3 * (_PART_CHANGES if whole else _REVISION_CHANGES)
+            or size_bytes + more_bytes > _PART_BYTES
+        ):
+            yield part[: whole or None]
+            part, size_bytes = (part[whole:], size_bytes - whole_bytes) if whole else ([], 0)
+            whole = 0
+        part += revision, key, row
+        size_bytes += more_bytes
+    if part:
+        yield part
+
+
+def _watch(source: Source, after: int, changes: Changes) -> None:
+    try:
+        while True:
+            with suppress(SourceError):  # also after some seconds without a change
+                for versions in source.changes(after):
+                    changes.put(versions)
+                    after = versions[0][0]
+            time.sleep(_POLL_S)
+    except Exception as error:
+        changes.put(error)

@@ -1,0 +1,183 @@
+"""A custom state machine, the *guest*, that is replicated in the same log as the keys. It is simpler than a
+``StateMachine``: it applies commands, and can write and read a snapshot. All nodes of a cluster must have the
+same guest.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from typing import Any, Protocol
+
+import msgpack
+
+from raftkv.kv.commands.cost import Work
+from raftkv.kv.commands.interface import Applied
+from raftkv.kv.commands.results import Malformed
+from raftkv.kv.machine.machine import KvMachine
+from raftkv.kv.machine.snapshot import Export, Restore
+from raftkv.kv.machine.state import State
+
+HOSTED = 64  # an opcode: [64, command]; above all opcodes of the store
+
+_MARK = "guest"
+_MAX_RESULT = (1 << 63) - 1
+_PIECE_BYTES = 64 << 10
+
+GuestResult = bytes | str | int | bool | None
+
+
+class Guest(Protocol):
+    """A custom state machine. It must be deterministic: equal commands in equal order must give equal results
+    and equal snapshots in every process. So it must not use clocks, random numbers, I/O, or the order of a
+    set. It runs on the node's event loop, so no call may take long.
+    """
+
+    def apply(self, time_ms: int, command: bytes) -> GuestResult:
+        """Apply ``command`` and return its result, which goes to the caller that proposed it. ``time_ms`` is
+        the cluster time, which never decreases.
+
+        Raise ``ValueError`` to reject the command, without having changed anything. Any other exception is a
+        bug, and stops this node and every other one.
+        """
+        ...
+
+    def snapshot(self) -> bytes:
+        """The complete state. Called between two commands; the result stays in memory until it is on disk."""
+        ...
+
+    def restore(self, data: bytes) -> None:
+        """Replace the whole state by what ``snapshot`` returned."""
+        ...
+
+
+def encode_hosted(command: bytes) -> bytes:
+    return bytes(msgpack.packb((HOSTED, command)))
+
+
+class HostMachine(KvMachine):
+    """The key-value store together with ``guest``."""
+
+    def __init__(self, guest: Guest) -> None:
+        super().__init__()
+        self.guest = guest
+        self._now_ms = 0
+
+    def apply(self, time_ms: int, data: bytes) -> Applied | None:
+        self._now_ms = max(self._now_ms, time_ms)
+        return super().apply(time_ms, data)
+
+    def _execute_other(self, command: list[Any], work: Work) -> Any:
+        match command:
+            case [opcode, bytes(hosted)] if opcode == HOSTED:
+                return self._execute_hosted(hosted)
+            case _:
+                return super()._execute_other(command, work)
+
+    def _execute_hosted(self, command: bytes) -> GuestResult | Malformed:
+        try:
+            result = self.guest.apply(self._now_ms, command)
+        except ValueError as error:
+            return Malformed(str(error))
+        if result is not None and not isinstance(result, bytes | str | int):
+            raise TypeError(f"a guest's result must be bytes, str, int, bool or None, not {result!r}")
+        if isinstance(result, int) and abs(result) > _MAX_RESULT:  # else it couldn't be stored for retries
+            raise TypeError(f"a guest's result must be an int of 64 bits at most, not {result!r}")
+        return result
+
+    def export(self) -> Export:
+        return _HostExport(self)
+
+    def restorer(self) -> Restore[KvMachine]:
+        return _HostRestore(self._become, self.guest)
+
+
+class HasGuest(Exception):
+    """The log or the snapshot is of a cluster with a guest."""
+
+
+class KeysOnlyMachine(KvMachine):
+    """For tools that read a node's data. Raises ``HasGuest`` instead of leaving out a guest's state."""
+
+    def _execute_other(self, command: list[Any], work: Work) -> Any:
+        if command[:1] == [HOSTED]:
+            raise HasGuest
+        return super()._execute_other(command, work)
+
+    def restorer(self) -> Restore[KvMachine]:
+        return _KeysOnlyRestore(self._become)
+
+
+class _KeysOnlyRestore(Restore[KvMachine]):
+    _is_first = True
+
+    def feed(self, chunk: bytes) -> None:
+        if self._is_first and chunk[1:].startswith(msgpack.packb(_MARK)):  # see ``_pieces``
+            raise HasGuest
+        self._is_first = self._is_first and not chunk
+        super().feed(chunk)
+
+
+class _HostExport(Export):
+    """The guest's chunks, followed by those of the store."""
+
+    def __init__(self, machine: HostMachine) -> None:
+        super().__init__(machine)
+        try:
+            self._guest = _pieces(machine.guest.snapshot(), machine._now_ms)
+        except BaseException:
+            super().close()
+            raise
+
+    def __next__(self) -> bytes:
+        piece = next(self._guest, None)
+        return super().__next__() if piece is None else piece
+
+    def close(self) -> None:
+        self._guest = iter(())
+        super().close()
+
+
+def _pieces(data: bytes, now_ms: int) -> Iterator[bytes]:
+    """``["guest", now_ms, number of bytes after this piece, piece]``; at least one."""
+    for start in range(0, max(1, len(data)), _PIECE_BYTES):
+        piece = data[start : start + _PIECE_BYTES]
+        yield bytes(msgpack.packb((_MARK, now_ms, len(data) - start - len(piece), piece)))
+
+
+class _HostRestore(Restore[KvMachine]):
+    def __init__(self, install: Callable[[State], KvMachine], guest: Guest) -> None:
+        super().__init__(install)
+        self._guest = guest
+        self._pieces: list[bytes] = []
+        self._now_ms = 0
+        self._left_bytes: int | None = None  # of the guest's snapshot; None before the first piece
+
+    def feed(self, chunk: bytes) -> None:
+        if chunk and self._left_bytes != 0:
+            self._feed_guest(chunk)
+        else:
+            super().feed(chunk)
+
+    def _feed_guest(self, chunk: bytes) -> None:
+        try:
+            values = msgpack.unpackb(chunk)
+        except (ValueError, msgpack.UnpackException) as error:
+            raise ValueError(f"not a chunk: {error}") from None
+        match values:
+            case [mark, int(now_ms), int(left), bytes(piece)] if mark == _MARK and left >= 0 <= now_ms:
+                expected = left if self._left_bytes is None else self._left_bytes - len(piece)
+                if left != expected or (left and not piece):
+                    raise ValueError("a piece of the guest's snapshot is missing")
+                self._left_bytes, self._now_ms = left, now_ms
+                self._pieces.append(piece)
+            case _:
+                raise ValueError("the snapshot has no guest: it was written by a node without one")
+
+    def finish(self) -> KvMachine:
+        if self._left_bytes != 0:
+            raise ValueError("the guest's snapshot is incomplete")
+        machine = super().finish()
+        assert isinstance(machine, HostMachine)
+        machine._now_ms = self._now_ms
+        self._guest.restore(b"".join(self._pieces))
+        return machine

@@ -1,0 +1,107 @@
+"""The state that only etcd's API has. As in etcd, changing it takes no revision, so it isn't kept in rows."""
+
+from __future__ import annotations
+
+from collections import OrderedDict
+from dataclasses import astuple, dataclass, fields
+from enum import IntEnum
+from typing import Any
+
+from raftkv.kv.commands.commands import Opcode
+from raftkv.kv.commands.etcd import EtcdStep
+from raftkv.kv.commands.results import Reason, Rejected
+from raftkv.kv.store.row import ACCOUNTS
+
+MAX_ALARMS = 100
+MAX_LOGINS = 100_000
+
+
+class Phase(IntEnum):
+    """Of an import."""
+
+    NONE = 0
+    LOADING = 1  # the store is incomplete
+    FOLLOWING = 2  # it is a copy of etcd's, perhaps some revisions behind
+    FINISHED = 3
+
+
+@dataclass(slots=True)
+class Import:
+    """The last import: see ``importing``."""
+
+    id: int = 0
+    phase: int = Phase.NONE
+    number: int = 0  # of the last part that was applied
+    time_ms: int = 0  # when that was, in cluster time
+    revision: int = 0  # the history had this much then: see ``History.allowance``
+    changes: int = 0
+    size_bytes: int = 0
+
+    @property
+    def is_running(self) -> bool:
+        return self.phase in (Phase.LOADING, Phase.FOLLOWING)
+
+    def objection(self, command: Any, revision: int) -> Rejected | None:
+        """Why ``command`` can't be executed while this runs: all revisions belong to etcd."""
+        match command:
+            case [Opcode.AS_USER, _, [int(opcode), *_] as inner] if opcode != Opcode.AS_USER:
+                return self.objection(inner, revision)
+            case [Opcode.LEVEL | Opcode.TICK | Opcode.COMPACT, *_]:
+                return None
+            case [Opcode.ETCD, [EtcdStep.IMPORT | EtcdStep.LOGIN | EtcdStep.ALARM, *_]]:
+                return None
+            case [Opcode.TXN, _, list(then), []] if then and all(map(_changes_accounts, then)):
+                return None  # it takes no revision
+            case _:
+                return Rejected(Reason.IMPORTING, self.advice, revision)
+
+    @property
+    def advice(self) -> str:
+        if self.phase == Phase.LOADING:
+            return "an import from etcd is incomplete: wait for raftkv import, or run it again"
+        return (
+            "this cluster is a read-only copy of etcd. To switch over, stop raftkv import with Ctrl-C. If it "
+            "no longer runs: raftkv import finish"
+        )
+
+
+def _changes_accounts(operation: Any) -> bool:
+    """Whether it only changes users, roles or tokens, without any lease."""
+    match operation:
+        case [Opcode.PUT, bytes(key), _, None, None] | [Opcode.DELETE | Opcode.INCREMENT, bytes(key), _]:
+            return key.startswith(ACCOUNTS)
+        case [Opcode.DELETE_RANGE, bytes(start), bytes(end), *_]:
+            return start.startswith(ACCOUNTS) and end.startswith(ACCOUNTS)
+        case _:
+            return False
+
+
+@dataclass(slots=True)
+class Login:
+    user: str
+    password: bytes  # a digest of the stored hash: a new password ends the login
+    used_ms: int  # cluster time of its last use on this node
+
+
+class EtcdState:
+    """NB: ``logins`` aren't in snapshots, so no result may depend on them. A client whose token a node
+    doesn't know authenticates again, as with etcd's own tokens.
+    """
+
+    def __init__(self) -> None:
+        self.alarms: list[tuple[int, int]] = []  # (member, kind)
+        self.last_import = Import()
+        self.logins = OrderedDict[bytes, Login]()  # by the token's digest, least recently used first
+
+    def values(self) -> list[int]:
+        """For a snapshot. Empty if there is nothing to keep."""
+        values = [*astuple(self.last_import), *(number for alarm in self.alarms for number in alarm)]
+        return values if any(values) else []
+
+    def load(self, values: list[Any]) -> None:
+        """The inverse of ``values``. Raises ValueError."""
+        at = len(fields(Import))
+        if len(values) < at or not all(type(each) is int for each in values):
+            raise ValueError("not the state of etcd's API")
+        self.last_import = Import(*values[:at])
+        self.alarms = list(zip(values[at::2], values[at + 1 :: 2], strict=True))

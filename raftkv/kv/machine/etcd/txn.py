@@ -1,0 +1,149 @@
+"""Operations on keys by etcd's rules. They differ from ``kv.machine.txn`` in these ways:
+
+- All comparisons, nested ones too, see the store as it was before the first write.
+- A range can be filtered, sorted, counted, and read at an earlier revision.
+- A write can return what it replaces, and a put can keep the key's value or lease.
+- A row records its position within its revision, on which etcd's checksum depends.
+"""
+
+from __future__ import annotations
+
+from itertools import islice
+from typing import Any
+
+from raftkv.kv.commands.cost import OPERATION, TAKEN, VISITED, overlay_steps, steps_of
+from raftkv.kv.commands.etcd import EtcdStep, Operation
+from raftkv.kv.commands.results import EtcdResult, Reason, TxnResult
+from raftkv.kv.machine.etcd.ranges import Pair, Query, Selection
+from raftkv.kv.machine.txn import OpenTxn, TxnFailed, malformed
+from raftkv.kv.store.history import Compacted
+from raftkv.kv.store.row import item_of, with_sub_revision
+from raftkv.kv.store.store import Overlay, Row
+
+MAX_DEPTH = 32
+_PAGE_ROWS = 16  # their values are copied before their cost is known
+_PAGE_CHANGES = 512
+_ROUNDED_CHANGES = 16  # they are paid for in multiples of this
+
+
+class EtcdTxn(OpenTxn):
+    """``run(choose(operation))``, then ``commit``."""
+
+    def choose(self, operation: Any, depth: int = 0) -> Operation:
+        """``operation`` with its comparisons decided: each txn becomes ``[TXN, succeeded, operations]``."""
+        match operation:
+            case [EtcdStep.TXN, [*compares], [*then], [*otherwise]] if depth < MAX_DEPTH:
+                succeeded = self._holds(compares)
+                chosen = then if succeeded else otherwise
+                self._work.spend(OPERATION * len(chosen))
+                return EtcdStep.TXN, succeeded, [self.choose(each, depth + 1) for each in chosen]
+            case [EtcdStep.PUT, bytes(key), None | bytes() as value, None | int() as lease, _]:
+                # Of several errors, the same one as in etcd.
+                is_missing = None in (value, lease) and self._row(key) is None
+                if lease and not (is_missing and depth):
+                    self._require_lease(lease)
+                if is_missing:
+                    raise self._no_such_key()
+                return tuple(operation)
+            case [EtcdStep.DELETE | EtcdStep.RANGE, *_]:
+                return tuple(operation)
+            case _:
+                raise malformed("unknown operation in a transaction")
+
+    def run(self, chosen: Operation) -> EtcdResult | TxnResult:
+        match chosen:
+            case [EtcdStep.PUT, key, value, lease, with_previous]:
+                return self._set(key, value, lease, with_previous)
+            case [EtcdStep.DELETE, bytes(start), None | bytes() as end, with_previous, int(limit)] if (
+                limit >= 0
+            ):
+                return self._delete(start, end, with_previous, limit)
+            case [EtcdStep.RANGE, bytes(start), None | bytes() as end, *numbers] if _are_of_query(numbers):
+                return self._select(Query(start, end, *numbers))
+            case [EtcdStep.TXN, succeeded, operations]:
+                return TxnResult(succeeded, tuple(map(self.run, operations)), self.revision)
+            case _:
+                raise malformed("unknown operation in a transaction")
+
+    def _set(self, key: bytes, value: bytes | None, lease: int | None, with_previous: bool) -> EtcdResult:
+        previous = self._returned([key]) if with_previous else ()
+        content_type = None
+        if value is None or lease is None:
+            if (row := self._read(key)) is None:
+                raise self._no_such_key()
+            item = item_of(row)
+            lease = item.lease if lease is None else lease
+            if value is None:
+                value, content_type = item.value, item.content_type
+        sub_revision = len(self._changes)
+        self._put(key, value, content_type, None, lease=lease)
+        if sub_revision and (row := self._changes[key]):
+            self._changes[key] = with_sub_revision(row, sub_revision)
+        return EtcdResult(self.revision, previous)
+
+    def _no_such_key(self) -> TxnFailed:
+        return TxnFailed(self._rejected(Reason.NO_SUCH_KEY, "there is no such key"))
+
+    def _delete(self, start: bytes, end: bytes | None, with_previous: bool, limit: int) -> EtcdResult:
+        if end == start + b"\0":
+            self._work.spend(self._costs.changed)
+            keys, has_more = [start] if self._row(start) else [], False
+        else:
+            keys, has_more = self._keys_to_delete(start, end, limit or None)
+        previous = self._returned(keys) if with_previous else ()
+        self._remove_all(keys)
+        return EtcdResult(self.revision, previous, len(keys), has_more)
+
+    def _returned(self, keys: list[bytes]) -> tuple[Pair, ...]:
+        """Those of ``keys`` that exist, with their items."""
+        self._work.spend((VISITED + TAKEN) * len(keys))
+        rows = [(key, row) for key in keys if (row := self._row(key)) is not None]
+        self._take_room(sum([len(key) + len(row) for key, row in rows]))
+        return tuple([(key, item_of(row)) for key, row in rows])
+
+    def _select(self, query: Query) -> EtcdResult:
+        store, selection, (start, end) = self._store, Selection(query), query[:2]
+        overlay = self._rows_at(query) if query.revision > 0 else self._changes
+        self._work.spend(OPERATION)
+        if end == start + b"\0":
+            row = overlay[start] if start in overlay else store.row(start)
+            count, rows = int(row is not None), iter([] if row is None else [(start, row)])
+        else:
+            self._begin_range()
+            is_now = query.revision <= 0  # then all hidden keys are in the store: there may be a thousand
+            count = store.count(start, end) + sum(
+                -1 if row is None and is_now else (row is not None) - (store.row(key) is not None)
+                for key, row in overlay.items()
+                if start <= key and (end is None or key < end)
+            )
+            rows = store.rows(start, end, reverse=selection.is_reversed, overlay=overlay)
+        while page := list(islice(rows, min(selection.wanted, _PAGE_ROWS))):
+            self._work.spend((VISITED + TAKEN) * len(page) + steps_of(sum([len(row) for _, row in page])))
+            self._take_room(selection.add([(key, item_of(row)) for key, row in page])[1])
+        return EtcdResult(self.revision, tuple(selection), count, selection.has_more)
+
+    def _rows_at(self, query: Query) -> Overlay:
+        """The rows at the query's revision of those of its keys that have changed since."""
+        if query.revision > self._store.revision:
+            raise TxnFailed(self._rejected(Reason.FUTURE_REVISION, "the revision doesn't exist yet"))
+        try:
+            changes = self._store.changes_since(query.revision)
+        except Compacted as error:
+            raise TxnFailed(self._rejected(Reason.COMPACTED, str(error))) from None
+        rows: dict[bytes, Row] = {}
+        start, end = query.start, query.end
+        while page := list(islice(changes, _PAGE_CHANGES)):
+            known = len(rows)
+            for _, key, old, _ in [
+                each for each in page if start <= each[1] and (end is None or each[1] < end)
+            ]:
+                rows.setdefault(key, old)
+            steps = overlay_steps(len(page) + -len(page) % _ROUNDED_CHANGES) + VISITED * (len(rows) - known)
+            if steps > self._work.left:
+                raise self._work.exhausted()
+            self._work.spend(steps)
+        return rows
+
+
+def _are_of_query(numbers: list[Any]) -> bool:
+    return len(numbers) == len(Query._fields) - 2 and all(isinstance(each, int) for each in numbers)

@@ -1,0 +1,388 @@
+"""The snapshot format of the state machine (docs/snapshots.md): exports it as chunks, and restores it.
+
+Every chunk is a flat msgpack array. A state machine of level 1 is written in version 1:
+
+1. the first four values of ``Head``;
+2. for each node with a session, ordered by name: ``[node, incarnation, low, applied]``, where ``applied`` has
+   8 little-endian bytes per number, in order;
+3. the keys, in order: ``[key, row, key, row ...]``, with at most ``store_snapshot.MAX_PIECE_ROWS`` rows in
+   the layout of ``row``.
+
+Later levels are written in version 3: the first chunk has all of ``Head``, and between 2 and 3 there are
+
+- leases, ordered by id: ``[id, ttl_ms, expires_ms, origin ...]`` (see ``Lease.origin``),
+- idempotency keys, oldest first: ``[name, time_ms, fingerprint, result ...]``,
+- clients with their idempotency keys, longest idle first: ``[client, used_ms, low, outcomes ...]``, where
+  ``outcomes`` is a msgpack array ``[seq, time_ms, fingerprint, result ...]``,
+- the history, oldest first: ``[begun_ms, revision, key, new, old ...]``. ``begun_ms`` is the time when a
+  block began, or nil if the chunk continues a block. ``old`` is False if the previous change of the same key
+  has it as ``new``.
+
+Version 4 is written only if etcd's API has a state of its own. That is its second chunk:
+``EtcdState.values``.
+
+Chunks must be fed exactly as they were exported. The storage layer detects changed bytes by checksums. The
+checks here ensure that the result is a state that some log leads to, and that a chunk can't allocate more
+memory than it fills.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator
+from itertools import chain
+from typing import Any, Generic, NamedTuple, TypeVar
+
+import msgpack
+
+from raftkv.kv.commands.features import FEATURE_LEVEL, OLDEST_LEVEL
+from raftkv.kv.commands.idempotency_numbers import pack_client, unpack_client
+from raftkv.kv.commands.stored_result import StoredResult
+from raftkv.kv.machine.state import State
+from raftkv.kv.store.history import History
+from raftkv.kv.store.lease import HELD_WITHOUT_SHARD_MS, MAX_CHOSEN_ID, MAX_ID, MAX_TIME_MS, Lease
+from raftkv.kv.store.row import MAX_REVISION, check_row, lease_of
+from raftkv.kv.store.store_snapshot import MAX_PIECE_ROWS
+
+VERSION = 4
+PLAIN_VERSION = 3  # without a state of etcd's API
+OLDEST_VERSION = 1
+
+_HEAD_VALUES = {1: 4, 3: 14, 4: 14}  # number of values in each version's first chunk
+_MAX_HEAD_VALUES = 64  # to distinguish the head of a later version from garbage
+_ETCD = "states of etcd's API"
+PIECE_VALUES = 1_024
+_PIECE_BYTES = 64 << 10
+
+Machine = TypeVar("Machine")
+
+
+class Head(NamedTuple):
+    """The first chunk. The fields in the plural are the numbers of rows that follow."""
+
+    version: int
+    revision: int
+    keys: int
+    sessions: int
+    level: int = OLDEST_LEVEL
+    time_ms: int = 0
+    compacted: int = 0
+    checksum: int = 0
+    next_lease: int = 0
+    leases: int = 0
+    tokens: int = 0
+    changes: int = 0
+    restored_revision: int = 0
+    clients: int = 0
+
+
+class UnknownVersion(ValueError):
+    """The chunks have another version, probably a later one. They aren't damaged."""
+
+
+# -- export ------------------------------------------------------------------------------------------------
+
+
+class Export(Iterator[bytes]):
+    """The chunks of a state machine as it was when this object was created, whatever is applied meanwhile.
+
+    Each ``next`` does a limited amount of work, about a millisecond, however many keys there are. It returns
+    an empty chunk if no chunk is complete yet; skip those. ``close`` ends it early. An export that is neither
+    read to its end nor closed keeps using memory with every write.
+    """
+
+    def __init__(self, machine: State) -> None:
+        """Raises RuntimeError if ``store.MAX_OPEN_SNAPSHOTS`` other exports are still open."""
+        self._store = machine.store
+        self._snapshot = machine.store.snapshot()
+        self._pack: Callable[[list[Any]], bytes] = msgpack.Packer().pack
+        self.revision, self.keys = self._snapshot.revision, self._snapshot.keys  # of the exported store
+        sessions, etcd = machine.sessions.rows(), machine.etcd.values()
+        head = [OLDEST_VERSION, self.revision, self.keys, len(sessions)]
+        rest: Iterator[list[Any]] = iter(())
+        if machine.store.history is not None:
+            more, rest = _beyond_rows(machine, machine.store.history)
+            head = list(Head(VERSION if etcd else PLAIN_VERSION, *head[1:], **more))
+        self._first = chain([head, etcd] if etcd else [head], sessions, rest)
+        self._is_closed = False
+
+    def __next__(self) -> bytes:
+        values = next(self._first, None)
+        if values is not None:
+            return self._pack(values)
+        if self._snapshot.is_read:
+            self.close()
+        if self._is_closed:
+            raise StopIteration
+        piece = self._snapshot.step()
+        return self._pack(piece) if piece else b""
+
+    @property
+    def kept_bytes(self) -> int:
+        """The size of rows that were changed or removed since, and haven't been exported yet."""
+        return self._snapshot.kept_bytes
+
+    def close(self) -> None:
+        """Free the memory and end the export. Can be called repeatedly."""
+        self._first = chain()
+        self._is_closed = True
+        self._store.release(self._snapshot)
+
+
+def _beyond_rows(machine: State, history: History) -> tuple[dict[str, int], Iterator[list[Any]]]:
+    """The additions of later versions to the first: the rest of the head, and more chunks."""
+    leases, tokens, blocks = machine.leases.rows(), machine.tokens.rows(), history.blocks()
+    clients = machine.client_tokens.rows()
+    head = {
+        "level": machine.level,
+        "time_ms": machine.time_ms,
+        "compacted": history.compacted,
+        "checksum": history.checksum,
+        "next_lease": machine.leases.next_id,
+        "leases": len(machine.leases),
+        "tokens": len(tokens),
+        "changes": len(history),
+        "restored_revision": machine.store.restored_revision,
+        "clients": len(clients),
+    }
+    lease_rows = ((lease, row.ttl_ms, row.expires_ms, row.origin) for lease, row in leases)
+    token_rows = ((token, *outcome) for token, outcome in tokens)
+    client_rows = map(pack_client, clients)
+    return head, chain(
+        _pieces(lease_rows), _pieces(token_rows), _pieces(client_rows), _history_pieces(blocks)
+    )
+
+
+def _pieces(rows: Iterable[tuple[Any, ...]]) -> Iterator[list[Any]]:
+    piece: list[Any] = []
+    size = 0
+    for row in rows:
+        piece += row
+        size += sum([len(part) for part in row if type(part) is bytes])
+        if len(piece) >= PIECE_VALUES or size >= _PIECE_BYTES:
+            yield piece
+            piece, size = [], 0
+    if piece:
+        yield piece
+
+
+def _history_pieces(blocks: list[tuple[int, list[Any]]]) -> Iterator[list[Any]]:
+    last: dict[bytes, bytes | None] = {}
+    for begun_ms, changes in blocks:
+        begins: int | None = begun_ms
+        rows = []
+        for revision, key, old, new in changes:
+            # NB: it isn't the last one if the key was in another group meanwhile.
+            rows.append((revision, key, new, False if key in last and last[key] == old else old))
+            last[key] = new
+        for piece in _pieces(rows):
+            yield [begins, *piece]
+            begins = None
+
+
+# -- restore -----------------------------------------------------------------------------------------------
+
+
+class Restore(Generic[Machine]):
+    """Builds the state of a state machine from its chunks; ``install`` makes a machine of it.
+
+    ``feed`` and ``finish`` raise ValueError with the reason if the chunks aren't valid. Then everything that
+    was fed is lost.
+    """
+
+    def __init__(self, install: Callable[[State], Machine]) -> None:
+        self._machine = State()
+        self._install = install
+        self._last_key: bytes | None = None
+        self._last: dict[bytes, bytes | None] = {}  # the latest row of each key in the history so far
+        self._wanted: dict[str, int] = {}  # the number of rows of each kind, in the order of their chunks
+        self._left: dict[str, int] = {}  # how many of them are still missing
+        self._take: Callable[[bytes], None] = self._take_head
+
+    def feed(self, chunk: bytes) -> None:
+        """Take the next chunk; empty ones are ignored. The work depends only on this chunk's size."""
+        if not chunk:
+            return
+        take, self._take = self._take, _take_nothing  # stays so if this chunk is invalid
+        take(chunk)
+        self._take = self._taker(next((kind for kind, left in self._left.items() if left), "keys"))
+
+    def finish(self) -> Machine:
+        """Install the state and return the result. This is quick. No chunk can be fed afterwards."""
+        take, self._take = self._take, _take_nothing
+        if take == self._take_head:
+            raise ValueError("no chunk was fed")
+        if take == _take_nothing:
+            take(b"")
+        for kind, wanted in self._wanted.items():
+            if self._left[kind]:
+                raise ValueError(f"only {wanted - self._left[kind]} of {wanted} {kind} were found")
+        self._last.clear()
+        return self._install(self._machine)
+
+    def _taker(self, kind: str) -> Callable[[bytes], None]:
+        return {
+            _ETCD: self._take_etcd,
+            "sessions": self._take_session,
+            "leases": self._take_leases,
+            "tokens": self._take_tokens,
+            "clients": self._take_clients,
+            "changes": self._take_changes,
+            "keys": self._take_rows,
+        }[kind]
+
+    def _take_head(self, chunk: bytes) -> None:
+        head, machine = read_head(chunk), self._machine
+        machine.store.revision = head.revision
+        if head.version != OLDEST_VERSION:
+            if head.level > FEATURE_LEVEL:
+                raise UnknownVersion(f"feature level {head.level} (this release supports {FEATURE_LEVEL})")
+            if head.level == OLDEST_LEVEL or max(head.compacted, head.restored_revision) > head.revision:
+                raise ValueError("the first chunk has invalid numbers")
+            machine.level, machine.time_ms = head.level, head.time_ms
+            machine.leases.next_id = head.next_lease
+            machine.store.history = History(head.compacted, head.checksum)
+            machine.store.restored_revision = head.restored_revision
+        elif head.keys > head.revision:
+            raise ValueError("the first chunk has invalid numbers")
+        counted = ("sessions", "leases", "tokens", "clients", "changes", "keys")
+        self._wanted = {_ETCD: int(head.version == VERSION)} | {kind: getattr(head, kind) for kind in counted}
+        self._left = self._wanted.copy()
+
+    def _take_etcd(self, chunk: bytes) -> None:
+        self._machine.etcd.load(unpack(chunk, PIECE_VALUES))
+        self._left[_ETCD] -= 1
+
+    def _take_session(self, chunk: bytes) -> None:
+        self._machine.sessions.add_row(unpack(chunk, 4))
+        self._left["sessions"] -= 1
+
+    def _take_leases(self, chunk: bytes) -> None:
+        leases = self._machine.leases
+        for lease, ttl_ms, expires_ms, origin in self._rows_of(chunk, "leases"):
+            if not all(type(each) is int for each in (lease, ttl_ms, expires_ms)):
+                raise ValueError("not a lease")
+            is_possible = 0 != lease <= MAX_ID and not leases.next_id <= lease <= MAX_CHOSEN_ID
+            has_times = 0 < ttl_ms < MAX_TIME_MS and -MAX_TIME_MS < expires_ms <= HELD_WITHOUT_SHARD_MS
+            if not is_possible or not has_times or leases.get(lease) is not None:
+                raise ValueError("a lease has invalid numbers")
+            leases.add(lease, Lease.of(ttl_ms, expires_ms, origin))
+
+    def _take_tokens(self, chunk: bytes) -> None:
+        tokens = self._machine.tokens
+        for token, time_ms, fingerprint, result in self._rows_of(chunk, "tokens"):
+            sound = type(token) is str and type(time_ms) is int
+            if not sound or type(fingerprint) is not bytes or type(result) is not bytes:
+                raise ValueError("not an idempotency key")
+            if tokens.get(token) is not None:
+                raise ValueError("an idempotency key is repeated")
+            tokens.add(token, StoredResult(time_ms, fingerprint, result).checked())
+
+    def _take_clients(self, chunk: bytes) -> None:
+        for row in self._rows_of(chunk, "clients"):
+            self._machine.client_tokens.add_row(unpack_client(row))
+
+    def _take_changes(self, chunk: bytes) -> None:
+        history, last = self._machine.store.history, self._last
+        assert history is not None
+        before = max(history.last_revision, history.compacted + 1)
+        values = unpack(chunk, PIECE_VALUES * 2)
+        begun_ms, rows = values[0] if values else None, values[1:]
+        changes = []
+        if type(begun_ms) is not int and (begun_ms is not None or not last):
+            raise ValueError("a piece of the history without a beginning")
+        for revision, key, new, old in self._rows_in(rows, 4, "changes"):
+            if type(revision) is not int or not before <= revision <= self._machine.store.revision:
+                raise ValueError("the history's revisions are out of order")
+            if type(key) is not bytes or (old is False and key not in last):
+                raise ValueError("not a change")
+            former = last[key] if old is False else old
+            for row in (former, new):
+                if row is not None:
+                    check_row(row, revision)
+            if new is None and former is None:
+                raise ValueError("a change in the history changes nothing")
+            changes.append((revision, key, former, new))
+            last[key], before = new, revision
+        history.adopt(changes, begun_ms)
+        history.time_ms = self._machine.time_ms
+
+    def _take_rows(self, chunk: bytes) -> None:
+        values = unpack(chunk, 2 * MAX_PIECE_ROWS)
+        store, leases, last_key = self._machine.store, self._machine.leases, self._last_key
+        append, revision = self._append, store.revision
+        for key, row in self._rows_in(values, 2, "keys"):
+            if type(key) is not bytes or type(row) is not bytes:
+                raise ValueError("a key or row is not bytes")
+            if last_key is not None and key <= last_key:
+                raise ValueError("keys are out of order")
+            check_row(row, revision)
+            lease = lease_of(row)
+            if lease and leases.get(lease) is None:
+                raise ValueError("a key is attached to a lease that doesn't exist")
+            append(key, row)
+            last_key = key
+        self._last_key = last_key
+
+    def _append(self, key: bytes, row: bytes) -> None:
+        self._machine.store.append(key, row)
+
+    def _rows_of(self, chunk: bytes, kind: str) -> Iterator[tuple[Any, ...]]:
+        return self._rows_in(unpack(chunk, PIECE_VALUES + 4), 4, kind)
+
+    def _rows_in(self, values: list[Any], width: int, kind: str) -> Iterator[tuple[Any, ...]]:
+        """Divide ``values`` into rows of ``width``, and count them."""
+        if not values or len(values) % width:
+            raise ValueError("a chunk has no rows, or an incomplete one")
+        self._left[kind] -= len(values) // width
+        if self._left[kind] < 0:
+            raise ValueError(f"more than {self._wanted[kind]} {kind}")
+        each = iter(values)
+        return zip(*[each] * width, strict=True)
+
+
+class SnapshotChecker(Restore[None]):
+    """Checks chunks as ``Restore`` does, but keeps only statistics."""
+
+    def __init__(self) -> None:
+        super().__init__(lambda machine: None)
+        self.keys = 0  # fed so far
+
+    @property
+    def revision(self) -> int:
+        """The revision of the store."""
+        return self._machine.store.revision
+
+    def _append(self, key: bytes, row: bytes) -> None:
+        self.keys += 1
+
+
+def read_head(chunk: bytes) -> Head:
+    """Decode the first chunk. Raises ``UnknownVersion``, or ValueError if it is invalid."""
+    values = unpack(chunk, _MAX_HEAD_VALUES)
+    if not values or not all(type(value) is int for value in values):
+        raise ValueError("the first chunk has other values than numbers")
+    version = values[0]
+    if version not in _HEAD_VALUES:
+        raise UnknownVersion(f"snapshot version {version} (this release reads {VERSION})")
+    if len(values) != _HEAD_VALUES[version]:
+        raise ValueError(f"the first chunk has {len(values)} numbers instead of {_HEAD_VALUES[version]}")
+    if not all(0 <= value <= MAX_REVISION for value in values):
+        raise ValueError("the first chunk has invalid numbers")
+    return Head(*values)
+
+
+def _take_nothing(chunk: bytes) -> None:
+    raise ValueError("an earlier chunk was invalid, or the restore is finished")
+
+
+def unpack(chunk: bytes, max_values: int) -> list[Any]:
+    """Decode a chunk without checking its values. ``max_values`` limits the length of any array in it,
+    because msgpack allocates memory for the claimed length before it reads the elements.
+    """
+    try:
+        values = msgpack.unpackb(chunk, max_array_len=max_values, max_map_len=0, max_ext_len=0)
+    except (ValueError, TypeError, msgpack.UnpackException) as error:
+        raise ValueError(f"a chunk can't be decoded: {error}") from None
+    if not isinstance(values, list):
+        raise ValueError("a chunk is not an array")
+    return values

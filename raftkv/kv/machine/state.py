@@ -1,0 +1,45 @@
+"""The complete state of the state machine: the content of its snapshots."""
+
+from __future__ import annotations
+
+from raftkv.kv.commands.commands import Sessions
+from raftkv.kv.commands.features import OLDEST_LEVEL
+from raftkv.kv.commands.idempotency_keys import Tokens
+from raftkv.kv.commands.idempotency_numbers import ClientTokens, parse_token
+from raftkv.kv.machine.etcd.state import EtcdState
+from raftkv.kv.machine.shards import Shards
+from raftkv.kv.store.fair_share import NO_USER
+from raftkv.kv.store.lease import Leases
+from raftkv.kv.store.store import Store
+
+
+class State:
+    """Starts empty, at the oldest feature level."""
+
+    def __init__(self) -> None:
+        self.store = Store()
+        self.leases = Leases()
+        self.tokens = Tokens()
+        self.client_tokens = ClientTokens()
+        self.sessions = Sessions()
+        self.shards: Shards | None = None  # a view of a row of the store; None: this is the only group
+        self.etcd = EtcdState()
+        self.level = OLDEST_LEVEL
+        self.time_ms = 0  # cluster time of the last batch
+        self.user = NO_USER  # of the command that is being executed, so it isn't in snapshots
+
+    def knows(self, user: str, token: str) -> bool:
+        """Whether a command with this idempotency key was applied, and its result is still stored."""
+        if (by_client := parse_token(token)) is None:
+            return self.tokens.get(self.tokens.named(user, token)) is not None
+        return self.client_tokens.get(self.client_tokens.named(user, by_client)) is not None
+
+    @property
+    def due_ms(self) -> float:
+        """The cluster time at which the next lease may expire. Without writes, a TICK is needed then."""
+        return self.leases.due_ms
+
+    @property
+    def checksum(self) -> int | None:
+        """A checksum of all changes: equal for equal revisions on all nodes. None at level 1."""
+        return None if self.store.history is None else self.store.history.checksum

@@ -1,0 +1,54 @@
+"""The places (``places``) of each name in the order of their creation. The store keeps it up to date, so that
+finding the holder of a lock, or the place before a waiter's, doesn't depend on the length of the queue.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from itertools import takewhile
+from struct import Struct
+
+from raftkv.kv.store.ordered import OrderedRows
+from raftkv.kv.store.row import unpack_header
+
+_pack = Struct(">Q").pack  # a revision, so that the order of the bytes is that of the numbers
+
+
+class PlaceOrder:
+    """``prefix`` is what the keys of a name's places begin with, up to the NUL after the name."""
+
+    def __init__(self) -> None:
+        self._keys = OrderedRows()  # by prefix, create revision and key
+        self._size_bytes: dict[bytes, int] = {}  # by prefix
+
+    def note(self, key: bytes, old: bytes | None, new: bytes | None) -> None:
+        """The row of a reserved key was replaced. None: there is none, or it has no lease, so is no place."""
+        prefix = key[: key.find(b"\0", 1) + 1]
+        size_bytes = self._size_bytes.pop(prefix, 0)
+        if old is not None:
+            self._keys.remove(prefix + _pack(unpack_header(old)[0]) + key)
+            size_bytes -= len(key) + len(old)
+        if new is not None:
+            self._keys.add(prefix + _pack(unpack_header(new)[0]) + key, key)
+            size_bytes += len(key) + len(new)
+        if size_bytes:
+            self._size_bytes[prefix] = size_bytes
+
+    def count(self, prefix: bytes) -> int:
+        return self._keys.count(prefix, prefix + b"\xff")
+
+    def size_bytes(self, prefix: bytes) -> int:
+        """Of their keys and rows."""
+        return self._size_bytes.get(prefix, 0)
+
+    def since(self, prefix: bytes, revision: int) -> Iterator[bytes]:
+        """The keys that were created at ``revision`` or later, in order. Nothing may change meanwhile."""
+        return _within(prefix, self._keys.ascending(prefix + _pack(revision)))
+
+    def before(self, prefix: bytes, revision: int) -> bytes | None:
+        """The last key that was created before ``revision``."""
+        return next(_within(prefix, self._keys.descending(prefix + _pack(revision))), None)
+
+
+def _within(prefix: bytes, pairs: Iterator[tuple[bytes, bytes]]) -> Iterator[bytes]:
+    return takewhile(lambda key: key.startswith(prefix), (key for _, key in pairs))

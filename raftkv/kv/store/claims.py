@@ -1,0 +1,121 @@
+"""Locks, elections and services, stored as keys that are attached to a lease: each is a *place* that ends
+when its lease does.
+
+They have a reserved part of the key space, which begins with a NUL byte and which key-value requests can't
+access: ``kind NAME 00 SUFFIX``. A name has no NUL, so the places of different names never mix.
+
+The places of a lock are its queue, ordered by creation: the one with the smallest ``create_revision`` holds
+the lock, and that revision is its fencing token. An election is such a queue, too. The places of a service
+are its instances.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from dataclasses import dataclass
+from itertools import islice
+
+from raftkv.kv.store.ring import shard_of
+from raftkv.kv.store.row import FIRST_KEY, MAX_REVISION
+from raftkv.kv.store.store import Store, prefix_end
+
+LOCK, ELECTION, SERVICE = b"\x00lock/", b"\x00election/", b"\x00service/"
+
+
+@dataclass(frozen=True, slots=True)
+class Queue:
+    """All places of a name. ``kind`` is one of the constants above."""
+
+    kind: bytes
+    name: bytes
+
+    @property
+    def prefix(self) -> bytes:
+        return self.kind + self.name + b"\x00"
+
+    @property
+    def end(self) -> bytes:
+        """The first key after all of its places."""
+        return self.kind + self.name + b"\x01"
+
+    def key(self, suffix: bytes) -> bytes:
+        return self.prefix + suffix
+
+
+@dataclass(frozen=True, slots=True)
+class Place:
+    key: bytes
+    lease: int
+    token: int  # the revision that made it
+    mod_revision: int
+    value: bytes
+
+
+class Places:
+    """The places of a queue as they are now, in the order of their creation. There may be thousands, and
+    only iterating visits them all.
+    """
+
+    def __init__(self, store: Store, queue: Queue) -> None:
+        self._store = store
+        self._prefix = queue.prefix
+
+    def __len__(self) -> int:
+        return self._store.places.count(self._prefix)
+
+    def __iter__(self) -> Iterator[Place]:
+        """The store must not change meanwhile."""
+        return filter(None, map(self.at, self._store.places.since(self._prefix, 0)))
+
+    @property
+    def size_bytes(self) -> int:
+        """Of their keys and rows."""
+        return self._store.places.size_bytes(self._prefix)
+
+    @property
+    def first(self) -> Place | None:
+        return next(iter(self), None)
+
+    def at(self, key: bytes | None) -> Place | None:
+        if key is None or (item := self._store.get(key)) is None:
+            return None
+        return Place(key, item.lease, item.create_revision, item.mod_revision, item.value)
+
+    def before(self, place: Place) -> Place | None:
+        # NB: only a transaction can create several at one revision, and it can't access reserved keys.
+        return self.at(self._store.places.before(self._prefix, place.token))
+
+    def find(self, *, lease: int = 0, token: int = 0) -> Place | None:
+        """The first place that has one of these."""
+        keys = [key for key in self._store.leased(lease) if key.startswith(self._prefix)]
+        if 0 < token <= MAX_REVISION:
+            keys += islice(self._store.places.since(self._prefix, token), 1)
+        found = [each for each in map(self.at, keys) if each and (each.lease == lease or each.token == token)]
+        return min(found, key=lambda each: each.token, default=None)
+
+
+def governing_keys(start: bytes, end: bytes | None) -> tuple[bytes, bytes | None] | None:
+    """The keys that a range stands for. They are others only for reserved keys: those of a lock stand for the
+    key that has its name. Permissions and shards follow from them. None: for what is no client's data.
+    """
+    if start and start[0]:
+        return start, end
+    for kind in (LOCK, ELECTION, SERVICE):
+        if not start.startswith(kind) or end is None or end > (kind_end := prefix_end(kind) or b""):
+            continue
+        if (start, end) == (kind, kind_end):
+            return FIRST_KEY, None
+        name, separator, _ = start[len(kind) :].partition(b"\0")
+        if separator and end <= kind + name + b"\x01":
+            return name, name + b"\0"
+    return None
+
+
+def shard_of_row(key: bytes) -> int | None:
+    """The shard of a row of the store: a place belongs to that of its name. None: it isn't clients' data, and
+    never moves.
+    """
+    if key[:1] != b"\0":
+        return shard_of(key)
+    governing = governing_keys(key, key + b"\0")
+    return None if governing is None else shard_of(governing[0])

@@ -1,0 +1,159 @@
+"""A range of the store at one revision, which can be listed, grouped into folders and counted in small steps
+while the store changes.
+
+It keeps the old rows of keys that have changed since that revision; all others are read from the store.
+Before each step it must catch up with the latest changes of the store.
+
+A step visits a limited number of rows. The store may hold 100,000 keys that didn't exist at that revision.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass
+
+from raftkv.kv.store.ordered import OrderedRows
+from raftkv.kv.store.row import Item, item_of
+from raftkv.kv.store.store import Store, prefix_end
+
+_CHANGES = 2_000  # per call of ``catch_up``; some milliseconds
+_SKIPPED = 5_000  # newer keys per call of ``page``; some milliseconds
+_ABSENT = b""  # instead of a row: the key didn't exist
+_WITHOUT_VALUE = Item(b"", 0, 0, 0, None)
+
+
+@dataclass(frozen=True, slots=True)
+class Listing:
+    """A page. ``items`` and ``folders`` are each in the requested order."""
+
+    items: list[tuple[bytes, Item]]
+    folders: list[bytes]
+    rest: bytes | None  # start of the next page, or its end in reverse order; None: no more pages
+    size_bytes: int = 0  # keys and values
+    is_paused: bool = False  # the page isn't full yet: call again with ``rest``
+
+
+class RangeReader:
+    """The keys from ``start`` to before ``end`` (None: no end) at a current or earlier ``revision``."""
+
+    def __init__(
+        self,
+        store: Store,
+        revision: int,
+        start: bytes,
+        end: bytes | None,
+        hides: Callable[[bytes], bool] | None = None,
+    ) -> None:
+        """``hides``: tells keys that don't count; None: there are none."""
+        self._store = store
+        self._hides = hides
+        self._start, self._end = start, end
+        self._seen = revision  # the changes up to here are included
+        self._former = OrderedRows()  # of keys that changed since: the row at ``revision``, or ``_ABSENT``
+        self._more = 0  # how many more of them exist now than at ``revision``
+
+    def catch_up(self) -> bool:
+        """Process some of the latest changes. Returns whether ``count`` and ``page`` may be called now."""
+        if self._seen == self._store.revision:
+            return True
+        at, start, end, former = self._seen, self._start, self._end, self._former
+        for looked_at, (revision, key, old, new) in enumerate(self._store.changes_since(at)):
+            if looked_at >= _CHANGES and revision != at:
+                self._seen = at
+                return False
+            at = revision
+            if key < start or (end is not None and key >= end):
+                continue
+            if key not in former.bucket(key):
+                former.add(key, _ABSENT if old is None else old)
+            self._more += (new is not None) - (old is not None)
+        self._seen = self._store.revision
+        return True
+
+    def count(self) -> int:
+        """The number of keys. Visits only a few keys at either end."""
+        return self._store.count(self._start, self._end) - self._more
+
+    def page(
+        self,
+        limit: int,
+        *,
+        bound: bytes | None = None,
+        reverse: bool = False,
+        delimiter: bytes = b"",
+        prefix: bytes = b"",
+        max_bytes: int | None = None,
+        keys_only: bool = False,
+    ) -> Listing:
+        """Up to ``limit`` items and folders, starting at ``bound``, the ``rest`` of the previous page. The
+        page ends early when its keys and values reach ``max_bytes``, but has at least one element unless it
+        is paused.
+
+        A folder is the common beginning of keys up to the first ``delimiter`` after ``prefix``, with which
+        all keys of the range begin. The content of a folder is skipped at no cost.
+        """
+        items: list[tuple[bytes, Item]] = []
+        folders: list[bytes] = []
+        size_bytes = skipped = 0
+        rest: bytes | None = bound
+        if bound is None:
+            bound = self._end if reverse else self._start
+        rows = self._rows(bound, reverse=reverse)
+        while (pair := next(rows, None)) is not None:
+            key, row = pair
+            if row == _ABSENT:
+                rest = key if reverse else key + b"\0"
+                skipped += 1
+                if skipped == _SKIPPED:
+                    return Listing(items, folders, rest, size_bytes, is_paused=True)
+                continue
+            at = key.find(delimiter, len(prefix)) if delimiter else -1
+            folder = key[: at + len(delimiter)] if at >= 0 else None
+            item = _WITHOUT_VALUE if keys_only or folder is not None else item_of(row)
+            more_bytes = len(key) + len(item.value) if folder is None else len(folder)
+            some = len(items) + len(folders)
+            if some == limit or (max_bytes is not None and some and size_bytes + more_bytes > max_bytes):
+                return Listing(items, folders, rest, size_bytes)
+            size_bytes += more_bytes
+            if folder is None:
+                items.append((key, item))
+                rest = key if reverse else key + b"\0"
+                continue
+            folders.append(folder)
+            rest = folder if reverse else prefix_end(folder)
+            if rest is None:
+                break
+            rows = self._rows(rest, reverse=reverse)
+        return Listing(items, folders, None, size_bytes)
+
+    def _rows(self, bound: bytes | None, *, reverse: bool) -> Iterator[tuple[bytes, bytes]]:
+        """The rows from ``bound`` on; in reverse order, those before ``bound`` (None: from the end)."""
+        start, end = (self._start, bound) if reverse else (bound or b"", self._end)
+        rows = self._store.rows(start, end, reverse=reverse)
+        if self._hides is not None:
+            hides = self._hides
+            rows = ((key, _ABSENT if hides(key) else row) for key, row in rows)
+        if not self._former:
+            return rows
+        return _replaced(
+            rows, self._former.descending(bound) if reverse else self._former.ascending(start), reverse
+        )
+
+
+def _replaced(
+    rows: Iterator[tuple[bytes, bytes]], former: Iterator[tuple[bytes, bytes]], reverse: bool
+) -> Iterator[tuple[bytes, bytes]]:
+    """``rows`` and ``former`` in order. Where both have a key, the row of ``former``."""
+    old = next(former, None)
+    for row in rows:
+        while old is not None and (old[0] > row[0] if reverse else old[0] < row[0]):
+            yield old
+            old = next(former, None)
+        if old is not None and old[0] == row[0]:
+            yield old
+            old = next(former, None)
+        else:
+            yield row
+    if old is not None:
+        yield old
+        yield from former

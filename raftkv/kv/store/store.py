@@ -1,0 +1,327 @@
+"""The keys and their rows in order, the revision, and the history. It knows nothing of commands, sessions or
+logs.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Mapping
+from dataclasses import dataclass
+from heapq import merge
+from types import MappingProxyType
+
+from raftkv.kv.store.claim_order import PlaceOrder
+from raftkv.kv.store.history import Change, History
+from raftkv.kv.store.ordered import OrderedRows
+from raftkv.kv.store.row import (
+    FIRST_KEY,
+    Item,
+    item_of,
+    lease_of,
+    mod_revision_of,
+    pack_header,
+    pack_row,
+    unpack_header,
+)
+from raftkv.kv.store.store_snapshot import StoreSnapshot
+
+__all__ = ["Item", "Page", "Store", "prefix_end"]
+
+MAX_OPEN_SNAPSHOTS = 4  # at the same time: the node's own snapshot, and backups
+
+Row = bytes | None
+Put = tuple[bytes, bytes | None, str | None]
+"""(key, value, content type); a value of None deletes the key"""
+Overlay = Mapping[bytes, Row]
+"""Rows that replace those of the store; None hides a row."""
+
+
+_NOTHING: Overlay = MappingProxyType({})
+
+
+@dataclass(frozen=True, slots=True)
+class Page:
+    """Some keys in order. ``more`` says whether the range has more of them."""
+
+    items: list[tuple[bytes, Item]]
+    more: bool
+
+
+class Store:
+    """NB: every change of a row must take a new revision, except in ``adopt``, and show the old row to open
+    snapshots (``_open_snapshots``) before they are read any further.
+    """
+
+    def __init__(self) -> None:
+        self.revision = 0
+        # The first revision of a cluster that was restored or recovered; 0 for others. Smaller ones belong to
+        # the previous cluster, which may have continued after the backup.
+        self.restored_revision = 0
+        self.history: History | None = None  # None: no history is kept
+        self.late_changes = 0  # how often an import has added to a revision that watchers may have passed
+        self.unseen_changes = 0  # how often accounts may have changed without a new revision
+        self.size_bytes = 0  # keys and rows
+        self._rows = OrderedRows()
+        self._open_snapshots: list[StoreSnapshot] = []
+        self.keys_by_lease: dict[int, set[bytes]] = {}  # sorted before their order matters
+        self.emptied_leases: list[int] = []  # leases that have just lost their last key
+        self.places = PlaceOrder()
+
+    def __len__(self) -> int:
+        return len(self._rows)
+
+    # -- reading -------------------------------------------------------------------------------------------
+
+    def get(self, key: bytes) -> Item | None:
+        row = self._rows.bucket(key).get(key)
+        return None if row is None else item_of(row)
+
+    def row(self, key: bytes) -> Row:
+        return self._rows.bucket(key).get(key)
+
+    def mod_revision(self, key: bytes) -> int:
+        """The key's mod_revision; 0 if it doesn't exist."""
+        row = self._rows.bucket(key).get(key)
+        return 0 if row is None else mod_revision_of(row)
+
+    def get_at(self, key: bytes, revision: int) -> Item | None:
+        """The item at ``revision``, which must not be in the future. Raises ``history.Compacted``."""
+        row = self._past.row_at(key, self.row(key), revision)
+        return None if row is None else item_of(row)
+
+    def changes_since(self, revision: int) -> Iterator[Change]:
+        """The changes in order. The store must not change meanwhile. Raises ``history.Compacted``."""
+        return self._past.since(revision)
+
+    def count(self, start: bytes, end: bytes | None) -> int:
+        """The number of keys from ``start`` to before ``end`` (None: no end)."""
+        return self._rows.count(start, end)
+
+    @property
+    def _past(self) -> History:
+        return History(self.revision) if self.history is None else self.history
+
+    def page(
+        self,
+        start: bytes,
+        end: bytes | None,
+        limit: int,
+        *,
+        reverse: bool = False,
+        max_bytes: int | None = None,
+        overlay: Overlay = _NOTHING,
+    ) -> Page:
+        """Up to ``limit`` items with ``start <= key < end`` (None: no end), optionally in reverse order.
+
+        The page ends early when its keys and values reach ``max_bytes``, but has at least one item.
+        """
+        items: list[tuple[bytes, Item]] = []
+        size_bytes = 0
+        for key, row in self.rows(start, end, reverse=reverse, overlay=overlay):
+            if len(items) == limit:  # NB: before its value is copied
+                return Page(items, more=True)
+            item = item_of(row)
+            size_bytes += len(key) + len(item.value)
+            if max_bytes is not None and items and size_bytes > max_bytes:
+                return Page(items, more=True)
+            items.append((key, item))
+        return Page(items, more=False)
+
+    def rows(
+        self, start: bytes, end: bytes | None, *, reverse: bool = False, overlay: Overlay = _NOTHING
+    ) -> Iterator[tuple[bytes, bytes]]:
+        """The rows of a range in order, with ``overlay`` applied. The store must not change meanwhile."""
+        pairs = self._rows.descending(end, start) if reverse else self._rows.ascending(start, end)
+        within = {key: row for key, row in overlay.items() if start <= key and (end is None or key < end)}
+        return _overlaid(pairs, within, reverse=reverse) if within else pairs
+
+    def leased(self, lease: int) -> list[bytes]:
+        """The keys attached to ``lease``, in order."""
+        return sorted(self.keys_by_lease.get(lease, ()))
+
+    def lease_size(self, lease: int) -> int:
+        """The number of keys attached to ``lease``."""
+        return len(self.keys_by_lease.get(lease, ()))
+
+    def lease_bytes(self, lease: int) -> int:
+        """The size of the keys attached to ``lease``, without their values."""
+        return sum(map(len, self.keys_by_lease.get(lease, ())))
+
+    # -- writing -------------------------------------------------------------------------------------------
+
+    def put(self, key: bytes, value: bytes, content_type: str | None) -> int:
+        """Set ``key`` at a new revision. Returns its new version: the number of puts since its creation."""
+        return self.put_all([(key, value, content_type)])[0]
+
+    def put_all(self, puts: Iterable[Put]) -> list[int]:
+        """Do several puts in order, and return the new versions; of a deletion, 1 if the key existed."""
+        # NB: nearly all the work of a busy node happens in this loop.
+        rows = self._rows
+        changes: list[Change] = []
+        versions: list[int] = []
+        revision, added_bytes, removes = self.revision, 0, False
+        for key, value, content_type in puts:
+            if value is None:
+                old = rows.remove(key)
+                versions.append(int(old is not None))
+                if old is not None:
+                    revision += 1
+                    added_bytes -= len(key) + len(old)
+                    changes.append((revision, key, old, None))
+                    removes = True
+                continue
+            bucket = rows.bucket(key)
+            old = bucket.get(key)
+            revision += 1
+            if old is None:
+                create_revision, version = revision, 1
+            else:
+                create_revision, _, version, _ = unpack_header(old)
+                version += 1
+            if content_type is None:
+                new = pack_header(create_revision, revision, version, 0) + value
+            else:
+                new = pack_row(value, create_revision, revision, version, content_type)
+            if old is None:
+                rows.add(key, new)
+                added_bytes += len(key) + len(new)
+            else:
+                bucket[key] = new
+                added_bytes += len(new) - len(old)
+            changes.append((revision, key, old, new))
+            versions.append(version)
+        self.revision = revision
+        self.size_bytes += added_bytes
+        self._show(changes)
+        if self.keys_by_lease:
+            self._note_leases(changes)
+        if self.history is not None:
+            (self.history.extend if removes else self.history.extend_puts)(changes)
+        return versions
+
+    def delete(self, key: bytes) -> bool:
+        """Delete ``key``. Takes a new revision only if it existed."""
+        return bool(self.put_all([(key, None, None)])[0])
+
+    def take(self, changes: Overlay) -> None:
+        """Apply all of ``changes`` at one new revision, which is already set in their rows."""
+        revision = self.revision = self.revision + 1
+        rows = self._rows
+        made: list[Change] = []
+        deleted = [key for key, new in changes.items() if new is None]
+        removed, added_bytes = iter(rows.remove_all(deleted) if deleted else ()), 0
+        for key, new in changes.items():
+            if new is None:
+                if (old := next(removed)) is None:
+                    continue
+                added_bytes -= len(key) + len(old)
+            elif (old := (bucket := rows.bucket(key)).get(key)) is None:
+                rows.add(key, new)
+                added_bytes += len(key) + len(new)
+            else:
+                bucket[key] = new
+                added_bytes += len(new) - len(old)
+            made.append((revision, key, old, new))
+        self.size_bytes += added_bytes
+        self._show(made)
+        self._note_leases(made)
+        if self.history is not None:
+            (self.history.extend if deleted else self.history.extend_puts)(made)
+
+    def adopt(self, rows: Iterable[tuple[bytes, Row]]) -> list[Row]:
+        """Set rows as they were in another store, or remove them (None). This takes no revision, and isn't
+        part of the history. Returns the rows that they replace.
+        """
+        former: list[Row] = []
+        made: list[Change] = []
+        for key, new in rows:
+            bucket = self._rows.bucket(key)
+            old = bucket.get(key)
+            former.append(old)
+            if new is old:
+                continue
+            for snapshot in self._open_snapshots:
+                snapshot.leave_out(key, old)
+            if new is None:
+                self._rows.remove(key)
+            elif old is None:
+                self._rows.add(key, new)
+            else:
+                bucket[key] = new
+            self.size_bytes += (len(key) + len(new) if new else 0) - (len(key) + len(old) if old else 0)
+            made.append((self.revision, key, old, new))
+        self._note_leases(made)
+        return former
+
+    def _show(self, changes: Iterable[Change]) -> None:
+        """Pass the replaced rows to open snapshots."""
+        for snapshot in self._open_snapshots:
+            for _, key, old, _ in changes:
+                if old is not None:
+                    snapshot.keep(key, old)
+
+    def _note_leases(self, changes: Iterable[Change]) -> None:
+        for _, key, old, new in changes:
+            before = 0 if old is None else lease_of(old)
+            lease = 0 if new is None else lease_of(new)
+            if not (before or lease):
+                continue
+            if key < FIRST_KEY:
+                self.places.note(key, old if before else None, new if lease else None)
+            if before and before != lease:
+                keys = self.keys_by_lease[before]
+                keys.remove(key)
+                if not keys:
+                    del self.keys_by_lease[before]
+                    self.emptied_leases.append(before)
+            if lease and before != lease:
+                self.keys_by_lease.setdefault(lease, set()).add(key)
+
+    # -- snapshots -----------------------------------------------------------------------------------------
+
+    def snapshot(self) -> StoreSnapshot:
+        """A copy-on-write snapshot, to be released after use. Raises RuntimeError if too many are open."""
+        if len(self._open_snapshots) == MAX_OPEN_SNAPSHOTS:
+            raise RuntimeError(
+                f"there are {MAX_OPEN_SNAPSHOTS} open snapshots of the store already; release one first"
+            )
+        snapshot = StoreSnapshot(self._rows, self.revision)
+        self._open_snapshots.append(snapshot)
+        return snapshot
+
+    def release(self, snapshot: StoreSnapshot) -> None:
+        """End the use of ``snapshot``. Can be called repeatedly."""
+        if snapshot in self._open_snapshots:
+            self._open_snapshots.remove(snapshot)
+
+    def become(self, other: Store) -> OrderedRows:
+        """Take over the content of ``other``. Returns the previous rows, which open snapshots still use."""
+        former = self._rows
+        self.revision, self.history, self.size_bytes = other.revision, other.history, other.size_bytes
+        self.restored_revision = other.restored_revision
+        self._rows, self.keys_by_lease, self.places = other._rows, other.keys_by_lease, other.places
+        self._open_snapshots = []
+        self.unseen_changes += 1
+        return former
+
+    def append(self, key: bytes, row: bytes) -> None:
+        """Add a row after all others, when reading a snapshot. This takes no new revision."""
+        self._rows.append(key, row)
+        self.size_bytes += len(key) + len(row)
+        if lease := lease_of(row):
+            self.keys_by_lease.setdefault(lease, set()).add(key)
+            if key < FIRST_KEY:
+                self.places.note(key, None, row)
+
+
+def _overlaid(
+    pairs: Iterator[tuple[bytes, bytes]], overlay: Overlay, *, reverse: bool
+) -> Iterator[tuple[bytes, bytes]]:
+    """``pairs`` with the rows of ``overlay``."""
+    changed = sorted([(key, row) for key, row in overlay.items() if row is not None], reverse=reverse)
+    return merge((pair for pair in pairs if pair[0] not in overlay), changed, reverse=reverse)
+
+
+def prefix_end(prefix: bytes) -> bytes | None:
+    """The first key after all keys with ``prefix``; None if there is none (empty or all 0xff)."""
+    stripped = prefix.rstrip(b"\xff")
+    return stripped[:-1] + bytes([stripped[-1] + 1]) if stripped else None

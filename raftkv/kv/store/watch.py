@@ -1,0 +1,299 @@
+"""Watches: the watchers of keys, and how far each has read the history.
+
+- A watcher has no queue, but a position: the revision up to which it knows all changes. When it is woken, it
+  pulls later changes from the history. So a slow watcher costs no memory. It gets an error if the changes
+  that it needs next are already discarded.
+- A watcher that is up to date shares the hub's position. So a write costs nothing for watchers of other keys.
+- A pull always returns all changes of a revision together.
+- Checking for changes, pulling and waking are done in small pieces, so that other tasks can run in between.
+
+Pure: the caller decides when to check, and schedules the callbacks.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_left
+from collections import deque
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass
+from itertools import islice
+from typing import NamedTuple
+
+from raftkv.kv.store.history import Change, Compacted
+from raftkv.kv.store.row import MAX_REVISION
+from raftkv.kv.store.store import Store
+
+__all__ = ["Change", "Compacted", "Hub", "Pulled", "Watcher"]
+
+_LOOKED_AT = 2_000  # changes that a check examines one by one; about a millisecond
+_COMPARED = 20_000  # comparisons of changes with the lengths of prefixes in a check; some milliseconds
+_SCANNED = 2_000  # changes per pull
+_PULLED_BYTES = 64 << 10  # keys and rows per pull, plus the rest of the last revision
+_WOKEN = 32  # at a time
+
+
+class Pulled(NamedTuple):
+    """Changes of complete revisions, in order. ``more``: there may be others already."""
+
+    changes: list[Change]
+    more: bool
+
+
+class Watcher:
+    """Watches the keys from ``start`` to before ``end`` (None: no end). Created by a hub."""
+
+    __slots__ = ("_at", "_hub", "_late_changes", "end", "group", "is_called", "is_queued", "start", "wake")
+
+    def __init__(
+        self, hub: Hub, start: bytes, end: bytes | None, after: int | None, wake: Callable[[], None]
+    ) -> None:
+        self.start = start
+        self.end = end
+        self.wake = wake
+        self.group: dict[Watcher, None] = {}  # the hub's group of watchers of the same keys
+        self._hub = hub
+        self._late_changes = hub.store.late_changes
+        self._at = after  # None: up to date
+        self.is_queued = False  # it will be woken
+        self.is_called = False  # it was woken, and has not pulled yet
+
+    @property
+    def position(self) -> int:
+        """The revision up to which it has pulled all of its changes. It may be in the future."""
+        return self._hub.revision if self._at is None else self._at
+
+    def touch(self, first: int, last: int) -> bool:
+        """Its keys may have changed at these revisions, and between. Returns whether it must be woken."""
+        if self._at is None:
+            self._at = first - 1
+        return last > self._at and not (self.is_queued or self.is_called)
+
+    def pull(self, until: int = MAX_REVISION) -> Pulled:
+        """The next changes, up to the revision ``until``. Its position advances. Raises ``Compacted`` if some
+        are already discarded, or if it may have missed some.
+        """
+        self._hub.look()
+        self.is_called = False
+        if self._late_changes != self._hub.store.late_changes:
+            raise Compacted(self._hub.revision)
+        if self._at is None:
+            return Pulled([], more=False)
+        changes: list[Change] = []
+        size_bytes = 0
+        revision = self._at
+        for scanned, change in enumerate(self._hub.since(revision)):
+            if change[0] != revision:
+                if change[0] > until:
+                    self._at = max(revision, until)
+                    return Pulled(changes, more=True)
+                if scanned >= _SCANNED or size_bytes >= _PULLED_BYTES:
+                    self._at = revision
+                    return Pulled(changes, more=True)
+                revision = change[0]
+            key, row = change[1], change[3]
+            if key >= self.start and (self.end is None or key < self.end):
+                changes.append(change)
+                size_bytes += len(key) + (len(row) if row is not None else 0)
+        if self._at <= self._hub.revision:
+            self._at = None
+        return Pulled(changes, more=False)
+
+    def skip(self) -> None:
+        """Skip all changes that it hasn't pulled yet."""
+        self._hub.look()
+        self.is_called, self._at = False, None
+
+
+@dataclass(slots=True)
+class _Noted:
+    """See ``Hub.note``."""
+
+    key: bytes = b""
+    revision: int = 0  # at which it was last changed
+    then: Callable[[], None] = lambda: None
+
+
+class Hub:
+    """The watchers of one store. Call ``look`` whenever the store may have changed.
+
+    ``call_soon`` must call its argument soon, after other tasks had a chance to run.
+    """
+
+    def __init__(self, store: Store, call_soon: Callable[[Callable[[], None]], object]) -> None:
+        self.store = store
+        self._call_soon = call_soon
+        self.revision = store.revision  # all changes up to here have been checked
+        self._noted = _Noted()
+        self._late_changes, self._unseen_changes = store.late_changes, store.unseen_changes
+        self.beats = 0
+        self.for_queues = 0  # watchers of requests that wait for locks, which have a limit of their own
+        self.is_closed = False
+        self._watchers: dict[Watcher, None] = {}
+        self._keys: dict[bytes, dict[Watcher, None]] = {}
+        self._prefixes: dict[int, dict[bytes, dict[Watcher, None]]] = {}  # by their length
+        self._ranges: dict[tuple[bytes, bytes | None], dict[Watcher, None]] = {}
+        self._queued: deque[Watcher] = deque()
+        self._is_waking = False
+
+    def __len__(self) -> int:
+        return len(self._watchers)
+
+    # -- watchers ------------------------------------------------------------------------------------------
+
+    def watch_key(self, key: bytes, after: int | None, wake: Callable[[], None]) -> Watcher:
+        """Watch one key. ``wake`` is called when there may be something to pull: changes after the revision
+        ``after`` (None: from now on), a heartbeat (``beat``), or the end of the hub. It isn't called again
+        before the next pull.
+        """
+        return self._add(self._keys.setdefault(key, {}), key, key + b"\0", after, wake)
+
+    def watch_prefix(
+        self, prefix: bytes, end: bytes | None, after: int | None, wake: Callable[[], None]
+    ) -> Watcher:
+        """Like ``watch_key``, for all keys with ``prefix``; ``end`` is its ``store.prefix_end``."""
+        group = self._prefixes.setdefault(len(prefix), {}).setdefault(prefix, {})
+        return self._add(group, prefix, end, after, wake)
+
+    def watch_range(
+        self, start: bytes, end: bytes | None, after: int | None, wake: Callable[[], None]
+    ) -> Watcher:
+        """Like ``watch_key``, for a range. Each different range costs a bisection per check."""
+        return self._add(self._ranges.setdefault((start, end), {}), start, end, after, wake)
+
+    def _add(
+        self,
+        group: dict[Watcher, None],
+        start: bytes,
+        end: bytes | None,
+        after: int | None,
+        wake: Callable[[], None],
+    ) -> Watcher:
+        self.look()
+        watcher = Watcher(self, start, end, None if after == self.revision else after, wake)
+        watcher.group = group
+        group[watcher] = self._watchers[watcher] = None
+        if self.is_closed or watcher.position < self.revision:
+            self._call(watcher)
+        return watcher
+
+    def remove(self, watcher: Watcher) -> None:
+        """Stop waking ``watcher``. Can be called repeatedly."""
+        if self._watchers.pop(watcher, watcher) is watcher:
+            return
+        del watcher.group[watcher]
+        if not watcher.group:
+            self._forget(watcher)
+
+    def _forget(self, watcher: Watcher) -> None:
+        """Remove the group of which ``watcher`` was the last."""
+        start, group = watcher.start, watcher.group
+        if self._keys.get(start) is group:
+            del self._keys[start]
+        elif self._prefixes.get(len(start), {}).get(start) is group:
+            del self._prefixes[len(start)][start]
+            if not self._prefixes[len(start)]:
+                del self._prefixes[len(start)]
+        else:
+            del self._ranges[start, watcher.end]
+
+    def note(self, key: bytes, then: Callable[[], None]) -> None:
+        """Call ``then`` when ``key`` has changed, before any watcher is woken. For one key only. Unlike a
+        watcher, this costs nothing for each change of other keys, but a little for each ``look``.
+        """
+        self._noted = _Noted(key, self.store.mod_revision(key), then)
+
+    # -- changes -------------------------------------------------------------------------------------------
+
+    def since(self, revision: int) -> Iterator[Change]:
+        """The changes after ``revision``, which may be in the future. Otherwise like ``History.since``."""
+        history = self.store.history
+        return iter(()) if history is None or revision >= self.store.revision else history.since(revision)
+
+    def look(self) -> None:
+        """Wake the watchers whose keys have changed since the last call."""
+        # NB: runs in every turn of a node.
+        revision = self.store.revision
+        if self._late_changes != self.store.late_changes:
+            self._late_changes = self.store.late_changes
+            self.beat()
+        if self._unseen_changes != self.store.unseen_changes:
+            self._unseen_changes = self.store.unseen_changes
+            self._noted.then()
+        if revision == self.revision:
+            return
+        after, self.revision = self.revision, revision
+        noted = self._noted
+        if noted.revision != (changed_at := self.store.mod_revision(noted.key)):
+            noted.revision = changed_at
+            noted.then()
+        if not self._watchers:
+            return
+        try:
+            changes = self.since(after)
+        except Compacted:  # it is no longer known which keys changed
+            self._touch(self._watchers, after + 1, revision)
+            return
+        most = min(_LOOKED_AT, max(1, _COMPARED // (1 + len(self._prefixes))))
+        seen = list(islice(changes, most + 1))
+        if len(seen) > most:  # for example after installing a snapshot
+            self._touch(self._watchers, seen[0][0], revision)
+            return
+        # NB: each group is touched once. It may have thousands of watchers, and thousands of changes.
+        touched: dict[Watcher, tuple[int, int]] = {}  # a watcher of each: its first and last change
+        for changed_at, key, _, _ in seen:
+            for group in filter(None, self._groups_of(key)):  # one is empty during ``_add``
+                known = touched.get(one := next(iter(group)))
+                touched[one] = changed_at if known is None else known[0], changed_at
+        for one, (first, last) in touched.items():
+            self._touch(one.group, first, last)
+        keys = sorted([key for _, key, _, _ in seen]) if self._ranges else []
+        for (start, end), group in self._ranges.items():
+            if (at := bisect_left(keys, start)) < len(keys) and (end is None or keys[at] < end):
+                self._touch(group, seen[0][0], revision)
+
+    def _groups_of(self, key: bytes) -> Iterator[dict[Watcher, None]]:
+        """Except those of ranges."""
+        if (group := self._keys.get(key)) is not None:
+            yield group
+        for length, groups in self._prefixes.items():
+            if (group := groups.get(key[:length])) is not None:
+                yield group
+
+    def _touch(self, group: dict[Watcher, None], first: int, last: int) -> None:
+        """Their keys may have changed from the revision ``first`` to ``last``."""
+        for watcher in group:
+            if watcher.touch(first, last):
+                self._call(watcher)
+
+    def beat(self) -> None:
+        """Wake all watchers, so that each can report its progress."""
+        self.beats += 1
+        for watcher in self._watchers:
+            self._call(watcher)
+
+    def close(self) -> None:
+        """Wake all current and future watchers: they must continue on another node."""
+        self.is_closed = True
+        self.beat()
+
+    # -- waking --------------------------------------------------------------------------------------------
+
+    def _call(self, watcher: Watcher) -> None:
+        if watcher.is_queued or watcher.is_called:
+            return
+        watcher.is_queued = True
+        self._queued.append(watcher)
+        if not self._is_waking:
+            self._is_waking = True
+            self._call_soon(self._wake_some)
+
+    def _wake_some(self) -> None:
+        for _ in range(min(_WOKEN, len(self._queued))):
+            watcher = self._queued.popleft()
+            watcher.is_queued = False
+            if watcher in self._watchers:
+                watcher.is_called = True
+                watcher.wake()
+        self._is_waking = bool(self._queued)
+        if self._is_waking:
+            self._call_soon(self._wake_some)

@@ -1,0 +1,178 @@
+"""How a node that doesn't belong to a cluster yet talks to others: it asks them, and answers other founding
+members. Here over HTTP; the simulator has its own.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import ssl
+from collections.abc import AsyncIterator, Iterator
+from contextlib import AbstractAsyncContextManager, asynccontextmanager, contextmanager
+from hmac import compare_digest
+from typing import Any, Protocol
+
+import aiohttp
+import orjson
+from aiohttp import web
+
+from raftkv import __version__
+from raftkv.api.http.client_certificates import certificate_required, has_certificate, is_probe
+from raftkv.api.http.response import Response, problem
+from raftkv.base.tls_contexts import new_context
+from raftkv.config import Config
+from raftkv.errors import BadRequest, NoQuorum, Unauthenticated
+from raftkv.server.bootstrap.initial_members import Founders
+from raftkv.server.os_environment import client_acceptor, listen
+from raftkv.server.secrets import Secrets
+from raftkv.transport.port import PeerPort, ask
+from raftkv.transport.socket import failure_of, new_session
+
+_CLUSTER_TIMEOUT_S = 5.0
+_FOUNDER_TIMEOUT_S = 2.0
+_GOODBYE_S = 0.5
+_MAX_ANSWER_BYTES = 1 << 20
+_TLS_ADVICE = "If the cluster uses TLS, set --tls-cert, --tls-key and --tls-ca, and https:// in --join"
+
+
+class Discovery(Protocol):
+    async def ask_founder(self, address: str, question: bytes) -> bytes:
+        """See ``founders.Ask``."""
+        ...
+
+    async def ask_cluster(self, url: str) -> bytes:
+        """A member's response to ``GET /v1/cluster``. Raises OSError or ValueError if there is none."""
+        ...
+
+    def open_to(self, founders: Founders) -> AbstractAsyncContextManager[None]:
+        """Within the block, answer founders and clients. Raises ``StartError`` (73) if a port is in use."""
+        ...
+
+
+@asynccontextmanager
+async def http_discovery(config: Config, secrets: Secrets | None = None) -> AsyncIterator[Discovery]:
+    """``secrets``: None: they are loaded here."""
+    secrets = secrets or await Secrets.load(config)
+    following = asyncio.create_task(secrets.follow())
+    try:
+        async with new_session() as session:
+            yield _HttpDiscovery(config, session, secrets)
+    finally:
+        following.cancel()
+
+
+class _HttpDiscovery:
+    def __init__(self, config: Config, session: aiohttp.ClientSession, secrets: Secrets) -> None:
+        self._config = config
+        self._secrets = secrets
+        self._certificates = secrets.certificates
+        self._session = session
+
+    async def ask_founder(self, address: str, question: bytes) -> bytes:
+        with _as_os_errors():
+            return await ask(self._session, address, question, _FOUNDER_TIMEOUT_S, self._certificates)
+
+    async def ask_cluster(self, url: str) -> bytes:
+        timeout = aiohttp.ClientTimeout(_CLUSTER_TIMEOUT_S)
+        certificates = self._certificates
+        tls = new_context(ssl.SSLContext, "") if certificates is None else certificates.current.outgoing
+        tokens = self._secrets.root_tokens()
+        headers = {"Authorization": f"Bearer {tokens[0]}"} if tokens else {}
+        advice = "" if self._certificates else f". {_TLS_ADVICE}"
+        with _as_os_errors(advice):
+            async with self._session.get(
+                f"{url}/v1/cluster", timeout=timeout, ssl=tls, headers=headers
+            ) as answer:
+                if answer.status == Unauthenticated.status:
+                    raise ValueError(
+                        "it requires credentials: give this node the --root-token-file of the others"
+                    )
+                if answer.status == BadRequest.status:
+                    raise ValueError(f"answered HTTP {answer.status}{advice}")
+                if answer.status != 200:
+                    raise ValueError(f"answered HTTP {answer.status}")
+                return await answer.content.read(_MAX_ANSWER_BYTES)
+
+    @asynccontextmanager
+    async def open_to(self, founders: Founders) -> AsyncIterator[None]:
+        port = PeerPort(founders.answer, self._certificates)
+        server = web.Server(_WaitingApi(self._config, self._secrets, founders).answer, access_log=None)
+        clients = client_acceptor(server, self._certificates)
+        address = self._config.peer_listen
+        await port.open(address.host, address.port, shutdown_timeout_s=_GOODBYE_S)
+        try:
+            await listen(clients, self._config.listen)
+            yield
+        finally:
+            await clients.close()
+            server.pre_shutdown()
+            await server.shutdown(_GOODBYE_S)
+            await port.close()
+
+
+@contextmanager
+def _as_os_errors(certificate_advice: str = "") -> Iterator[None]:
+    """Convert aiohttp's errors."""
+    try:
+        yield
+    except aiohttp.ClientError as error:
+        advice = certificate_advice if isinstance(error, aiohttp.ClientConnectorCertificateError) else ""
+        raise ConnectionError(f"{failure_of(error)}{advice}") from error
+
+
+class _WaitingApi:
+    """Answers at the client port until the node starts."""
+
+    def __init__(self, config: Config, secrets: Secrets, founders: Founders) -> None:
+        self._config = config
+        self._secrets = secrets
+        self._founders = founders
+
+    async def answer(self, request: web.BaseRequest) -> web.StreamResponse:
+        path = request.rel_url.raw_path
+        is_admitted = not self._config.client_cert_auth or has_certificate(request.transport)
+        if not (is_admitted or is_probe(request)):
+            return problem(certificate_required())
+        if path == "/livez":
+            return _json({"status": "ok", "node": self._config.node_id})
+        if path == "/readyz":
+            is_root = is_admitted and self._is_root(request)  # others needn't know the members' addresses
+            details = (
+                waiting_status(self._config, self._founders) if is_root else {"node": self._config.node_id}
+            )
+            return _json({"status": "waiting for members", **details}, 503)
+        if request.method != "OPTIONS" and not self._is_root(request):
+            detail = "The cluster isn't created yet: until then, only the root token is valid"
+            if path == "/v1/status":
+                return problem(Unauthenticated(detail))
+            # NB: this node can't know whether they are wrong, and a 401 would end the client's retries.
+            return problem(NoQuorum(detail, retry_after_ms=1000))
+        if path == "/v1/status":
+            return _json(waiting_status(self._config, self._founders))
+        missing = ", ".join(self._founders.waiting_for) or "the others"
+        detail = f"The cluster isn't created yet: this node is waiting for {missing}. Start all its members"
+        return problem(NoQuorum(detail, retry_after_ms=1000))
+
+    def _is_root(self, request: web.BaseRequest) -> bool:
+        """Whether the request has the root token, or needs none."""
+        tokens = self._secrets.root_tokens()
+        given = request.headers.get("Authorization", "").encode("utf-8", "surrogateescape")
+        return not tokens or any(compare_digest(given, f"Bearer {token}".encode()) for token in tokens)
+
+
+def waiting_status(config: Config, founders: Founders) -> dict[str, Any]:
+    """The response to ``GET /v1/status``, with the fields that are known."""
+    return {
+        "node": config.node_id,
+        "role": "founder",
+        "term": 0,
+        "leader": None,
+        "version": __version__,
+        "cluster_id": "",
+        "previous_cluster_ids": [],
+        "url": config.client_url,
+        "waiting_for": dict(founders.waiting_for),
+    }
+
+
+def _json(document: dict[str, Any], status: int = 200) -> Response:
+    return Response({"Content-Type": "application/json"}, orjson.dumps(document), status)

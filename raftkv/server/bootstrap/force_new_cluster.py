@@ -1,0 +1,80 @@
+"""Reads the data of a surviving node after the permanent loss of a majority, without changing it.
+
+All entries of its log are applied, even if the node doesn't know that they are committed: some of them may
+have been acknowledged, and no other node can tell. Writes after its last entry are lost.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from pathlib import Path
+
+from raftkv.consensus.membership import decode_membership
+from raftkv.consensus.types import NO_SNAPSHOT, Entry, EntryKind, SnapshotMeta, Term
+from raftkv.errors import StartError
+from raftkv.kv.machine.custom_machine import HasGuest, KeysOnlyMachine
+from raftkv.kv.machine.machine import KvMachine
+from raftkv.server.bootstrap.start import restore_machine
+from raftkv.storage.files import Files
+from raftkv.storage.identity import IDENTITY_NAME, read_identity
+from raftkv.storage.recovery import RecoveredLog, recover
+from raftkv.storage.segment import EXIT_CONFIG, EXIT_DAMAGED, FileOwner
+from raftkv.storage.snapshot_files import SnapshotFiles
+from raftkv.storage.start import choose_snapshot
+
+
+@dataclass(frozen=True, slots=True)
+class Survivor:
+    owner: FileOwner
+    cluster_ids: tuple[str, ...]  # of its cluster, and of those that its data came from
+    machine: KvMachine  # with every entry applied
+    last: SnapshotMeta  # the last entry
+    current_term: Term  # if it is above ``last.term``, there were elections after the last entry
+
+
+def read_survivor(files: Files, directory: Path) -> Survivor:
+    """Read a data directory that the caller has locked. Raises ``StartError``: 65 for damage, 73 or 74,
+    and 78 for a cluster with a state machine of its own.
+    """
+    try:
+        return _read(files, directory)
+    except HasGuest:
+        raise StartError(
+            f"{directory}: this cluster has a state machine of its own, and recoveries only support keys. "
+            "Nothing was changed",
+            EXIT_CONFIG,
+        ) from None
+
+
+def _read(files: Files, directory: Path) -> Survivor:
+    identity = read_identity(files, directory)
+    if identity is None or not identity.cluster_id:
+        what = f"no member of a cluster has used it (there is no {IDENTITY_NAME} with one)"
+        raise StartError(f"{directory}: {what}", EXIT_DAMAGED)
+    owner = identity.owner
+    recovery = recover(files, directory, owner)
+    snapshots = SnapshotFiles(files, directory, owner)
+    log = recovery.log
+    choice = choose_snapshot(snapshots, recovery)
+    machine, applied = KeysOnlyMachine(), NO_SNAPSHOT
+    cluster_ids: tuple[str, ...] = (owner.cluster_id,)
+    if choice.snapshot is not None:
+        applied = choice.snapshot
+        membership, _ = restore_machine(machine, snapshots, applied)
+        cluster_ids = membership.cluster_ids or cluster_ids
+    for entry in _after(log, applied):
+        applied = SnapshotMeta(entry.index, entry.term, entry.time_ms)
+        if entry.kind is EntryKind.BATCH:
+            machine.apply(entry.time_ms, entry.data)
+        elif entry.kind is EntryKind.CONFIG:
+            cluster_ids = decode_membership(entry.data).cluster_ids or cluster_ids
+    current_term = max(log.hard_state.current_term, applied.term)
+    return Survivor(owner, cluster_ids, machine, applied, current_term)
+
+
+def _after(log: RecoveredLog, applied: SnapshotMeta) -> Sequence[Entry]:
+    """The entries after the snapshot, as a start would use them: none if the log lacks its last entry."""
+    if log.summary.term_at(applied.index) != applied.term:
+        return ()
+    return log.entries[applied.index - log.boundary.index :]

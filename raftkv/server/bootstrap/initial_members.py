@@ -1,0 +1,171 @@
+"""A founding member's part in creating the cluster: it asks the others, answers them, and starts with them.
+The rules are in ``creation.py``.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import time
+from collections.abc import Awaitable, Callable
+
+from raftkv.base.logs import get_logger
+from raftkv.config import Config
+from raftkv.consensus.types import NodeId
+from raftkv.errors import StartError, one_line
+from raftkv.kv.machine.restore import unused_revision
+from raftkv.server.bootstrap.rules import (
+    Founder,
+    FounderRejected,
+    advice,
+    creator_of,
+    decode_answer,
+    encode_answer,
+    lists,
+    make_beginning,
+    missing,
+    own_founder,
+)
+from raftkv.storage.bootstrap import NewCluster
+from raftkv.storage.identity import NodeIdentity
+from raftkv.storage.segment import EXIT_DAMAGED
+
+logger = get_logger(__name__)
+
+Ask = Callable[[str, bytes], Awaitable[bytes]]
+"""Sends a question to the founder at an address, and returns its answer. Raises OSError (including
+TimeoutError) or ValueError if there is none within seconds.
+"""
+
+MIN_PAUSE_S, MAX_PAUSE_S = 0.05, 1.0
+
+
+class Founders:
+    def __init__(
+        self,
+        config: Config,
+        identity: NodeIdentity,
+        *,
+        ask: Ask,
+        begin: Callable[[NewCluster], Awaitable[NodeIdentity]],
+        new_id: Callable[[], str],
+    ) -> None:
+        """``begin`` makes this node's log begin, durably, and returns its identity in the new cluster.
+        ``new_id`` draws an id.
+        """
+        self._own = own_founder(config, identity)
+        self._addresses = {node: str(at) for node, at in config.cluster.items() if node != config.node_id}
+        data = identity.starting_data
+        self._former_ids = data.cluster_ids if data else ()  # of the clusters that the data comes from
+        self._min_revision = data.min_revision if data else 0
+        self._ask = ask
+        self._begin = begin
+        self._new_id = new_id
+        self._heard: dict[NodeId, Founder] = {}  # the last question from each founder
+        self._present: list[Founder] = []  # those that answered the last round of questions
+        self._woken = asyncio.Event()
+        self._told: NewCluster | None = None  # the new cluster, once this node knows it
+        self._asking: asyncio.Future[NewCluster | None] | None = None
+        self.waiting_for: dict[NodeId, str] = dict.fromkeys(self._addresses, "not asked yet")
+        """For each founder that delays the creation of the cluster, the reason."""
+
+    async def run(self) -> NodeIdentity:
+        """Return this node's identity when the cluster is created, and its log exists. Raises ``StartError``
+        (65) if the cluster exists already and rejects this node.
+        """
+        pause_s = MIN_PAUSE_S
+        while True:
+            self._woken.clear()
+            beginning = await self._next_beginning()
+            if beginning is not None:
+                identity = await self._begin(beginning)
+                logger.info("Joined the new cluster", cluster_id=beginning.cluster_id)
+                return identity
+            if not self.waiting_for and creator_of(self._own) == self._own.node:
+                return await self._create()
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(pause_s):
+                    await self._woken.wait()
+            pause_s = min(2 * pause_s, MAX_PAUSE_S)
+
+    def answer(self, question: bytes) -> bytes | None:
+        """The answer to another founder; None: it must ask again. Raises ValueError for an invalid question.
+
+        NB: once this node was told how the cluster begins, it must not call itself empty. A creator that has
+        lost its disk meanwhile would create a second cluster.
+        """
+        asked, heard = decode_answer(question), self._heard
+        if self._told is not None:
+            return None
+        if isinstance(asked, NewCluster) and self._may_take(asked):
+            self._told = asked
+            self._woken.set()
+            if self._asking is not None:
+                self._asking.cancel()
+        elif isinstance(asked, Founder) and asked.node in self._addresses and heard.get(asked.node) != asked:
+            heard[asked.node] = asked
+            self._woken.set()
+        return encode_answer(self._own)
+
+    def _may_take(self, beginning: NewCluster) -> bool:
+        """Whether the creator's ``beginning`` lists this node, and the data directory from which the creator
+        asked last. Else it is a late one, from before the creator lost its disk: the creator has heard since
+        that this node is empty, and may create another cluster.
+        """
+        creator = self._heard.get(creator_of(self._own))
+        return lists(beginning, self._own) and (creator is None or lists(beginning, creator))
+
+    async def _next_beginning(self) -> NewCluster | None:
+        """Ask all others. Return early if another founder reports the new cluster by itself."""
+        if self._told is not None:
+            return self._told
+        self._asking = asyncio.ensure_future(self._ask_all())
+        try:
+            # NB: awaiting it would raise the same error whether it is cancelled by answer() or this task is.
+            await asyncio.wait({self._asking})
+        finally:
+            self._asking.cancel()
+        return self._told if self._asking.cancelled() else self._asking.result()
+
+    async def _ask_all(self) -> NewCluster | None:
+        question = encode_answer(self._own)
+        answers = await asyncio.gather(*(self._ask_one(node, question) for node in self._addresses))
+        heard: dict[NodeId, Founder | str] = {}
+        for node, answer in zip(self._addresses, answers, strict=True):
+            if isinstance(answer, FounderRejected):
+                raise StartError(advice(answer, self._own, self._former_ids), EXIT_DAMAGED)
+            if isinstance(answer, NewCluster):
+                if node != creator_of(self._own) or self._may_take(answer):
+                    self._told = answer
+                    return answer
+                heard[node] = "it has another data directory now"
+            elif isinstance(answer, Founder) and answer.node != node:
+                heard[node] = f"{self._addresses[node]} is another node"
+            else:
+                heard[node] = answer
+        self._present = [answer for answer in heard.values() if isinstance(answer, Founder)]
+        waiting_for = missing(self._own, heard)
+        if waiting_for != self.waiting_for and waiting_for:
+            logger.info("Waiting for other members to create the cluster", waiting_for=waiting_for)
+        self.waiting_for = waiting_for
+        return None
+
+    async def _ask_one(self, node: NodeId, question: bytes) -> Founder | NewCluster | FounderRejected | str:
+        """The answer of ``node``, or why there is none."""
+        try:
+            return decode_answer(await self._ask(self._addresses[node], question))
+        except (OSError, ValueError) as error:
+            return one_line(error)
+
+    async def _create(self) -> NodeIdentity:
+        min_revision = self._min_revision
+        if min_revision:  # NB: since this directory was restored, another restored cluster may have run
+            min_revision = max(min_revision, unused_revision(0, time.time()))
+        founders = [self._own, *self._present]
+        beginning = make_beginning(founders, self._new_id(), self._former_ids, min_revision)
+        identity = await self._begin(beginning)
+        # The cluster exists now. A founder that doesn't receive this will ask any member.
+        logger.info("Cluster created", cluster_id=beginning.cluster_id, members=list(self._own.founders))
+        told = encode_answer(beginning)
+        await asyncio.gather(*(self._ask_one(node, told) for node in self._addresses))
+        return identity

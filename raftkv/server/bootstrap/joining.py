@@ -1,0 +1,141 @@
+"""How a starting node finds its cluster: the data directory names it, or the node creates it together with
+the other founding members in ``--cluster``, or it asks the members in ``--join``.
+
+This happens once. Afterwards, the cluster is in the data directory, and the members are in the log.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from contextlib import AbstractAsyncContextManager
+from dataclasses import replace
+from typing import TypeVar
+
+import orjson
+
+from raftkv.base.logs import get_logger
+from raftkv.config import Address, Config
+from raftkv.consensus.types import NodeId
+from raftkv.errors import StartError, one_line
+from raftkv.kv.machine.restore import founding_chunks
+from raftkv.server.bootstrap.discovery import Discovery
+from raftkv.server.bootstrap.initial_members import Founders
+from raftkv.storage.bootstrap import NewCluster, begin_log, has_empty_log, open_identity
+from raftkv.storage.files import Files
+from raftkv.storage.identity import NodeIdentity, random_id, write_identity
+from raftkv.storage.segment import FileOwner
+
+logger = get_logger(__name__)
+
+_PAUSE_S = 1.0
+
+_Result = TypeVar("_Result")
+
+
+async def enter(
+    config: Config,
+    files: Files,
+    discovery: AbstractAsyncContextManager[Discovery],
+    on_waiting: Callable[[Founders], None] = lambda founders: None,
+) -> NodeIdentity:
+    """Return the identity of the data directory (locked by the caller) once it belongs to a cluster.
+    ``on_waiting`` is called when the node waits for other founding members. Raises ``StartError``.
+    """
+    identity = open_identity(files, config.data_dir, config.node_id)
+    if identity.cluster_id and not (config.join and has_empty_log(files, config.data_dir, identity)):
+        return identity
+    async with discovery as others:
+        if config.join:
+            return await _join(config, files, identity, others)
+        return await _found(config, files, identity, others, on_waiting)
+
+
+async def _join(config: Config, files: Files, identity: NodeIdentity, others: Discovery) -> NodeIdentity:
+    """Ask the nodes in ``config.join`` for their cluster and its members. A node that was told already, but
+    was never added, asks them once: the option may have been corrected.
+    """
+    logged: dict[str, str] = {}
+    while (answer := await _ask_each(config.join, others, logged)) is None:
+        if identity.cluster_id:
+            return identity
+        await asyncio.sleep(_PAUSE_S)
+    cluster_id, contacts = answer
+    contacts.pop(config.node_id, None)
+    if cluster_id == identity.cluster_id:
+        identity = replace(identity, contacts=contacts)
+        write_identity(files, config.data_dir, identity)
+        return identity
+    if identity.cluster_id:
+        identity = NodeIdentity(config.node_id, random_id(files))
+    return begin_log(files, config.data_dir, identity, NewCluster(cluster_id, contacts))
+
+
+async def _found(
+    config: Config,
+    files: Files,
+    identity: NodeIdentity,
+    others: Discovery,
+    on_waiting: Callable[[Founders], None],
+) -> NodeIdentity:
+    """Create the cluster of ``config.cluster`` with the other founders."""
+
+    async def begin(beginning: NewCluster) -> NodeIdentity:
+        def raised(chunks: Iterable[bytes]) -> Iterable[bytes]:
+            return founding_chunks(chunks, beginning.min_revision) if beginning.min_revision else chunks
+
+        return await to_its_end(lambda: begin_log(files, config.data_dir, identity, beginning, raised))
+
+    founders = Founders(
+        config, identity, ask=others.ask_founder, begin=begin, new_id=lambda: random_id(files)
+    )
+    if len(config.cluster) == 1:
+        return await founders.run()
+    async with others.open_to(founders):
+        on_waiting(founders)
+        return await founders.run()
+
+
+async def to_its_end(work: Callable[[], _Result]) -> _Result:
+    """Run ``work`` in a thread. If this is cancelled, wait for it anyway: it uses the data directory."""
+    working = asyncio.ensure_future(asyncio.to_thread(work))
+    try:
+        return await asyncio.shield(working)
+    except asyncio.CancelledError:
+        await asyncio.wait({working})
+        raise
+
+
+async def _ask_each(
+    urls: Sequence[str], others: Discovery, logged: dict[str, str]
+) -> tuple[str, dict[NodeId, str]] | None:
+    """Cluster id and peer addresses from the first node that answers. ``logged``: the last failure by URL."""
+    for url in urls:
+        try:
+            cluster_id, members = read_cluster(await others.ask_cluster(url))
+        except (OSError, ValueError) as error:
+            reason = one_line(error)
+            if logged.get(url) != reason:
+                logger.warning("Can't reach the cluster to join, retrying", url=url, reason=reason)
+            logged[url] = reason
+            continue
+        logger.info("Found the cluster to join", by=url, cluster_id=cluster_id, members=members)
+        return cluster_id, members
+    return None
+
+
+def read_cluster(raw: bytes) -> tuple[str, dict[NodeId, str]]:
+    """Decode a response to ``GET /v1/cluster``. Raises ValueError."""
+
+    document = orjson.loads(raw)
+    try:
+        cluster_id, members = document["cluster_id"], document["members"]
+        found: Mapping[NodeId, str] = {NodeId(each["node"]): each["peer_address"] for each in members}
+        FileOwner(cluster_id, NodeId("any"))
+        for node, address in found.items():
+            Address.parse(address, f"the address of {node}")
+    except (KeyError, TypeError, AttributeError, StartError) as error:
+        raise ValueError(f"the response is not from a raftkv node: {error!r}") from None
+    if not found:
+        raise ValueError("it knows no members; it may be waiting to be added itself")
+    return cluster_id, dict(found)

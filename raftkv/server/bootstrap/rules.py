@@ -1,0 +1,287 @@
+"""The rules by which founding members create a cluster. No I/O.
+
+The founders are the nodes in ``--cluster``. The first of them by id is the *creator*. When all founders have
+told it that they are empty, or restored from the same data, it draws the cluster's id and creates the first
+log entries: the members with their data directories, and the feature level. It also sets the first revision
+of restored data, which depends on its clock.
+
+Why the same data directories never form two clusters:
+
+- The creator has the first entries on its own disk before it sends them, and a directory belongs to one
+  cluster for ever.
+- A founder only accepts first entries that list its own directory. A creator that lost its disk has another
+  directory, and whoever accepted its first attempt isn't empty any more.
+
+A founder that comes late asks the same, and any member answers: with the first entries if its directory is
+listed and was never started in the cluster, else with why it is rejected.
+"""
+
+from __future__ import annotations
+
+from base64 import b64decode, b64encode
+from collections.abc import Mapping, Sequence
+from dataclasses import asdict, dataclass
+from typing import Any
+
+import orjson
+
+from raftkv.config import Config
+from raftkv.consensus.log import Log
+from raftkv.consensus.membership import (
+    MAX_CLUSTER_IDS,
+    check_address,
+    check_name,
+    decode_membership,
+    encode_membership,
+)
+from raftkv.consensus.types import EntryKind, Index, Membership, NodeId, Run
+from raftkv.kv.commands.commands import BatchId, encode_batch, encode_level
+from raftkv.kv.commands.features import FEATURE_LEVEL, OLDEST_LEVEL
+from raftkv.kv.store.row import MAX_REVISION
+from raftkv.storage.bootstrap import NewCluster
+from raftkv.storage.identity import NodeIdentity
+
+_MAX_TEXT = 2048
+
+
+@dataclass(frozen=True, slots=True)
+class Founder:
+    """A founding member that doesn't belong to a cluster yet, as it describes itself."""
+
+    node: NodeId
+    directory: str  # the random id of its data directory
+    address: str  # its peer address
+    founders: tuple[NodeId, ...]  # the ids in its --cluster, sorted
+    checksum: str  # of the data that it was restored from; "" if it is empty
+    level: int  # the highest feature level that it supports
+
+
+@dataclass(frozen=True, slots=True)
+class FounderRejected:
+    """The cluster exists already, and doesn't accept the founder as it is."""
+
+    cluster_id: str
+    reason: str
+    client_url: str  # of the member that answered
+    is_member: bool  # whether the founder's id belongs to a member that has joined
+
+
+Answer = Founder | NewCluster | FounderRejected
+
+
+# -- founders among themselves -----------------------------------------------------------------------------
+
+
+def own_founder(config: Config, identity: NodeIdentity) -> Founder:
+    """The description of this node for the other founders."""
+    data = identity.starting_data
+    return Founder(
+        node=config.node_id,
+        directory=identity.directory,
+        address=config.peer_address,
+        founders=tuple(sorted(config.cluster)),
+        checksum="" if data is None else data.checksum,
+        level=FEATURE_LEVEL,
+    )
+
+
+def creator_of(founder: Founder) -> NodeId:
+    return founder.founders[0]
+
+
+def missing(own: Founder, answers: Mapping[NodeId, Founder | str]) -> dict[NodeId, str]:
+    """For each founder that delays the creation, the reason. ``answers``: of the others, or why there is
+    none.
+    """
+    reasons: dict[NodeId, str] = {}
+    for node in own.founders:
+        answer = own if node == own.node else answers.get(node, "not asked yet")
+        if isinstance(answer, str):
+            reasons[node] = answer
+        elif answer.founders != own.founders:
+            theirs = ", ".join(answer.founders)
+            reasons[node] = f"its --cluster lists other members ({theirs}): use the same list on all nodes"
+        elif answer.checksum != own.checksum:
+            reasons[node] = (
+                "its restored data differs from this node's: restore the same backup, with the same options, "
+                "to empty directories of all members"
+            )
+    return reasons
+
+
+def make_beginning(
+    founders: Sequence[Founder], cluster_id: str, former_ids: Sequence[str], min_revision: int = 0
+) -> NewCluster:
+    """``founders``: all of them. ``former_ids``: of the clusters that their starting data comes from."""
+    addresses = {str(each.node): each.address for each in founders}
+    plain = Membership.of(*addresses, addresses=addresses)
+    membership = Membership(
+        plain.voters,
+        addresses=plain.addresses,
+        runs=tuple(sorted((each.node, Run(each.directory, 0, "")) for each in founders)),
+        cluster_ids=(cluster_id, *former_ids)[:MAX_CLUSTER_IDS],
+    )
+    entries = [(EntryKind.CONFIG, encode_membership(membership))]
+    level = min(each.level for each in founders)
+    if level > OLDEST_LEVEL:
+        # NB: a batch of the creator's directory before its first start: no other will be taken for it.
+        name = BatchId(min(founders, key=lambda each: each.node).directory, 0, 1, 1)
+        entries.append((EntryKind.BATCH, encode_batch(name, [encode_level(level)])))
+    return NewCluster(cluster_id, dict(plain.addresses), tuple(entries), min_revision)
+
+
+def lists(beginning: NewCluster, founder: Founder) -> bool:
+    """Whether ``founder`` may take ``beginning``: it names its directory, or leaves that to the members."""
+    if not beginning.entries:
+        return True
+    run = decode_membership(beginning.entries[0][1]).run(founder.node)
+    return run is not None and run.directory == founder.directory
+
+
+# -- a member, asked by a founder --------------------------------------------------------------------------
+
+
+def admission(
+    founder: Founder,
+    memberships: Sequence[Membership],
+    cluster_id: str,
+    *,
+    client_url: str,
+    has_started: bool,
+    log: Log,
+) -> NewCluster | FounderRejected | None:
+    """What a member answers. ``memberships``: those that may be the committed one, the latest last.
+    ``has_started``: whether it has met the founder's directory in this cluster.
+
+    None: the founder must ask again. It stops when it is rejected, so a membership that may still be undone
+    isn't enough for that.
+    """
+    membership = memberships[-1]
+    found = _obstacle(founder, membership, has_started=has_started)
+    if found is not None:
+        if any(_obstacle(founder, each, has_started=has_started) is None for each in memberships):
+            return None
+        reason, is_member = found
+        return FounderRejected(cluster_id, reason, client_url, is_member=is_member)
+    entries: tuple[tuple[EntryKind, bytes], ...] = ()
+    if not log.boundary.index and not founder.checksum:
+        first = log.slice(Index(1), _MAX_TEXT * 16)
+        entries = tuple((each.kind, each.data) for each in first if each.term == first[0].term)
+    return NewCluster(cluster_id, dict(membership.addresses), entries)
+
+
+def _obstacle(founder: Founder, membership: Membership, *, has_started: bool) -> tuple[str, bool] | None:
+    """Why a founder can't join, and whether its id is a member's."""
+    node, known = founder.node, membership.run(founder.node)
+    if node not in membership.members:
+        return f"{node} is not a member of it", False
+    if known is None:  # started with --cluster, it would wait for founders that don't answer any more
+        return f"{node} was added to it later", False
+    if known.directory != founder.directory:
+        return f"another data directory is registered for {node}", True
+    if known.number or has_started:
+        return f"{node} has started in it before, and its data directory is empty or an older copy now", True
+    return None
+
+
+def advice(rejected: FounderRejected, founder: Founder, former_ids: Sequence[str] = ()) -> str:
+    """What the operator of a rejected founder must do. ``former_ids``: the clusters its data comes from."""
+    node, url, address = founder.node, rejected.client_url, founder.address
+    if rejected.cluster_id in former_ids:
+        return (
+            f"This node was restored from a backup of cluster {rejected.cluster_id}, which is still running "
+            f"at {url} . Stop all nodes of that cluster, then start this node again. Nothing was changed"
+        )
+    text = f"Cluster {rejected.cluster_id} exists already, and {rejected.reason}. "
+    if rejected.is_member:
+        new = f"{node}-{founder.directory[:4]}"
+        text += (
+            f"If {node} has run before, start it with its former --data-dir. "
+            f"If the data of {node} is lost, replace the member: start this node with --id {new} and "
+            f"--join {url} instead of --cluster, and run: "
+            f"raftkv member replace {node} {new} {address} --endpoints {url}"
+        )
+    else:
+        text += (
+            f"To let it join, start this node with --join {url} instead of --cluster, and run: "
+            f"raftkv member add {node} {address} --endpoints {url}"
+        )
+    return f"{text} . To create a new cluster instead, stop that one and use empty data directories"
+
+
+# -- as bytes ----------------------------------------------------------------------------------------------
+
+
+_KINDS: dict[type, str] = {
+    Founder: "founder",
+    NewCluster: "beginning",
+    FounderRejected: "rejected",
+}  # never change
+
+
+def encode_answer(answer: Answer) -> bytes:
+    document: dict[str, Any] = {"kind": _KINDS[type(answer)], **asdict(answer)}
+    if isinstance(answer, NewCluster):
+        document["entries"] = [[int(kind), b64encode(data).decode()] for kind, data in answer.entries]
+        if not answer.min_revision:
+            del document["min_revision"]  # earlier releases reject it
+    return orjson.dumps(document)
+
+
+def decode_answer(data: bytes) -> Answer:
+    """Raises ValueError for what ``encode_answer`` doesn't write."""
+    document = orjson.loads(data)
+    try:
+        kind = document.pop("kind")
+        if kind == "founder":
+            return _founder(**document)
+        if kind == "rejected":
+            return _rejected(**document)
+        if kind == "beginning":
+            return _beginning(**document)
+    except (TypeError, KeyError, AttributeError) as error:
+        raise ValueError(f"this is not an answer from a raftkv node: {error!r}") from None
+    raise ValueError("this is not an answer from a raftkv node")
+
+
+def _founder(
+    *, node: str, directory: str, address: str, founders: list[str], checksum: str, level: int
+) -> Founder:
+    known = tuple(_name(each) for each in founders)
+    if type(level) is not int or not known or list(known) != sorted(set(known)) or node not in known:
+        raise ValueError("a founder names all founders, sorted, and its level")
+    text = _text(checksum)
+    return Founder(_name(node), _name(directory), _address(address), known, text, level)
+
+
+def _rejected(*, cluster_id: str, reason: str, client_url: str, is_member: bool) -> FounderRejected:
+    return FounderRejected(_name(cluster_id), _text(reason), _text(client_url), bool(is_member))
+
+
+def _beginning(
+    *, cluster_id: str, contacts: dict[str, str], entries: list[list[Any]], min_revision: int = 0
+) -> NewCluster:
+    if type(min_revision) is not int or not 0 <= min_revision <= MAX_REVISION:
+        raise ValueError("not a revision")
+    found = tuple((EntryKind(kind), b64decode(data, validate=True)) for kind, data in entries)
+    if found and found[0][0] is not EntryKind.CONFIG:
+        raise ValueError("a log begins with its members")
+    for kind, data in found:
+        if kind is EntryKind.CONFIG:
+            decode_membership(data)
+    known = {_name(node): _address(address) for node, address in contacts.items()}
+    return NewCluster(_name(cluster_id), known, found, min_revision)
+
+
+def _name(value: Any) -> NodeId:
+    return check_name(_text(value))
+
+
+def _address(value: Any) -> str:
+    return check_address(_text(value))
+
+
+def _text(value: Any) -> str:
+    if type(value) is not str or len(value) > _MAX_TEXT or not value.isprintable():
+        raise ValueError("not a single line of text")
+    return value

@@ -1,0 +1,159 @@
+"""What a node starts from: its disk, read and made safe to go on with, and the machine that its newest
+snapshot holds.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from raftkv import __version__
+from raftkv.base.logs import get_logger
+from raftkv.config import Config
+from raftkv.consensus.election import RaftElection
+from raftkv.consensus.log import Log
+from raftkv.consensus.membership import Configurations, decode_membership
+from raftkv.consensus.node import ConsensusNode
+from raftkv.consensus.paxos import PaxosElection
+from raftkv.consensus.types import (
+    NO_MEMBERS,
+    NO_SNAPSHOT,
+    HardState,
+    Limits,
+    Membership,
+    SnapshotMeta,
+)
+from raftkv.errors import StartError
+from raftkv.kv.machine.machine import KvMachine
+from raftkv.kv.machine.snapshot import UnknownVersion
+from raftkv.server.environment import Environment
+from raftkv.storage.files import Files
+from raftkv.storage.identity import NodeIdentity, replacement, started
+from raftkv.storage.segment import EXIT_DAMAGED, damaged, newer, segment_paths
+from raftkv.storage.snapshot_files import SnapshotFiles
+from raftkv.storage.start import OpenedStorage, open_storage
+from raftkv.storage.wal import Wal
+
+logger = get_logger(__name__)
+
+
+@dataclass(frozen=True, slots=True)
+class Start:
+    """The data that a node starts with."""
+
+    identity: NodeIdentity  # with this start
+    wal: Wal
+    incarnation: int
+    hard_state: HardState
+    log: Log  # no more than there is a use for
+    log_begins: SnapshotMeta  # on the disk: after this entry
+    machine: KvMachine
+    snapshots: SnapshotFiles
+    applied: SnapshotMeta  # what ``machine`` holds; NO_SNAPSHOT: it is empty
+    membership: Membership  # in force at ``applied``
+    snapshot_bytes: int  # the size of that snapshot's file; 0 for none
+
+
+def read(config: Config, files: Files, identity: NodeIdentity, machine: KvMachine | None = None) -> Start:
+    """Recover the data directory, which the caller has locked, into ``machine``, an empty one. Takes seconds
+    for a million keys, so don't block an event loop. Raises ``StartError``.
+    """
+    directory, owner = config.data_dir, identity.owner
+    if not segment_paths(directory, files.names(directory)):
+        raise StartError(
+            f"{directory}: the log is missing, and with it what {owner.node_id} has promised. "
+            f"{replacement(owner.node_id)}",
+            EXIT_DAMAGED,
+        )
+    opened = open_storage(
+        files, directory, owner.cluster_id, owner.node_id, segment_bytes=config.segment_bytes
+    )
+    for where in opened.set_aside:
+        logger.error("Snapshot is damaged: renamed it, using an older one", where=where)
+    machine = KvMachine() if machine is None else machine
+    machine.work_limit = config.work_limit
+    applied = opened.snapshot or NO_SNAPSHOT
+    membership, size_bytes = NO_MEMBERS, 0  # a log begins with who the members are
+    if opened.snapshot is not None:
+        membership, size_bytes = restore_machine(machine, opened.snapshots, opened.snapshot)
+    _report(config, opened, applied)
+    durable = opened.recovery.log
+    log = Log(durable.entries, durable.boundary)
+    begin = min(applied.index, log.tail_within(config.snapshot_margin_bytes))
+    if begin > log.boundary.index:
+        log.compact(begin)
+    registered = Configurations(membership, applied.index, durable.entries).current.run(owner.node_id)
+    # NB: until a new member has caught up, its log may have a former member with the same id.
+    number = registered.number if registered and registered.directory == identity.directory else 0
+    try:
+        identity = started(files, directory, identity, opened.wal.incarnation, number)
+    except StartError:
+        opened.wal.close()
+        raise
+    return Start(
+        identity=identity,
+        wal=opened.wal,
+        incarnation=opened.wal.incarnation,
+        hard_state=durable.hard_state,
+        log=log,
+        log_begins=durable.boundary,
+        machine=machine,
+        snapshots=opened.snapshots,
+        applied=applied,
+        membership=membership,
+        snapshot_bytes=size_bytes,
+    )
+
+
+def make_node(config: Config, begin: Start, environment: Environment, limits: Limits) -> ConsensusNode:
+    """The consensus node that continues from ``begin``."""
+    return ConsensusNode(
+        config.node_id,
+        begin.membership,
+        uniform=environment.random.uniform,
+        now_ms=environment.clock() * 1000,
+        hard_state=begin.hard_state,
+        log=begin.log,
+        applied=begin.applied.index,
+        timing=config.timing,
+        limits=limits,
+        election=PaxosElection if config.consensus == "paxos" else RaftElection,
+        directory=begin.identity.directory,
+    )
+
+
+def restore_machine(
+    machine: KvMachine, snapshots: SnapshotFiles, meta: SnapshotMeta
+) -> tuple[Membership, int]:
+    """Load the snapshot into ``machine``. Returns the membership at its end, and the file's size in bytes."""
+    restoring = machine.restorer()
+    with snapshots.open(meta) as reader:
+        offset = reader.offset
+        try:
+            membership = decode_membership(reader.extra)
+            for chunk in reader:
+                restoring.feed(chunk)
+                offset = reader.offset
+            restoring.finish()
+        except UnknownVersion as error:
+            raise newer(reader.path, offset, str(error)) from error
+        except ValueError as error:  # its checksums are right: it was written so
+            raise damaged(reader.path, offset, str(error)) from error
+        return membership, reader.offset
+
+
+def _report(config: Config, opened: OpenedStorage, applied: SnapshotMeta) -> None:
+    recovery = opened.recovery
+    logger.info(
+        "Data loaded",
+        version=__version__,
+        data_dir=str(config.data_dir),
+        snapshot_index=applied.index,
+        entries=sum(len(group.entries) for group in recovery.groups.values()),
+        log_bytes=recovery.total_bytes,
+    )
+    if recovery.torn_tail_bytes:
+        logger.warning(
+            "Removed an incomplete write from the end of the log: it was never acknowledged",
+            dropped_bytes=recovery.torn_tail_bytes,
+            where=recovery.torn_tail,
+        )

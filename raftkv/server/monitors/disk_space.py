@@ -1,0 +1,172 @@
+"""Watches the free disk space, and makes space when the disk is nearly full.
+
+- A node is short of space if less than ``min_free_disk`` would be left after the next snapshot. It then
+  avoids leadership, and keeps as little as possible: the newest snapshot, and the log after it.
+- Writes that need space are rejected only if no majority of the members has space, and none is being freed
+  (``database/database.py``). Everything else continues; it uses the rest, and the reserve.
+- Deletes free disk space with the next snapshot, so one is taken as soon as it is worthwhile. Without a
+  majority that has space, the leader also drops the history (``housekeeping.py``).
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Collection, Sequence
+from dataclasses import dataclass
+
+from raftkv.base.logs import get_logger
+from raftkv.consensus.types import NodeId
+from raftkv.errors import SnapshotFailed, StartError
+from raftkv.replica.interfaces import PeerView
+from raftkv.server.environment import NodeCore, Worker
+from raftkv.server.snapshots.snapshots import Snapshots
+from raftkv.storage.files import Space
+
+logger = get_logger(__name__)
+
+_FULL, _FREE = "disk_full", "disk_free_bytes"  # in a node's status report
+
+_SMALL_BYTES = 1 << 20  # the reserve is large enough for a snapshot of this size
+_FREEING_S = 5.0  # for this long after a node could free space, others may still be freeing theirs
+_RETRY_S = 5.0  # after a snapshot that didn't fit, if nothing was deleted since
+_MAX_MIN_FREE_BYTES = 1 << 30
+_MIN_FREE_SHARE = 20  # 1/20 of the disk
+# number of large values that may be in progress: each node always accepts one, and it is stored twice
+_LARGE = 8
+_ENOUGH = 1.25  # with this many times the needed space, a node is no longer short of it
+_WORTH_SHARE = 8  # a snapshot is taken early if it frees 1/8 of the size of the newest
+
+
+@dataclass(frozen=True, slots=True)
+class OwnSpace:
+    """The free space on this node's disk."""
+
+    free_bytes: float = float("inf")  # for clients' data; 0: the node is short of space
+    is_freeing: bool = False
+
+    @property
+    def is_short(self) -> bool:
+        return not self.free_bytes
+
+    def report(self) -> dict[str, int | bool]:
+        """The part of the node's status about disk space."""
+        if self.free_bytes == float("inf"):
+            return {}
+        return {_FREE: int(self.free_bytes), **({_FULL: True} if self.is_short else {})}
+
+
+def majority_free_bytes(
+    voters: Collection[NodeId], me: NodeId, own: OwnSpace, views: Sequence[PeerView]
+) -> float:
+    """The free space that a majority of ``voters`` has at least. ``own``: of ``me``; ``views``: of the
+    others.
+    """
+    frees = [own.free_bytes] if me in voters else []
+    for view in views:
+        if view.node in voters and view.connected:
+            frees.append((view.status or {}).get(_FREE, float("inf")))
+    frees.sort(reverse=True)
+    # NB: without a connected majority, disks aren't the problem: then only look at the connected members.
+    free_bytes = frees[min(len(frees), len(voters) // 2 + 1) - 1] if frees else float("inf")
+    # Reports are older than this node's own value, and disks usually fill up together.
+    return min(free_bytes, own.free_bytes or free_bytes)
+
+
+class DiskSpace:
+    """``on_measured`` is called with the free space several times a second."""
+
+    def __init__(
+        self, core: NodeCore, snapshots: Snapshots, worker: Worker, on_measured: Callable[[OwnSpace], None]
+    ) -> None:
+        self._disk = core.disk
+        self._store = core.machine.store
+        self._min_free_bytes = core.config.min_free_disk  # 0: the default
+        self._snapshots = snapshots
+        self._files = snapshots.files
+        self._worker = worker
+        self._on_measured = on_measured
+        self.is_short = False
+        self._too_large_bytes = float("inf")  # a snapshot of about this size didn't fit
+        self._retry_s = 0.0
+        self._freeing_until_s = 0.0
+        self._reserved_bytes = self._min_free_bytes
+
+    async def repeat(self, work: Callable[[], Awaitable[None]], interval_s: float) -> None:
+        """Repeat ``measure`` or ``make_room``, until cancelled."""
+        while True:
+            try:
+                await work()
+            except (StartError, SnapshotFailed) as error:
+                logger.warning("Can't free disk space, retrying", reason=str(error))
+            await asyncio.sleep(interval_s)
+
+    async def measure(self) -> None:
+        """Measure the free space. Raises ``StartError``."""
+        self._judge(await self._worker.do(self._files.space))
+
+    async def make_room(self) -> None:
+        """Free disk space if it is short, else create the reserve. Raises ``RaftkvError``."""
+        if self._snapshots.is_short_of_space:
+            await self._snapshots.keep_only_newest()
+        if self.is_short:
+            await self._take_smaller()
+        elif not self._snapshots.is_short_of_space:
+            await self._worker.do(self._files.reserve.hold)
+
+    @property
+    def _next_snapshot_bytes(self) -> int:
+        """The approximate size of a snapshot taken now."""
+        history = self._store.history
+        return self._store.size_bytes + (history.size_bytes if history is not None else 0)
+
+    def _judge(self, space: Space) -> None:
+        snapshots = self._snapshots
+        least_bytes = min(_MAX_MIN_FREE_BYTES, space.total_bytes // _MIN_FREE_SHARE)
+        large_bytes = min(_LARGE * snapshots.largest_entry_bytes, space.total_bytes // _LARGE)
+        min_free_bytes = self._reserved_bytes = (self._min_free_bytes or least_bytes) + large_bytes
+        needed = min_free_bytes + max(0, self._next_snapshot_bytes - snapshots.written_bytes)
+        snapshots.is_short_of_space = space.free_bytes < needed  # NB: the older snapshot goes before the next
+        next_bytes, room_bytes = self._next_snapshot_bytes, space.free_bytes + snapshots.older_bytes
+        snapshots.has_room = next_bytes < max(_SMALL_BYTES, room_bytes)
+        if not snapshots.is_taking:
+            needed = max(min_free_bytes, needed - snapshots.older_bytes)
+        is_short = self._disk.statistics().is_full or space.free_bytes < needed * (
+            _ENOUGH if self.is_short else 1
+        )
+        if is_short != self.is_short:
+            self.is_short = is_short
+            log = logger.warning if is_short else logger.info
+            log(
+                "The disk is nearly full" if is_short else "The disk has enough free space again",
+                free_bytes=space.free_bytes,
+                needed_bytes=needed,
+            )
+        now_s = asyncio.get_running_loop().time()
+        # Deleted data is freed when the history is dropped and the next snapshot is taken.
+        if self._freed_bytes(self._store.size_bytes) >= self._worth_bytes:
+            self._freeing_until_s = now_s + _FREEING_S
+        free_bytes = 0 if is_short else max(1, space.free_bytes - needed)
+        self._on_measured(OwnSpace(free_bytes, is_freeing=now_s < self._freeing_until_s))
+
+    def _freed_bytes(self, next_bytes: int) -> int:
+        """The space that a snapshot of ``next_bytes`` frees."""
+        return self._snapshots.newest.size_bytes + self._snapshots.grown_bytes - next_bytes
+
+    @property
+    def _worth_bytes(self) -> int:
+        """The space that a snapshot must free to be taken early."""
+        return max(self._snapshots.newest.size_bytes, self._reserved_bytes) // _WORTH_SHARE
+
+    async def _take_smaller(self) -> None:
+        """Take a snapshot if that frees enough space."""
+        next_bytes = self._next_snapshot_bytes
+        is_worth_it = self._freed_bytes(next_bytes) >= self._worth_bytes
+        now_s = asyncio.get_running_loop().time()
+        has_shrunk = next_bytes < self._too_large_bytes * (1 - 1 / _WORTH_SHARE)
+        if is_worth_it and self._snapshots.has_room and (has_shrunk or now_s >= self._retry_s):
+            self._too_large_bytes, self._retry_s = next_bytes, now_s + _RETRY_S
+            self._freeing_until_s = now_s + _FREEING_S
+            if next_bytes < _SMALL_BYTES:
+                await self._worker.do(self._files.reserve.release)
+            await self._snapshots.take()
+            self._too_large_bytes = float("inf")  # it did fit

@@ -1,0 +1,161 @@
+"""Stops this node if the other members no longer accept it.
+
+- If one peer rejects this node, the node continues and reports it: the peer may be wrong. Only if a majority
+  of the members rejects its data directory, the node stops (65).
+- A member that was down or cut off while it was removed learns it from a peer's later committed membership,
+  and stops like any removed node.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any
+
+from raftkv.base.logs import get_logger
+from raftkv.consensus.node import ConsensusNode
+from raftkv.consensus.quorum import majority
+from raftkv.consensus.roles import Leader
+from raftkv.consensus.types import NodeId, Run
+from raftkv.errors import StartError
+from raftkv.replica.interfaces import PeerView
+from raftkv.server.environment import NodeCore
+from raftkv.storage.identity import replacement
+from raftkv.storage.segment import EXIT_DAMAGED
+from raftkv.transport.hello import CloseCode
+
+logger = get_logger(__name__)
+
+_OMITTED_S = 3.0  # without a leader; if it had been added again, the leader would contact it
+
+
+def committed_members(node: ConsensusNode) -> dict[str, Any]:
+    """The part of the status report from which members that were down learn of removals and replacements.
+
+    NB: it only has the data directories of *voters*. A voter knows of its own addition, so it doesn't vote
+    for a node that lacks it. A learner that is still behind might, and its vote would count as that of the
+    previous voter with its id.
+    """
+    since, membership = node.committed_membership
+    directories = {
+        member: run.directory for member, run in membership.runs if member in membership.electorate
+    }
+    return {"members_index": since, "members": list(membership.members), "directories": directories}
+
+
+def replaced_members(node: ConsensusNode, peers: Sequence[PeerView]) -> dict[NodeId, Run]:
+    """The members that have another data directory in a later committed membership than in this node's.
+
+    Without this, a member that was down would reject them forever, and one of them may be the leader.
+    """
+    latest = _latest_report(peers)
+    directories = latest.get("directories")
+    if _members_index(latest) <= node.membership_since or not isinstance(directories, dict):
+        return {}
+    return {
+        member: Run(directories[member], 0, "")
+        for member, run in node.membership.runs
+        if type(directories.get(member)) is str and directories[member] != run.directory
+    }
+
+
+class RejectionMonitor:
+    def __init__(
+        self, core: NodeCore, on_rejected: Callable[[StartError], None], on_removed: Callable[[], None]
+    ) -> None:
+        """One of these may be called, once: a majority rejects this node, or it was removed while down."""
+        self._node = core.replica.node
+        self._network = core.network
+        self._on_rejected = on_rejected
+        self._on_removed = on_removed
+        self._acknowledged: dict[str, int] = {}  # by data directory
+        self._omitted_since_s: float | None = None
+        self._ended = False
+
+    def acknowledged(self, node: NodeId) -> int:
+        """The highest committed index that ``node`` has acknowledged to this process."""
+        self._note_acknowledgements()
+        run = self._node.membership.run(node)
+        return 0 if run is None else self._acknowledged.get(run.directory, 0)
+
+    @property
+    def rejected_by(self) -> dict[str, str]:
+        """For each peer that rejects this node, the reason."""
+        return {str(node): reason for node, (_, reason) in sorted(self._network.rejections().items())}
+
+    def check(self) -> None:
+        """Called several times a second."""
+        self._note_acknowledgements()
+        if not self._ended and (self._is_rejected() or self._is_omitted()):
+            self._ended = True
+
+    def _note_acknowledgements(self) -> None:
+        """Leader: record what followers have acknowledged and is committed, which they can't truncate."""
+        node = self._node
+        if not isinstance(node.role, Leader):
+            return
+        runs = dict(node.membership.runs)
+        for peer, progress in node.role.progress.items():
+            if peer in runs:
+                directory = runs[peer].directory
+                index = min(progress.match_index, node.commit_index)
+                self._acknowledged[directory] = max(self._acknowledged.get(directory, 0), index)
+
+    def _is_rejected(self) -> bool:
+        me, voters = self._node.node_id, self._node.membership.voters
+        reasons = {
+            node: reason
+            for node, (code, reason) in sorted(self._network.rejections().items())
+            if code is CloseCode.WRONG_DATA and node in voters
+        }
+        if not voters or len(reasons) < majority(len(voters)):
+            return False
+        text = f"a majority of the members rejects this node's data: {'; '.join(reasons.values())}"
+        then = replacement(me)
+        if any("another process" in reason for reason in reasons.values()):
+            then = (
+                f"If that process is running, it is the member: don't start this one again. Otherwise: {then}"
+            )
+        self._on_rejected(StartError(f"{text}. {then}", EXIT_DAMAGED))
+        return True
+
+    def _is_omitted(self) -> bool:
+        node = self._node
+        omitting = node.leader is None and _omits(_latest_report(self._network.views()), node)
+        now_s = asyncio.get_running_loop().time()
+        if not omitting:
+            self._omitted_since_s = None
+            return False
+        if self._omitted_since_s is None:
+            self._omitted_since_s = now_s
+        if now_s - self._omitted_since_s < _OMITTED_S:
+            return False
+        logger.warning("This node was removed from the cluster earlier, stopping")
+        self._on_removed()
+        return True
+
+
+def _latest_report(peers: Sequence[PeerView]) -> Mapping[str, Any]:
+    """The report with the latest membership. A peer that is behind may not know of later additions."""
+    reports = [peer.status for peer in peers if peer.connected and peer.status]
+    return max(reports, key=_members_index, default={})
+
+
+def _members_index(status: Mapping[str, Any]) -> int:
+    index = status.get("members_index")
+    return index if type(index) is int else -1
+
+
+def _omits(status: Mapping[str, Any], node: ConsensusNode) -> bool:
+    """Whether a peer's report has a committed membership without this node, from after its addition.
+
+    NB: the end of this node's log doesn't matter. It may have the removal without knowing that it is
+    committed, or changes that never will be.
+    """
+    members, added_at = status.get("members"), node.added_at
+    return (
+        added_at is not None
+        and _members_index(status) > added_at
+        and isinstance(members, list)
+        and node.node_id not in members
+    )

@@ -1,0 +1,30 @@
+"""Warns if other machines can use a node that isn't protected."""
+
+from __future__ import annotations
+
+from raftkv.base.logs import get_logger
+from raftkv.config import Config
+
+logger = get_logger(__name__)
+
+
+def warn_if_exposed(config: Config, *, requires_credentials: bool) -> None:
+    """``requires_credentials``: of clients."""
+    requires_credentials = requires_credentials or config.client_cert_auth
+    is_local = config.listen.is_loopback and config.peer_listen.is_loopback
+    if is_local or config.insecure or (config.has_tls and requires_credentials):
+        return
+    if config.has_tls:
+        risk = "NO CREDENTIALS REQUIRED: every client that can connect"
+    elif requires_credentials:
+        risk = "NOT ENCRYPTED: everyone on the network"
+    else:
+        risk = "NOT ENCRYPTED, AND NO CREDENTIALS REQUIRED: everyone on the network"
+    missing = [] if config.has_tls else ["--tls-cert, --tls-key and --tls-ca"]
+    if not requires_credentials:
+        missing.append("--root-token-file or --client-cert-auth" if config.has_tls else "--root-token-file")
+    logger.warning(
+        f"{risk} can read and change all data. Set {', and '.join(missing)}, or --insecure to accept this",
+        listen=str(config.listen),
+        peer_listen=str(config.peer_listen),
+    )

@@ -1,0 +1,135 @@
+"""Periodic commands of the leader: raise the feature level when all members support the next one, advance the
+time so that leases expire, and compact the history. Every node also frees the memory of compacted history.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterable, Sequence
+from typing import Any
+
+from raftkv import __version__
+from raftkv.base.logs import get_logger
+from raftkv.consensus.types import NodeId
+from raftkv.errors import RaftkvError, UpgradeUnfinished
+from raftkv.kv.commands.commands import encode_compact, encode_level, encode_tick
+from raftkv.kv.commands.features import FEATURE_LEVEL, FEATURES, OLDEST_LEVEL
+from raftkv.kv.machine.machine import KvMachine
+from raftkv.replica.interfaces import PeerView
+from raftkv.server.environment import NodeCore
+from raftkv.transport.wire.frames import PROTOCOL_VERSION
+
+logger = get_logger(__name__)
+
+_TIMEOUT_S = 5.0
+_MAX_TIME_LOST_MS = 10_000
+_RESTART_S = 30.0  # members that are down for less count as restarting
+
+
+class Housekeeping:
+    def __init__(self, core: NodeCore) -> None:
+        self._core = core
+        self._node = core.replica.node
+        self._machine = core.machine
+        self._level = core.machine.level
+        self._drops_history = False  # because the disks are full
+        self._short_since_s: float | None = None
+        self._level_raised = asyncio.Event()  # set, and replaced by a new one, each time the level is raised
+
+    def after_turn(self) -> None:
+        """Called when the result of a turn is applied."""
+        if self._machine.level != self._level:
+            self._level = self._machine.level
+            logger.info("Enabled the features that all members support", feature_level=self._level)
+            self._level_raised.set()
+            self._level_raised = asyncio.Event()
+
+    def note_disk_space(self, *, is_short: bool) -> None:
+        """``is_short``: no majority of the members has disk space for writes. Then drop the history. If
+        members are disconnected, only do so after a while: the restart of one member, while the disk of
+        another is full, must not cost the history.
+        """
+        now_s = asyncio.get_running_loop().time()
+        if not is_short:
+            self._short_since_s = None
+        elif self._short_since_s is None:
+            self._short_since_s = now_s
+        since_s, voters = self._short_since_s, self._node.membership.voters
+        is_away = any(not view.connected for view in self._core.network.views() if view.node in voters)
+        self._drops_history = since_s is not None and (not is_away or now_s - since_s >= _RESTART_S)
+
+    async def require(self, feature: str, deadline: float) -> None:
+        """Wait until all members support ``feature``: usually not at all. Raises ``UpgradeUnfinished``."""
+        if self._machine.level >= FEATURES[feature]:
+            return  # the usual case, without the cost of a timeout
+        try:
+            async with asyncio.timeout_at(deadline):
+                while self._machine.level < FEATURES[feature]:
+                    await self._level_raised.wait()
+        except TimeoutError:
+            raise UpgradeUnfinished(
+                f"{feature} is not available yet: not all members are known to support it. Start the members "
+                "that are down, and upgrade the old ones",
+                retry_after_ms=1000,
+            ) from None
+
+    async def run(self, interval_s: float) -> None:
+        """Run until cancelled."""
+        machine, loop = self._machine, asyncio.get_running_loop()
+        while True:
+            await asyncio.sleep(interval_s)
+            if machine.store.history is not None:
+                machine.store.history.free_some()  # each entry does, too, but there may be none
+            try:
+                while (command := self._next_command()) is not None:
+                    await self._core.driver.propose(command, loop.time() + _TIMEOUT_S)
+                    if machine.due_ms > machine.time_ms:
+                        break  # else one command wasn't enough for all expired leases
+            except RaftkvError as error:
+                logger.debug("Periodic command not committed, retrying", reason=str(error))
+
+    def _next_command(self) -> bytes | None:
+        """The next command to propose, if this node is the leader and there is one."""
+        node, machine = self._node, self._machine
+        now_ms = node.cluster_time_ms
+        if now_ms is None:
+            return None
+        if machine.level < FEATURE_LEVEL:
+            others = [each for each in node.membership.members if each != node.node_id]
+            level = common_level(others, self._core.network.views())
+            if level > machine.level:
+                return encode_level(level)
+        if _tick_due_ms(machine) <= now_ms:
+            return encode_tick()
+        history = machine.store.history
+        if history is None:
+            return None
+        if self._drops_history:
+            return encode_compact(machine.store.revision) if len(history) else None
+        config, imported = self._core.config, machine.etcd.last_import
+        if imported.is_running or (imported.id and now_ms < imported.time_ms + config.history_ms):
+            return None  # the whole history is needed to compare the copy with etcd
+        upto = history.compactable(config.history_changes, now_ms - config.history_ms)
+        return encode_compact(upto) if upto > history.compacted else None
+
+
+def _tick_due_ms(machine: KvMachine) -> float:
+    """The cluster time at which the log needs an entry just to record the time; inf: there are no leases.
+
+    If all nodes fail, the time since the last entry is lost (``consensus/clock.py``), and leases live longer
+    by it. So the time is written at least every 10 s, and after a quarter of the time to the next expiry.
+    """
+    left_ms = machine.due_ms - machine.time_ms
+    return machine.time_ms + min(left_ms / 4, _MAX_TIME_LOST_MS) if left_ms < float("inf") else left_ms
+
+
+def own_report() -> dict[str, Any]:
+    """The part of the status report about what this node supports."""
+    return {"version": __version__, "protocol": PROTOCOL_VERSION, "supported_level": FEATURE_LEVEL}
+
+
+def common_level(others: Iterable[NodeId], peers: Sequence[PeerView]) -> int:
+    """The highest feature level that this node and ``others``, the other members, all support."""
+    reports = {peer.node: peer.status or {} for peer in peers}
+    levels = [reports.get(node, {}).get("supported_level") for node in others]
+    return min([FEATURE_LEVEL, *(level if type(level) is int else OLDEST_LEVEL for level in levels)])

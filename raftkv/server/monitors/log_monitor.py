@@ -1,0 +1,59 @@
+"""Notices that the log is stuck: there is a leader with entries, but none is committed and applied.
+
+Heartbeats and reads still succeed then, so nothing else tells that all writes time out. The leader finds it
+out, and tells the others in its status reports: they may not even have the entries.
+
+A busy cluster isn't stuck, however far it is behind: any progress counts.
+"""
+
+from __future__ import annotations
+
+from raftkv.base.logs import get_logger
+from raftkv.server.environment import NodeCore
+
+logger = get_logger(__name__)
+
+_MIN_STUCK_S = 5.0
+_STUCK_TIMEOUTS = 2  # election timeouts: within one, another leader may solve the problem
+_STUCK = "log_stuck"  # in a node's status report
+
+
+class LogMonitor:
+    def __init__(self, core: NodeCore) -> None:
+        self._replica = core.replica
+        self._node = core.replica.node
+        self._network = core.network
+        self._limit_s = max(_MIN_STUCK_S, _STUCK_TIMEOUTS * self._node.timing.election_timeout_max_ms / 1000)
+        self._applied = core.replica.last_applied  # at the last check
+        self._waited_s = 0.0  # for the entry after it, as the leader
+
+    @property
+    def is_stuck(self) -> bool:
+        """As far as this node knows. Without a leader it isn't: there is no quorum."""
+        leader = self._node.leader
+        if leader == self._node.node_id:
+            return self._waited_s >= self._limit_s and self._replica.last_applied == self._applied
+        reports = (view.status or {} for view in self._network.views() if view.node == leader)
+        return any(
+            report.get(_STUCK) is True and report.get("term") == self._node.current_term for report in reports
+        )
+
+    def report(self) -> dict[str, bool]:
+        """The part of the node's status about this."""
+        return {_STUCK: self.is_stuck}
+
+    def check(self, interval_s: float) -> None:
+        """Call this every ``interval_s``. NB: it reads no clock, so a pause of this process doesn't count."""
+        node, applied = self._node, self._replica.last_applied
+        was_stuck = self._waited_s >= self._limit_s
+        waits = node.leader == node.node_id and self._applied == applied < node.log.last_index
+        self._applied, self._waited_s = applied, self._waited_s + interval_s if waits else 0.0
+        if self._waited_s >= self._limit_s and not was_stuck:
+            logger.error(
+                "The log is stuck, so all writes time out: check the disks of the members, and their links",
+                applied_index=applied,
+                commit_index=node.commit_index,
+                last_index=node.log.last_index,
+            )
+        elif was_stuck and not waits:
+            logger.info("The log is no longer stuck", applied_index=applied)

@@ -1,0 +1,228 @@
+"""Follows the membership: connects to the members, registers this node's start, and stops the node when it is
+removed.
+
+- Connections follow the membership in force, committed or not, as consensus messages do.
+- Only voters check that peers have the data directories in the membership. The log of a new member begins
+  with old memberships, and its leader may have been replaced since.
+- A node registers each start in the log: its address, and which start it is. It votes and serves meanwhile.
+- A node that has applied its removal rejects requests, and stops soon after. NB: not immediately. While it
+  catches up, it may apply an old removal, and later its return.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Mapping
+from typing import Any
+
+from raftkv.base.logs import get_logger
+from raftkv.consensus.membership import decode_membership
+from raftkv.consensus.node import ConsensusNode
+from raftkv.consensus.ready import Ready
+from raftkv.consensus.roles import Leader
+from raftkv.consensus.types import EntryKind, Index, Membership, NodeId, RegisterRun, Run
+from raftkv.errors import RaftkvError
+from raftkv.replica.interfaces import PeerView
+from raftkv.server.environment import NodeCore
+from raftkv.server.monitors.eviction import replaced_members
+from raftkv.transport.hello import CloseCode
+
+logger = get_logger(__name__)
+
+_REMOVED_S = 1.0  # if nothing is applied for this long, it isn't catching up
+_REGISTER_TIMEOUT_S = 5.0
+_REGISTER_PAUSE_S = 1.0
+_HEALTHY_MS = 2_000.0  # the maximum age of a status report; they are sent four times a second
+
+
+class MemberTracker:
+    def __init__(self, core: NodeCore, on_removed: Callable[[], None]) -> None:
+        """``on_removed`` is called once, when this node was removed and must stop."""
+        self._core = core
+        self._node = core.replica.node
+        self._driver = core.driver
+        self._network = core.network
+        self._peer_address = core.config.peer_address  # "" if it isn't known
+        self._on_removed = on_removed
+        self._was_member = _ever_member(self._node)
+        self._removed_at: tuple[Index, float] | None = None  # (last applied index, since when)
+        self._replaced: dict[NodeId, Run] = {}  # see ``replaced_members``
+        self._ended = False
+        self._registering: asyncio.Task[None] | None = None
+        self._logged_roles: dict[str, list[NodeId]] = {}
+        self._failure = ""  # of the last attempt to register
+        self._has_warned = False  # that this node's id belongs to a member with another data directory
+
+    @property
+    def is_member(self) -> bool:
+        return self._node.node_id in self._node.membership.members
+
+    def start(self) -> None:
+        self._link()
+        if not self.is_member and not self._was_member:
+            me = self._node.node_id
+            logger.info(
+                "Waiting to be added to the cluster", run=f"raftkv member add {me} {self._peer_address}"
+            )
+
+    async def stop(self) -> None:
+        if self._registering is not None:
+            self._registering.cancel()
+            await asyncio.gather(self._registering, return_exceptions=True)
+
+    def after_turn(self, ready: Ready) -> None:
+        """Called when the result of a turn is applied."""
+        membership = ready.membership
+        if membership is None:
+            return
+        self._was_member = self._was_member or self.is_member
+        roles = {"voters": list(membership.voters), "learners": [each.node for each in membership.learners]}
+        if membership.outgoing:
+            roles["outgoing_voters"] = list(membership.outgoing)
+        if roles != self._logged_roles:  # else only an address or a start was registered
+            self._logged_roles = roles
+            logger.info("Members of the cluster", **roles, index=self._node.membership_since)
+        self._link()
+        if self._removed_at is not None:  # it may be a member again
+            self._maybe_end()
+
+    def check(self) -> None:
+        """Called several times a second."""
+        replaced = replaced_members(self._node, self._network.views())
+        if replaced != self._replaced:
+            self._replaced = replaced
+            self._link()
+        self._maybe_end()
+        self._maybe_register()
+        self._maybe_warn()
+
+    def _link(self) -> None:
+        membership = self._node.membership
+        # A node without a membership only knows the addresses that it received when it joined.
+        listed = dict(membership.addresses if membership.members else self._core.identity.contacts)
+        own_address = listed.pop(self._node.node_id, "")
+        runs = dict(membership.runs) | self._replaced if self._node.may_stand else {}
+        self._network.set_peers(listed, own_address, runs)
+
+    def _maybe_end(self) -> None:
+        node, applied = self._node, self._core.replica.last_applied
+        is_removed = self._was_member and not self.is_member and applied >= node.membership_since
+        if not is_removed or self._ended:
+            if self._removed_at is not None and not self._ended:
+                self._removed_at = None
+                self._driver.refuse(None)
+            return
+        now_s = asyncio.get_running_loop().time()
+        if self._removed_at is None or self._removed_at[0] != applied:
+            # The leader ignores this node's messages now.
+            self._driver.refuse("this node was removed from the cluster; use another one")
+            self._removed_at = (applied, now_s)
+        elif now_s - self._removed_at[1] >= _REMOVED_S:
+            self._ended = True
+            logger.warning(
+                "This node was removed from the cluster, stopping",
+                to_return="start it with --join and an empty data directory, and add it",
+                members=list(node.membership.members),
+                index=node.membership_since,
+            )
+            self._on_removed()
+
+    def _maybe_register(self) -> None:
+        """Register this node's address and start, unless the log has them already."""
+        node, run = self._node, self._core.identity.run
+        membership = node.membership
+        listed = membership.address(node.node_id)
+        address = self._peer_address or listed
+        if listed is None or address is None or (listed, membership.run(node.node_id)) == (address, run):
+            return
+        if node.leader is not None and (self._registering is None or self._registering.done()):
+            self._registering = asyncio.create_task(self._register(RegisterRun(node.node_id, address, run)))
+
+    def _maybe_warn(self) -> None:
+        """Log once that the members reject this node because its id belongs to another one."""
+        if self._has_warned or self._was_member or self.is_member:
+            return
+        if any(code is CloseCode.WRONG_DATA for code, _ in self._network.rejections().values()):
+            me, self._has_warned = self._node.node_id, True
+            logger.error(
+                "The members reject this node: its id belongs to a member with another data directory",
+                run=f"raftkv member remove {me}; raftkv member add {me} {self._peer_address}",
+            )
+
+    async def _register(self, change: RegisterRun) -> None:
+        deadline = asyncio.get_running_loop().time() + _REGISTER_TIMEOUT_S
+        try:
+            await self._driver.change_members(change, force=False, deadline=deadline)
+        except RaftkvError as error:
+            if str(error) != self._failure:
+                self._failure = str(error)
+                logger.warning("Connecting to the cluster failed, retrying", reason=str(error))
+            await asyncio.sleep(_REGISTER_PAUSE_S)
+        else:
+            self._failure = ""
+            logger.info("Connected to the cluster", peer_address=change.address)
+
+    # -- status --------------------------------------------------------------------------------------------
+
+    def view(self, own: Mapping[str, Any], peers: list[PeerView]) -> dict[str, Any]:
+        """All members as this node sees them, as JSON types. ``own``: this node's status report."""
+        node = self._node
+        membership = node.membership
+        known = {peer.node: peer for peer in peers}
+        progress = node.role.progress if isinstance(node.role, Leader) else {}
+        now_ms = asyncio.get_running_loop().time() * 1000
+        rows = []
+        for member in membership.members:
+            peer = known.get(member)
+            is_self = member == node.node_id
+            report = own if is_self else (peer.status if peer is not None and peer.status else {})
+            # NB: a new leader's match_index is 0 until the member has replied.
+            match = (member in progress and progress[member].match_index) or report.get("last_index")
+            match = match if type(match) is int else None
+            is_heard = peer is not None and peer.connected and (peer.status_age_ms or 0.0) <= _HEALTHY_MS
+            if member in progress:  # use the leader's criterion for membership changes
+                silent_ms = now_ms - progress[member].last_contact_ms
+                is_heard = progress[member].answered and silent_ms <= node.timing.election_timeout_min_ms
+            rows.append(
+                {
+                    "id": member,
+                    "address": membership.address(member) or (peer.address if peer else self._peer_address),
+                    "role": _role(membership, member, node.leader),
+                    "match_index": match,
+                    "lag": None if match is None else max(0, node.commit_index - match),
+                    "healthy": is_self or is_heard,
+                    **_promotion(membership, member),
+                    **({"rejected": peer.rejected} if peer is not None and peer.rejected else {}),
+                }
+            )
+        return {
+            "members": rows,
+            "leader": node.leader,
+            "joint": membership.is_joint,
+            "index": node.membership_since,
+            "committed": node.membership_since <= node.commit_index,
+        }
+
+
+def _ever_member(node: ConsensusNode) -> bool:
+    """Whether this node was a member in any membership of its log or snapshot."""
+    me = node.node_id
+    if any(me in membership.members for membership in node.possible_memberships):
+        return True
+    log = node.log
+    entries = log.slice(Index(log.boundary.index + 1), 1 << 62)
+    changes = (entry for entry in entries if entry.kind is EntryKind.CONFIG)
+    return any(me in decode_membership(entry.data).members for entry in changes)
+
+
+def _role(membership: Membership, member: NodeId, leader: NodeId | None) -> str:
+    if member == leader:
+        return "leader"
+    if membership.learner(member) is not None:
+        return "learner"
+    return "voter" if member in membership.voters else "leaving"
+
+
+def _promotion(membership: Membership, member: NodeId) -> dict[str, Any]:
+    learner = membership.learner(member)
+    return {} if learner is None else {"promote": learner.promote, "replaces": learner.replaces}

@@ -1,0 +1,128 @@
+"""Compares the checksums of the members' state machines: the same log must lead to the same state.
+
+Checksums come with the status reports, and can only be compared at the same revision. Busy nodes hardly ever
+report the same one; so each report also has the checksum of the last *mark*, which all nodes set at the same
+revisions (``kv/store/history.py``). If a majority agrees on another checksum than this node's, this node
+stops. Otherwise the difference is only reported.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable, Collection, Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any
+
+from raftkv.base.logs import get_logger
+from raftkv.consensus.quorum import majority
+from raftkv.consensus.types import NodeId
+from raftkv.errors import StartError
+from raftkv.replica.interfaces import PeerView
+from raftkv.server.environment import NodeCore
+
+logger = get_logger(__name__)
+
+EXIT_DIVERGED = 76  # sysexits EX_PROTOCOL: this node's data differs from the cluster's
+_KEPT = 64  # checksums, for each node
+
+Points = dict[int, int]
+"""revision -> checksum, in order of arrival"""
+
+
+@dataclass(frozen=True, slots=True)
+class Difference:
+    """Members that have another checksum than this node at ``revision``."""
+
+    revision: int
+    members: tuple[NodeId, ...]
+    against: int  # the largest number of members that agree on another checksum
+    agree: int  # the number of members with this node's checksum, including this node
+
+
+def difference(
+    own: Points, others: Mapping[NodeId, Points], members: Collection[NodeId]
+) -> Difference | None:
+    """The revision at which most ``members`` disagree with this node; None if there is no difference."""
+    found: Difference | None = None
+    for revision, checksum in own.items():
+        heard = {node: points.get(revision) for node, points in others.items() if node in members}
+        against = sorted(node for node, its in heard.items() if its not in {None, checksum})
+        if against:
+            most = max(Counter(heard[node] for node in against).values())
+            agree = 1 + sum(its == checksum for its in heard.values())
+            if found is None or found.against < most:
+                found = Difference(revision, tuple(against), most, agree)
+    return found
+
+
+class StateComparison:
+    """``alarm`` is the difference that was found, or None. It stays while the nodes it names are members."""
+
+    def __init__(self, core: NodeCore, on_diverged: Callable[[StartError], None]) -> None:
+        self._node = core.replica.node
+        self._machine = core.machine
+        self._on_diverged = on_diverged
+        self._points: dict[NodeId, Points] = {}
+        self._named: tuple[NodeId, ...] = ()  # in the alarm
+        self._is_proven = False  # that this node's data is wrong
+        self.alarm: str | None = None
+
+    def report(self) -> dict[str, Any]:
+        """The part of the status report about the state machine's checksum."""
+        history = self._machine.store.history
+        return {
+            "revision": self._machine.store.revision,
+            "checksum": self._machine.checksum,
+            "mark": None if history is None or history.mark is None else list(history.mark),
+        }
+
+    def compare(self, peers: Sequence[PeerView]) -> None:
+        """Compare the latest reports with each other and with earlier ones."""
+        me, members = self._node.node_id, frozenset(self._node.membership.members)
+        self._note(me, self.report())
+        for peer in peers:
+            self._note(peer.node, peer.status or {})
+        others = {node: points for node, points in self._points.items() if node in members and node != me}
+        self._points = {me: self._points[me], **others}
+        if not members.issuperset(self._named):
+            self.alarm, self._named = None, ()
+        found = difference(self._points[me], others, members)
+        if found is not None:
+            self._differ(found, majority(len(members)))
+
+    def _differ(self, found: Difference, needed: int) -> None:
+        me, who = self._node.node_id, ", ".join(found.members)
+        what = f"the data of {me} and {who} differs at revision {found.revision}"
+        if found.against >= needed:
+            if self._is_proven:
+                self._on_diverged(
+                    StartError(
+                        f"{what}, and a majority of the members agrees that {me} is wrong. Keep a copy of "
+                        "its data directory, report this problem, and replace the node: "
+                        f"raftkv member replace {me} NEW_ID HOST:PORT",
+                        EXIT_DIVERGED,
+                    )
+                )
+            self._is_proven = True  # NB: stop at the next report, so that the others receive this one
+            verdict = f"a majority agrees that {me} is wrong"
+        elif found.agree >= needed:
+            verdict = f"a majority agrees that {me} is right"
+        else:
+            verdict = "no majority agrees on either"
+        if self.alarm is None:
+            self.alarm, self._named = f"{what}; {verdict}", found.members
+            logger.error("This node's data differs from another member's", alarm=self.alarm)
+
+    def _note(self, node: NodeId, report: Mapping[str, Any]) -> None:
+        """NB: a peer's report may contain any JSON."""
+        points = self._points.setdefault(node, {})
+        mark = report.get("mark")
+        said = [[report.get("revision"), report.get("checksum")], mark if isinstance(mark, list) else []]
+        for point in said:
+            match point:
+                case [revision, checksum] if type(revision) is int and type(checksum) is int:
+                    points[revision] = checksum
+                case _:
+                    pass
+        while len(points) > _KEPT:
+            del points[next(iter(points))]

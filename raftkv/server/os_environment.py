@@ -1,0 +1,184 @@
+"""The environment of a real node: threads, sockets, the system's clock, and the REST API on a port."""
+
+from __future__ import annotations
+
+import asyncio
+import resource
+import sys
+import time
+from collections.abc import Callable
+from contextlib import suppress
+from random import Random
+
+from raftkv.api import ApiLimits, AuditLog, RestServer
+from raftkv.base.logs import get_logger
+from raftkv.config import Address, Config
+from raftkv.database import Database
+from raftkv.errors import StartError
+from raftkv.server.other_groups import HttpGroups
+from raftkv.server.secrets import Secrets
+from raftkv.server.worker import ThreadWorker
+from raftkv.storage.datadir import Reserve
+from raftkv.storage.disk import Disk, OsFiles
+from raftkv.storage.segment import EXIT_UNUSABLE
+from raftkv.storage.wal import Wal
+from raftkv.transport.acceptor import TcpAcceptor
+from raftkv.transport.events import PeerEvents
+from raftkv.transport.network import PeerNetwork
+from raftkv.transport.tls.listener import MAX_HANDSHAKES
+from raftkv.transport.tls.reloading import Certificates
+from raftkv.transport.wire.reports import Hello
+
+logger = get_logger(__name__)
+
+_GOODBYE_S = 1.0  # for connections to end by themselves
+
+
+class RealEnvironment:
+    """``server.environment.Environment``."""
+
+    def __init__(self, config: Config, secrets: Secrets) -> None:
+        self._config = config
+        self.secrets = secrets
+        self.random = Random()  # noqa: S311 - for timeouts; ids come from the operating system
+        self.clock = time.monotonic
+
+    def disk(
+        self, wal: Wal, on_failure: Callable[[BaseException], None], on_fsync: Callable[[float], None]
+    ) -> Disk:
+        post = asyncio.get_running_loop().call_soon_threadsafe
+        reserve = Reserve(OsFiles(), self._config.data_dir)
+        return Disk(
+            wal,
+            post,
+            on_failure,
+            on_fsync=on_fsync,
+            slow_fsync_ms=self._config.slow_fsync_ms,
+            on_slow_fsync=lambda ms: logger.warning("Slow fsync: writes are delayed", fsync_ms=round(ms, 1)),
+            release_reserve=reserve.release,
+        )
+
+    def peers(self, own: Hello, events: PeerEvents) -> PeerNetwork:
+        config = self._config
+        return PeerNetwork(
+            own,
+            events,
+            listen=(config.peer_listen.host, config.peer_listen.port),
+            hints={peer: str(address) for peer, address in config.cluster.items()},
+            rng=self.random,
+            certificates=self.secrets.certificates,
+        )
+
+    def worker(self, name: str) -> ThreadWorker:
+        return ThreadWorker(name)
+
+    def other_groups(self) -> HttpGroups:
+        config, certificates = self._config, self.secrets.certificates
+        tls = None if certificates is None else lambda: certificates.current.outgoing
+        most = max_forwarded(config.max_connections, has_tls=config.has_tls)
+        return HttpGroups(tls, self.secrets.root_tokens, most)
+
+    def front_end(self, database: Database) -> RestFrontEnd:
+        return RestFrontEnd(self._config, database, self.secrets.certificates)
+
+
+def client_acceptor(
+    protocol: Callable[[], asyncio.BaseProtocol],
+    certificates: Certificates | None,
+    on_shortage: Callable[[], object] = lambda: None,
+) -> TcpAcceptor:
+    """Accepts clients, with TLS if there are ``certificates``."""
+    tls = None if certificates is None else lambda: certificates.current.clients
+    return TcpAcceptor(protocol, on_shortage, tls=tls)
+
+
+async def listen(acceptor: TcpAcceptor, address: Address) -> None:
+    """Accept clients at ``address``. Raises ``StartError`` (73) if the port can't be used."""
+    try:
+        await acceptor.open(address.host, address.port)
+    except OSError as error:
+        reason = error.strerror or str(error)
+        detail = f"cannot listen for clients on {address}: {reason}. Choose another address with --listen"
+        raise StartError(detail, EXIT_UNUSABLE) from None
+
+
+class RestFrontEnd:
+    """``server.environment.FrontEnd``."""
+
+    def __init__(self, config: Config, database: Database, certificates: Certificates | None) -> None:
+        self._listen = config.listen
+        self._audit = None if config.audit_log is None else AuditLog(config.audit_log, config.node_id)
+        self._api = RestServer(database, limits_of(config), self._audit)
+        self._acceptor = client_acceptor(self._api, certificates, self._api.clients.make_room)
+
+    async def open(self) -> None:
+        try:
+            if self._audit is not None:
+                self._audit.check()
+        except OSError as error:
+            raise StartError(f"cannot write the audit log: {error}", EXIT_UNUSABLE) from None
+        await listen(self._acceptor, self._listen)
+
+    async def close(self) -> None:
+        await self._acceptor.close()
+
+    async def drain(self, within_s: float) -> None:
+        await self._api.drain(within_s)
+
+    async def shutdown(self) -> None:
+        await self._api.close(_GOODBYE_S)
+        if self._audit is not None:
+            await self._audit.close()
+
+
+def limits_of(config: Config) -> ApiLimits:
+    return ApiLimits(
+        max_key_bytes=config.max_key_bytes,
+        max_value_bytes=config.max_value_bytes,
+        max_request_bytes=config.max_request_bytes,
+        work_budget=config.work_limit,
+        request_timeout_ms=config.request_timeout_ms,
+        max_request_timeout_ms=config.max_request_timeout_ms,
+        max_watches=config.max_watches,
+        max_connections=max_connections(config.max_connections, has_tls=config.has_tls),
+        keep_alive_s=config.keep_alive_s,
+        max_buffer_bytes=config.max_buffer_bytes,
+        allow_host=config.known_hosts,
+        allow_origin=config.allow_origin,
+        client_cert_auth=config.client_cert_auth,
+    )
+
+
+# File descriptors that clients can't use up. Without a free one, a node can't create its next log file or
+# connect to a peer, and stops.
+RESERVED = 256
+_MIN_FORWARDED = 64  # of these: for connections to other groups
+_HANDSHAKES = 2 * MAX_HANDSHAKES  # at both ports
+_MOST_CONNECTIONS = 30_000  # by default: each takes memory, too
+
+
+def raise_limit() -> None:
+    """Raise this process's limit of open files as far as the system allows."""
+    _, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+    with suppress(ValueError, OSError):  # macOS accepts less than it reports
+        resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))
+
+
+def max_connections(wanted: int, *, has_tls: bool = False) -> int:
+    """The maximum number of client connections: ``wanted`` (0: the default), within this process's limit."""
+    room = _unreserved(has_tls=has_tls)
+    return min(wanted, room) if wanted else min(_MOST_CONNECTIONS, room * 3 // 4)  # see ``max_forwarded``
+
+
+def max_forwarded(wanted: int, *, has_tls: bool = False) -> int:
+    """The maximum number of connections to other groups: what the clients (``max_connections``) leave."""
+    return max(_MIN_FORWARDED, _unreserved(has_tls=has_tls) - max_connections(wanted, has_tls=has_tls))
+
+
+def _unreserved(*, has_tls: bool) -> int:
+    """The number of file descriptors for connections."""
+    soft, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
+    if soft == resource.RLIM_INFINITY:
+        return sys.maxsize
+    reserved = RESERVED + (_HANDSHAKES if has_tls else 0)
+    return max(soft - reserved, soft // 2)  # with a very low limit, only half of it is reserved

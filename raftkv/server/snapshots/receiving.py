@@ -1,0 +1,171 @@
+"""Receives a snapshot from the leader: writes it to disk, and loads it into a new state machine.
+
+- Only one is received at a time. A newer one replaces it, and an older one is rejected.
+- First it is made durable, then installed, then acknowledged: by a consensus message, sent when the log
+  durably begins after the snapshot, and then by the response to the request.
+- If the log already has the snapshot's last entry, the snapshot isn't needed, and the leader is told so.
+- If the disk is full, the snapshot is rejected, and the leader sends it again later.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from dataclasses import dataclass
+from typing import Any
+
+from raftkv.base.logs import get_logger
+from raftkv.consensus.membership import decode_membership
+from raftkv.consensus.types import Index, Membership, NodeId
+from raftkv.errors import StartError
+from raftkv.kv.commands.interface import Restoring
+from raftkv.server.environment import NodeCore
+from raftkv.server.snapshots.snapshots import SnapshotFile, Snapshots, Taken
+from raftkv.server.snapshots.throttle import Throttle
+from raftkv.transport.snapshot_transfer import SnapshotRejected
+from raftkv.transport.wire.snapshot_stream import SnapshotOffer
+
+logger = get_logger(__name__)
+
+_SHARE = 0.5  # of the event loop's time: a follower that is behind has little else to do
+_BAD, _CONFLICT, _STOPPING, _DISK = 400, 409, 503, 507
+
+
+class SnapshotReceiver:
+    def __init__(self, core: NodeCore, snapshots: Snapshots) -> None:
+        self._core = core
+        self._replica = core.replica
+        self._snapshots = snapshots
+        self._current: _IncomingSnapshot | None = None
+        self._stopped = False
+
+    def offered(self, sender: NodeId, offer: SnapshotOffer) -> _IncomingSnapshot | None:
+        """See ``transport.snapshot_transfer.OnOffer``."""
+        node = self._replica.node
+        if self._stopped:
+            raise SnapshotRejected(_STOPPING, f"{node.node_id} is stopping")
+        if offer.group != node.group:
+            raise SnapshotRejected(_BAD, f"{node.node_id} has no group {offer.group}")
+        self.check_term(offer)
+        try:
+            membership = decode_membership(offer.extra)  # in force at the snapshot's end
+        except ValueError as error:
+            raise SnapshotRejected(_BAD, f"its membership can't be read: {error}") from error
+        meta = offer.meta
+        if meta.index <= node.commit_index or node.log.matches(meta.index, meta.term):
+            # The leader doesn't know how long this log is. This tells it.
+            self._core.driver.install(sender, offer.term, meta, node.membership, self._replica.restorer())
+            return None
+        current = self._current
+        if current is not None:
+            if (offer.term, meta.index) < (current.offer.term, current.offer.meta.index):
+                raise SnapshotRejected(_CONFLICT, f"{node.node_id} is receiving a newer one")
+            current.ended_by = f"{sender} is sending a newer one, or this one again"
+        self._snapshots.abort()
+        logger.info("Receiving snapshot", sender=sender, index=meta.index, term=offer.term)
+        self._current = _IncomingSnapshot(
+            receiver=self,
+            sender=sender,
+            offer=offer,
+            membership=membership,
+            file=self._snapshots.create(meta, offer.extra),
+            restoring=self._replica.restorer(),
+            pace=Throttle(_SHARE, self._core.clock),
+        )
+        return self._current
+
+    def check_term(self, offer: SnapshotOffer) -> None:
+        """Raises ``SnapshotRejected`` if there is a later term: the sender is no longer the leader."""
+        node = self._replica.node
+        if offer.term < node.current_term:
+            raise SnapshotRejected(_CONFLICT, f"term {offer.term} is over; it is {node.current_term} now")
+
+    async def install(self, incoming: _IncomingSnapshot, size_bytes: int) -> None:
+        """Install the durable snapshot. Returns when the log durably begins after it."""
+        meta, node = incoming.offer.meta, self._replica.node
+        self._snapshots.abort()
+        before = node.log.boundary
+        self._core.driver.install(
+            incoming.sender, incoming.offer.term, meta, incoming.membership, incoming.restoring
+        )
+        # Earlier log files and snapshots are useless now, because there is a gap before this snapshot.
+        # NB: not if the log began there before: then a start can still use the older snapshot.
+        unused = meta.index if before != meta and node.log.boundary == meta else Index(0)
+        durable = asyncio.Event()
+        self._core.disk.drop_before(unused, durable.set)  # after the write that records it
+        await durable.wait()
+        logger.info("Snapshot installed", sender=incoming.sender, index=meta.index, bytes=size_bytes)
+        try:
+            await self._snapshots.keep(Taken(meta, size_bytes))
+        except StartError as error:
+            logger.error("Can't remove an old snapshot", reason=str(error))
+
+    def ended(self, incoming: _IncomingSnapshot) -> None:
+        if self._current is incoming:
+            self._current = None
+
+    def stop(self) -> None:
+        self._stopped = True
+        if self._current is not None:
+            self._current.ended_by = "this node is stopping"
+
+    def status(self) -> dict[str, Any] | None:
+        incoming = self._current
+        if incoming is None:
+            return None
+        return {
+            "from": incoming.sender,
+            "index": incoming.offer.meta.index,
+            "received_bytes": incoming.received_bytes,
+        }
+
+
+@dataclass(slots=True, eq=False)
+class _IncomingSnapshot:
+    """``transport.events.IncomingSnapshot``."""
+
+    receiver: SnapshotReceiver
+    sender: NodeId
+    offer: SnapshotOffer
+    membership: Membership
+    file: SnapshotFile
+    restoring: Restoring
+    pace: Throttle
+    received_bytes: int = 0
+    ended_by: str = ""  # why no more of it is accepted
+
+    async def chunk(self, chunk: bytes) -> None:
+        self._check()
+        try:
+            await self.file.append([chunk])
+        except StartError as error:
+            raise _disk_error(error) from error
+        try:
+            with self.pace.work():
+                self.restoring.feed(chunk)
+        except ValueError as error:
+            raise SnapshotRejected(_BAD, f"its content can't be read: {error}") from error
+        self.received_bytes += len(chunk)
+        await self.pace.rest()
+
+    async def finish(self) -> None:
+        self._check()
+        try:
+            size_bytes = await self.file.finish()
+            self._check()
+            await self.receiver.install(self, size_bytes)
+        except StartError as error:
+            raise _disk_error(error) from error
+
+    def abort(self) -> None:
+        self.file.abort()
+        self.receiver.ended(self)
+
+    def _check(self) -> None:
+        if self.ended_by:
+            raise SnapshotRejected(_CONFLICT, self.ended_by)
+        self.receiver.check_term(self.offer)
+
+
+def _disk_error(error: StartError) -> SnapshotRejected:
+    logger.error("Receiving the snapshot failed", reason=str(error))
+    return SnapshotRejected(_DISK, str(error))

@@ -1,0 +1,179 @@
+"""Sends the leader's snapshots to followers that need entries which its log no longer has.
+
+- Consensus says which followers need one. Each gets the newest snapshot in a request of its own. Consensus is
+  told when the transfer ends, and asks again if the follower still needs one.
+- A thread reads the file, and the total bandwidth is limited, so requests, heartbeats and the log don't wait.
+- The transfer stops when this node is no longer the leader of that term.
+- After each failure there is a longer delay.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Sequence
+from dataclasses import dataclass
+from typing import Any
+
+from raftkv.base.logs import get_logger
+from raftkv.consensus.ready import Ready
+from raftkv.consensus.roles import Leader
+from raftkv.consensus.types import NodeId, Term
+from raftkv.errors import SnapshotFailed, StartError
+from raftkv.server.environment import NodeCore, Worker
+from raftkv.server.snapshots.snapshots import Snapshots, Taken
+from raftkv.server.snapshots.throttle import TokenBucket
+from raftkv.storage.snapshot import DamagedSnapshotError, SnapshotReader
+from raftkv.transport.snapshot_transfer import SnapshotNotAccepted
+from raftkv.transport.wire.snapshot_stream import SnapshotOffer
+
+logger = get_logger(__name__)
+
+_READ_BYTES = 256 << 10  # of chunks that are read and sent at once; less at a low bandwidth
+_READ_S = 0.05
+_MIN_DELAY_S = 0.1  # after a failure; doubles up to the maximum
+_MAX_DELAY_S = 2.0
+
+
+@dataclass(slots=True, eq=False)
+class _Transfer:
+    """A snapshot that is being sent to one follower."""
+
+    task: asyncio.Task[None] | None = None
+    index: int | None = None
+    sent_bytes: int = 0
+    size_bytes: int = 0
+
+
+class _NotLeading(Exception):
+    pass
+
+
+class SnapshotSender:
+    """``after_turn`` must be called after every turn."""
+
+    def __init__(self, core: NodeCore, snapshots: Snapshots, reader: Worker) -> None:
+        """``reader`` makes all calls that read snapshot files."""
+        bytes_per_s = core.config.snapshot_send_bytes_per_s
+        self._core = core
+        self._replica = core.replica
+        self._snapshots = snapshots
+        self._bucket = TokenBucket(bytes_per_s)
+        self._read_bytes = min(_READ_BYTES, bytes_per_s * _READ_S)
+        self._reader = reader
+        self._transfers: dict[NodeId, _Transfer] = {}
+        self._delays_s: dict[NodeId, float] = {}  # after the next failure
+        self._failures: dict[NodeId, str] = {}  # the last failure
+        self._stopped = False
+
+    def after_turn(self, ready: Ready) -> None:
+        for peer in ready.snapshots_for:
+            old = self._transfers.get(peer)
+            if old is not None and old.task is not None:
+                old.task.cancel()  # of an earlier term
+            if not self._stopped:
+                transfer = self._transfers[peer] = _Transfer()
+                transfer.task = asyncio.create_task(
+                    self._run(peer, transfer, self._replica.node.current_term), name=f"snapshot to {peer}"
+                )
+
+    def stop(self) -> None:
+        self._stopped = True
+        for transfer in self._transfers.values():
+            if transfer.task is not None:
+                transfer.task.cancel()
+
+    def status(self) -> dict[str, dict[str, Any]]:
+        """The transfer to each follower, and its progress."""
+        return {
+            peer: {"index": transfer.index, "sent_bytes": transfer.sent_bytes, "bytes": transfer.size_bytes}
+            for peer, transfer in sorted(self._transfers.items())
+        }
+
+    async def _run(self, peer: NodeId, transfer: _Transfer, term: Term) -> None:
+        try:
+            if await self._try(peer, transfer, term):
+                self._delays_s.pop(peer, None)
+                self._failures.pop(peer, None)
+            else:
+                delay_s = self._delays_s.get(peer, _MIN_DELAY_S)
+                self._delays_s[peer] = min(2 * delay_s, _MAX_DELAY_S)
+                await asyncio.sleep(delay_s)
+        finally:
+            if self._transfers.get(peer) is transfer:
+                del self._transfers[peer]
+                self._core.driver.snapshot_ended(peer)
+
+    async def _try(self, peer: NodeId, transfer: _Transfer, term: Term) -> bool:
+        """Send the snapshot. Returns whether it arrived, or isn't needed any more."""
+        try:
+            taken = await self._choose()
+            transfer.index, transfer.size_bytes = taken.meta.index, taken.size_bytes
+            logger.debug("Sending snapshot", peer=peer, index=transfer.index, bytes=transfer.size_bytes)
+            with self._snapshots.retention.sending(peer, taken.meta.index):
+                answer = await self._send(peer, transfer, term, taken)
+            logger.info(
+                "Snapshot sent",
+                peer=peer,
+                index=transfer.index,
+                sent_bytes=transfer.sent_bytes,
+                answer=answer,
+            )
+            return True
+        except _NotLeading:
+            logger.info(
+                "Stopped sending the snapshot: this node is no longer the leader",
+                peer=peer,
+                index=transfer.index,
+            )
+            return True
+        except DamagedSnapshotError as error:
+            logger.error("Snapshot is damaged: renamed it, taking a new one", reason=str(error))
+            await self._snapshots.set_aside(error.path)
+        except (SnapshotNotAccepted, SnapshotFailed, StartError) as error:
+            reason = str(error)
+            if self._failures.get(peer) != reason:  # an unreachable follower is tried every two seconds
+                logger.warning(
+                    "Sending the snapshot failed, retrying", peer=peer, index=transfer.index, reason=reason
+                )
+            self._failures[peer] = reason
+        except Exception as error:  # a bug must not affect other followers
+            logger.exception(
+                "Sending the snapshot failed, retrying", peer=peer, index=transfer.index, reason=repr(error)
+            )
+        return False
+
+    async def _choose(self) -> Taken:
+        """A snapshot that reaches the beginning of this node's log."""
+        newest = self._snapshots.newest
+        if newest.meta.index and newest.meta.index >= self._replica.node.log.boundary.index:
+            return newest
+        return await self._snapshots.take()
+
+    async def _send(self, peer: NodeId, transfer: _Transfer, term: Term, taken: Taken) -> str:
+        reader = await self._reader.do(lambda: self._snapshots.files.open(taken.meta))
+        try:
+            offer = SnapshotOffer(self._replica.node.group, term, taken.meta, reader.extra)
+            return await self._core.network.send_snapshot(peer, offer, self._chunks(reader, transfer, term))
+        finally:
+            self._reader.later(reader.close)
+
+    async def _chunks(
+        self, reader: SnapshotReader, transfer: _Transfer, term: Term
+    ) -> AsyncIterator[Sequence[bytes]]:
+        def read() -> list[bytes]:
+            chunks: list[bytes] = []
+            begin = reader.offset
+            for chunk in reader:
+                chunks.append(chunk)
+                if reader.offset - begin >= self._read_bytes:
+                    break
+            return chunks
+
+        node = self._replica.node
+        while chunks := await self._reader.do(read):
+            size_bytes = sum(map(len, chunks))
+            await self._bucket.take(size_bytes)
+            if node.current_term != term or not isinstance(node.role, Leader):
+                raise _NotLeading
+            yield chunks
+            transfer.sent_bytes += size_bytes

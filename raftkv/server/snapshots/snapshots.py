@@ -1,0 +1,380 @@
+"""Takes this node's own snapshots, and removes the log that they replace.
+
+- The state machine is exported chunk by chunk, in a limited share of the event loop's time, and a thread
+  writes the file. So neither requests nor heartbeats wait for a snapshot.
+- When the snapshot is durable, the log in memory is compacted up to it, except for a margin, and for what
+  members that are behind still need (``retention.py``), within a limit.
+- The newest two snapshots are kept, and the log files after the older one, in case the newest is damaged. If
+  the disk is nearly full, only the newest is kept, after it was verified.
+- If a snapshot can't be written, the node continues, because the log still has everything. The next attempt
+  follows when the log has grown by a quarter of the interval.
+- Only one snapshot is taken at a time. Requests in the meantime get the same one.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+from raftkv.base.logs import get_logger
+from raftkv.consensus.membership import encode_membership
+from raftkv.consensus.ready import Ready
+from raftkv.consensus.roles import Leader
+from raftkv.consensus.types import NO_SNAPSHOT, Entry, Index, SnapshotMeta
+from raftkv.errors import SnapshotFailed, StartError
+from raftkv.kv.commands.interface import Exporting
+from raftkv.server.bootstrap.start import Start
+from raftkv.server.environment import NodeCore, Worker
+from raftkv.server.snapshots.retention import Retention
+from raftkv.server.snapshots.throttle import Throttle
+from raftkv.storage.snapshot import SnapshotWriter, snapshot_name
+from raftkv.storage.snapshot_files import SnapshotFiles
+
+logger = get_logger(__name__)
+
+KEPT = 2
+ENTRY_BYTES = 64  # size of an entry on disk, in addition to its data
+
+_SHARE = 0.2  # of the event loop's time
+_WRITE_BYTES = 512 << 10  # of chunks passed to the thread at once, because waking it is expensive
+_COMPACTED_ENTRIES, _COMPACTED_BYTES = 4_000, 16 << 20  # at once, which takes a millisecond or two
+# Between two snapshots, the log grows by the size of the last one: at least one ``bound_bytes``, at most this
+# many. Otherwise, a large store would be written many times for each byte that clients write.
+_MAX_INTERVAL_BOUNDS = 4
+_ENTRY_MEMORY_BYTES = 180  # size of an entry in memory, in addition to its data
+
+
+@dataclass(frozen=True, slots=True)
+class Taken:
+    """A durable snapshot."""
+
+    meta: SnapshotMeta
+    size_bytes: int
+
+
+NOTHING_TAKEN = Taken(NO_SNAPSHOT, 0)
+
+
+class Snapshots:
+    """Runs on the event loop, except for the files. ``after_turn`` must be called after every turn."""
+
+    def __init__(self, core: NodeCore, begin: Start, worker: Worker) -> None:
+        """``worker`` makes all calls that write snapshot files."""
+        self.files = begin.snapshots
+        self.newest = Taken(begin.applied, begin.snapshot_bytes)
+        self.older_bytes = begin.snapshot_bytes  # approximate size of the older one that is kept
+        self.retention = Retention(asyncio.get_running_loop().time)
+        self._core = core
+        self._replica = core.replica
+        self._worker = worker
+        log = core.replica.node.log
+        applied = log.slice(Index(log.boundary.index + 1), 1 << 62, core.replica.last_applied)
+        self._applied_bytes = _data_bytes(applied)  # of applied entries that are in memory
+        self.grown_bytes = 0  # growth of the log since the newest snapshot
+        self._due_bytes: float = self._interval_bytes  # the growth at which the next one is taken
+        self._task: asyncio.Task[Taken | SnapshotFailed] | None = None
+        self._stopped = False
+        self.is_short_of_space = False
+        self.has_room = True  # for the next one
+        self._only_kept = Index(0)  # index of the newest snapshot when only it was kept
+        self.longest_step_ms = 0.0
+        self.written_bytes = 0  # of the one that is being taken
+        self.largest_entry_bytes = 0  # since the start
+
+    def after_turn(self, ready: Ready) -> None:
+        """Called when the result of a turn is applied."""
+        if ready.installed is not None:
+            self._applied_bytes = self.grown_bytes = 0
+        if not ready.committed:
+            return
+        size_bytes = 0
+        for entry in ready.committed:
+            entry_bytes = len(entry.data)
+            size_bytes += entry_bytes
+            self.largest_entry_bytes = max(self.largest_entry_bytes, entry_bytes)
+        self._applied_bytes += size_bytes
+        self.grown_bytes += size_bytes + ENTRY_BYTES * len(ready.committed)
+        if self.grown_bytes >= self._due_bytes and self.has_room:
+            self._begin()
+
+    @property
+    def _interval_bytes(self) -> int:
+        bound = self._core.config.snapshot_bytes
+        return min(max(bound, self.newest.size_bytes), _MAX_INTERVAL_BOUNDS * bound)
+
+    async def take(self) -> Taken:
+        """Take a snapshot now, or wait for the one that is being taken. Raises ``SnapshotFailed``."""
+        if self._task is None and self.newest.meta.index == self._replica.last_applied > 0:
+            return self.newest
+        task = self._begin()
+        if task is None:
+            raise SnapshotFailed("this node is stopping, or has no data yet")
+        await asyncio.wait({task})
+        if task.cancelled():
+            raise SnapshotFailed(
+                "the snapshot was canceled: this node is stopping, or receives one from the leader"
+            )
+        result = task.result()
+        if isinstance(result, SnapshotFailed):
+            raise result
+        return result
+
+    def abort(self) -> None:
+        """Cancel the snapshot that is being taken, because the leader's replaces the state."""
+        if self._task is not None:
+            self._task.cancel()
+
+    def stop(self) -> None:
+        self._stopped = True
+        self.abort()
+
+    def _begin(self) -> asyncio.Task[Taken | SnapshotFailed] | None:
+        if self._task is None and not self._stopped and self._replica.last_applied > 0:
+            self._task = asyncio.create_task(self._run(), name="snapshot")
+            self._task.add_done_callback(self._ended)
+        return self._task
+
+    def _ended(self, task: object) -> None:
+        self._task = None
+        self.written_bytes = 0
+
+    async def _run(self) -> Taken | SnapshotFailed:
+        """Take a snapshot. Returns errors, because perhaps nothing awaits this task."""
+        grown_bytes = self.grown_bytes
+        try:
+            if self.is_short_of_space:
+                with suppress(StartError):  # the newest is damaged, so take another one
+                    await self._keep_only_newest()
+            taken = await self._take()
+            self.grown_bytes = max(0, self.grown_bytes - grown_bytes)
+            await self.keep(taken)
+            return taken
+        except asyncio.CancelledError:
+            logger.info("Snapshot canceled")
+            raise
+        except (StartError, SnapshotFailed) as error:
+            self._due_bytes = self.grown_bytes + self._core.config.snapshot_bytes / 4
+            logger.error("Snapshot failed: the log grows until the next one", reason=str(error))
+            return SnapshotFailed(f"no snapshot could be written: {error}")
+        except Exception as error:
+            self._core.driver.fail(error)
+            return SnapshotFailed("this node has failed and is stopping")
+
+    async def _take(self) -> Taken:
+        loop = asyncio.get_running_loop()
+        start_s = loop.time()
+        try:
+            meta, export = self._replica.capture()
+        except RuntimeError as error:  # too many backups are in progress
+            raise SnapshotFailed(str(error)) from None
+        pace = Throttle(_SHARE, self._core.clock)
+        # NB: the log entry with the membership may be removed when this snapshot is read.
+        file = self.create(meta, encode_membership(self._replica.node.membership_at(meta.index)))
+        try:
+            await self._write(export, file, pace)
+            size_bytes = await file.finish()
+        except BaseException:
+            file.abort()
+            raise
+        finally:
+            export.close()
+        self.longest_step_ms = pace.longest_s * 1000
+        logger.info(
+            "Snapshot taken",
+            index=meta.index,
+            term=meta.term,
+            bytes=size_bytes,
+            took_ms=round((loop.time() - start_s) * 1000),
+            longest_step_ms=round(self.longest_step_ms, 1),
+        )
+        return Taken(meta, size_bytes)
+
+    async def _write(self, export: Exporting, file: SnapshotFile, pace: Throttle) -> None:
+        chunks: list[bytes] = []
+        size_bytes = 0
+        while True:
+            with pace.work():
+                chunk = next(export, None)
+            if chunk:
+                chunks.append(chunk)
+                size_bytes += len(chunk)
+            if chunks and (chunk is None or size_bytes >= _WRITE_BYTES):
+                await file.append(chunks)
+                self.written_bytes += size_bytes
+                chunks, size_bytes = [], 0
+            if chunk is None:
+                return
+            await pace.rest()
+
+    def create(self, meta: SnapshotMeta, extra: bytes) -> SnapshotFile:
+        """Begin to write a snapshot; see ``SnapshotFiles.begin``."""
+        return SnapshotFile(self._worker, self.files, meta, extra)
+
+    # -- compaction ----------------------------------------------------------------------------------------
+
+    async def keep(self, taken: Taken) -> None:
+        """``taken`` is durable: remove what isn't needed any more. Raises ``StartError``: no harm is done."""
+        if taken.meta.index >= self.newest.meta.index:
+            self.older_bytes, self.newest = self.newest.size_bytes, taken
+            self._due_bytes = self._interval_bytes
+        unused = await self._compact(taken.meta.index)
+        await self._forget(1 if self.is_short_of_space else KEPT, unused)
+
+    async def keep_only_newest(self) -> None:
+        """Free disk space. Raises ``StartError`` if the newest snapshot is damaged, or the disk fails."""
+        if self._task is None:
+            await self._keep_only_newest()
+
+    async def _keep_only_newest(self) -> None:
+        newest = self.newest.meta
+        if newest.index <= self._only_kept:
+            return
+        await self._worker.do(lambda: self.files.check(newest))
+        await self._forget(1, await self._compact(newest.index))
+        self._only_kept = newest.index
+
+    async def _forget(self, number: int, unused: Index) -> None:
+        """Keep the newest ``number`` snapshots, and remove the ``unused`` log before the oldest of them."""
+        await self._worker.do(lambda: self.files.keep_newest(number))
+        if number == 1:
+            self.older_bytes = 0
+        kept = await self._worker.do(self.files.metas)
+        if len(kept) >= number:
+            self._core.disk.drop_before(self._unneeded(kept, unused), lambda: None)
+
+    def _unneeded(self, kept: Sequence[SnapshotMeta], unused: Index) -> Index:
+        """The log on disk isn't needed up to this index. A start must be able to use the oldest snapshot."""
+        # NB: the margin is kept on disk, too, even if it begins before the older snapshot.
+        return min(kept[-1].index, unused)
+
+    async def _compact(self, covered: Index) -> Index:
+        """Compact the log in memory in steps, because freeing many entries takes long. Returns the index up
+        to which this node doesn't need the log; what other members need is kept in memory only.
+        """
+        node, log = self._replica.node, self._replica.node.log
+        # NB: a snapshot from the leader that wasn't needed may cover entries that aren't applied yet. A
+        # leader also needs what its own disk doesn't have yet.
+        unused = min(
+            covered,
+            self._replica.last_applied,
+            node.role.released_index if isinstance(node.role, Leader) else covered,
+            log.tail_within(0 if self.is_short_of_space else self._core.config.snapshot_margin_bytes),
+        )
+        while (before := log.boundary.index) < unused:
+            upto = Index(min(self._needed_after(unused), before + _COMPACTED_ENTRIES))
+            entries = log.slice(Index(before + 1), _COMPACTED_BYTES, upto)
+            upto = Index(before + len(entries))
+            node.compact(upto)
+            self._applied_bytes -= _data_bytes(entries[: log.boundary.index - before])
+            if log.boundary.index == before or log.boundary.index != upto:
+                break  # members need the rest
+            del entries
+            await asyncio.sleep(0)
+        return unused
+
+    def _needed_after(self, unused: Index) -> Index:
+        """The index up to which no member needs the log in memory. Those too far behind are ignored."""
+        node = self._replica.node
+        begin = node.log.boundary.index
+        needed = self.retention.needed_after(node.role, begin)
+        kept_bytes = self._applied_bytes + _ENTRY_MEMORY_BYTES * (node.log.last_index - begin)
+        if kept_bytes > self._core.config.max_kept_log_bytes:
+            for peer in [peer for peer, index in needed.items() if index == begin]:
+                del needed[peer]
+                logger.warning(
+                    "Member is too far behind: it gets a snapshot, since the log it needs exceeds the limit",
+                    peer=peer,
+                    log_bytes=kept_bytes,
+                    max_kept_log_bytes=self._core.config.max_kept_log_bytes,
+                )
+        return min([unused, *needed.values()])
+
+    async def set_aside(self, path: Path) -> None:
+        """Rename a damaged snapshot. If it is the newest, a new one is taken when one is needed."""
+        if path.name == snapshot_name(self.newest.meta):
+            self.newest = NOTHING_TAKEN
+        try:
+            await self._worker.do(lambda: self.files.set_aside(path))
+        except StartError as error:
+            logger.error("Can't rename a damaged snapshot", reason=str(error))
+
+    # -- status --------------------------------------------------------------------------------------------
+
+    @property
+    def is_taking(self) -> bool:
+        return self._task is not None
+
+    def status(self) -> dict[str, Any]:
+        """JSON types. ``age_ms``: cluster time between the last entries of the snapshot and of the log."""
+        meta, log = self.newest.meta, self._replica.node.log
+        age_ms = max(0, log.last_time_ms - meta.time_ms)
+        return {
+            "index": meta.index or None,
+            "term": meta.term if meta.index else None,
+            "bytes": self.newest.size_bytes,
+            "age_ms": age_ms if meta.index else None,
+            "taking": self._task is not None,
+            "longest_step_ms": round(self.longest_step_ms, 1),
+            "log_grown_bytes": self.grown_bytes,
+        }
+
+    def log_status(self) -> dict[str, int]:
+        """The size of the log in memory."""
+        log = self._replica.node.log
+        return {
+            "begins_after": log.boundary.index,
+            "entries": log.last_index - log.boundary.index,
+            "applied_bytes": self._applied_bytes,
+        }
+
+
+def _data_bytes(entries: tuple[Entry, ...]) -> int:
+    return sum([len(entry.data) for entry in entries])
+
+
+class SnapshotFile:
+    """All methods raise ``StartError`` if the disk fails. Call ``abort`` then, or if it isn't needed."""
+
+    def __init__(self, worker: Worker, files: SnapshotFiles, meta: SnapshotMeta, extra: bytes) -> None:
+        self._worker = worker
+        self._files = files
+        self._meta = meta
+        self._extra = extra
+        self._writer: SnapshotWriter | None = None  # the thread's
+
+    async def append(self, chunks: Sequence[bytes]) -> None:
+        def append() -> None:
+            writer = self._begun()
+            for chunk in chunks:
+                writer.append(chunk)
+
+        await self._worker.do(append)
+
+    async def finish(self) -> int:
+        """Make the file durable under its final name. Returns its size in bytes."""
+
+        def finish() -> int:
+            writer = self._begun()
+            writer.finish()
+            return writer.size_bytes
+
+        return await self._worker.do(finish)
+
+    def abort(self) -> None:
+        """Remove the file after earlier calls, unless it was finished. Doesn't wait."""
+
+        def abort() -> None:
+            if self._writer is not None:
+                self._writer.abort()
+
+        self._worker.later(abort)
+
+    def _begun(self) -> SnapshotWriter:
+        """Called in the thread, so that ``abort`` finds the file even if the caller was cancelled."""
+        if self._writer is None:
+            self._writer = self._files.begin(self._meta, self._extra)
+        return self._writer

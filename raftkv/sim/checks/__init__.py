@@ -1,0 +1,1 @@
+"""The invariants of a simulation, and the independent model that predicts every result."""

@@ -1,0 +1,355 @@
+"""Invariants that are checked after every step, with a view of the whole cluster: the safety properties of
+the Raft paper (figure 3), durability, and valid membership changes.
+
+The cost of a check depends on what has changed, not on the size of the logs. Log matching is proven by
+induction: an (index, term) always identifies one entry and one predecessor. All checks raise
+``InvariantBroken``.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Container, Mapping, Sequence
+
+from raftkv.consensus import messages
+from raftkv.consensus.invariants import (
+    InvariantBroken,
+    check_commit_monotonic,
+    check_durability,
+    check_election_safety,
+    check_leader_completeness,
+)
+from raftkv.consensus.membership import decode_membership
+from raftkv.consensus.node import ConsensusNode
+from raftkv.consensus.quorum import majority
+from raftkv.consensus.ready import Ready
+from raftkv.consensus.roles import Leader, Transfer
+from raftkv.consensus.types import (
+    NO_SNAPSHOT,
+    Entry,
+    EntryKind,
+    HardState,
+    Index,
+    Membership,
+    NodeId,
+    SnapshotMeta,
+    Term,
+)
+from raftkv.server.bootstrap.start import Start
+from raftkv.sim.checks.paxos_checks import PaxosChecks
+from raftkv.sim.world.durable import DurableState
+from raftkv.sim.world.world import World
+from raftkv.storage.identity import NodeIdentity
+
+PROMISES = messages.AppendEntriesReply | messages.RequestVote | messages.RequestVoteReply
+
+
+class Checks:
+    def __init__(
+        self, world: World, disks: Mapping[NodeId, DurableState], committed: list[Entry], founding: Membership
+    ) -> None:
+        """``committed`` is extended by each entry that any node commits, from index 1."""
+        self._world = world
+        self._disks = disks
+        self._founding = founding
+        self.forced: set[NodeId] = set()  # promoted by force
+        self.on_election: Callable[[NodeId], None] = lambda leader: None
+        self.on_commit: Callable[[NodeId], None] = lambda node: None  # the first node that commits an entry
+        self.committed = committed
+        self.batches: list[int] = [0]  # by index: the number of batches up to there
+        self._commit_terms: list[Term] = []  # by index - 1: the term of the node that committed it first
+        self._halves = founding.halves  # each needs a majority with all committed entries
+        self._leaders: dict[Term, NodeId] = {}
+        self._entries: dict[tuple[int, int], tuple[Entry, int]] = {}  # (index, term) -> (entry, term before)
+        self._paxos = PaxosChecks(world, self._entries)
+        self._votes: dict[tuple[Term, NodeId], NodeId] = {}
+        self._timeout_now: dict[Term, set[NodeId]] = {}  # receivers, by the leader's term
+        # By node, since its last start:
+        self._commits: dict[NodeId, Index] = {}
+        self._boundaries: dict[NodeId, SnapshotMeta] = {}  # where its log begins
+        self._memberships: dict[NodeId, Membership] = {}
+        self._transfers: dict[NodeId, tuple[Transfer, Index]] = {}  # in progress, with the end of the log
+
+    @property
+    def elections(self) -> int:
+        """The number of elections that were won."""
+        return len(self._leaders)
+
+    @property
+    def membership(self) -> Membership:
+        """The last committed one."""
+        configs = (entry for entry in reversed(self.committed) if entry.kind is EntryKind.CONFIG)
+        last = next(configs, None)
+        return self._founding if last is None else decode_membership(last.data)
+
+    def forget_votes(self, name: NodeId) -> None:
+        """``name`` was removed. If it is added again, it is another node."""
+        self._votes = {vote: candidate for vote, candidate in self._votes.items() if vote[1] != name}
+
+    def admitted(self, name: NodeId, identity: NodeIdentity, *, joins: bool) -> None:
+        """The first start from a disk: there must be one cluster, and the disk must be the member's."""
+        own = self._disks[name]
+        own.cluster_id, own.directory = identity.cluster_id, identity.directory
+        if len({disk.cluster_id for disk in self._disks.values() if disk.cluster_id}) > 1:
+            raise InvariantBroken(f"identity: {name} is in a second cluster, {identity.cluster_id}")
+        for disk in self._disks.values():
+            if disk.entries:
+                run = decode_membership(disk.entries[0].data).run(name)
+                if not joins and run is not None and run.directory != identity.directory:
+                    raise InvariantBroken(f"identity: {name} is admitted with another disk than the member's")
+
+    def restarted(self, name: NodeId, begin: Start, snapshot: SnapshotMeta | None) -> None:
+        """A node must recover what was durable, and at most the batch that was being written."""
+        durable, log, incarnation = self._disks[name], begin.log, begin.incarnation
+        for boundary in (begin.log_begins, log.boundary):
+            self._check_boundary(name, boundary)
+        first = log.boundary.index
+        entries = [*self.committed[:first], *log.slice(Index(first + 1), 1 << 62)]
+        found = begin.hard_state, entries
+        if durable.is_blank and not durable.entries:  # the first entries of the cluster, or none
+            durable.hard_state, durable.entries = found
+        if incarnation <= durable.incarnation:
+            raise InvariantBroken(f"{name} starts as incarnation {incarnation} after {durable.incarnation}")
+        if found != durable.recovered(snapshot):
+            if found != durable.with_unconfirmed().recovered(snapshot):
+                raise InvariantBroken(
+                    f"durability: {name} recovers {begin.hard_state} and {len(entries)} entries, but "
+                    f"{durable.hard_state} and {len(durable.entries)} entries were durable"
+                )
+            self._world.probes["unsynced batch survived"] += 1
+        durable.hard_state, durable.entries = found
+        durable.incarnation, durable.unconfirmed = incarnation, []
+        durable.covered = snapshot.index if snapshot else Index(0)
+        durable.floor = begin.log_begins.index  # only guessed if the start before was interrupted
+        self._commits.pop(name, None)
+        self._memberships.pop(name, None)
+        self._boundaries[name] = log.boundary
+        self.entries_replaced()
+
+    def _check_boundary(self, name: NodeId, boundary: SnapshotMeta) -> None:
+        """A log must begin after a committed entry."""
+        at = self.committed[boundary.index - 1] if 0 < boundary.index <= len(self.committed) else None
+        if boundary != (SnapshotMeta(at.index, at.term, at.time_ms) if at else NO_SNAPSHOT):
+            raise InvariantBroken(f"{name} begins its log after {boundary}, which was never committed")
+
+    def entries_replaced(self) -> None:
+        """On a disk. The committed ones must still be on a majority of the disks."""
+        self._world.probes["conflicting suffix cut"] += 1
+        if self.committed:
+            self._check_durability()
+
+    def _check_durability(self) -> None:
+        last = self.committed[-1]
+        for half in self._halves:
+            check_durability(last, [self._disks[voter].log_up_to(last) for voter in half])
+
+    def turn_ended(self, node: ConsensusNode, ready: Ready) -> None:
+        name, role, boundary = node.node_id, node.role, node.log.boundary
+        if isinstance(role, Leader):
+            if ready.membership is not None:
+                self._check_new_learners(node, role)
+            check_election_safety(self._leaders, name, node.current_term)
+            if node.current_term not in self._leaders:
+                self._elected(node, role)
+        if ready.installed is not None and self._disks[name].holds(ready.installed):
+            raise InvariantBroken(f"{name} replaces its log by {ready.installed}, although it has that entry")
+        if boundary is not self._boundaries.get(name):
+            self._check_boundary(name, boundary)
+            if boundary.index > self._disks[name].covered:
+                raise InvariantBroken(f"{name} removes its log up to {boundary} without a snapshot")
+            self._boundaries[name] = boundary
+        if ready.write is not None and ready.write.entries:
+            self._check_log_matching(node, ready.write.entries)
+            known = max(len(self.committed), node.commit_index)
+            check_changes(node, ready.write.entries, known, self.forced)
+        self._commit_moved(node)
+        self._memberships[name] = node.membership
+        self._check_transfer(node, role.transfer if isinstance(role, Leader) else None, ready)
+        for entry in ready.committed:
+            self._check_committed(entry, f"state machine safety: {name} applies")
+
+    def _check_new_learners(self, node: ConsensusNode, leader: Leader) -> None:
+        """A member just added has what the leader counts for it, even if a removed one had its id."""
+        before = self._memberships.get(node.node_id, node.membership).members
+        for name in (each.node for each in node.membership.learners if each.node not in before):
+            if name in leader.progress and leader.progress[name].match_index > len(self._disks[name].entries):
+                raise InvariantBroken(f"identity: {node.node_id} counts entries that the new {name} lacks")
+
+    def _elected(self, node: ConsensusNode, leader: Leader) -> None:
+        name, term = node.node_id, node.current_term
+        self._world.probes["leader replaced"] += bool(self._leaders)
+        self._leaders[term] = name
+        self._world.tell(name, f"is elected leader of term {term}")
+        votes = {voter: self._votes.get((term, voter)) for voter in self._disks}
+        votes[name] = self._disks[name].hard_state.voted_for  # a single node sends no messages
+        # NB: a Paxos candidate may have learned of these voters in this very turn.
+        check_elected(name, node.membership_at(Index(leader.term_start - 1)), votes)
+        # NB: an election may be won late, when later terms have committed more. That doesn't concern it.
+        earlier = [e for e, at in zip(self.committed, self._commit_terms, strict=True) if at < term]
+        check_leader_completeness(node.log, earlier)
+        self.on_election(name)
+
+    def _check_transfer(self, node: ConsensusNode, transfer: Transfer | None, ready: Ready) -> None:
+        """Thesis 3.10: during a transfer, nothing is appended. The target must have the whole log on disk."""
+        name, last_index = node.node_id, node.log.last_index
+        if transfer is None:
+            self._transfers.pop(name, None)
+        else:
+            # NB: one may end and the next begin in one turn, with entries in between.
+            known, end = self._transfers.get(name, (None, last_index))
+            if known is transfer and end != last_index:
+                raise InvariantBroken(f"transfer: {name} appends {last_index} during a transfer")
+            self._transfers[name] = transfer, last_index
+        for envelope in ready.messages:
+            if isinstance(envelope.message, messages.TimeoutNow):
+                self._timeout_now.setdefault(envelope.term, set()).add(envelope.receiver)
+                check_transfer_target(envelope, node.log.meta_at(last_index), self._disks[envelope.receiver])
+
+    def has_sent_timeout_now(self, term: Term) -> bool:
+        return term in self._timeout_now
+
+    def transfer_completed(self, name: NodeId, result: tuple[NodeId, Term]) -> None:
+        """The reported new leader must really have been the leader of that term."""
+        leader, term = result
+        self._world.probes["transfer completed"] += 1
+        self._world.note(f"{name} hears that {leader} leads term {term}")
+        if self._leaders.get(term) != leader:
+            raise InvariantBroken(f"transfer: {leader} was never the leader of term {term}")
+
+    def _check_log_matching(self, node: ConsensusNode, entries: Sequence[Entry]) -> None:
+        before = node.log.term_at(Index(entries[0].index - 1)) or 0
+        for entry in entries:
+            known = self._entries.setdefault((entry.index, entry.term), (entry, before))
+            if (known[0] is not entry and known[0] != entry) or known[1] != before:
+                raise InvariantBroken(f"log matching: {node.node_id} has {entry} after {before}, not {known}")
+            before = entry.term
+
+    def _check_committed(self, entry: Entry, what: str) -> None:
+        known = self.committed[entry.index - 1]
+        if known is not entry and known != entry:
+            raise InvariantBroken(f"{what} {entry}, but {known} was committed")
+
+    def _commit_moved(self, node: ConsensusNode) -> None:
+        name, after = node.node_id, node.commit_index
+        before = self._commits.get(name, Index(0))
+        if after == before:
+            return
+        check_commit_monotonic(name, before, after)
+        self._commits[name] = after
+        known = len(self.committed)
+        start = max(before, node.log.boundary.index)
+        for entry in node.log.slice(Index(start + 1), 1 << 62, after):
+            if entry.index > len(self.committed):
+                self.committed.append(entry)
+                self.batches.append(self.batches[-1] + (entry.kind is EntryKind.BATCH))
+                self._commit_terms.append(node.current_term)
+                self._world.probes["members changed"] += entry.kind is EntryKind.CONFIG
+            else:
+                self._check_committed(entry, f"commit: {name} commits")
+        if len(self.committed) < after:
+            raise InvariantBroken(f"commit: {name} commits {after}, but its log ends before")
+        if len(self.committed) > known:
+            self._world.note(f"{name}@{node.current_term} commits {after}")
+            if self._world.has_details:
+                self._world.tell(name, f"commits entry {after}")
+            # NB: a committed entry may change the membership in this same turn.
+            self._halves = self._memberships.get(name, node.membership).halves
+            if isinstance(node.role, Leader):
+                disk = self._disks[name].entries
+                self._paxos.committed(name, node.current_term, after, disk, self._halves)
+            self._check_durability()
+            self.on_commit(name)
+
+    def messages_sent(self, sender: NodeId, envelopes: Sequence[messages.Envelope]) -> None:
+        """When a vote or an acknowledgement is sent, the sender's disk must have what it promises."""
+        for envelope in envelopes:
+            if isinstance(envelope.message, PROMISES) and getattr(envelope.message, "granted", True):
+                self._check_promise(sender, envelope)
+
+    def _check_promise(self, sender: NodeId, promise: messages.Envelope) -> None:
+        durable = self._disks[sender]
+        message, term, on_disk = promise.message, promise.term, durable.hard_state
+        if on_disk.current_term < term:
+            raise InvariantBroken(f"{sender} promises in term {term}, but its disk has {on_disk}")
+        # NB: a batch has the writes of several turns, so the disk may be ahead of the promise, even by terms.
+        same_term = on_disk.current_term == term
+        match message:
+            case messages.AppendEntriesReply():
+                self._paxos.acknowledged(sender, term, message.match_index)
+                if same_term and message.match_index > len(durable.entries):
+                    raise InvariantBroken(f"{sender} acknowledges {message.match_index}, which isn't on disk")
+            case messages.RequestVote():
+                last = durable.entries[-1] if durable.entries else None
+                tail = (last.term, last.index) if last else (0, 0)
+                if same_term and tail < (message.last_log_term, message.last_log_index):
+                    raise InvariantBroken(f"{sender} is a candidate with a log that its disk doesn't have")
+                self._voted(term, sender, sender, on_disk)
+                if message.transfer and sender not in self._timeout_now.get(Term(term - 1), ()):
+                    raise InvariantBroken(f"transfer: no leader asked {sender} to lead term {term}")
+            case _:
+                self._voted(term, sender, promise.receiver, on_disk)
+
+    def _voted(self, term: Term, voter: NodeId, candidate: NodeId, on_disk: HardState) -> None:
+        known = self._votes.setdefault((term, voter), candidate)
+        if known != candidate:
+            raise InvariantBroken(f"{voter} votes for {known} and {candidate} in term {term}")
+        self._paxos.promised(voter, term)
+        if on_disk.current_term == term and on_disk.voted_for != candidate:
+            raise InvariantBroken(f"{voter} votes for {candidate} in {term}, but its disk has {on_disk}")
+
+
+def check_transfer_target(timeout_now: messages.Envelope, last: SnapshotMeta, disk: DurableState) -> None:
+    """The receiver's ``disk`` must have the ``last`` entry of the sender (thesis 3.10).
+
+    NB: the sender may be deposed without knowing it. Then a leader of a later term may have removed what the
+    receiver had acknowledged, and the receiver ignores this message. Nor does the sender know yet if the
+    receiver's disk was replaced.
+    """
+    if disk.is_replaced:
+        return
+    if disk.hard_state.current_term <= timeout_now.term and not disk.holds(last):
+        raise InvariantBroken(f"transfer: {timeout_now.receiver} is the target, but lacks entry {last.index}")
+
+
+def check_changes(
+    node: ConsensusNode, entries: Sequence[Entry], committed: int, forced: Container[NodeId]
+) -> None:
+    """``entries`` are new in the node's log. ``committed`` is the highest commit index of any node.
+    ``forced`` nodes may vote before a start of theirs is registered.
+    """
+    new = [entry for entry in entries if entry.kind is EntryKind.CONFIG]
+    if not new:
+        return
+    first = Index(max(committed, node.log.boundary.index) + 1)
+    pending = [each.index for each in node.log.slice(first, 1 << 62) if each.kind is EntryKind.CONFIG]
+    if len(pending) > 1:
+        raise InvariantBroken(f"{node.node_id} has membership changes at {pending}, after {committed}")
+    if node.membership != decode_membership(new[-1].data):
+        raise InvariantBroken(f"{node.node_id} doesn't use the last membership of its log")
+    role = node.role
+    if isinstance(role, Leader) and new[-1].term == node.current_term and node.commit_index < role.term_start:
+        raise InvariantBroken(f"{node.node_id} changes members before it has committed anything of its term")
+    for entry in new:
+        before, after = node.membership_at(Index(entry.index - 1)), decode_membership(entry.data)
+        check_step(before, after)
+        for voter in after.voters:
+            if voter not in before.voters and after.run(voter) is None and voter not in forced:
+                raise InvariantBroken(f"identity: {voter} becomes a voter before its start is registered")
+
+
+def check_elected(leader: NodeId, membership: Membership, votes: Mapping[NodeId, NodeId | None]) -> None:
+    """``votes``: the candidate of each node in the leader's term. Each half needs its own majority."""
+    for half in membership.halves:
+        given = [voter for voter in half if votes[voter] == leader]
+        if len(given) < majority(len(half)):
+            raise InvariantBroken(f"{leader} leads, but only {given} of {half} voted for it")
+
+
+def check_step(before: Membership, after: Membership) -> None:
+    """The voters only change through a joint membership of the old and the new ones."""
+    if after.is_joint and not before.is_joint:
+        is_valid = after.outgoing == before.voters
+    else:
+        is_valid = not after.is_joint and after.voters == before.voters
+    if before.voters and not is_valid:  # a joining node doesn't know the previous members
+        was = f"{before.voters}, joint with {before.outgoing}"
+        raise InvariantBroken(f"invalid membership change: voters {after.voters} after {was}")

@@ -1,0 +1,247 @@
+"""Random commands of simulated clients: transactions, batches, leases, counters and retries."""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable
+from dataclasses import dataclass, replace
+from functools import partial
+from typing import Any
+
+import msgpack
+
+from raftkv.client.http.idempotency import WriteKeys
+from raftkv.kv.commands import commands as kv
+from raftkv.kv.commands.commands import Compare, Condition, ConditionKind, Opcode, Relation, Target
+from raftkv.sim.world.plan import Plan
+from raftkv.sim.world.world import World
+
+REUSED_LEASE = 77  # an id that clients choose repeatedly
+_MAX_RETRIES = 8  # that wait to be sent
+_WEIGHTS = {
+    "txn": 6,
+    "batch": 2,
+    "once": 5,
+    "put": 4,
+    "increment": 2,
+    "delete_range": 1,
+    "grant": 2,
+    "keep_alive": 3,
+    "revoke": 1,
+    "costly": 4,
+}
+
+_COSTLY_KEYS = tuple(b"r%02d" % number for number in range(30))
+_COSTLY_END = b"s"
+
+
+@dataclass(slots=True)
+class Command:
+    data: bytes
+    floor: int  # the highest acknowledged revision when it was first sent
+    began_ms: float  # then
+    value: bytes | None = None  # it exists if and only if this was applied
+    token: str | None = None  # the idempotency key
+    release: Callable[[], object] | None = None  # for an automatic key: the client won't retry
+    is_late: bool = False  # a copy that arrives after the key was released
+    attempts: int = 0
+
+    @property
+    def name(self) -> str:
+        return Opcode(msgpack.unpackb(self.data)[0]).name.lower()
+
+
+class CommandGenerator:
+    def __init__(self, world: World, plan: Plan) -> None:
+        self._world = world
+        self._random = world.random
+        self._plan = plan
+        self.leases = deque([REUSED_LEASE], maxlen=8)  # the latest that were granted
+        self.results: dict[str, Any] = {}  # by idempotency key
+        self._retries: deque[Command] = deque()
+        self._released: deque[Command] = deque(maxlen=20)
+        # Two client programs, each with several writes at a time.
+        self._programs = [WriteKeys(lambda: world.random.randbytes(16).hex()) for _ in range(2)]
+        self._count = 0  # of unique values and keys
+
+    def draw(self, floor: int, known: dict[bytes, int]) -> Command:
+        """``floor``: the highest acknowledged revision. ``known``: the latest mod_revision of each key."""
+        random = self._random
+        if self._retries and random.random() < 0.3:
+            command = self._retries.popleft()
+            self._world.probes["token repeated"] += 1
+        elif self._released and random.random() < 0.1:
+            command = replace(random.choice(self._released), release=None, is_late=True)
+        else:
+            kind = random.choices(list(_WEIGHTS), list(_WEIGHTS.values()))[0]
+            command = Command(b"", floor, self._world.now_ms)
+            if kind == "once":
+                self._draw_once(command, known)
+            else:
+                command.data = self._draw(kind, known, command)
+        command.attempts += 1
+        return command
+
+    def ended(self, command: Command, outcome: str) -> None:
+        """Maybe retry a command with an idempotency key, whatever its outcome."""
+        if command.token is None or command.is_late:
+            return
+        chance = 0.9 if outcome != "ok" else 0.4
+        if command.attempts < 4 and self._random.random() < chance:
+            self._retries.append(command)
+            if len(self._retries) <= _MAX_RETRIES:
+                return
+            command = self._retries.popleft()
+        if command.release is not None:
+            command.release()
+            self._released.append(command)
+
+    def _draw_once(self, command: Command, known: dict[bytes, int]) -> None:
+        random = self._random
+        kind = random.choice(("txn", "batch", "put", "increment", "increment", "costly"))
+        inner = self._draw(kind, known, command)
+        command.value = None  # a retry may be applied
+        users = [token for token in self.results if not token.startswith("client:")]
+        if random.random() < 0.6:
+            program = random.choice(self._programs)
+            if random.random() < 0.05:
+                program.after_fork()  # as if it ended, and another one began
+            write = program.one()
+            token = command.token = write.__enter__()
+            command.release = partial(write.__exit__, None, None, None)
+        elif users and random.random() < 0.2:
+            token = random.choice(users)  # of another request: it must be rejected
+        else:
+            token = command.token = f"t{self._count}"
+        self._count += 1
+        command.data = kv.encode_once(token, b"%d" % self._count, inner)
+
+    def _draw(self, kind: str, known: dict[bytes, int], command: Command) -> bytes:
+        random = self._random
+        match kind:
+            case "txn":
+                compares = [self._compare(known) for _ in range(random.choice((0, 1, 1, 2)))]
+                then = [self._operation(depth=1) for _ in range(random.randint(1, 4))]
+                otherwise = [self._operation(depth=1) for _ in range(random.randint(0, 4))]
+                return kv.encode_txn(compares, then, otherwise)
+            case "batch":
+                kinds = random.choices(("txn", "put", "increment", "delete_range", "grant", "costly"), k=2)
+                parts = [self._draw(each, known, command) for each in kinds]
+                command.value = None
+                return kv.encode_batch_of([*parts, kv.encode_delete(self.draw_key())])
+            case "put":
+                command.value = self._value()
+                return self._put(command.value)
+            case "increment":
+                return self._increment()
+            case "delete_range":
+                return self._delete_range()
+            case "grant":
+                self._count += 1
+                # NB: the machine's own ids follow the highest one. They must not reach the next chosen one.
+                lease = random.choice((0, 0, 0, 1000 * self._count, REUSED_LEASE))
+                return kv.encode_grant(random.choice(self._plan.features.ttl_ms), lease)
+            case "costly":
+                return self._costly()
+            case "keep_alive":
+                return kv.encode_keep_alive(random.choice(self.leases))
+            case _:
+                return kv.encode_revoke(random.choice(self.leases))
+
+    def _operation(self, depth: int) -> bytes:
+        """An operation of a transaction."""
+        random = self._random
+        match random.randrange(10):
+            case 0 | 1 | 2:
+                return self._put(self._value())
+            case 3:
+                condition = random.choice((None, None, None, Condition(ConditionKind.EXISTS)))
+                return kv.encode_put(self.draw_key(), self._value(), None, condition)
+            case 4:
+                return kv.encode_delete(self.draw_key())
+            case 5:
+                return kv.encode_get(self.draw_key())
+            case 6:
+                limit = random.choice((1, 2, 100))
+                flags = {"reverse": random.random() < 0.5, "keys_only": random.random() < 0.3}
+                return kv.encode_range(self.draw_key(), random.choice((None, b"l", b"k3")), limit, **flags)
+            case 7 if depth < 3:
+                inner = [self._operation(depth + 1) for _ in range(random.randint(0, 2))]
+                exists = Compare(self.draw_key(), Target.EXISTS, Relation.EQUAL, 1)
+                return kv.encode_txn([exists], inner, inner[:1])
+            case 8 if random.random() < 0.3:
+                return self._delete_range()
+            case _:
+                return self._increment()
+
+    def _put(self, value: bytes) -> bytes:
+        key = self.draw_key()
+        match self._random.randrange(3):
+            case 0:
+                return kv.encode_put(key, value, ttl_ms=self._random.choice(self._plan.features.ttl_ms))
+            case 1:
+                return kv.encode_put(key, value, lease=self._random.choice(self.leases))
+            case _:
+                return kv.encode_put(key, value)
+
+    def _increment(self) -> bytes:
+        """Mostly of keys that only have numbers."""
+        is_number = self._random.random() < 0.85
+        return kv.encode_increment(b"n%d" % self._random.randrange(2) if is_number else self.draw_key(), 3)
+
+    def _delete_range(self) -> bytes:
+        start = self.draw_key()
+        return kv.encode_delete_range(start, self._random.choice((start + b"\xff", b"k3", b"l", None)))
+
+    def _compare(self, known: dict[bytes, int]) -> Compare:
+        random = self._random
+        key, target = self.draw_key(), random.choice(list(Target))
+        relation = random.choice((Relation.EQUAL, *Relation))
+        operand: int | bytes = known.get(key, 0) if random.random() < 0.7 else random.randrange(4)
+        if target is Target.VALUE:
+            key, operand = b"n%d" % random.randrange(2), b"%d" % (3 * random.randrange(9))
+        elif target is Target.EXISTS:
+            operand = random.randrange(2)
+        return Compare(key, target, relation, operand, random.choice((None, None, None, b"", b"k3")))
+
+    def draw_key(self) -> bytes:
+        return b"k%d" % self._random.randrange(self._plan.keys)
+
+    def _value(self) -> bytes:
+        self._count += 1
+        return b"v%d:" % self._count + bytes(self._random.randint(0, min(20, self._plan.value_bytes)))
+
+    def _costly(self) -> bytes:
+        """A command that costs about as much as the work limit allows."""
+        random, lease = self._random, self._random.choice(self.leases)
+        match random.randrange(5):
+            case 0 | 1:
+                return kv.encode_txn([], self._costly_puts(lease), [])
+            case 2:
+                start, limit = random.choice(_COSTLY_KEYS), random.choice((0, 3, 10))
+                return kv.encode_delete_range(start, _COSTLY_END, limit)
+            case 3:
+                compares = [self._costly_compare() for _ in range(random.randint(1, 4))]
+                put = kv.encode_put(_COSTLY_KEYS[0], self._value())
+                return kv.encode_txn(compares, [put], [kv.encode_get(_COSTLY_KEYS[1])])
+            case _:  # the puts are undone if the rest costs too much
+                rest = [
+                    kv.encode_delete_range(random.choice(_COSTLY_KEYS), _COSTLY_END),
+                    kv.encode_range(_COSTLY_KEYS[0], _COSTLY_END, random.choice((5, 100))),
+                    kv.encode_increment(b"n0", 3),
+                ]
+                return kv.encode_txn([], [*self._costly_puts(lease)[:3], *random.sample(rest, 2)], [])
+
+    def _costly_puts(self, lease: int) -> list[bytes]:
+        chosen = self._random.sample(_COSTLY_KEYS, self._random.randint(1, 12))
+        shared = self._random.choice((0, lease))
+        return [kv.encode_put(key, self._value(), lease=shared) for key in chosen]
+
+    def _costly_compare(self) -> Compare:
+        """A comparison of a range that holds for all of its keys."""
+        random = self._random
+        targets = (Target.VERSION, 0), (Target.CREATE_REVISION, 0), (Target.VALUE, b"")
+        target, operand = random.choice(targets)
+        relation = Relation.NOT_EQUAL if target is Target.VALUE else Relation.GREATER
+        key, end = random.choice(_COSTLY_KEYS), random.choice((_COSTLY_END, b""))
+        return Compare(key, target, relation, operand, end)

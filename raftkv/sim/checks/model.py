@@ -1,0 +1,399 @@
+"""A second, simple implementation of the state machine: dicts, full copies, no encodings. It is independent
+of ``raftkv.kv``: it follows the rules in ``kv/commands/commands.py``, and only shares the classes of results.
+"""
+
+from __future__ import annotations
+
+import operator
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any, NamedTuple, cast
+
+from raftkv.consensus.invariants import InvariantBroken
+from raftkv.kv.commands.commands import ConditionKind, Opcode, Relation, Target
+from raftkv.kv.commands.cost import CHANGED, GRANT, OPERATION, PLAIN, RANGE, VISITED, WRITTEN
+from raftkv.kv.commands.results import (
+    BatchResult,
+    CompactResult,
+    ConditionNotMet,
+    DeleteResult,
+    Done,
+    GetResult,
+    IncrementResult,
+    LeaseResult,
+    Postponed,
+    PutResult,
+    RangeResult,
+    Reason,
+    Rejected,
+    Result,
+    RevokeResult,
+    TxnResult,
+)
+from raftkv.kv.store.row import Item
+from raftkv.sim.checks.model_state import (
+    ABSENT,
+    RELEASED,
+    ROW,
+    Budget,
+    ClientResults,
+    KeyHistory,
+    KeyVersion,
+    KnownResults,
+    OverBudget,
+    is_free,
+    steps_to_read,
+    steps_to_write,
+)
+
+_UNLIMITED = Budget(float("inf"))
+_RELATIONS: dict[int, Callable[[Any, Any], bool]] = {
+    Relation.EQUAL: operator.eq,
+    Relation.NOT_EQUAL: operator.ne,
+    Relation.LESS: operator.lt,
+    Relation.GREATER: operator.gt,
+}
+
+
+class ModelLease(NamedTuple):
+    ttl_ms: int
+    expires_ms: int
+    own: bool  # it belongs to one key, and ends with it
+    user: str
+
+
+class ModelSummary(NamedTuple):
+    """The state after a batch, except for its keys and sessions."""
+
+    revision: int = 0
+    level: int = 1
+    time_ms: int = 0
+    compacted: int = 0
+    checksum: int | None = None
+    next_lease: int = 1
+    leases: Mapping[int, ModelLease] = {}
+    tokens: int = 0  # their number
+    clients: Mapping[str, ClientResults] = {}
+
+
+class _Undone(Exception):
+    def __init__(self, result: Result) -> None:
+        super().__init__()
+        self.result = result
+
+
+class StoreModel:
+    def __init__(self) -> None:
+        self.keys = KeyHistory()
+        self.known = KnownResults()
+        self.on_lease_end: Callable[[int], None] = lambda lease: None  # it has expired
+        self._level, self._time_ms, self._log_ms, self._compacted = 1, 0, 0, 0
+        self._next_lease = 1
+        self._leases: dict[int, ModelLease] = {}  # NB: copied before each change, as summaries share it
+        self._values: set[bytes] = set()  # that were ever put
+        # The current entry and command:
+        self._limit = 0  # steps per command
+        self._worked = 0  # steps of the entry so far
+        self._budget = _UNLIMITED
+        self._user = ""
+        self._pending: dict[bytes, KeyVersion] = {}
+        self._written: list[bytes] = []
+
+    def summary(self) -> ModelSummary:
+        return ModelSummary(
+            revision=self.keys.revision,
+            level=self._level,
+            time_ms=self._time_ms,
+            compacted=self._compacted,
+            checksum=self.keys.checksum,
+            next_lease=self._next_lease,
+            leases=self._leases,
+            tokens=len(self.known.tokens),
+            clients=self.known.clients,
+        )
+
+    def wrote(self, value: bytes) -> bool:
+        """Whether ``value`` was ever put. All values differ, except for incremented numbers."""
+        return value in self._values
+
+    def begin_entry(self, time_ms: int, work_limit: int) -> None:
+        """Begin an entry that was created at ``time_ms``, and end leases."""
+        if time_ms < self._log_ms:
+            raise InvariantBroken(f"cluster time goes back from {self._log_ms} to {time_ms}")
+        self._log_ms = time_ms
+        self._limit, self._worked = work_limit, 0
+        if self._level == 1:
+            return
+        self._time_ms = time_ms
+        due = [(each.expires_ms, lease) for lease, each in self._leases.items() if each.expires_ms <= time_ms]
+        for _, lease in sorted(due):
+            if self._worked >= work_limit // 8:
+                break
+            self._worked += OPERATION
+            self._end_lease(lease)
+            self.on_lease_end(lease)
+
+    def _end_lease(self, lease: int) -> int:
+        self._leases = {each: row for each, row in self._leases.items() if each != lease}
+        keys = sorted(key for key, version in self.keys.now.items() if version.lease == lease)
+        self._pending = dict.fromkeys(keys, ABSENT)
+        self._commit()
+        self._worked += ROW * len(keys)
+        return len(keys)
+
+    def execute(self, command: Sequence[Any]) -> Result:
+        """Execute the next command of the entry."""
+        if is_free(command):
+            return self._all_or_nothing(command, _UNLIMITED)
+        if self._worked > self._limit // 4:
+            return Postponed(list(command))
+        budget = Budget(self._limit)
+        result = self._execute(command, budget)
+        self._worked += int(self._limit - budget.left)
+        return result
+
+    def _execute(self, command: Sequence[Any], budget: Budget) -> Result:
+        revision = self.keys.revision
+        match command:
+            case [Opcode.LEVEL, level]:
+                if self._level < level:
+                    self._level, self._compacted, self.keys.checksum = level, revision, 0
+                return Done(revision)
+            case [Opcode.TICK]:
+                return Done(revision)
+            case [Opcode.BATCH, commands]:
+                if budget.left < PLAIN * len(commands):
+                    return self._rejected(Reason.TOO_COSTLY)
+                budget.spend(PLAIN * len(commands))
+                results = tuple([self._execute_in_batch(each, budget) for each in commands])
+                return BatchResult(results, self.keys.revision)
+            case [Opcode.ONCE | Opcode.ONCE_FOR_CLIENT, *_]:
+                return self._execute_once(command)
+            case [Opcode.AS_USER, user, inner]:
+                self._user = user
+                result = self.execute(inner)
+                self._user = ""
+                return result
+            case [Opcode.COMPACT, upto]:
+                if upto > revision:
+                    return self._rejected(Reason.FUTURE_REVISION)
+                self._compacted = max(self._compacted, upto)
+                return CompactResult(self._compacted, revision)
+            case [Opcode.KEEP_ALIVE | Opcode.REVOKE, lease] if lease not in self._leases:
+                return self._rejected(Reason.NO_SUCH_LEASE)
+            case [Opcode.KEEP_ALIVE, lease]:
+                ttl_ms = self._leases[lease].ttl_ms
+                renewed = self._leases[lease]._replace(expires_ms=self._time_ms + ttl_ms)
+                self._leases = {**self._leases, lease: renewed}
+                return LeaseResult(lease, ttl_ms, renewed.expires_ms)
+            case [Opcode.REVOKE, lease]:
+                return RevokeResult(self._end_lease(lease), self.keys.revision)
+            case _:
+                return self._all_or_nothing(command, budget)
+
+    def _execute_in_batch(self, command: Sequence[Any], budget: Budget) -> Result:
+        is_small_read = command[0] == Opcode.GET and not steps_to_read([self._current(command[1])])
+        if is_free(command) or is_small_read:
+            return self._all_or_nothing(command, _UNLIMITED)
+        return self._execute(command, budget)
+
+    def _execute_once(self, command: Sequence[Any]) -> Result:
+        fingerprint, inner = command[-2:]
+        command = [command[0], self.known.name_of(command, self._user), *command[2:]]
+        known = self.known.look_up(command, self._time_ms)
+        if known is RELEASED:
+            return self._rejected(Reason.KEY_RELEASED)
+        if known is not None:
+            known_fingerprint, result = known
+            if known_fingerprint != fingerprint:
+                return self._rejected(Reason.TOKEN_REUSED)
+            return cast(Result, result)
+        result = self.execute(inner)
+        self.known.add(command, self._time_ms, result)
+        return result
+
+    def _all_or_nothing(self, command: Sequence[Any], budget: Budget) -> Result:
+        leases, next_lease = self._leases, self._next_lease
+        self._budget = budget
+        try:
+            result: Result = self._operate(command)
+        except (_Undone, OverBudget) as undone:
+            self._leases, self._next_lease, self._pending, self._written = leases, next_lease, {}, []
+            return undone.result if isinstance(undone, _Undone) else self._rejected(Reason.TOO_COSTLY)
+        self._commit()
+        return result
+
+    def _commit(self) -> None:
+        pending, self._pending = self._pending, {}
+        written, self._written = self._written, []
+        for value in written:
+            if value in self._values:
+                raise InvariantBroken(f"exactly once: {value[:20]!r} is written twice")
+            self._values.add(value)
+        if pending:
+            self.keys.change(pending)
+        if any(row.own for row in self._leases.values()):  # those end with their keys
+            used = {each.lease for each in self.keys.now.values()}
+            self._leases = {lease: row for lease, row in self._leases.items() if lease in used or not row.own}
+
+    # -- operations, which take one revision together ------------------------------------------------------
+
+    def _operate(self, command: Sequence[Any]) -> Any:
+        if command[0] != Opcode.GRANT:
+            self._budget.spend(OPERATION)
+        match command:
+            case [Opcode.PUT, key, value, None, condition, *rest]:
+                return self._put(key, value, condition, *rest)
+            case [Opcode.DELETE, key, condition]:
+                self._check(key, condition)
+                self._budget.spend(CHANGED)
+                existed = self._current(key).value is not None
+                if existed:
+                    self._remove(key)
+                return DeleteResult(int(existed), self._revision_now)
+            case [Opcode.GET, key]:
+                found = self._current(key)
+                self._budget.spend(steps_to_read([found]))
+                return GetResult(None if found.value is None else _item(found), self._revision_now)
+            case [Opcode.RANGE, start, end, limit, flags]:
+                rows = [(key, _item(version)) for key, version in self._range(start, end)]
+                self._budget.spend_on_rows(ROW * min(limit, len(rows)))
+                if flags & 1:
+                    rows.reverse()
+                if flags & 2:
+                    rows = [(key, item._replace(value=b"")) for key, item in rows]
+                return RangeResult(tuple(rows[:limit]), len(rows) > limit, self._revision_now)
+            case [Opcode.DELETE_RANGE, start, end, *limit]:
+                in_range = self._range(start, end)
+                leases = [item.lease for _, item in (in_range[: limit[0]] if limit else in_range)]
+                removed = self._budget.spend_on_deletion(leases, is_page=bool(limit))
+                for key, _ in in_range[:removed]:
+                    self._remove(key)
+                return DeleteResult(removed, self._revision_now, removed < len(in_range))
+            case [Opcode.INCREMENT, key, by]:
+                return self._increment(key, by)
+            case [Opcode.GRANT, lease, ttl_ms]:
+                if lease in self._leases:
+                    raise self._undone(Reason.LEASE_EXISTS)
+                granted = self._grant(lease, ttl_ms, own=False)
+                return LeaseResult(granted, ttl_ms, self._time_ms + ttl_ms)
+            case [Opcode.TXN, compares, then, otherwise]:
+                self._budget.spend(OPERATION * len(compares))
+                succeeded = all(self._compare(*each) for each in compares)
+                results = tuple([self._operate(each) for each in (then if succeeded else otherwise)])
+                return TxnResult(succeeded, results, self._revision_now)
+            case _:
+                raise InvariantBroken(f"the log has an unknown command: {command!r}")
+
+    def _put(
+        self, key: bytes, value: bytes, condition: Sequence[Any] | None, lease: int = 0, ttl_ms: int = 0
+    ) -> PutResult:
+        self._check(key, condition)
+        if ttl_ms:
+            lease = self._grant(0, ttl_ms, own=True)
+        elif lease and lease not in self._leases:
+            raise self._undone(Reason.NO_SUCH_LEASE)
+        self._budget.spend(CHANGED + WRITTEN * steps_to_write(value))
+        self._written.append(value)
+        return PutResult(self.keys.revision + 1, self._set(key, value, lease), lease)
+
+    def _increment(self, key: bytes, by: int) -> IncrementResult:
+        current = self._current(key)
+        self._budget.spend(CHANGED + steps_to_read([current]))
+        digits = b"0" if current.value is None else current.value
+        if len(digits) > 20 or not digits.removeprefix(b"-").isdigit():
+            raise self._undone(Reason.NOT_A_NUMBER)
+        value = int(digits) + by
+        if abs(value) >= 1 << 63:
+            raise self._undone(Reason.NUMBER_TOO_LARGE)
+        return IncrementResult(value, self.keys.revision + 1, self._set(key, b"%d" % value, current.lease))
+
+    def _set(self, key: bytes, value: bytes, lease: int) -> int:
+        """Returns the new version. It counts revisions, so it only increases once per command."""
+        current, revision = self._current(key), self.keys.revision + 1
+        version = current.version + (current.modified != revision)
+        self._pending[key] = KeyVersion(revision, value, current.created or revision, version, lease)
+        return version
+
+    def _remove(self, key: bytes) -> None:
+        if key in self.keys.now:
+            self._pending[key] = ABSENT
+        else:  # it was created by this command, so there is no change
+            del self._pending[key]
+
+    def _grant(self, lease: int, ttl_ms: int, *, own: bool) -> int:
+        self._budget.spend(GRANT)
+        lease = lease or self._next_lease
+        self._next_lease = max(self._next_lease, lease + 1)
+        self._leases = {**self._leases, lease: ModelLease(ttl_ms, self._time_ms + ttl_ms, own, self._user)}
+        return lease
+
+    # -- the state that the current command sees -----------------------------------------------------------
+
+    @property
+    def _revision_now(self) -> int:
+        return self.keys.revision + bool(self._pending)
+
+    def _current(self, key: bytes) -> KeyVersion:
+        return self._pending.get(key) or self.keys.now.get(key, ABSENT)
+
+    def _range(self, start: bytes, end: bytes | None) -> list[tuple[bytes, KeyVersion]]:
+        self._budget.spend(RANGE + len(self._pending) // 8)
+        keys = sorted(key for key in {**self.keys.now, **self._pending} if key >= start)
+        rows = [(key, self._current(key)) for key in keys if end is None or key < end]
+        return [(key, version) for key, version in rows if version.value is not None]
+
+    def _rejected(self, reason: Reason) -> Rejected:
+        return Rejected(reason, "", self.keys.revision)
+
+    def _undone(self, reason: Reason) -> _Undone:
+        return _Undone(self._rejected(reason))
+
+    def _check(self, key: bytes, condition: Sequence[Any] | None) -> None:
+        modified = self._current(key).modified
+        if condition is not None and not _holds(condition[0], condition[1], modified):
+            raise _Undone(ConditionNotMet(self.keys.now.get(key, ABSENT).modified, self.keys.revision))
+
+    def _compare(
+        self, key: bytes, end: bytes | None, target: int, relation: int, operand: bytes | int
+    ) -> bool:
+        if end is None:
+            current = self._current(key)
+            if target == Target.VALUE:
+                self._budget.spend(steps_to_read([current]))
+            return _matches(current, target, relation, operand)
+        rows, visited = self._range(key, end or None), []
+        holds = bool(rows) or _matches(ABSENT, target, relation, operand)
+        for _, version in rows:
+            visited.append(version)
+            holds = _matches(version, target, relation, operand)
+            if not holds or target == Target.EXISTS:  # all others exist, too
+                break
+        read = steps_to_read(visited) if target == Target.VALUE else 0
+        self._budget.spend_on_rows(VISITED * len(visited) + read)
+        return holds
+
+
+def _matches(version: KeyVersion, target: int, relation: int, operand: bytes | int) -> bool:
+    found: Any = {
+        Target.VALUE: version.value,
+        Target.VERSION: version.version,
+        Target.CREATE_REVISION: version.created,
+        Target.MOD_REVISION: version.modified,
+        Target.LEASE: version.lease,
+        Target.EXISTS: int(version.value is not None),
+    }[Target(target)]
+    return found is not None and bool(_RELATIONS[relation](found, operand))
+
+
+def _holds(kind: int, revisions: Sequence[int], modified: int) -> bool:
+    return {
+        ConditionKind.EXISTS: modified != 0,
+        ConditionKind.ABSENT: modified == 0,
+        ConditionKind.REVISION_IN: modified in revisions,
+        ConditionKind.REVISION_NOT_IN: modified not in revisions,
+    }[ConditionKind(kind)]
+
+
+def _item(version: KeyVersion) -> Item:
+    assert version.value is not None
+    return Item(version.value, version.created, version.modified, version.version, None, version.lease)

@@ -1,0 +1,186 @@
+"""The parts of the simulator's model (``model.py``): the keys at each revision, the results of commands with
+idempotency keys, and work budgets. Nothing is ever deleted, so any earlier state can be compared.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_right
+from collections.abc import Iterator, Mapping, Sequence
+from struct import pack
+from typing import Any, Final, NamedTuple
+from zlib import crc32
+
+from raftkv.kv.commands.commands import Opcode
+from raftkv.kv.commands.cost import GRANT, REMOVED, TAKEN, VISITED
+
+ROW = VISITED + TAKEN  # a row that is returned or removed
+_HEADER_BYTES, _LEASE_BYTES, _STEP_BYTES = 28, 8, 1024
+LEASED = 1 << 31  # in an encoded row: it has a lease
+RELEASED: Final = object()  # the client has announced that it won't repeat this command
+
+
+class KeyVersion(NamedTuple):
+    """The state of a key since a revision. If the key doesn't exist, ``value`` is None and the rest is 0."""
+
+    modified: int
+    value: bytes | None
+    created: int
+    version: int
+    lease: int
+
+
+ABSENT = KeyVersion(0, None, 0, 0, 0)
+
+KeyChange = tuple[int, bytes, KeyVersion, KeyVersion]
+"""(revision, key, before, after)"""
+
+
+class KeyHistory:
+    def __init__(self) -> None:
+        self.changes: list[dict[bytes, tuple[KeyVersion, KeyVersion]]] = []  # by revision: (before, after)
+        self.checksum: int | None = None  # from the revision on at which it is set
+        self.now: dict[bytes, KeyVersion] = {}
+        self._past: dict[bytes, list[KeyVersion]] = {}
+
+    @property
+    def revision(self) -> int:
+        return len(self.changes)
+
+    def at(self, key: bytes, revision: int) -> KeyVersion:
+        past = self._past.get(key, [])
+        position = bisect_right(past, revision, key=lambda version: version.modified)
+        found = past[position - 1] if position else ABSENT
+        return ABSENT if found.value is None else found
+
+    def all_at(self, revision: int) -> dict[bytes, KeyVersion]:
+        """All keys, in order."""
+        found = ((key, self.at(key, revision)) for key in sorted(self._past))
+        return {key: version for key, version in found if version.value is not None}
+
+    def between(self, after: int, upto: int) -> Iterator[KeyChange]:
+        for revision in range(after + 1, upto + 1):
+            for key, (before, then) in self.changes[revision - 1].items():
+                yield revision, key, before, then
+
+    def change(self, pending: Mapping[bytes, KeyVersion]) -> None:
+        """Apply all changes as the next revision."""
+        change: dict[bytes, tuple[KeyVersion, KeyVersion]] = {}
+        self.changes.append(change)
+        for key, then in pending.items():
+            before = self.now.pop(key, ABSENT)
+            if then.value is not None:
+                self.now[key] = then
+            if then != before:
+                change[key] = before, then
+                self._past.setdefault(key, []).append(then._replace(modified=self.revision))
+                if self.checksum is not None:
+                    self.checksum = self._add_to_checksum(self.checksum, key, then)
+
+    def _add_to_checksum(self, checksum: int, key: bytes, then: KeyVersion) -> int:
+        if then.value is None:
+            return crc32(key, checksum ^ self.revision)
+        lease = pack("<Q", then.lease) if then.lease else b""
+        row = pack("<QQQI", then.created, then.modified, then.version, LEASED if lease else 0) + lease
+        return crc32(row + then.value, crc32(key, checksum))
+
+
+class ClientResults(NamedTuple):
+    """The results for a client that numbers its writes."""
+
+    used_ms: int
+    low: int
+    results: Mapping[int, tuple[int, bytes, Any]]  # number -> (time, fingerprint, result)
+
+
+class KnownResults:
+    """Results by idempotency key. None expire, as no simulation lasts an hour of cluster time."""
+
+    def __init__(self) -> None:
+        self.tokens: list[tuple[str, int, bytes, Any]] = []  # (token, time, fingerprint, result)
+        self.clients: dict[str, ClientResults] = {}  # NB: copied before each change, as snapshots share it
+
+    def name_of(self, command: Sequence[Any], user: str) -> str:
+        """Of its key or client. Users don't share any, but one without a user is the same for all."""
+        names = [each[0] for each in self.tokens] if command[0] == Opcode.ONCE else list(self.clients)
+        key = command[1]
+        own = f"{user}\n{key}" if user else key
+        same = sorted(name for name in names if name == key or (not user and name.endswith(f"\n{key}")))
+        return same[0] if same and own not in names else own
+
+    def look_up(self, command: Sequence[Any], time_ms: int) -> Any:
+        """(fingerprint, result) of the previous command with the same key, None, or ``RELEASED``."""
+        if command[0] == Opcode.ONCE:
+            return next((known[2:] for known in self.tokens if known[0] == command[1]), None)
+        _, name, seq, low, *_ = command
+        if name not in self.clients:
+            return None
+        low = max(low, self.clients[name].low)
+        results = {number: result for number, result in self.clients[name].results.items() if number >= low}
+        self.clients = {**self.clients, name: ClientResults(time_ms, low, results)}
+        return RELEASED if seq < low else results[seq][1:] if seq in results else None
+
+    def add(self, command: Sequence[Any], time_ms: int, result: Any) -> None:
+        if command[0] == Opcode.ONCE:
+            self.tokens.append((command[1], time_ms, command[2], result))
+            return
+        _, name, seq, low, fingerprint, _ = command
+        client = self.clients.get(name, ClientResults(time_ms, low, {}))
+        results = {**client.results, seq: (time_ms, fingerprint, result)}
+        self.clients = {**self.clients, name: client._replace(results=results)}
+
+
+class OverBudget(Exception):
+    pass
+
+
+class Budget:
+    """The work budget of a command. It shares the prices with ``kv/commands/cost.py``, but not the code:
+
+    - Each operation, comparison and lease grant has a price. A range has a fixed price, plus one for every 8
+      keys that its transaction has changed, plus one for each row that it visits or returns. Reading or
+      writing a full KiB costs a step.
+    - Single puts and deletes are free, and so is a read of less than a KiB in a batch. A batch also costs the
+      price of a plain put for each of its commands.
+    - A command that exceeds the limit of its entry changes nothing. A range that exceeds it uses up the rest.
+    - An entry ends leases until an eighth of the limit is used. Once it has cost more than a quarter, further
+      commands that aren't free are postponed.
+    """
+
+    def __init__(self, steps: float) -> None:
+        self.left = steps
+
+    def spend(self, steps: int) -> None:
+        if steps > self.left:
+            raise OverBudget
+        self.left -= steps
+
+    def spend_on_rows(self, steps: int) -> None:
+        if steps > self.left:
+            self.left = 0
+        self.spend(steps)
+
+    def spend_on_deletion(self, leases: Sequence[int], *, is_page: bool) -> int:
+        """For the rows of a range, given their leases. Returns how many are deleted: a page is halved until
+        the budget is enough for its leases.
+        """
+        prices = [ROW + REMOVED + GRANT * bool(lease) for lease in leases]
+        if (ROW + REMOVED) * len(prices) > self.left:
+            self.left = 0
+        while is_page and len(prices) > 1 and sum(prices) > self.left:
+            prices = prices[: len(prices) // 2]
+        self.spend(sum(prices))
+        return len(prices)
+
+
+def steps_to_read(rows: Sequence[KeyVersion]) -> int:
+    values = [(row.value, _LEASE_BYTES * bool(row.lease)) for row in rows if row.value is not None]
+    return sum(_HEADER_BYTES + lease_bytes + len(value) for value, lease_bytes in values) // _STEP_BYTES
+
+
+def steps_to_write(value: bytes) -> int:
+    return len(value) // _STEP_BYTES
+
+
+def is_free(command: Sequence[Any]) -> bool:
+    """Whether ``command`` is a put without a lease, or a delete."""
+    return (command[0], len(command)) in {(Opcode.PUT, 5), (Opcode.DELETE, 3)}

@@ -1,0 +1,210 @@
+"""The expected state and results, computed from the committed log by ``model.py``, and compared with those of
+all nodes.
+
+The first node that applies an entry decides whether its batch was a duplicate. The reference checks that no
+batch is applied twice, and that all other nodes agree.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import replace
+from itertools import islice
+from operator import itemgetter
+from struct import unpack, unpack_from
+from typing import Any
+
+import msgpack
+
+from raftkv.consensus.invariants import InvariantBroken
+from raftkv.kv.commands.commands import BatchId, decode_batch
+from raftkv.kv.commands.features import FEATURE_LEVEL
+from raftkv.kv.commands.interface import Applied
+from raftkv.kv.commands.results import BatchResult, Rejected, TxnResult, unpack_result
+from raftkv.kv.machine.machine import KvMachine
+from raftkv.kv.machine.snapshot import PLAIN_VERSION
+from raftkv.sim.checks.model import ModelSummary, StoreModel
+from raftkv.sim.checks.model_state import ABSENT, LEASED, KeyChange, KeyVersion
+
+StateParts = dict[str, Any]
+"""The content of a snapshot, by the name of the part."""
+
+_LEVEL_1 = (1, 0, 0, None, 1, 0, 0, 0, 0, 0)  # what a snapshot of version 1 doesn't have
+
+
+class Reference:
+    def __init__(self) -> None:
+        self.model = StoreModel()
+        self.keys = self.model.keys
+        self._results: list[Sequence[Any] | None] = []  # by position among the log's batches
+        self._batches: list[BatchId | None] = []  # by position; None: a duplicate
+        self._summaries: list[ModelSummary] = [ModelSummary()]  # by number of applied batches
+        self._seen: set[BatchId] = set()
+
+    def applied(self, position: int, time_ms: int, data: bytes, applied: Applied | None) -> None:
+        """Check the results of the log's batch number ``position`` (from 0) on one node."""
+        if applied is None:
+            raise InvariantBroken(f"batch {position} can't be decoded")
+        results = None if applied.results is None else list(applied.results)
+        if position == len(self._results):
+            self._results.append(self._replay(time_ms, data, applied))
+            self._batches.append(None if results is None else applied.batch)
+            self._summaries.append(self.model.summary())
+        expected = self._results[position]
+        if results != expected and not _agrees(results, expected):
+            raise InvariantBroken(f"batch {position} gave {results}, but {expected} is expected")
+
+    def _replay(self, time_ms: int, data: bytes, applied: Applied) -> list[Any] | None:
+        batch, work_limit, commands = decode_batch(data)
+        self.model.begin_entry(time_ms, work_limit)
+        if applied.results is None:
+            return None
+        name = BatchId(batch.node, batch.incarnation, batch.seq, 0)
+        if name in self._seen:
+            raise InvariantBroken(f"sessions: {name} is applied twice")
+        self._seen.add(name)
+        return [self.model.execute(command) for command in commands]
+
+    def changed(self, revision: int) -> dict[bytes, bytes | None]:
+        """The new value of each key that changed at ``revision``; None: deleted."""
+        return {key: after.value for key, (_, after) in self.keys.changes[revision - 1].items()}
+
+    def check_machine(self, name: str, batches: int, machine: KvMachine) -> None:
+        """A quick check of a machine that has applied the log's first ``batches``."""
+        expected, history = self._summaries[batches], machine.store.history
+        found = (machine.store.revision, machine.checksum, machine.time_ms)
+        if found != (expected.revision, expected.checksum, expected.time_ms) or (
+            history is not None and history.compacted != expected.compacted
+        ):
+            compacted = None if history is None else history.compacted
+            raise InvariantBroken(
+                f"{name} has (revision, checksum, time) {found}, compacted up to {compacted}, after "
+                f"{batches} batches, but expected is {expected}"
+            )
+
+    def check_snapshot(self, name: str, batches: int, chunks: Iterable[bytes]) -> None:
+        """``chunks``, as a machine exports them, must contain the state after the log's first ``batches``."""
+        found, expected = _decode_snapshot(chunks), self._parts_after(batches)
+        for part, content in found.items():
+            if content != expected[part] and not _agrees(content, expected[part]):
+                raise InvariantBroken(
+                    f"{name} has another state than {batches} batches lead to: its {part} are {content}, "
+                    f"expected {expected[part]}"
+                )
+
+    def _parts_after(self, batches: int) -> StateParts:
+        summary = self._summaries[batches]
+        revision, compacted = summary.revision, summary.compacted
+        return {
+            "numbers": summary._replace(leases={}, clients={}),
+            "sessions": self._sessions_after(batches),
+            "leases": summary.leases,
+            "tokens": self.model.known.tokens[: summary.tokens],
+            "clients": [
+                (client, used_ms, low, [(seq, *result) for seq, result in sorted(results.items())])
+                for client, (used_ms, low, results) in sorted(summary.clients.items())
+            ],
+            "changes": list(self.keys.between(compacted, revision)) if summary.level > 1 else [],
+            "keys": self.keys.all_at(revision),
+        }
+
+    def _sessions_after(self, batches: int) -> dict[str, tuple[int, int, list[int]]]:
+        """node -> (incarnation, low, numbers of its applied batches from there on)"""
+        by_node: dict[str, list[BatchId]] = {}
+        for batch in self._batches[:batches]:
+            if batch is not None:
+                by_node.setdefault(batch.node, []).append(batch)
+        sessions = {}
+        for node, its_batches in by_node.items():
+            last = max(batch.incarnation for batch in its_batches)
+            current = [batch for batch in its_batches if batch.incarnation == last]
+            low = max(1, *(batch.low for batch in current))
+            sessions[node] = last, low, sorted(batch.seq for batch in current if batch.seq >= low)
+        return sessions
+
+
+def decode_row(row: bytes | None) -> KeyVersion:
+    """Decode a row without a content type."""
+    if row is None:
+        return ABSENT
+    created, modified, version, size = unpack_from("<QQQI", row)
+    if size == LEASED:
+        return KeyVersion(modified, row[36:], created, version, unpack_from("<Q", row, 28)[0])
+    return KeyVersion(modified, row[28:], created, version, 0)
+
+
+def _agrees(found: Any, expected: Any) -> bool:
+    """Like ``==``, but ignores the details of rejections, and results that were too large to be kept."""
+    if isinstance(found, list | tuple) and isinstance(expected, list | tuple):
+        return len(found) == len(expected) and all(map(_agrees, found, expected))
+    if isinstance(found, TxnResult | BatchResult) and found.results is None and type(found) is type(expected):
+        return found == replace(expected, results=None)
+    return bool(_without_details(found) == expected)
+
+
+def _without_details(result: Any) -> Any:
+    if isinstance(result, Rejected):
+        return replace(result, detail="")
+    if isinstance(result, TxnResult | BatchResult) and result.results is not None:
+        return replace(result, results=tuple(map(_without_details, result.results)))
+    return result
+
+
+def _decode_snapshot(chunks: Iterable[bytes]) -> StateParts:
+    found = iter([msgpack.unpackb(chunk) for chunk in chunks if chunk])
+    version, revision, keys, nodes, *more = next(found)
+    sessions = {node: (number, low, _numbers(applied)) for node, number, low, applied in islice(found, nodes)}
+    level, time_ms, compacted, checksum, next_lease, leases, tokens, changes, _, clients = more or _LEVEL_1
+    if (version, level) not in {(1, 1), (PLAIN_VERSION, FEATURE_LEVEL)}:
+        raise InvariantBroken(f"a snapshot of version {version} has feature level {level}")
+    rows = {
+        lease: (ttl_ms, expires_ms, *(origin if isinstance(origin, list) else (origin, "")))
+        for lease, ttl_ms, expires_ms, origin in _rows(found, 4, leases)
+    }
+    by_token = [
+        (token, at_ms, fingerprint, unpack_result(result))
+        for token, at_ms, fingerprint, result in _rows(found, 4, tokens)
+    ]
+    by_client = []
+    for client, used_ms, low, packed in _rows(found, 4, clients):
+        results = sorted(
+            (seq, at_ms, fingerprint, unpack_result(result))
+            for seq, at_ms, fingerprint, result in _rows(iter([msgpack.unpackb(packed)]), 4, 1)
+        )
+        by_client.append((client, used_ms, low, results))
+    history = _changes(found, changes)
+    store = {key: decode_row(row) for key, row in _rows(found, 2, keys)}
+    if len(store) != keys or next(found, None) is not None:
+        raise InvariantBroken(f"a snapshot doesn't have the {keys} keys that it announces")
+    return {
+        "numbers": ModelSummary(revision, level, time_ms, compacted, checksum, next_lease, {}, tokens),
+        "sessions": sessions,
+        "leases": rows,
+        "tokens": by_token,
+        "clients": sorted(by_client, key=itemgetter(0)),
+        "changes": history,
+        "keys": store,
+    }
+
+
+def _rows(chunks: Iterator[list[Any]], width: int, count: int) -> Iterator[list[Any]]:
+    """At least ``count`` rows of ``width`` values: all rows of the chunks that have them."""
+    while count > 0:
+        chunk = next(chunks)
+        count -= len(chunk) // width
+        yield from (chunk[at : at + width] for at in range(0, len(chunk), width))
+
+
+def _changes(chunks: Iterator[list[Any]], count: int) -> list[KeyChange]:
+    found: list[KeyChange] = []
+    last: dict[bytes, KeyVersion] = {}
+    while len(found) < count:
+        for revision, key, new, old in _rows(iter([next(chunks)[1:]]), 4, 1):
+            before = last[key] if old is False else decode_row(old)
+            last[key] = decode_row(new)
+            found.append((revision, key, before, last[key]))
+    return found
+
+
+def _numbers(packed: bytes) -> list[int]:
+    return list(unpack(f"<{len(packed) // 8}Q", packed))

@@ -1,0 +1,169 @@
+"""Checks that a response belongs to its command, and what only clients can see: leases that expire too early,
+and an idempotency key with two different results. ``reference.py`` checks that results follow from the log.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import replace
+from typing import TYPE_CHECKING, Any
+
+import msgpack
+
+from raftkv.consensus.invariants import InvariantBroken
+from raftkv.kv.commands.commands import Opcode
+from raftkv.kv.commands.results import (
+    BatchResult,
+    DeleteResult,
+    IncrementResult,
+    LeaseResult,
+    Malformed,
+    PutResult,
+    Reason,
+    Rejected,
+    TxnResult,
+)
+from raftkv.kv.machine.machine import KvMachine
+from raftkv.kv.store.history import Compacted
+from raftkv.kv.store.range_reader import RangeReader
+from raftkv.sim.checks.commands import REUSED_LEASE, Command, CommandGenerator
+
+if TYPE_CHECKING:
+    from raftkv.sim.run import Simulation
+
+LEASE_SLACK_MS = 3.0  # cluster time is in whole milliseconds, and a response may be a turn late
+
+
+class Responses:
+    def __init__(self, sim: Simulation, commands: CommandGenerator) -> None:
+        self._world = sim.world
+        self._plan = sim.plan
+        self._reference = sim.reference
+        self._commands = commands
+        self._lease_until_ms: dict[int, float] = {}  # the earliest time at which each lease may end
+        self._lease_ended_ms: dict[int, float] = {}
+        sim.reference.model.on_lease_end = self._lease_ended
+
+    def check(self, command: Command, result: Any) -> int:
+        """Returns the revision in the response, or 0. Raises ``InvariantBroken``."""
+        if isinstance(result, Rejected) and result.reason is Reason.KEY_RELEASED:
+            if not command.is_late:
+                raise InvariantBroken("the client hasn't released the idempotency key")
+            self._world.probes["late copy rejected"] += 1
+            return result.revision
+        if command.token is not None:
+            known = self._commands.results.setdefault(command.token, result)
+            if not _agree(known, result):
+                raise InvariantBroken(f"the first result for the same idempotency key was {known}")
+        decoded = msgpack.unpackb(command.data)
+        if decoded[0] in (Opcode.ONCE, Opcode.ONCE_FOR_CLIENT):
+            if command.token is None:
+                if not isinstance(result, Rejected) or result.reason is not Reason.TOKEN_REUSED:
+                    raise InvariantBroken("an idempotency key was accepted for another request")
+                self._world.probes["token of another request refused"] += 1
+                return result.revision
+            decoded = decoded[-1]
+        self._note_lease(command, decoded, result)
+        revision = getattr(result, "revision", 0)
+        if not isinstance(result, LeaseResult) and revision < command.floor:
+            raise InvariantBroken(f"real time: {command.floor} was acknowledged before the request")
+        parts, results = [decoded], (result,)
+        if decoded[0] == Opcode.BATCH:
+            parts, results = decoded[1], result.results
+        for part, part_result in zip(parts, results or (), strict=results is not None):
+            self._check_changes(command, part, part_result)
+        return int(revision)
+
+    def _check_changes(self, command: Command, part: Sequence[Any], result: Any) -> None:
+        """``part`` takes one revision at most."""
+        if isinstance(result, Malformed):
+            raise InvariantBroken("not a result of this operation")
+        if isinstance(result, Rejected):
+            self._world.probes[f"rejected: {result.reason}"] += 1
+            return
+        changed: dict[bytes, bytes | None] = {}
+        _add_changes(changed, part, result)
+        if not changed:
+            return
+        if result.revision <= command.floor:
+            raise InvariantBroken(f"real time: {command.floor} was acknowledged before the request")
+        found = self._reference.changed(result.revision)
+        if any(found.get(key) != value for key, value in changed.items()):
+            raise InvariantBroken(f"revision {result.revision} is {found!r}, not {changed!r}")
+
+    def _note_lease(self, command: Command, decoded: Sequence[Any], result: Any) -> None:
+        match decoded, result:
+            case _, LeaseResult(lease=lease, ttl_ms=ttl_ms):
+                pass
+            case [Opcode.PUT, _, _, _, _, 0, ttl_ms], PutResult(lease=lease):
+                pass
+            case _:
+                return
+        self._commands.leases.append(lease)
+        if lease != REUSED_LEASE:  # it lasts for its TTL from the request on, by any clock
+            until_ms = command.began_ms + ttl_ms / (1 + self._plan.clock_drift) - LEASE_SLACK_MS
+            self._lease_until_ms[lease] = max(self._lease_until_ms.get(lease, until_ms), until_ms)
+            self._check_lease(lease)
+
+    def _lease_ended(self, lease: int) -> None:
+        """Called when the first node applies the end of a lease."""
+        self._world.probes["lease ended"] += 1
+        self._lease_ended_ms[lease] = self._world.now_ms
+        self._check_lease(lease)
+
+    def _check_lease(self, lease: int) -> None:
+        ended_ms, until_ms = self._lease_ended_ms.get(lease), self._lease_until_ms.get(lease)
+        if ended_ms is not None and until_ms is not None and ended_ms < until_ms:
+            raise InvariantBroken(f"lease {lease} ended at {ended_ms:.0f} ms, before {until_ms:.0f} ms")
+
+    def read_past(self, machine: KvMachine) -> None:
+        """Read at a random revision, and compare with the reference."""
+        now = machine.store.revision
+        if machine.store.history is None or not now:
+            return
+        random, keys = self._world.random, self._reference.keys
+        revision, key = random.randint(max(0, now - 30), now), self._commands.draw_key()
+        try:
+            item = machine.store.get_at(key, revision)
+            reader = RangeReader(machine.store, revision, b"k", random.choice((None, b"l")))
+            while not reader.catch_up():
+                pass
+            page = reader.page(1000)
+        except Compacted as compacted:
+            if revision >= compacted.oldest:
+                raise InvariantBroken(f"{revision} is refused, but {compacted.oldest} is kept") from None
+            self._world.probes["past compacted"] += 1
+            return
+        self._world.probes["past read"] += 1
+        expected = keys.at(key, revision)
+        if (item.mod_revision, item.value) != expected[:2] if item else expected.value is not None:
+            raise InvariantBroken(f"at revision {revision}, {key!r} is {item}, expected {expected}")
+        then = {each: row[:2] for each, row in keys.all_at(revision).items() if each.startswith(b"k")}
+        if {each: (row.mod_revision, row.value) for each, row in page.items if each < b"l"} != then:
+            raise InvariantBroken(f"at revision {revision}, the keys are {page.items}, expected {then}")
+
+
+def _add_changes(changed: dict[bytes, bytes | None], command: Sequence[Any], result: Any) -> None:
+    """Add what the revision of ``result`` must contain, as far as the response tells."""
+    match command, result:
+        case [Opcode.PUT, key, value, *_], PutResult():
+            changed[key] = value
+        case [Opcode.INCREMENT, key, _], IncrementResult(value=value):
+            changed[key] = b"%d" % value
+        case [Opcode.DELETE, key, _], DeleteResult():
+            changed.pop(key, None)  # whether it is visible depends on the previous state
+        case [Opcode.DELETE_RANGE, *_], DeleteResult():
+            changed.clear()
+        case [Opcode.TXN, _, then, otherwise], TxnResult(succeeded=succeeded, results=results):
+            for each, its in zip(then if succeeded else otherwise, results or (), strict=results is not None):
+                _add_changes(changed, each, its)
+        case _:
+            pass
+
+
+def _agree(one: Any, other: Any) -> bool:
+    """Whether both may be results of the same command. Large results aren't kept for retries."""
+    are_sequences = all(isinstance(each, TxnResult | BatchResult) for each in (one, other))
+    if are_sequences and None in (one.results, other.results):
+        one, other = replace(one, results=None), replace(other, results=None)
+    return bool(one == other)

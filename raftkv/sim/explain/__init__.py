@@ -1,0 +1,1 @@
+"""Short simulations for people who learn the protocols: stories, diagrams and comparisons."""

@@ -1,0 +1,105 @@
+"""Short scenarios that show how Raft and Paxos differ."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass, replace
+
+from raftkv.consensus.election import RaftElection
+from raftkv.consensus.paxos import PaxosElection
+from raftkv.sim.explain.lockstep import LockstepCluster
+from raftkv.sim.explain.recording import Recording
+
+ALGORITHMS = {"raft": RaftElection, "paxos": PaxosElection}
+
+
+@dataclass(frozen=True, slots=True)
+class Scenario:
+    """``play`` runs it on a cluster. Only what happens after ``begin_recording`` is shown."""
+
+    name: str
+    summary: str
+    situation: str  # when the recording begins
+    explanation: str
+    size: int
+    play: Callable[[LockstepCluster], None]
+
+
+def play(scenario: Scenario, algorithm: str) -> Recording:
+    """``algorithm``: one of ``ALGORITHMS``."""
+    cluster = LockstepCluster(scenario.size, ALGORITHMS[algorithm])
+    scenario.play(cluster)
+    return replace(cluster.recording(), title=f"{scenario.name} with {algorithm.title()}")
+
+
+def _stale_hub(cluster: LockstepCluster) -> None:
+    cluster.elect("n1")
+    cluster.write()
+    cluster.link("n1", "n2", "n4", "n5")
+    cluster.write()
+    cluster.write()
+    cluster.link("n1")
+    cluster.run(1_000)  # n1 steps down
+    cluster.begin_recording()
+    cluster.link("n3", "n1", "n2", "n4", "n5")
+    cluster.settle()
+
+
+def _killed_leader(cluster: LockstepCluster) -> None:
+    cluster.elect("n1")
+    cluster.write()
+    cluster.begin_recording()
+    cluster.kill("n1")
+    cluster.settle()
+
+
+def _lagging_successor(cluster: LockstepCluster) -> None:
+    cluster.elect("n1")
+    cluster.write()
+    cluster.link("n1", "n3")
+    cluster.write()
+    cluster.begin_recording()
+    cluster.kill("n1")
+    cluster.link("n2", "n3")
+    cluster.settle()
+
+
+SCENARIOS = {
+    scenario.name: scenario
+    for scenario in (
+        Scenario(
+            "stale-hub",
+            "Only one node reaches a majority, and it lacks two entries. Only Paxos elects a leader.",
+            "n3 was cut off while two entries were committed. Then all links broke, and now only those of "
+            "n3 work again: n1, n2, n4 and n5 can talk to n3, and to no other node.",
+            "n1, n2, n4 and n5 have all entries, but n3's vote is the only one that each of them can get. n3 "
+            "can get all votes, but lacks entries 3 and 4, which are committed. A Raft leader never takes "
+            "entries from others, so these two would be lost: n3 must not lead, and there is no leader until "
+            "more links work. In Paxos the voters send n3 what it lacks, together with their votes.",
+            size=5,
+            play=_stale_hub,
+        ),
+        Scenario(
+            "killed-leader",
+            "The leader is killed, and all logs are equal. Both elect the next leader in the same steps.",
+            "n1 is the leader, and all logs are equal. Then n1 is killed, and the others notice that their "
+            "connections to it break.",
+            "Only the names differ: Raft's RequestVote is called Prepare in Paxos. If the candidate has all "
+            "entries, both take the same steps at the same cost.",
+            size=3,
+            play=_killed_leader,
+        ),
+        Scenario(
+            "lagging-successor",
+            "The leader is killed, and the first candidate lacks an entry. Paxos saves a few milliseconds.",
+            "n1 is the leader. Entry 3 is committed, because n1 and n3 have it. Then n1 is killed, before "
+            "the entry reaches n2.",
+            "n2 is the first candidate. In Raft, its request is rejected. A moment later, n3 is elected, and "
+            "sends n2 the missing entry. In Paxos, n2 gets entry 3 together with the vote. That saves a few "
+            "milliseconds, which is no reason to prefer Paxos: if all links work, Raft always elects a "
+            "leader, too.",
+            size=3,
+            play=_lagging_successor,
+        ),
+    )
+}

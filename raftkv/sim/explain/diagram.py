@@ -1,0 +1,133 @@
+"""Draws a story as a sequence diagram: a vertical line for each node or process, time runs down.
+
+::
+
+      n1    n2    n3    n4    n5
+  log 1111  1111  11    1111  1111
+  291 ◀─────◀─────●─────▶─────▶
+      PreVote: poll for term 2.
+  292 ✗─────✗────▶●◀────✗─────✗
+      Rejected: entries are missing.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+from rich.console import Console
+from rich.table import Table
+from rich.text import Text
+
+from raftkv.sim.world.story import LogView, Story, StoryStep
+
+TIME_WIDTH = 5  # characters, at least
+LANES_WIDTH = 30  # of all lanes together, if it shows logs
+TEXT_WIDTH = 36  # the minimum for text beside the lines
+SMALL = str.maketrans("0123456789", "₀₁₂₃₄₅₆₇₈₉")
+NOTHING = Text()
+STYLES = {"✓": "bold green", "✗": "bold red", "★": "bold green", "×": "bold red", "●": "bold", "│": "dim"}
+LINES = {"paused": "┊", "down": " ", "finished": " "}  # by state
+EVENTS = {"paused": "‖", "down": "×", "finished": "┴"}  # by the state that they lead to
+
+
+def as_text(story: Story, console: Console) -> str:
+    """The diagram, with the width and the colours of ``console``."""
+    with console.capture() as capture:
+        console.print(SequenceDiagram(story, console.width).drawn())
+    return "\n".join(line.rstrip() for line in capture.get().splitlines())
+
+
+class SequenceDiagram:
+    def __init__(self, story: Story, width: int) -> None:
+        """``width``: in characters."""
+        self._story = story
+        self._gap = LANES_WIDTH // len(story.first_logs) if story.first_logs else 0
+        self._columns: dict[str, int] = {}
+        self._head = ""
+        for lane in story.lanes:
+            self._columns[lane] = len(self._head)
+            self._head += f"{lane} ".ljust(self._gap or 3)
+        self._states: dict[str, str] = {}
+        self._in_seconds = any(step.at_ms >= 1000 for step in story.steps) and not story.first_logs
+        time = max(TIME_WIDTH, len(self._time(story.end_ms)))
+        self._is_wide = width >= time + 1 + len(self._head) + TEXT_WIDTH
+        self._grid = Table.grid(padding=(0, 1, 0, 0))
+        self._grid.add_column(width=time, justify="right", style="dim")
+        self._grid.add_column(no_wrap=self._is_wide, overflow="fold")
+        if self._is_wide:
+            self._grid.add_column(overflow="fold")
+
+    def drawn(self) -> Table:
+        story = self._story
+        logs = story.first_logs
+        self._add("s" if self._in_seconds else "ms", Text(self._head, style="bold"))
+        if logs:
+            self._add("log", self._logs(logs))
+        for step in story.steps:
+            if step.logs != logs:
+                logs = step.logs
+                self._add("log", self._logs(logs))
+            self._add(self._time(step.at_ms), self._arrows(step), _words(step))
+            if step.state:
+                self._states[step.node] = step.state
+        if logs != story.last_logs:
+            self._add("log", self._logs(story.last_logs))
+        if story.omitted_steps:
+            self._add("", words=Text(f"{story.omitted_steps} repeated steps are omitted.", style="dim"))
+        if story.failure:
+            self._add(self._time(story.end_ms), words=Text(story.failure, style="bold red"))
+        return self._grid
+
+    def _time(self, at_ms: int) -> str:
+        return f"{at_ms / 1000:.3f}" if self._in_seconds else str(at_ms)
+
+    def _add(self, time: str, line: Text = NOTHING, words: Text = NOTHING) -> None:
+        """Show ``words`` beside ``line``, or below it."""
+        if self._is_wide:
+            self._grid.add_row(time, line, words)
+            return
+        for row in (line, words):
+            if row:
+                self._grid.add_row(time, row)
+                time = ""
+
+    def _logs(self, logs: Mapping[str, LogView]) -> Text:
+        """The term of each entry, in small digits if the node doesn't know that it is committed."""
+        line = Text()
+        for node in self._columns:
+            log = logs.get(node, LogView((), 0))
+            terms = "".join(map(str, log.terms))
+            line.append(terms[: log.committed], style="green")
+            line.append(terms[log.committed :].translate(SMALL), style="yellow")
+            line.append(" " * (self._gap - len(terms)))
+        return line
+
+    def _arrows(self, step: StoryStep) -> Text:
+        drawn = [" "] * len(self._head)
+        for node, column in self._columns.items():
+            drawn[column] = LINES.get(self._states.get(node, ""), "│")
+        if not step.node:
+            return Text("".join(drawn), style="dim cyan")
+        hub = self._columns[step.node]
+        ends = [hub, *(self._columns[other] for other in step.others)]
+        drawn[min(ends) : max(ends)] = "─" * (max(ends) - min(ends))
+        for other, answer in step.others.items():
+            place = self._columns[other]
+            if answer is None:
+                drawn[place] = "◀" if place < hub else "▶"
+            else:
+                drawn[place] = "✓" if answer else "✗"
+                drawn[hub - 1 if place < hub else hub + 1] = "▶" if place < hub else "◀"
+        drawn[hub] = "●" if step.others else EVENTS.get(step.state, "★")
+        line = Text("".join(drawn), style="cyan")
+        for sign, style in STYLES.items():
+            line.highlight_words([sign], style)
+        return line
+
+
+def _words(step: StoryStep) -> Text:
+    if not step.others:
+        return Text(step.text, style="bold")
+    if step.message and None in step.others.values():
+        return Text.assemble((f"{step.message}: ", "cyan"), step.text)
+    return Text(step.text)

@@ -1,0 +1,111 @@
+"""A small cluster in lockstep, to watch the protocol: real ``ConsensusNode``s, time in steps of a
+millisecond.
+
+A message takes one millisecond, and so does a write to a disk. Only the election timeouts are random, and
+they are the same in every run.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from itertools import combinations
+from math import ceil
+from random import Random
+
+from raftkv.consensus import ConsensusNode, Envelope, Ready
+from raftkv.consensus.core import Core
+from raftkv.consensus.election import Election
+from raftkv.consensus.types import Membership, NodeId
+from raftkv.sim.explain.recording import Recorder, Recording, leader_of
+
+
+class LockstepCluster:
+    """Nodes n1, n2... with the same ``election`` algorithm."""
+
+    def __init__(self, size: int, election: Callable[[Core], Election]) -> None:
+        names = [NodeId(f"n{number}") for number in range(1, size + 1)]
+        self._nodes = {
+            name: ConsensusNode(
+                name, Membership.of(*names), uniform=Random(name).uniform, now_ms=0, election=election
+            )
+            for name in names
+        }
+        self._links = {frozenset(pair) for pair in combinations(names, 2)}
+        self._now_ms = 0
+        self._sent: list[Envelope] = []  # in this millisecond
+        self._writing: list[tuple[ConsensusNode, Ready]] = []
+        self.begin_recording()
+
+    def begin_recording(self) -> None:
+        self._recorder = Recorder(self._now_ms, self._nodes)
+
+    def recording(self) -> Recording:
+        return self._recorder.finish()
+
+    def elect(self, name: str) -> None:
+        """Make ``name`` the first leader."""
+        self._nodes[NodeId(name)].start_fast_election()
+        self.settle()
+
+    def write(self) -> None:
+        """Write something, and wait for a few milliseconds."""
+        leader = leader_of(self._nodes)
+        assert leader is not None
+        leader.propose([b"x"])
+        self.run(10)
+
+    def kill(self, name: str) -> None:
+        """The other nodes notice that their connections break."""
+        dead = self._nodes.pop(NodeId(name))
+        self._links = {link for link in self._links if dead.node_id not in link}
+        self._recorder.event(dead, "is killed.")
+        for node in self._nodes.values():
+            node.peer_lost(dead.node_id)
+
+    def link(self, name: str, *others: str) -> None:
+        """Cut all links except those between ``name`` and ``others``."""
+        self._links = {frozenset((NodeId(name), NodeId(other))) for other in others}
+
+    def settle(self) -> None:
+        """Run until there is a leader, and all nodes that it reaches have committed its log; at most 20 s."""
+        self.run(20_000, until=self._is_settled)
+
+    def _is_settled(self) -> bool:
+        leader = leader_of(self._nodes)
+        return leader is not None and all(
+            node.commit_index == leader.log.last_index
+            for name, node in self._nodes.items()
+            if node is leader or {name, leader.node_id} in self._links
+        )
+
+    def run(self, ms: int, until: Callable[[], bool] = lambda: False) -> None:
+        end_ms, next_ms = self._now_ms + ms, self._now_ms + 1
+        while self._now_ms < end_ms and not until():
+            self._now_ms = min(next_ms, end_ms)
+            self._step()
+            self._recorder.passed(self._now_ms, self._sent)
+            next_ms = self._now_ms + 1
+            if not self._sent and not self._writing:
+                next_ms = max(next_ms, ceil(min(node.due_ms for node in self._nodes.values())))
+
+    def _step(self) -> None:
+        """Deliver the messages and complete the writes of the last millisecond. Then each node has a turn."""
+        arrived, self._sent = self._sent, []
+        written, self._writing = self._writing, []
+        for envelope in arrived:
+            if envelope.receiver in self._nodes:
+                self._nodes[envelope.receiver].clock(self._now_ms)
+                self._nodes[envelope.receiver].step(envelope)
+        for node, ready in written:
+            self._send(ready.promises)
+            if ready.write is not None:
+                node.persisted(ready.mark)
+        for node in self._nodes.values():
+            node.tick(self._now_ms)
+            ready = node.take_ready()
+            self._send(ready.messages)
+            if ready.write is not None or ready.promises:
+                self._writing.append((node, ready))
+
+    def _send(self, envelopes: Iterable[Envelope]) -> None:
+        self._sent += [each for each in envelopes if {each.sender, each.receiver} in self._links]

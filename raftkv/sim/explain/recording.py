@@ -1,0 +1,174 @@
+"""Records what happens in a cluster in a few steps, for people who learn the protocol.
+
+A request to several nodes is one step, and so are their replies. Heartbeats are only counted, and repetitions
+of earlier steps are omitted.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+
+from raftkv.consensus import ConsensusNode, Envelope, messages
+from raftkv.consensus.quorum import majority
+from raftkv.consensus.roles import Leader
+from raftkv.consensus.types import Entry, Index, NodeId
+from raftkv.sim.world.story import LogView, State, Story, StoryStep
+from raftkv.transport.wire.codec import encode_envelopes
+
+Nodes = Mapping[NodeId, ConsensusNode]
+
+
+@dataclass(slots=True)
+class Recording(Story):
+    """``leaderless_ms`` is the total time without a leader. The sent ``messages`` include heartbeats."""
+
+    leader: NodeId | None = None
+    leaderless_ms: int = 0
+    messages: int = 0
+    bytes: int = 0
+    entries: int = 0
+
+
+class Recorder:
+    def __init__(self, now_ms: int, nodes: Nodes) -> None:
+        """``nodes`` are the running ones, also later."""
+        self._nodes = nodes
+        logs = logs_of(nodes)
+        self._recording = Recording(lanes=list(logs), first_logs=logs)
+        self._began_ms = self._now_ms = now_ms
+        self._committed = max(log.committed for log in logs.values())
+        self._leader = leader_of(nodes)
+        if self._leader is not None:
+            self.event(self._leader, f"is the leader of term {self._leader.current_term}.")
+
+    def finish(self) -> Recording:
+        leader, self._recording.last_logs = leader_of(self._nodes), logs_of(self._nodes)
+        self._recording.leader = leader.node_id if leader else None
+        self._recording.failure = "" if leader else "There is still no leader."
+        self._recording.end_ms = self._now_ms - self._began_ms
+        return self._recording
+
+    def event(self, node: ConsensusNode, what: str) -> None:
+        """``what`` is a sentence without its subject, ``node``."""
+        nodes = self._nodes
+        self._leader = leader_of(nodes)
+        name, at_ms = node.node_id, self._now_ms - self._began_ms
+        state: State = "" if name in nodes else "down"
+        self._add(StoryStep(at_ms, name, f"{name} {what}", logs_of(nodes), state=state))
+
+    def passed(self, now_ms: int, sent: Sequence[Envelope]) -> None:
+        """It is ``now_ms``. The nodes have ``sent`` these messages since the last call."""
+        recording, nodes = self._recording, self._nodes
+        recording.leaderless_ms += now_ms - self._now_ms if self._leader is None else 0
+        self._now_ms = now_ms
+        old_leader, self._leader = self._leader, leader_of(nodes)
+        if self._leader not in (None, old_leader):
+            term = self._leader.current_term
+            self.event(self._leader, f"is elected leader of term {term}, and appends an empty entry.")
+        for envelope in sent:
+            message = envelope.message
+            recording.messages += 1
+            recording.bytes += len(encode_envelopes([envelope]))
+            if isinstance(message, messages.AppendEntries | messages.Promise):
+                recording.entries += len(message.entries)
+        for step in _steps(now_ms - self._began_ms, nodes, sent):
+            self._add(step)
+        if self._leader is not None and self._leader.commit_index > self._committed:
+            self._committed = self._leader.commit_index
+            self.event(self._leader, f"commits entry {self._committed}: a majority has it on disk.")
+
+    def _add(self, step: StoryStep) -> None:
+        if any(_content(step) == _content(earlier) for earlier in self._recording.steps):
+            self._recording.omitted_steps += 1
+        else:
+            self._recording.steps.append(step)
+
+
+def _content(step: StoryStep) -> tuple[object, ...]:
+    """Equal for steps that only differ in their time, or their node if it has the same log."""
+    return step.text, step.message, list(step.others.values()), step.logs.get(step.node)
+
+
+def leader_of(nodes: Nodes) -> ConsensusNode | None:
+    return next((node for node in nodes.values() if isinstance(node.role, Leader)), None)
+
+
+def logs_of(nodes: Nodes) -> dict[str, LogView]:
+    return {
+        name: LogView(
+            tuple(entry.term for entry in node.log.slice(Index(1), 1 << 62)),
+            node.commit_index,
+            isinstance(node.role, Leader),
+        )
+        for name, node in nodes.items()
+    }
+
+
+def _steps(at_ms: int, nodes: Nodes, sent: Sequence[Envelope]) -> list[StoryStep]:
+    """The steps of all messages that were sent at one moment."""
+    groups: dict[tuple[NodeId, type], list[Envelope]] = {}
+    for envelope in sent:
+        if not isinstance(envelope.message, messages.Heartbeat | messages.HeartbeatReply):
+            node = envelope.sender if _reply(envelope.message) is None else envelope.receiver
+            groups.setdefault((node, type(envelope.message)), []).append(envelope)
+    steps = []
+    for (node, kind), group in groups.items():
+        texts = dict.fromkeys(_describe(envelope, nodes) for envelope in group)
+        others: dict[str, bool | None] = {
+            envelope.receiver if envelope.sender == node else envelope.sender: _reply(envelope.message)
+            for envelope in group
+        }
+        if issubclass(kind, messages.PreVoteReply | messages.RequestVoteReply):
+            voters = len(nodes[node].membership.voters)
+            votes = 1 + sum(reply is True for reply in others.values())  # it votes for itself
+            texts[f"{votes} of {voters} votes: {'a' if votes >= majority(voters) else 'no'} majority."] = None
+        steps.append(StoryStep(at_ms, node, " ".join(texts), logs_of(nodes), kind.__name__, others))
+    return steps
+
+
+def _reply(message: messages.Message) -> bool | None:
+    """Whether ``message`` accepts or rejects a request; None: it isn't a reply."""
+    match message:
+        case messages.PreVoteReply() | messages.RequestVoteReply():
+            return message.granted
+        case messages.AppendEntriesReply():
+            return True
+        case messages.AppendEntriesRefusal():
+            return False
+        case _:
+            return None
+
+
+def _describe(envelope: Envelope, nodes: Nodes) -> str:
+    match message := envelope.message:
+        case messages.PreVote():
+            return f"poll for term {message.next_term}."
+        case messages.Prepare():
+            return f"request votes for term {envelope.term}, and missing entries."
+        case messages.RequestVote():
+            return f"request votes for term {envelope.term}."
+        case messages.Promise(entries=entries) if entries:
+            return f"Granted, with {_range(entries)}."
+        case messages.PreVoteReply(granted=True) | messages.RequestVoteReply(granted=True):
+            return "Granted."
+        case messages.PreVoteReply() | messages.RequestVoteReply():
+            log = nodes[envelope.receiver].log
+            is_behind = not nodes[envelope.sender].log.is_up_to_date(log.last_index, log.last_term)
+            return "Rejected: entries are missing." if is_behind else "Rejected."
+        case messages.AppendEntries(entries=entries) if entries:
+            return f"append {_range(entries)}."
+        case messages.AppendEntries():
+            return f"look for entry {message.prev_log_index}."
+        case messages.AppendEntriesReply():
+            return "On disk."
+        case messages.AppendEntriesRefusal():
+            return f"Rejected: entry {message.prev_log_index} is missing."
+        case _:
+            return ""
+
+
+def _range(entries: Sequence[Entry]) -> str:
+    """``entry 3``, ``entries 3 to 5``."""
+    first, last = entries[0].index, entries[-1].index
+    return f"entry {first}" if first == last else f"entries {first} to {last}"

@@ -1,0 +1,202 @@
+"""Replaces a member's disk by an empty one, or by an older copy of its own, also while all nodes are down.
+The others must reject it, and no acknowledged write may be lost.
+
+A majority of the disks is never replaced or damaged. An older copy is only restored where the other members
+can notice it (docs/guarantees.md, "What raftkv doesn't guarantee"):
+
+- all of them have a later start of that node in their logs; or
+- the leader knows what the node has acknowledged since. Other members may still accept the copy, so all of
+  them have the entries that it lacks, and the node has cast no vote since.
+"""
+
+from __future__ import annotations
+
+import math
+from functools import partial
+from typing import TYPE_CHECKING
+
+from raftkv.consensus.membership import decode_membership
+from raftkv.consensus.roles import Leader
+from raftkv.consensus.types import Entry, EntryKind, NodeId
+from raftkv.sim.faults.injector import Injector, NoEffect
+from raftkv.sim.faults.operators import Operator
+from raftkv.sim.node.bootstrap import DIRECTORY
+from raftkv.sim.node.discovery import TIMEOUT_S
+from raftkv.sim.node.server import SimServer
+from raftkv.sim.world.durable import DiskCopy, DurableState
+from raftkv.sim.world.files import Tear
+from raftkv.sim.world.network import Link
+
+if TYPE_CHECKING:
+    from raftkv.sim.run import Simulation
+
+
+class DiskReplacements(Injector):
+    def __init__(self, sim: Simulation) -> None:
+        super().__init__(sim)
+        self.operator = Operator(sim)
+        self._created_ms: float | None = None
+        self._emptied_ms: dict[NodeId, float] = {}  # when founders lost their disks before the creation
+
+    def _lost_disk(self) -> None:
+        server = self._pick()
+        if not self._may_lose_disk(server):
+            raise NoEffect
+        self._maybe_stop_all()
+        self._lose_disk(server)
+
+    def _lose_disk(self, server: SimServer) -> None:
+        self._world.probes["founder lost its disk"] += server.durable.is_blank
+        is_founder = not self._cluster_exists()
+        self._replace(server, None, "an empty disk", is_foreign=True)
+        if is_founder:  # it counts as a new node, unless the cluster is being created: see ``on_log_created``
+            server.is_replaced = server.is_foreign = False
+            self._emptied_ms[server.name] = self._world.now_ms
+
+    def _may_lose_disk(self, server: SimServer) -> bool:
+        """Whether a majority keeps its disks."""
+        most = 0 if self._plan.spares else (self._plan.size - 1) // 2  # a forced change may need all disks
+        if self._plan.replaces_members:
+            most = 1  # there are fewer members until it is replaced
+        if not self._cluster_exists():
+            return self._plan.size == 1 or len(self._recently_emptied()) < most
+        return self.operator.replacing is None and not server.is_damaged and self._lost_disks() < most
+
+    def _lost_disks(self) -> int:
+        return super()._lost_disks() + len(self._recently_emptied())
+
+    def _maybe_stop_all(self) -> None:
+        if self._random.random() < 0.5:
+            for server in self._running():
+                server.power_cut(Tear.LOST)
+
+    def _cluster_exists(self) -> bool:
+        return any(name.endswith(".log") for each in self._servers for name in each.files.names(DIRECTORY))
+
+    def _replace(self, server: SimServer, disk: DiskCopy | None, what: str, *, is_foreign: bool) -> None:
+        server.kill()
+        self._world.note(f"{server.name} gets {what}")
+        server.replace_disk(disk, is_foreign=is_foreign)
+        if self._plan.replaces_members and self._cluster_exists():
+            self.operator.replace(server)
+            if self._plan.size >= 5:  # the others are still a majority without one more
+                other = self._random.choice(self._others(server))
+                self._keep_disconnected(server, self._network.cut(self._network.links_of(other.name)))
+
+    def _keep_disconnected(self, replaced: SimServer, cut: list[Link]) -> None:
+        """Keep a node disconnected, which doesn't know the new disk, until the member is ``replaced``."""
+        if self.operator.replacing is not None:
+            self._after(self._plan.outage_ms / 4, partial(self._keep_disconnected, replaced, cut))
+            return
+        for each in self._leaders():
+            self._request_transfer(each, replaced.name)
+        self._after(self._plan.timing.election_timeout_max_ms, partial(self._heal, cut))
+
+    def _running_founders(self) -> list[SimServer]:
+        """Founding members that haven't joined yet; none if all that are left have lost their disks."""
+        waiting = [server for server in self._servers if server.durable.is_blank]
+        is_over = all(server.is_replaced for server in waiting)
+        return [] if is_over else [server for server in waiting if server.is_up]
+
+    def _fail_founder(self) -> None:
+        """Cut the power of a founding member, or replace its disk."""
+        server = self._choose(self._running_founders())
+        if self._random.random() < 0.5 and self._may_lose_disk(server):
+            self._lose_disk(server)
+        else:
+            server.power_cut(self._random.choice(list(Tear)))
+
+    def on_log_created(self) -> None:
+        """Called when a founding member begins its log. Sometimes another one loses its disk at that moment,
+        while the others still rely on its earlier answers.
+        """
+        if not self._plan.latest_start_ms:
+            return  # the cluster is created before the run
+        if self._created_ms is None:
+            self._created_ms = self._world.now_ms
+        if self._random.random() < 0.5:
+            self._after(0.0, self._lose_founder_briefly)
+
+    def _lose_founder_briefly(self) -> None:
+        if founders := [each for each in self._running_founders() if self._may_lose_disk(each)]:
+            server = self._random.choice((founders[0], self._random.choice(founders)))  # often the creator
+            self._lose_disk(server)
+            self._restart(server)
+
+    def may_reject_founder(self, server: SimServer) -> bool:
+        """Whether a founding member was asked before it lost its disk, or removed before it joined."""
+        if not self._plan.latest_start_ms:
+            return False
+        configs = [entry for entry in server.durable.committed if entry.kind is EntryKind.CONFIG]
+        if any(server.name not in decode_membership(entry.data).members for entry in configs):
+            server.joins = True  # it may be added again
+            return True
+        if server not in self._recently_emptied():
+            return False
+        server.is_replaced = True
+        if self._plan.replaces_members:
+            self.operator.replace(server)
+        return True
+
+    def _recently_emptied(self) -> list[SimServer]:
+        """Founding members that may have answered the creator's last question with their former disks."""
+        asked_ms = (self._created_ms or self._world.now_ms) - TIMEOUT_S * 1000
+        waiting = [server for server in self._servers if server.durable.is_blank and not server.is_replaced]
+        return [server for server in waiting if self._emptied_ms.get(server.name, -math.inf) >= asked_ms]
+
+    def _restore_old_disk(self) -> None:
+        """Copy a disk now, and restore it as soon as that is allowed. Half of the time, restart the node."""
+        server = self._pick()
+        if server.node is None or server.is_damaged:
+            raise NoEffect
+        if self._random.random() < 0.5:
+            self._after(self._plan.outage_ms / 4, server.kill)
+        self._restore_later(server, server.copy_disk())
+
+    def _restore_later(self, server: SimServer, copy: DiskCopy) -> None:
+        pause_ms = self._random.uniform(0, self._plan.outage_ms / 2)
+        self._after(pause_ms, partial(self._restore, server, copy))
+
+    def _restore(self, server: SimServer, copy: DiskCopy) -> None:
+        if not self._may_lose_disk(server):
+            if self._plan.replaces_members:  # it may be possible later
+                self._restore_later(server, server.copy_disk() if server.is_replaced else copy)
+        elif self._all_know_a_later_start(server, copy.durable):
+            self._world.probes["copy from before a known start"] += 1
+            self._maybe_stop_all()
+            self._replace(server, copy, "an older copy, as all know,", is_foreign=True)
+        elif self._leader_knows_later_entries(server, copy.durable):
+            self._world.probes["copy from before an acknowledgement"] += 1
+            self._replace(server, copy, "an older copy, as the leader knows,", is_foreign=False)
+        else:
+            has_voted = copy.durable.hard_state != server.durable.hard_state
+            if has_voted and copy.durable.incarnation == server.durable.incarnation and server.node:
+                copy = server.copy_disk()
+            self._restore_later(server, copy)
+
+    def _all_know_a_later_start(self, server: SimServer, copy: DurableState) -> bool:
+        """Whether all logs have an entry that registers a later start, or another data directory."""
+        since: Entry | None = None
+        for entry in copy.committed:
+            if entry.kind is EntryKind.CONFIG:
+                run = decode_membership(entry.data).run(server.name)
+                if run is None or (run.directory == copy.directory and run.number <= copy.incarnation):
+                    since = None
+                elif since is None:
+                    since = entry
+        members = [each for each in self._servers if not each.is_foreign]
+        return since is not None and all(each.durable.holds(since) for each in members)
+
+    def _leader_knows_later_entries(self, server: SimServer, copy: DurableState) -> bool:
+        now = server.durable
+        if (copy.hard_state, copy.incarnation) != (now.hard_state, now.incarnation) or not now.entries:
+            return False
+        others = [each for each in self._others(server) if not each.is_foreign]
+        if not all(each.durable.holds(now.entries[-1]) for each in others):
+            return False
+        nodes = [each.consensus for each in others if each.consensus is not None]
+        return any(
+            min(node.role.progress[server.name].match_index, node.commit_index) > len(copy.entries)
+            for node in nodes
+            if isinstance(node.role, Leader) and server.name in node.role.progress
+        )

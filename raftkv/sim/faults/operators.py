@@ -1,0 +1,89 @@
+"""Membership changes that operators request: random ones, and the replacement of a member with a lost disk as
+documented (remove it, start a new one with ``--join`` and an empty data directory, add that).
+"""
+
+from __future__ import annotations
+
+from functools import partial
+from random import Random
+from typing import TYPE_CHECKING
+
+from raftkv.consensus.types import AddLearner, Change, Membership, Move, NodeId, Promote, Remove
+
+if TYPE_CHECKING:
+    from raftkv.sim.node.server import SimServer
+    from raftkv.sim.run import Simulation
+
+POLL_MS = 10.0
+
+
+def draw_change(random: Random, names: list[NodeId]) -> Change:
+    node = random.choice(names)
+    replaces = random.choice(names) if random.random() < 0.3 else None
+    kinds: list[Change] = [
+        AddLearner(node, f"{node}:1", random.random() < 0.8, replaces),
+        Promote(node),
+        Remove(node),
+        Move(node, f"{node}:{random.randrange(1, 3)}"),
+    ]
+    return random.choices(kinds, (5, 1, 3, 1))[0]
+
+
+class Operator:
+    """Replaces one member at a time, and finishes even if the faults are stopped."""
+
+    def __init__(self, sim: Simulation) -> None:
+        self._sim = sim
+        self._world = sim.world
+        self._plan = sim.plan
+        self._random = Random(sim.plan.outage_ms)
+        self.replacing: SimServer | None = None
+        self._requested: type[Change] | None = None
+        self._timeout_at_ms = 0.0  # of that request
+
+    def replace(self, server: SimServer) -> None:
+        assert self.replacing is None
+        self.replacing, self._requested, server.joins = server, None, False
+        self._world.after(self._random.expovariate(1 / self._plan.outage_ms), self._continue)
+
+    def _continue(self) -> None:
+        server = self.replacing
+        assert server is not None
+        membership = self._sim.checks.membership
+        if server.joins and not membership.is_joint and server.name in membership.voters:
+            self._world.probes["member replaced"] += 1
+            self._world.note(f"{server.name} is a member again")
+            server.is_replaced = server.durable.is_replaced = False
+            self.replacing = None
+            return
+        change = None if membership.is_joint else self._next_change(server, membership)
+        # NB: the same request is only repeated after its timeout, because it may still be carried out.
+        is_pending = type(change) is self._requested and self._world.now_ms < self._timeout_at_ms
+        if change is not None and not is_pending:
+            self._requested, self._timeout_at_ms = type(change), self._world.now_ms + self._plan.timeout_ms
+            if isinstance(change, AddLearner):
+                self._prepare(server)
+            self._request(change)
+        if server.joins:
+            server.start()
+        self._world.after(POLL_MS, self._continue)
+
+    def _next_change(self, server: SimServer, membership: Membership) -> Change | None:
+        if server.name not in membership.members:
+            return AddLearner(server.name, f"{server.name}:1", promote=True)
+        return None if server.joins else Remove(server.name)
+
+    def _prepare(self, server: SimServer) -> None:
+        """Give the new member an empty data directory."""
+        server.kill()
+        server.replace_disk(None, is_foreign=False)
+        self._sim.checks.forget_votes(server.name)
+        server.joins = True
+
+    def _request(self, change: Change) -> None:
+        members = [server for server in self._sim.servers.values() if not server.is_replaced]
+        servers = [server for server in members if server.takes_requests]
+        if servers:
+            asked = self._random.choice([each for each in servers if each.leads] or servers)
+            request = partial(asked.change_members, change, force=False, timeout_ms=self._plan.timeout_ms)
+            self._world.after(0.0, request)

@@ -1,0 +1,264 @@
+"""Draws the plan of each seed.
+
+This is swarm testing (Groce et al., 2012): each run omits most kinds of faults and exaggerates the others, so
+that rare combinations occur.
+
+Each ``with_...`` function adds a feature to a share of the seeds. It has its own random generator, so that
+the other seeds stay as they are.
+"""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from random import Random
+
+from raftkv.consensus.types import Limits, Timing
+from raftkv.kv.commands.cost import MAX_WORK, RANGE
+from raftkv.replica.waiting import ReplicaLimits
+from raftkv.sim.world.plan import FAULTS, FeaturesPlan, NetworkPlan, Plan, SnapshotPlan
+
+SIZES = (1, 2, 3, 3, 3, 3, 4, 5, 5, 5, 6, 7)
+
+# Kinds of faults besides ``plan.FAULTS``.
+GRAY_FAULTS = ("hung_disk", "limit_bandwidth")
+DISK_REPLACEMENTS = ("lost_disk", "restore_old_disk")
+FOUNDER_FAULT = "fail_founder"
+MEMBER_CHANGE = "change_members"
+
+TRIALS = (*GRAY_FAULTS, "disk_full")  # see ``trials.py``
+WORK_LIMITS = (  # steps; enough for all commands, for few ranges or none, for one range, and mixed
+    (MAX_WORK,),
+    (50, RANGE + 60),
+    (RANGE + 30, RANGE + 80, 2 * RANGE + 100),
+    (RANGE + 60, MAX_WORK),
+)
+
+_MIN_DISK_TIMEOUT_FSYNCS = 15  # with less, every disk would be slow now and then
+_URGENT_SHARE = 0.4  # of the time for which followers wait for a heartbeat
+_SLOWEST_LINK = 5  # times slower than a narrow link: the slowest that a node expects
+
+
+def draw_plan(seed: int, random: Random, consensus: str = "raft") -> Plan:
+    """``random`` is the generator that the run continues to use."""
+    plan = with_spares(draw(random), Random(f"members of {seed}"))
+    plan = with_stale_leaders(plan, Random(f"traps of {seed}"))
+    plan = with_disk_replacements(plan, Random(f"disks of {seed}"))
+    plan = with_founding(plan, Random(f"founders of {seed}"))
+    plan = with_gray_failures(plan, Random(f"gray failures of {seed}"))
+    pace_ms = Random(f"pace of {seed}").choice((0.0, 5.0, 5.0, plan.timing.heartbeat_ms))
+    plan = replace(plan, timing=replace(plan.timing, pace_ms=pace_ms))
+    plan = with_features(plan, Random(f"machine of {seed}"))
+    return plan if consensus == "raft" else with_forks(plan, Random(f"forks of {seed}"))
+
+
+def draw(random: Random) -> Plan:
+    pick, uniform = random.choice, random.uniform
+    timing = _timing(random)
+    # As in figure 8 of the paper: a small cluster with short leaderships and one entry per message.
+    is_figure_8 = random.random() < 0.25
+    small = random.random() < (0.8 if is_figure_8 else 0.4)
+    return Plan(
+        size=pick((3, 3, 3, 5) if is_figure_8 else SIZES),
+        timing=timing,
+        limits=_small_limits(random, is_figure_8) if small else Limits(),
+        replica_limits=_small_replica_limits(random) if random.random() < 0.4 else ReplicaLimits(),
+        network=NetworkPlan(
+            min_delay_ms=uniform(0.05, 1.5),
+            mean_delay_ms=uniform(0.05, timing.heartbeat_ms / 4),
+            loss=pick((0.0, 0.0, 0.01, 0.1, 0.3)),
+            duplication=pick((0.0, 0.0, 0.01, 0.2)),
+            keeps_order=random.random() < 0.5,
+            replay_ms=uniform(0.5, 3) * timing.election_timeout_max_ms,
+            max_frames=pick((3, 20, 1000)),
+        ),
+        snapshots=SnapshotPlan(
+            log_bytes=pick((0, 0, 200, 1000, 4000, 20000)),
+            margin=pick((0, 0, 3, 30)),
+            chunk_ms=pick((0.1, 1.0, 20.0)),
+            stream_ms=pick((0.05, 1.0, 0.1 * timing.election_timeout_min_ms)),
+            timeout_ms=uniform(0.5, 2) * timing.election_timeout_max_ms,
+        ),
+        fsync_ms=pick((0.2, 1.0, 5.0, 20.0)),
+        segment_bytes=pick((1024, 4096, 16384, 1 << 20)),
+        clock_drift=pick((0.0, 0.01, 0.1)),
+        faults=_figure_8_faults(random, timing) if is_figure_8 else _faults(random, timing),
+        outage_ms=uniform(0.2, 2) * timing.election_timeout_max_ms,
+        duration_ms=(uniform(15, 45) if is_figure_8 else uniform(5, 18)) * timing.election_timeout_max_ms,
+        clients=random.randint(1, 6),
+        keys=pick((1, 3, 10)),
+        think_ms=pick((3.0, 10.0, 30.0)),
+        timeout_ms=uniform(0.3, 4) * timing.election_timeout_max_ms,
+        reads=uniform(0.1, 0.7),
+        lease_reads=pick((0.0, 0.3, 0.9)),
+        conditions=pick((0.0, 0.3, 0.8)),
+        value_bytes=pick((0, 20, 2000)),
+    )
+
+
+def _timing(random: Random) -> Timing:
+    has_leases = random.random() < 0.5
+    if random.random() < 0.4:
+        return Timing(lease_ms=random.choice((100.0, 300.0)) if has_leases else 0.0)
+    least = random.uniform(80, 400)
+    return Timing(
+        heartbeat_ms=least / random.uniform(3, 8),
+        election_timeout_min_ms=least,
+        election_timeout_max_ms=least * random.uniform(1.3, 2.5),
+        fast_election_step_ms=random.uniform(1, 8),
+        commit_notice_ms=random.uniform(0.5, 5),
+        lease_ms=least * random.uniform(0.5, 1) if has_leases else 0.0,
+    )
+
+
+def _small_limits(random: Random, is_figure_8: bool) -> Limits:
+    """Limits that are reached in short runs."""
+    return Limits(
+        max_append_bytes=random.choice((1, 100, 3000)),
+        max_append_entries=random.choice((1, 1, 3) if is_figure_8 else (1, 3, 8192)),
+        max_inflight_messages=random.choice((1, 3)),
+        max_inflight_bytes=random.choice((100, 5000)),
+        max_pending_bytes=random.choice((300, 5000)),
+        max_waiting_reads=random.choice((1, 5)),
+        max_apply_bytes=random.choice((1, 300)),
+    )
+
+
+def _small_replica_limits(random: Random) -> ReplicaLimits:
+    return ReplicaLimits(
+        max_batch_commands=random.choice((1, 3)),
+        max_batch_bytes=random.choice((50, 1000)),
+        max_inflight_batches=random.choice((1, 2, 8)),
+        max_waiting_requests=random.choice((2, 100)),
+        resend_ms=random.uniform(20, 300),
+    )
+
+
+def _rate(random: Random, timing: Timing, least: float, most: float) -> float:
+    """Faults per second: between ``least`` and ``most`` per election timeout."""
+    return random.uniform(least, most) / timing.election_timeout_max_ms * 1000
+
+
+def _figure_8_faults(random: Random, timing: Timing) -> tuple[tuple[str, float], ...]:
+    per_second = _rate(random, timing, 0.3, 1)
+    other = random.choice([kind for kind in FAULTS if kind not in ("leader_churn", "fail_on_progress")])
+    return ("leader_churn", per_second), ("fail_on_progress", per_second / 2), (other, per_second / 4)
+
+
+def _faults(random: Random, timing: Timing) -> tuple[tuple[str, float], ...]:
+    """Few kinds or many, but only a few faults per election timeout: with more, nothing would ever work."""
+    share = random.choice((0.05, 0.15, 0.3, 0.6))
+    chosen = [kind for kind in FAULTS if random.random() < share]
+    weights = [random.uniform(0.1, 1) for _ in chosen]
+    total = _rate(random, timing, 0.2, 3)
+    return tuple((kind, total * weight / sum(weights)) for kind, weight in zip(chosen, weights, strict=True))
+
+
+# -- features of some seeds --------------------------------------------------------------------------------
+
+
+def with_spares(plan: Plan, random: Random) -> Plan:
+    """Membership changes. The voters change, so damaged disks could become a majority: none are damaged."""
+    if random.random() >= 0.3:
+        return plan
+    changes = MEMBER_CHANGE, _rate(random, plan.timing, 0.3, 3)
+    return replace(plan, spares=random.randint(1, 3), faults=(*_without_damage(plan), changes))
+
+
+def _without_damage(plan: Plan) -> tuple[tuple[str, float], ...]:
+    return tuple(each for each in plan.faults if each[0] != "flipped_bit")
+
+
+def with_stale_leaders(plan: Plan, random: Random) -> Plan:
+    """Leaders that are replaced without noticing it (``leader_faults.py``)."""
+    has_leases = plan.timing.lease_ms > 0
+    if random.random() >= (0.6 if has_leases else 0.3):
+        return plan
+    faults = (*plan.faults, ("stale_leader", _rate(random, plan.timing, 0.1, 0.4)))
+    lease_reads = plan.lease_reads or (random.choice((0.3, 0.9)) if has_leases else 0.0)
+    return replace(plan, faults=faults, lease_reads=lease_reads)
+
+
+def with_disk_replacements(plan: Plan, random: Random) -> Plan:
+    """Lost disks and restored copies (``disk_replacements.py``)."""
+    if plan.spares or plan.size < 3 or random.random() >= 0.4:
+        return plan
+    per_second = _rate(random, plan.timing, 0.1, 0.4)
+    lost, old = DISK_REPLACEMENTS
+    kinds = random.choice(((lost, old), (lost,), (old,), (old,)))  # old copies can rarely be restored
+    # NB: an old copy must wait until all members know of a later start, so few other faults may occur.
+    others = plan.faults if random.random() < 0.5 else ()
+    replaces_members = random.random() < 0.4
+    if replaces_members and others:
+        others = _without_damage(plan)
+    faults = (*others, *((kind, per_second) for kind in kinds))
+    return replace(plan, faults=faults, replaces_members=replaces_members)
+
+
+def with_founding(plan: Plan, random: Random) -> Plan:
+    """The founding members create the cluster while faults occur."""
+    if random.random() >= 0.2:
+        return plan
+    founder_faults = (FOUNDER_FAULT, random.choice((0.5, 3.0, 10.0)))
+    return replace(plan, latest_start_ms=random.uniform(1, 1000), faults=(*plan.faults, founder_faults))
+
+
+def with_gray_failures(plan: Plan, random: Random) -> Plan:
+    """Gray failures (Huang et al., HotOS 2017): a part of a node fails, while its heartbeats continue."""
+    if random.random() >= 0.3:
+        return plan
+    timing = plan.timing
+    disk_timeout_ms = random.uniform(0.5, 2) * timing.election_timeout_max_ms
+    disk_timeout_ms = max(disk_timeout_ms, _MIN_DISK_TIMEOUT_FSYNCS * plan.fsync_ms)
+    per_second = _rate(random, timing, 0.1, 0.5)
+    chosen = [kind for kind in GRAY_FAULTS if random.random() < 0.5]
+    # NB: values are small, so messages count as large early, and links are narrow in proportion.
+    limits = replace(plan.limits, max_urgent_bytes=random.choice((2_000, 10_000, 65_536)))
+    slowest = narrow_bytes_per_ms(limits, timing) / _SLOWEST_LINK
+    return replace(
+        plan,
+        limits=limits,
+        replica_limits=replace(plan.replica_limits, slowest_link_bytes_per_ms=slowest),
+        timing=replace(timing, disk_timeout_ms=disk_timeout_ms),
+        faults=(*plan.faults, *((kind, per_second) for kind in chosen)),
+        trial=random.choice(TRIALS),
+    )
+
+
+def narrow_bytes_per_ms(limits: Limits, timing: Timing) -> float:
+    """The lowest bandwidth of a connection at which large messages must not cause an election. It relates to
+    the limits as 10 Mbit/s does to the defaults.
+    """
+    wait_ms = timing.election_timeout_min_ms - timing.heartbeat_ms
+    return limits.max_urgent_bytes / (_URGENT_SHARE * wait_ms)
+
+
+def with_features(plan: Plan, random: Random) -> Plan:
+    """Leases, transactions, watches and reads of earlier revisions."""
+    if random.random() >= 0.4:
+        return plan
+    timeout_ms = plan.timing.election_timeout_max_ms
+    features = FeaturesPlan(
+        share=random.choice((0.3, 0.6, 0.9)),
+        ttl_ms=tuple(max(100, int(timeout_ms * random.uniform(0.1, times))) for times in (0.5, 1, 3, 6)),
+        keep=random.choice((3, 20, 1000)),
+        watch_ms=random.choice((10.0, 100.0, timeout_ms)),
+        work_limits=random.choice(WORK_LIMITS),
+    )
+    # NB: nodes compact by themselves only after more changes than most runs make.
+    compactions = "compact", _rate(random, plan.timing, 0.3, 3)
+    return replace(plan, features=features, faults=(*plan.faults, compactions))
+
+
+def with_forks(plan: Plan, random: Random) -> Plan:
+    """Forks (``leader_faults.py``), for Paxos. NB: of three voters, two are already a majority."""
+    if random.random() >= 0.3:
+        return plan
+    others = [each for each in plan.faults if each[0] in FAULTS][:2]
+    return replace(
+        plan,
+        size=5,
+        spares=0,
+        faults=(*others, ("divergent_logs", _rate(random, plan.timing, 0.1, 0.3))),
+        snapshots=replace(plan.snapshots, log_bytes=0),
+        replica_limits=ReplicaLimits(max_batch_commands=1),
+    )

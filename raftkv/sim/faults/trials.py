@@ -1,0 +1,205 @@
+"""The last part of some runs: a healthy cluster has one gray failure, and must continue to serve.
+
+During the run, several faults occur at once, so there is no limit on the time to recover. Here nothing else
+fails, so there is one. Each function is one trial.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Sequence
+from typing import TYPE_CHECKING
+
+from raftkv.consensus.invariants import InvariantBroken
+from raftkv.consensus.roles import Leader
+from raftkv.consensus.types import Index
+from raftkv.sim.faults.disk_faults import FREE_BYTES
+from raftkv.sim.faults.swarm import narrow_bytes_per_ms
+from raftkv.sim.node.server import SimServer
+from raftkv.sim.workloads.clients import ClientRequest
+
+if TYPE_CHECKING:
+    from raftkv.sim.run import Simulation
+
+REPLACEMENT_TIMEOUTS = 10  # in longest election timeouts, after the disk timeout
+NARROW_TIMEOUTS = 10  # length of that trial, in longest election timeouts
+LARGE_VALUE = 10  # relative to ``max_urgent_bytes``
+POLL_MS = 5.0
+_SPACE_CHECKED_MS = 600.0  # by then, each node has checked its disk space
+_SLOW_DISK_TIMEOUTS = 10  # a node counts as slow for so many disk timeouts after a slow write
+
+
+def try_gray_failure(sim: Simulation, core: Sequence[SimServer]) -> None:
+    """Run the trial of the plan, if any. The nodes of ``core`` must be running and agree."""
+    trials = {"hung_disk": _hung_disk, "limit_bandwidth": _limit_bandwidth, "disk_full": _full_disk}
+    if sim.plan.trial:
+        _wait_until_fit(sim, core)
+        sim.world.note(f"trial: {sim.plan.trial}")
+        sim.world.probes[f"trial {sim.plan.trial}"] += 1
+        trials[sim.plan.trial](sim, core)
+        sim.converge(core)
+
+
+def _hung_disk(sim: Simulation, core: Sequence[SimServer]) -> None:
+    """The leader's disk hangs, and perhaps others. If the other nodes are a majority, one of them must become
+    the leader. Otherwise the leader must stay: reads need no disk, and no other node could be elected.
+    """
+    timing, random = sim.plan.timing, sim.world.random
+    leader = _leader(core)
+    hung = [each for each in core if each is leader or random.random() < 0.2]
+    working = [each for each in core if each not in hung]
+    for server in hung:
+        server.fsyncs.hang()
+    write = sim.clients.send(0, leader, timing.disk_timeout_ms, is_read=False)
+    within_ms = timing.disk_timeout_ms + REPLACEMENT_TIMEOUTS * timing.election_timeout_max_ms
+    if _are_majority(sim, working):
+        sim.world.probes["leader with a hung disk replaced"] += 1
+        sim.until(
+            within_ms,
+            lambda: any(each.leads for each in working) and not leader.leads,
+            core,
+            error=f"{leader.name} has a hung disk, and wasn't replaced as the leader",
+        )
+        sim.serve(working)
+    else:
+        sim.world.probes["leader with a hung disk needed"] += 1
+        end_ms = sim.world.now_ms + within_ms
+        sim.until(2 * within_ms, lambda: sim.world.now_ms >= end_ms and bool(write.outcome), core)
+        if not leader.leads:
+            raise InvariantBroken(f"{leader.name} gave up leadership, but no other node can be elected")
+        sim.serve(core, kinds=(True,))
+    for server in hung:
+        server.fsyncs.resume()
+
+
+def _limit_bandwidth(sim: Simulation, core: Sequence[SimServer]) -> None:
+    """Clients write large and small values. Sending a large one takes longer than the election timeout. There
+    must be no election, no entry may overtake earlier ones, and none may be appended twice.
+
+    NB: a leader that is the only voter could commit more than its links carry, so the load is limited.
+    """
+    world, random, timing = sim.world, sim.world.random, sim.plan.timing
+    leader, refusals = _leader(core), sim.network.refusals
+    elections = sim.checks.elections
+    refused = sum(refusals[server.name] for server in core)
+    bytes_per_ms = narrow_bytes_per_ms(sim.plan.limits, timing)
+    sim.network.narrow(sim.network.links, bytes_per_ms)
+    value_bytes = sim.clients.value_bytes = LARGE_VALUE * sim.plan.limits.max_urgent_bytes
+    max_pending = sim.recovery_ms * bytes_per_ms / value_bytes
+    end_ms = world.now_ms + NARROW_TIMEOUTS * timing.election_timeout_max_ms
+    sent: dict[SimServer, list[ClientRequest]] = {server: [] for server in core}
+    while world.now_ms < end_ms:
+        for server, requests in sent.items():
+            requests[:] = [each for each in requests if not each.outcome]
+            pending = _max_lag(core) + sum(map(len, sent.values()))
+            if len(requests) < 3 and pending < max_pending and random.random() < 0.1:
+                requests.append(sim.clients.send(0, server, sim.recovery_ms))
+        world.run(world.now_ms + POLL_MS)
+        if _has_repeated_batches(leader):
+            raise InvariantBroken(f"{leader.name} appended a batch again before it was committed")
+    sim.converge(core)
+    # The second one no longer fits beside the heartbeats. On the other connection, it would be faster.
+    for share in (0.7, 0.35):
+        leader.put(b"filler", bytes(int(share * sim.plan.limits.max_urgent_bytes)), sim.recovery_ms)
+        world.run(world.now_ms + 1)
+    sim.converge(core)
+    if sim.checks.elections != elections:
+        raise InvariantBroken(f"slow links caused an election: {leader.name} was the leader")
+    if sum(refusals[server.name] for server in core) != refused:
+        raise InvariantBroken("entries overtook earlier ones on a slow link")
+    sim.network.narrow(sim.network.links, 0.0)
+
+
+def _full_disk(sim: Simulation, core: Sequence[SimServer]) -> None:
+    """Some disks are full or nearly full, among them the leader's. If a voter has space, it must become the
+    leader. If a majority has space, all nodes must accept writes. In any case, deletes and small writes must
+    succeed, and nodes must be able to restart.
+    """
+    random = sim.world.random
+    leader, share = _leader(core), random.choice((0.0, 0.5, 1.0))
+    full = [each for each in core if each is leader or random.random() < share]
+    for server in full:
+        server.files.fill(random.choice(FREE_BYTES))
+    with_space = [each for each in core if each not in full]
+    if any(each.name in sim.checks.membership.voters for each in with_space):
+        sim.world.probes["leader with a full disk replaced"] += 1
+        sim.until(
+            sim.recovery_ms,
+            lambda: any(each.leads for each in with_space),
+            core,
+            error="the leader's disk is full, and no node with space replaced it",
+        )
+    if _are_majority(sim, with_space):
+        checked_ms = sim.world.now_ms + _SPACE_CHECKED_MS
+        sim.until(
+            _SPACE_CHECKED_MS + sim.recovery_ms,
+            lambda: sim.world.now_ms >= checked_ms and all(map(_accepts_writes, core)),
+            core,
+            error="a majority has disk space, but writes are rejected",
+        )
+    sim.serve(core)
+    restarted = random.choice(full)
+    restarted.kill()
+    restarted.start()
+    sim.converge(core)
+    sim.serve(core)
+    for server in full:
+        server.files.empty()
+
+
+def _leader(core: Sequence[SimServer]) -> SimServer:
+    return next(server for server in core if server.leads)
+
+
+def _are_majority(sim: Simulation, servers: Collection[SimServer]) -> bool:
+    voters = sim.checks.membership.voters
+    return 2 * sum(server.name in voters for server in servers) > len(voters)
+
+
+def _max_lag(core: Sequence[SimServer]) -> int:
+    """The number of entries that the shortest log lacks."""
+    ends = [server.consensus.log.last_index for server in core if server.consensus is not None]
+    return max(ends) - min(ends)
+
+
+def _has_repeated_batches(leader: SimServer) -> bool:
+    """Whether the uncommitted part of the log has a batch twice."""
+    node = leader.consensus
+    assert node is not None
+    batches = [entry.data for entry in node.log.slice(Index(node.commit_index + 1), 1 << 62) if entry.data]
+    return len(set(batches)) < len(batches)
+
+
+def _accepts_writes(server: SimServer) -> bool:
+    return server.node is not None and server.node.database.write_space.take(1)
+
+
+def _wait_until_fit(sim: Simulation, core: Sequence[SimServer]) -> None:
+    """Wait until the leader considers all nodes fit to lead: after a hang, it would transfer its leadership.
+    No write may be in progress either, or that node's disk would count as hung before the others.
+
+    The slowest clock determines when a hang is forgotten. One more disk timeout is for the messages.
+    """
+
+    def is_fit() -> bool:
+        names = [server.name for server in core]
+        for server in core:
+            role = server.consensus.role if server.consensus is not None else None
+            if isinstance(role, Leader):
+                others = [progress for name, progress in role.progress.items() if name in names]
+                stays = role.unfit_since_ms == float("inf") and role.transfer is None
+                return stays and not any(progress.is_slow or progress.unfit for progress in others)
+        return False
+
+    # A slow write may have begun before the faults ended.
+    sim.until(sim.recovery_ms, lambda: not any(map(_is_writing, core)), core)
+    within_disk_timeouts = _SLOW_DISK_TIMEOUTS / (1 - sim.plan.clock_drift) + 1
+    sim.until(
+        within_disk_timeouts * sim.plan.timing.disk_timeout_ms,
+        # A new leader's first entry is included.
+        lambda: is_fit() and sim.has_converged(core) and not any(map(_is_writing, core)),
+        core,
+    )
+
+
+def _is_writing(server: SimServer) -> bool:
+    return server.disk is not None and server.disk.is_busy

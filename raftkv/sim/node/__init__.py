@@ -1,0 +1,1 @@
+"""A real node in a simulated process: its environment, disk and peers."""

@@ -1,0 +1,66 @@
+"""The configuration of the simulated nodes, and the creation of their cluster. In most runs, it exists from
+the start. In some, the founding members create it (``server/bootstrap/initial_members.py``) while faults
+occur.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import replace
+from pathlib import Path
+
+from raftkv.config import Address, Config
+from raftkv.consensus.types import Entry, HardState, Index, NodeId, Term
+from raftkv.kv.commands.features import FEATURE_LEVEL
+from raftkv.server.bootstrap.rules import Founder, make_beginning
+from raftkv.sim.world.durable import DurableState
+from raftkv.sim.world.files import SimFiles
+from raftkv.sim.world.plan import Plan
+from raftkv.storage.bootstrap import begin_log, open_identity
+
+DIRECTORY = Path("/data")
+
+_ENTRY_BYTES = 60  # approximate size of an entry
+_NEVER_BYTES = 1 << 50
+
+
+def config_of(plan: Plan, name: NodeId, host: str, consensus: str, *, joins: bool = False) -> Config:
+    """``host``: for clients. ``joins``: the node starts as a new member, even if it was a founding member.
+
+    NB: some sizes are smaller than the configuration allows, so that short runs reach them.
+    """
+    founders = {each: Address(each, 1) for each in plan.membership.voters}
+    is_founder = name in founders and not joins
+    config = Config(
+        name,
+        DIRECTORY,
+        Address(host, 2),
+        Address(name, 1),
+        founders if is_founder else {},
+        join=() if is_founder else tuple(f"http://{each}:2" for each in founders if each != name),
+        snapshot_bytes=plan.snapshots.log_bytes or _NEVER_BYTES,
+        snapshot_margin_bytes=plan.snapshots.margin * _ENTRY_BYTES,
+        history_changes=plan.features.keep,
+        consensus=consensus,
+        drain_ms=plan.timing.election_timeout_max_ms / 2,
+    )
+    object.__setattr__(config, "timing", plan.timing)
+    object.__setattr__(config, "segment_bytes", plan.segment_bytes)
+    return config
+
+
+def create(plan: Plan, disks: Mapping[NodeId, tuple[SimFiles, DurableState]]) -> None:
+    """Create the cluster on the disks of its founding members. The other disks get its contacts."""
+    identities = {name: open_identity(files, DIRECTORY, name) for name, (files, _) in disks.items()}
+    voters = plan.membership.voters
+    directories = [(name, identities[name].directory) for name in voters]
+    founders = [Founder(name, own, f"{name}:1", voters, "", FEATURE_LEVEL) for name, own in directories]
+    beginning = make_beginning(founders, plan.cluster_id, plan.former_ids)
+    for name, (files, durable) in disks.items():
+        own = beginning if name in voters else replace(beginning, entries=())
+        begin_log(files, DIRECTORY, identities[name], own)
+        durable.cluster_id = plan.cluster_id
+        if own.entries:
+            durable.hard_state = HardState(Term(1), None)
+            entries = enumerate(own.entries, start=1)
+            durable.entries = [Entry(Index(at), Term(1), kind, 0, data) for at, (kind, data) in entries]

@@ -1,0 +1,152 @@
+"""The real node (``server/runtime.py``) and state machine, with checks after every step."""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable, Sequence
+from typing import TYPE_CHECKING
+
+from raftkv.consensus.invariants import InvariantBroken
+from raftkv.consensus.messages import Envelope, LeaseGrant, LeaseRead, RequestVote, TimeoutNow
+from raftkv.consensus.ready import Ready
+from raftkv.consensus.roles import Follower, Leader
+from raftkv.errors import RaftkvError, StartError
+from raftkv.kv.commands.interface import Applied
+from raftkv.kv.machine.machine import KvMachine
+from raftkv.replica.replica import Replica
+from raftkv.replica.waiting import Answer
+from raftkv.server.runtime import NodeRuntime
+from raftkv.sim.checks.time_checks import check_lease, check_no_older_lease
+from raftkv.storage.segment import EXIT_DAMAGED, EXIT_DISK, EXIT_UNUSABLE
+
+if TYPE_CHECKING:
+    from raftkv.sim.node.server import SimServer
+
+BAD_DISK = EXIT_DISK, EXIT_UNUSABLE
+_ABOUT_LEASES = LeaseGrant, LeaseRead
+
+
+class CheckedMachine(KvMachine):
+    """``on_applied`` is called with the time, the data and the results of every batch."""
+
+    def __init__(self, on_applied: Callable[[int, bytes, Applied | None], None]) -> None:
+        super().__init__()
+        self._on_applied = on_applied
+
+    def apply(self, time_ms: int, data: bytes) -> Applied | None:
+        applied = super().apply(time_ms, data)
+        self._on_applied(time_ms, data, applied)
+        return applied
+
+
+class CheckedReplica(Replica):
+    """Has ``checker`` check each step of a turn."""
+
+    checker: CheckedNode
+
+    def take_ready(self) -> Ready:
+        ready = super().take_ready()
+        self.checker.check_ready(ready)
+        return ready
+
+    def apply(self, ready: Ready) -> list[Answer]:
+        self.checker.check_files()
+        answers = super().apply(ready)
+        self.checker.check_answers(ready, answers)
+        return answers
+
+
+class CheckedNode(NodeRuntime):
+    replica_class: type[Replica] = CheckedReplica
+
+    def watch(self, server: SimServer) -> None:
+        """Begin the checks. Must be called before ``run``."""
+        self._server, self._sim = server, server.sim
+        self._up_to_date: deque[tuple[float, int]] = deque(maxlen=50)  # (time, commit index)
+        self.replica = self._replica
+        self._consensus, self._has_leases = self.replica.node, bool(self._sim.plan.timing.lease_ms)
+        assert isinstance(self.replica, CheckedReplica)
+        self.replica.checker = self
+        assert server.disk is not None
+        # NB: a leader may commit then, and be paused before its next turn.
+        server.disk.on_durable = lambda: self._check_leader(leases=False)
+
+    def _on_fatal(self, error: BaseException) -> None:
+        """A node may only fail because of a bad disk, its removal, or a majority that rejects it."""
+        code = error.exit_code if isinstance(error, StartError) else None
+        # NB: a new leader doesn't know what a removed node had acknowledged.
+        may_be_removed = self._server.is_replaced and self._sim.plan.replaces_members
+        if code not in BAD_DISK and not may_be_removed and not (code == EXIT_DAMAGED and self._is_rejected()):
+            self._sim.world.fail(error)
+        super()._on_fatal(error)
+
+    def _is_rejected(self) -> bool:
+        """Whether the node's disk was replaced, and a majority of the members rejects it."""
+        voters = self._consensus.membership.voters
+        rejecting = [node for node in self._network.rejections() if node in voters]
+        is_rejected = self._server.is_replaced and 2 * len(rejecting) > len(voters)
+        self._sim.world.probes["rejected by a majority"] += is_rejected
+        return is_rejected
+
+    def _on_envelopes(self, envelopes: Sequence[Envelope]) -> None:
+        world, node = self._sim.world, self._consensus
+        term, is_about_leases = node.current_term, False
+        for envelope in envelopes:
+            is_about_leases |= isinstance(envelope.message, _ABOUT_LEASES)
+            world.note(f"{envelope.sender}@{envelope.term} ⇒ {self._server.name}")
+            self._sim.time_checks.received(node, envelope)
+            if isinstance(envelope.message, TimeoutNow) and envelope.term < term:
+                world.probes["TimeoutNow ignored"] += 1
+        must_not_vote = self._must_not_vote(envelopes)
+        super()._on_envelopes(envelopes)
+        if must_not_vote and node.current_term != term:
+            raise InvariantBroken(f"{node.node_id} hears the leader of term {term}, but joins an election")
+        self._note_freshness()
+        self._check_leader(leases=is_about_leases)
+
+    def _must_not_vote(self, envelopes: Sequence[Envelope]) -> bool:
+        """Whether these only ask for votes, although the node hears its leader (thesis 4.2.3)."""
+        for each in envelopes:
+            if not isinstance(each.message, RequestVote) or each.message.transfer:
+                return False
+        role = self._consensus.role
+        return isinstance(role, Follower) and self._environment.clock() * 1000 < role.lease_until_ms
+
+    def check_ready(self, ready: Ready) -> None:
+        self._note_freshness()
+        self._sim.checks.turn_ended(self._consensus, ready)
+        self._check_leader(leases=True)
+        if ready.installed is not None:
+            self._server.has_installed(ready.installed)
+
+    def check_files(self) -> None:
+        if (path := self._server.files.written_twice) is not None:
+            raise InvariantBroken(f"{self._server.name} has two writers of {path.name}")
+
+    def check_answers(self, ready: Ready, answers: list[Answer]) -> None:
+        self._server.check_machine(whole=ready.installed is not None)
+        for _, result in answers:
+            if type(result) is tuple:
+                self._sim.checks.transfer_completed(self._server.name, result)
+            elif ready.reads and not isinstance(result, RaftkvError):
+                self._sim.world.probes["read granted"] += 1
+
+    def _note_freshness(self) -> None:
+        up_to_date_ms = self._consensus.up_to_date_ms
+        if not self._up_to_date or self._up_to_date[-1][0] < up_to_date_ms:
+            self._up_to_date.append((up_to_date_ms, self._consensus.commit_index))
+
+    def is_as_fresh_as_claimed(self) -> bool:
+        """Whether the state machine has everything that was committed at the time of ``up_to_date_ms``."""
+        claimed_ms = self.replica.up_to_date_ms
+        required = [index for up_to_date_ms, index in self._up_to_date if up_to_date_ms <= claimed_ms]
+        return self.replica.last_applied >= max(required, default=0)
+
+    def _check_leader(self, *, leases: bool) -> None:
+        """If it is the leader, check its cluster time, and perhaps the ``leases``."""
+        server, node = self._server, self._consensus
+        if isinstance(role := node.role, Leader) and server.node is self:
+            self._sim.time_checks.check(server, node, role)
+            if leases and self._has_leases:
+                check_lease(server, node, role)
+                check_no_older_lease(server, node.current_term)

@@ -1,0 +1,72 @@
+"""``server.bootstrap.discovery`` in virtual time: how a node that doesn't belong to a cluster yet asks the
+others, and answers them.
+"""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Callable
+from contextlib import asynccontextmanager
+from typing import TYPE_CHECKING
+
+import orjson
+
+from raftkv.consensus.types import NodeId
+from raftkv.server.bootstrap.initial_members import Founders
+from raftkv.sim.node.peers import Reply, request
+
+if TYPE_CHECKING:
+    from raftkv.sim.node.server import SimServer
+
+TIMEOUT_S = 2.0
+
+
+class SimDiscovery:
+    def __init__(self, server: SimServer) -> None:
+        self._server = server
+
+    @asynccontextmanager
+    async def open_to(self, founders: Founders) -> AsyncIterator[None]:
+        """Let other founding members ask ``founders``."""
+        self._server.founders = founders
+        try:
+            yield
+        finally:
+            self._server.founders = None
+
+    async def ask_founder(self, address: str, question: bytes) -> bytes:
+        return await self._ask(address, lambda asked: _answer(asked, question))
+
+    async def ask_cluster(self, url: str) -> bytes:
+        return await self._ask(url.removeprefix("http://"), _describe_cluster)
+
+    async def _ask(self, address: str, question: Callable[[SimServer], bytes | None]) -> bytes:
+        asked = self._server.sim.servers[NodeId(address.partition(":")[0])]
+
+        def take(reply: Reply) -> None:
+            answer = question(asked)
+            reply(answer, ValueError("answered HTTP 503") if answer is None else None)
+
+        def arrive(reply: Reply) -> None:
+            if asked.is_up:
+                asked.loop.post(take, reply)
+            else:
+                reply(None, ConnectionRefusedError("connection refused"))
+
+        answer: bytes = await request(self._server, asked.name, arrive, TIMEOUT_S)
+        return answer
+
+
+def _answer(asked: SimServer, question: bytes) -> bytes | None:
+    """Answer a founding member at the peer port."""
+    if asked.founders is not None:
+        return asked.founders.answer(question)
+    return None if asked.peers is None else asked.peers.events.on_question(question)
+
+
+def _describe_cluster(asked: SimServer) -> bytes | None:
+    """The part of ``GET /v1/cluster`` that joining nodes need."""
+    if asked.node is None:
+        return None
+    addresses = asked.node.replica.node.membership.addresses
+    members = [{"node": node, "peer_address": address} for node, address in addresses]
+    return orjson.dumps({"cluster_id": asked.node.service.cluster_id, "members": members})

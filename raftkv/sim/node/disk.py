@@ -1,0 +1,198 @@
+"""The disk of the log in virtual time, with a real ``Wal``.
+
+It does what ``storage/disk.py`` does in a thread: all waiting writes become one batch, which is written and
+synced together. On a full disk, it waits for space.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable
+from functools import partial
+from typing import TYPE_CHECKING
+
+from raftkv.consensus.invariants import InvariantBroken
+from raftkv.consensus.types import Index, Write
+from raftkv.errors import StartError
+from raftkv.sim.world.world import Call, World
+from raftkv.storage.datadir import Reserve
+from raftkv.storage.disk import DiskStatistics
+from raftkv.storage.wal import Wal
+
+if TYPE_CHECKING:
+    from raftkv.sim.node.server import SimServer
+
+THREAD_MS = 0.02  # until a thread wakes up
+FULL_RETRY_MS = 200.0
+ENTRY_BYTES = 100  # upper limit of what an entry needs in addition to its data
+SEGMENT_HEAD_BYTES = 2_000  # upper limit of the head of a segment
+
+
+class Fsyncs:
+    """A disk that can hang: then calls of ``fsync`` don't return until it resumes."""
+
+    def __init__(self, world: World, name: str, in_thread: Callable[[float, Call], None]) -> None:
+        self._world = world
+        self._name = name
+        self._in_thread = in_thread
+        self._waiting: list[Call] = []
+        self.is_hanging = False
+
+    def hang(self) -> None:
+        self._world.note(f"{self._name} disk hangs")
+        self.is_hanging = True
+
+    def resume(self) -> None:
+        if self.is_hanging:
+            self._world.note(f"{self._name} disk works again")
+            self.is_hanging = False
+            for call in self._waiting:
+                self._in_thread(0.0, call)
+            self.clear()
+
+    def then(self, call: Call) -> None:
+        """Run ``call`` when an fsync returns that would return now."""
+        if self.is_hanging:
+            self._waiting.append(call)
+        else:
+            call()
+
+    def clear(self) -> None:
+        """The waiting process has ended."""
+        self._waiting.clear()
+
+
+class SimDisk:
+    """Implements ``server.environment.LogDisk``."""
+
+    def __init__(self, server: SimServer, wal: Wal, on_failure: Callable[[BaseException], None]) -> None:
+        self._server = server
+        self._loop = server.loop
+        self._durable = server.durable
+        self._probes = server.sim.world.probes
+        self._wal = wal
+        self._path = wal.path
+        self._on_failure = on_failure
+        self.on_durable: Call = lambda: None  # called when the node has learned that a write is durable
+        self._queue: deque[tuple[Write | Index, Call]] = deque()
+        self._syncing: tuple[list[Call], Index | None] | None = None
+        self.is_busy = False  # writing, or waiting for an fsync
+        self._closed = False  # or failed
+        self._is_full = False
+        self._removable = Index(0)  # segments up to here can be removed
+        self._reserve = Reserve(server.files, wal.path.parent)
+
+    def write(self, write: Write, then: Call) -> None:
+        self._put(write, partial(_call_all, [then, self.on_durable]))
+
+    def drop_before(self, index: Index, then: Call) -> None:
+        self._removable = max(self._removable, index)
+        self._put(index, then)
+
+    def _put(self, item: Write | Index, then: Call) -> None:
+        if self._closed:
+            return
+        self._queue.append((item, then))
+        if not self.is_busy:
+            self.is_busy = True
+            self._server.in_thread(THREAD_MS, self._begin)
+
+    def close(self) -> None:
+        """Complete the queued writes, unless the disk hangs."""
+        if self._server.fsyncs.is_hanging:
+            self._closed, self._syncing = True, None
+        if self._syncing is not None:
+            self._finish()
+        while self._queue and not self._closed:
+            self._begin(then_sync=False)
+            self._finish()
+        self._closed = True
+
+    def statistics(self) -> DiskStatistics:
+        return DiskStatistics(waiting=len(self._queue), failed=self._closed, is_full=self._is_full)
+
+    def _begin(self, then_sync: bool = True) -> None:
+        """In the thread: write everything that waits, up to the next removal of segments."""
+        if not self._queue or self._closed:
+            self.is_busy = False
+            return
+        try:
+            self._is_full = not self._wait_for_space()
+            if self._is_full:
+                # NB: the real thread waits within its call, which isn't possible here.
+                if then_sync:
+                    self._server.in_thread(FULL_RETRY_MS, self._begin)
+                else:
+                    self._closed = True
+                return
+            writes, callbacks, drop = self._take()
+            if not all(map(self._durable.is_backed, writes)):
+                raise InvariantBroken("durability: the log begins after a snapshot that isn't durable yet")
+            self._durable.unconfirmed = writes
+            self._wal.append(writes)
+        except StartError as error:
+            self._fail(error)
+            return
+        if self._wal.path != self._path:
+            self._path = self._wal.path
+            self._probes["segment begun"] += 1
+        self._syncing = callbacks, drop
+        if then_sync:
+            self._server.in_thread(self._server.fsync_ms(), partial(self._server.fsyncs.then, self._finish))
+
+    def _wait_for_space(self) -> bool:
+        """Whether there is space for all waiting writes, after removing what can be removed."""
+        files = self._server.files
+        if not files.is_filled:
+            return True
+        writes = [item for item, _ in self._queue if isinstance(item, Write)]
+        sizes = [len(entry.data) + ENTRY_BYTES for write in writes for entry in write.entries]
+        needed_bytes = SEGMENT_HEAD_BYTES + sum(sizes)
+        while files.free_bytes < needed_bytes:
+            if not self._reserve.release():
+                self._durable.remove_log_before(self._removable, waiting=writes)
+                if not self._wal.remove_before(self._removable):
+                    return False
+            self._probes["room made on a full disk"] += 1
+        return True
+
+    def _take(self) -> tuple[list[Write], list[Call], Index | None]:
+        writes: list[Write] = []
+        callbacks: list[Call] = []
+        while self._queue:
+            item, then = self._queue.popleft()
+            callbacks.append(then)
+            if not isinstance(item, Write):
+                return writes, callbacks, item
+            writes.append(item)
+        return writes, callbacks, None
+
+    def _finish(self) -> None:
+        if self._syncing is None:
+            return  # closed meanwhile
+        (callbacks, drop), self._syncing = self._syncing, None
+        try:
+            self._wal.sync()
+            writes, self._durable.unconfirmed = self._durable.unconfirmed, []
+            if self._durable.confirm(writes):
+                self._server.sim.checks.entries_replaced()
+            if drop is not None:
+                self._durable.remove_log_before(drop)
+                self._probes["segment dropped"] += bool(self._wal.drop_before(drop))
+        except StartError as error:
+            self._fail(error)
+            return
+        self._loop.post(_call_all, callbacks)
+        self.is_busy = bool(self._queue)
+        if self.is_busy:
+            self._begin()
+
+    def _fail(self, error: StartError) -> None:
+        """A failure is final."""
+        self._closed = True
+        self._loop.post(self._on_failure, error)
+
+
+def _call_all(calls: list[Call]) -> None:
+    for call in calls:
+        call()

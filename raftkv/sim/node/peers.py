@@ -1,0 +1,283 @@
+"""``server.environment.Peers``: the connections of one process to its peers, over the simulated network.
+
+Two processes are connected once each has accepted the other's hello, by the real rules
+(``transport/hello.py``, ``transport/peers.py``). They exchange hellos when the first frame of a connection
+arrives. Messages without a connection are dropped.
+
+A snapshot is sent in pieces, separately from the frames, and each piece is acknowledged. The receiving side
+is a task on the receiver's event loop, like a real request handler. A lost piece causes no error, so both
+sides have a timeout. The receiver's is longer, as if only the sender had noticed a broken connection: the
+next attempt often begins while the receiver still waits for the rest of the previous one.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Callable, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, replace
+from functools import partial
+from typing import TYPE_CHECKING, Any
+
+from raftkv.consensus.invariants import InvariantBroken
+from raftkv.consensus.messages import Envelope
+from raftkv.consensus.types import NodeId, Run
+from raftkv.replica.interfaces import PeerView
+from raftkv.sim.world.loop import settle
+from raftkv.transport.events import IncomingSnapshot, PeerEvents
+from raftkv.transport.hello import CloseCode
+from raftkv.transport.link import REJECTIONS
+from raftkv.transport.peers import Direction, PeerRegister
+from raftkv.transport.snapshot_transfer import SnapshotNotAccepted, SnapshotRejected
+from raftkv.transport.wire.reports import Hello
+from raftkv.transport.wire.snapshot_stream import SnapshotOffer
+
+if TYPE_CHECKING:
+    from raftkv.sim.node.server import SimServer
+
+LAST_TIMEOUTS = 4  # the last piece has a longer timeout, because the snapshot must become durable
+RECEIVER_TIMEOUTS = 4
+
+Piece = SnapshotOffer | bytes | None
+"""None marks the end."""
+
+Reply = Callable[..., None]
+"""Called with a result, or with None and an error."""
+
+
+@dataclass(slots=True, eq=False)
+class _Stream:
+    """A snapshot transfer, known to both sides."""
+
+    sender: SimServer
+    offer: SnapshotOffer
+    connection: int  # of the link, when the transfer began
+    has_progress: bool = False
+    is_relayed: bool = False  # the sender received a snapshot itself
+    committed_before: int = 0  # at the receiver
+
+
+async def request(
+    server: SimServer,
+    peer: NodeId,
+    arrive: Callable[[Reply], None],
+    timeout_s: float,
+    *,
+    connection: int | None = None,
+    slow_ms: float = 0.0,
+) -> Any:
+    """Call ``arrive`` at ``peer``, and return the result that it replies, or raise its error. Raises
+    ``TimeoutError`` if a message is lost, or ``connection`` broke (default: the current one).
+    """
+    network, there, back = server.sim.network, (server.name, peer), (peer, server.name)
+    number = network.links[there].connection if connection is None else connection
+    future = server.loop.create_future()
+
+    def reply(result: object, error: Exception | None = None) -> None:
+        network.send_piece(back, number, 0.0, partial(server.loop.post, settle, future, result, error))
+
+    network.send_piece(there, number, slow_ms, partial(arrive, reply))
+    async with asyncio.timeout(timeout_s):
+        return await future
+
+
+class SimPeers:
+    def __init__(self, server: SimServer, own: Hello, events: PeerEvents) -> None:
+        self.server = server
+        self.sim = server.sim
+        self.events = events
+        # The simulated network decides when a lost connection is noticed.
+        register_events = replace(events, on_peer_lost=lambda peer: None)
+        self.register = PeerRegister(own, register_events, clock_s=server.loop.time)
+        self._addresses: dict[NodeId, str] = {}
+        self._links: dict[NodeId, tuple[int, int]] = {}  # incoming: (number of the process, connection)
+        self._incoming: dict[_Stream, asyncio.Queue[tuple[Piece, Reply]]] = {}
+
+    async def start(self) -> None:
+        pass
+
+    async def close(self) -> None:
+        pass
+
+    def rejections(self) -> Mapping[NodeId, tuple[CloseCode, str]]:
+        return dict(self.register.rejections)
+
+    def has_connected(self, node: NodeId, directory: str) -> bool:
+        return self.register.has_connected(node, directory)
+
+    def set_peers(
+        self, peers: Mapping[NodeId, str], own_address: str = "", runs: Mapping[NodeId, Run] | None = None
+    ) -> None:
+        """Does what ``PeerNetwork.set_peers`` does."""
+        self._addresses = dict(sorted(peers.items()))
+        self.register.set_peers(peers, own_address, runs or {}, self._disconnect)
+
+    def _disconnect(self, node: NodeId) -> None:
+        """Close the connections with ``node``, which notices it."""
+        me, other = self.server.name, self.sim.servers[node].peers
+        if node in self._links or (other is not None and me in other._links):
+            self.sim.network.disconnect(me, node, notified=(node,))
+        self._links.pop(node, None)
+        self.register.forget(node)
+
+    def send(self, envelopes: Sequence[Envelope]) -> None:
+        envelopes = [each for each in envelopes if each.receiver in self.register]
+        if envelopes and not self.server.loop.is_closed():
+            if not self.server.is_foreign:  # otherwise, no node accepts the messages
+                self.sim.checks.messages_sent(self.server.name, envelopes)
+            self.sim.network.send(envelopes)
+
+    def publish(self, status: Mapping[str, Any]) -> None:
+        name, network = self.server.name, self.sim.network
+        for peer in self._addresses:
+            if peer in self.sim.servers:
+                receive = partial(self.sim.servers[peer].receive_status, name, status)
+                network.send_piece((name, peer), network.links[name, peer].connection, 0.0, receive)
+
+    def views(self) -> list[PeerView]:
+        return self.register.views()
+
+    def client_url(self, node: NodeId) -> str | None:
+        return f"http://{self.server.sim.client_host(node)}:2"
+
+    def dropped_messages(self) -> dict[NodeId, int]:
+        return {}
+
+    def accepts(self, sender: NodeId) -> bool:
+        """Whether a message from ``sender`` is accepted. If there is no connection yet, exchange hellos."""
+        other = self.sim.servers[sender]
+        link = other.process, self.sim.network.links[sender, self.server.name].connection
+        if self._links.get(sender) == link:
+            return True
+        if other.peers is None or not other.peers.connect(self):
+            return False
+        node = self.server.consensus
+        is_member = node is not None and sender in node.membership.members
+        if other.is_foreign and is_member and not self.server.is_replaced:  # its own log may be older, too
+            raise InvariantBroken(f"identity: {self.server.name} accepts {sender} with another disk")
+        self._links[sender] = link
+        return True
+
+    def connect(self, listener: SimPeers) -> bool:
+        """Exchange hellos with ``listener``. Returns whether both accept each other."""
+        me, other = self.server.name, listener.server.name
+        register, others = self.register, listener.register
+        hello = register.hello_to(other)
+        rejection = others.check(hello, (me,) if others.has_room_for(hello) else ())
+        if rejection is not None:
+            if rejection.code in REJECTIONS:
+                register.rejections[other] = rejection.code, rejection.reason
+            self.sim.world.note(f"{other} rejects {me}: {rejection.reason}")
+            return False
+        answer = others.hello_to(me)
+        if register.check(answer, (other,)) is not None:
+            return False
+        others.link_up(Direction.IN, hello)
+        register.link_up(Direction.OUT, answer)
+        return True
+
+    def lost(self, peer: NodeId) -> None:
+        """A connection with ``peer`` broke. There may already be a new one."""
+        me, links, other = self.server.name, self.sim.network.links, self.sim.servers[peer].peers
+        if self._links.get(peer, (0, -1))[1] != links[peer, me].connection:
+            self._links.pop(peer, None)
+            self.register.link_down(peer, Direction.IN, "lost")
+        if other is None or other._links.get(me) != (self.server.process, links[me, peer].connection):
+            self.register.link_down(peer, Direction.OUT, "lost")
+        self.events.on_peer_lost(peer)
+
+    async def send_snapshot(
+        self, peer: NodeId, offer: SnapshotOffer, chunks: AsyncIterator[Sequence[bytes]]
+    ) -> str:
+        """Raises ``SnapshotNotAccepted``, and what ``chunks`` raises."""
+        server = self.server
+        if peer not in self.sim.servers:
+            raise SnapshotNotAccepted(f"{peer} can't be found")
+        connection = self.sim.network.links[server.name, peer].connection
+        stream = _Stream(server, offer, connection, is_relayed=server.durable.has_installed)
+        meta = offer.meta
+        self.sim.world.note(f"{server.name}@{offer.term} → {peer} snapshot {meta.index}@{meta.term}")
+        if answer := await self._send_piece(peer, stream, offer):
+            return answer
+        async for group in chunks:
+            for chunk in group:
+                await self._send_piece(peer, stream, chunk)
+        return await self._send_piece(peer, stream, None)
+
+    async def _send_piece(self, peer: NodeId, stream: _Stream, piece: Piece) -> str:
+        """Returns the reply; empty: continue. Raises ``SnapshotNotAccepted`` for a refusal or no reply."""
+        plan, receiver = self.sim.plan.snapshots, self.sim.servers[peer]
+        slow_ms = self.sim.world.random.expovariate(1 / plan.stream_ms)
+
+        def arrive(reply: Reply) -> None:
+            if receiver.peers is not None:
+                receiver.loop.post(receiver.peers.receive_piece, stream, piece, reply)
+
+        self.sim.faults.on_snapshot_step(self.server, True)
+        timeout_s = (LAST_TIMEOUTS if piece is None else 1) * plan.timeout_ms / 1000
+        try:
+            text: str = await request(
+                self.server, peer, arrive, timeout_s, connection=stream.connection, slow_ms=slow_ms
+            )
+        except TimeoutError:
+            if stream.has_progress:
+                self.sim.world.probes["stream cut in the middle"] += 1
+            raise SnapshotNotAccepted(f"{peer} took nothing in time") from None
+        stream.has_progress = True
+        return text
+
+    def receive_piece(self, stream: _Stream, piece: Piece, reply: Reply) -> None:
+        if isinstance(piece, SnapshotOffer) and self.accepts(stream.sender.name):
+            self._incoming[stream] = asyncio.Queue()
+            self.server.loop.create_task(self._receive(stream))
+        if stream in self._incoming:
+            self._incoming[stream].put_nowait((piece, reply))
+        else:
+            self._refuse(reply, "it was given up")
+
+    def _refuse(self, reply: Reply, reason: str) -> None:
+        reply(None, SnapshotNotAccepted(f"{self.server.name} refuses it: {reason}"))
+
+    async def _receive(self, stream: _Stream) -> None:
+        incoming: IncomingSnapshot | None = None
+        queue = self._incoming[stream]
+        timeout_s = RECEIVER_TIMEOUTS * self.sim.plan.snapshots.timeout_ms / 1000
+        self.sim.world.probes["snapshot offered during another"] += len(self._incoming) > 1
+        with suppress(TimeoutError):
+            try:
+                while True:
+                    async with asyncio.timeout(timeout_s):
+                        piece, reply = await queue.get()
+                    try:
+                        if isinstance(piece, SnapshotOffer):
+                            if self.server.consensus is not None:
+                                stream.committed_before = self.server.consensus.commit_index
+                            incoming = self.events.on_offer(stream.sender.name, piece)
+                        else:
+                            assert incoming is not None
+                            await (incoming.finish() if piece is None else incoming.chunk(piece))
+                    except SnapshotRejected as refused:
+                        self._count_result(stream, incoming, is_refused=True)
+                        self._refuse(reply, str(refused))
+                        return
+                    if incoming is None or piece is None:
+                        self._count_result(stream, incoming, is_refused=False)
+                        reply("taken" if incoming else "not needed")
+                        return
+                    reply("")
+                    self.sim.faults.on_snapshot_step(self.server, True)
+            finally:
+                del self._incoming[stream]
+                if incoming is not None:
+                    incoming.abort()
+
+    def _count_result(self, stream: _Stream, incoming: IncomingSnapshot | None, *, is_refused: bool) -> None:
+        node, probes = self.server.consensus, self.sim.world.probes
+        if is_refused:
+            is_stale = node is not None and stream.offer.term < node.current_term
+            probes["stale-term stream refused"] += is_stale
+        elif incoming is None:
+            was_committed = stream.offer.meta.index <= stream.committed_before
+            probes["snapshot not needed" if was_committed else "snapshot matched the log"] += 1
+        else:
+            probes["installed snapshot sent on"] += stream.is_relayed

@@ -1,0 +1,383 @@
+"""A simulated server: a disk, and the successive processes of its node.
+
+Each process is the real node (``server/runtime.py``) on its own virtual event loop, in the virtual
+environment of ``environment.py``.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from contextlib import nullcontext
+from functools import partial
+from typing import TYPE_CHECKING, Any
+
+from raftkv.config import Config
+from raftkv.consensus.invariants import InvariantBroken
+from raftkv.consensus.messages import Envelope
+from raftkv.consensus.node import ConsensusNode
+from raftkv.consensus.roles import Leader
+from raftkv.consensus.types import Change, NodeId, Promote, SnapshotMeta
+from raftkv.errors import RaftkvError, StartError
+from raftkv.kv.commands.commands import encode_compact, encode_put
+from raftkv.kv.commands.interface import Applied
+from raftkv.kv.commands.results import Postponed
+from raftkv.replica.replica import Replica
+from raftkv.server.bootstrap.initial_members import Founders
+from raftkv.server.bootstrap.joining import enter
+from raftkv.server.bootstrap.start import Start, read
+from raftkv.server.service import NodeService
+from raftkv.sim.node.bootstrap import DIRECTORY, config_of
+from raftkv.sim.node.checked_node import BAD_DISK, CheckedMachine, CheckedNode
+from raftkv.sim.node.discovery import SimDiscovery
+from raftkv.sim.node.disk import Fsyncs, SimDisk
+from raftkv.sim.node.environment import SimEnvironment
+from raftkv.sim.node.peers import SimPeers
+from raftkv.sim.world.durable import DiskCopy, DurableState
+from raftkv.sim.world.files import PowerCut, SimFiles, Tear
+from raftkv.sim.world.loop import VirtualLoop
+from raftkv.sim.world.world import Call
+from raftkv.storage.identity import NodeIdentity
+from raftkv.storage.segment import EXIT_DAMAGED
+from raftkv.storage.snapshot import SnapshotReader
+
+if TYPE_CHECKING:
+    from raftkv.sim.run import Simulation
+
+ServiceCall = Callable[[NodeService, float], Awaitable[object]]
+"""Called with the deadline."""
+
+
+class SimServer:
+    def __init__(self, name: NodeId, sim: Simulation, durable: DurableState) -> None:
+        self.name = name
+        self.sim = sim
+        self.durable = durable
+        self.files = SimFiles(sim.world.random, self._directory_synced)
+        self.process = 0  # the number of processes that were started
+        self.is_up = False
+        self.is_open = False  # for clients
+        self.is_stopping = False  # after SIGTERM
+        self.resumed_ms = 0.0
+        self.slow_ms = 0.0  # additional time per fsync
+        self.fsyncs = Fsyncs(sim.world, name, self.in_thread)
+        self.installed = 0  # snapshots from other nodes, over all processes
+        self.loop = VirtualLoop(sim.world)  # type: ignore[abstract]
+        self.machine = CheckedMachine(self._applied)
+        self.node: CheckedNode | None = None
+        self.consensus: ConsensusNode | None = None  # of ``node``
+        self.disk: SimDisk | None = None
+        self.peers: SimPeers | None = None
+        self.founders: Founders | None = None  # while the cluster is created
+        self.is_replaced = False  # its disk, by an empty one or an older copy
+        self.is_foreign = False  # its disk: all members can detect it, and must reject it
+        self.joins = False  # it starts as a new member
+        self._main: asyncio.Task[None] | None = None
+        self._position = 0  # number of batches that the state machine has applied
+
+    # -- the process ---------------------------------------------------------------------------------------
+
+    def start(self) -> None:
+        """Start a process, unless one is running."""
+        if self.is_up:
+            return
+        plan, world = self.sim.plan, self.sim.world
+        self.process += 1
+        self.is_up, self.is_stopping, self.is_open = True, False, False
+        # NB: a third of the clocks run at the limits, where everything that depends on them is hardest.
+        drift = plan.clock_drift * max(-1.0, min(world.random.uniform(-1.5, 1.5), 1.0))
+        self.loop = self.sim.make_loop(self.name, 1 + drift, self._waited_s)
+        self.loop.set_exception_handler(self._on_exception)
+        self.fsyncs.then(partial(self.loop.post, self._begin))  # a start writes, too
+
+    def _begin(self) -> None:
+        self._main = self.loop.create_task(self._run(), name=self.name)
+        self._main.add_done_callback(self._returned)
+
+    async def _run(self) -> None:
+        """Does what ``server/process.py`` does."""
+        plan = self.sim.plan
+        host = self.sim.client_host(self.name)
+        config = config_of(plan, self.name, host, self.sim.draw_consensus(), joins=self.joins)
+        try:
+            identity = await enter(config, self.files, nullcontext(SimDiscovery(self)))
+        except StartError as error:
+            self._check_not_admitted(error)
+            raise
+        if self.durable.is_blank:
+            self.sim.checks.admitted(self.name, identity, joins=self.joins)
+            self.is_replaced, self.is_foreign = self.joins, False
+        begin = self._read_disk(config, identity)
+        self.node = self.sim.node_class(
+            config,
+            begin,
+            SimEnvironment(self, config),
+            limits=plan.limits,
+            replica_limits=plan.replica_limits,
+            intervals=plan.intervals,
+        )
+        self.node.watch(self)
+        self.consensus = self.node.replica.node
+        self.check_machine(whole=True)
+        await self.node.run()
+
+    def _check_not_admitted(self, error: StartError) -> None:
+        if error.exit_code in BAD_DISK:
+            self.sim.world.probes["start failed on a bad disk"] += 1
+        elif self.is_replaced or self.sim.faults.may_reject_founder(self):
+            self.sim.world.probes["lost disk rejected"] += 1
+        else:
+            raise InvariantBroken(f"identity: {self.name} is rejected: {error}")
+
+    def _read_disk(self, config: Config, identity: NodeIdentity) -> Start:
+        damage, names = self.files.damaged_names(), self.files.names(DIRECTORY)
+        can_start = self.durable.can_start(names, damage)
+        self.machine = CheckedMachine(self._applied)
+        self.sim.prepare(self.machine)
+        work_limit = self.sim.world.random.choice(self.sim.plan.features.work_limits)
+        try:
+            begin = read(config, self.files, identity, self.machine)
+            self.machine.work_limit = work_limit  # less than the option allows
+        except PowerCut:
+            self.durable.start_interrupted(self.files.names(DIRECTORY), damage)
+            raise
+        except StartError as error:
+            is_damaged = error.exit_code == EXIT_DAMAGED
+            if error.exit_code not in BAD_DISK and (can_start or not is_damaged):
+                raise AssertionError(f"{self.name} can't start from an intact disk: {error}") from error
+            self.sim.world.probes["damage refused" if is_damaged else "start failed on a bad disk"] += 1
+            raise
+        if any(name.endswith(".log") for name in damage):
+            raise AssertionError(f"{self.name} starts with a damaged log")
+        snapshot = begin.applied if begin.applied.index else None
+        self.durable.check_start(self.files.names(DIRECTORY), damage, snapshot)
+        self.sim.checks.restarted(self.name, begin, snapshot)
+        self.sim.time_checks.started(self.name)
+        self._position = self.sim.checks.batches[begin.applied.index]
+        if snapshot is not None:
+            self.sim.world.probes["start from a snapshot"] += 1
+        elif any(name.endswith(".snap") for name in damage):
+            self.sim.world.probes["log used without its snapshot"] += 1
+        self.sim.world.tell(self.name, "starts", "running")
+        return begin
+
+    def _returned(self, main: asyncio.Task[None]) -> None:
+        """The process ends by itself."""
+        error = None if main.cancelled() else main.exception()
+        if isinstance(error, PowerCut):
+            end: Call = self._lose_power
+        elif error is None:
+            end = partial(self._end, "stops", None)
+        elif isinstance(error, StartError):
+            if self.node is not None and error.exit_code in BAD_DISK:
+                self.sim.world.probes["disk failure stopped a node"] += 1
+            end = partial(self._end, f"stops: {error}", None)
+        else:
+            self.sim.world.fail(error)
+            return
+        self.loop.background(0.0, end)
+
+    def _on_exception(self, loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
+        """An exception in a callback is a bug. NB: other errors depend on the garbage collector."""
+        if "handle" in context:
+            self.sim.world.fail(context["exception"])
+
+    def power_cut(self, tear: Tear) -> None:
+        self._end(f"loses power, {tear.value}", tear)
+
+    def _lose_power(self) -> None:
+        self.power_cut(self.sim.world.random.choice(list(Tear)))
+
+    def kill(self) -> None:
+        """Send SIGKILL, if a process is running."""
+        if self.is_up:
+            self._end("is killed", None)
+
+    def _end(self, how: str, tear: Tear | None) -> None:
+        self.sim.world.tell(self.name, how, "down")
+        self.sim.world.probes["founder ended before it joined"] += self.durable.is_blank
+        self.is_up = self.is_open = False
+        self.loop.kill()
+        self.fsyncs.clear()
+        self.node = self.consensus = self.peers = self.founders = None
+        if tear is None:
+            self.files.kill()
+        else:
+            self.files.crash(tear)
+        self.sim.clients.server_ended(self)
+        self.sim.faults.server_ended(self)
+
+    def stop(self) -> None:
+        """Send SIGTERM."""
+        self.is_stopping = True
+        self.sim.world.tell(self.name, "is told to stop")
+        if self.node is not None:
+            self.loop.post(self.node.stop, "SIGTERM")
+        elif self._main is not None:
+            self.loop.post(self._main.cancel)
+
+    def pause(self) -> None:
+        self.sim.world.tell(self.name, "is paused", "paused")
+        self.loop.pause()
+
+    def resume(self) -> None:
+        if self.loop.is_paused:
+            self.sim.world.tell(self.name, "continues", "running")
+            self.resumed_ms = self.sim.world.now_ms
+            self.loop.resume()
+
+    # -- threads and the disk ------------------------------------------------------------------------------
+
+    def in_thread(self, delay_ms: float, call: Call) -> None:
+        """Run ``call`` beside the event loop, unless the process has ended by then."""
+
+        def run() -> None:
+            try:
+                call()
+            except PowerCut:
+                self._lose_power()
+
+        self.loop.background(delay_ms / 1000, run)
+
+    def _waited_s(self) -> float:
+        """The approximate time that all fsyncs took together."""
+        return self.files.sync_calls * self.sim.plan.fsync_ms / 1000
+
+    def fsync_ms(self) -> float:
+        return self.slow_ms + self.sim.world.random.expovariate(1 / self.sim.plan.fsync_ms)
+
+    def copy_disk(self) -> DiskCopy:
+        return DiskCopy(self.files.copy(), self.durable.copy())
+
+    def replace_disk(self, disk: DiskCopy | None, *, is_foreign: bool) -> None:
+        """``disk``: None: an empty one. The server must be down."""
+        disk = disk or DiskCopy({}, DurableState(self.durable.committed))
+        self.files.replace(disk.files)
+        lost = self.durable.entries if is_foreign else ()
+        self.durable.replace_by(disk.durable, lost=lost)
+        self.is_replaced, self.is_foreign = True, is_foreign
+
+    def _directory_synced(self, names: set[str], new: set[str]) -> None:
+        """``names`` are durable now. ``new`` snapshots must match the log."""
+        for name in sorted(each for each in new if each.endswith(".snap")):
+            path = DIRECTORY / name
+            with SnapshotReader(self.files.inspect(path), path) as reader:
+                meta = reader.meta
+                self.durable.add_snapshot(meta)
+                batches = self.sim.checks.batches[meta.index]
+                self.sim.reference.check_snapshot(f"the snapshot of {self.name}", batches, list(reader))
+            self.sim.world.note(f"{self.name} has a snapshot {meta.index}@{meta.term}")
+        if self.durable.is_blank and any(name.endswith(".log") for name in new):
+            self.sim.faults.on_log_created()
+        if self.node is not None:  # files found at a start are checked there
+            self.durable.check_kept(names, 1 if self.files.was_filled else 2)
+
+    def receive(self, envelopes: Sequence[Envelope]) -> None:
+        if self.peers is not None and self.peers.accepts(envelopes[0].sender):
+            self.loop.post(self.peers.events.on_envelopes, envelopes)
+
+    def peer_lost(self, peer: NodeId) -> None:
+        if self.peers is not None:
+            self.sim.world.note(f"{self.name} loses {peer}")
+            self.loop.post(self.peers.lost, peer)
+
+    def receive_status(self, sender: NodeId, status: Mapping[str, Any]) -> None:
+        if self.peers is not None and self.peers.accepts(sender):
+            self.peers.register.report(sender, status)
+
+    def take_snapshot(self) -> None:
+        self._request("snapshot", 10_000.0, lambda service, deadline: service.take_snapshot(deadline))
+
+    def transfer(self, target: NodeId | None, timeout_ms: float) -> None:
+        self._request("transfer", timeout_ms, lambda service, deadline: service.transfer(target, deadline))
+
+    def put(self, key: bytes, value: bytes, timeout_ms: float) -> None:
+        command = encode_put(key, value)
+        self._request("", timeout_ms, lambda service, deadline: service.propose(command, deadline))
+
+    def compact(self, revision: int, timeout_ms: float) -> None:
+        command = encode_compact(revision)
+        self._request("compaction", timeout_ms, lambda service, deadline: service.propose(command, deadline))
+
+    def change_members(self, change: Change, *, force: bool, timeout_ms: float) -> None:
+        if force and isinstance(change, Promote):
+            self.sim.checks.forced.add(change.node)
+        self._request(
+            "change of members",
+            timeout_ms,
+            lambda service, deadline: service.change_members(change, force=force, deadline=deadline),
+        )
+
+    def _request(self, what: str, timeout_ms: float, call: ServiceCall) -> None:
+        """Send a request. Its result is only counted, as ``what``; "": not at all."""
+        if self.node is None:
+            return
+        service, probes = self.node.service, self.sim.world.probes
+
+        async def request() -> None:
+            try:
+                await call(service, self.loop.time() + timeout_ms / 1000)
+            except RaftkvError:
+                outcome = "refused"
+            else:
+                outcome = "answered"
+            if what:
+                probes[f"{what} {outcome}"] += 1
+
+        self.loop.spawn(request)
+
+    @property
+    def clock_ms(self) -> float:
+        return self.loop.time() * 1000
+
+    def world_ms(self, clock_ms: float) -> float:
+        """The virtual time at which the clock of this process shows ``clock_ms``."""
+        return self.loop.world_ms(clock_ms / 1000)
+
+    @property
+    def replica(self) -> Replica | None:
+        return None if self.node is None else self.node.replica
+
+    @property
+    def leads(self) -> bool:
+        return self.consensus is not None and isinstance(self.consensus.role, Leader)
+
+    @property
+    def has_pending(self) -> bool:
+        return self.node is not None and any(self.node.replica.waiting.values())
+
+    @property
+    def takes_requests(self) -> bool:
+        return self.is_open and not self.loop.is_paused
+
+    @property
+    def is_damaged(self) -> bool:
+        """Whether its disk lacks data that was synced."""
+        return self.is_replaced or self.files.has_damage
+
+    # -- the state machine ---------------------------------------------------------------------------------
+
+    def _applied(self, time_ms: int, data: bytes, applied: Applied | None) -> None:
+        if applied is not None and applied.results is None:
+            self.sim.world.probes["duplicate batch dropped"] += 1
+        elif applied is not None and any(type(each) is Postponed for each in applied.results or ()):
+            self.sim.world.probes["command postponed"] += 1
+        self.sim.reference.applied(self._position, time_ms, data, applied)
+        self._position += 1
+
+    def has_installed(self, meta: SnapshotMeta) -> None:
+        """The node replaces its state machine in this turn."""
+        self.installed += 1
+        self.sim.world.probes["snapshot installed"] += 1
+        self._position = self.sim.checks.batches[meta.index]
+
+    def check_machine(self, *, whole: bool) -> None:
+        """Compare the state machine with the log: its revision and checksum, or the ``whole`` state."""
+        assert self.node is not None
+        reference = self.sim.reference
+        batches = self.sim.checks.batches[self.node.replica.last_applied]
+        if self._position != batches:
+            raise InvariantBroken(f"{self.name} has applied {self._position} of {batches} batches")
+        reference.check_machine(self.name, batches, self.machine)
+        if whole:
+            reference.check_snapshot(self.name, batches, self.machine.export())

@@ -1,0 +1,334 @@
+"""Simulated clients that write, read and delete through random nodes. Each response is checked on arrival.
+
+Every response has a revision, which gives a total order, so linearizability can be checked without a search:
+
+- The revision of a write is higher than every revision that was acknowledged before the write began.
+- The revision of a read is at least as high, and its value is the one at that revision.
+- A write that was reported as not applied never happened.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from bisect import bisect_right
+from collections.abc import Sequence
+from dataclasses import dataclass
+from functools import partial
+from itertools import groupby
+from typing import TYPE_CHECKING
+
+from raftkv.consensus.invariants import InvariantBroken
+from raftkv.errors import Outcome, RaftkvError
+from raftkv.kv.commands.commands import Condition, ConditionKind, encode_delete, encode_put
+from raftkv.kv.commands.results import ConditionNotMet, DeleteResult, PutResult
+from raftkv.kv.store.history import Compacted
+from raftkv.sim.checks.commands import Command, CommandGenerator
+from raftkv.sim.checks.reference import decode_row
+from raftkv.sim.checks.responses import Responses
+
+if TYPE_CHECKING:
+    from raftkv.sim.node.server import SimServer
+    from raftkv.sim.run import Simulation
+
+MAX_LATE_MS = 1.0  # a response may come a turn after its timeout
+IMMEDIATE_MS = 0.05  # less than any round of heartbeats
+
+
+@dataclass(slots=True)
+class ClientRequest:
+    number: int
+    client: int
+    key: bytes
+    is_read: bool
+    floor: int  # the highest acknowledged revision when it began
+    committed: int  # the number of committed entries then
+    server: SimServer
+    began_ms: float
+    timeout_at_ms: float  # by the server's clock
+    by_lease: bool  # a read that accepts the leader's lease
+    value: bytes | None = None  # None: a read or a delete
+    command: Command | None = None  # if it isn't a plain put or delete
+    outcome: str = ""  # "ok", "not_applied" or "unknown"; empty while it is pending
+
+    def __str__(self) -> str:
+        if self.command is not None:
+            return f"c{self.client} #{self.number} {self.command.name}"
+        kind = "delete" if self.value is None else "put"
+        if self.is_read:
+            kind = "get by lease" if self.by_lease else "get"
+        return f"c{self.client} #{self.number} {kind} {self.key.decode()}"
+
+
+class SimClients:
+    """Each client has one request at a time."""
+
+    def __init__(self, sim: Simulation) -> None:
+        self._sim = sim
+        self._world = sim.world
+        self._plan = sim.plan
+        self._reference = sim.reference
+        self.pending: dict[int, ClientRequest] = {}
+        self._count = 0
+        self.outcomes: dict[str, int] = {"ok": 0, "not_applied": 0, "unknown": 0}
+        self._acknowledged = [(float("-inf"), 0)]  # (time, the highest acknowledged revision from then on)
+        self._not_applied: list[ClientRequest] = []
+        self._known: dict[bytes, int] = {}  # the last known mod_revision of each key
+        self._commands = CommandGenerator(sim.world, sim.plan)
+        self._responses = Responses(sim, self._commands)
+        self.value_bytes = sim.plan.value_bytes  # of plain puts, at most
+        self._stopped = False
+
+    def start(self) -> None:
+        for client in range(self._plan.clients):
+            self._continue(client)
+
+    def stop(self) -> None:
+        """Send no new requests."""
+        self._stopped = True
+
+    def _continue(self, client: int) -> None:
+        pause_ms = self._world.random.expovariate(1 / self._plan.think_ms)
+        self._world.after(pause_ms, partial(self._next, client))
+
+    def _next(self, client: int) -> None:
+        if not self._stopped:
+            random = self._world.random
+            servers = [server for server in self._sim.servers.values() if server.takes_requests]
+            if not servers or random.random() < 0.02:
+                servers = list(self._sim.servers.values())
+            self.send(client, random.choice(servers), self._plan.timeout_ms)
+
+    def send(
+        self, client: int, server: SimServer, timeout_ms: float, *, is_read: bool | None = None
+    ) -> ClientRequest:
+        """Send a random request. The client continues after the response."""
+        random, plan = self._world.random, self._plan
+        if is_read is None:
+            is_read = random.random() < plan.reads
+        self._count += 1
+        request = ClientRequest(
+            number=self._count,
+            client=client,
+            key=b"k%d" % random.randrange(plan.keys),
+            is_read=is_read,
+            floor=self._acknowledged[-1][1],
+            committed=len(self._sim.checks.committed),
+            server=server,
+            began_ms=self._world.now_ms,
+            timeout_at_ms=server.clock_ms + timeout_ms,
+            by_lease=is_read and plan.lease_reads > 0 and random.random() < plan.lease_reads,
+        )
+        command = b"" if is_read else self._draw_write(request)
+        self._world.note(f"{request} at {server.name}")
+        node = server.node
+        if node is None or not server.takes_requests:
+            self._ended(request, "not_applied")
+            return request
+        if not node.is_as_fresh_as_claimed():
+            raise InvariantBroken(f"freshness: {server.name} claims to be more up to date than it is")
+        self._check_confirmed(server)
+        self.pending[request.number] = request
+        try:
+            deadline = request.timeout_at_ms / 1000
+            if is_read:
+                response = node.service.barrier(deadline, by_lease=request.by_lease)
+            else:
+                response = node.service.propose(command, deadline)
+        except RaftkvError as error:
+            self._answered(request, error)
+        else:
+            asyncio.ensure_future(response).add_done_callback(partial(self._done, request))
+        return request
+
+    def _check_confirmed(self, server: SimServer) -> None:
+        """The server must have everything that was acknowledged before its last confirmed read."""
+        assert server.replica is not None
+        read_confirmed_ms = server.world_ms(server.replica.read_confirmed_ms)
+        place = bisect_right(self._acknowledged, read_confirmed_ms, key=lambda each: each[0]) - 1
+        _, acknowledged = self._acknowledged[place]
+        if server.machine.store.revision < acknowledged:
+            raise InvariantBroken(f"bounded staleness: {server.name} lacks revision {acknowledged}")
+
+    def _acknowledge(self, revision: int) -> None:
+        if revision > self._acknowledged[-1][1]:
+            self._acknowledged.append((self._world.now_ms, revision))
+
+    def _draw_write(self, request: ClientRequest) -> bytes:
+        random, key = self._world.random, request.key
+        if request.server.machine.level > 1 and random.random() < self._plan.features.share:
+            command = request.command = self._commands.draw(request.floor, self._known)
+            request.value = command.value
+            return command.data
+        condition = None
+        if random.random() < self._plan.conditions:
+            kind = random.choice(list(ConditionKind))
+            revisions = (self._known.get(key, 0),) if "REVISION" in kind.name else ()
+            condition = Condition(kind, revisions)
+        if random.random() < 0.2:
+            return encode_delete(key, condition)
+        size = random.randint(0, self.value_bytes)
+        padding = random.choice((bytes(size), random.randbytes(size), b"x" * size))
+        request.value = b"%d:" % request.number + padding
+        return encode_put(key, request.value, None, condition)
+
+    def _done(self, request: ClientRequest, response: asyncio.Future[object]) -> None:
+        error = response.exception()
+        rejected = error.result if isinstance(error, RaftkvError) else None
+        self._answered(request, rejected or error or response.result())
+
+    def _answered(self, request: ClientRequest, result: object) -> None:
+        server = request.server
+        if self.pending.pop(request.number, None) is None:
+            raise InvariantBroken(f"{request} is answered twice")
+        try:
+            late_ms = server.clock_ms - request.timeout_at_ms
+            if late_ms > MAX_LATE_MS and server.resumed_ms < request.began_ms:
+                raise InvariantBroken(f"answered {late_ms} ms after its timeout")
+            outcome = self._check(request, result)
+        except InvariantBroken as broken:
+            raise InvariantBroken(f"{request} at {server.name}: {result}: {broken}") from None
+        self._ended(request, outcome)
+
+    def server_ended(self, server: SimServer) -> None:
+        """Requests that are pending there get no response."""
+        for request in list(self.pending.values()):
+            if request.server is server:
+                del self.pending[request.number]
+                self._ended(request, "unknown")
+
+    def _ended(self, request: ClientRequest, outcome: str) -> None:
+        request.outcome = outcome
+        self.outcomes[outcome] += 1
+        if outcome == "not_applied" and request.value is not None:
+            self._not_applied.append(request)
+        if request.command is not None:
+            self._commands.ended(request.command, outcome)
+        self._world.note(f"{request} {outcome}")
+        self._continue(request.client)
+
+    def _check(self, request: ClientRequest, result: object) -> str:
+        """Returns the outcome."""
+        floor = request.floor
+        match result:
+            case RaftkvError(outcome=Outcome.UNKNOWN):
+                self._world.probes["request unknown"] += 1
+                if request.is_read:
+                    raise InvariantBroken("a read can't have an unknown outcome")
+                return "unknown"
+            case RaftkvError():
+                self._world.probes["request not applied"] += 1
+                return "not_applied"
+            case None if request.is_read:
+                revision = self._check_read(request)
+            case _ if request.command is not None:
+                revision = self._responses.check(request.command, result)
+            case PutResult(revision=revision):
+                self._check_changed(request, revision)
+                self._known[request.key] = revision
+            case DeleteResult(deleted=1, revision=revision):
+                self._check_changed(request, revision)
+            case DeleteResult(revision=revision) if revision >= floor:
+                pass
+            case ConditionNotMet(mod_revision=modified, revision=revision):
+                self._world.probes["condition refused"] += 1
+                if revision < floor or self._reference.keys.at(request.key, revision).modified != modified:
+                    raise InvariantBroken(f"the condition was checked in an older state than {floor}")
+                self._known[request.key] = modified
+            case _:
+                raise InvariantBroken(f"not a result of this request after revision {floor}")
+        self._acknowledge(revision)
+        return "ok"
+
+    def _check_changed(self, request: ClientRequest, revision: int) -> None:
+        if revision <= request.floor:
+            raise InvariantBroken(f"real time: {request.floor} was acknowledged before the request")
+        changed = self._reference.changed(revision)
+        if changed != {request.key: request.value}:
+            raise InvariantBroken(f"revision {revision} is {changed!r}")
+
+    def _check_read(self, request: ClientRequest) -> int:
+        """Returns the revision that was read."""
+        server, store = request.server, request.server.machine.store
+        if store.revision < request.floor:
+            raise InvariantBroken(f"linearizable reads: {store.revision} is older than {request.floor}")
+        assert server.replica is not None
+        if server.replica.last_applied < request.committed:
+            raise InvariantBroken(f"linearizable reads: entry {request.committed} isn't applied")
+        item = store.get(request.key)
+        found = (0, None) if item is None else (item.mod_revision, item.value)
+        expected = self._reference.keys.at(request.key, store.revision)
+        if found != expected[:2]:
+            raise InvariantBroken(f"reads {found!r}, but expected is {expected!r}")
+        self._known[request.key] = found[0]
+        self._responses.read_past(server.machine)
+        took_ms = self._world.now_ms - request.began_ms
+        if request.by_lease and server.leads and self._plan.size > 1:
+            self._world.probes["read under the lease"] += took_ms < IMMEDIATE_MS
+        elif request.by_lease:
+            self._world.probes["lease read requested"] += 1
+        self._world.probes["read confirmed late"] += took_ms > self._plan.replica_limits.resend_ms
+        return store.revision
+
+    def check_not_applied(self) -> None:
+        """At the end: writes that were reported as not applied never happened."""
+        for request in self._not_applied:
+            if request.value is not None and self._reference.model.wrote(request.value):
+                raise InvariantBroken(f"{request} was reported as not applied, but it was")
+
+
+class WatchClient:
+    """Watches all changes, resumes at other nodes, and must see each change once, and in order."""
+
+    def __init__(self, sim: Simulation) -> None:
+        self._sim = sim
+        self._world = sim.world
+        self._keys = sim.reference.keys
+        self._seen: int | None = None  # the last revision; None: there is no history yet
+        self._last: SimServer | None = None
+
+    def start(self) -> None:
+        self._world.after(self._world.random.expovariate(1 / self._sim.plan.features.watch_ms), self._next)
+
+    def _next(self) -> None:
+        self.start()
+        random = self._world.random
+        servers = [server for server in self._sim.servers.values() if server.takes_requests]
+        if servers:
+            server = self._last if self._last in servers and random.random() < 0.5 else random.choice(servers)
+            assert server is not None
+            self.pull(server, random.choice((1, 3, 1000)))
+
+    def pull(self, server: SimServer, most: int) -> None:
+        """Read the next changes from ``server``, up to ``most`` revisions."""
+        history = server.machine.store.history
+        if history is None:
+            return
+        if self._seen is None:
+            self._seen = history.compacted
+        elif server is not self._last:
+            self._world.probes["watch resumed elsewhere"] += 1
+        self._last, before = server, self._seen
+        try:
+            found = list(history.since(before))
+        except Compacted as compacted:
+            self._world.probes["watch compacted"] += 1
+            if not before < compacted.oldest == history.compacted:
+                raise InvariantBroken(f"watch: {server.name} has wrongly compacted {before}") from None
+            self._seen = compacted.oldest
+            return
+        for number, (revision, changes) in enumerate(groupby(found, key=lambda change: change[0])):
+            if number == most:
+                return
+            events = [(key, decode_row(old), decode_row(new)) for _, key, old, new in changes]
+            self._check(server, self._seen, revision, events)
+            self._seen = revision
+        if any(self._keys.changes[self._seen : server.machine.store.revision]):
+            raise InvariantBroken(f"watch: {server.name} doesn't send its changes after {self._seen}")
+
+    def _check(self, server: SimServer, seen: int, revision: int, events: Sequence[object]) -> None:
+        """``events`` must be all changes of the first revision after ``seen`` that has any."""
+        if any(self._keys.changes[seen : revision - 1]):
+            raise InvariantBroken(f"watch: {server.name} omits changes between {seen} and {revision}")
+        expected = [change[1:] for change in self._keys.between(revision - 1, revision)]
+        if revision <= seen or events != expected:
+            raise InvariantBroken(f"watch: {server.name} sends {events} at {revision}, expected {expected}")

@@ -1,0 +1,1 @@
+"""Virtual time, and the network and files in it. This package knows no node."""

@@ -1,0 +1,280 @@
+"""An asyncio event loop in virtual time, for one process of a simulation.
+
+Any asyncio code works on it, except for the loop's own I/O (sockets, signals): coroutines, tasks, timers,
+locks, timeouts and executors. Time passes only from event to event, so hours take seconds, and a program does
+the same each time.
+
+- Loops share a ``World``, and each has its own clock, which may be fast or slow.
+- A pass of the loop takes ``PASS_MS``, so that time passes even for a program that only yields.
+- ``pause`` and ``resume`` correspond to SIGSTOP and SIGCONT, and ``kill`` to SIGKILL: nothing that was
+  scheduled happens any more, and coroutines are closed where they wait.
+- Exceptions in callbacks go to the exception handler. Without one, they end the simulation.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from asyncio import events
+from collections import deque
+from collections.abc import Callable, Coroutine
+from contextlib import suppress
+from contextvars import Context, copy_context
+from functools import partial
+from typing import Any
+
+from raftkv.sim.world.world import World
+
+PASS_MS = 0.01
+
+Callback = Callable[..., object]
+ExceptionHandler = Callable[[asyncio.AbstractEventLoop, dict[str, Any]], object]
+
+
+class Handle(asyncio.TimerHandle):
+    __slots__ = ()
+
+    def __init__(
+        self, callback: Callback, args: tuple[Any, ...], context: Context | None, when_s: float = 0.0
+    ) -> None:
+        # NB: the base class isn't called, because it is slow: it checks the loop's debug mode.
+        self._callback = callback
+        self._args = args
+        self._context = context or copy_context()
+        self._when = when_s
+        self._cancelled = False
+
+    def cancel(self) -> None:
+        self._cancelled = True
+        self._callback, self._args = _nothing, ()
+
+    def __repr__(self) -> str:
+        return f"<Handle {self._callback!r}{' cancelled' if self._cancelled else ''}>"
+
+
+def _nothing() -> None:
+    pass
+
+
+class VirtualLoop(asyncio.AbstractEventLoop):
+    task_class: type[asyncio.Task[Any]] = asyncio.Task
+
+    def __init__(
+        self, world: World, name: str = "", rate: float = 1.0, waited_s: Callable[[], float] = lambda: 0.0
+    ) -> None:
+        """Its clock runs ``rate`` times as fast as virtual time, from 0. ``waited_s`` returns how long all
+        calls in executors would have waited for the disk: they take the difference.
+        """
+        self.name = name
+        self.after_callback: Callable[[], None] | None = None
+        self._waited_s = waited_s
+        self._world = world
+        self._rate = rate
+        self._began_ms = world.now_ms
+        self._ready: deque[Handle] = deque()
+        self._pass_due = False  # a pass is scheduled or running
+        self._not_before_s = 0.0  # the latest timer: the clock must not show less because of rounding
+        self._paused = False
+        self._deferred: list[Callable[[], None]] = []
+        self._closed = False
+        self._tasks: list[asyncio.Task[Any]] = []
+        self._max_tasks = 64  # in the list, before those that are done are removed
+        self._handler: ExceptionHandler | None = None
+
+    def time(self) -> float:
+        """Seconds since the loop was created, by its own clock."""
+        time_s = (self._world.now_ms - self._began_ms) * self._rate / 1000
+        return time_s if time_s > self._not_before_s else self._not_before_s  # NB: max() takes twice as long
+
+    def world_ms(self, time_s: float) -> float:
+        """The virtual time at which ``time`` returns ``time_s``."""
+        return self._began_ms + time_s * 1000 / self._rate
+
+    # -- calls. NB: the types of arguments aren't checked against those of the callback --------------------
+
+    def call_soon(self, callback: Callback, *args: Any, context: Context | None = None) -> Handle:  # type: ignore[override]
+        handle = Handle(callback, args, context)
+        self._ready.append(handle)
+        if not self._pass_due:
+            self._schedule_pass()
+        return handle
+
+    call_soon_threadsafe = call_soon  # type: ignore[assignment]
+
+    def call_at(self, when: float, callback: Callback, *args: Any, context: Context | None = None) -> Handle:  # type: ignore[override]
+        handle = Handle(callback, args, context, when)
+        at_ms = self.world_ms(when)
+        if when <= self.time():  # NB: otherwise, a timer that is early by a rounding error would loop forever
+            at_ms = self._world.now_ms + PASS_MS
+        self._world.at(at_ms, partial(self._timer_due, handle))
+        return handle
+
+    def call_later(  # type: ignore[override]
+        self, delay: float, callback: Callback, *args: Any, context: Context | None = None
+    ) -> Handle:
+        return self.call_at(self.time() + delay, callback, *args, context=context)
+
+    def post(self, callback: Callback, *args: Any) -> None:
+        """Call ``callback`` from outside the loop, such as for a message: immediately if the loop is idle."""
+        if not self._closed:
+            self._take(Handle(callback, args, None))
+
+    def spawn(self, function: Callable[[], Coroutine[Any, Any, object]]) -> None:
+        """Like ``post``, but run ``function`` as a task."""
+        self.post(lambda: self.create_task(function()))
+
+    def background(self, delay_s: float, call: Callable[[], None]) -> None:
+        """Run ``call`` in another thread of this process after ``delay_s``."""
+
+        def run() -> None:
+            if self._closed:
+                return
+            if self._paused:
+                self._deferred.append(run)
+            else:
+                call()
+
+        self._world.at(self._world.now_ms + delay_s * 1000 / self._rate, run)
+
+    def run_in_executor(self, executor: object, func: Callable[..., Any], *args: Any) -> asyncio.Future[Any]:  # type: ignore[override]
+        """``executor`` is ignored."""
+        future = self.create_future()
+
+        def run() -> None:
+            result, error, before_s = None, None, self._waited_s()
+            try:
+                result = func(*args)
+            except BaseException as raised:
+                error = raised
+            took_s = self._waited_s() - before_s
+            self.background(took_s, lambda: self.post(settle, future, result, error))
+
+        self.background(PASS_MS / 1000, run)
+        return future
+
+    def _schedule_pass(self) -> None:
+        self._pass_due = True
+        self._world.at(self._world.now_ms + PASS_MS, self._pass)
+
+    def _timer_due(self, handle: Handle) -> None:
+        if not handle._cancelled and not self._closed:
+            self._not_before_s = max(self._not_before_s, handle._when)
+            self._take(handle)
+
+    def _take(self, handle: Handle) -> None:
+        self._ready.append(handle)
+        if not self._pass_due:
+            if self._paused:
+                self._schedule_pass()
+            else:
+                self._pass()
+
+    def _pass(self) -> None:
+        if self._closed:
+            return
+        if self._paused:
+            self._deferred.append(self._pass)
+            return
+        ready = self._ready
+        self._pass_due = True  # calls from within don't start another pass
+        before = events._get_running_loop()
+        events._set_running_loop(self)
+        try:
+            for _ in range(len(ready)):
+                handle = ready.popleft()
+                try:
+                    handle._context.run(handle._callback, *handle._args)
+                except Exception as error:
+                    message = f"exception in callback {handle!r}"
+                    self.call_exception_handler({"message": message, "exception": error, "handle": handle})
+                if self.after_callback is not None:
+                    self.after_callback()
+        finally:
+            events._set_running_loop(before)
+        if ready:
+            self._schedule_pass()
+        else:
+            self._pass_due = False
+
+    # -- the process ---------------------------------------------------------------------------------------
+
+    @property
+    def is_paused(self) -> bool:
+        return self._paused
+
+    def pause(self) -> None:
+        self._paused = True
+
+    def resume(self) -> None:
+        if self._paused:
+            self._paused = False
+            deferred, self._deferred = self._deferred, []
+            for call in deferred:
+                self._world.at(self._world.now_ms, call)
+
+    def kill(self) -> None:
+        """Must not be called from a callback. What coroutines do when they are closed has no effect."""
+        if self._closed:
+            return
+        self._closed = self._pass_due = True
+        self._deferred.clear()
+        before = events._get_running_loop()
+        events._set_running_loop(self)
+        for task in self._tasks:
+            if not task.done():
+                task._log_destroy_pending = False  # type: ignore[attr-defined]
+                with suppress(BaseException):
+                    task.get_coro().close()
+        events._set_running_loop(before)
+        self._tasks.clear()
+        self._ready.clear()
+
+    def close(self) -> None:
+        self.kill()
+
+    def is_closed(self) -> bool:
+        return self._closed
+
+    def is_running(self) -> bool:
+        return events._get_running_loop() is self
+
+    # -- what asyncio needs --------------------------------------------------------------------------------
+
+    def create_future(self) -> asyncio.Future[Any]:
+        return asyncio.Future(loop=self)
+
+    def create_task(
+        self, coro: Any, *, name: str | None = None, context: Context | None = None
+    ) -> asyncio.Task[Any]:
+        if self._closed:
+            coro.close()
+            raise RuntimeError("the event loop is closed")
+        task = self.task_class(coro, loop=self, name=name, context=context)
+        if len(self._tasks) >= self._max_tasks:
+            self._tasks = [each for each in self._tasks if not each.done()]
+            self._max_tasks = 64 + 2 * len(self._tasks)
+        self._tasks.append(task)
+        return task
+
+    def get_debug(self) -> bool:
+        return False
+
+    def set_exception_handler(self, handler: ExceptionHandler | None) -> None:
+        self._handler = handler
+
+    def call_exception_handler(self, context: dict[str, Any]) -> None:
+        if self._closed:
+            return
+        if self._handler is not None:
+            self._handler(self, context)
+        elif "handle" in context:
+            raise context["exception"]
+
+
+def settle(future: asyncio.Future[Any], result: object, error: BaseException | None) -> None:
+    """Set ``error`` or else ``result``, unless the future was cancelled."""
+    if future.done():
+        return
+    if error is None:
+        future.set_result(result)
+    else:
+        future.set_exception(error)

@@ -1,0 +1,232 @@
+"""The simulated network. Links lose, duplicate, delay and reorder messages, fill up, and break.
+
+A frame is what one node sends another at once. An ordered link delivers whole frames in order, like a
+connection; others deliver each message separately. A link can be cut several times, and works again when all
+cuts are healed.
+
+The bandwidth of a link can be limited. Then large messages have a separate connection, as in
+``transport/link.py``, and each of the two keeps its order.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable, Iterable, Sequence
+from dataclasses import dataclass, field
+from functools import partial
+
+from raftkv.consensus.messages import (
+    AppendEntries,
+    AppendEntriesRefusal,
+    Envelope,
+    Heartbeat,
+    HeartbeatReply,
+    LeaseGrant,
+    PreVoteReply,
+    Promise,
+    Propose,
+    RequestVoteReply,
+    TimeoutNow,
+)
+from raftkv.consensus.types import NodeId
+from raftkv.sim.world.plan import NetworkPlan
+from raftkv.sim.world.trace import describe, step_of
+from raftkv.sim.world.world import World
+from raftkv.transport.wire.codec import decode_envelopes, encode_envelopes
+
+STREAM_LOSS = 10  # streams break so much less often than frames are lost
+ENCODED = 0.02  # share of frames that are encoded and decoded
+MESSAGE_BYTES = 5  # of a message without data. NB: less than in reality, as the links are narrower, too
+_PERIODIC = (Heartbeat, HeartbeatReply, LeaseGrant)
+
+Link = tuple[NodeId, NodeId]
+"""(sender, receiver)"""
+
+
+@dataclass(slots=True)
+class LinkState:
+    cuts: int = 0
+    connection: int = 0  # number; a broken connection loses what is in flight
+    frames: int = 0  # in flight
+    clogged_until_ms: float = 0.0
+    last_arrival_ms: float = 0.0
+    bytes_per_ms: float = 0.0  # of each of its two connections; 0: no limit
+    free_ms: dict[bool, float] = field(default_factory=dict)  # by ``Envelope.bulk``: when all is sent
+
+
+def size_of(envelope: Envelope) -> int:
+    """The approximate number of bytes on the wire."""
+    match envelope.message:
+        case AppendEntries(entries=entries) | Promise(entries=entries):
+            return MESSAGE_BYTES + sum([len(entry.data) for entry in entries])
+        case Propose(batches=batches):
+            return MESSAGE_BYTES + sum(map(len, batches))
+        case _:
+            return MESSAGE_BYTES
+
+
+@dataclass(slots=True)
+class Network:
+    world: World
+    plan: NetworkPlan
+    nodes: Sequence[NodeId]
+    deliver: Callable[[NodeId, Sequence[Envelope]], None]
+    on_peer_lost: Callable[[NodeId, NodeId], None]
+    """(the node that notices it, the lost peer)"""
+    is_traced: bool = True
+    is_reliable: bool = False  # no loss and duplication
+    refusals: Counter[NodeId] = field(default_factory=Counter)  # of entries, by follower
+    _is_narrow: bool = False  # any link
+    links: dict[Link, LinkState] = field(default_factory=dict)
+
+    def __post_init__(self) -> None:
+        self.links = {(a, b): LinkState() for a in self.nodes for b in self.nodes if a != b}
+
+    def send(self, envelopes: Sequence[Envelope]) -> None:
+        frames: dict[tuple[NodeId, bool], list[Envelope]] = {}
+        for envelope in envelopes:
+            if self.is_traced:
+                self._trace(envelope)
+            is_bulk = self._is_narrow and envelope.bulk
+            frames.setdefault((envelope.receiver, is_bulk), []).append(envelope)
+        for (receiver, is_bulk), frame in frames.items():
+            link = frame[0].sender, receiver
+            if self.world.random.random() < ENCODED:
+                frame[:] = self._encode_and_decode(frame)
+            if self.plan.keeps_order:
+                self._send(link, frame, is_bulk)
+            else:
+                for envelope in frame:
+                    self._send(link, [envelope], is_bulk)
+
+    def _encode_and_decode(self, frame: list[Envelope]) -> list[Envelope]:
+        self.world.probes["frame encoded"] += 1
+        decoded = decode_envelopes(encode_envelopes(frame))
+        if decoded != frame:
+            raise AssertionError(f"{frame} is decoded as {decoded}")
+        return decoded
+
+    def _send(self, link: Link, frame: list[Envelope], is_bulk: bool) -> None:
+        state, random, world = self.links[link], self.world.random, self.world
+        if state.cuts:
+            world.probes["frame cut off"] += 1
+            return
+        if state.frames >= self.plan.max_frames and not (self.is_reliable and state.bytes_per_ms):
+            world.probes["link full"] += 1
+            return
+        if not self.is_reliable and random.random() < self.plan.loss:
+            world.probes["frame lost"] += 1
+            world.note(f"lost {link[0]} → {link[1]}")
+            return
+        self._transmit(link, frame, is_bulk)
+        if not self.is_reliable and random.random() < self.plan.duplication:
+            world.probes["frame duplicated"] += 1
+            # NB: some copies arrive much later, after elections and restarts.
+            very_late = not self.plan.keeps_order and random.random() < 0.1
+            late_ms = random.expovariate(1 / self.plan.replay_ms) if very_late else 0.0
+            self._transmit(link, frame, is_bulk, late_ms)
+
+    def _transmit(self, link: Link, frame: list[Envelope], is_bulk: bool, late_ms: float = 0.0) -> None:
+        state, world, plan = self.links[link], self.world, self.plan
+        delay_ms = plan.min_delay_ms + world.random.expovariate(1 / plan.mean_delay_ms) + late_ms
+        arrival_ms = max(world.now_ms + delay_ms, state.clogged_until_ms)
+        if state.bytes_per_ms:
+            took_ms = sum(map(size_of, frame)) / state.bytes_per_ms
+            free_ms = state.free_ms[is_bulk] = max(world.now_ms, state.free_ms.get(is_bulk, 0.0)) + took_ms
+            arrival_ms = max(free_ms + plan.min_delay_ms, state.clogged_until_ms)
+        elif plan.keeps_order:
+            arrival_ms = max(arrival_ms, state.last_arrival_ms)
+        elif arrival_ms < state.last_arrival_ms:
+            world.probes["frame overtaken"] += 1
+        state.last_arrival_ms = max(state.last_arrival_ms, arrival_ms)
+        state.frames += 1
+        world.at(arrival_ms, partial(self._arrive, link, state.connection, frame))
+
+    def _arrive(self, link: Link, connection: int, frame: list[Envelope]) -> None:
+        state = self.links[link]
+        state.frames -= 1
+        if state.connection == connection and not state.cuts:
+            self.deliver(link[1], frame)
+
+    def send_piece(self, link: Link, connection: int, slow_ms: float, then: Callable[[], None]) -> None:
+        """Send a piece of a stream, beside the frames. ``then`` is called at its arrival, unless connection
+        number ``connection`` has broken. The sender isn't notified.
+        """
+        state, world, plan = self.links[link], self.world, self.plan
+        breaks = not self.is_reliable and world.random.random() < plan.loss / STREAM_LOSS
+        if breaks or state.cuts:
+            return
+        delay_ms = plan.min_delay_ms + world.random.expovariate(1 / plan.mean_delay_ms) + slow_ms
+
+        def arrive() -> None:
+            if state.connection == connection and not state.cuts:
+                then()
+
+        world.at(max(world.now_ms + delay_ms, state.clogged_until_ms), arrive)
+
+    def _trace(self, envelope: Envelope) -> None:
+        self.world.note(describe(envelope))
+        if isinstance(envelope.message, _PERIODIC):  # NB: most messages
+            return
+        if self.world.has_details:
+            self.world.steps.append(step_of(envelope, self.world.now_ms))
+        match envelope.message:
+            case PreVoteReply(granted=False):
+                self.world.probes["PreVote refused"] += 1
+            case RequestVoteReply(granted=False):
+                self.world.probes["vote refused"] += 1
+            case Promise(entries=[_, *_]):
+                self.world.probes["log promised"] += 1
+            case AppendEntriesRefusal():
+                self.world.probes["append refused"] += 1
+                self.refusals[envelope.sender] += 1
+            case TimeoutNow():
+                self.world.probes["TimeoutNow sent"] += 1
+            case Propose():
+                self.world.probes["batch proposed to a follower"] += 1
+
+    def links_of(self, node: NodeId) -> list[Link]:
+        return [link for link in self.links if node in link]
+
+    def outgoing(self, node: NodeId) -> list[Link]:
+        return [link for link in self.links if link[0] == node]
+
+    def incoming(self, node: NodeId) -> list[Link]:
+        return [link for link in self.links if link[1] == node]
+
+    def cut(self, links: Iterable[Link]) -> list[Link]:
+        """Cut ``links``, without notice; returns them for ``heal``."""
+        cut = list(links)
+        for link in cut:
+            self.links[link].cuts += 1
+        return cut
+
+    def heal(self, links: Iterable[Link]) -> None:
+        for link in links:
+            self.links[link].cuts -= 1
+
+    def heal_all(self) -> None:
+        for state in self.links.values():
+            state.cuts = 0
+            state.clogged_until_ms = 0.0
+        self.narrow(self.links, 0.0)
+
+    def narrow(self, links: Iterable[Link], bytes_per_ms: float) -> None:
+        """Limit the bandwidth of each connection of ``links``; 0: no limit."""
+        for link in links:
+            self.links[link].bytes_per_ms = bytes_per_ms
+        self._is_narrow = any(state.bytes_per_ms for state in self.links.values())
+
+    def clog(self, links: Iterable[Link], until_ms: float) -> None:
+        for link in links:
+            self.links[link].clogged_until_ms = until_ms
+
+    def disconnect(self, one: NodeId, other: NodeId, notified: Iterable[NodeId]) -> None:
+        """Break the connections between two nodes. The ``notified`` ones notice it a little later."""
+        for link in ((one, other), (other, one)):
+            self.links[link].connection += 1
+            self.links[link].last_arrival_ms = 0.0
+            self.links[link].free_ms.clear()
+        for node in notified:
+            lost = other if node == one else one
+            self.world.after(self.world.random.uniform(0, 10), partial(self.on_peer_lost, node, lost))

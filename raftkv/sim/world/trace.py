@@ -1,0 +1,72 @@
+"""Messages between nodes as lines of the trace, and as steps of a story.
+
+``n1@3 → n2 AppendEntries 7@2 +4 commit 6``: node n1 in term 3 sends n2 four entries that follow entry 7 of
+term 2. ``⇒`` marks the arrival of a message.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+from raftkv.consensus import messages
+from raftkv.sim.world.story import StoryStep
+
+
+def _log(message: Any) -> str:
+    return f" log {message.last_log_index}@{message.last_log_term}"
+
+
+def _commit(message: Any) -> str:
+    return f" commit {message.commit_index}@{message.commit_term}"
+
+
+def _granted(message: Any) -> str:
+    return " yes" if message.granted else " no"
+
+
+def _transfer(message: Any) -> str:
+    return " for a transfer" if message.transfer else ""
+
+
+_CONTENTS: dict[type, Callable[[Any], str]] = {
+    messages.PreVote: lambda m: f" for {m.next_term}{_log(m)}",
+    messages.PreVoteReply: lambda m: f" for {m.next_term}{_granted(m)}",
+    messages.RequestVote: lambda m: f"{_log(m)}{_transfer(m)}",
+    messages.RequestVoteReply: _granted,
+    messages.WouldPromise: lambda m: f" for {m.next_term}{_log(m)}{_commit(m)}",
+    messages.Prepare: lambda m: f"{_log(m)}{_commit(m)}{_transfer(m)}",
+    messages.Promise: lambda m: f"{_granted(m)} +{len(m.entries)}",
+    messages.AppendEntries: lambda m: (
+        f" {m.prev_log_index}@{m.prev_log_term} +{len(m.entries)} commit {m.leader_commit}"
+    ),
+    messages.AppendEntriesReply: lambda m: f" {m.match_index}",
+    messages.AppendEntriesRefusal: lambda m: f" {m.prev_log_index} hint {m.hint_index}@{m.hint_term}",
+    messages.InstallSnapshot: lambda m: f" {m.meta.index}@{m.meta.term}",
+    messages.Heartbeat: lambda m: f" {m.round} commit {m.leader_commit} match {m.match_index}",
+    messages.HeartbeatReply: lambda m: f" {m.round}",
+    messages.LeaseGrant: lambda m: f" {m.round} for {m.lease_ms}",
+    messages.LeaseRead: lambda m: f" {m.context:x}",
+    messages.ReadIndex: lambda m: f" {m.context:x}",
+    messages.ReadIndexReply: lambda m: f" {m.context:x} at {m.index}",
+    messages.Propose: lambda m: f" {len(m.batches)}",
+    messages.TransferLeadership: lambda m: f" to {m.target or 'anyone'}",
+    messages.TransferRejected: lambda m: f" {m.context:x} {m.reason}",
+    messages.TimeoutNow: lambda m: "",
+    messages.ChangeMembers: lambda m: f" {m.context:x} {m.change}{' by force' if m.force else ''}",
+    messages.ChangeMembersReply: lambda m: f" {m.context:x} {m.status.name} {m.index} {m.reason}",
+}
+
+
+def step_of(envelope: messages.Envelope, at_ms: float) -> StoryStep:
+    kind = type(envelope.message)
+    text = f"{_CONTENTS[kind](envelope.message)} (term {envelope.term})".strip()
+    return StoryStep(
+        round(at_ms), envelope.sender, text, message=kind.__name__, others={envelope.receiver: None}
+    )
+
+
+def describe(envelope: messages.Envelope) -> str:
+    kind = type(envelope.message)
+    content = _CONTENTS[kind](envelope.message)
+    return f"{envelope.sender}@{envelope.term} → {envelope.receiver} {kind.__name__}{content}"

@@ -1,0 +1,82 @@
+"""Virtual time, random numbers, scheduled events and the trace. Independent of what is simulated.
+
+Time is in milliseconds from 0, and jumps from event to event. Events at the same time happen in the order in
+which they were scheduled.
+"""
+
+from __future__ import annotations
+
+import heapq
+from collections import Counter
+from collections.abc import Callable
+from hashlib import blake2b
+from random import Random
+
+from raftkv.sim.world.story import State, StoryStep
+
+Call = Callable[[], None]
+
+SHOWN_LINES = 60  # the end of the trace; of earlier lines, only a hash is kept
+
+
+class World:
+    def __init__(self, seed: int) -> None:
+        self.random = Random(seed)
+        self.now_ms = 0.0
+        self.events = 0
+        self.steps: list[StoryStep] = []  # of its story
+        self.has_details = False  # whether they include messages and commits
+        self.probes: Counter[str] = Counter()  # how often each rare event occurred (``probes.py``)
+        self._failure: BaseException | None = None
+        self._heap: list[tuple[float, int, Call]] = []
+        self._scheduled = 0
+        self._hash = blake2b(digest_size=16)
+        self._lines: list[str] = []  # of the trace, that aren't in the hash yet
+
+    def at(self, at_ms: float, call: Call) -> None:
+        """Schedule ``call`` at ``at_ms``, or now if that has passed. NB: it can't be canceled."""
+        self._scheduled += 1
+        heapq.heappush(self._heap, (at_ms if at_ms > self.now_ms else self.now_ms, self._scheduled, call))
+
+    def after(self, delay_ms: float, call: Call) -> None:
+        self.at(self.now_ms + delay_ms, call)
+
+    def note(self, line: str) -> None:
+        """Add a line to the trace."""
+        self._lines.append(f"{self.now_ms:.3f} {line}\n")
+
+    def tell(self, name: str, what: str, state: State = "") -> None:
+        """Add an event to the trace and the story. ``what`` is a sentence without its subject, ``name``."""
+        text = f"{name} {what}".lstrip()
+        self.note(text)
+        self.steps.append(StoryStep(round(self.now_ms), name, text, state=state))
+
+    def fail(self, error: BaseException) -> None:
+        """End the simulation: ``run`` raises the first ``error``."""
+        self._failure = self._failure or error
+        self._heap.clear()
+
+    def run(self, until_ms: float) -> None:
+        """Execute all events up to ``until_ms``, and set the time to it."""
+        heap, pop = self._heap, heapq.heappop
+        while heap and heap[0][0] <= until_ms:
+            self.now_ms, _, call = pop(heap)
+            self.events += 1
+            call()
+        if self._failure is not None:
+            raise self._failure
+        self.now_ms = until_ms
+        if len(self._lines) > 10 * SHOWN_LINES:  # NB: much faster than line by line
+            self._hash.update("".join(self._lines[:-SHOWN_LINES]).encode())
+            del self._lines[:-SHOWN_LINES]
+
+    @property
+    def digest(self) -> str:
+        """32 hexadecimal digits; equal for equal traces."""
+        whole = self._hash.copy()
+        whole.update("".join(self._lines).encode())
+        return whole.hexdigest()
+
+    @property
+    def end_of_trace(self) -> str:
+        return "".join(self._lines[-SHOWN_LINES:]).removesuffix("\n")
