@@ -3,7 +3,7 @@
 #
 #   docker build -t raftkv .
 #   docker run --rm raftkv --help
-#   docker build --build-arg RAFTKV_COMPILE=1 -t raftkv .    # faster writes: see docs/performance.md
+#   docker build --build-arg RAFTKV_COMPILE=1 -t raftkv .    # faster writes: see docs/operations/performance.md
 
 FROM python:3.13-slim AS build
 WORKDIR /src

@@ -1,4 +1,4 @@
-# Two groups of three nodes that share the keys (docs/sharding.md), for `docker compose` and docker-compose 1.29.
+# Two groups of three nodes that share the keys (docs/operations/sharding.md), for `docker compose` and docker-compose 1.29.
 #
 #   docker compose -f docker-compose.sharded.yml up --build -d
 #   curl -X PUT --data-binary hello http://127.0.0.1:8001/v1/kv/greeting

@@ -1,7 +1,7 @@
 """What is compiled when the package is built. All else is in pyproject.toml.
 
 The definitions of etcd's API always are. With ``RAFTKV_COMPILE=1``, mypyc also compiles consensus and
-replication to C: see docs/performance.md.
+replication to C: see docs/operations/performance.md.
 """
 
 import os

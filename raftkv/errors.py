@@ -51,7 +51,7 @@ class BadRequest(RaftkvError):
 
 
 class CrossShard(RaftkvError):
-    """See docs/sharding.md."""
+    """See docs/operations/sharding.md."""
 
     status, code, title = 400, "cross_shard", "Keys are in different shards"
 
@@ -123,7 +123,7 @@ class TooLarge(RaftkvError):
 
 
 class TooCostly(RaftkvError):
-    """The request would take every node too long. See docs/transactions.md for the limits."""
+    """The request would take every node too long. See docs/guide/transactions.md for the limits."""
 
     status, code, title = 413, "too_costly", "Too much work for one request"
 
@@ -190,7 +190,9 @@ class ShardMoved(RaftkvError):
 
 
 class NotInStore(RaftkvError):
-    """``extra["group_status"]``: the node's group is waiting, removed or replaced. See docs/sharding.md."""
+    """``extra["group_status"]``: the node's group is waiting, removed or replaced. See
+    docs/operations/sharding.md.
+    """
 
     status, code, title = 503, "not_in_store", "Group is not a member of the store"
 

@@ -1,4 +1,4 @@
-"""The limits that ``docs/operations.md`` names are those in the code."""
+"""The limits that ``docs/operations/operations.md`` names are those in the code."""
 
 from __future__ import annotations
 
@@ -60,7 +60,12 @@ LIMITS = {
 
 
 def test_the_documented_limits() -> None:
-    section = (DOCS / "operations.md").read_text(encoding="utf-8").split("\n## Limits\n")[1].split("\n## ")[0]
+    section = (
+        (DOCS / "operations" / "operations.md")
+        .read_text(encoding="utf-8")
+        .split("\n## Limits\n")[1]
+        .split("\n## ")[0]
+    )
     rows = dict(re.findall(r"^\| (\w.*?) \| (.+?) \|", section, re.MULTILINE))
     assert rows.pop("what")
     assert rows == LIMITS

@@ -1,4 +1,4 @@
-"""Run the commands in docs/operations.md as written, in order, with other addresses."""
+"""Run the commands in docs/operations/operations.md as written, in order, with other addresses."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from tests.cluster.harness import Cluster, Node, running
 
 pytestmark = pytest.mark.cluster
 
-TEXT = (Path(__file__).parent.parent / "docs" / "operations.md").read_text(encoding="utf-8")
+TEXT = (Path(__file__).parent.parent / "docs" / "operations" / "operations.md").read_text(encoding="utf-8")
 
 
 def commands(heading: str) -> list[str]:

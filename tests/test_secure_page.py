@@ -1,4 +1,4 @@
-"""Follow docs/secure-cluster.md on three hosts, which are network namespaces here."""
+"""Follow docs/operations/secure-cluster.md on three hosts, which are network namespaces here."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from raftkv import Client
 from tests.nemesis.hosts import Host
 from tests.nemesis.network import NamespaceNetwork, why_no_namespaces
 
-PAGE = (Path(__file__).parents[1] / "docs" / "secure-cluster.md").read_text(encoding="utf-8")
+PAGE = (Path(__file__).parents[1] / "docs" / "operations" / "secure-cluster.md").read_text(encoding="utf-8")
 DEADLINE_S = 60.0
 # Copies to the directory of the other host.
 SCP = 'set -e; scp() { for to; do :; done; cp -r "${@:1:$#-1}" "../${to%%:*}/${to#*:}"; }\n'

@@ -1,4 +1,4 @@
-# A cluster of three nodes. docs/kubernetes.md explains how to install, update, scale and restore it.
+# A cluster of three nodes. docs/operations/kubernetes.md explains how to install, update, scale and restore it.
 apiVersion: v1
 kind: Service
 metadata:
@@ -123,7 +123,7 @@ spec:
             preStop:
               # Until the pod is removed from the services.
               exec: {command: [sleep, "5"]}
-          # All data must fit in memory: see "Size the machines" in docs/operations.md.
+          # All data must fit in memory: see "Size the machines" in docs/operations/operations.md.
           resources:
             requests: {cpu: "1", memory: 2Gi}
             limits: {memory: 2Gi}

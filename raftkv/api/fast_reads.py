@@ -46,8 +46,8 @@ class FastReads:
         forward: Callable[[ShardMoved, Forwarded, bytes, float, Callable[[Response], None]], None],
     ) -> None:
         """``barrier``: what they wait for; None: only for each other, since alternating between reading
-        requests and writing responses takes a third longer (docs/performance.md). ``freshness``: of a
-        response that is created now. ``forward``: see ``FastPath.forward``.
+        requests and writing responses takes a third longer (docs/operations/performance.md). ``freshness``:
+        of a response that is created now. ``forward``: see ``FastPath.forward``.
         """
         self._database = database
         self._traffic = traffic

@@ -19,7 +19,7 @@ the response to the client: the name of the group that has answered.
 SNAPSHOT_GROUP = "Raftkv-Snapshot-Group"
 """A header of a snapshot that has only one group of a sharded store: the name of that group."""
 
-# Other headers between the groups of a store (decision 1801).
+# Other headers between the groups of a store (decision 38).
 SENDER = "Raftkv-Sender"  # of each request and response: the identity of its group
 RECEIVER = "Raftkv-Receiver"  # the identity of the group that a request is for
 NODE_TOKEN = "Raftkv-Node-Token"  # noqa: S105 - proves that a node forwards the request. It gives no rights

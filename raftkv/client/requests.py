@@ -21,7 +21,7 @@ Query = tuple[tuple[str, str | bytes], ...]
 
 
 class ReadOptions(TypedDict, total=False):
-    """How recent a read must be: see docs/consistency.md."""
+    """How recent a read must be: see docs/guide/consistency.md."""
 
     revision: int | None
     consistency: str | None

@@ -52,7 +52,7 @@ Not included
 ------------
 Snapshots: this package only knows their position in the log. The caller creates, stores and sends them.
 
-In comments, labels such as (L9) are rows of docs/conformance.md, which names their tests.
+In comments, labels such as (L9) are rows of docs/internals/conformance.md, which names their tests.
 """
 
 from raftkv.consensus.invariants import InvariantBroken

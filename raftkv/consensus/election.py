@@ -2,7 +2,8 @@
 
 ``Election`` is the interface that ``ConsensusNode`` uses. ``RaftElection`` makes all changes of role; the
 node decides when. It answers candidates of both algorithms. ``PaxosElection`` (``paxos.py``) differs only in
-how the node itself stands for election. Additions to the paper, which ``docs/guarantees.md`` describes, too:
+how the node itself stands for election. Additions to the paper, which ``docs/reference/guarantees.md``
+describes, too:
 
 - *Fast election.* When its connection to the leader breaks, a follower asks for PreVotes within milliseconds
   instead of waiting for the election timeout. It asks again every few milliseconds until it hears of a

@@ -35,7 +35,7 @@ class Mode(Enum):
 @dataclass(slots=True)
 class Pace:
     """How often a follower is sent one kind of message. If the last majority was reached without it, then at
-    most every ``Timing.pace_ms``: one message for several requests costs less (docs/decisions/2202).
+    most every ``Timing.pace_ms``: one message for several requests costs less (decision 46).
 
     It only delays messages, as any network may, so safety doesn't depend on it.
     """

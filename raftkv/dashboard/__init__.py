@@ -1,4 +1,5 @@
-"""The files of the web page that nodes and the playground serve (docs/dashboard.md). They contain no data:
+"""The files of the web page that nodes and the playground serve (docs/operations/dashboard.md). They contain
+no data:
 the page gets that from the REST API, with its user's credentials.
 """
 

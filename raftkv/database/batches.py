@@ -34,7 +34,7 @@ class BatchPart(NamedTuple):
 
 class BatchKey(NamedTuple):
     """The idempotency key of a batch in a sharded store. It is the same for any group that applies a part of
-    it, because any shard may move before the batch is repeated (decision 3732).
+    it, because any shard may move before the batch is repeated (decision 51).
     """
 
     key: str

@@ -1,4 +1,4 @@
-"""How fresh a read must be, and waiting until this node can serve it so. See docs/consistency.md."""
+"""How fresh a read must be, and waiting until this node can serve it so. See docs/guide/consistency.md."""
 
 from __future__ import annotations
 

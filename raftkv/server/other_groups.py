@@ -1,6 +1,6 @@
 """The one way to other groups, for the requests of users and for the calls that move shards.
 
-Rules (decision 1801):
+Rules (decision 38):
 
 - Each request names its sender and its receiver. A response that doesn't name the receiver as its sender is a
   failure of that node, whatever its status.

@@ -2,7 +2,7 @@
 
 aiohttp would copy each frame to unmask it, and wake a task a pass of the event loop later. It still gets
 the hello, pings and pongs. After any other frame that isn't from ``writer.py``, such as the close, a masked
-one of an older node, or an invalid one, it gets the rest of the connection. See docs/decisions/2201.
+one of an older node, or an invalid one, it gets the rest of the connection. See decision 45.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """Writes a queue's frames to a WebSocket, within the turn that created them. ``reader.py`` reads them.
 
 aiohttp's ``send_bytes`` needs a task, which runs a pass of the event loop later, when the disk thread
-competes for the interpreter lock. It also copies each frame twice to mask it. See docs/decisions/2201.
+competes for the interpreter lock. It also copies each frame twice to mask it. See decision 45.
 """
 
 from __future__ import annotations

@@ -1,5 +1,5 @@
-"""Reads and writes histories as JSON lines: one operation per line, in any order. docs/verify.md has the
-format.
+"""Reads and writes histories as JSON lines: one operation per line, in any order. docs/internals/verify.md
+has the format.
 
 Strict: a field that is unknown, missing or of the wrong type is a ``BadHistory`` that names the line, because
 a typo must not disable a check.

@@ -1,4 +1,4 @@
-"""Tables and plot of scripts/bench --against, for docs/benchmarks.md."""
+"""Tables and plot of scripts/bench --against, for docs/reference/benchmarks.md."""
 
 from __future__ import annotations
 

@@ -15,7 +15,7 @@ from typing import Any
 from harness import DrillError
 from process_stats import load_average
 
-BENCHMARKS = Path(__file__).parents[2] / "docs" / "benchmarks.md"
+BENCHMARKS = Path(__file__).parents[2] / "docs" / "reference" / "benchmarks.md"
 
 
 def write_section(script: str, parts: Sequence[str], page: Path | None = None) -> None:

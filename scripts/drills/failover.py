@@ -193,7 +193,7 @@ def main(arguments: Sequence[str] | None) -> int:
     )
     parser.add_argument("--against", choices=["etcd"], help="compare raftkv with this store")
     parser.add_argument("--rate", type=float, default=400.0, help="writes per second")
-    parser.add_argument("--write", action="store_true", help="update docs/benchmarks.md")
+    parser.add_argument("--write", action="store_true", help="update docs/reference/benchmarks.md")
     parser.add_argument("--seed", type=int, help="of the random times between events")
     return asyncio.run(run(parser.parse_args(arguments)))
 

@@ -1,4 +1,4 @@
-"""Tables and plot of scripts/failover, for docs/benchmarks.md."""
+"""Tables and plot of scripts/failover, for docs/reference/benchmarks.md."""
 
 from __future__ import annotations
 

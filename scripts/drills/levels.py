@@ -1,7 +1,7 @@
 """Measure what reads cost at each consistency level, on the leader and on a follower, with wrk.
 
 The levels take turns, and results are medians. It also measures read-your-writes: a stale read of a new write
-through a follower, with ``min_revision``. With ``--write``, the table goes into docs/consistency.md.
+through a follower, with ``min_revision``. With ``--write``, the table goes into docs/guide/consistency.md.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ from wrk import Run, require_tools
 
 from tests.cluster.harness import Node
 
-PAGE = Path(__file__).parents[2] / "docs" / "consistency.md"
+PAGE = Path(__file__).parents[2] / "docs" / "guide" / "consistency.md"
 LOAD_POLL_S = 5.0
 
 
@@ -195,7 +195,7 @@ def main(arguments: Sequence[str] | None) -> int:
         nargs="?",
         const=PAGE,
         metavar="PAGE",
-        help="update docs/consistency.md, or PAGE",
+        help="update docs/guide/consistency.md, or PAGE",
     )
     options = parser.parse_args(arguments)
     if min(options.seconds, options.repetitions, options.keys, options.own_writes, *options.connections) < 1:

@@ -123,7 +123,9 @@ def test_an_unknown_parameter_is_refused(client: Connection) -> None:
     assert client.request("GET", "/metrics?format=json").status == 400
 
 
-@pytest.mark.parametrize("document", ["docs/metrics.md", "deploy/grafana.json", "deploy/alerts.yml"])
+@pytest.mark.parametrize(
+    "document", ["docs/reference/metrics.md", "deploy/grafana.json", "deploy/alerts.yml"]
+)
 def test_what_is_written_of_metrics_is_there(node: RestNode, client: Connection, document: str) -> None:
     client.request("GET", "/nowhere")  # an error to be counted
     client.request("PUT", "/v1/kv/a", body=b"x")
@@ -138,7 +140,7 @@ def test_what_is_written_of_metrics_is_there(node: RestNode, client: Connection,
 
 def test_every_metric_is_explained(node: RestNode, client: Connection) -> None:
     client.request("GET", "/nowhere")
-    text = (Path(__file__).parents[2] / "docs" / "metrics.md").read_text()
+    text = (Path(__file__).parents[2] / "docs" / "reference" / "metrics.md").read_text()
     names = {re.sub("_(bucket|count|sum|created)$", "", key[0]) for key in scraped(node, client)}
     ours = {name for name in names if name.startswith("raftkv_")} - {"raftkv_node_info"}
     assert not {name for name in ours if f"`{name}" not in text}

@@ -22,7 +22,7 @@ from raftkv.sim.explain.compare import ALGORITHMS, SCENARIOS, play
 from raftkv.sim.explain.recording import Recording
 
 SHOWN = Path(__file__).parent / "compare"
-DOC = Path(__file__).parents[2] / "docs" / "paxos.md"
+DOC = Path(__file__).parents[2] / "docs" / "internals" / "paxos.md"
 
 
 def run(*arguments: str) -> Result:

@@ -1,4 +1,4 @@
-"""Run the examples in docs/clients.md."""
+"""Run the examples in docs/guide/clients.md."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from raftkv.testing import LocalCluster
 
 pytestmark = pytest.mark.cluster
 
-DOCUMENT = Path(__file__).parents[2] / "docs" / "clients.md"
+DOCUMENT = Path(__file__).parents[2] / "docs" / "guide" / "clients.md"
 ENDPOINTS = "http://127.0.0.1:8001,http://127.0.0.1:8002"
 
 
@@ -23,5 +23,5 @@ def test_the_examples_run(raftkv_cluster: LocalCluster, raftkv_client: Client) -
     blocks = re.findall(r"```python\n(.*?)```", text, re.DOTALL)
     assert len(blocks) == 9
     for number, block in enumerate(blocks, 1):
-        exec(compile(block, f"docs/clients.md, example {number}", "exec"), namespace)
+        exec(compile(block, f"docs/guide/clients.md, example {number}", "exec"), namespace)
     namespace["test_my_program_survives_the_leader"](raftkv_cluster, raftkv_client)

@@ -1,4 +1,4 @@
-"""Run the programs in docs/recipes.md as printed, with shorter times and other addresses."""
+"""Run the programs in docs/guide/recipes.md as printed, with shorter times and other addresses."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from raftkv.testing import LocalCluster
 
 pytestmark = pytest.mark.cluster
 
-TEXT = (Path(__file__).parents[2] / "docs" / "recipes.md").read_text()
+TEXT = (Path(__file__).parents[2] / "docs" / "guide" / "recipes.md").read_text()
 PARTS = {
     part.partition("\n")[0]: re.findall(r"```(\w+)\n(.*?)```", part, re.DOTALL)
     for part in TEXT.split("\n## ")[1:]

@@ -1,4 +1,4 @@
-"""Reads at every consistency level during a partition. See docs/consistency.md."""
+"""Reads at every consistency level during a partition. See docs/guide/consistency.md."""
 
 from __future__ import annotations
 

@@ -20,7 +20,7 @@ ROOT = Path(__file__).parents[2]
 @pytest.mark.deep
 def test_levels(tmp_path: Path) -> None:
     document = tmp_path / "document.md"
-    text = (ROOT / "docs" / "consistency.md").read_text()
+    text = (ROOT / "docs" / "guide" / "consistency.md").read_text()
     document.write_text(text)
     drill = ROOT / "scripts" / "drills" / "levels.py"
     size = ["--seconds", "1", "--repetitions", "1", "--connections", "1", "--keys", "10", "--own-writes", "5"]

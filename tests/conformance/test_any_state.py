@@ -1,6 +1,6 @@
 """What every role makes of what may come at any time: votes, PreVotes, answers nobody waits for, a tick.
 
-Scenarios that etcd-io/raft's ``raft_test.go`` tries in all states; docs/conformance.md says which.
+Scenarios that etcd-io/raft's ``raft_test.go`` tries in all states; docs/internals/conformance.md says which.
 """
 
 from __future__ import annotations

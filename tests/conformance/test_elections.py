@@ -144,8 +144,8 @@ def test_a_hub_with_a_log_that_a_majority_accepts_is_elected(seed: int) -> None:
 def test_a_hub_with_a_stale_log_elects_nobody_and_breaks_nothing(seed: int) -> None:
     """E10, constrained election: n1 alone hears a majority, and lacks what n2 and n3 and n4 have on disk.
 
-    Nobody may lead: who has the entry hears too few. Raft has no way out of this shape (docs/guarantees.md);
-    what counts is that nothing is lost, and that one more link ends it.
+    Nobody may lead: who has the entry hears too few. Raft has no way out of this shape
+    (docs/reference/guarantees.md); what counts is that nothing is lost, and that one more link ends it.
     """
     cluster = constrained(("n1", "n5"), seed)
     cluster.run(5_000)

@@ -2,7 +2,7 @@
 
 The generic test, with its dimensions (clients, an unreliable network, crashes of all, repartitioning), is a
 run of the simulator with a plan of just these: it checks linearizability, and that each write is applied
-once, as it goes (docs/simulator.md). The rest asks replicas directly.
+once, as it goes (docs/internals/simulator.md). The rest asks replicas directly.
 """
 
 from __future__ import annotations

@@ -1,4 +1,6 @@
-"""``docs/conformance.md`` is true: what it names exists, and no scenario of ``scenarios.txt`` is missing."""
+"""``docs/internals/conformance.md`` is true: what it names exists, and no scenario of ``scenarios.txt`` is
+missing.
+"""
 
 from __future__ import annotations
 
@@ -15,7 +17,7 @@ from tests.conformance.test_lab_kv import SCENARIOS
 from tests.mutants.table import MUTANTS
 
 ROOT = Path(__file__).parents[2]
-DOCUMENT = (ROOT / "docs" / "conformance.md").read_text(encoding="utf-8")
+DOCUMENT = (ROOT / "docs" / "internals" / "conformance.md").read_text(encoding="utf-8")
 SCENARIO_LIST = (Path(__file__).parent / "scenarios.txt").read_text(encoding="utf-8")
 REASON = re.compile(r"later: leases\b|doesn't apply: \w{2}")
 

@@ -1,4 +1,6 @@
-"""Rules that others learned the hard way and that no other test of ours holds (docs/conformance.md)."""
+"""Rules that others learned the hard way and that no other test of ours holds
+(docs/internals/conformance.md).
+"""
 
 from __future__ import annotations
 

@@ -2,7 +2,7 @@
 members that an installed snapshot names.
 
 Scenarios that etcd-io/raft's ``raft_test.go`` tries with ``restore``, and rules behind bugs of others (L9);
-docs/conformance.md says which.
+docs/internals/conformance.md says which.
 """
 
 from __future__ import annotations

@@ -1,4 +1,6 @@
-"""``docs/paper.md`` and ``docs/paxos.md`` name symbols and tests: each must exist, and each row has both."""
+"""``docs/internals/paper.md`` and ``docs/internals/paxos.md`` name symbols and tests: each must exist, and
+each row has both.
+"""
 
 from __future__ import annotations
 

@@ -1,1 +1,1 @@
-"""What raftkv promises, checked from outside in every configuration. See docs/contract.md."""
+"""What raftkv promises, checked from outside in every configuration. See docs/internals/contract.md."""

@@ -401,7 +401,7 @@ class Client(AsyncClient):
 class Embedded(AsyncClient):
     """``node.database`` in the program that embeds the node (``program.py``).
 
-    As docs/embedding.md advises, a client does the rest: other operations, and keys of other groups.
+    As docs/guide/embedding.md advises, a client does the rest: other operations, and keys of other groups.
     """
 
     async def database(self, method: str, **arguments: Any) -> Any:

@@ -1,4 +1,4 @@
-"""The promises of docs/security.md."""
+"""The promises of docs/operations/security.md."""
 
 from __future__ import annotations
 

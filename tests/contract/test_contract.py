@@ -30,7 +30,7 @@ def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
     if pattern := metafunc.config.getoption("--configurations"):
         chosen = [each for each in SUPPORTED if fnmatch(each.name, pattern)]
         if not chosen:
-            raise pytest.UsageError(f"no supported configuration matches {pattern!r}: see docs/contract.md")
+            raise pytest.UsageError(f"no configuration matches {pattern!r}: see docs/internals/contract.md")
     marks = {each: pytest.mark.deep for each in chosen if each not in BEFORE_EACH_COMMIT}
     parameters = [pytest.param(each, id=each.name, marks=marks.get(each, ())) for each in chosen]
     metafunc.parametrize("configuration", parameters)

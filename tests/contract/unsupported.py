@@ -1,4 +1,6 @@
-"""The unsupported combinations of docs/guarantees.md: each gives a clear error, and changes nothing."""
+"""The unsupported combinations of docs/reference/guarantees.md: each gives a clear error, and changes
+nothing.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Restored groups, copies of a store, and groups at new addresses (decision 3701)."""
+"""Restored groups, copies of a store, and groups at new addresses (decision 48)."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The unit for systemd, and the configuration file that ``docs/operations.md`` gives for it."""
+"""The unit for systemd, and the configuration file that ``docs/operations/operations.md`` gives for it."""
 
 from __future__ import annotations
 
@@ -44,7 +44,9 @@ def test_systemd_knows_all_settings(tmp_path: Path) -> None:
 def test_the_configuration_is_understood(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     given: dict[str, object] = {}
     monkeypatch.setattr(serve, "_serve", lambda options, _: given.update(options))
-    (toml,) = re.findall(r"```toml\n(.*?)```", (ROOT / "docs" / "operations.md").read_text(), re.DOTALL)
+    (toml,) = re.findall(
+        r"```toml\n(.*?)```", (ROOT / "docs" / "operations" / "operations.md").read_text(), re.DOTALL
+    )
     file = tmp_path / "raftkv.toml"
     file.write_text(toml)
     (start,) = re.findall(r"^ExecStart=\S+ (.*)", UNIT.read_text(), re.MULTILINE)

@@ -11,7 +11,7 @@ from pathlib import Path
 
 from raftkv.kv.store.ring import SHARDS, shard_of, spread, tag_of
 
-VECTORS = Path(__file__).resolve().parents[2] / "docs/shard-vectors.json"
+VECTORS = Path(__file__).resolve().parents[2] / "docs/reference/shard-vectors.json"
 
 
 def moved(before: list[str], after: list[str]) -> int:

@@ -1,1 +1,3 @@
-"""Mutants: safeguards taken out one at a time, which the simulator has to notice (``docs/mutants.md``)."""
+"""Mutants: safeguards taken out one at a time, which the simulator has to notice
+(``docs/internals/mutants.md``).
+"""

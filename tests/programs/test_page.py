@@ -1,4 +1,4 @@
-"""The programs of docs/testing.md, as they stand there."""
+"""The programs of docs/guide/testing.md, as they stand there."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from raftkv.cli import main
 from raftkv.testing import SimulationFailed, simulate
 from tests.scale import scaled
 
-PAGE = Path(__file__).parents[2] / "docs" / "testing.md"
+PAGE = Path(__file__).parents[2] / "docs" / "guide" / "testing.md"
 TEXT = PAGE.read_text(encoding="utf-8")
 CODE = "\n\n".join(re.findall(r"```python\n(.*?)```", TEXT, re.DOTALL))
 WITH_CONDITION = CODE.replace("+ 1))", "+ 1), if_revision=item.mod_revision)")

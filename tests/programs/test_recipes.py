@@ -1,4 +1,4 @@
-"""The logic of each program in docs/recipes.md, with asyncio and fakes, against its guarantee there."""
+"""The logic of each program in docs/guide/recipes.md, with asyncio and fakes, against its guarantee there."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ simulated = simulate(seeds=scaled(4), duration=30)
 
 
 def test_every_recipe_is_here() -> None:
-    page = (Path(__file__).parents[2] / "docs" / "recipes.md").read_text(encoding="utf-8")
+    page = (Path(__file__).parents[2] / "docs" / "guide" / "recipes.md").read_text(encoding="utf-8")
     assert {f"test_{each.lower().replace(' ', '_')}" for each in re.findall("\n## (.*)", page)} <= set(
         globals()
     )

@@ -1,4 +1,4 @@
-"""Nodes within a program: the example of docs/embedding.md, and other cases."""
+"""Nodes within a program: the example of docs/guide/embedding.md, and other cases."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from raftkv.testing.launcher import free_ports
 from tests.kv.test_hosted import Words
 from tests.server.virtual_time import after
 
-DOCUMENT = Path(__file__).parents[2] / "docs" / "embedding.md"
+DOCUMENT = Path(__file__).parents[2] / "docs" / "guide" / "embedding.md"
 DEADLINE_S = 30.0
 
 
@@ -157,11 +157,11 @@ async def test_the_documents_examples_run(tmp_path: Path, capsys: pytest.Capture
     program, replay = re.findall(r"```python\n(.*?)```", text, re.DOTALL)
     printed = text.split("prints\n\n```\n")[1].split("```")[0]
     namespace: dict[str, Any] = {"__name__": "example"}
-    exec(compile(program, "docs/embedding.md", "exec"), namespace)
+    exec(compile(program, "docs/guide/embedding.md", "exec"), namespace)
     async with asyncio.timeout(DEADLINE_S):
         await namespace["main"](tmp_path)
     assert capsys.readouterr().out == printed
-    exec(compile(replay, "docs/embedding.md", "exec"), namespace)
+    exec(compile(replay, "docs/guide/embedding.md", "exec"), namespace)
     namespace["test_old_commands_keep_their_meaning"]()
 
 

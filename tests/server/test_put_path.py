@@ -1,4 +1,4 @@
-"""docs/architecture.md lists the files that a PUT passes through on the leader. Here one is traced.
+"""docs/internals/architecture.md lists the files that a PUT passes through on the leader. Here one is traced.
 
 A file is on the path if one of its functions runs for a PUT, and doesn't run without requests. The followers
 have threads of their own, so that what they do isn't counted.
@@ -27,7 +27,7 @@ from tests.server.test_embedding import DEADLINE_S, configs
 from tests.server.virtual_time import advance, after
 
 PACKAGE = Path(raftkv.__file__).parent
-PAGE = PACKAGE.parent / "docs" / "architecture.md"
+PAGE = PACKAGE.parent / "docs" / "internals" / "architecture.md"
 MAX_FILES = 18
 MAX_GUIDE_LINES = 150
 PUTS = 20
@@ -144,7 +144,7 @@ def test_the_guide_quotes_lines_of_the_code_in_their_order() -> None:
         file, name = heading.removeprefix("# ").split(": ")
         remaining = map(code_of, function_lines(PACKAGE / file, name))
         for line in lines:
-            assert code_of(line) in remaining, f"docs/put.md: {name} no longer has: {line.strip()}"
+            assert code_of(line) in remaining, f"docs/internals/put.md: {name} no longer has: {line.strip()}"
     assert 0 < sum(map(len, quotes)) <= MAX_GUIDE_LINES
 
 

@@ -32,7 +32,7 @@ COMMITS = st.builds(r.Commit, st.integers(0, 2**48 - 1), st.integers(0, 2**24 - 
 
 
 def test_an_entry_byte_for_byte() -> None:
-    """docs/wal.md's table. NB: a change here is a change of the format: it needs a new version."""
+    """docs/internals/wal.md's table. NB: a change here is a change of the format: it needs a new version."""
     one = Entry(Index(7), Term(3), EntryKind.BATCH, 1000, b"hello")
     encoded = b"".join(r.encode_entry(0xA1B2C3D4, GroupId(5), one))
     payload = (

@@ -8,7 +8,7 @@ from raftkv.verify import check, linearizability, read_history, report, revision
 from raftkv.verify.history import Operation
 from tests.verify.notation import LOST, get, put
 
-DOCUMENT = (Path(__file__).parents[2] / "docs" / "verify.md").read_text(encoding="utf-8")
+DOCUMENT = (Path(__file__).parents[2] / "docs" / "internals" / "verify.md").read_text(encoding="utf-8")
 STALE = [
     put("c1", "a=1", 0, 1, 1),
     put("c1", "b=1", 0, 1, 2),

@@ -1,4 +1,4 @@
-"""``/v1/roles``, for administrators. docs/security.md explains permissions."""
+"""``/v1/roles``, for administrators. docs/operations/security.md explains permissions."""
 
 from __future__ import annotations
 

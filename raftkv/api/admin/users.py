@@ -1,4 +1,6 @@
-"""``/v1/users``, for administrators. Passwords are never returned. docs/security.md explains users."""
+"""``/v1/users``, for administrators. Passwords are never returned. docs/operations/security.md explains
+users.
+"""
 
 from __future__ import annotations
 

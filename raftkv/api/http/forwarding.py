@@ -1,6 +1,6 @@
 """Requests about keys that another group has. Any node accepts them, and forwards them to that group.
 
-Rules (decision 1801):
+Rules (decision 38):
 
 - What a user asks travels as the REST request that it is, with the user's own credentials. The other group
   checks them and the permissions. Its response is returned as it is, streams included.

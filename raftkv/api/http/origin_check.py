@@ -2,7 +2,7 @@
 
 **Clusters.** Each response has its cluster's id in ``Raftkv-Cluster``, and clients send it with their next
 requests. So no client mixes two clusters, even if its endpoints belong to another one now: a new cluster, or
-a restored copy. Requests between the groups of a store name their sender and their receiver (decision 3701).
+a restored copy. Requests between the groups of a store name their sender and their receiver (decision 48).
 
 **Web pages.** Browsers may only send requests for the members' own pages, and for sites that are allowed.
 

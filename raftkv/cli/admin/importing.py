@@ -31,7 +31,7 @@ def import_data() -> None:
     """Copy the data of etcd into a new cluster.
 
     The cluster at --endpoints must be running, and have no keys. It gets etcd's keys, revisions, history,
-    leases, users and roles. An interrupted import can be run again. See docs/etcd.md.
+    leases, users and roles. An interrupted import can be run again. See docs/guide/etcd.md.
     """
 
 

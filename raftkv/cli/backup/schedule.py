@@ -6,7 +6,7 @@
 - After a failure, it is tried again after a minute, then after two, and so on up to the interval. Nothing is
   deleted until a newer backup is complete.
 - A backup is deleted only if the new one continues its history. Others may be the last copy of data that was
-  lost: they stay, don't count, and cause a warning (decision 3752).
+  lost: they stay, don't count, and cause a warning (decision 55).
 """
 
 from __future__ import annotations

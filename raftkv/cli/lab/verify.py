@@ -28,8 +28,8 @@ from raftkv.cli.output import Failure, os_errors_reported
 def verify(history: TextIO, model: str, html: Path | None, timeout_s: float) -> None:
     """Check whether a history is linearizable.
 
-    HISTORY.jsonl has one operation per line ("-": standard input). docs/verify.md describes the format. If
-    the history isn't linearizable, the operations that contradict each other are shown.
+    HISTORY.jsonl has one operation per line ("-": standard input). docs/internals/verify.md describes the
+    format. If the history isn't linearizable, the operations that contradict each other are shown.
     """
     from raftkv import verify as checks  # noqa: PLC0415 - no other command needs the checkers
     from raftkv.verify import report  # noqa: PLC0415

@@ -43,7 +43,7 @@ TLS_DIRECTORY = "tls"  # of a secured cluster
     "group_count",
     type=click.IntRange(1, MAX_GROUPS),
     default=1,
-    help="Number of groups that share the keys. See docs/sharding.md.",
+    help="Number of groups that share the keys. See docs/operations/sharding.md.",
 )
 @click.option(
     "--port",

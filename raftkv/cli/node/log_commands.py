@@ -71,7 +71,7 @@ def record_in_words(detail: Mapping[str, Any]) -> str:
 
 
 def _membership(data: bytes) -> list[str] | None:
-    """The lines of the entry (docs/protocol.md); None if it can't be read."""
+    """The lines of the entry (docs/internals/protocol.md); None if it can't be read."""
     try:
         return encode_membership(decode_membership(data)).decode().splitlines()[1:]
     except ValueError:

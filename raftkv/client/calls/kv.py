@@ -45,7 +45,7 @@ class KvCalls(Calls):
         """The item with this key, or None.
 
         ``revision``: as it was at that revision. ``consistency``: ``linearizable`` (default), ``lease`` or
-        ``stale``. For ``max_staleness`` and ``min_revision``, see docs/consistency.md.
+        ``stale``. For ``max_staleness`` and ``min_revision``, see docs/guide/consistency.md.
 
         Raises ``RevisionCompacted``, and ``TooStale`` or ``NotReached`` if no node is recent enough.
         """

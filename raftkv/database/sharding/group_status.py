@@ -1,4 +1,4 @@
-"""Keeps the groups of a store informed of each other (decision 3701).
+"""Keeps the groups of a store informed of each other (decision 48).
 
 The home cluster copies its table and its accounts to the other groups, and confirms those that wait. The
 others report where they are, and learn from the answer whether they are still members.

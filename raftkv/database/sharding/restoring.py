@@ -1,6 +1,6 @@
 """``raftkv shards confirm``: decides which clusters form the store after a restore, and who owns each shard.
 
-Decision 3701 has the design. Nothing is changed until all groups have answered and fit together. The decision
+Decision 48 has the design. Nothing is changed until all groups have answered and fit together. The decision
 is one change of the home cluster's table; ``group_status.confirm_waiting`` carries it out. After a failure in
 between, the same command continues.
 """

@@ -236,7 +236,7 @@ def _encode_condition(condition: Condition | None) -> tuple[int, tuple[int, ...]
 
 
 class BatchId(NamedTuple):
-    """The name of a batch (decision 0002). ``low``: the ``seq`` of its node's oldest unanswered batch."""
+    """The name of a batch (decision 2). ``low``: the ``seq`` of its node's oldest unanswered batch."""
 
     node: str
     incarnation: int

@@ -6,7 +6,7 @@ In a sharded store, a result moves along with its shard. So a *mark* follows the
 - a byte: its shard;
 - a bit for each shard: it is of a batch. A batch is applied shard by shard, always with the key and the
   fingerprint of the whole, because any shard may move before a retry. The bits say where it was applied. The
-  result is ``[revision, [results of each of these shards ...] | nil]`` then (decision 3732).
+  result is ``[revision, [results of each of these shards ...] | nil]`` then (decision 51).
 """
 
 from __future__ import annotations

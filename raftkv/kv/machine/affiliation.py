@@ -1,5 +1,5 @@
 """Executes the steps that change what a group is in its store: it joins, is confirmed, follows another home
-cluster, leaves, or is replaced. Decision 3701 has the design, and ``shards.Step`` their arguments.
+cluster, leaves, or is replaced. Decision 48 has the design, and ``shards.Step`` their arguments.
 
 Any step may arrive late, or twice. So each one names the state that it was meant for.
 """

@@ -30,7 +30,7 @@ class Owner(NamedTuple):
 
 
 class GroupIdentity(NamedTuple):
-    """What groups know each other by (decision 3701). A cluster without shards has only an incarnation."""
+    """What groups know each other by (decision 48). A cluster without shards has only an incarnation."""
 
     store: str
     group: str

@@ -10,7 +10,7 @@ Two groups never serve the same shard: the source has stopped before the target 
 only when the target has refused. ``tests/kv/test_moves.py`` tries every order of steps.
 
 Only a group that the home cluster has confirmed serves anything (``GroupStatus``). Each step names the
-incarnation of the home cluster that sends it, and a group obeys only the one that it follows (decision 3701).
+incarnation of the home cluster that sends it, and a group obeys only the one that it follows (decision 48).
 """
 
 from __future__ import annotations

@@ -1,4 +1,5 @@
-"""The snapshot format of the state machine (docs/snapshots.md): exports it as chunks, and restores it.
+"""The snapshot format of the state machine (docs/internals/snapshots.md): exports it as chunks, and restores
+it.
 
 Every chunk is a flat msgpack array. A state machine of level 1 is written in version 1:
 

@@ -2,7 +2,7 @@
 
 A ring of 2^32 points is divided into 256 equal arcs, the *shards*. A key is at the point of its tag's
 CRC-32, so only integers lie on the way from a key to its shard, and clients in all languages compute the same
-one (``docs/shard-vectors.json`` has examples).
+one (``docs/reference/shard-vectors.json`` has examples).
 
 Consistent hashing (Karger et al., 1997, https://doi.org/10.1145/258533.258660) promises that only the shards
 of a changed group move. Here, a table of owners keeps that promise: ``spread`` changes as few of them as

@@ -2,7 +2,7 @@
 The others must reject it, and no acknowledged write may be lost.
 
 A majority of the disks is never replaced or damaged. An older copy is only restored where the other members
-can notice it (docs/guarantees.md, "What raftkv doesn't guarantee"):
+can notice it (docs/reference/guarantees.md, "What raftkv doesn't guarantee"):
 
 - all of them have a later start of that node in their logs; or
 - the leader knows what the node has acknowledged since. Other members may still accept the copy, so all of

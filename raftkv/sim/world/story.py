@@ -1,7 +1,7 @@
 """A story: what happened in a simulation, step by step, for people to read. ``diagram.py`` draws it.
 
 ``raftkv compare``, ``raftkv simulate`` and ``raftkv.testing.simulate`` all tell stories, and record them in
-the same kind of file (docs/simulator.md).
+the same kind of file (docs/internals/simulator.md).
 """
 
 from __future__ import annotations

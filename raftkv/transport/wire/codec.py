@@ -310,7 +310,7 @@ class _Codec(NamedTuple):
 
     message: type[messages.Message]
     fields: int
-    write: Callable[[Any], Iterable[Any]]  # message -> its fields, in the order of docs/protocol.md
+    write: Callable[[Any], Iterable[Any]]  # message -> its fields, in the order of docs/internals/protocol.md
     read: Callable[[list[Any]], messages.Message]  # ``fields`` unchecked values -> message, or WireError
 
 

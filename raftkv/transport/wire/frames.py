@@ -2,8 +2,8 @@
 
 - Anyone who can reach the port can send frames. So opening any data gives a frame or a ``WireError``, and
   uses limited memory.
-- Kinds and limits are part of the protocol. If you change one, change ``docs/protocol.md`` and the golden
-  frames of the tests, too.
+- Kinds and limits are part of the protocol. If you change one, change ``docs/internals/protocol.md`` and the
+  golden frames of the tests, too.
 - A bool isn't accepted as a number, although it is one in Python.
 """
 
