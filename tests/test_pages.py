@@ -23,7 +23,7 @@ pytestmark = [
 @pytest.mark.parametrize("page", ["consistency", "leases", "transactions", "watch"])
 def test_curl_commands(page: str, raftkv_endpoints: str) -> None:
     """Responses depend on earlier ones, such as a lease's id, so any answer of the store will do."""
-    text = (DOCS / f"{page}.md").read_text(encoding="utf-8")
+    text = next(DOCS.glob(f"*/{page}.md")).read_text(encoding="utf-8")
     for number, url in enumerate(raftkv_endpoints.split(","), 1):
         text = text.replace(f"http://127.0.0.1:800{number}", url)
     blocks = re.findall(r"```sh\n(.*?)```", text, re.DOTALL)

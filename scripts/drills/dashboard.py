@@ -100,8 +100,8 @@ def measure(cluster: LocalCluster, seconds: int) -> int:
 def take_screenshots(browser: Browser, url: str) -> None:
     def save(page: Page, name: str, after_s: float = 1) -> None:
         time.sleep(after_s)
-        page.screenshot(path=DOCS / f"{name}.png")
-        say(f"Wrote docs/{name}.png")
+        page.screenshot(path=DOCS / "images" / f"{name}.png")
+        say(f"Wrote docs/images/{name}.png")
 
     page = browser.new_page(viewport={"width": 1200, "height": 1030}, color_scheme="dark")
     node = page.request.get(url.replace("/ui", "/playground/state")).json()["nodes"][-1]["url"]

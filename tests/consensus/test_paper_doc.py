@@ -18,7 +18,7 @@ DOCS = TESTS.parent.parent / "docs"
 def rows(document: str) -> list[list[str]]:
     """Those of all tables whose last columns are Code and Tests."""
     found, is_named = [], False
-    for line in (DOCS / document).read_text(encoding="utf-8").splitlines():
+    for line in next(DOCS.glob(f"*/{document}")).read_text(encoding="utf-8").splitlines():
         cells = [cell.strip() for cell in line.strip("|").split("|")]
         if cells[-2:] == ["Code", "Tests"]:
             is_named = True

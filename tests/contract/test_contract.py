@@ -67,7 +67,7 @@ def test_every_promise_is_run() -> None:
 
 
 def page(name: str) -> str:
-    return (ROOT / "docs" / name).read_text(encoding="utf-8")
+    return next((ROOT / "docs").glob(f"*/{name}")).read_text(encoding="utf-8")
 
 
 def rows(text: str) -> set[str]:
