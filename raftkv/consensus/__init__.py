@@ -8,8 +8,8 @@ its log and sends them to the other nodes. An entry of the leader's term is *com
 on disk. Every later leader has all committed entries, because nodes don't vote for a candidate whose log
 lacks entries that they have. So every node can apply committed entries in log order.
 
-- ``node.py``         a node: ``tick``, ``propose``, ``read`` ... ``take_ready``. ``node_messages.py`` has
-  ``step``, which hands each message to the module that handles it.
+- ``node.py``         a node: ``tick``, ``propose``, ``read`` ... ``take_ready``. Its ``step`` passes each
+  message to the module that handles it.
 - ``election.py``     leader election: first a PreVote that changes no terms, then the vote. ``paxos.py`` does
   the same with Paxos: voters send the candidate the entries that its log lacks.
 - ``replication.py``  how the leader sends entries (it probes where the logs match, then pipelines) and when
@@ -19,7 +19,7 @@ lacks entries that they have. So every node can apply committed entries in log o
 - ``transfer.py``     leadership transfer, on request and before a node stops.
 - ``reads.py``        linearizable reads that don't write to the log. With a lease (``lease.py``) they don't
   need a round of heartbeats either.
-- ``log.py``, ``quorum.py``, ``roles.py``   the data that the modules above work on.
+- ``log.py``, ``quorum.py``, ``roles.py``, ``progress.py``   the data that the modules above work on.
 - ``invariants.py``   what must always hold (Figure 3), as functions for tests and simulators.
 
 Time and randomness are arguments. In each turn, the caller passes inputs in, takes one ``Ready`` and carries
@@ -55,10 +55,10 @@ Snapshots: this package only knows their position in the log. The caller creates
 In comments, labels such as (L9) are rows of docs/internals/conformance.md, which names their tests.
 """
 
-from raftkv.consensus.invariants import InvariantBroken
 from raftkv.consensus.log import Log
 from raftkv.consensus.messages import Envelope
 from raftkv.consensus.node import ConsensusNode
 from raftkv.consensus.ready import Ready
+from raftkv.consensus.types import InvariantBroken
 
 __all__ = ["ConsensusNode", "Envelope", "InvariantBroken", "Log", "Ready"]

@@ -31,9 +31,10 @@ from raftkv.consensus.membership import (
     with_promoted,
 )
 from raftkv.consensus.messages import ChangeMembers, ChangeMembersReply
+from raftkv.consensus.progress import Progress
 from raftkv.consensus.quorum import majority
 from raftkv.consensus.ready import ChangeReply
-from raftkv.consensus.replication import Progress, Replication
+from raftkv.consensus.replication import Replication
 from raftkv.consensus.roles import CatchUp, Leader, RemovedPeer
 from raftkv.consensus.transfer import Transfers
 from raftkv.consensus.types import ChangeStatus, EntryKind, Index, Membership, NodeId, Promote

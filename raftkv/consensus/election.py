@@ -33,8 +33,8 @@ from raftkv.consensus.messages import (
     RequestVote,
     RequestVoteReply,
 )
+from raftkv.consensus.progress import Progress
 from raftkv.consensus.quorum import VoteResult, count_votes, joint_result
-from raftkv.consensus.replication import Progress
 from raftkv.consensus.roles import Candidate, Follower, Leader, PreCandidate
 from raftkv.consensus.types import NO_SNAPSHOT, Entry, Index, NodeId, Term
 from raftkv.consensus.votes import accepted_after

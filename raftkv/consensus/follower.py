@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from raftkv.consensus.clock import HeardTime
 from raftkv.consensus.core import Core
-from raftkv.consensus.invariants import InvariantBroken
 from raftkv.consensus.lease import grant_vote_lease
 from raftkv.consensus.messages import (
     AppendEntries,
@@ -15,7 +14,7 @@ from raftkv.consensus.messages import (
     InstallSnapshot,
 )
 from raftkv.consensus.roles import Follower
-from raftkv.consensus.types import Index, NodeId
+from raftkv.consensus.types import Index, InvariantBroken, NodeId
 
 
 class Following:

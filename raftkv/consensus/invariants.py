@@ -7,17 +7,10 @@ single node can detect the violation. The caller must then stop the node: a wron
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping, Sequence
-from typing import TYPE_CHECKING
 
+from raftkv.consensus.log import Log
 from raftkv.consensus.quorum import majority
-
-if TYPE_CHECKING:
-    from raftkv.consensus.log import Log
-    from raftkv.consensus.types import Entry, Index, NodeId, Term
-
-
-class InvariantBroken(Exception):
-    """A state that Raft proves impossible: a bug, or storage that lost data it had confirmed."""
+from raftkv.consensus.types import Entry, Index, InvariantBroken, NodeId, Term
 
 
 def check_election_safety(leaders: Mapping[Term, NodeId], leader: NodeId, term: Term) -> None:

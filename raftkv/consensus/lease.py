@@ -38,15 +38,11 @@ suspended, or a virtual machine whose clock stops while it doesn't run, has unbo
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
-
 from raftkv.consensus.core import Core
 from raftkv.consensus.messages import LeaseGrant
+from raftkv.consensus.progress import Progress
 from raftkv.consensus.roles import Leader
 from raftkv.consensus.types import NodeId, Timing
-
-if TYPE_CHECKING:
-    from raftkv.consensus.replication import Progress
 
 
 def grant_vote_lease(core: Core, leader: NodeId, number: int) -> None:

@@ -15,8 +15,7 @@ from __future__ import annotations
 from bisect import bisect_right
 from collections.abc import Iterable, Sequence
 
-from raftkv.consensus.invariants import InvariantBroken
-from raftkv.consensus.types import NO_SNAPSHOT, Entry, Index, SnapshotMeta, Term
+from raftkv.consensus.types import NO_SNAPSHOT, Entry, Index, InvariantBroken, SnapshotMeta, Term
 
 
 class Log:

@@ -25,7 +25,6 @@ from __future__ import annotations
 from collections.abc import Iterable
 from functools import lru_cache
 
-from raftkv.consensus.invariants import InvariantBroken
 from raftkv.consensus.runs import run_conflict
 from raftkv.consensus.types import (
     AddLearner,
@@ -33,6 +32,7 @@ from raftkv.consensus.types import (
     Entry,
     EntryKind,
     Index,
+    InvariantBroken,
     Learner,
     Membership,
     Move,

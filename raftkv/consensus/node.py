@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from math import inf
+from typing import assert_never
 
 from raftkv.consensus.backlog import Backlog
 from raftkv.consensus.changes import MembershipChanges
@@ -15,22 +16,40 @@ from raftkv.consensus.core import Core
 from raftkv.consensus.election import Election, RaftElection
 from raftkv.consensus.follower import Following
 from raftkv.consensus.heartbeats import Heartbeats
-from raftkv.consensus.invariants import InvariantBroken
+from raftkv.consensus.lease import on_lease_grant
 from raftkv.consensus.log import Log
 from raftkv.consensus.membership import Configurations
 from raftkv.consensus.messages import (
+    AppendEntries,
+    AppendEntriesRefusal,
+    AppendEntriesReply,
     ChangeMembers,
+    ChangeMembersReply,
+    Envelope,
+    Heartbeat,
+    HeartbeatReply,
+    InstallSnapshot,
+    LeaseGrant,
     LeaseRead,
+    Message,
+    MessageToLeader,
+    PreVote,
+    PreVoteReply,
     Propose,
     ReadIndex,
+    ReadIndexReply,
+    RequestVote,
+    RequestVoteReply,
+    TimeoutNow,
     TransferLeadership,
+    TransferRejected,
 )
-from raftkv.consensus.node_messages import NodeMessages
+from raftkv.consensus.progress import Mode
 from raftkv.consensus.reads import Reads
-from raftkv.consensus.ready import Ready
-from raftkv.consensus.replication import Mode, Replication
+from raftkv.consensus.ready import ChangeReply, ReadGrant, Ready
+from raftkv.consensus.replication import Replication
 from raftkv.consensus.resignation import Resignation
-from raftkv.consensus.roles import Candidate, Follower, Leader, ReadRequest
+from raftkv.consensus.roles import Candidate, Follower, Leader, ReadRequest, Role
 from raftkv.consensus.transfer import Transfers
 from raftkv.consensus.types import (
     Change,
@@ -39,6 +58,7 @@ from raftkv.consensus.types import (
     GroupId,
     HardState,
     Index,
+    InvariantBroken,
     Limits,
     Mark,
     Membership,
@@ -47,8 +67,11 @@ from raftkv.consensus.types import (
     Timing,
 )
 
+FROM_ANY_SENDER = AppendEntries | Heartbeat | InstallSnapshot | TimeoutNow | PreVote | RequestVote
+"""Messages that are accepted from non-members, too: our own membership may be out of date (thesis 4.1)."""
 
-class ConsensusNode(NodeMessages):
+
+class ConsensusNode:
     """One node of one group.
 
     - ``hard_state`` and ``log`` are what was durable when the node last stopped.
@@ -94,7 +117,7 @@ class ConsensusNode(NodeMessages):
             voted_for=hard_state.voted_for,
             now_ms=now_ms,
         )
-        self.uniform = uniform
+        self.uniform = uniform  # the node's source of randomness
         self._returned_index = self._core.commit_index = applied  # the last entry returned in a Ready
         self._election = election(self._core)
         self._following = Following(self._core)
@@ -105,6 +128,144 @@ class ConsensusNode(NodeMessages):
         self._transfers = Transfers(self._core)
         self._changes = MembershipChanges(self._core, self._election, self._replication, self._transfers)
         self._resignation = Resignation(self._core, self._replication, self._transfers)
+
+    # -- state -----------------------------------------------------------------------------------------------
+
+    @property
+    def node_id(self) -> NodeId:
+        return self._core.node_id
+
+    @property
+    def group(self) -> GroupId:
+        return self._core.group
+
+    @property
+    def membership(self) -> Membership:
+        return self._core.membership
+
+    @property
+    def cluster_time_ms(self) -> int | None:
+        """The time stamp for an entry appended now, as of the last ``tick``; None without leadership."""
+        role = self._core.role
+        return role.cluster_time_ms(self._core.now_ms) if isinstance(role, Leader) else None
+
+    @property
+    def heard_time_ms(self) -> int:
+        """The latest cluster time that this node knows; on a follower, that of the last heartbeat."""
+        return self._core.latest_time.time_ms
+
+    @property
+    def may_stand(self) -> bool:
+        """Whether this node may stand for election, and so counts votes."""
+        return self._core.may_stand
+
+    @property
+    def membership_since(self) -> Index:
+        """The index from which the membership is in force: that of its entry, or the log's beginning."""
+        return self._core.configurations.since
+
+    @property
+    def added_at(self) -> Index | None:
+        """The index at which this node last became a member; see ``Configurations.added_at``."""
+        return self._core.configurations.added_at(self._core.node_id, self._core.directory)
+
+    def membership_at(self, index: Index) -> Membership:
+        """The membership in force at ``index``, for a snapshot that ends there. The entry must be applied,
+        and not before the beginning of the log or what was applied when the node started.
+        """
+        return self._core.configurations.at(index)
+
+    @property
+    def committed_membership(self) -> tuple[Index, Membership]:
+        """The latest committed membership that this node knows, after the index from which it is in force."""
+        return self._core.configurations.entry_at(self._core.commit_index)
+
+    @property
+    def possible_memberships(self) -> list[Membership]:
+        """The latest committed membership that this node knows, and the later ones in its log. One of them is
+        in force in the cluster.
+        """
+        return self._core.configurations.from_index(self._core.commit_index)
+
+    @property
+    def timing(self) -> Timing:
+        return self._core.timing
+
+    @property
+    def role(self) -> Role:
+        """The state of the current role; read-only."""
+        return self._core.role
+
+    @property
+    def current_term(self) -> Term:
+        return self._core.current_term
+
+    @property
+    def voted_for(self) -> NodeId | None:
+        return self._core.voted_for
+
+    @property
+    def commit_index(self) -> Index:
+        return self._core.commit_index
+
+    @property
+    def log(self) -> Log:
+        """The log in memory; read-only."""
+        return self._core.log
+
+    @property
+    def leader(self) -> NodeId | None:
+        """The current leader, as far as this node knows."""
+        role = self._core.role
+        if isinstance(role, Leader):
+            return self._core.node_id
+        return role.leader if isinstance(role, Follower) else None
+
+    @property
+    def transfer_target(self) -> NodeId | None:
+        """The target of the leadership transfer in progress; None if there is none, or this node doesn't
+        lead.
+        """
+        role = self._core.role
+        return role.transfer.target if isinstance(role, Leader) and role.transfer else None
+
+    @property
+    def unfit(self) -> str:
+        """Why this node should not lead, such as "its disk hangs"; "" if it may. See ``fitness.py``."""
+        return self._core.fitness.objection(self._core.now_ms)
+
+    @property
+    def due_ms(self) -> float:
+        """When ``tick`` must be called at the latest."""
+        role = self._core.role
+        if isinstance(role, Leader):
+            due_ms = min(role.heartbeat_due_ms, role.notice_due_ms, role.paced_due_ms)
+            return min(due_ms, role.transfer.deadline_ms) if role.transfer else due_ms
+        return role.election_due_ms
+
+    @property
+    def vote_lease_expires_ms(self) -> float:
+        """Until then, by its own clock, this node neither votes nor stands for election, unless its leader
+        asks for it (``lease.py``); -inf if it has granted no lease.
+        """
+        return self._core.vote_lease_expires_ms
+
+    @property
+    def leadership_confirmed_ms(self) -> float:
+        """When this node last surely led, with everything committed by then committed here, too; -inf if it
+        doesn't lead, or doesn't know yet.
+        """
+        role = self._core.role
+        if not isinstance(role, Leader) or self._core.commit_index < role.term_start:
+            return -inf
+        return role.confirmed_ms
+
+    @property
+    def up_to_date_ms(self) -> float:
+        """When this node last had everything that its leader knew to be committed; -inf if never since its
+        start.
+        """
+        return self._core.up_to_date_ms
 
     @property
     def has_more(self) -> bool:
@@ -237,7 +398,7 @@ class ConsensusNode(NodeMessages):
             self._returned_index = installed.index
         # NB: drop promises of a term that ended within this turn: the log they cover may be truncated
         # already.
-        promises = tuple([each for each in core.promises if each.term == core.current_term])
+        promises = tuple(each for each in core.promises if each.term == core.current_term)
         committed: tuple[Entry, ...] = ()
         if self._returned_index < core.commit_index:
             committed = core.log.slice(
@@ -352,3 +513,138 @@ class ConsensusNode(NodeMessages):
             return False
         core.send(leader, message)
         return True
+
+    # -- messages --------------------------------------------------------------------------------------------
+
+    def step(self, envelope: Envelope) -> None:
+        """Handle a message, unless it is from an unknown sender. Applies the term rule of section 5.1."""
+        core = self._core
+        sender, term, message = envelope.sender, envelope.term, envelope.message
+        if envelope.group != core.group or envelope.receiver != core.node_id:
+            return
+        if sender == core.node_id or not (isinstance(message, FROM_ANY_SENDER) or self._knows(sender)):
+            return
+        is_transfer = isinstance(message, RequestVote) and message.transfer  # the leader asked for it
+        if isinstance(message, (PreVote, RequestVote)) and not is_transfer and self._has_active_leader():
+            # We hear from a leader, so an election would only disturb. Ignore even the term (thesis 4.2.3).
+            if isinstance(message, PreVote):
+                self._election.refuse_pre_vote(sender, message)
+            return
+        if term > core.current_term:
+            self._election.follow(term, None)
+        if term < core.current_term:
+            self._answer_stale(sender, message)
+            return
+        self._dispatch(sender, message)
+
+    def _begin_term(self) -> None:
+        """We have just won: append a no-op, whose commit also commits all earlier entries (section 8)."""
+        role = self._core.role
+        assert isinstance(role, Leader)
+        self._replication.append(role, EntryKind.NOOP, b"")
+        self._heartbeats.tick(role)
+
+    def _knows(self, sender: NodeId) -> bool:
+        """Whether ``sender`` is a member, our leader, or a removed member that we still send to."""
+        role = self._core.role
+        known = sender in self._core.membership.members or sender == self.leader
+        return known or (isinstance(role, Leader) and sender in role.progress)
+
+    def _has_active_leader(self) -> bool:
+        """Whether this node leads with a majority, has heard from its leader within the minimum election
+        timeout, or has granted a lease that is still valid.
+        """
+        role = self._core.role
+        if self._core.has_granted_lease:
+            return True
+        if isinstance(role, Leader):
+            return self._heartbeats.has_quorum(role)
+        return isinstance(role, Follower) and self._core.now_ms < role.lease_until_ms
+
+    def _answer_stale(self, sender: NodeId, message: Message) -> None:
+        """A message from an older term: send the new term to requesters, ignore replies but votes (E5)."""
+        core = self._core
+        match message:
+            case PreVote():
+                self._election.refuse_pre_vote(sender, message)
+            case RequestVote():
+                core.send(sender, RequestVoteReply(granted=False))
+            case AppendEntries() | Heartbeat() | InstallSnapshot():
+                core.send(sender, HeartbeatReply(0))  # only its envelope's term matters
+            case RequestVoteReply():
+                self._election.on_late_vote(message)
+            case _:
+                pass
+
+    def _dispatch(self, sender: NodeId, message: Message) -> None:
+        role = self._core.role
+        match message:
+            case AppendEntries() | Heartbeat() | InstallSnapshot():
+                self._on_leader(sender, message)
+            case AppendEntriesReply() | AppendEntriesRefusal() | HeartbeatReply() | LeaseGrant():
+                if isinstance(role, Leader):
+                    self._on_follower(role, sender, message)
+            case ReadIndex() | LeaseRead() | Propose() | TransferLeadership() | ChangeMembers():
+                if isinstance(role, Leader):
+                    self._on_follower(role, sender, message)
+            case PreVote():
+                self._election.on_pre_vote(sender, message)
+            case PreVoteReply():
+                self._election.on_pre_vote_reply(sender, message)
+            case RequestVote():
+                self._election.on_request_vote(sender, message)
+            case RequestVoteReply():
+                if self._election.on_request_vote_reply(sender, message):
+                    self._begin_term()
+            case ReadIndexReply():
+                self._core.grants.append(ReadGrant(message.context, message.index))
+            case ChangeMembersReply():
+                self._core.change_replies.append(ChangeReply(self._core.current_term, message))
+            case TransferRejected():
+                self._core.transfer_rejections.append(message)
+            case TimeoutNow():
+                self._election.stand_now()
+            case _:
+                assert_never(message)
+
+    def _on_leader(self, sender: NodeId, message: AppendEntries | Heartbeat | InstallSnapshot) -> None:
+        """Handle a message from the leader of our term."""
+        core = self._core
+        if isinstance(core.role, Leader):
+            raise InvariantBroken(f"both {sender} and {core.node_id} lead term {core.current_term}")
+        follower = self._election.hear_leader(sender)
+        if isinstance(message, AppendEntries):
+            self._following.on_append(sender, message)
+        elif isinstance(message, InstallSnapshot):
+            self._following.on_install(sender, message)
+        else:
+            self._following.on_heartbeat(follower, sender, message)
+
+    def _on_follower(self, leader: Leader, sender: NodeId, message: MessageToLeader) -> None:
+        """Handle a follower's reply or request."""
+        progress = leader.progress.get(sender)
+        if progress is None:  # it forwards this, but isn't a member
+            return
+        progress.record_contact(self._core.now_ms)
+        match message:
+            case AppendEntriesReply():
+                self._replication.on_reply(leader, sender, message)
+            case AppendEntriesRefusal():
+                self._replication.on_refusal(leader, sender, message)
+            case HeartbeatReply():
+                self._heartbeats.on_reply(leader, sender, message)
+                self._reads.confirm(leader)
+            case LeaseGrant():
+                on_lease_grant(self._core, leader, progress, message)
+            case ReadIndex() | LeaseRead():
+                by_lease = isinstance(message, LeaseRead)
+                self._reads.register(leader, ReadRequest(sender, message.context, by_lease))
+            case Propose():
+                self._backlog.add_forwarded(leader, sender, message.batches)
+            case TransferLeadership():
+                if reason := self._transfers.begin(leader, message.target):
+                    self._core.send(sender, TransferRejected(message.context, reason))
+            case ChangeMembers():
+                self._changes.request(leader, sender, message)
+            case _:
+                assert_never(message)

@@ -48,7 +48,7 @@ class Reads:
             return
         for peer, progress in leader.progress.items():
             is_unsent = progress.sent_round < leader.reads_open.round
-            if is_unsent and progress.round_pace.allows(leader, core):
+            if is_unsent and leader.may_send(progress.round_pace, core.now_ms, core.timing):
                 self._replication.send_heartbeat(leader, peer, progress)
         if is_new:
             self.confirm(leader)

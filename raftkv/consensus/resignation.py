@@ -12,7 +12,8 @@ the others elect a new leader. It does neither if that wouldn't help:
 from __future__ import annotations
 
 from raftkv.consensus.core import Core
-from raftkv.consensus.replication import Progress, Replication
+from raftkv.consensus.progress import Progress
+from raftkv.consensus.replication import Replication
 from raftkv.consensus.roles import Leader
 from raftkv.consensus.transfer import Transfers
 

@@ -6,13 +6,10 @@ from __future__ import annotations
 
 from collections import deque
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING
 
 from raftkv.consensus.clock import LeaderClock
-from raftkv.consensus.types import Index, NodeId
-
-if TYPE_CHECKING:
-    from raftkv.consensus.replication import Progress
+from raftkv.consensus.progress import Pace, Progress
+from raftkv.consensus.types import Index, NodeId, Timing
 
 
 @dataclass(slots=True)
@@ -114,6 +111,14 @@ class Leader:
     def cluster_time_ms(self, now_ms: float) -> int:
         """The time stamp of an entry appended at ``now_ms``."""
         return self.clock.at(now_ms)
+
+    def may_send(self, pace: Pace, now_ms: float, timing: Timing) -> bool:
+        """Whether ``pace`` allows a message now. If not, this leader will have a turn when it is time."""
+        if pace.is_needed or now_ms >= pace.next_ms:
+            pace.next_ms = now_ms + timing.pace_ms
+            return True
+        self.paced_due_ms = min(self.paced_due_ms, pace.next_ms)
+        return False
 
 
 Role = Follower | PreCandidate | Candidate | Leader

@@ -15,7 +15,7 @@ from __future__ import annotations
 
 from raftkv.consensus.core import Core
 from raftkv.consensus.messages import TimeoutNow
-from raftkv.consensus.replication import Mode, Progress
+from raftkv.consensus.progress import Mode, Progress
 from raftkv.consensus.roles import Leader, Transfer
 from raftkv.consensus.types import Index, NodeId
 

@@ -30,6 +30,10 @@ It must fit into a link's queue (32 MiB) behind the batches that are in flight (
 """
 
 
+class InvariantBroken(Exception):
+    """A state that Raft proves impossible: a bug, or storage that lost data it had confirmed."""
+
+
 class EntryKind(IntEnum):
     """The content of an entry. The values are stored and sent: never renumber them."""
 

@@ -15,13 +15,20 @@ from collections.abc import Callable
 from math import inf
 from typing import Any
 
-from mypy_extensions import mypyc_attr
-
-from raftkv.consensus.invariants import InvariantBroken
 from raftkv.consensus.messages import Envelope, InstallSnapshot
 from raftkv.consensus.node import ConsensusNode
 from raftkv.consensus.ready import Ready
-from raftkv.consensus.types import Change, Entry, EntryKind, Index, Membership, NodeId, SnapshotMeta, Term
+from raftkv.consensus.types import (
+    Change,
+    Entry,
+    EntryKind,
+    Index,
+    InvariantBroken,
+    Membership,
+    NodeId,
+    SnapshotMeta,
+    Term,
+)
 from raftkv.errors import Outcome, RaftkvError
 from raftkv.kv.commands.interface import Exporting, Restoring, StateMachine
 from raftkv.replica.membership_changes import PendingMembershipChanges
@@ -38,7 +45,6 @@ from raftkv.replica.waiting import (
 from raftkv.replica.writes import PendingWrites, Route
 
 
-@mypyc_attr(allow_interpreted_subclasses=True)  # the simulator's, also in a compiled build
 class Replica:
     def __init__(
         self,

@@ -11,10 +11,9 @@ from functools import partial
 from raftkv.base.logs import get_logger
 from raftkv.base.metrics import NodeHistograms
 from raftkv.config import Config
-from raftkv.consensus.invariants import InvariantBroken
 from raftkv.consensus.messages import Envelope
 from raftkv.consensus.ready import Ready
-from raftkv.consensus.types import GroupId, Limits, NodeId
+from raftkv.consensus.types import GroupId, InvariantBroken, Limits, NodeId
 from raftkv.database import Database
 from raftkv.database.sharding.group_status import REPORT_S
 from raftkv.database.sharding.mover import Mover

@@ -12,8 +12,7 @@ from hashlib import blake2b
 from random import Random
 from typing import Any, NamedTuple
 
-from raftkv.consensus.invariants import InvariantBroken
-from raftkv.consensus.types import Limits, NodeId
+from raftkv.consensus.types import InvariantBroken, Limits, NodeId
 from raftkv.database.sharding.shard_admin import ShardAdmin
 from raftkv.database.sharding.sharding import OtherGroups, Sharding
 from raftkv.errors import RaftkvError

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 from collections.abc import Collection
 
-from raftkv.consensus.invariants import InvariantBroken
+from raftkv.consensus.types import InvariantBroken
 from raftkv.database.sharding.shard_admin import HOME
 from raftkv.kv.machine.owners import TABLE_KEY, Owner
 from raftkv.kv.store.ring import SHARDS, shard_of

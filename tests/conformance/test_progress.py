@@ -14,7 +14,7 @@ from raftkv.consensus.messages import (
     HeartbeatReply,
     Message,
 )
-from raftkv.consensus.replication import Mode, Progress
+from raftkv.consensus.progress import Mode, Progress
 from raftkv.consensus.types import HardState, Index, Limits, NodeId, Term
 from tests.consensus.harness import Cluster, entries
 from tests.consensus.single import Single, messages

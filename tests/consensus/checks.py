@@ -9,7 +9,6 @@ from collections.abc import Collection, Mapping, Sequence
 
 from raftkv.consensus import ConsensusNode, Log
 from raftkv.consensus.invariants import (
-    InvariantBroken,
     check_commit_monotonic,
     check_durability,
     check_election_safety,
@@ -21,7 +20,16 @@ from raftkv.consensus.membership import decode_membership
 from raftkv.consensus.messages import AppendEntriesReply, Envelope, RequestVote, RequestVoteReply
 from raftkv.consensus.ready import ReadGrant
 from raftkv.consensus.roles import Leader
-from raftkv.consensus.types import Entry, EntryKind, HardState, Index, Membership, NodeId, Term
+from raftkv.consensus.types import (
+    Entry,
+    EntryKind,
+    HardState,
+    Index,
+    InvariantBroken,
+    Membership,
+    NodeId,
+    Term,
+)
 from tests.consensus.members import check_one_at_a_time, check_step
 
 Disks = Mapping[NodeId, Sequence[Entry]]

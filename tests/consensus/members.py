@@ -4,9 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 
-from raftkv.consensus.invariants import InvariantBroken
 from raftkv.consensus.membership import decode_membership
-from raftkv.consensus.types import Entry, EntryKind, Membership, NodeId
+from raftkv.consensus.types import Entry, EntryKind, InvariantBroken, Membership, NodeId
 
 
 def membership_in(log: Iterable[Entry], before: Membership) -> Membership:

@@ -8,7 +8,6 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from raftkv.consensus.invariants import InvariantBroken
 from raftkv.consensus.membership import (
     MAX_MEMBERS,
     ChangeRejected,
@@ -27,6 +26,7 @@ from raftkv.consensus.types import (
     Entry,
     EntryKind,
     Index,
+    InvariantBroken,
     Learner,
     Membership,
     Move,

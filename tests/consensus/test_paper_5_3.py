@@ -13,7 +13,7 @@ from raftkv.consensus.messages import (
     Propose,
     RequestVoteReply,
 )
-from raftkv.consensus.replication import Mode
+from raftkv.consensus.progress import Mode
 from raftkv.consensus.roles import Leader
 from raftkv.consensus.types import GroupId, HardState, Index, Limits, Mark, NodeId, Term
 from tests.consensus.harness import Cluster, entries, entry

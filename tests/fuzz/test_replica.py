@@ -19,7 +19,6 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from raftkv.consensus import messages as m
-from raftkv.consensus.invariants import InvariantBroken
 from raftkv.consensus.membership import encode_membership
 from raftkv.consensus.types import (
     AddLearner,
@@ -29,6 +28,7 @@ from raftkv.consensus.types import (
     EntryKind,
     GroupId,
     Index,
+    InvariantBroken,
     Move,
     NodeId,
     Promote,

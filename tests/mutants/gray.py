@@ -7,7 +7,7 @@ from typing import Any
 from raftkv.consensus.core import Core
 from raftkv.consensus.fitness import Fitness
 from raftkv.consensus.messages import Message
-from raftkv.consensus.replication import Progress
+from raftkv.consensus.progress import Progress
 from raftkv.consensus.resignation import Resignation
 from raftkv.consensus.types import Entry, Index, NodeId
 from raftkv.server import runtime as runtime_module

@@ -12,9 +12,9 @@ from raftkv.consensus.election import RaftElection
 from raftkv.consensus.membership import Configurations
 from raftkv.consensus.messages import Envelope, PreVote, RequestVote
 from raftkv.consensus.node import ConsensusNode
-from raftkv.consensus.node_messages import NodeMessages
+from raftkv.consensus.progress import Progress
 from raftkv.consensus.quorum import VoteResult, count_votes, majority_value
-from raftkv.consensus.replication import Progress, Replication
+from raftkv.consensus.replication import Replication
 from raftkv.consensus.roles import Leader
 from raftkv.consensus.types import Index, Membership, NodeId, SnapshotMeta
 
@@ -180,7 +180,7 @@ def only_members_are_heard() -> Patch:
         if not is_candidate or envelope.sender in self.membership.electorate:
             original(self, envelope)
 
-    return NodeMessages, "step", step
+    return ConsensusNode, "step", step
 
 
 ALL: dict[str, Patch] = {

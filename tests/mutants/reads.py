@@ -5,7 +5,6 @@ from __future__ import annotations
 from typing import Any
 
 from raftkv.consensus.node import ConsensusNode
-from raftkv.consensus.node_messages import NodeMessages
 from raftkv.consensus.reads import Reads
 from raftkv.consensus.ready import Ready
 from raftkv.consensus.roles import Leader, ReadRequest
@@ -45,7 +44,7 @@ def without_stickiness() -> Patch:
     def has_active_leader(self: ConsensusNode) -> bool:
         return False
 
-    return NodeMessages, "_has_active_leader", has_active_leader
+    return ConsensusNode, "_has_active_leader", has_active_leader
 
 
 ALL: dict[str, Patch] = {

@@ -26,7 +26,6 @@ from raftkv.consensus.messages import (
     RequestVoteReply,
 )
 from raftkv.consensus.node import ConsensusNode
-from raftkv.consensus.node_messages import NodeMessages
 from raftkv.consensus.quorum import VoteResult
 from raftkv.consensus.reads import Reads
 from raftkv.consensus.ready import Ready
@@ -163,7 +162,7 @@ def _stale_terms_heard() -> Patch:
         else:
             original(self, envelope)
 
-    return NodeMessages, "step", step
+    return ConsensusNode, "step", step
 
 
 # -- the log -----------------------------------------------------------------------------------------------
@@ -323,7 +322,7 @@ MUTANTS: tuple[Mutant, ...] = (
     Mutant("acknowledgement beyond what was covered", (_acknowledge_last_index(),)),
     Mutant("follower commits its unchecked tail", (_commit_whatever_is_there(),)),
     Mutant("heartbeat commits an unchecked tail", (_heartbeat_commits_whatever_is_there(),)),
-    Mutant("no no-op at the begin of a term", ((NodeMessages, "_begin_term", _no_noop),)),
+    Mutant("no no-op at the begin of a term", ((ConsensusNode, "_begin_term", _no_noop),)),
     Mutant("ReadIndex without the round", ((Reads, "confirm", _read_without_a_round),)),
     Mutant("ReadIndex before a commit of the own term", ((Reads, "end_turn", _read_before_own_term),)),
     Mutant("read answered before it is applied", (_read_before_applied(),)),

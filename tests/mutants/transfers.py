@@ -7,7 +7,6 @@ from typing import Any
 from raftkv.consensus.election import RaftElection
 from raftkv.consensus.messages import Envelope, RequestVote, TimeoutNow
 from raftkv.consensus.node import ConsensusNode
-from raftkv.consensus.node_messages import NodeMessages
 from raftkv.consensus.replication import Replication
 from raftkv.consensus.roles import Leader
 from raftkv.consensus.transfer import Transfers
@@ -25,7 +24,7 @@ def old_terms_obeyed() -> Patch:
             self._election.stand_now()
         original(self, envelope)
 
-    return NodeMessages, "step", step
+    return ConsensusNode, "step", step
 
 
 def proposals_taken() -> Patch:

@@ -5,9 +5,8 @@ from __future__ import annotations
 import pytest
 
 from raftkv.config import MAX_BODY_BYTES
-from raftkv.consensus.invariants import InvariantBroken
 from raftkv.consensus.messages import AppendEntries, Envelope, Propose
-from raftkv.consensus.types import MAX_ENTRY_BYTES, EntryKind, GroupId, Index, Term
+from raftkv.consensus.types import MAX_ENTRY_BYTES, EntryKind, GroupId, Index, InvariantBroken, Term
 from raftkv.errors import Outcome, TooLarge
 from raftkv.kv.commands.commands import encode_put
 from raftkv.kv.commands.results import PutResult

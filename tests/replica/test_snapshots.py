@@ -5,9 +5,8 @@ from __future__ import annotations
 import pytest
 
 from raftkv.consensus import ConsensusNode, Log
-from raftkv.consensus.invariants import InvariantBroken
 from raftkv.consensus.messages import Envelope, InstallSnapshot
-from raftkv.consensus.types import GroupId, Index, Membership, NodeId, SnapshotMeta
+from raftkv.consensus.types import GroupId, Index, InvariantBroken, Membership, NodeId, SnapshotMeta
 from raftkv.errors import Outcome, RaftkvError
 from tests.replica.harness import Cluster, Server, feed
 

@@ -10,7 +10,7 @@ import aiohttp
 import pytest
 
 from raftkv import Node
-from raftkv.consensus.invariants import InvariantBroken
+from raftkv.consensus.types import InvariantBroken
 from raftkv.errors import StartError
 from raftkv.server.background import BackgroundTasks
 from raftkv.server.monitors.housekeeping import Housekeeping

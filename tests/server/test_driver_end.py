@@ -7,9 +7,8 @@ from typing import Any
 
 import pytest
 
-from raftkv.consensus.invariants import InvariantBroken
 from raftkv.consensus.messages import AppendEntriesReply, HeartbeatReply, ReadIndex, ReadIndexReply
-from raftkv.consensus.types import Index, NodeId
+from raftkv.consensus.types import Index, InvariantBroken, NodeId
 from raftkv.errors import NoQuorum, Outcome, ShuttingDown
 from tests.server.rig import Heartbeat, Rig, append, outcome
 from tests.server.virtual_time import advance, after, in_virtual_time, settle

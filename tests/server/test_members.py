@@ -10,7 +10,7 @@ from typing import Any
 
 from raftkv.consensus.log import Log
 from raftkv.consensus.membership import encode_membership
-from raftkv.consensus.replication import Progress
+from raftkv.consensus.progress import Progress
 from raftkv.consensus.roles import Leader
 from raftkv.consensus.types import (
     NO_MEMBERS,

@@ -11,7 +11,7 @@ from raftkv.consensus.clock import LeaderClock
 from raftkv.consensus.log import Log
 from raftkv.consensus.membership import encode_membership
 from raftkv.consensus.node import ConsensusNode
-from raftkv.consensus.replication import Progress
+from raftkv.consensus.progress import Progress
 from raftkv.consensus.roles import Follower, Leader
 from raftkv.consensus.types import Entry, EntryKind, HardState, Index, Membership, NodeId, Run, Term
 from raftkv.errors import StartError

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from raftkv.consensus.clock import LeaderClock
-from raftkv.consensus.replication import Progress
+from raftkv.consensus.progress import Progress
 from raftkv.consensus.roles import Follower, Leader
 from raftkv.consensus.types import Index, NodeId
 from raftkv.server.snapshots.retention import STALL_S, Retention

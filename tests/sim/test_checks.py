@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import pytest
 
-from raftkv.consensus.invariants import InvariantBroken
 from raftkv.consensus.messages import Envelope, TimeoutNow
 from raftkv.consensus.types import (
     Entry,
@@ -12,6 +11,7 @@ from raftkv.consensus.types import (
     GroupId,
     HardState,
     Index,
+    InvariantBroken,
     NodeId,
     SnapshotMeta,
     Term,

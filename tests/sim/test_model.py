@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from raftkv.consensus.invariants import InvariantBroken
+from raftkv.consensus.types import InvariantBroken
 from raftkv.kv.commands import cost
 from raftkv.kv.commands.commands import (
     BatchId,

@@ -4,8 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from raftkv.consensus.invariants import InvariantBroken
-from raftkv.consensus.types import Entry, EntryKind, Index, NodeId, Term
+from raftkv.consensus.types import Entry, EntryKind, Index, InvariantBroken, NodeId, Term
 from raftkv.sim.checks.paxos_checks import PaxosChecks
 from raftkv.sim.world.world import World
 

@@ -7,13 +7,13 @@ from random import Random
 
 import pytest
 
-from raftkv.consensus.invariants import InvariantBroken
 from raftkv.consensus.types import (
     Entry,
     EntryKind,
     GroupId,
     HardState,
     Index,
+    InvariantBroken,
     NodeId,
     SnapshotMeta,
     Term,

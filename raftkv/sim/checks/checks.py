@@ -12,7 +12,6 @@ from collections.abc import Callable, Container, Mapping, Sequence
 
 from raftkv.consensus import messages
 from raftkv.consensus.invariants import (
-    InvariantBroken,
     check_commit_monotonic,
     check_durability,
     check_election_safety,
@@ -29,6 +28,7 @@ from raftkv.consensus.types import (
     EntryKind,
     HardState,
     Index,
+    InvariantBroken,
     Membership,
     NodeId,
     SnapshotMeta,

@@ -8,7 +8,7 @@ import operator
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, NamedTuple, cast
 
-from raftkv.consensus.invariants import InvariantBroken
+from raftkv.consensus.types import InvariantBroken
 from raftkv.kv.commands.commands import ConditionKind, Opcode, Relation, Target
 from raftkv.kv.commands.cost import CHANGED, GRANT, OPERATION, PLAIN, RANGE, VISITED, WRITTEN
 from raftkv.kv.commands.results import (

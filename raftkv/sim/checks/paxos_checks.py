@@ -13,9 +13,8 @@ from __future__ import annotations
 
 from collections.abc import Collection, Mapping, Sequence
 
-from raftkv.consensus.invariants import InvariantBroken
 from raftkv.consensus.synod import Accepted, Acceptor, PaxosLearner
-from raftkv.consensus.types import Entry, NodeId, Term
+from raftkv.consensus.types import Entry, InvariantBroken, NodeId, Term
 from raftkv.sim.world.world import World
 
 

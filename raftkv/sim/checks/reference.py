@@ -16,7 +16,7 @@ from typing import Any
 
 import msgpack
 
-from raftkv.consensus.invariants import InvariantBroken
+from raftkv.consensus.types import InvariantBroken
 from raftkv.kv.commands.commands import BatchId, decode_batch
 from raftkv.kv.commands.features import FEATURE_LEVEL
 from raftkv.kv.commands.interface import Applied

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any
 
 import msgpack
 
-from raftkv.consensus.invariants import InvariantBroken
+from raftkv.consensus.types import InvariantBroken
 from raftkv.kv.commands.commands import Opcode
 from raftkv.kv.commands.results import (
     BatchResult,

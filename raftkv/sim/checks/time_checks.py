@@ -15,11 +15,10 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, NoReturn
 
-from raftkv.consensus.invariants import InvariantBroken
 from raftkv.consensus.messages import Envelope, Heartbeat, RequestVoteReply
 from raftkv.consensus.node import ConsensusNode
 from raftkv.consensus.roles import Candidate, Leader
-from raftkv.consensus.types import Index, NodeId, Term
+from raftkv.consensus.types import Index, InvariantBroken, NodeId, Term
 
 if TYPE_CHECKING:
     from raftkv.sim.node.server import SimServer

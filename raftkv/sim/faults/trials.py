@@ -9,9 +9,8 @@ from __future__ import annotations
 from collections.abc import Collection, Sequence
 from typing import TYPE_CHECKING
 
-from raftkv.consensus.invariants import InvariantBroken
 from raftkv.consensus.roles import Leader
-from raftkv.consensus.types import Index
+from raftkv.consensus.types import Index, InvariantBroken
 from raftkv.sim.faults.disk_faults import FREE_BYTES
 from raftkv.sim.faults.swarm import narrow_bytes_per_ms
 from raftkv.sim.node.server import SimServer

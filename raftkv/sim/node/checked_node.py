@@ -6,10 +6,10 @@ from collections import deque
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING
 
-from raftkv.consensus.invariants import InvariantBroken
 from raftkv.consensus.messages import Envelope, LeaseGrant, LeaseRead, RequestVote, TimeoutNow
 from raftkv.consensus.ready import Ready
 from raftkv.consensus.roles import Follower, Leader
+from raftkv.consensus.types import InvariantBroken
 from raftkv.errors import RaftkvError, StartError
 from raftkv.kv.commands.interface import Applied
 from raftkv.kv.machine.machine import KvMachine

@@ -11,8 +11,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import TYPE_CHECKING
 
-from raftkv.consensus.invariants import InvariantBroken
-from raftkv.consensus.types import Index, Write
+from raftkv.consensus.types import Index, InvariantBroken, Write
 from raftkv.errors import StartError
 from raftkv.sim.world.world import Call, World
 from raftkv.storage.datadir import Reserve

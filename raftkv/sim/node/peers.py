@@ -19,9 +19,8 @@ from dataclasses import dataclass, replace
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
-from raftkv.consensus.invariants import InvariantBroken
 from raftkv.consensus.messages import Envelope
-from raftkv.consensus.types import NodeId, Run
+from raftkv.consensus.types import InvariantBroken, NodeId, Run
 from raftkv.replica.interfaces import PeerView
 from raftkv.sim.world.loop import settle
 from raftkv.transport.events import IncomingSnapshot, PeerEvents

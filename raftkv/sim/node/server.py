@@ -13,11 +13,10 @@ from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from raftkv.config import Config
-from raftkv.consensus.invariants import InvariantBroken
 from raftkv.consensus.messages import Envelope
 from raftkv.consensus.node import ConsensusNode
 from raftkv.consensus.roles import Leader
-from raftkv.consensus.types import Change, NodeId, Promote, SnapshotMeta
+from raftkv.consensus.types import Change, InvariantBroken, NodeId, Promote, SnapshotMeta
 from raftkv.errors import RaftkvError, StartError
 from raftkv.kv.commands.commands import encode_compact, encode_put
 from raftkv.kv.commands.interface import Applied

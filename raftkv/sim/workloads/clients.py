@@ -17,7 +17,7 @@ from functools import partial
 from itertools import groupby
 from typing import TYPE_CHECKING
 
-from raftkv.consensus.invariants import InvariantBroken
+from raftkv.consensus.types import InvariantBroken
 from raftkv.errors import Outcome, RaftkvError
 from raftkv.kv.commands.commands import Condition, ConditionKind, encode_delete, encode_put
 from raftkv.kv.commands.results import ConditionNotMet, DeleteResult, PutResult

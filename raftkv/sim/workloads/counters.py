@@ -11,7 +11,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from functools import partial
 
-from raftkv.consensus.invariants import InvariantBroken
+from raftkv.consensus.types import InvariantBroken
 from raftkv.errors import RaftkvError
 from raftkv.kv.commands.commands import encode_increment, encode_txn
 from raftkv.kv.commands.idempotency_numbers import client_token

@@ -8,8 +8,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, fields, replace
 from pathlib import Path
 
-from raftkv.consensus.invariants import InvariantBroken
-from raftkv.consensus.types import Entry, HardState, Index, SnapshotMeta, Term, Write
+from raftkv.consensus.types import Entry, HardState, Index, InvariantBroken, SnapshotMeta, Term, Write
 from raftkv.storage.snapshot import snapshot_name
 from raftkv.storage.snapshot_files import SET_ASIDE_SUFFIX
 
