@@ -3,7 +3,6 @@
 #
 #   docker build -t raftkv .
 #   docker run --rm raftkv --help
-#   docker build --build-arg RAFTKV_COMPILE=1 -t raftkv .    # faster writes: see docs/operations/performance.md
 
 FROM python:3.13-slim AS build
 WORKDIR /src
@@ -12,9 +11,7 @@ RUN python -m venv --without-pip /opt/raftkv
 # Rebuilt only when a version changes.
 COPY deploy/requirements.txt ./
 RUN pip --python /opt/raftkv/bin/python install --no-cache-dir --require-hashes -r requirements.txt
-ARG RAFTKV_COMPILE=0
-RUN if [ "$RAFTKV_COMPILE" = 1 ]; then apt-get update && apt-get install -y --no-install-recommends gcc libc6-dev; fi
-COPY pyproject.toml setup.py README.md LICENSE ./
+COPY pyproject.toml README.md LICENSE ./
 COPY raftkv ./raftkv
 RUN pip --python /opt/raftkv/bin/python install --no-cache-dir --no-deps .
 

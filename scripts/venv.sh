@@ -54,8 +54,6 @@ find_python() {
 venv_stamp() { printf '%s\n%s\n' "$PWD" "$1"; cat pyproject.toml raftkv/etcd/formats/proto/*.proto; }
 
 ensure_venv() {
-  [ "${RAFTKV_COMPILE:-0}" = 0 ] ||
-    die "RAFTKV_COMPILE is set, but this script runs the source files. For the compiled build, see docs/operations/performance.md."
   make_venv "$@"
   # With PYTHONDONTWRITEBYTECODE, every node would compile raftkv at its start, which takes a third of that time.
   "$venv_bin/python" -m compileall -q raftkv >&2 || say "Can't precompile raftkv. Nodes will start more slowly."

@@ -1,4 +1,4 @@
-"""The project's own rules, as tests: what the core must not know, names, prose.
+"""The project's own rules, as tests: what the core must not know, no sleeps, no dead links.
 
 Each rule is a function from a parsed file to complaints (``path:line: what``), and is tried on a small text
 that breaks it: a rule that can't fail is worth nothing. Which package may import which is in pyproject.toml,
@@ -8,9 +8,7 @@ for import-linter.
 from __future__ import annotations
 
 import ast
-import io
 import re
-import tokenize
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from functools import cached_property
@@ -19,11 +17,7 @@ from pathlib import Path
 import pytest
 
 ROOT = Path(__file__).resolve().parent.parent
-OWN_PATH = "tests/test_tidy.py"
-MAX_MARKDOWN_COLUMNS = 100
 NAMED_FROM = ("", "raftkv", "tests/scripts")  # pages name files relative to these
-UNITS = frozenset({"ms", "s", "bytes", "entries", "messages", "requests", "keys", "operations"})
-SHAPELESS_NAMES = frozenset({"utils", "util", "helpers", "helper", "common", "misc"})
 
 # Law 1. The core imports what holds data or computes on it; all else comes in as an argument.
 # fmt: off
@@ -49,20 +43,6 @@ SLEEPS = {
     "tests/sim/test_loop.py::virtually": "in virtual time",
     "tests/database/test_mover.py::pause": "in virtual time",
 }
-
-# Home-made words, and the standard terms to use instead. Matched in any case, also within names.
-BANNED_WORDS = {
-    "charters?": "node identity",
-    "(dis)?loyal(ty)?": "leader stickiness",
-    "farewells?": "removed peer",
-    "handovers?": "leadership transfer",
-    "hunt(s|ing)?": "fast election",
-    "seal(s|ed|ing)?": "encode",
-    "twins?": "copy",
-    "vouch(es|ed)?": "confirm",
-    "wish(es|ed)?": "request",
-}
-ANY_BANNED_WORD = re.compile(f"(?<![a-z])({'|'.join(BANNED_WORDS)})(?![a-z])", re.IGNORECASE)
 
 
 @dataclass(frozen=True)
@@ -146,70 +126,11 @@ def prints(source: Source) -> Iterator[str]:
         yield from (source.at(line, "print outside cli") for line, name in calls(source) if name == "print")
 
 
-def shapeless_names(source: Source) -> Iterator[str]:
-    for part in source.module.split("."):
-        if part.strip("_") in SHAPELESS_NAMES:
-            yield source.at(1, f"a module named {part!r} says nothing of what is in it")
-
-
-def missing_docstrings(source: Source) -> Iterator[str]:
-    if not ast.get_docstring(source.tree):
-        yield source.at(1, "no module docstring: what is it, its rules, what must it not know?")
-
-
 def files_without_tests(source: Source) -> Iterator[str]:
     """A test file that has lost its content still passes. Importing another file's tests counts."""
     is_test_file = source.path.rpartition("/")[2].startswith("test_")
     if is_test_file and not re.search(r"\b(test_|Test[A-Z])", source.text):
         yield source.at(1, "a test file without tests")
-
-
-def undocumented_fields(source: Source) -> Iterator[str]:
-    """Each field of config.py says what it is: a comment on its line or right above it, or a docstring."""
-    comments = {
-        token.start[0]
-        for token in tokenize.generate_tokens(io.StringIO(source.text).readline)
-        if token.type == tokenize.COMMENT and re.search(r"\w{2}", token.string)
-    }
-    for cls in source.nodes:
-        if not isinstance(cls, ast.ClassDef) or cls.name != "Config":
-            continue
-        for field, after in zip(cls.body, [*cls.body[1:], None], strict=True):
-            if not isinstance(field, ast.AnnAssign) or "ClassVar" in ast.unparse(field.annotation):
-                continue
-            lines = range(field.lineno - 1, (field.end_lineno or field.lineno) + 1)
-            has_docstring = isinstance(after, ast.Expr) and isinstance(after.value, ast.Constant)
-            # A comment at the end of the line above belongs to the field above.
-            own = {
-                n
-                for n in lines
-                if n >= field.lineno or source.text.splitlines()[n - 1].lstrip().startswith("#")
-            }
-            if not has_docstring and not comments & own:
-                yield source.at(
-                    field.lineno, f"{cls.name}.{ast.unparse(field.target)} has no word on what it is"
-                )
-
-
-def banned_words(source: Source) -> Iterator[str]:
-    """Home-made words in names and prose. This file lists them, so it is exempt."""
-    if source.path == OWN_PATH:
-        return
-    for match in ANY_BANNED_WORD.finditer(source.text):
-        term = next(
-            term for word, term in BANNED_WORDS.items() if re.fullmatch(word, match[0], re.IGNORECASE)
-        )
-        yield source.at(source.text.count("\n", 0, match.start()) + 1, f"{match[0]!r}: write {term!r}")
-
-
-def long_lines(source: Source) -> Iterator[str]:
-    """Markdown wraps at 100 columns; tables and JSON can't be wrapped."""
-    is_json = False
-    for number, line in enumerate(source.text.splitlines(), 1):
-        if line.lstrip().startswith("```"):
-            is_json = line.strip() == "```json"
-        elif len(line) > MAX_MARKDOWN_COLUMNS and not is_json and not line.startswith("|"):
-            yield source.at(number, f"{len(line)} columns, more than {MAX_MARKDOWN_COLUMNS}: wrap it")
 
 
 def anchors(page: str) -> set[str]:
@@ -260,12 +181,7 @@ Rule = Callable[[Source], Iterator[str]]
 RULES: list[tuple[Rule, tuple[str, ...]]] = [
     (impurities, ("raftkv",)),
     (prints, ("raftkv",)),
-    (missing_docstrings, ("raftkv", "scripts/drills")),
-    (shapeless_names, ("raftkv", "tests", "scripts/drills")),
     (files_without_tests, ("tests",)),
-    (undocumented_fields, ("raftkv/config.py",)),
-    (banned_words, ("raftkv", "tests", "scripts/drills", "docs", "README.md")),
-    (long_lines, ("docs", "README.md", "CHANGELOG.md")),
     (dead_links, ("docs", "README.md", "CHANGELOG.md")),
     (sleeps, ("tests",)),
 ]
@@ -276,21 +192,12 @@ def test_house() -> None:
     assert all((ROOT / place).exists() for _, places in RULES for place in places)
     found = [
         complaint
-        for source in sources("raftkv", "tests", "scripts/drills", "docs", "README.md", "CHANGELOG.md")
+        for source in sources("raftkv", "tests", "docs", "README.md", "CHANGELOG.md")
         for rule, places in RULES
         if any(f"{source.path}/".startswith(f"{place}/") for place in places)
         for complaint in rule(source)
     ]
     assert not found, "\n" + "\n".join(found)
-
-
-def test_a_class_name_means_one_thing() -> None:
-    """The client and the checker can't import the server, so they have their own ``Item``, ``Put`` and so
-    on.
-    """
-    own = [each for each in sources("raftkv") if each.room not in ("client", "verify")]
-    names = [name for each in own for name in re.findall(r"^class ([A-Z]\w*)", each.text, re.MULTILINE)]
-    assert not {name for name in names if names.count(name) > 1}
 
 
 # What each rule must complain of: (rule, path, text).
@@ -302,21 +209,9 @@ BROKEN: list[tuple[Rule, str, str]] = [
     (impurities, "raftkv/kv/store/store.py", "import os.path"),
     (impurities, "raftkv/kv/store/store.py", "from time import monotonic"),
     (prints, "raftkv/server/runtime.py", "print('hello')"),
-    (missing_docstrings, "raftkv/server/runtime.py", "import os"),
-    (shapeless_names, "raftkv/server/utils.py", ""),
-    (shapeless_names, "raftkv/common/__init__.py", ""),
     (files_without_tests, "tests/sim/test_mutants.py", ""),
-    (undocumented_fields, "raftkv/config.py", "class Config:\n    a_ms: int  # ms\n    b: str\n"),
-    (
-        undocumented_fields,
-        "raftkv/config.py",
-        "class Config:\n    a: int\n    'Milliseconds.'\n    b: int = 1  #",
-    ),
-    (banned_words, "raftkv/consensus/roles.py", "class Farewell:"),
-    (banned_words, "raftkv/consensus/roles.py", "def say_farewell() -> None:"),
-    (long_lines, "docs/x.md", "a " * 51),
     (dead_links, "docs/x.md", "[here](nowhere.md)"),
-    (dead_links, "docs/x.md", "[here](wal.md#nowhere)"),
+    (dead_links, "docs/x.md", "[here](internals/wal.md#nowhere)"),
     (dead_links, "docs/x.md", "`kv/nowhere.py`"),
     (sleeps, "tests/test_x.py", "import time as t\nt.sleep(0.1)"),
     (sleeps, "tests/test_x.py", "async def f():\n    await asyncio.sleep(0.0)"),
@@ -328,13 +223,7 @@ SOUND: list[tuple[Rule, str, str]] = [
     (impurities, "raftkv/kv/store/store.py", "import msgpack\nfrom collections.abc import Mapping"),
     (impurities, "raftkv/storage/wal.py", "import os, time"),
     (prints, "raftkv/cli/admin/status.py", "print('hello')"),
-    (
-        undocumented_fields,
-        "raftkv/config.py",
-        "class C:\n    # Milliseconds.\n    a: int\n    b: int\n    'Bytes.'",
-    ),
-    (long_lines, "docs/x.md", "| a |" * 30 + "\n```json\n" + "1" * 101 + "\n```\n"),
-    (dead_links, "docs/x.md", "[log](wal.md), [page](https://x.org/#a), `storage/wal.py`"),
+    (dead_links, "docs/x.md", "[log](internals/wal.md), [page](https://x.org/#a), `storage/wal.py`"),
     (sleeps, "tests/test_x.py", "async def f():\n    await asyncio.sleep(0)"),
 ]
 

@@ -11,7 +11,6 @@ import click
 from raftkv import __version__
 from raftkv.cli.group import CommandGroup
 from raftkv.cli.settings import config_option
-from raftkv.compiled import IS_COMPILED
 
 COMMANDS = {
     "serve": "raftkv.cli.node.serve:serve",
@@ -52,7 +51,6 @@ COMMANDS = {
     "bench": "raftkv.cli.lab.bench:bench",
     "completion": "raftkv.cli.completion:completion",
 }
-_BUILD = " (compiled)" if IS_COMPILED else ""
 
 
 @click.group(
@@ -61,7 +59,7 @@ _BUILD = " (compiled)" if IS_COMPILED else ""
     context_settings={"help_option_names": ["-h", "--help"]},
     params=[config_option(from_environment=True)],
 )
-@click.version_option(__version__ + _BUILD, prog_name="raftkv", message="%(prog)s %(version)s")
+@click.version_option(__version__, prog_name="raftkv", message="%(prog)s %(version)s")
 def main() -> None:
     """A replicated, durable, linearizable key-value store.
 

@@ -15,7 +15,6 @@ from aiohttp.http_parser import HttpRequestParser, HttpRequestParserPy
 
 from raftkv.base.logs import get_logger
 from raftkv.base.metrics import Histogram
-from raftkv.compiled import IS_COMPILED
 from raftkv.config import Config
 from raftkv.server.bootstrap import joining, start
 from raftkv.server.bootstrap.discovery import http_discovery
@@ -38,8 +37,6 @@ def serve(config: Config) -> None:
     """Run a node until it is stopped. Raises ``StartError`` if it can't start or fails."""
     raise_limit()
     sys.setswitchinterval(_SWITCH_INTERVAL_S)
-    if IS_COMPILED:
-        logger.info("Using the compiled build")
     if HttpRequestParser is HttpRequestParserPy:
         logger.warning("aiohttp's C extension is missing: requests are several times slower")
     runner = asyncio.run

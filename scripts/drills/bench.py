@@ -139,7 +139,6 @@ def main(arguments: Sequence[str] | None) -> int:
     comparison = parser.add_argument_group("with --against or --before")
     comparison.add_argument("--cases", default="", metavar="REGEX", help="run only matching cases")
     comparison.add_argument("--only-goals", action="store_true", help="run only the cases that have a goal")
-    comparison.add_argument("--compiled", action="store_true", help="with --before: also HEAD, compiled")
     comparison.add_argument("--write", action="store_true", help="update docs/reference/benchmarks.md")
     options = parser.parse_args(arguments)
     if options.seconds is None:

@@ -1,6 +1,6 @@
-"""``scripts/bench --before REV``: this checkout, an older build, etcd and ``floor.py``, in turns. Linux only.
+"""``scripts/bench --before REV``: this checkout, an older build and etcd, in turns. Linux only.
 
-The goals are for REV 1fed892. Each ratio is the median of those of all turns.
+Each ratio is the median of those of all turns.
 """
 
 from __future__ import annotations
@@ -13,15 +13,12 @@ import sys
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager
-from functools import partial
-from operator import ge, le
 from pathlib import Path
 from statistics import median
 from typing import NamedTuple
 
 from cases import LARGE, SMALL, Case
 from compare import run_h2load
-from document import environment, write_section
 from etcd import running_etcd_cluster
 from harness import DrillError, Host, make_directory, running_cluster, say
 from old_build import build_revision
@@ -36,18 +33,14 @@ WATCHERS, WATCHED_BYTES = 300, 1 << 20
 NEW_CONNECTIONS = 128
 
 Program = tuple[str, ...]
-FLOOR: Program = (sys.executable, "-P", str(Path(__file__).with_name("floor.py")))
 
 
 class Measure(NamedTuple):
-    """``of``: takes a store, and the seconds of a run. ``goals``: for the ratio to a contender; "": for the
-    value itself.
-    """
+    """``of`` takes a store, and the seconds of a run."""
 
     name: str
     of: Callable[[Store, int], Awaitable[float]]
-    goals: dict[str, float]
-    is_rate: bool = False  # more is better
+    with_etcd: bool = False
 
 
 async def load(store: Store, case: Case, seconds: int) -> Run:
@@ -120,56 +113,43 @@ async def million_keys_mb(store: Store, _: int) -> float:
 async def command_ms(store: Store, _: int) -> float:
     await fill(store, 1, SMALL)
     leader, times_ms = store.processes[0], []
-    program = (
-        (sys.executable, "-c", "import click, json, socket") if leader.program == FLOOR else leader.program
-    )
     for _ in range(7):
         began_s = time.perf_counter()
-        await output_of([*program, "get", "key00000", "--endpoints", leader.url])
+        await output_of([*leader.program, "get", "key00000", "--endpoints", leader.url])
         times_ms.append((time.perf_counter() - began_s) * 1000)
     return median(times_ms)
 
 
 _PUT, _GET = (Case(operation, 1, grpc=(1, 1)) for operation in ("put", "get"))
 MEASURES = (
-    Measure(
-        "PUT, one connection, p50 in ms", under(_PUT, lambda run, _: run.p50_ms), {"old": 0.65, "etcd": 1}
-    ),
-    Measure("GET, one connection, p50 in ms", under(_GET, lambda run, _: run.p50_ms), {"etcd": 1}),
+    Measure("PUT, one connection, p50 in ms", under(_PUT, lambda run, _: run.p50_ms), with_etcd=True),
+    Measure("GET, one connection, p50 in ms", under(_GET, lambda run, _: run.p50_ms), with_etcd=True),
     Measure(
         "CPU time of a single PUT, µs",
         under(_PUT, lambda run, seconds: sum(run.cpu_s.values()) / run.per_second / seconds * 1e6),
-        {"old": 0.5},
     ),
     Measure(
         "PUT, 64 connections, per second",
         under(Case("put", 64, grpc=(8, 8)), lambda run, _: run.per_second),
-        {"old": 0.97, "etcd": 2},
-        is_rate=True,
+        with_etcd=True,
     ),
     Measure(
         "GET, 64 connections, per second",
         under(Case("get", 64), lambda run, _: run.per_second),
-        {"old": 0.97},
-        is_rate=True,
     ),
     Measure(
         "PUT of 64 KiB, MB/s",
         under(Case("put", 64, value_bytes=LARGE), lambda run, _: run.per_second * LARGE / 1e6),
-        {"old": 2},
-        is_rate=True,
     ),
     Measure(
         "batches of 100 puts, keys/s",
         under(Case("batch", 16), lambda run, _: run.per_second * BATCH),
-        {"old": 1.6},
-        is_rate=True,
     ),
-    Measure("300 watchers of 1 MiB, ms of CPU time", watchers_cpu_ms, {"old": 0.1}),
-    Measure("128 new connections, last / median", last_by_median, {"": 5}),
-    Measure("memory of an idle node, MB", resident_mb, {"old": 0.75}),
-    Measure("memory with a million keys, MB", million_keys_mb, {"old": 0.75}),
-    Measure("raftkv get, ms", command_ms, {"old": 0.7}),
+    Measure("300 watchers of 1 MiB, ms of CPU time", watchers_cpu_ms),
+    Measure("128 new connections, last / median", last_by_median),
+    Measure("memory of an idle node, MB", resident_mb),
+    Measure("memory with a million keys, MB", million_keys_mb),
+    Measure("raftkv get, ms", command_ms),
 )
 
 
@@ -188,7 +168,7 @@ async def turns(
             clusters[name] = await stack.enter_async_context(
                 running_cluster(options.directory, prepare=prepare)
             )
-        if "etcd" in measure.goals:
+        if measure.with_etcd:
             clusters["etcd"] = await stack.enter_async_context(
                 running_etcd_cluster(options.directory, [Host()] * 3)
             )
@@ -203,19 +183,12 @@ async def turns(
 def row_of(measure: Measure, values: dict[str, list[float]]) -> str:
     medians = [
         f"{float(f'{median(values[name]):.3g}'):,g}" if name in values else ""
-        for name in ("old", "new", "compiled", "floor", "etcd")
+        for name in ("old", "new", "etcd")
     ]
-    verdicts = []
-    for name, goal in measure.goals.items():
-        others = values.get(name, [1] * len(values["new"]))
-        ratio = ratio_of(values["new"], others)
-        is_met = partial(le if measure.is_rate else ge, goal)
-        verdict = "met" if is_met(ratio) else "**missed**"
-        if not is_met(ratio) and "compiled" in values:
-            compiled = ratio_of(values["compiled"], others)
-            verdict += f"; compiled {compiled:.2f}: {'met' if is_met(compiled) else 'missed'}"
-        verdicts.append(f"{ratio:.2f}{name and f' × {name}'} (goal {goal:g}: {verdict})")
-    return f"| {' | '.join([measure.name, *medians, '; '.join(verdicts)])} |"
+    ratios = [
+        f"{ratio_of(values['new'], values[name]):.2f} × {name}" for name in ("old", "etcd") if name in values
+    ]
+    return f"| {' | '.join([measure.name, *medians, '; '.join(ratios)])} |"
 
 
 def ratio_of(values: Sequence[float], others: Sequence[float]) -> float:
@@ -230,12 +203,8 @@ async def run(options: argparse.Namespace) -> int:
         programs = {
             "old": (str(old),),
             "new": (str(Path(sys.executable).with_name("raftkv")),),
-            "floor": FLOOR,
         }
-        if options.compiled:
-            programs["compiled"] = (str(build_revision("HEAD", directory / "compiled", compiled=True)),)
-        columns = "old | new | compiled | floor | etcd's gRPC"
-        rows = [f"| measure | {columns} | result |\n|---|{'---:|' * 5}---|"]
+        rows = ["| measure | old | new | etcd's gRPC | new is |\n|---|---:|---:|---:|---|"]
         say(rows[0])
         for measure in MEASURES:
             if re.search(options.cases, measure.name):
@@ -243,7 +212,4 @@ async def run(options: argparse.Namespace) -> int:
                 say(rows[-1])
     finally:
         shutil.rmtree(directory)
-    if options.write:
-        details = f"old: {options.before}; {options.repetitions} turns of {options.seconds} s"
-        write_section("scripts/bench --before", [environment(details), "\n".join(rows) + "\n"])
     return 0

@@ -12,10 +12,8 @@ REPOSITORY = Path(__file__).resolve().parents[2]
 BUILD_DEADLINE_S = 600.0
 
 
-def build_revision(revision: str, directory: Path, *, compiled: bool = False) -> Path:
-    """Install ``revision`` in ``directory``, and return its ``raftkv`` command. Takes a minute or two, and
-    two more if it is ``compiled`` (see setup.py).
-    """
+def build_revision(revision: str, directory: Path) -> Path:
+    """Install ``revision`` in ``directory``, and return its ``raftkv`` command. Takes a minute or two."""
     sources, environment = directory / "sources", directory / "environment"
     log = run_step("git", "-C", str(REPOSITORY), "log", "-1", "--format=%H %h of %as: %s", revision, "--")
     commit, _, name = log.decode().strip().partition(" ")
@@ -24,7 +22,6 @@ def build_revision(revision: str, directory: Path, *, compiled: bool = False) ->
     run_step("git", "-C", str(sources), "checkout", "--quiet", "--detach", commit)
     run_step(sys.executable, "-m", "venv", str(environment))
     run_step(
-        *("env", f"RAFTKV_COMPILE={compiled:d}"),
         *(str(environment / "bin/python"), "-m", "pip", "install", "-qq", "--disable-pip-version-check"),
         f"{sources}[server]",  # pip only warns if there is no such extra yet
     )

@@ -9,7 +9,6 @@ from click.testing import CliRunner, Result
 
 from raftkv import __version__
 from raftkv.cli import main
-from raftkv.compiled import IS_COMPILED
 from tests.cli.stub import Stub, dead_url, running
 
 
@@ -23,7 +22,7 @@ def file(tmp_path: Path) -> Path:
 
 
 def test_version() -> None:
-    assert run("--version").output == f"raftkv {__version__}{' (compiled)' * IS_COMPILED}\n"
+    assert run("--version").output == f"raftkv {__version__}\n"
 
 
 def test_help_names_every_command_and_the_exit_codes() -> None:

@@ -51,7 +51,6 @@ def sound_scripts() -> list[Path]:
 
 
 @pytest.mark.parametrize("rule", ALL)
-@pytest.mark.interpreted
 def test_a_script_misses_it(rule: str) -> None:
     scripts = sound_scripts()
     assert scripts == SCRIPTS
@@ -66,7 +65,6 @@ def play_seeds() -> None:
 
 @pytest.mark.deep
 @pytest.mark.parametrize("rule", SOON)
-@pytest.mark.interpreted
 def test_random_runs_miss_it(rule: str) -> None:
     with without(rule), pytest.raises((AssertionError, InvariantBroken)):
         play_seeds()

@@ -152,7 +152,6 @@ def test_the_scripts_play_as_they_are_written() -> None:
 
 
 @pytest.mark.parametrize("rule", ALL)
-@pytest.mark.interpreted
 def test_each_rule_is_missed(rule: str) -> None:
     with Mutant(rule, (ALL[rule],)).applied():
         if rule == "another term frees a voter":

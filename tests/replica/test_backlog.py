@@ -104,7 +104,6 @@ def test_batches_that_were_given_up_make_room_for_a_new_one() -> None:
     assert isinstance(follower.answer(b"large"), PutResult)
 
 
-@pytest.mark.interpreted
 def test_a_turn_follows_when_the_disk_of_the_leader_makes_room(monkeypatch: pytest.MonkeyPatch) -> None:
     cluster = Cluster(node_limits=Limits(max_pending_bytes=100))
     leader = cluster.elect()

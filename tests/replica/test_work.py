@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import pytest
-
 from raftkv.consensus.ready import Ready
 from raftkv.consensus.types import Index
 from raftkv.errors import NoQuorum, Outcome
@@ -133,7 +131,6 @@ def test_a_postponed_command_is_answered_at_its_deadline_when_no_leader_takes_it
     assert follower.machine.store.revision == INCREMENTS
 
 
-@pytest.mark.interpreted
 def test_a_turn_applies_a_bounded_amount_of_work() -> None:
     """After a restart, thousands of entries are known to be committed at once."""
     cluster = upgraded(1)

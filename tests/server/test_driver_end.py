@@ -104,7 +104,6 @@ def broken(*_: Any) -> Any:
 
 @pytest.mark.parametrize("method", ["tick", "step", "peer_lost", "persisted", "take_ready", "apply"])
 @in_virtual_time
-@pytest.mark.interpreted
 async def test_a_bug_anywhere_in_the_replica_stops_the_node_once(method: str) -> None:
     rig, waiters = await with_waiters()
     with pytest.MonkeyPatch.context() as patch:

@@ -128,7 +128,6 @@ async def test_a_margin_stays_in_the_log(tmp_path: Path) -> None:
         assert 0 <= log.last_index - log.boundary.index - kept <= 2
 
 
-@pytest.mark.interpreted
 async def test_large_entries_are_freed_in_steps(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("raftkv.server.snapshots.snapshots._COMPACTED_BYTES", 25_000)
     async with lone(tmp_path) as node:

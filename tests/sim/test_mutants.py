@@ -101,7 +101,6 @@ def mutant(name: str) -> Mutant:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", [*QUICK, *(pytest.param(name, marks=pytest.mark.deep) for name in IN_DEPTH)])
-@pytest.mark.interpreted
 def test_a_missing_safeguard_is_noticed(name: str) -> None:
     catch = find_seed(mutant(name), WITHIN_SEEDS, {**QUICK, **IN_DEPTH}[name])
     assert catch.is_notice, f"{WITHIN_SEEDS} seeds saw {catch.report and catch.report.failure}"
@@ -128,7 +127,6 @@ def test_every_patch_still_has_its_target() -> None:
     assert not lost
 
 
-@pytest.mark.interpreted
 def test_a_mutant_that_cannot_run_is_not_noticed() -> None:
     mutant = Mutant("no function at all", ((Log, "matches", None),))
     catch = find_seed(mutant, WITHIN_SEEDS)

@@ -1,4 +1,4 @@
-"""The messages in ``proto/``, which are compiled when the package is built (``setup.py``).
+"""The messages in ``proto/``, read from their compiled descriptors (decision 47).
 
 A message that is read is a protobuf object. One that is written is a dict of its fields, which is faster.
 """
@@ -25,8 +25,8 @@ _SLICE_BYTES = 256 << 10
 
 # NB: not the default pool. A program with an embedded node may use a client of etcd, with the same names.
 POOL = descriptor_pool.DescriptorPool()
-_COMPILED = Path(__file__).with_name("proto") / "compiled.binpb"
-for _file in descriptor_pb2.FileDescriptorSet.FromString(_COMPILED.read_bytes()).file:
+DESCRIPTORS = Path(__file__).with_name("proto") / "descriptors.binpb"
+for _file in descriptor_pb2.FileDescriptorSet.FromString(DESCRIPTORS.read_bytes()).file:
     POOL.Add(_file)
 
 class_of = cache(message_factory.GetMessageClass)

@@ -60,7 +60,7 @@ _TOOLS = frozenset(
 @cache
 def is_users(path: str) -> bool:
     """Whether a file is neither of raftkv, nor of the standard library, nor of an installed package."""
-    others = (_PACKAGE, "raftkv/", *_STANDARD_LIBRARY)  # NB: compiled modules have relative paths
+    others = (_PACKAGE, *_STANDARD_LIBRARY)
     return not path.startswith(others) and "-packages" + os.sep not in path
 
 
