@@ -1,6 +1,6 @@
 """Simple reads that arrive in the same iteration of the event loop are answered together.
 
-They wait for the same barrier (see ``Service.barrier``), and have common header lines, which are created
+They wait for the same barrier (see ``barrier``), and have common header lines, which are created
 once.
 """
 

@@ -2,13 +2,23 @@
 
 ``Database`` encodes commands, applies idempotency keys, consistency levels and quotas, and turns what the
 state machine rejects into typed errors. REST, embedded nodes, locks and elections use it, and nothing below
-it. It knows its node only as an interface (``service.Service``), so it imports nothing from ``server``.
+it. It knows its node only as an interface (``NodeInterface``), so it imports nothing from ``server``.
 """
 
 from raftkv.database.consistency import LINEARIZABLE, Consistency, Freshness
-from raftkv.database.database import Database
+from raftkv.database.database import NodeDatabase
+from raftkv.database.interface import Database
 from raftkv.database.locks import QueueRequest
-from raftkv.database.node_interface import Service
+from raftkv.database.node_interface import NodeInterface
 from raftkv.kv.store.store import prefix_end
 
-__all__ = ["LINEARIZABLE", "Consistency", "Database", "Freshness", "QueueRequest", "Service", "prefix_end"]
+__all__ = [
+    "LINEARIZABLE",
+    "Consistency",
+    "Database",
+    "Freshness",
+    "NodeDatabase",
+    "NodeInterface",
+    "QueueRequest",
+    "prefix_end",
+]

@@ -1,56 +1,56 @@
-"""The database as one user may use it: this page says which permission each operation needs.
+"""The database as one user may use it: this module says which permission each operation needs.
 
-``UserDatabase`` has the operations of ``Database``, and nothing of its state. So an operation that isn't
-listed here fails, and ``tests/database/test_user_database.py`` names it.
+``UserDatabase`` wraps a ``Database``, and inherits nothing. So it lacks an operation that isn't listed here:
+mypy reports that, and ``tests/database/test_authorized.py`` verifies that each one checks a permission.
 
 Checks use the state of this node at the time of the operation: for a read, that is after ``refresh``.
 """
 
 from __future__ import annotations
 
-from collections.abc import Awaitable
-from contextlib import ExitStack, nullcontext
+from collections.abc import Awaitable, Callable, Iterator, Sequence
+from contextlib import ExitStack, contextmanager, nullcontext
 from dataclasses import replace
 from typing import Any
 
+from raftkv.base.metrics import NodeHistograms
+from raftkv.consensus.types import Change, Index, NodeId, Term
 from raftkv.database.auth.accounts import Accounts
-from raftkv.database.auth.needs import needs_of
-from raftkv.database.auth.permissions import Action
+from raftkv.database.auth.etcd_logins import EtcdLogins
+from raftkv.database.auth.permissions import Action, needs_of
 from raftkv.database.auth.sessions import Session
 from raftkv.database.auth.usage import require_share
-from raftkv.database.authorized_node import UserService
-from raftkv.database.consistency import Consistency, Freshness
-from raftkv.database.database import Database
-from raftkv.database.etcd.operations import EtcdOperations
+from raftkv.database.consistency import LINEARIZABLE, Consistency, Freshness
+from raftkv.database.interface import Database
 from raftkv.database.listing import RangeView
-from raftkv.database.locks import QueueRequest, Queues, held
-from raftkv.database.reads import LeaseState, Statistics
+from raftkv.database.locks import Locks, QueueRequest, held
+from raftkv.database.node_interface import Backup, NodeInterface
 from raftkv.database.sharding.shard_admin import ShardAdmin
 from raftkv.database.sharding.shard_load import Load
-from raftkv.database.watching import Pulled, Watch
+from raftkv.database.sharding.sharding import OtherGroups, Sharding
+from raftkv.database.types import LeaseState, Statistics
+from raftkv.database.watching import Watch
 from raftkv.errors import LockHeld
 from raftkv.kv.commands.commands import encode_put
 from raftkv.kv.commands.results import CompactResult, DeleteResult, LeaseResult, PutResult, RevokeResult
 from raftkv.kv.store.claims import Place, Places, Queue
-from raftkv.kv.store.fair_share import NO_USER
-from raftkv.kv.store.row import MAX_REVISION, Item
+from raftkv.kv.store.fair_share import NO_USER, FairShares
+from raftkv.kv.store.row import Item
+from raftkv.replica.interfaces import PeerView
 
 READ, WRITE, WATCH = Action.READ, Action.WRITE, Action.WATCH
 
 
-class UserDatabase(Database):
+class UserDatabase:
     """See ``Database``. Every operation raises ``PermissionDenied`` and ``Unauthenticated``, too."""
 
-    session: Session
-
     def __init__(self, database: Database, session: Session) -> None:
-        # NB: doesn't call the superclass: see above.
         self.session = session
         self._all = database
         self.sharding = database.sharding
-        self.service = UserService(database.service, session)
-        self.queues = UserQueues(database.queues, self)
-        self.etcd = EtcdOperations(self, database, database._machine)
+        self.service = UserNode(database.service, session)
+        self.queues = UserLocks(database.queues, session, database.sharding, self._require_lease)
+        self.etcd = database.etcd.through(self)
 
     # -- keys ----------------------------------------------------------------------------------------------
 
@@ -105,6 +105,13 @@ class UserDatabase(Database):
         self.authorize(command)
         return await self._all.execute(command, user=self.session.user, **options)
 
+    async def get(
+        self, key: bytes, *, deadline: float, consistency: Consistency = LINEARIZABLE, revision: int = 0
+    ) -> Item | None:
+        self.sharding.require_range(key, key + b"\0")
+        await self.refresh(consistency, deadline)
+        return self.item(key, revision)
+
     def item(self, key: bytes, revision: int = 0) -> Item | None:
         self.session.require_key(READ, key)
         return self._all.item(key, revision)
@@ -114,12 +121,33 @@ class UserDatabase(Database):
         return self._all.view(start, end, revision, partial=partial)
 
     def watch(self, start: bytes, end: bytes | None, after: int | None = None) -> Watch:
-        return UserWatch(self._all, self.session, start, end, after)
+        """Its ``pull`` and ``skip`` raise ``PermissionDenied`` once the permission is withdrawn. What is
+        stored under reserved keys, such as a service's instances, is read when it changes. So watching it
+        needs ``read``, too.
+        """
+        session = self.session
+
+        def check() -> None:
+            session.require(WATCH, start, end)
+            if start.startswith(b"\0"):
+                session.require(READ, start, end)
+
+        check()
+        with ExitStack() as counted:
+            counted.enter_context(self._counting_a_watch())
+            watch = self._all.watch(start, end, after)
+            watch.guard(check, counted.pop_all().close)
+        return watch
+
+    @contextmanager
+    def _counting_a_watch(self) -> Iterator[None]:
+        usage, shares = self.session.usage, self._all.watch_shares
+        with nullcontext() if usage is None else usage.watching(), shares.holding(self.session.user):
+            yield
 
     async def wait_for_change(self, key: bytes, since: int, *, until: float) -> bool:
         self.session.require_key(WATCH, key)
-        usage, shares = self.session.usage, self._all.watch_shares
-        with nullcontext() if usage is None else usage.watching(), shares.holding(self.session.user):
+        with self._counting_a_watch():
             return await self._all.wait_for_change(key, since, until=until)
 
     async def admit_moved(self, adds_bytes: int, deadline: float) -> None:
@@ -185,6 +213,21 @@ class UserDatabase(Database):
         self.session.require_admin()
         return self._all.shard_admin
 
+    @property
+    def etcd_logins(self) -> EtcdLogins:
+        self.session.require_admin()
+        return self._all.etcd_logins
+
+    @property
+    def other_groups(self) -> OtherGroups | None:
+        self.session.require_admin()
+        return self._all.other_groups
+
+    @property
+    def watch_shares(self) -> FairShares:
+        self.session.require_admin()
+        return self._all.watch_shares
+
     async def shard_load(self) -> list[Load]:
         self.session.require_role()
         return await self._all.shard_load()
@@ -205,6 +248,10 @@ class UserDatabase(Database):
     # -- open to every user: they show and change nothing --------------------------------------------------
 
     @property
+    def user(self) -> str:
+        return self.session.user
+
+    @property
     def revision(self) -> int:
         return self._all.revision
 
@@ -222,54 +269,16 @@ class UserDatabase(Database):
         return self._all.has_applied(idempotency_key, self.session.user)
 
 
-class UserWatch(Watch):
-    """``pull`` and ``skip`` raise ``PermissionDenied`` once the permission is withdrawn. What is stored under
-    reserved keys, such as a service's instances, is read when it changes. So watching it needs ``read``, too.
-    """
-
-    __slots__ = ("_counted", "_usage")
-
-    def __init__(
-        self, database: Database, session: Session, start: bytes, end: bytes | None, after: int | None
-    ) -> None:
-        def check() -> None:
-            session.require(WATCH, start, end)
-            if start.startswith(b"\0"):
-                session.require(READ, start, end)
-
-        def pull(until: int = MAX_REVISION) -> Pulled:
-            check()
-            return unchecked_pull(until)
-
-        def skip() -> None:
-            check()
-            unchecked_skip()
-
-        check()
-        self._usage = session.usage
-        if self._usage is not None:
-            self._usage.watch(self)
-        super().__init__(database._hub, start, end, after)
-        self._counted = ExitStack()
-        self._counted.enter_context(database.watch_shares.holding(session.user))
-        unchecked_pull, unchecked_skip = self.pull, self.skip
-        self.pull, self.skip = pull, skip
-
-    def close(self) -> None:
-        super().close()
-        self._counted.close()
-        if self._usage is not None:
-            self._usage.unwatch(self)
-
-
-class UserQueues(Queues):
+class UserLocks:
     """Locks and elections. For one called NAME, the permissions for the key NAME count."""
 
-    def __init__(self, queues: Queues, database: UserDatabase) -> None:
-        self._all = queues
-        self._session = database.session
-        self._require_lease = database._require_lease
-        self._sharding = database.sharding
+    def __init__(
+        self, locks: Locks, session: Session, sharding: Sharding, require_lease: Callable[[Action, int], None]
+    ) -> None:
+        self._all = locks
+        self._session = session
+        self._sharding = sharding
+        self._require_lease = require_lease
 
     def places(self, queue: Queue) -> Places:
         self._session.require_key(READ, queue.name)
@@ -303,3 +312,107 @@ class UserQueues(Queues):
     async def proclaim(self, queue: Queue, lease: int, value: bytes, **options: Any) -> Place:
         self._session.require_key(WRITE, queue.name)
         return await self._all.proclaim(queue, lease, value, user=self._session.user, **options)
+
+
+class UserNode:
+    """A ``NodeInterface`` as one user may use it."""
+
+    def __init__(self, service: NodeInterface, session: Session) -> None:
+        self._all = service
+        self._session = session
+
+    # -- for administrators --------------------------------------------------------------------------------
+
+    def propose(self, command: bytes, deadline: float) -> Awaitable[Any]:
+        self._session.require_admin()
+        return self._all.propose(command, deadline)
+
+    def backup(self) -> Backup:
+        self._session.require_admin()
+        return self._all.backup()
+
+    def take_snapshot(self, deadline: float) -> Awaitable[dict[str, Any]]:
+        self._session.require_admin()
+        return self._all.take_snapshot(deadline)
+
+    def transfer(self, target: NodeId | None, deadline: float) -> Awaitable[tuple[NodeId, Term]]:
+        self._session.require_admin()
+        return self._all.transfer(target, deadline)
+
+    def change_members(self, change: Change, *, force: bool, deadline: float) -> Awaitable[Index]:
+        self._session.require_admin()
+        return self._all.change_members(change, force=force, deadline=deadline)
+
+    # -- for users with any role: the state of the cluster -------------------------------------------------
+
+    @property
+    def histograms(self) -> NodeHistograms:
+        self._session.require_role()
+        return self._all.histograms
+
+    def status(self) -> dict[str, Any]:
+        self._session.require_role()
+        return self._all.status()
+
+    def brief_status(self) -> dict[str, Any]:
+        self._session.require_role()
+        return self._all.brief_status()
+
+    def peers(self) -> Sequence[PeerView]:
+        self._session.require_role()
+        return self._all.peers()
+
+    def members(self) -> dict[str, Any]:
+        self._session.require_role()
+        return self._all.members()
+
+    # -- open to every user: what each response says anyway, and waiting -----------------------------------
+
+    @property
+    def node_id(self) -> NodeId:
+        return self._all.node_id
+
+    @property
+    def cluster_id(self) -> str:
+        return self._all.cluster_id
+
+    @property
+    def previous_cluster_ids(self) -> Sequence[str]:
+        return self._all.previous_cluster_ids
+
+    @property
+    def leader(self) -> NodeId | None:
+        return self._all.leader
+
+    @property
+    def term(self) -> int:
+        return self._all.term
+
+    @property
+    def is_log_stuck(self) -> bool:
+        return self._all.is_log_stuck
+
+    @property
+    def stopping(self) -> bool:
+        return self._all.stopping
+
+    def client_url(self, node: NodeId) -> str | None:
+        return self._all.client_url(node)
+
+    def barrier(self, deadline: float, *, by_lease: bool = False) -> Awaitable[None]:
+        return self._all.barrier(deadline, by_lease=by_lease)
+
+    def reached(self, revision: int, deadline: float) -> Awaitable[None]:
+        return self._all.reached(revision, deadline)
+
+    def require(self, feature: str, deadline: float) -> Awaitable[None]:
+        return self._all.require(feature, deadline)
+
+    def staleness_ms(self) -> float | None:
+        return self._all.staleness_ms()
+
+    def confirmed_age_ms(self) -> float | None:
+        return self._all.confirmed_age_ms()
+
+    def cluster_time(self) -> tuple[int, bool]:
+        return self._all.cluster_time()

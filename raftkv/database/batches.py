@@ -10,7 +10,7 @@ from hashlib import sha256
 from itertools import chain, starmap
 from typing import Any, NamedTuple
 
-from raftkv.database.database import Database
+from raftkv.database.interface import Database
 from raftkv.database.large_requests import (
     LARGE_BYTES,
     let_others_run,

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from typing import Literal, NamedTuple, get_args
 
-from raftkv.database.node_interface import Service
+from raftkv.database.node_interface import NodeInterface
 from raftkv.errors import FutureRevision, NoQuorum, RevisionCompacted, TooStale
 from raftkv.kv.store.store import Store
 
@@ -37,11 +37,11 @@ CURRENT = Freshness("linearizable", None)
 
 
 async def wait_until_fresh(
-    service: Service, store: Store, consistency: Consistency, deadline: float
+    service: NodeInterface, store: Store, consistency: Consistency, deadline: float
 ) -> Freshness:
     """Return once this node's state is as fresh as ``consistency`` requires.
 
-    Raises as ``Service.barrier`` and ``Service.reached`` do, ``NoQuorum``, ``TooStale`` and
+    Raises as ``NodeInterface.barrier`` and ``NodeInterface.reached`` do, ``NoQuorum``, ``TooStale`` and
     ``RevisionCompacted``.
     """
     level, min_revision, max_staleness_ms = consistency
@@ -63,7 +63,7 @@ async def wait_until_fresh(
     return Freshness(level, await _refreshed(service, max_staleness_ms, deadline))
 
 
-async def _refreshed(service: Service, max_staleness_ms: float, deadline: float) -> float:
+async def _refreshed(service: NodeInterface, max_staleness_ms: float, deadline: float) -> float:
     """How old this node's state may be, in ms, after asking the leader if that is more than allowed."""
     age_ms = service.confirmed_age_ms()
     if age_ms is None or age_ms > max_staleness_ms:

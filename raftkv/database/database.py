@@ -1,35 +1,46 @@
-"""The typed operations: ``await db.put(key, value, if_revision=7, idempotency_key=k, deadline=d)``.
-
-Rules:
-
-- A ``deadline`` is a time of the event loop's clock in seconds: ``loop.time() + 5``.
-- Every failure raises a ``RaftkvError`` whose ``outcome`` says whether the operation may have been applied.
-- With an ``idempotency_key``, a write that is repeated within an hour, on any node, is applied only once.
-- A write's ``user`` is the one whose idempotency key it is, and in whose share its leases count
-  (``kv/store/fair_share.py``). ``UserDatabase`` gives it.
-- Hot paths have no layers at run time: a plain ``put`` returns the future of the node's driver.
-"""
+"""The node's own implementation of ``Database``. The operations are documented in ``interface.py``."""
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Sequence
+from collections.abc import Awaitable, Iterable, Sequence
+from contextlib import suppress
 from typing import Any
 
 from raftkv.database.auth.accounts import Accounts
 from raftkv.database.auth.etcd_logins import EtcdLogins
 from raftkv.database.auth.sessions import Session
+from raftkv.database.consistency import (
+    LINEARIZABLE,
+    Consistency,
+    Freshness,
+    check_reached,
+    check_same_history,
+    compacted,
+    wait_until_fresh,
+)
 from raftkv.database.deletions import Range, check_deletion
 from raftkv.database.etcd.operations import EtcdOperations
 from raftkv.database.fingerprint import fingerprint_of
-from raftkv.database.locks import Queues
-from raftkv.database.node_interface import Service
-from raftkv.database.reads import DatabaseReads
+from raftkv.database.listing import RangeView
+from raftkv.database.locks import NodeLocks
+from raftkv.database.node_interface import NodeInterface
 from raftkv.database.rejections import condition_failed
 from raftkv.database.sharding.shard_admin import ShardAdmin
 from raftkv.database.sharding.shard_load import NO_LOAD, Load
-from raftkv.database.sharding.sharding import OtherGroups
-from raftkv.errors import BadRequest, ConditionFailed, DiskFull, QuotaExceeded
+from raftkv.database.sharding.sharding import OtherGroups, Sharding
+from raftkv.database.types import LeaseState, Statistics
+from raftkv.database.watching import Watch
+from raftkv.errors import (
+    BadRequest,
+    ConditionFailed,
+    CrossShard,
+    DiskFull,
+    QuotaExceeded,
+    RevisionCompacted,
+    ShuttingDown,
+    TooManyRequests,
+)
 from raftkv.kv.commands.commands import (
     Condition,
     ConditionKind,
@@ -53,6 +64,8 @@ from raftkv.kv.commands.results import (
 )
 from raftkv.kv.machine.machine import KvMachine
 from raftkv.kv.store.fair_share import NO_USER, FairShares
+from raftkv.kv.store.history import Compacted
+from raftkv.kv.store.row import Item
 from raftkv.kv.store.watch import Hub
 
 _MAX_KEY_CHARS = 256  # of an idempotency key
@@ -63,12 +76,12 @@ _COPIES = 3  # of what is written: in the log, and in the next snapshot twice, a
 _LOOKS = 4  # a node may know only what was free a look ago: then a quarter at a time is the most that is safe
 
 
-class Database(DatabaseReads):
-    """The database on one node, for its event loop."""
+class NodeDatabase:
+    """The ``Database`` of one node, for its event loop. It checks no permissions."""
 
     def __init__(
         self,
-        service: Service,
+        service: NodeInterface,
         machine: KvMachine,
         hub: Hub,
         *,
@@ -80,7 +93,11 @@ class Database(DatabaseReads):
         ``root_tokens``: clients must authenticate, and these are an administrator's. ``other_groups``:
         None: this node can't reach any.
         """
-        super().__init__(service, machine, hub)
+        self.service = service
+        self._hub = hub
+        self._machine = machine
+        self._store = machine.store  # the same one for as long as the machine lives
+        self.sharding = Sharding(machine, service.cluster_id)
         self.session: Session | None = None  # only a ``UserDatabase`` has one
         self.other_groups = other_groups
         self._shard_admin = None
@@ -88,40 +105,164 @@ class Database(DatabaseReads):
             self._shard_admin = ShardAdmin(self, machine, other_groups.connect)
             self.sharding.groups = self._shard_admin.groups
             other_groups.own_identity = lambda: self.sharding.identity
-        self._accounts = Accounts(self, machine.store, hub, root_tokens)
+        self._accounts = Accounts(self, machine, hub, root_tokens)
         self.write_space = WriteSpace()
         self.watch_shares = FairShares()  # of users' watches: ``UserDatabase`` counts them
-        self.queues = Queues(self, machine.store, hub)
+        self.queues = NodeLocks(self, self.sharding, machine.store, hub)
         self.etcd = EtcdOperations(self, self, machine)
-        self.etcd_logins = EtcdLogins(self, machine)
+        self.etcd_logins = EtcdLogins(self, self._accounts, machine)
         self._quota_bytes = quota_bytes or float("inf")
 
     @property
     def user(self) -> str:
-        """Whose database it is; ``NO_USER`` for the node's own."""
         return NO_USER if self.session is None else self.session.user
 
     @property
     def quota_bytes(self) -> float:
-        """How large the store may become; infinite without a limit."""
         return self._quota_bytes
 
     @property
     def accounts(self) -> Accounts:
-        """Users, roles and tokens. ``user_database`` enforces them."""
         return self._accounts
 
     @property
     def shard_admin(self) -> ShardAdmin:
-        """Groups, and the shards that they own."""
         if self._shard_admin is None:
             raise BadRequest("this node can't reach other groups")
         return self._shard_admin
 
     async def shard_load(self) -> list[Load]:
-        """How busy and large each shard is, as this node has counted it. Zero for those of other groups."""
         loads, shards = await self.sharding.load.read(), self._machine.shards
         return [load if shards is None or shards.serving[at] else NO_LOAD for at, load in enumerate(loads)]
+
+    # -- reads ---------------------------------------------------------------------------------------------
+
+    async def get(
+        self, key: bytes, *, deadline: float, consistency: Consistency = LINEARIZABLE, revision: int = 0
+    ) -> Item | None:
+        self.sharding.require_range(key, key + b"\0")  # NB: this group needn't have a quorum then
+        await self.refresh(consistency, deadline)
+        return self.item(key, revision)
+
+    def refresh(self, consistency: Consistency, deadline: float) -> Awaitable[Freshness]:
+        return wait_until_fresh(self.service, self._store, consistency, deadline)
+
+    @property
+    def revision(self) -> int:
+        return self._store.revision
+
+    def item(self, key: bytes, revision: int = 0) -> Item | None:
+        if self._machine.shards is not None:
+            self.sharding.take(key)
+            revision = revision and self.sharding.revision(key, key + b"\0", revision)
+        if not revision:
+            return self._store.get(key)
+        check_reached(self._store, revision)
+        try:
+            return self._store.get_at(key, revision)
+        except Compacted as error:
+            raise compacted(self._store, revision, error.oldest) from None
+
+    def view(self, start: bytes, end: bytes | None, revision: int = 0, *, partial: bool = False) -> RangeView:
+        if self.sharding.spans_groups(start, end):
+            if revision:
+                raise CrossShard(
+                    "an earlier revision of keys in different shards can't be read: it isn't the same"
+                )
+            if not partial:
+                raise CrossShard(
+                    "these keys are in different shards, and a node has only those of its group. Use a "
+                    "prefix with a tag, such as {user:7}/, or list them with a client"
+                )
+            return RangeView(self._store, self._store.revision, start, end, self.sharding.hides())
+        revision = self.sharding.revision(start, end, revision)
+        check_reached(self._store, revision)
+        check = self.sharding.stay_check(start, end)
+        return RangeView(self._store, revision or self._store.revision, start, end, check=check)
+
+    def lease(self, lease: int) -> LeaseState | None:
+        self.sharding.require_lease(lease)
+        known = self._machine.leases.get(lease)
+        return None if known is None else self._states([(lease, known)])[0]
+
+    def leases(self, after: int, limit: int) -> list[LeaseState]:
+        shards, leases = self._machine.shards, self._machine.leases
+        found: list[tuple[int, Any]] = []
+        while len(found) < limit and (page := leases.page(after, limit)):
+            after = page[-1][0]
+            for lease, known in page:  # those of a shard that moves are in two groups
+                if shards is None or (shard := shards.shard_of_lease(lease)) is None or shards.serving[shard]:
+                    found.append((lease, known))
+        return self._states(found[:limit])
+
+    def leased_keys(self, lease: int) -> list[bytes]:
+        return self._store.leased(lease)
+
+    def _states(self, leases: Iterable[tuple[int, Any]]) -> list[LeaseState]:
+        now_ms, is_exact = self.service.cluster_time()
+        return [
+            LeaseState(lease, each.ttl_ms, min(each.ttl_ms, max(0, each.expires_ms - now_ms)), is_exact)
+            for lease, each in leases
+        ]
+
+    # -- watches -------------------------------------------------------------------------------------------
+
+    def watch(self, start: bytes, end: bytes | None, after: int | None = None) -> Watch:
+        if self._machine.shards is not None:
+            self.sharding.require_range(start, end)
+        return Watch(self._hub, start, end, after)
+
+    def check_watches(self, most: int) -> None:
+        if self._hub.is_closed:
+            raise ShuttingDown("this node is stopping; watch on another", retry_after_ms=100)
+        if len(self._hub) - self._hub.for_queues >= most:
+            raise TooManyRequests(f"this node has {most} watches; ask another", retry_after_ms=1000)
+
+    def close_watches(self) -> None:
+        self._hub.close()
+
+    async def require_history(self, after: int, deadline: float) -> None:
+        await self.service.require("history", deadline)
+        history = self._store.history
+        if history is not None and after < history.compacted:
+            raise compacted(self._store, after + 1, history.compacted + 1)
+
+    async def wait_for_change(self, key: bytes, since: int, *, until: float) -> bool:
+        self.sharding.require_range(key, key + b"\0")
+        check_same_history(self._store, since)
+        await self.service.require("history", until)
+        changed_at = self._store.mod_revision(key)  # NB: a move doesn't change it
+        if changed_at > since:
+            return True
+        try:
+            since = since if changed_at else self.sharding.revision(key, key + b"\0", since)
+        except RevisionCompacted:
+            return True  # it may have been deleted in the former group: the client should read again
+        if changed_at and since < self._store.revision:
+            since = self._store.revision  # NB: it hasn't changed since: no need to search the history
+        try:
+            with Watch(self._hub, key, key + b"\0", since) as watch:
+                while True:
+                    left_at = self.sharding.left_at(watch.start, watch.end)
+                    pulled = watch.pull() if left_at is None else watch.pull(left_at)
+                    if pulled.changes:
+                        return True
+                    if pulled.more and (left_at is None or watch.position < left_at):
+                        await asyncio.sleep(0)
+                        continue
+                    self.sharding.require_watched(key, left_at or since)
+                    if watch.has_ended or asyncio.get_running_loop().time() >= until:
+                        return False
+                    with suppress(TimeoutError):
+                        async with asyncio.timeout_at(until):
+                            await watch.wait()
+        except Compacted:  # it can't be known any more: the client should read again
+            return True
+
+    def statistics(self) -> Statistics:
+        store = self._store
+        leases = len(self._machine.leases)
+        return Statistics(store.revision, len(store), store.size_bytes, leases, len(self._hub))
 
     # -- writes --------------------------------------------------------------------------------------------
 
@@ -138,11 +279,6 @@ class Database(DatabaseReads):
         idempotency_key: str | None = None,
         user: str = NO_USER,
     ) -> Awaitable[PutResult]:
-        """Set ``key``. ``if_revision``: only if the key is at this revision (0: doesn't exist), or meets this
-        condition. ``lease``: delete the key with this lease; or ``ttl_ms``: after this time.
-
-        Raises ``ConditionFailed``, ``NoSuchLease``, ``DiskFull``, ``QuotaExceeded`` and as ``execute``.
-        """
         adds_bytes = len(key) + len(value)
         if (
             if_revision is None
@@ -169,7 +305,6 @@ class Database(DatabaseReads):
         idempotency_key: str | None = None,
         user: str = NO_USER,
     ) -> Awaitable[DeleteResult]:
-        """Delete ``key``, if it exists. Parameters and errors are those of ``put``."""
         condition = _condition(if_revision)
         return self._execute_if(
             condition, encode_delete(key, condition), deadline, idempotency_key, user=user
@@ -185,9 +320,6 @@ class Database(DatabaseReads):
         idempotency_key: str | None = None,
         user: str = NO_USER,
     ) -> DeleteResult:
-        """Delete the keys from ``start`` to before ``end`` (None: to the last), at one revision. ``limit``:
-        only the first so many; 0: all. Raises ``TooCostly`` if they are too many for one request.
-        """
         if not limit:
             await check_deletion(self, self._machine, [(start, end)], deadline, idempotency_key, user=user)
         command = encode_delete_range(start, end, limit)
@@ -197,7 +329,7 @@ class Database(DatabaseReads):
         return deleted
 
     def authorize(self, command: bytes) -> None:
-        """Raises ``PermissionDenied`` if the user may not apply an encoded command."""
+        pass  # the node itself may do everything
 
     async def transact(
         self,
@@ -210,12 +342,6 @@ class Database(DatabaseReads):
         user: str = NO_USER,
         fingerprint: bytes | None = None,
     ) -> Any:
-        """Apply a transaction or batch, encoded by ``kv.commands.commands``. ``adds_bytes``: of the keys and
-        values that it may store. ``deletes``: ranges that it deletes in any case.
-
-        Returns a ``TxnResult`` or ``BatchResult``. Raises ``TooCostly``, ``DiskFull``, ``QuotaExceeded`` and
-        as ``execute``.
-        """
         if deletes:
             await check_deletion(self, self._machine, deletes, deadline, idempotency_key, user=user)
         return await self.execute(
@@ -231,7 +357,6 @@ class Database(DatabaseReads):
     def compact(
         self, revision: int, *, deadline: float, idempotency_key: str | None = None, user: str = NO_USER
     ) -> Awaitable[CompactResult]:
-        """Forget what was before ``revision``, which can still be read itself."""
         command = encode_compact(revision)
         return self.execute(
             command, deadline=deadline, idempotency_key=idempotency_key, user=user, feature="history"
@@ -248,15 +373,6 @@ class Database(DatabaseReads):
         adds_bytes: int = 0,
         fingerprint: bytes | None = None,
     ) -> Any:
-        """Apply any encoded command, and return the state machine's result.
-
-        ``feature``: of ``kv.commands.features.FEATURES``, what the command needs. ``adds_bytes``: how much it
-        may store. ``fingerprint``: ``fingerprint_of`` the request, if the command is only a part of it, or
-        isn't the same each time.
-
-        Raises ``TokenReused`` if ``idempotency_key`` belongs to another request, ``ShardMoved``,
-        ``CrossShard``, and as ``Service.propose``.
-        """
         if self._machine.shards is not None:
             self.sharding.take_command(command)
         if idempotency_key is not None:
@@ -287,7 +403,6 @@ class Database(DatabaseReads):
             raise condition_failed(refused.mod_revision, refused.revision, condition) from None
 
     def has_applied(self, idempotency_key: str | None, user: str = NO_USER) -> bool:
-        """Whether this node has applied a write with this key, and remembers it."""
         return idempotency_key is not None and self._machine.knows(user, idempotency_key)
 
     # -- the quota, and disk space ---------------------------------------------------------------------------
@@ -295,9 +410,6 @@ class Database(DatabaseReads):
     async def require_room(
         self, adds_bytes: int, deadline: float, idempotency_key: str | None, user: str = NO_USER
     ) -> None:
-        """Return once so many bytes of keys and values may be written. Raises ``DiskFull``,
-        ``QuotaExceeded``, or what ``Service.barrier`` raises.
-        """
         if not self._admits(adds_bytes):
             await self._wait_for_room(adds_bytes, deadline, idempotency_key, user)
 
@@ -309,9 +421,6 @@ class Database(DatabaseReads):
         return self._store.size_bytes + adds_bytes <= self._quota_bytes and self.write_space.take(adds_bytes)
 
     async def admit_moved(self, adds_bytes: int, deadline: float) -> None:
-        """Return once so many bytes of a shard that moves here may be written. Raises as a write does, but
-        earlier: the rest of the quota is for clients, whose writes must not fail because of a move.
-        """
         size_bytes = self._store.size_bytes + adds_bytes
         if size_bytes > _MOVES_SHARE * self._quota_bytes:
             raise QuotaExceeded(
@@ -327,7 +436,7 @@ class Database(DatabaseReads):
         """Return once a write that ``_admits`` denied may be done after all: this node may not have known yet
         that keys were deleted, or that the write is applied already; and space may be being freed.
 
-        Raises ``DiskFull``, ``QuotaExceeded``, or what ``Service.barrier`` raises.
+        Raises ``DiskFull``, ``QuotaExceeded``, or what ``NodeInterface.barrier`` raises.
         """
         loop = asyncio.get_running_loop()
         give_up_at = deadline - (deadline - loop.time()) * _WRITING_SHARE
@@ -364,22 +473,17 @@ class Database(DatabaseReads):
         idempotency_key: str | None = None,
         user: str = NO_USER,
     ) -> Awaitable[LeaseResult]:
-        """A new lease. ``lease``: its id; 0: the next free one. ``key``: in a sharded store, one of the keys
-        that it is for. Raises ``LeaseExists``, ``TooManyLeases``.
-        """
         command = encode_grant(ttl_ms, lease, key if self._machine.shards is not None else None)
         return self.execute(
             command, deadline=deadline, idempotency_key=idempotency_key, user=user, feature="leases"
         )
 
     def renew_lease(self, lease: int, *, deadline: float) -> Awaitable[LeaseResult]:
-        """Restart the lease's time to live. Raises ``NoSuchLease``."""
         return self.execute(encode_keep_alive(lease), deadline=deadline, feature="leases")
 
     def revoke_lease(
         self, lease: int, *, deadline: float, idempotency_key: str | None = None, user: str = NO_USER
     ) -> Awaitable[RevokeResult]:
-        """End the lease now, and delete its keys. Raises ``NoSuchLease``."""
         command = encode_revoke(lease)
         return self.execute(
             command, deadline=deadline, idempotency_key=idempotency_key, user=user, feature="leases"

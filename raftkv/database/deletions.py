@@ -4,22 +4,19 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from itertools import chain
-from typing import TYPE_CHECKING
 
 from raftkv.database.auth.permissions import KeySet
+from raftkv.database.executor import Executor
 from raftkv.errors import TooCostly
 from raftkv.kv.commands.cost import MAX_DELETED, OPERATION, RANGE, TAKEN, VISITED, costs_at, deletion_limits
 from raftkv.kv.machine.machine import KvMachine
-
-if TYPE_CHECKING:
-    from raftkv.database.database import Database
 
 Range = tuple[bytes, bytes | None]
 """The keys from a first one to before a second one; None: to the last."""
 
 
 async def check_deletion(
-    database: Database,
+    executor: Executor,
     machine: KvMachine,
     ranges: Sequence[Range],
     deadline: float,
@@ -30,8 +27,8 @@ async def check_deletion(
     """Raises ``TooCostly`` if ``ranges`` hold more keys than one request can delete."""
     if _can_delete(machine, ranges):
         return
-    await database.service.barrier(deadline)  # keys may have been deleted that this node still has
-    if not _can_delete(machine, ranges) and not database.has_applied(idempotency_key, user):
+    await executor.service.barrier(deadline)  # keys may have been deleted that this node still has
+    if not _can_delete(machine, ranges) and not executor.has_applied(idempotency_key, user):
         keys = sum(machine.store.count(*each) for each in KeySet(ranges))
         raise TooCostly(
             f"{keys} keys are too many to delete atomically: the limit is about "

@@ -26,12 +26,14 @@ import secrets
 from collections.abc import Callable
 from dataclasses import dataclass
 from hashlib import sha256
-from typing import TYPE_CHECKING, Any, cast
+from typing import Any, Protocol, cast
 
 from raftkv.base.logs import get_logger
 from raftkv.database.auth.usage import require_share
+from raftkv.database.executor import Executor
 from raftkv.database.fingerprint import fingerprint_of
 from raftkv.database.rejections import text_or_base64
+from raftkv.database.sharding.sharding import Sharding
 from raftkv.errors import (
     LockHeld,
     NoSuchLease,
@@ -51,6 +53,7 @@ from raftkv.kv.commands.commands import (
     Target,
     encode_delete,
     encode_get,
+    encode_keep_alive,
     encode_put,
     encode_range,
     encode_txn,
@@ -60,9 +63,6 @@ from raftkv.kv.store.claims import ELECTION, LOCK, Place, Places, Queue
 from raftkv.kv.store.fair_share import NO_USER, FairShares
 from raftkv.kv.store.store import Store
 from raftkv.kv.store.watch import Hub
-
-if TYPE_CHECKING:
-    from raftkv.database.database import Database
 
 logger = get_logger(__name__)
 
@@ -97,25 +97,76 @@ class QueueRequest:
         return self.keeps_place or self.idempotency_key is not None
 
 
-class Queues:
+class Locks(Protocol):
     """The locks and elections of a ``Database``. All methods raise as ``Database.execute`` does."""
-
-    def __init__(self, database: Database, store: Store, hub: Hub) -> None:
-        self._hub = hub
-        self._database = database
-        self._store = store
-        self._waiting = FairShares()
-        self._leaving: set[asyncio.Task[None]] = set()
 
     def places(self, queue: Queue) -> Places:
         """The places in a queue on this node, in order. See ``Database.refresh``. Raises ``ShardMoved``."""
-        self._database.sharding.require_range(queue.prefix, queue.end)
-        return Places(self._store, queue)
+        ...
 
     def require_room(self, service: Queue, key: bytes, value: bytes) -> None:
         """Raises ``TooCostly`` if a service would grow too large with this instance: each of its watchers
         gets all instances after each change. Registrations that are in progress aren't counted.
         """
+        ...
+
+    async def acquire(
+        self, queue: Queue, candidate: QueueRequest, *, wait_ms: float, timeout_ms: float
+    ) -> Place:
+        """The candidate's place once it is the first, after ``wait_ms`` at most. ``timeout_ms`` is for each
+        write and each confirmation. A place that its lease or idempotency key has already is returned again.
+
+        If cancelled, it gives the place up. Raises ``LockHeld`` (it has no place then), and ``NoSuchLease``
+        if the lease doesn't exist or has expired. With ``keeps_place``, it never gives the place up.
+        """
+        ...
+
+    async def release(
+        self,
+        queue: Queue,
+        *,
+        deadline: float,
+        lease: int = 0,
+        token: int = 0,
+        if_revision: int = 0,
+        idempotency_key: str | None = None,
+        user: str = NO_USER,
+    ) -> DeleteResult:
+        """Delete the place with this ``lease``, or with this fencing ``token``. It needn't be the first.
+        ``if_revision``: only if this is its ``mod_revision``.
+        """
+        ...
+
+    async def proclaim(
+        self,
+        queue: Queue,
+        lease: int,
+        value: bytes,
+        *,
+        deadline: float,
+        idempotency_key: str | None = None,
+        user: str = NO_USER,
+    ) -> Place:
+        """Change the value of the first place, which must have this ``lease``. Raises ``NotHolder``."""
+        ...
+
+
+class NodeLocks:
+    """The ``Locks`` of one node. It checks no permissions."""
+
+    def __init__(self, executor: Executor, sharding: Sharding, store: Store, hub: Hub) -> None:
+        self._hub = hub
+        self._executor = executor
+        self._sharding = sharding
+        self._store = store
+        self._waiting = FairShares()
+        self._leaving: set[asyncio.Task[None]] = set()
+
+    def places(self, queue: Queue) -> Places:
+        self._sharding.require_range(queue.prefix, queue.end)
+        return Places(self._store, queue)
+
+    def require_room(self, service: Queue, key: bytes, value: bytes) -> None:
         instances = Places(self._store, service)
         former = instances.at(key)
         added_bytes = len(value) - len(former.value) if former else len(key) + len(value)
@@ -133,12 +184,6 @@ class Queues:
     async def acquire(
         self, queue: Queue, candidate: QueueRequest, *, wait_ms: float, timeout_ms: float
     ) -> Place:
-        """The candidate's place once it is the first, after ``wait_ms`` at most. ``timeout_ms`` is for each
-        write and each confirmation. A place that its lease or idempotency key has already is returned again.
-
-        If cancelled, it gives the place up. Raises ``LockHeld`` (it has no place then), and ``NoSuchLease``
-        if the lease doesn't exist or has expired. With ``keeps_place``, it never gives the place up.
-        """
         key = queue.key(_suffix_of(candidate))
         if not wait_ms:
             return await self._try(queue, key, candidate, timeout_ms)
@@ -161,14 +206,11 @@ class Queues:
         idempotency_key: str | None = None,
         user: str = NO_USER,
     ) -> DeleteResult:
-        """Delete the place with this ``lease``, or with this fencing ``token``. It needn't be the first.
-        ``if_revision``: only if this is its ``mod_revision``.
-        """
-        await self._database.service.barrier(deadline)
+        await self._executor.service.barrier(deadline)
         place = self.places(queue).find(lease=lease, token=token)
         if place is None and idempotency_key is None:
             return DeleteResult(0, self._store.revision)
-        left: TxnResult = await self._database.execute(
+        left: TxnResult = await self._executor.execute(
             _NOTHING if place is None else _encode_leave(place, if_revision),
             deadline=deadline,
             idempotency_key=idempotency_key,
@@ -188,12 +230,11 @@ class Queues:
         idempotency_key: str | None = None,
         user: str = NO_USER,
     ) -> Place:
-        """Change the value of the first place, which must have this ``lease``. Raises ``NotHolder``."""
-        await self._database.service.barrier(deadline)
+        await self._executor.service.barrier(deadline)
         first = self.places(queue).first
         own = first if first and first.lease == lease else None
-        if own or self._database.has_applied(idempotency_key, user):
-            result: TxnResult = await self._database.execute(
+        if own or self._executor.has_applied(idempotency_key, user):
+            result: TxnResult = await self._executor.execute(
                 _encode_proclaim(own, value) if own else _NOTHING,
                 deadline=deadline,
                 idempotency_key=idempotency_key,
@@ -223,7 +264,7 @@ class Queues:
         raise held(queue, first)
 
     async def _request(self, queue: Queue, candidate: QueueRequest, command: bytes, timeout_ms: float) -> Any:
-        return await self._database.execute(
+        return await self._executor.execute(
             command,
             deadline=_after(timeout_ms),
             idempotency_key=candidate.idempotency_key,
@@ -244,7 +285,9 @@ class Queues:
             # It was acquired with a ttl, whose lease comes back now: it must not wait for itself.
             await self._leave(key, revision, timeout_ms)
             return first
-        waiter = _Waiter(self._database, self._hub, queue, key, lease, candidate=candidate)
+        waiter = _Waiter(
+            self._executor, self._hub, lambda: self.places(queue), key, lease, candidate=candidate
+        )
         try:
             while (granted := await waiter.turn(end_s, timeout_ms)) is None and not candidate.keeps_place:
                 behind = Places(self._store, queue).first if candidate.may_return else None
@@ -281,7 +324,7 @@ class Queues:
                 self._leave_later(key, done.result().revision)
 
         if candidate.keeps_place and Places(self._store, queue).at(key):
-            await self._database.service.barrier(_after(timeout_ms))
+            await self._executor.service.barrier(_after(timeout_ms))
             if (own := self.places(queue).at(key)) and own.value == candidate.value:
                 return own.lease, own.mod_revision
         writing = asyncio.create_task(self._take_place(queue, key, candidate, timeout_ms))
@@ -297,7 +340,7 @@ class Queues:
     ) -> PutResult:
         """Put the candidate's place. One that it has already keeps its position, and its lease."""
         command = _encode_put(key, candidate)
-        if candidate.lease or candidate.idempotency_key or self._database.sharding.shards is None:
+        if candidate.lease or candidate.idempotency_key or self._sharding.shards is None:
             return cast(PutResult, await self._request(queue, candidate, command, timeout_ms))
         lease = 0  # that the place is known to have; 0: it doesn't exist
         while True:
@@ -318,7 +361,7 @@ class Queues:
         earlier = [] if behind is None else [_exists(behind)]
         command = encode_txn(earlier, [encode_txn([unchanged], [encode_delete(key)], [])], [])
         try:
-            left: TxnResult = await self._database.execute(
+            left: TxnResult = await self._executor.execute(
                 command, deadline=_after(timeout_ms), feature="leases"
             )
         except ShardMoved:
@@ -350,10 +393,17 @@ class _Waiter:
     """One request that waits for its turn. ``key`` and ``lease``: of its place."""
 
     def __init__(
-        self, database: Database, hub: Hub, queue: Queue, key: bytes, lease: int, *, candidate: QueueRequest
+        self,
+        executor: Executor,
+        hub: Hub,
+        places: Callable[[], Places],
+        key: bytes,
+        lease: int,
+        *,
+        candidate: QueueRequest,
     ) -> None:
-        self._database, self._hub = database, hub
-        self._queue, self._key, self._lease = queue, key, lease
+        self._executor, self._hub = executor, hub
+        self._places, self._key, self._lease = places, key, lease
         self._check = candidate.check
         # A lease that was made here is renewed here: its client doesn't know it yet.
         self._alive_s = candidate.ttl_ms / 3000 if candidate.ttl_ms else float("inf")
@@ -391,7 +441,7 @@ class _Waiter:
 
     def _look(self) -> tuple[Place, Place | None]:
         """Our place, and the one before it, on this node."""
-        places = self._database.queues.places(self._queue)
+        places = self._places()
         if (own := places.at(self._key)) is not None:
             return own, places.before(own)
         raise NoSuchLease("the place in the queue is gone: its lease has expired, or it was released")
@@ -399,13 +449,18 @@ class _Waiter:
     async def _confirm(self, timeout_ms: float) -> None:
         """Return when everything decided before now is applied here. Renews a lease that was made here."""
         if self._alive_s == float("inf"):
-            await self._database.service.barrier(_after(timeout_ms))
+            await self._executor.service.barrier(_after(timeout_ms))
         else:
-            await self._database.renew_lease(self._lease, deadline=_after(timeout_ms))
+            await self._renew(timeout_ms)
+
+    async def _renew(self, timeout_ms: float) -> None:
+        await self._executor.execute(
+            encode_keep_alive(self._lease), deadline=_after(timeout_ms), feature="leases"
+        )
 
     async def _keep_alive(self, timeout_ms: float) -> None:
         try:
-            await self._database.renew_lease(self._lease, deadline=_after(timeout_ms))
+            await self._renew(timeout_ms)
         except ShuttingDown:
             raise
         except RaftkvError as error:  # without a leader, the time of leases stands still, too

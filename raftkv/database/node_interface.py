@@ -42,7 +42,7 @@ class Backup(Iterator[bytes], Protocol):
     def close(self) -> None: ...
 
 
-class Service(Protocol):
+class NodeInterface(Protocol):
     """The node that a database runs on."""
 
     # -- the state machine ---------------------------------------------------------------------------------

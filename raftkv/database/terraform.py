@@ -15,7 +15,7 @@ from urllib.parse import quote
 
 import orjson
 
-from raftkv.database.database import Database
+from raftkv.database.interface import Database
 from raftkv.database.large_requests import next_slice
 from raftkv.errors import BadRequest, NotHolder, Outcome, RaftkvError
 from raftkv.kv.commands.commands import (

@@ -6,6 +6,7 @@ import asyncio
 from collections.abc import Callable
 
 from raftkv.kv.store.history import Change, Compacted
+from raftkv.kv.store.row import MAX_REVISION
 from raftkv.kv.store.store import prefix_end
 from raftkv.kv.store.watch import Hub, Pulled
 
@@ -17,13 +18,14 @@ class Watch:
     a context manager.
     """
 
-    __slots__ = ("_beats", "_hub", "_watcher", "_woken", "end", "pull", "skip", "start")
+    __slots__ = ("_beats", "_hub", "_on_close", "_watcher", "_woken", "end", "pull", "skip", "start")
 
     def __init__(self, hub: Hub, start: bytes, end: bytes | None, after: int | None) -> None:
         self.start, self.end = start, end
         self._hub = hub
         self._beats = hub.beats
         self._woken = asyncio.Event()
+        self._on_close: Callable[[], None] | None = None
         if end == start + b"\0":
             self._watcher = hub.watch_key(start, after, self._woken.set)
         elif end == prefix_end(start):
@@ -40,6 +42,21 @@ class Watch:
 
     def close(self) -> None:
         self._hub.remove(self._watcher)
+        if self._on_close is not None:
+            self._on_close()
+
+    def guard(self, check: Callable[[], None], on_close: Callable[[], None]) -> None:
+        """From now on, call ``check`` before each ``pull`` and ``skip``, and ``on_close`` in ``close``."""
+
+        def pull(until: int = MAX_REVISION) -> Pulled:
+            check()
+            return self._watcher.pull(until)
+
+        def skip() -> None:
+            check()
+            self._watcher.skip()
+
+        self.pull, self.skip, self._on_close = pull, skip, on_close
 
     def call_back(self, wake: Callable[[], None]) -> None:
         """Instead of ``wait``, for a task that has many watches."""

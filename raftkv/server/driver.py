@@ -72,7 +72,7 @@ class Driver:
         # Promises of turns whose write is in progress, oldest first. A turn without a write adds to the last.
         self._promised: deque[list[Envelope]] = deque()
 
-    # -- requests (database.service.Service) ---------------------------------------------------------------
+    # -- requests (NodeInterface) ------------------------------------------------------------------------
 
     def propose(self, command: bytes, deadline: float) -> asyncio.Future[Any]:
         ticket = self._new_ticket()

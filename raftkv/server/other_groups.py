@@ -34,8 +34,8 @@ from raftkv.client.http.credentials import Credentials
 from raftkv.client.http.http1 import NoReply, NotSent
 from raftkv.client.http.tls import CurrentContext, TlsSettings
 from raftkv.client.requests import Reply, Request
-from raftkv.database.sharding.groups import GroupApi
 from raftkv.database.sharding.sharding import Answer, Forwarded
+from raftkv.database.types import GroupApi
 from raftkv.errors import (
     NoQuorum,
     Outcome,

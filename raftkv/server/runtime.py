@@ -14,7 +14,7 @@ from raftkv.config import Config
 from raftkv.consensus.messages import Envelope
 from raftkv.consensus.ready import Ready
 from raftkv.consensus.types import GroupId, InvariantBroken, Limits, NodeId
-from raftkv.database import Database
+from raftkv.database import NodeDatabase
 from raftkv.database.sharding.group_status import REPORT_S
 from raftkv.database.sharding.mover import Mover
 from raftkv.errors import RaftkvError, StartError, TimedOut
@@ -156,7 +156,7 @@ class NodeRuntime:
             log_monitor=self._log_monitor,
         )
         self._other_groups = self._environment.other_groups()
-        self.database = Database(
+        self.database = NodeDatabase(
             self.service,
             core.machine,
             self._hub,

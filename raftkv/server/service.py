@@ -23,7 +23,7 @@ from raftkv.server.snapshots.jobs import SnapshotJobs
 
 
 class NodeService:
-    """``database.node_interface.Service`` for one node of this process."""
+    """``NodeInterface`` for one node of this process."""
 
     def __init__(
         self,

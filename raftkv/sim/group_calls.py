@@ -9,8 +9,9 @@ from typing import Any
 
 import msgpack
 
-from raftkv.database.sharding.groups import GroupApi, unpack_call
+from raftkv.database.sharding.groups import unpack_call
 from raftkv.database.sharding.sharding import Answer, Forwarded
+from raftkv.database.types import GroupApi
 from raftkv.errors import NoQuorum, RaftkvError
 from raftkv.kv.machine.owners import GroupIdentity
 from raftkv.sim.node.server import SimServer

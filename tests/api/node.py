@@ -19,7 +19,7 @@ from raftkv.api import ApiLimits, AuditLog, RestServer
 from raftkv.api.http.budget import ByteBudget
 from raftkv.base.metrics import NodeHistograms
 from raftkv.consensus.types import Change, Index, NodeId, SnapshotMeta, Term
-from raftkv.database import Database
+from raftkv.database import NodeDatabase
 from raftkv.database.node_interface import Backup
 from raftkv.database.rejections import REJECTIONS, rejection
 from raftkv.database.sharding.sharding import OtherGroups
@@ -91,7 +91,7 @@ class LoopThread:
 
 @dataclass
 class FakeService:
-    """``database.node_interface.Service``, immediate. It raises ``propose_error`` and ``barrier_error`` if
+    """``NodeInterface``, immediate. It raises ``propose_error`` and ``barrier_error`` if
     set.
     """
 
@@ -129,7 +129,7 @@ class FakeService:
     def __post_init__(self) -> None:
         self.hub = Hub(self.machine.store, lambda work: asyncio.get_running_loop().call_soon(work))
         tokens = [self.root_token] if self.root_token else []
-        self.database = Database(
+        self.database = NodeDatabase(
             self,
             self.machine,
             self.hub,

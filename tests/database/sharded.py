@@ -6,9 +6,9 @@ import asyncio
 from collections.abc import Sequence
 from typing import Any, NamedTuple
 
-from raftkv.database.sharding.groups import GroupApi
 from raftkv.database.sharding.mover import Mover
 from raftkv.database.sharding.shard_admin import HOME, ShardAdmin
+from raftkv.database.types import GroupApi
 from raftkv.errors import NoQuorum, ShardMoved
 from raftkv.kv.machine.machine import KvMachine
 from raftkv.kv.machine.owners import GroupIdentity, Table

@@ -8,7 +8,7 @@ import asyncio
 from math import inf
 from typing import Any
 
-from raftkv.database import Database, QueueRequest
+from raftkv.database import NodeDatabase, QueueRequest
 from raftkv.database.rejections import REJECTIONS, rejection
 from raftkv.kv.commands.commands import (
     BatchId,
@@ -32,7 +32,7 @@ class Table:
         self.machine = KvMachine()
         self.hub = Hub(self.machine.store, asyncio.get_running_loop().call_soon)
         service: Any = self
-        self.queues = Database(service, self.machine, self.hub).queues
+        self.queues = NodeDatabase(service, self.machine, self.hub).queues
         self.elsewhere: list[bytes] = []
         self.commands: list[bytes] = []
         self.failure: Exception | None = None

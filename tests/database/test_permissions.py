@@ -8,13 +8,15 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from raftkv.database.auth.needs import ADMIN, Need, needs_of
 from raftkv.database.auth.permissions import (
+    ADMIN,
     Access,
     Action,
     KeySet,
+    Need,
     Permission,
     governing_keys,
+    needs_of,
     permission_text,
 )
 from raftkv.kv.commands import commands as kv

@@ -13,7 +13,7 @@ from raftkv.consensus.runs import run_conflict
 from raftkv.consensus.transfer import Transfers
 from raftkv.consensus.types import NodeId, Run
 from raftkv.database import consistency as consistency_module
-from raftkv.database import reads as reads_module
+from raftkv.database import database as database_module
 from raftkv.kv.commands.idempotency_keys import KEPT_MS, TokenRejected, Tokens
 from raftkv.kv.commands.stored_result import StoredResult
 from raftkv.kv.machine.txn import OpenTxn
@@ -122,7 +122,7 @@ ALL = (
     ),
     Mutant(
         "revisions from before a restore are accepted",
-        tuple((each, "check_same_history", _nothing) for each in (consistency_module, reads_module)),
+        tuple((each, "check_same_history", _nothing) for each in (consistency_module, database_module)),
         scenario=scenarios.revision_from_before_a_restore,
     ),
 )

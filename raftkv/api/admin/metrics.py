@@ -25,8 +25,8 @@ from raftkv.api.http.routes import Returns, Routes
 from raftkv.api.http.schema import text
 from raftkv.base.metrics import Histogram, NodeHistograms
 from raftkv.database import Database
-from raftkv.database.reads import Statistics
 from raftkv.database.sharding.shard_load import Load
+from raftkv.database.types import Statistics
 
 routes = Routes("nodes")
 

@@ -25,8 +25,7 @@ from aiohttp import web
 
 from raftkv.base.logs import get_logger
 from raftkv.database import Database
-from raftkv.database.auth.needs import Need, needs_of
-from raftkv.database.auth.permissions import permission_text
+from raftkv.database.auth.permissions import Need, needs_of, permission_text
 from raftkv.errors import RaftkvError
 
 logger = get_logger(__name__)

@@ -32,7 +32,7 @@ from multidict import MultiMapping
 from raftkv.api.http.response import Headers, Response
 from raftkv.base.cluster_id import FORWARDED, HEADER, RECEIVER, SENDER
 from raftkv.dashboard import origins_of
-from raftkv.database import Database, Service
+from raftkv.database import Database, NodeInterface
 from raftkv.errors import BadRequest, CrossSite, NoQuorum, NotInStore, UnknownHost, WrongCluster
 from raftkv.kv.machine.owners import GroupIdentity
 
@@ -153,7 +153,7 @@ class Guard:
         return Response(allowed if self._is_allowed(headers.get("Origin")) else {})
 
 
-def member_origins(service: Service) -> set[str]:
+def member_origins(service: NodeInterface) -> set[str]:
     """Those of the members' dashboards."""
     return _origins_of((service.client_url(service.node_id), *(peer.client_url for peer in service.peers())))
 

@@ -25,7 +25,7 @@ from raftkv.api.http.schema import ERROR_CODE, LEASE_FIELD, component, number, o
 from raftkv.base.cluster_id import MOVED
 from raftkv.base.logs import get_logger
 from raftkv.base.metrics import NodeHistograms
-from raftkv.database import Database, Freshness, Service
+from raftkv.database import Database, Freshness, NodeInterface
 from raftkv.errors import KeyNotFound, Outcome, RaftkvError, ShardMoved
 from raftkv.kv.commands.results import PutResult
 from raftkv.kv.store.row import Item
@@ -144,7 +144,7 @@ def _date_line(now_s: int) -> str:
 
 
 def common_headers(
-    service: Service, revision: int, content_type: str, freshness: Freshness | None = None
+    service: NodeInterface, revision: int, content_type: str, freshness: Freshness | None = None
 ) -> Headers:
     """``revision``: the store's. ``freshness``: of a read."""
     headers = {
@@ -163,7 +163,7 @@ def common_headers(
     return headers
 
 
-def common_lines(service: Service, revision: int) -> str:
+def common_lines(service: NodeInterface, revision: int) -> str:
     """The lines of ``common_headers`` without the content type, for the hot path."""
     return f"Raftkv-Revision: {revision}\r\n{_node_lines(service.node_id, service.leader)}"
 
@@ -195,7 +195,7 @@ def _node_lines(node: str, leader: str | None) -> str:
 # -- keys and values ---------------------------------------------------------------------------------------
 
 
-def put_response(service: Service, key: dict[str, Any], result: PutResult) -> Response:
+def put_response(service: NodeInterface, key: dict[str, Any], result: PutResult) -> Response:
     """``key``: the field of the body that shows it."""
     revision, version, lease = result
     body = {**key, "revision": revision, "version": version, "created": version == 1}
@@ -205,12 +205,12 @@ def put_response(service: Service, key: dict[str, Any], result: PutResult) -> Re
     return Response(head, orjson.dumps(body, option=orjson.OPT_APPEND_NEWLINE), 201 if version == 1 else 200)
 
 
-def value_head(service: Service, revision: int, freshness: Freshness) -> str:
+def value_head(service: NodeInterface, revision: int, freshness: Freshness) -> str:
     """The header lines that all values read at the store's ``revision`` have in common."""
     return f"{common_lines(service, revision)}{freshness_lines(freshness)}Vary: Accept, Origin\r\n"
 
 
-def no_such_key(service: Service, revision: int, freshness: Freshness) -> KeyNotFound:
+def no_such_key(service: NodeInterface, revision: int, freshness: Freshness) -> KeyNotFound:
     """The error for a missing key. It may be as stale as any value."""
     headers = common_headers(service, revision, "application/json", freshness)
     return KeyNotFound("there is no such key", extra={"revision": revision}, headers=headers)

@@ -32,7 +32,7 @@ from raftkv.api.http.schema import (
 )
 from raftkv.api.rest.parts import read_parts
 from raftkv.database.large_requests import TimeSlice, pause_if_large
-from raftkv.database.reads import LeaseState
+from raftkv.database.types import LeaseState
 from raftkv.errors import LeaseExists, NoSuchLease, TooManyLeases
 from raftkv.kv.store.lease import MAX_CHOSEN_ID, MAX_ID, MIN_ID
 

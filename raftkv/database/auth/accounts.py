@@ -13,13 +13,14 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from hashlib import sha256
 from itertools import starmap
 from secrets import token_hex, token_urlsafe
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import msgpack
 
 from raftkv.database.auth.account_rows import Role, Token, User, check_name, role_of, token_of, user_of
 from raftkv.database.auth.permissions import ADMINISTRATOR, NOTHING, Access, Permission
 from raftkv.database.auth.usage import Usage
+from raftkv.database.executor import Executor
 from raftkv.database.large_requests import TimeSlice
 from raftkv.errors import BadRequest, NoQuorum, NotFound, TooCostly
 from raftkv.kv.commands.commands import (
@@ -34,12 +35,10 @@ from raftkv.kv.commands.commands import (
 )
 from raftkv.kv.commands.cost import MAX_DELETED
 from raftkv.kv.commands.results import TxnResult
+from raftkv.kv.machine.machine import KvMachine
 from raftkv.kv.store.row import ACCOUNTS, item_of
-from raftkv.kv.store.store import Store, prefix_end
+from raftkv.kv.store.store import prefix_end
 from raftkv.kv.store.watch import Hub
-
-if TYPE_CHECKING:
-    from raftkv.database.database import Database
 
 USER, ROLE, TOKEN = ACCOUNTS + b"user/", ACCOUNTS + b"role/", ACCOUNTS + b"token/"
 REQUIRED = ACCOUNTS + b"required"  # exists if all nodes must authenticate clients
@@ -60,14 +59,15 @@ class Accounts:
     Writes raise as ``Database.execute``.
     """
 
-    def __init__(self, database: Database, store: Store, hub: Hub, root_tokens: Sequence[str]) -> None:
+    def __init__(self, executor: Executor, machine: KvMachine, hub: Hub, root_tokens: Sequence[str]) -> None:
         """``root_tokens``: of a node that requires credentials from its first request."""
         self.required = True  # whether clients must authenticate, as far as this node knows
         self.is_open = False  # whether they needn't, for certain
         self.version = 0  # changes with every change
         self._is_settled = False
-        self._database = database
-        self._store = store
+        self._executor = executor
+        self._machine = machine
+        self._store = machine.store
         self._hub = hub
         self._access: dict[str, Access] = {}  # by user
         self._usage: dict[str, Usage] = {}
@@ -91,19 +91,19 @@ class Accounts:
         """Whether this node has applied what was committed when it started. Before, it can't know that
         clients needn't authenticate. Updates ``is_open``.
         """
-        self._is_settled = self._is_settled or self._database.service.staleness_ms() is not None
+        self._is_settled = self._is_settled or self._executor.service.staleness_ms() is not None
         self.is_open = self._is_settled and not self.required
         return self._is_settled
 
     async def settle(self, deadline: float) -> None:
-        """Return once it ``settles``. Raises as ``Service.barrier``."""
+        """Return once it ``settles``. Raises as ``NodeInterface.barrier``."""
         if not self.settles():
             await self.catch_up(deadline)
 
     async def catch_up(self, deadline: float) -> None:
-        """Return once this node knows all changes before the call. Raises as ``Service.barrier``."""
+        """Return once this node knows all changes before the call. Raises as ``NodeInterface.barrier``."""
         try:
-            await self._database.service.barrier(deadline)
+            await self._executor.service.barrier(deadline)
         except NoQuorum as error:
             if not self.settles():
                 error.detail += ". This node has just started, and serves its data once it reaches a leader"
@@ -118,7 +118,7 @@ class Accounts:
         """
         if not for_write:
             return self.settles()
-        staleness_ms = self._database.service.staleness_ms()
+        staleness_ms = self._executor.service.staleness_ms()
         return staleness_ms is not None and staleness_ms <= _MAX_SPREAD_S * 1000
 
     # -- reading -------------------------------------------------------------------------------------------
@@ -224,7 +224,7 @@ class Accounts:
         ``TooCostly`` if the user would have too many permissions.
         """
         check_name(name)
-        await self._database.service.barrier(deadline)
+        await self._executor.service.barrier(deadline)
         while True:
             before = self.user(name)
             _, roles, password, limits = user = changed(before)
@@ -245,7 +245,7 @@ class Accounts:
     ) -> bool:
         """Like ``update_user``. ``changed`` returns the role's permissions."""
         check_name(name)
-        await self._database.service.barrier(deadline)
+        await self._executor.service.barrier(deadline)
         while True:
             before = self.role(name)
             rows = [[sorted(map(str, actions)), start, end] for actions, start, end in changed(before)]
@@ -289,7 +289,7 @@ class Accounts:
         """Also deletes the user's tokens. Returns whether the user existed."""
         tokens = TOKEN + name.encode() + b"~"
         end = prefix_end(tokens)
-        await self._database.service.barrier(deadline)
+        await self._executor.service.barrier(deadline)
         while self._store.count(tokens, end) > MAX_DELETED:
             await self._change([encode_delete_range(tokens, end, MAX_DELETED)], deadline)
         return await self._delete(USER, name, deadline, encode_delete_range(tokens, end))
@@ -298,7 +298,7 @@ class Accounts:
         """Also takes it from its users: a later one of this name isn't theirs. Returns whether it existed.
         After an error, some of very many users may have lost it.
         """
-        await self._database.service.barrier(deadline)
+        await self._executor.service.barrier(deadline)
         while self.role(name) is not None:
             unchanged = self._all_unchanged()
             found = await TimeSlice().collect(self._all(USER))
@@ -319,7 +319,7 @@ class Accounts:
 
     async def require_everywhere(self, deadline: float, *, required: bool = True) -> None:
         """Whether all nodes authenticate clients. Those with a root token do in any case."""
-        await self._database.service.barrier(deadline)
+        await self._executor.service.barrier(deadline)
         if required is (self._store.row(REQUIRED) is None):
             enable = [encode_put(REQUIRED, b""), encode_increment(CHANGES, -1)]
             await self._change(enable if required else [encode_delete(REQUIRED)], deadline)
@@ -329,7 +329,7 @@ class Accounts:
         return await self._change([delete, *more], deadline, [_exists(kind, name)])
 
     def _unchanged(self, kind: bytes, name: str) -> Compare:
-        if self._database.etcd.is_importing:  # changes take no revision then, but they are counted
+        if self._machine.etcd.last_import.is_running:  # changes take no revision then, but they are counted
             if counted := self._store.get(CHANGES):
                 return Compare(CHANGES, Target.VALUE, Relation.EQUAL, counted.value)
             kind, name = CHANGES, ""
@@ -342,7 +342,7 @@ class Accounts:
     async def _change(self, then: Sequence[bytes], deadline: float, compares: Sequence[Compare] = ()) -> bool:
         """Whether ``compares`` held, and so ``then`` was done."""
         command = encode_txn(compares, [*then, encode_increment(CHANGES, 1), encode_put(CHANGED, b"")], [])
-        result: TxnResult = await self._database.execute(command, deadline=deadline, feature="transactions")
+        result: TxnResult = await self._executor.execute(command, deadline=deadline, feature="transactions")
         if result.succeeded:
             await self.reach_all(deadline)
         return result.succeeded
@@ -351,7 +351,7 @@ class Accounts:
         """Return when all nodes that are connected to this one have applied what this one has. So a new token
         can be used at any of them, and a deleted one at none. It waits for two seconds at most.
         """
-        service, loop = self._database.service, asyncio.get_running_loop()
+        service, loop = self._executor.service, asyncio.get_running_loop()
         index, until_s = service.status().get("last_applied", 0), min(deadline, loop.time() + _MAX_SPREAD_S)
         while any(
             peer.connected and (peer.status or {}).get("last_applied", 0) < index for peer in service.peers()

@@ -10,14 +10,13 @@ from __future__ import annotations
 import asyncio
 from hashlib import sha256
 from secrets import token_urlsafe
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
+from raftkv.database.auth.accounts import Accounts
 from raftkv.database.auth.sessions import Session
+from raftkv.database.executor import Executor
 from raftkv.kv.commands.etcd import EtcdStep, encode
 from raftkv.kv.machine.machine import KvMachine
-
-if TYPE_CHECKING:
-    from raftkv.database.database import Database
 
 PREFIX = "login."
 MAX_IDLE_MS = 3_600_000
@@ -31,8 +30,9 @@ class _Issued(NamedTuple):
 
 
 class EtcdLogins:
-    def __init__(self, database: Database, machine: KvMachine) -> None:
-        self._database = database
+    def __init__(self, executor: Executor, accounts: Accounts, machine: KvMachine) -> None:
+        self._executor = executor
+        self._accounts = accounts
         self._machine = machine
         self._latest: dict[str, _Issued] = {}  # by user
 
@@ -45,13 +45,13 @@ class EtcdLogins:
             issued = self._latest[user] = _Issued(PREFIX + token_urlsafe(24), password, now_s)
         if not self.use(issued.token):
             command = encode([EtcdStep.LOGIN, _digest(issued.token), user, password])
-            await self._database.execute(command, deadline=deadline, feature="etcd")
+            await self._executor.execute(command, deadline=deadline, feature="etcd")
         return issued.token
 
     def use(self, token: str) -> bool:
         """Whether this node knows the token. If so, its hour begins again."""
         logins, digest = self._machine.etcd.logins, _digest(token)
-        login, (now_ms, _) = logins.get(digest), self._database.service.cluster_time()
+        login, (now_ms, _) = logins.get(digest), self._executor.service.cluster_time()
         if login is None or now_ms - login.used_ms > MAX_IDLE_MS:
             return False
         login.used_ms = max(login.used_ms, now_ms)
@@ -62,14 +62,14 @@ class EtcdLogins:
         """Of a token that is in ``use``."""
         login = self._machine.etcd.logins[_digest(token)]
         return Session(
-            self._database.accounts,
+            self._accounts,
             login.user,
             f"the password of {login.user}",
             lambda: self._password(login.user) == login.password,
         )
 
     def _password(self, name: str) -> bytes:
-        user = self._database.accounts.user(name)
+        user = self._accounts.user(name)
         return b"" if user is None else _digest(user.password)
 
 

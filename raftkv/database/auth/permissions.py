@@ -1,4 +1,4 @@
-"""What a user may do: actions on ranges of keys. Pure.
+"""What a user may do, and what a command needs: actions on ranges of keys. Pure.
 
 Rules:
 
@@ -6,6 +6,8 @@ Rules:
 - A lock, an election or a service called NAME is governed by the permissions for the key NAME, and a range of
   keys by those for all of it.
 - Other reserved keys, such as those of users and tokens, are for administrators only.
+- A write is judged by the command that enters the log, not by what a front end says about it. A command that
+  isn't about keys needs an administrator.
 """
 
 from __future__ import annotations
@@ -15,6 +17,9 @@ from collections.abc import Iterable, Iterator, Mapping
 from enum import StrEnum
 from typing import NamedTuple
 
+import msgpack
+
+from raftkv.kv.commands.spans import spans_of
 from raftkv.kv.store.claims import governing_keys
 from raftkv.kv.store.row import FIRST_KEY
 from raftkv.kv.store.store import prefix_end
@@ -109,6 +114,35 @@ class Access:
 
 ADMINISTRATOR = Access([Permission(frozenset({Action.ADMIN}))])
 NOTHING = Access(has_role=False)
+
+
+class Need(NamedTuple):
+    """``action`` on the keys from ``start`` to before ``end`` (None: to the last), or on the keys of a
+    ``lease``.
+    """
+
+    action: Action
+    start: bytes = b""
+    end: bytes | None = None
+    lease: int = 0
+
+
+ADMIN = Need(Action.ADMIN)
+
+
+def needs_of(command: bytes) -> Iterator[Need]:
+    """``command``: encoded by ``kv.commands.commands``."""
+    try:
+        for start, end, reads, writes, lease in spans_of(msgpack.unpackb(command, use_list=True)):
+            if lease:
+                yield Need(Action.WRITE, lease=lease)
+                continue
+            if reads:
+                yield Need(Action.READ, start, end)
+            if writes:
+                yield Need(Action.WRITE, start, end)
+    except ValueError:
+        yield ADMIN
 
 
 def permission_text(actions: Iterable[Action], start: bytes = FIRST_KEY, end: bytes | None = None) -> str:

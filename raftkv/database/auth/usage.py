@@ -38,7 +38,7 @@ class Usage:
     def __init__(self) -> None:
         self.limits = UserLimits()
         self._connections: set[Hashable] = set()
-        self._watches: set[Hashable] = set()
+        self._watches = 0
         self._streams: dict[Hashable, set[Hashable]] = {}  # by kind
         self._left = 0.0  # requests that may be sent at once: as many as in a second
         self._at_s = float("-inf")
@@ -61,25 +61,17 @@ class Usage:
     def disconnected(self, connection: Hashable) -> None:
         self._connections.discard(connection)
 
-    def watch(self, watch: Hashable) -> None:
-        """The user begins to watch, until ``unwatch``."""
-        most = self.limits.watches
-        if most and len(self._watches) >= most:
-            raise UserLimit(f"the user has {most} watches on this node, and may not have more")
-        self._watches.add(watch)
-
     @contextmanager
     def watching(self) -> Iterator[None]:
         """Within the block, the user watches something."""
-        watch = object()
-        self.watch(watch)
+        most = self.limits.watches
+        if most and self._watches >= most:
+            raise UserLimit(f"the user has {most} watches on this node, and may not have more")
+        self._watches += 1
         try:
             yield
         finally:
-            self.unwatch(watch)
-
-    def unwatch(self, watch: Hashable) -> None:
-        self._watches.discard(watch)
+            self._watches -= 1
 
     def maybe_open_stream(self, kind: Hashable, stream: Hashable) -> bool:
         """Whether the user may begin a call of etcd's API that takes any time, until ``close_stream``. Each

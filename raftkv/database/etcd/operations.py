@@ -7,13 +7,16 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from io import BytesIO
 from secrets import randbits
-from typing import TYPE_CHECKING, Any
+from typing import Any, Protocol
 
 import msgpack
 
 from raftkv.database.auth.permissions import Action
+from raftkv.database.auth.sessions import Session
 from raftkv.database.etcd.versions import Versions
+from raftkv.database.executor import Executor
 from raftkv.database.large_requests import TimeSlice
+from raftkv.database.listing import RangeView
 from raftkv.database.rejections import rejection
 from raftkv.errors import CrossShard, Outcome, RaftkvError, TooCostly, TooLarge
 from raftkv.kv.commands.cost import MAX_DELETED, BudgetExceeded, Work
@@ -28,9 +31,6 @@ from raftkv.kv.machine.machine import KvMachine
 from raftkv.kv.machine.txn import TxnFailed
 from raftkv.kv.store.history import Change
 from raftkv.kv.store.row import Item
-
-if TYPE_CHECKING:
-    from raftkv.database.database import Database
 
 Hold = Callable[[int, int], None]
 """Is told how many more items and bytes a result has. Raises an error if there is no memory for them."""
@@ -60,14 +60,34 @@ class _Packed:
         yield from ((key, Item(*item)) for key, item in pairs)
 
 
-class EtcdOperations:
-    """``database``: as its user may use it. ``unrestricted``: the node's own."""
+class Keys(Executor, Protocol):
+    """The keys, as a user may read and write them. The methods are those of ``Database``."""
 
-    def __init__(self, database: Database, unrestricted: Database, machine: KvMachine) -> None:
-        self._database = database
-        self._session = database.session
+    @property
+    def session(self) -> Session | None: ...
+
+    @property
+    def user(self) -> str: ...
+
+    def item(self, key: bytes, revision: int = 0) -> Item | None: ...
+
+    def view(self, start: bytes, end: bytes | None, revision: int = 0) -> RangeView: ...
+
+    def authorize(self, command: bytes) -> None: ...
+
+
+class EtcdOperations:
+    """``keys`` checks the user's permissions, and ``unrestricted`` doesn't."""
+
+    def __init__(self, keys: Keys, unrestricted: Executor, machine: KvMachine) -> None:
+        self._keys = keys
+        self._session = keys.session
         self._all = unrestricted
         self._machine = machine
+
+    def through(self, keys: Keys) -> EtcdOperations:
+        """The same operations for the user of ``keys``."""
+        return EtcdOperations(keys, self._all, self._machine)
 
     def require_admin(self) -> None:
         if self._session is not None:
@@ -113,15 +133,15 @@ class EtcdOperations:
 
     async def read(self, query: Query, hold: Hold) -> EtcdResult:
         """From this node's state: see ``Database.refresh``."""
-        now, revision, (start, end) = self._all.revision, max(0, query.revision), query[:2]
+        now, revision, (start, end) = self._machine.store.revision, max(0, query.revision), query[:2]
         if end == start + b"\0":
-            item = self._database.item(start, revision)
+            item = self._keys.item(start, revision)
             if item is None:
                 return EtcdResult(now)
             if not any(query[6:]):
                 hold(1, len(item.value))
                 return EtcdResult(now, ((start, item),), 1)
-        view, pace = self._database.view(start, end, revision), TimeSlice()
+        view, pace = self._keys.view(start, end, revision), TimeSlice()
         count, bound = await view.count(), None
         selection = Selection(query, _Packed if count > _MAX_UNPACKED else list)
         while wanted := min(selection.wanted, _PAGE_ROWS):
@@ -134,8 +154,8 @@ class EtcdOperations:
 
     async def read_txn(self, txn: Operation, hold: Hold) -> Any:
         """The result of a transaction without writes, from this node's state."""
-        self._database.authorize(encode(txn))
-        machine, now, pace = self._machine, self._all.revision, TimeSlice()
+        self._keys.authorize(encode(txn))
+        machine, now, pace = self._machine, self._machine.store.revision, TimeSlice()
         work = Work(machine.work_limit)
         try:
             chosen = EtcdTxn(machine.store, machine.leases, machine.time_ms, work).choose(txn)
@@ -157,7 +177,7 @@ class EtcdOperations:
 
     async def write(self, operation: Operation, deadline: float, adds_bytes: int = 0) -> Any:
         """A PUT, DELETE or TXN. Returns an ``EtcdResult`` or ``TxnResult``."""
-        return await self._database.execute(encode(operation), deadline=deadline, adds_bytes=adds_bytes)
+        return await self._keys.execute(encode(operation), deadline=deadline, adds_bytes=adds_bytes)
 
     async def delete(self, operation: Operation, deadline: float, hold: Hold) -> EtcdResult:
         """A DELETE. If it is too costly for one revision, it takes several."""
@@ -203,7 +223,7 @@ class EtcdOperations:
         if self._session is not None:
             self._session.require_any(Action.WRITE)
         command = encode([EtcdStep.GRANT, lease or randbits(62) | _LARGE_ID, ttl_ms])
-        user = self._database.user
+        user = self._keys.user
         granted: LeaseResult = await self._all.execute(command, deadline=deadline, user=user, feature="etcd")
         return granted
 
@@ -220,7 +240,7 @@ class EtcdOperations:
     # -- for administrators --------------------------------------------------------------------------------
 
     async def set_alarm(self, member: int, kind: int, deadline: float, *, is_raised: bool) -> None:
-        await self._database.execute(encode([EtcdStep.ALARM, member, kind, is_raised]), deadline=deadline)
+        await self._keys.execute(encode([EtcdStep.ALARM, member, kind, is_raised]), deadline=deadline)
 
     async def versions(self) -> Versions:
         """All that this node has. Raises ``TooManyRequests``."""

@@ -10,12 +10,13 @@ state that it is meant for.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Mapping
 from contextlib import suppress
 from typing import Any, NamedTuple, TypeVar
 
 from raftkv.base.logs import get_logger
-from raftkv.database.sharding.groups import GroupApi, GroupState
+from raftkv.database.sharding.groups import ChangeTable, GroupState
+from raftkv.database.types import GroupApi
 from raftkv.errors import RaftkvError, WrongStep
 from raftkv.kv.machine.owners import Owner, Table, confirmation
 from raftkv.kv.machine.shards import GroupStatus, Shards, Step
@@ -28,8 +29,6 @@ _CALL_S = 5.0
 K = TypeVar("K")
 T = TypeVar("T")
 Groups = Mapping[str, GroupApi]
-ChangeTable = Callable[[Callable[[Table], Table], float], Awaitable[Table]]
-"""Applies a function to the home cluster's current table, until a deadline, and returns the result."""
 
 
 class Seen(NamedTuple):

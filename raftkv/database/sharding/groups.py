@@ -6,15 +6,17 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
 from functools import lru_cache
-from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
+from typing import Any, NamedTuple, Protocol
 
 import msgpack
 
 from raftkv.base.logs import get_logger
-from raftkv.database.auth.accounts import CHANGED, REQUIRED
+from raftkv.database.auth.accounts import CHANGED, REQUIRED, Accounts
 from raftkv.database.large_requests import TimeSlice
+from raftkv.database.node_interface import NodeInterface
+from raftkv.database.sharding.sharding import OtherGroups, Sharding
 from raftkv.errors import BadRequest, WrongStep
 from raftkv.kv.commands.commands import (
     Compare,
@@ -34,9 +36,6 @@ from raftkv.kv.store.history import Compacted
 from raftkv.kv.store.lease import MIN_ID
 from raftkv.kv.store.row import ACCOUNTS, FIRST_KEY, Item
 from raftkv.kv.store.store import Store, prefix_end
-
-if TYPE_CHECKING:
-    from raftkv.database.database import Database
 
 logger = get_logger(__name__)
 
@@ -63,17 +62,34 @@ class GroupState(NamedTuple):
         return _decode_shards(self.held, self.restored_revision) if self.held else None
 
 
-class GroupApi(Protocol):
-    async def call(self, method: str, *arguments: Any, deadline: float) -> Any:
-        """The result has lists instead of tuples if the group is another one. Raises ``RaftkvError``."""
-        ...
+ChangeTable = Callable[[Callable[[Table], Table], float], Awaitable[Table]]
+"""Applies a function to the home cluster's current table, until a deadline, and returns the result."""
+
+
+class GroupHost(Protocol):
+    """What the administration of shards needs of this node. The members are those of ``Database``."""
+
+    @property
+    def service(self) -> NodeInterface: ...
+
+    @property
+    def sharding(self) -> Sharding: ...
+
+    @property
+    def accounts(self) -> Accounts: ...
+
+    @property
+    def other_groups(self) -> OtherGroups | None: ...
+
+    async def admit_moved(self, adds_bytes: int, deadline: float) -> None: ...
 
 
 class OwnGroup:
     """The group of this node."""
 
-    def __init__(self, database: Database, machine: KvMachine) -> None:
-        self._database = database
+    def __init__(self, host: GroupHost, machine: KvMachine, change_table: ChangeTable) -> None:
+        self._host = host
+        self._change_table = change_table
         self._machine = machine
 
     async def call(self, method: str, *arguments: Any, deadline: float) -> Any:
@@ -82,7 +98,7 @@ class OwnGroup:
         if found is None:
             raise BadRequest(f"unknown method {method!r}")
         if method not in ("steps", "freeze"):  # the log puts these in order
-            await self._database.service.barrier(deadline)
+            await self._host.service.barrier(deadline)
         try:
             return await found(self, *arguments, deadline=deadline)
         except (copying.NotFrozen, copying.Pinned, Compacted) as error:
@@ -92,7 +108,7 @@ class OwnGroup:
 
     async def state(self, *, deadline: float) -> GroupState:
         """What the group has."""
-        service, shards, copy = self._database.service, self._machine.shards, self._copy()
+        service, shards, copy = self._host.service, self._machine.shards, self._copy()
         members = service.status().get("members", [])
         return GroupState(
             service.cluster_id,
@@ -105,7 +121,7 @@ class OwnGroup:
 
     async def table(self, *, deadline: float) -> bytes:
         """Its copy of the home cluster's table; b"" if it has none."""
-        table = self._database.sharding.table
+        table = self._host.sharding.table
         return b"" if table is None else table.encode()
 
     async def is_empty(self, *, deadline: float) -> bool:
@@ -117,18 +133,17 @@ class OwnGroup:
         """Apply steps that the incarnation ``home`` sends. Returns for each why it wasn't possible, or "".
         Raises ``QuotaExceeded`` or ``DiskFull``, and applies none, if there is no room for their rows.
         """
-        await self._database.service.require("shards", deadline)
+        await self._host.service.require("shards", deadline)
         if adds_bytes := sum(map(added_bytes, steps)):
-            await self._database.admit_moved(adds_bytes, deadline)
-        proposed = [self._database.service.propose(encode_step(home, *step), deadline) for step in steps]
+            await self._host.admit_moved(adds_bytes, deadline)
+        proposed = [self._host.service.propose(encode_step(home, *step), deadline) for step in steps]
         results = await asyncio.gather(*proposed, return_exceptions=True)
         for result in results:
             if isinstance(result, BaseException) and not isinstance(result, WrongStep):
                 raise result
         return [result.detail if isinstance(result, WrongStep) else "" for result in results]
 
-    # -- moves: see ``kv.machine.copying``
-    # --------------------------------------------------------------------------
+    # -- moves: see ``kv.machine.copying`` ------------------------------------------------------------------
 
     async def rows(self, shards: Sequence[int], after: bytes, *, deadline: float) -> copying.Piece:
         return copying.read_rows(self._machine, frozenset(shards), after)
@@ -173,7 +188,7 @@ class OwnGroup:
         """The version of the users, roles and tokens, and all their rows."""
         store = self._machine.store
         rows = {key: item.value for key, item in _account_rows(store)}
-        if self._database.accounts.required:  # NB: the row of a root token may not be written yet
+        if self._host.accounts.required:  # NB: the row of a root token may not be written yet
             rows[REQUIRED] = b""
         return store.mod_revision(CHANGED), list(rows.items())
 
@@ -190,7 +205,7 @@ class OwnGroup:
         while not await self._try_to_keep(Table.decode(table), accounts, deadline):
             pass
         if accounts is not None:
-            await self._database.accounts.reach_all(deadline)
+            await self._host.accounts.reach_all(deadline)
 
     async def _try_to_keep(
         self, table: Table, accounts: Sequence[tuple[bytes, bytes]] | None, deadline: float
@@ -215,7 +230,7 @@ class OwnGroup:
             unchanged = [
                 Compare(key, Target.MOD_REVISION, Relation.EQUAL, at) for key, at in revisions.items()
             ]
-            result = await self._database.service.propose(encode_txn(unchanged, then, []), deadline)
+            result = await self._host.service.propose(encode_txn(unchanged, then, []), deadline)
             if not result.succeeded:
                 return False
             revisions[CHANGED] = result.revision
@@ -223,13 +238,13 @@ class OwnGroup:
 
     def _copy(self) -> Table | None:
         """The table, if it is from the home cluster that this group obeys."""
-        table, shards = self._database.sharding.table, self._machine.shards
+        table, shards = self._host.sharding.table, self._machine.shards
         is_current = table is not None and shards is not None and table.author == shards.affiliation.home
         return table if is_current else None
 
     async def fence(self, incarnation: str, *, deadline: float) -> None:
         """Stop serving for good, if this is the ``incarnation`` that was replaced."""
-        if incarnation == self._database.service.cluster_id:
+        if incarnation == self._host.service.cluster_id:
             await self.steps("", [(Step.FENCE,)], deadline=deadline)
             logger.error("Group was replaced by a restored one, and serves no client. Stop its nodes")
 
@@ -239,7 +254,7 @@ class OwnGroup:
         """Another group says where it is, and which home cluster it obeys. Returns what has become of it.
         Only the home cluster can tell that it was removed, and notes its addresses.
         """
-        sharding, table = self._database.sharding, self._copy()
+        sharding, table = self._host.sharding, self._copy()
         # NB: a group that is newer than all backups is in neither list. Others have its shards now.
         if table is not None and not table.name_of(incarnation) and {incarnation, home} & set(table.fenced):
             return GroupStatus.REPLACED
@@ -248,7 +263,7 @@ class OwnGroup:
             return GroupStatus.MEMBER
         if table.name_of(incarnation) is None:
             return GroupStatus.REMOVED
-        await self._database.shard_admin.change_table(lambda now: now.located(incarnation, urls), deadline)
+        await self._change_table(lambda now: now.located(incarnation, urls), deadline)
         return GroupStatus.MEMBER
 
 

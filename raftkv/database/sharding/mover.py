@@ -19,7 +19,6 @@ from typing import Any
 
 from raftkv.base.logs import get_logger
 from raftkv.database.sharding.group_status import (
-    ChangeTable,
     Groups,
     Seen,
     call_deadline,
@@ -30,6 +29,7 @@ from raftkv.database.sharding.group_status import (
     send_step,
     waits,
 )
+from raftkv.database.sharding.groups import ChangeTable
 from raftkv.errors import DiskFull, QuotaExceeded, RaftkvError, WrongStep
 from raftkv.kv.machine.copying import Piece, Rest
 from raftkv.kv.machine.moves import piece_number

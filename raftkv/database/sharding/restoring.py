@@ -14,8 +14,9 @@ from operator import itemgetter
 from typing import NamedTuple
 
 from raftkv.base.logs import get_logger
-from raftkv.database.sharding.group_status import ChangeTable, Seen, ask_each, look, send_step
-from raftkv.database.sharding.groups import GroupApi, GroupState
+from raftkv.database.sharding.group_status import Seen, ask_each, look, send_step
+from raftkv.database.sharding.groups import ChangeTable, GroupState
+from raftkv.database.types import GroupApi
 from raftkv.errors import BadRequest, ChangeRefused, NoQuorum, NotFound, Outcome, RaftkvError
 from raftkv.kv.machine.owners import Group, GroupIdentity, Table, recovered
 from raftkv.kv.machine.restore import unused_revision

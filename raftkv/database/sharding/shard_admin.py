@@ -8,11 +8,11 @@ import asyncio
 import re
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
-from typing import TYPE_CHECKING
 
 from raftkv.database.sharding.group_status import ask_each, confirm_waiting, look, report, send_step
-from raftkv.database.sharding.groups import GroupApi, OwnGroup
+from raftkv.database.sharding.groups import GroupHost, OwnGroup
 from raftkv.database.sharding.restoring import Confirmation, Confirmed, Connect, Found, inspect
+from raftkv.database.types import GroupApi
 from raftkv.errors import BadRequest, ChangeRefused, NoQuorum, NotFound, Outcome, RaftkvError, WrongStep
 from raftkv.kv.commands.commands import Compare, Relation, Target, encode_put, encode_txn
 from raftkv.kv.machine.machine import KvMachine
@@ -20,9 +20,6 @@ from raftkv.kv.machine.owners import TABLE_KEY, Table
 from raftkv.kv.machine.owners import Group as TableGroup
 from raftkv.kv.machine.shards import GroupStatus, Step
 from raftkv.kv.store.ring import spread
-
-if TYPE_CHECKING:
-    from raftkv.database.database import Database
 
 HOME = "g1"  # the name of the first group
 _COPY_S = 2.5  # for all groups to apply a change of the accounts
@@ -32,15 +29,15 @@ _NAME = re.compile(r"[A-Za-z0-9._-]{1,32}")
 class ShardAdmin:
     """All methods raise as ``Database.execute``."""
 
-    def __init__(self, database: Database, machine: KvMachine, connect: Connect) -> None:
-        self._database = database
+    def __init__(self, host: GroupHost, machine: KvMachine, connect: Connect) -> None:
+        self._host = host
         self._store = machine.store
         self._connect = connect
-        self.own = OwnGroup(database, machine)
+        self.own = OwnGroup(host, machine, self.change_table)
 
     def groups(self) -> dict[str, GroupApi]:
         """All groups that this node knows."""
-        table, shards = self.table(), self._database.sharding.shards
+        table, shards = self.table(), self._host.sharding.shards
         if table is None or shards is None:
             return {}
         return {
@@ -50,13 +47,13 @@ class ShardAdmin:
 
     def table(self) -> Table | None:
         """This node's copy."""
-        return self._database.sharding.table
+        return self._host.sharding.table
 
     async def change_table(self, change: Callable[[Table], Table], deadline: float) -> Table:
         """Apply ``change`` to the current table, and return the result. Raises what ``change`` raises."""
         while True:
-            await self._database.service.barrier(deadline)
-            table = self._database.sharding.table
+            await self._host.service.barrier(deadline)
+            table = self._host.sharding.table
             if table is None:
                 raise NotFound("this store has a single group: raftkv shards add NAME URLS adds another")
             after = change(table)
@@ -69,7 +66,7 @@ class ShardAdmin:
         """Replace the version that ``table`` has. Returns the new one; 0: there is another already."""
         unchanged = Compare(TABLE_KEY, Target.MOD_REVISION, Relation.EQUAL, table.version)
         command = encode_txn([unchanged], [encode_put(TABLE_KEY, table._replace(version=0).encode())], [])
-        result = await self._database.service.propose(command, deadline)
+        result = await self._host.service.propose(command, deadline)
         return result.revision if result.succeeded else 0
 
     # -- groups ------------------------------------------------------------------------------------------
@@ -106,10 +103,10 @@ class ShardAdmin:
 
     async def _check_new(self, name: str, urls: Sequence[str], deadline: float) -> Found:
         """A cluster that can be added. Raises as ``add``, and changes nothing."""
-        own, where = self._database.service, ", ".join(urls)
+        own, where = self._host.service, ", ".join(urls)
         await own.barrier(deadline)
-        self._database.sharding.require_member()
-        if self._database.accounts.required:
+        self._host.sharding.require_member()
+        if self._host.accounts.required:
             self.require_node_credentials()
         try:
             found = await inspect(self._connect, urls, _halfway(deadline))
@@ -137,8 +134,8 @@ class ShardAdmin:
 
     async def _begin(self, deadline: float) -> Table:
         """The table; a new one if this is the first group."""
-        await self._database.service.barrier(deadline)
-        while (table := self._database.sharding.table) is None:
+        await self._host.service.barrier(deadline)
+        while (table := self._host.sharding.table) is None:
             state = await self.own.call("state", deadline=deadline)
             try:
                 await send_step(self.own, state.cluster_id, Step.BEGIN, HOME, state.urls, deadline=deadline)
@@ -208,7 +205,7 @@ class ShardAdmin:
         """Have restored groups serve again: see ``restoring``. ``addresses``: of the groups that aren't where
         the table says. Raises ``ChangeRefused``, and then nothing was changed.
         """
-        ancestors = self._database.service.previous_cluster_ids
+        ancestors = self._host.service.previous_cluster_ids
         confirmation = Confirmation(self.own, self._connect, self.change_table, ancestors, replace=replace)
         confirmed = await confirmation.decide(addresses, deadline)
         try:
@@ -222,7 +219,7 @@ class ShardAdmin:
 
     def require_node_credentials(self) -> None:
         """Raises ``BadRequest`` if groups that require credentials would refuse the calls of this node."""
-        others = self._database.other_groups
+        others = self._host.other_groups
         if others is not None and not others.has_credentials():
             raise BadRequest(
                 "nothing was changed: groups that require credentials would refuse each other. First start "
@@ -248,7 +245,7 @@ class ShardAdmin:
 
     async def report(self) -> None:
         """As ``group_status.report``."""
-        table, shards = self.table(), self._database.sharding.shards
+        table, shards = self.table(), self._host.sharding.shards
         if table is None or shards is None:
             return
         successors = {

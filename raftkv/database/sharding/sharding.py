@@ -9,11 +9,12 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
+from typing import Any, NamedTuple, Protocol
 
 import msgpack
 
 from raftkv.database.sharding.shard_load import ShardLoad
+from raftkv.database.types import GroupApi
 from raftkv.errors import (
     CrossShard,
     NotInStore,
@@ -29,9 +30,6 @@ from raftkv.kv.machine.owners import TABLE_KEY, GroupIdentity, Table
 from raftkv.kv.machine.shards import GroupStatus, SeveralShards, Shards, shard_of_range
 from raftkv.kv.store.claims import shard_of_row
 from raftkv.kv.store.ring import shard_of
-
-if TYPE_CHECKING:
-    from raftkv.database.sharding.groups import GroupApi
 
 _BODY_S = 1.0  # for the body of a response that has begun at its deadline
 

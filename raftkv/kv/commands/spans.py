@@ -1,4 +1,4 @@
-"""Which keys a command reads and writes. Permissions (``database/auth/needs.py``) and shards follow from it."""
+"""Which keys a command reads and writes. Permissions and shards follow from it."""
 
 from __future__ import annotations
 

@@ -47,7 +47,7 @@ class MachineBackup(Iterator[bytes]):
 
 
 def backup_of(owner: FileOwner, replica: Replica, machine: KvMachine) -> MachineBackup:
-    """``machine``, which is ``replica``'s, as it is now. Raises as ``ports.Service.backup``."""
+    """``machine``, which is ``replica``'s, as it is now. Raises as ``NodeInterface.backup``."""
     if isinstance(machine, HostMachine):
         raise BadRequest(
             "this cluster has a state machine of its own, and backups only support keys. Let your program "

@@ -10,12 +10,12 @@ from typing import Any
 import pytest
 
 from raftkv.consensus.types import NodeId, Remove
-from raftkv.database import Consistency, Database, QueueRequest, Service
+from raftkv.database import Consistency, Database, NodeInterface, QueueRequest
 from raftkv.database.auth.permissions import Access, Action, Permission
 from raftkv.database.auth.sessions import Session
 from raftkv.database.authorized import UserDatabase
 from raftkv.database.batches import BatchPart, apply_batch
-from raftkv.database.locks import Queues
+from raftkv.database.locks import Locks
 from raftkv.errors import PermissionDenied, Unauthenticated
 from raftkv.kv.commands.commands import encode_delete, encode_put, encode_puts
 from raftkv.kv.store.claims import LOCK, Queue
@@ -35,6 +35,8 @@ DATABASE: dict[str, Any] = {
     "compact": (1, SOON),
     "delete": (b"k", SOON),
     "delete_range": (b"a", None, SOON),
+    "etcd": None,  # its operations check for themselves
+    "etcd_logins": (),
     "execute": (PUT, SOON),
     "get": (b"k", SOON),
     "grant_lease": (1000, SOON),
@@ -43,7 +45,9 @@ DATABASE: dict[str, Any] = {
     "lease": (1,),
     "leased_keys": (1,),
     "leases": (0, 9),
+    "other_groups": (),
     "put": (b"k", b"v", SOON),
+    "queues": None,
     "quota_bytes": (),
     "refresh": None,
     "renew_lease": (1, SOON),
@@ -51,16 +55,20 @@ DATABASE: dict[str, Any] = {
     "require_room": (1, inf, None),
     "revision": None,
     "revoke_lease": (1, SOON),
+    "service": None,
+    "session": None,
     "shard_admin": (),
     "shard_load": (),
+    "sharding": None,
     "statistics": (),
     "transact": (PUT, {"adds_bytes": 1, **SOON}),
     "user": None,
     "view": (b"a", None),
     "wait_for_change": (b"k", 0, {"until": inf}),
     "watch": (b"k", b"l"),
+    "watch_shares": (),
 }
-QUEUES: dict[str, Any] = {
+LOCKS: dict[str, Any] = {
     "acquire": (JOB, QueueRequest(ttl_ms=1000), {"wait_ms": 0, "timeout_ms": 1000}),
     "places": (JOB,),
     "proclaim": (JOB, 1, b"", SOON),
@@ -95,21 +103,21 @@ SERVICE: dict[str, Any] = {
 }
 
 
-def public(kind: type) -> set[str]:
+def public(kind: object) -> set[str]:
     return {name for name in dir(kind) if not name.startswith("_")}
 
 
 def test_every_operation_is_listed() -> None:
     assert public(Database) == set(DATABASE)
-    assert public(Queues) == set(QUEUES)
-    assert public(Service) == set(SERVICE)
+    assert public(Locks) == set(LOCKS)
+    assert public(NodeInterface) == set(SERVICE)
 
 
 @pytest.mark.parametrize(
     ("part", "name"),
     [
         (part, name)
-        for part, operations in (("", DATABASE), ("queues", QUEUES), ("service", SERVICE))
+        for part, operations in (("", DATABASE), ("queues", LOCKS), ("service", SERVICE))
         for name, arguments in operations.items()
         if arguments is not None
     ],
@@ -120,7 +128,7 @@ async def test_every_operation_checks(part: str, name: str, is_valid: bool) -> N
     service = FakeService(root_token=TOKEN)
     session = Session(service.database.accounts, "nobody", "the password", lambda: is_valid)
     database = UserDatabase(service.database, session)
-    *arguments, options = [*(DATABASE | QUEUES | SERVICE)[name], {}]
+    *arguments, options = [*(DATABASE | LOCKS | SERVICE)[name], {}]
     if arguments and isinstance(arguments[-1], dict):
         options = arguments.pop()
 
@@ -181,10 +189,11 @@ async def test_a_lease_is_revoked_with_all_keys_that_it_has_anywhere() -> None:
 
 
 async def test_all_other_attributes_are_missing() -> None:
-    """An operation that isn't overridden has nothing to work with."""
+    """The wrapper inherits nothing, so it has only what is listed."""
     service = FakeService()
     database = UserDatabase(service.database, Session(service.database.accounts, "a", "", lambda: True))
-    assert set(vars(database)) == {"session", "_all", "service", "queues", "sharding", "etcd"}
+    assert public(database) == set(DATABASE)
+    assert public(database.queues) == set(LOCKS)
     assert (
         await database.refresh(Consistency(), asyncio.get_running_loop().time() + 1)
     ).level == "linearizable"
