@@ -191,6 +191,25 @@ class KeptLease(_Renewed[leases.KeptLease]):
     def id(self) -> int:
         return self._inner.id
 
+    @property
+    def ttl_s(self) -> float:
+        return self._inner.ttl_s
+
+    @property
+    def valid_until(self) -> float:
+        return self._inner.valid_until
+
+    @property
+    def why_lost(self) -> str:
+        return self._inner.why_lost
+
+    def start(self) -> None:
+        self._begin()
+        self._thread.run(self._inner.start())
+
+    def end(self, timeout: Duration) -> None:
+        self._thread.run(self._inner.end(timeout))
+
 
 class _Held(_Renewed[H]):
     _error = LockLost

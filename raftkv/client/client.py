@@ -9,9 +9,15 @@ from types import TracebackType
 from typing import TYPE_CHECKING, Any, Self
 
 from raftkv.base.durations import Duration
+from raftkv.client.calls.accounts import AsyncRoles, AsyncTokens, AsyncUsers
+from raftkv.client.calls.backups import AsyncSnapshots
 from raftkv.client.calls.cluster import ClusterCalls
+from raftkv.client.calls.imports import AsyncImports
 from raftkv.client.calls.kv import KvCalls
 from raftkv.client.calls.leases import LeaseCalls
+from raftkv.client.calls.nodes import AsyncNodes
+from raftkv.client.calls.queues import AsyncElections, AsyncLocks
+from raftkv.client.calls.shards import AsyncShards
 from raftkv.client.calls.watching import WatchCalls
 from raftkv.client.encoding import Key
 from raftkv.client.http.caller import Caller
@@ -37,10 +43,31 @@ class Described:
         """All known endpoints, the given ones first."""
         return self._caller.endpoints.all
 
+    @property
+    def timeout_s(self) -> float:
+        """The time limit of each call, in seconds."""
+        return self._caller.timeout_s
+
+    def with_endpoints(self, endpoints: str | Sequence[str]) -> Self:
+        """Create a client with the same settings and credentials for other nodes, even of another cluster.
+
+        Args:
+            endpoints: The URLs of one or more nodes.
+
+        Returns:
+            A new client, which must be closed on its own.
+
+        Raises:
+            ValueError: An endpoint isn't a URL.
+        """
+        client = self.__reduce__()[0](endpoints=endpoints)
+        client._caller.credentials = self._caller.credentials  # they know a replaced file's former tokens
+        return client
+
     def __repr__(self) -> str:
         return f"{type(self).__name__}({','.join(self.endpoints)!r})"
 
-    def __reduce__(self) -> tuple[Callable[[], Self], tuple[()]]:
+    def __reduce__(self) -> tuple[Callable[..., Self], tuple[()]]:
         """A pickled or copied client is a new client with the same settings."""
         caller = self._caller
         settings: dict[str, Any] = {
@@ -106,6 +133,10 @@ class AsyncClient(
             credentials=Credentials(token, user, password),
         )
         super().__init__(caller)
+        self.users, self.roles, self.tokens = AsyncUsers(caller), AsyncRoles(caller), AsyncTokens(caller)
+        self.locks, self.elections = AsyncLocks(caller), AsyncElections(caller)
+        self.nodes, self.shards = AsyncNodes(caller), AsyncShards(caller)
+        self.snapshots, self.imports = AsyncSnapshots(caller), AsyncImports(caller)
 
     def view(self, prefix: Key) -> View:
         """``async with client.view("config/") as view``: a mapping of these keys that is kept up to date."""

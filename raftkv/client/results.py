@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field, fields
-from typing import Any, TypeVar
+from typing import Any, Self, TypeVar
 
 from raftkv.client.encoding import key_text, read_field
 from raftkv.client.errors import BadAnswer, ResultsNotKept, error_from
@@ -13,6 +13,24 @@ from raftkv.errors import Outcome, RaftkvError
 
 Document = Mapping[str, Any]
 R = TypeVar("R")
+
+
+@dataclass(frozen=True, slots=True)
+class Result:
+    """The base of most results. ``document`` is the node's JSON, also with fields of later releases."""
+
+    document: Document = field(default_factory=dict, kw_only=True, repr=False, compare=False)
+
+
+class Listing(tuple[R, ...]):
+    """A tuple of results. ``document`` is the node's JSON, which also has the ``revision``."""
+
+    document: Document
+
+    def __new__(cls, items: Iterable[R], document: Document | None = None) -> Self:
+        listing = super().__new__(cls, items)
+        listing.document = document or {}
+        return listing
 
 
 @dataclass(frozen=True, slots=True)
@@ -42,7 +60,7 @@ class Item:
 
 
 @dataclass(frozen=True, slots=True)
-class ReadResult:
+class ReadResult(Result):
     """A key as one node has it, and how recent the node's state is."""
 
     item: Item | None  # None: the key doesn't exist
@@ -54,16 +72,18 @@ class ReadResult:
 
 
 @dataclass(frozen=True, slots=True)
-class PutResult:
+class PutResult(Result):
     revision: int
     version: int
     created: bool
+    lease: int | None = None  # that the key is attached to
 
 
 @dataclass(frozen=True, slots=True)
-class DeleteResult:
+class DeleteResult(Result):
     deleted: int  # number of keys
     revision: int
+    more: bool = False  # with a limit: the range has further keys
 
 
 @dataclass(frozen=True, slots=True)
@@ -81,7 +101,7 @@ class RangeResult:
 
 
 @dataclass(frozen=True, slots=True)
-class Page:
+class Page(Result):
     """``prefixes``: with a delimiter, the groups of keys, like folders."""
 
     items: tuple[Item, ...]
@@ -92,7 +112,7 @@ class Page:
 
 
 @dataclass(frozen=True, slots=True)
-class TxnResult:
+class TxnResult(Result):
     """``results``: one for each operation of the branch that was applied."""
 
     succeeded: bool  # whether the conditions held
@@ -101,7 +121,7 @@ class TxnResult:
 
 
 @dataclass(frozen=True, slots=True)
-class BatchResult:
+class BatchResult(Result):
     """``results``: one for each operation. If an operation failed, its result is a ``RaftkvError``."""
 
     results: tuple[OpResult | RaftkvError, ...]
@@ -112,15 +132,16 @@ OpResult = PutResult | DeleteResult | IncrementResult | RangeResult | TxnResult 
 
 
 @dataclass(frozen=True, slots=True)
-class LeaseInfo:
+class LeaseInfo(Result):
     lease: int
     ttl_s: float
     remaining_s: float | None = None
     keys: tuple[str, ...] = ()
+    exact: bool = False  # only the leader knows ``remaining_s`` exactly. Others know an upper limit
 
 
 @dataclass(frozen=True, slots=True)
-class Event:
+class Event(Result):
     """A change. ``item``: for a put. ``previous``: if requested."""
 
     kind: str  # "put" or "delete"
@@ -131,7 +152,7 @@ class Event:
 
 
 @dataclass(frozen=True, slots=True)
-class Holder:
+class Holder(Result):
     """The holder of a lock, or the leader of an election, and its value."""
 
     lease: int
@@ -140,14 +161,14 @@ class Holder:
 
 
 @dataclass(frozen=True, slots=True)
-class LockInfo:
+class LockInfo(Result):
     name: str
     holder: Holder | None
     waiters: int
 
 
 @dataclass(frozen=True, slots=True)
-class Instance:
+class Instance(Result):
     """A live instance of a service."""
 
     service: str
@@ -169,13 +190,14 @@ class PartitionChange:
 # -- from JSON -----------------------------------------------------------------------------------------------
 
 
-def read(kind: type[R], document: Document, **defaults: Any) -> R:
-    """A ``kind`` from the fields with the same names. Unknown fields of later releases are ignored. Raises
-    ``BadAnswer`` if fields are missing.
+def read(kind: type[R], document: Document, /, **given: Any) -> R:
+    """A ``kind`` from ``given``, and the document's fields with the other names. Unknown fields of later
+    releases are ignored. Raises ``BadAnswer`` if fields are missing.
     """
     names = {each.name for each in fields(kind)}  # type: ignore[arg-type]
+    values = {**document, "document": document, **given}
     try:
-        return kind(**{name: value for name, value in {**defaults, **document}.items() if name in names})
+        return kind(**{name: value for name, value in values.items() if name in names})
     except TypeError:
         text = f"the response has no {kind.__name__}. It may not be from a raftkv node"
         raise BadAnswer(text, outcome=Outcome.UNKNOWN) from None
@@ -194,10 +216,12 @@ def read_item(document: Document) -> Item:
     )
 
 
-def read_result(headers: Mapping[str, str], item: Item | None) -> ReadResult:
+def read_result(headers: Mapping[str, str], document: Document | None) -> ReadResult:
+    """``document``: the item; None: there is none."""
     staleness_ms = headers.get("raftkv-staleness-ms")
     return ReadResult(
-        item=item,
+        document=document or {},
+        item=None if document is None else read_item(document),
         revision=int(headers.get("raftkv-revision", 0)),
         node=headers.get("raftkv-node", ""),
         leader=headers.get("raftkv-leader"),
@@ -209,6 +233,7 @@ def read_result(headers: Mapping[str, str], item: Item | None) -> ReadResult:
 def read_page(document: Document) -> Page:
     count = document.get("count")
     return Page(
+        document=document,
         items=tuple(map(read_item, document.get("items", ()))),
         revision=int(document["revision"]),
         cursor=document.get("cursor"),
@@ -226,7 +251,7 @@ def read_txn(document: Document, revision: int | None = None) -> TxnResult:
     _check_results(document)
     own = int(document.get("revision", revision or 0))
     results = tuple(_read_result(each, own) for each in document["results"])
-    return TxnResult(bool(document["succeeded"]), results, own)
+    return TxnResult(bool(document["succeeded"]), results, own, document=document)
 
 
 def read_batch(document: Document) -> BatchResult:
@@ -238,6 +263,7 @@ def read_batch(document: Document) -> BatchResult:
             for each in document["results"]
         ),
         revision,
+        document=document,
     )
 
 
@@ -251,13 +277,13 @@ def _check_results(document: Document) -> None:
 def _read_result(document: Document, revision: int) -> OpResult:
     match document:
         case {"put": put}:
-            return read(PutResult, put, revision=revision)
+            return read(PutResult, {"revision": revision, **put})
         case {"get": {"items": items, **rest}}:
             return RangeResult(tuple(map(read_item, items)), bool(rest.get("more")))
         case {"get": {"item": item}}:
             return None if item is None else read_item(item)
         case {"delete": delete}:
-            return read(DeleteResult, delete, revision=revision)
+            return read(DeleteResult, {"revision": revision, **delete})
         case {"increment": increment}:
             return read(IncrementResult, increment)
         case {"txn": txn}:
@@ -269,6 +295,8 @@ def _read_result(document: Document, revision: int) -> OpResult:
 def read_lease(document: Document) -> LeaseInfo:
     remaining_ms = document.get("remaining_ms")
     return LeaseInfo(
+        document=document,
+        exact=bool(document.get("exact")),
         lease=int(document["lease"]),
         ttl_s=int(document.get("ttl_ms", 0)) / 1000,
         remaining_s=None if remaining_ms is None else int(remaining_ms) / 1000,
@@ -277,6 +305,8 @@ def read_lease(document: Document) -> LeaseInfo:
 
 
 def read_holder(document: Document | None) -> Holder | None:
-    if not document:
-        return None
-    return Holder(int(document["lease"]), int(document["fencing_token"]), read_field(document, "value"))
+    return read_place(document) if document else None
+
+
+def read_place(document: Document) -> Holder:
+    return read(Holder, document, value=read_field(document, "value"))

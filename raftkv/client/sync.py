@@ -26,7 +26,8 @@ from raftkv.client.blocking import (
 from raftkv.client.client import AsyncClient, Described
 from raftkv.client.http.tls import File
 from raftkv.client.loop_thread import LoopThread
-from raftkv.client.results import Holder, Instance, Item
+from raftkv.client.namespaces import Elections, Imports, Locks, Nodes, Roles, Shards, Snapshots, Tokens, Users
+from raftkv.client.results import Holder, Instance, Item, Listing
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -81,7 +82,16 @@ class Client(Described):
         given |= {} if timeout is None else {"timeout": timeout}
         self._client = AsyncClient(endpoints, **given, idempotent=idempotent, learn=learn)
         self._caller = self._client._caller
-        self._thread = LoopThread(self._client.close)
+        thread = self._thread = LoopThread(self._client.close)
+        self.users = Users(thread, self._client.users)
+        self.roles = Roles(thread, self._client.roles)
+        self.tokens = Tokens(thread, self._client.tokens)
+        self.locks = Locks(thread, self._client.locks)
+        self.elections = Elections(thread, self._client.elections)
+        self.nodes = Nodes(thread, self._client.nodes)
+        self.shards = Shards(thread, self._client.shards)
+        self.snapshots = Snapshots(thread, self._client.snapshots)
+        self.imports = Imports(thread, self._client.imports)
 
     get = _call(AsyncClient.get)
     read = _call(AsyncClient.read)
@@ -109,10 +119,11 @@ class Client(Described):
     leader = _call(AsyncClient.leader)
     observe = _made(AsyncClient.observe, Steps[Holder | None])
     register = _made(AsyncClient.register, Registration)
+    add_instance = _call(AsyncClient.add_instance)
     deregister = _call(AsyncClient.deregister)
     services = _call(AsyncClient.services)
     instances = _call(AsyncClient.instances)
-    follow_instances = _made(AsyncClient.follow_instances, Steps[tuple[Instance, ...]])
+    follow_instances = _made(AsyncClient.follow_instances, Steps[Listing[Instance]])
     partitions = _made(AsyncClient.partitions, Partitions)
     partition_table = _call(AsyncClient.partition_table)
     watch = _made(AsyncClient.watch, Watch)

@@ -162,7 +162,7 @@ async def test_leaders_and_instances_are_followed(raftkv_endpoints: str) -> None
             (instance,) = await anext(instances)
             assert (instance.id, instance.address) == ("a", "10.0.0.7:80")
             assert registration.listed
-            assert await client.deregister("web", "a")
+            assert (await client.deregister("web", "a")).deleted
             assert await anext(instances) == ()
         await leaders.aclose()
         await instances.aclose()

@@ -97,7 +97,7 @@ LEASES = (
             "(one := client.register(key, 'h:80', id='i', ttl=30)).__enter__() and one.listed",
             "client.instances(key)[0].address == 'h:80' and key in client.services()",
             "first(client.follow_instances(key))[0].id == 'i'",
-            "client.deregister(key, 'i') and one.__exit__(None, None, None) is None",
+            "client.deregister(key, 'i').deleted and one.__exit__(None, None, None) is None",
         ),
         (
             ("service register $key h:80 --id i --ttl 30s", "code == 0"),
@@ -162,7 +162,7 @@ CLUSTER = (
                 "status == 200 and json['leader'] == other",
             ),
         ),
-        ("client.transfer(other) == other",),
+        ("client.transfer(other).leader == other",),
         (("transfer $other", "code == 0 and out.startswith(other + ' is the leader')"),),
         before=("other := other_than(client.cluster()['leader'])",),
     ),

@@ -69,7 +69,7 @@ def following(
     cluster: Cluster, path: str, query: Query, **options: Any
 ) -> Iterator[Iterator[dict[str, Any]]]:
     """The events of a stream: see ``Cluster.events``. Ctrl-C ends the block without an error."""
-    events = cluster.events(path, query, patience_s=PATIENCE_S, on_moved=_say_that_it_moved, **options)
+    events = cluster.events(path, query, patience=PATIENCE_S, on_moved=_say_that_it_moved, **options)
     with closing(events), suppress(KeyboardInterrupt):
         yield events
 

@@ -10,9 +10,10 @@ from typing import Any, TypedDict, cast
 from raftkv.base.cluster_id import SNAPSHOT_GROUP
 from raftkv.base.durations import Duration
 from raftkv.client.encoding import name_path
+from raftkv.client.errors import BadAnswer
 from raftkv.client.http.caller import Calls
 from raftkv.client.requests import Request, flag, json_request, query_of
-from raftkv.client.results import read
+from raftkv.client.results import Result, read
 from raftkv.errors import CrossShard, NoQuorum, RaftkvError
 
 _MEMBERS = "/v1/cluster/members"
@@ -70,7 +71,7 @@ class Member:
 
 
 @dataclass(frozen=True, slots=True)
-class Members:
+class Members(Result):
     members: tuple[Member, ...]
     leader: str | None = None
     joint: bool = False  # a change of voters is in progress
@@ -82,12 +83,20 @@ class Members:
 
 
 @dataclass(frozen=True, slots=True)
-class SnapshotTaken:
+class SnapshotTaken(Result):
     """``index`` and ``term`` of the last log entry that it includes."""
 
     index: int
     term: int
     size_bytes: int
+
+
+@dataclass(frozen=True, slots=True)
+class TransferResult(Result):
+    """The new ``leader``, and its ``term``."""
+
+    leader: str
+    term: int
 
 
 class ClusterCalls(Calls):
@@ -111,12 +120,12 @@ class ClusterCalls(Calls):
             raise NoQuorum("no node is ready to serve requests") from error
         return str(ready["node"])
 
-    async def transfer(self, to: str | None = None, *, timeout: Duration | None = None) -> str:
+    async def transfer(self, to: str | None = None, *, timeout: Duration | None = None) -> TransferResult:
         """Transfer leadership to ``to``, or to the most up-to-date follower. Returns the new leader."""
         request = json_request(
             "POST", "/v1/cluster/leader", {} if to is None else {"id": to}, repeatable=False
         )
-        return str((await self._json(request, timeout))["leader"])
+        return read(TransferResult, await self._json(request, timeout))
 
     # -- members ---------------------------------------------------------------------------------------------
 
@@ -175,8 +184,9 @@ class ClusterCalls(Calls):
     async def _members(self, request: Request, timeout: Duration | None) -> Members:
         # NB: changes have no idempotency key: repeating one that is already made succeeds.
         document = await self._json(request, timeout)
-        members = tuple(read(Member, each) for each in document["members"])
-        return read(Members, {**document, "members": members})
+        if "members" not in document:
+            raise BadAnswer("the response does not list the members: is this a raftkv node?")
+        return read(Members, document, members=tuple(read(Member, each) for each in document["members"]))
 
     # -- snapshots -------------------------------------------------------------------------------------------
 
@@ -185,7 +195,7 @@ class ClusterCalls(Calls):
         if it isn't durable in time. In that case, the node continues.
         """
         document = await self._json(Request("POST", "/v1/snapshot", is_patient=True), timeout)
-        return SnapshotTaken(int(document["index"]), int(document["term"]), int(document["bytes"]))
+        return read(SnapshotTaken, document, size_bytes=document.get("bytes", 0))
 
     async def backup(self, *, timeout: Duration | None = None) -> AsyncGenerator[bytes]:
         """A backup for ``raftkv restore``, in pieces. Raises ``Unreachable`` if the connection breaks; what

@@ -12,7 +12,7 @@ from typing import Unpack
 
 from raftkv.base.durations import Duration, seconds
 from raftkv.client import requests
-from raftkv.client.encoding import Data, Key, data_bytes
+from raftkv.client.encoding import Data, Key, data_bytes, key_bytes
 from raftkv.client.errors import read_error
 from raftkv.client.http.caller import Calls
 from raftkv.client.operations import Increment, Operation, Txn, TxnParts, checked
@@ -28,7 +28,6 @@ from raftkv.client.results import (
     TxnResult,
     read,
     read_batch,
-    read_item,
     read_page,
     read_result,
     read_txn,
@@ -128,10 +127,12 @@ class KvCalls(Calls):
         prefix: Key | None = None,
         start: Key | None = None,
         end: Key | None = None,
+        limit: int | None = None,
         idempotency_key: str | None = None,
         timeout: Duration | None = None,
     ) -> DeleteResult:
         """Delete the keys under ``prefix``, or from ``start`` to before ``end``, in one revision.
+        ``limit``: delete at most this many; the result says whether there are ``more``.
 
         Raises ``TooCostly`` for more than about 1,300 keys, or 550 with leases or TTLs: use
         ``delete_prefix``.
@@ -139,7 +140,7 @@ class KvCalls(Calls):
         if prefix is None and start is None and end is None:
             raise BadRequest("give either prefix, or start and end")
         keys = requests.key_range(prefix, start, end)
-        request = requests.delete_range(keys, idempotency_key=idempotency_key)
+        request = requests.delete_range(keys, limit=limit, idempotency_key=idempotency_key)
         return read(DeleteResult, await self._json(request, timeout))
 
     async def delete_prefix(
@@ -175,7 +176,7 @@ class KvCalls(Calls):
         cursor: str | None = None,
         reverse: bool = False,
         keys_only: bool = False,
-        delimiter: str | None = None,
+        delimiter: Key | None = None,
         count: bool = False,
         timeout: Duration | None = None,
         **freshness: Unpack[ReadOptions],
@@ -191,7 +192,7 @@ class KvCalls(Calls):
             reverse=requests.flag(reverse),
             keys_only=requests.flag(keys_only),
             count=requests.flag(count),
-            delimiter=delimiter,
+            delimiter=None if delimiter is None else key_bytes(delimiter),
         )
         return read_page(await self._json(request, timeout))
 
@@ -242,23 +243,28 @@ class KvCalls(Calls):
         return TxnBuilder(self)
 
     async def commit(
-        self, txn: Txn, *, idempotency_key: str | None = None, timeout: Duration | None = None
+        self, txn: Txn | bytes, *, idempotency_key: str | None = None, timeout: Duration | None = None
     ) -> TxnResult:
-        """Apply one branch of ``txn`` completely, in one revision, or nothing."""
-        body = json_bytes(txn.fields())
-        request = requests.operations("/v1/txn", body, idempotency_key=idempotency_key, about=txn.first_key)
+        """Apply one branch of ``txn`` completely, in one revision, or nothing. ``txn`` may also be a JSON
+        document in the format of the REST API.
+        """
+        body, about = (txn, None) if isinstance(txn, bytes) else (json_bytes(txn.fields()), txn.first_key)
+        request = requests.operations("/v1/txn", body, idempotency_key=idempotency_key, about=about)
         return read_txn(await self._json(request, timeout))
 
     async def batch(
         self,
-        operations: Iterable[Operation],
+        operations: Iterable[Operation] | bytes,
         *,
         idempotency_key: str | None = None,
         timeout: Duration | None = None,
     ) -> BatchResult:
-        """Apply independent operations, in order, with one request."""
-        ops = [each.document() for each in checked(operations)]
-        request = requests.operations("/v1/batch", json_bytes({"ops": ops}), idempotency_key=idempotency_key)
+        """Apply independent operations, in order, with one request. They may also be a JSON document in the
+        format of the REST API.
+        """
+        if not isinstance(operations, bytes):
+            operations = json_bytes({"ops": [each.document() for each in checked(operations)]})
+        request = requests.operations("/v1/batch", operations, idempotency_key=idempotency_key)
         return read_batch(await self._json(request, timeout))
 
     async def compact(self, revision: int, *, timeout: Duration | None = None) -> int:
@@ -282,7 +288,7 @@ class TxnBuilder(TxnParts):
 def _found(reply: Reply) -> ReadResult:
     """What the response to the read of a key says."""
     if reply.status != 404:
-        return read_result(reply.headers, read_item(reply.json()))
+        return read_result(reply.headers, reply.json())
     error = read_error(reply)
     if not isinstance(error, KeyNotFound):
         raise error

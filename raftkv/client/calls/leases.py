@@ -62,11 +62,13 @@ class LeaseCalls(Calls):
             if after is None:
                 return tuple(found)
 
-    def kept_lease(self, ttl: Duration, *, key: Key | None = None) -> KeptLease:
+    def kept_lease(
+        self, ttl: Duration, *, key: Key | None = None, survives_outages: bool = False
+    ) -> KeptLease:
         """``async with client.kept_lease(10) as lease``: renewed in the block, and revoked at its end.
-        ``key``: as for ``grant``.
+        ``key``: as for ``grant``. ``survives_outages``: it counts as lost only if the cluster says so.
         """
-        return KeptLease(self, ttl, key)
+        return KeptLease(self, ttl, key, survives_outages=survives_outages)
 
 
 class KeptLease(Background):

@@ -5,11 +5,11 @@ from __future__ import annotations
 from collections.abc import AsyncGenerator, AsyncIterator, Mapping
 from contextlib import aclosing
 from types import TracebackType
-from typing import Any, Self
+from typing import Any, Self, Unpack
 
 from raftkv.client.encoding import Key, key_bytes, key_text, read_field
 from raftkv.client.http.caller import Caller, Calls
-from raftkv.client.http.streams import EventGroup, ServerEvent, follow
+from raftkv.client.http.streams import EventGroup, ServerEvent, StreamOptions, follow
 from raftkv.client.requests import Query, flag, key_range, query_of
 from raftkv.client.results import Event, read_item
 from raftkv.errors import BadRequest
@@ -25,11 +25,13 @@ class Watch:
     ``revision``: all changes up to it were delivered. A new watch from ``revision + 1`` misses nothing.
     """
 
-    def __init__(self, caller: Caller, query: Query, from_revision: int | None) -> None:
+    def __init__(
+        self, caller: Caller, query: Query, from_revision: int | None, **options: Unpack[StreamOptions]
+    ) -> None:
         self.revision = 0 if from_revision is None else from_revision - 1
         begin = query_of(**{"from": from_revision})
         self._has_start = from_revision is not None
-        self._received = self._read(follow(caller, "/v1/watch", query, start=begin))
+        self._received = self._read(follow(caller, "/v1/watch", query, start=begin, **options))
         self._first: list[tuple[Event, ...]] = []  # received by ``start``
         self._together = self._all()
         self._events = _one_by_one(self._together)
@@ -93,6 +95,7 @@ class WatchCalls(Calls):
         end: Key | None = None,
         from_revision: int | None = None,
         previous: bool = False,
+        **options: Unpack[StreamOptions],
     ) -> Watch:
         """Changes of ``key``, of the keys under ``prefix``, or from ``start`` to before ``end``. They start
         with ``from_revision``, or when the ``with`` block begins. ``previous``: include the previous item of
@@ -101,7 +104,7 @@ class WatchCalls(Calls):
         if (key is not None) + (prefix is not None) + (start is not None or end is not None) != 1:
             raise BadRequest("watch a key, a prefix, or from start to end; all keys: prefix=''")
         keys = key_range(prefix, start, end) if key is None else (("key", key_bytes(key)),)
-        return Watch(self._caller, (*keys, *query_of(prev=flag(previous))), from_revision)
+        return Watch(self._caller, (*keys, *query_of(prev=flag(previous))), from_revision, **options)
 
 
 async def _one_by_one(groups: AsyncGenerator[tuple[Event, ...]]) -> AsyncGenerator[Event]:
@@ -114,6 +117,7 @@ def _event(sent: ServerEvent) -> Event:
     data = sent.data
     previous: Mapping[str, Any] | None = data.get("prev")
     return Event(
+        document={"event": sent.name, **({} if sent.id is None else {"id": sent.id}), **data},
         kind=sent.name,
         key=key_text(read_field(data, "key")),
         revision=int(data["revision"]),

@@ -12,8 +12,9 @@ import asyncio
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Mapping
 from contextlib import aclosing, closing
 from dataclasses import dataclass
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, TypedDict
 
+from raftkv.base.durations import Duration, seconds
 from raftkv.client.encoding import json_object
 from raftkv.client.errors import BadAnswer, Unreachable, error_from
 from raftkv.client.http.attempts import Attempt
@@ -45,6 +46,18 @@ class EventGroup:
     events: tuple[ServerEvent, ...]
 
 
+class StreamOptions(TypedDict, total=False):
+    """What an endless call does when its connection breaks.
+
+    Attributes:
+        patience: How long to look for another node before an error is raised, in seconds. Default: forever.
+        on_moved: Called with the reason before the call continues at another node.
+    """
+
+    patience: Duration | None
+    on_moved: Callable[[str], None]
+
+
 class _Opened(NamedTuple):
     """A stream that begins after the event ``last_id`` of ``cluster``; None: as its query says."""
 
@@ -61,7 +74,7 @@ async def follow(
     *,
     start: Query = (),
     has_ids: bool = True,
-    patience_s: float = float("inf"),
+    patience: Duration | None = None,
     on_moved: Callable[[str], None] = lambda reason: None,
 ) -> AsyncGenerator[EventGroup]:
     """Endless. ``start``: a part of the query that is sent until there is an id to resume from. ``has_ids``
@@ -69,9 +82,10 @@ async def follow(
 
     Raises ``RaftkvError`` for an error that every node would return, and for an event ``compacted``. Raises
     the same if the cluster was restored, because old ids mean nothing there. Also raises it if no node
-    accepts the request within the client's timeout, or later within ``patience_s``. ``on_moved`` is called
+    accepts the request within the client's timeout, or later within ``patience``. ``on_moved`` is called
     with the reason when the stream moves to another node.
     """
+    patience_s = float("inf") if patience is None else seconds(patience)
     last_id: str | None = None
     cluster = caller.cluster.id  # that ``start`` and ``last_id`` are of
 

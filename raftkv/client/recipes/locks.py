@@ -14,17 +14,17 @@ import socket
 from collections.abc import AsyncGenerator
 from contextlib import aclosing
 from types import TracebackType
-from typing import Any, Self
+from typing import Any, Self, Unpack
 
 from raftkv.base.durations import Duration, limit
 from raftkv.client.calls.leases import KeptLease, LeaseCalls
 from raftkv.client.encoding import Data, data_bytes, field, name_path, read_field
 from raftkv.client.errors import LockLost
 from raftkv.client.http.caller import Caller, Calls
-from raftkv.client.http.streams import follow
+from raftkv.client.http.streams import StreamOptions, follow
 from raftkv.client.operations import Compare, CreateRevision
 from raftkv.client.requests import Request, json_request, query_of
-from raftkv.client.results import Holder, LockInfo, read_holder
+from raftkv.client.results import Holder, LockInfo, read, read_holder
 from raftkv.errors import LockHeld
 
 
@@ -227,7 +227,7 @@ class LockCalls(Calls):
     async def lock_info(self, name: str, *, timeout: Duration | None = None) -> LockInfo:
         """The holder of a lock, and the number of clients that wait for it."""
         document = await self._look(name_path("/v1/locks", name), timeout=timeout)
-        return LockInfo(name, read_holder(document.get("holder")), int(document.get("waiters", 0)))
+        return read(LockInfo, document, name=name, holder=read_holder(document.get("holder")))
 
     def campaign(
         self, election: str, value: Data | None = None, *, ttl: Duration = 10.0, wait: Duration | None = None
@@ -240,12 +240,12 @@ class LockCalls(Calls):
         document = await self._look(name_path("/v1/elections", election), timeout=timeout)
         return read_holder(document.get("leader"))
 
-    async def observe(self, election: str) -> AsyncGenerator[Holder | None]:
+    async def observe(self, election: str, **options: Unpack[StreamOptions]) -> AsyncGenerator[Holder | None]:
         """The leader now, and again after each change of the leader or its value. Endless. Short-lived states
         may be skipped.
         """
         path = name_path("/v1/elections", election, "observe")
-        async with aclosing(follow(self._caller, path, has_ids=False)) as groups:
+        async with aclosing(follow(self._caller, path, has_ids=False, **options)) as groups:
             async for group in groups:
                 for event in group.events:
                     if "leader" in event.data:

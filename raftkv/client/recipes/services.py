@@ -6,15 +6,15 @@ import asyncio
 import secrets
 from collections.abc import AsyncGenerator, Mapping
 from contextlib import aclosing
-from typing import Any
+from typing import Any, Unpack
 
 from raftkv.base.durations import Duration
 from raftkv.client.calls.leases import KeptLease, LeaseCalls, starting
-from raftkv.client.encoding import Key, key_text, name_path, read_field
+from raftkv.client.encoding import Key, duration_text, key_text, name_path, read_field
 from raftkv.client.http.caller import Caller, Calls
-from raftkv.client.http.streams import follow
+from raftkv.client.http.streams import StreamOptions, follow
 from raftkv.client.requests import Request, json_request
-from raftkv.client.results import Instance, read
+from raftkv.client.results import DeleteResult, Document, Instance, Listing, read
 from raftkv.client.tasks import Background
 from raftkv.errors import RaftkvError
 
@@ -23,24 +23,26 @@ _PAUSE_S = 0.2
 
 
 class ServiceCalls(Calls):
-    async def services(self, *, timeout: Duration | None = None) -> tuple[str, ...]:
+    async def services(self, *, timeout: Duration | None = None) -> Listing[str]:
         """Names of services with at least one live instance."""
         document = await self._look(_PATH, timeout=timeout)
-        return tuple(key_text(read_field(each, "name")) for each in document["services"])
+        return Listing((key_text(read_field(each, "name")) for each in document["services"]), document)
 
-    async def instances(self, service: str, *, timeout: Duration | None = None) -> tuple[Instance, ...]:
+    async def instances(self, service: str, *, timeout: Duration | None = None) -> Listing[Instance]:
         """The live instances of a service."""
         document = await self._look(name_path(_PATH, service), timeout=timeout)
-        return tuple(_instance(service, each) for each in document["instances"])
+        return _instances(service, document)
 
-    async def follow_instances(self, service: str) -> AsyncGenerator[tuple[Instance, ...]]:
+    async def follow_instances(
+        self, service: str, **options: Unpack[StreamOptions]
+    ) -> AsyncGenerator[Listing[Instance]]:
         """The live instances now, and again after each change. Endless."""
         path, query = name_path(_PATH, service), (("watch", "true"),)
-        async with aclosing(follow(self._caller, path, query, has_ids=False)) as groups:
+        async with aclosing(follow(self._caller, path, query, has_ids=False, **options)) as groups:
             async for group in groups:
                 for event in group.events:
                     if "instances" in event.data:
-                        yield tuple(_instance(service, each) for each in event.data["instances"])
+                        yield _instances(service, event.data)
 
     def register(
         self,
@@ -57,14 +59,50 @@ class ServiceCalls(Calls):
         named = id or secrets.token_hex(8)
         return Registration(self._caller, service, address, id=named, ttl=ttl, meta=dict(meta or {}))
 
-    async def deregister(self, service: str, id: str, *, timeout: Duration | None = None) -> bool:
-        """Returns whether the instance existed."""
+    async def add_instance(
+        self,
+        service: str,
+        address: str,
+        *,
+        id: str | None = None,
+        meta: Any = None,
+        lease: int | None = None,
+        ttl: Duration = 10.0,
+        timeout: Duration | None = None,
+    ) -> Instance:
+        """Register an instance once. Unlike ``register``, this doesn't renew its lease.
+
+        Args:
+            service: The name of the service.
+            address: Where the instance can be reached, in any format.
+            id: The id of the instance, which replaces another with the same id. None means a random one.
+            meta: Any data about the instance that can be encoded as JSON.
+            lease: The lease with which the instance ends. None means a new one.
+            ttl: The TTL of that new lease, in seconds.
+            timeout: The time limit in seconds. None means the client's.
+
+        Returns:
+            The instance, with its lease.
+
+        Raises:
+            NoSuchLease: The lease has ended.
+        """
+        lifetime = {"ttl": duration_text(ttl)} if lease is None else {"lease": lease}
+        body = {"id": id or secrets.token_hex(8), "address": address, "meta": meta, **lifetime}
+        document = await self._json(registration(service, body), timeout)
+        return read(Instance, document, service=service, address=address, meta=meta or {})
+
+    async def deregister(self, service: str, id: str, *, timeout: Duration | None = None) -> DeleteResult:
+        """Remove an instance. ``deleted`` is 0 if it didn't exist."""
         request = Request("DELETE", name_path(_PATH, service, id), is_write=True)
-        return bool((await self._json(request, timeout))["deleted"])
+        return read(DeleteResult, await self._json(request, timeout))
 
 
-def _instance(service: str, document: Mapping[str, Any]) -> Instance:
-    return read(Instance, {**document, "meta": document.get("meta") or {}}, service=service)
+def _instances(service: str, document: Document) -> Listing[Instance]:
+    found = (
+        read(Instance, each, service=service, meta=each.get("meta") or {}) for each in document["instances"]
+    )
+    return Listing(found, document)
 
 
 def registration(service: Key, document: Mapping[str, Any]) -> Request:

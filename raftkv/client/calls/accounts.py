@@ -1,0 +1,362 @@
+"""Users, roles and access tokens. All calls need the permission ``admin``: see docs/operations/security.md.
+
+Repeating a change of a user or a role is harmless, so these calls need no idempotency key.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass, field
+from typing import Any
+
+from raftkv.base.durations import Duration
+from raftkv.client import encoding
+from raftkv.client.encoding import Key, duration_text, key_bytes, key_text, name_path, read_field
+from raftkv.client.http.caller import Calls
+from raftkv.client.requests import Request, json_request
+from raftkv.client.results import Document, Result, read
+
+_USERS, _ROLES, _TOKENS = "/v1/users", "/v1/roles", "/v1/tokens"
+_KEY_FIELDS = ("key", "prefix", "start", "end")
+
+
+@dataclass(frozen=True, slots=True)
+class AccountResult(Result):
+    """The base of all results that describe users, roles and tokens."""
+
+    @property
+    def unconfirmed_groups(self) -> tuple[str, ...]:
+        """After a change in a sharded store: the groups that may still use the former accounts."""
+        return tuple(self.document.get("unconfirmed_groups", ()))
+
+
+@dataclass(frozen=True, slots=True)
+class User(AccountResult):
+    """A user.
+
+    Attributes:
+        name: The user's name.
+        roles: The names of its roles.
+        has_password: Whether it can log in with a password. Otherwise it needs a token or a certificate.
+        limits: Its ``requests_per_s``, ``connections`` and ``watches`` on each node. 0 means unlimited.
+    """
+
+    name: str
+    roles: tuple[str, ...]
+    has_password: bool
+    limits: Mapping[str, int]
+
+
+@dataclass(frozen=True, slots=True)
+class Permission:
+    """What a role allows, such as ``Permission(("read", "watch"), prefix="app/")``.
+
+    Attributes:
+        actions: Any of ``read``, ``write`` and ``watch``. Or only ``admin``, which allows everything and
+            takes no keys.
+        key: The one key that the actions are allowed on.
+        prefix: Instead of ``key``: all keys that begin with it.
+        start: Instead of ``key``: the first key of a range.
+        end: The key after that range. None means all keys that follow ``start``.
+    """
+
+    actions: tuple[str, ...]
+    key: Key | None = None
+    prefix: Key | None = None
+    start: Key | None = None
+    end: Key | None = None
+
+
+@dataclass(frozen=True, slots=True)
+class Role(AccountResult):
+    """A role, and what it allows its users to do."""
+
+    name: str
+    permissions: tuple[Permission, ...]
+
+
+@dataclass(frozen=True, slots=True)
+class AccessToken(AccountResult):
+    """An access token.
+
+    Attributes:
+        id: Names the token in lists and for its deletion. It is no secret.
+        user: The user that it authenticates.
+        description: What it is for.
+        created_s: When it was created, in seconds since 1970.
+        expires_s: When it expires, in seconds since 1970. None means never.
+        token: The secret, for ``Client(token=...)``. Only the result of ``create`` has it.
+    """
+
+    id: str
+    user: str
+    description: str
+    created_s: int
+    expires_s: int | None
+    token: str | None = field(default=None, repr=False)
+
+
+@dataclass(frozen=True, slots=True)
+class AccountDeletion(AccountResult):
+    """``deleted`` is 1, or 0 if there was no such user, role or token."""
+
+    deleted: int
+    revision: int
+
+
+@dataclass(frozen=True, slots=True)
+class CredentialsRule(AccountResult):
+    """``required`` says whether the node that responded requires credentials now."""
+
+    required: bool
+
+
+class AsyncUsers(Calls):
+    """``client.users``: who may use the cluster."""
+
+    async def list(self, *, timeout: Duration | None = None) -> tuple[User, ...]:
+        """List the users.
+
+        Args:
+            timeout: The time limit in seconds. None means the client's.
+
+        Returns:
+            All users, ordered by name.
+
+        Raises:
+            PermissionDenied: The client isn't an administrator.
+        """
+        return tuple(map(_user, (await self._look(_USERS, timeout=timeout))["users"]))
+
+    async def get(self, name: str, *, timeout: Duration | None = None) -> User:
+        """Read a user.
+
+        Args:
+            name: The user's name.
+            timeout: The time limit in seconds. None means the client's.
+
+        Returns:
+            The user, without its password.
+
+        Raises:
+            NotFound: There is no such user.
+        """
+        return _user(await self._look(name_path(_USERS, name), timeout=timeout))
+
+    async def set(
+        self,
+        name: str,
+        *,
+        roles: Iterable[str] | None = None,
+        password: str | None = None,
+        remove_password: bool = False,
+        limits: Mapping[str, int] | None = None,
+        timeout: Duration | None = None,
+    ) -> User:
+        """Create a user, or change it. What isn't given stays as it is.
+
+        Args:
+            name: 1 to 64 letters, digits, dots, underscores and hyphens.
+            roles: The names of all its roles.
+            password: At least 8 characters. A user needs none: programs use tokens.
+            remove_password: Whether to remove its password. It takes precedence over ``password``.
+            limits: Any of ``requests_per_s``, ``connections`` and ``watches``, for each node. 0 means
+                unlimited.
+            timeout: The time limit in seconds. None means the client's.
+
+        Returns:
+            The user after the change.
+
+        Raises:
+            NotFound: One of the roles doesn't exist. Nothing was changed.
+            BadRequest: The name, the password or a limit is invalid. Nothing was changed.
+        """
+        body: dict[str, Any] = {} if roles is None else {"roles": [*roles]}
+        if remove_password or password is not None:
+            body["password"] = None if remove_password else password
+        if limits:
+            body["limits"] = dict(limits)
+        return _user(await self._json(json_request("PUT", name_path(_USERS, name), body), timeout))
+
+    async def delete(self, name: str, *, timeout: Duration | None = None) -> AccountDeletion:
+        """Delete a user and its tokens.
+
+        Args:
+            name: The user's name.
+            timeout: The time limit in seconds. None means the client's.
+
+        Returns:
+            Whether the user existed.
+
+        Raises:
+            PermissionDenied: The client isn't an administrator.
+        """
+        return read(AccountDeletion, await self._json(Request("DELETE", name_path(_USERS, name)), timeout))
+
+    async def require_credentials(
+        self, required: bool = True, *, timeout: Duration | None = None
+    ) -> CredentialsRule:
+        """Require credentials of all clients, or no longer.
+
+        Args:
+            required: Whether to require them. Nodes with ``--root-token-file`` always do.
+            timeout: The time limit in seconds. None means the client's.
+
+        Returns:
+            The rule of the node that responded.
+
+        Raises:
+            BadRequest: No user is an administrator, so the cluster couldn't be managed any more.
+        """
+        request = json_request("PUT", "/v1/credentials", {"required": required})
+        return read(CredentialsRule, await self._json(request, timeout))
+
+
+class AsyncRoles(Calls):
+    """``client.roles``: what users may do."""
+
+    async def list(self, *, timeout: Duration | None = None) -> tuple[Role, ...]:
+        """List the roles.
+
+        Args:
+            timeout: The time limit in seconds. None means the client's.
+
+        Returns:
+            All roles with their permissions, ordered by name.
+
+        Raises:
+            PermissionDenied: The client isn't an administrator.
+        """
+        return tuple(map(_role, (await self._look(_ROLES, timeout=timeout))["roles"]))
+
+    async def get(self, name: str, *, timeout: Duration | None = None) -> Role:
+        """Read a role.
+
+        Args:
+            name: The role's name.
+            timeout: The time limit in seconds. None means the client's.
+
+        Returns:
+            The role with its permissions.
+
+        Raises:
+            NotFound: There is no such role.
+        """
+        return _role(await self._look(name_path(_ROLES, name), timeout=timeout))
+
+    async def set(
+        self, name: str, permissions: Iterable[Permission] = (), *, timeout: Duration | None = None
+    ) -> Role:
+        """Create a role, or replace its permissions.
+
+        Args:
+            name: 1 to 64 letters, digits, dots, underscores and hyphens.
+            permissions: All that it allows. Without any, its users can only see the state of the cluster.
+            timeout: The time limit in seconds. None means the client's.
+
+        Returns:
+            The role after the change.
+
+        Raises:
+            BadRequest: The name or a permission is invalid. Nothing was changed.
+        """
+        body = {"permissions": [_permission_fields(each) for each in permissions]}
+        return _role(await self._json(json_request("PUT", name_path(_ROLES, name), body), timeout))
+
+    async def delete(self, name: str, *, timeout: Duration | None = None) -> AccountDeletion:
+        """Delete a role. Its users lose its permissions.
+
+        Args:
+            name: The role's name.
+            timeout: The time limit in seconds. None means the client's.
+
+        Returns:
+            Whether the role existed.
+
+        Raises:
+            PermissionDenied: The client isn't an administrator.
+        """
+        return read(AccountDeletion, await self._json(Request("DELETE", name_path(_ROLES, name)), timeout))
+
+
+class AsyncTokens(Calls):
+    """``client.tokens``: the access tokens with which programs authenticate."""
+
+    async def list(self, *, timeout: Duration | None = None) -> tuple[AccessToken, ...]:
+        """List the tokens.
+
+        Args:
+            timeout: The time limit in seconds. None means the client's.
+
+        Returns:
+            The tokens of all users, without their secrets.
+
+        Raises:
+            PermissionDenied: The client isn't an administrator.
+        """
+        document = await self._look(_TOKENS, timeout=timeout)
+        return tuple(read(AccessToken, each) for each in document["tokens"])
+
+    async def create(
+        self,
+        user: str,
+        *,
+        ttl: Duration | None = None,
+        description: str = "",
+        timeout: Duration | None = None,
+    ) -> AccessToken:
+        """Create a token. If the outcome is unknown, the call isn't retried.
+
+        Args:
+            user: The user that it authenticates.
+            ttl: How long it is valid, in seconds. None means until it is deleted.
+            description: What it is for, in up to 200 characters.
+            timeout: The time limit in seconds. None means the client's.
+
+        Returns:
+            The token with its secret, which can't be read again.
+
+        Raises:
+            NotFound: There is no such user.
+        """
+        lifetime = {} if ttl is None else {"ttl": duration_text(ttl)}
+        body = {"user": user, "description": description, **lifetime}
+        request = json_request("POST", _TOKENS, body, repeatable=False)
+        return read(AccessToken, await self._json(request, timeout))
+
+    async def delete(self, id: str, *, timeout: Duration | None = None) -> AccountDeletion:
+        """Delete a token, so that it can't be used any more.
+
+        Args:
+            id: The token's ``id``, not its secret.
+            timeout: The time limit in seconds. None means the client's.
+
+        Returns:
+            Whether the token existed.
+
+        Raises:
+            BadRequest: That isn't the id of a token.
+        """
+        return read(AccountDeletion, await self._json(Request("DELETE", name_path(_TOKENS, id)), timeout))
+
+
+def _user(document: Document) -> User:
+    return read(User, document, roles=tuple(document.get("roles", ())))
+
+
+def _role(document: Document) -> Role:
+    return read(Role, document, permissions=tuple(map(_permission, document.get("permissions", ()))))
+
+
+def _permission(document: Document) -> Permission:
+    named = (name for name in _KEY_FIELDS if name in document or f"{name}_base64" in document)
+    keys = {name: key_text(read_field(document, name)) for name in named}
+    return Permission(tuple(document["actions"]), **keys)
+
+
+def _permission_fields(permission: Permission) -> dict[str, Any]:
+    document: dict[str, Any] = {"actions": list(permission.actions)}
+    for name in _KEY_FIELDS:
+        if (key := getattr(permission, name)) is not None:
+            document |= encoding.field(name, key_bytes(key))
+    return document

@@ -1,0 +1,76 @@
+"""Downloads of the snapshots of which ``raftkv backup`` makes its files."""
+
+from __future__ import annotations
+
+from raftkv.base.cluster_id import HEADER, SNAPSHOT_GROUP
+from raftkv.base.durations import Duration
+from raftkv.client.http.caller import Calls, Download
+from raftkv.client.requests import Request, query_of
+
+_STALL_S = 30.0  # how long a node may send nothing in the middle
+
+
+class AsyncSnapshotDownload:
+    """A snapshot that is still arriving. Read it to its end, and close it.
+
+    Attributes:
+        endpoint: The node that sends it.
+        cluster_id: The cluster of that node.
+        group: In a sharded store, the only group that the snapshot contains. Otherwise None.
+        keys: The number of keys that the node has announced, or None.
+    """
+
+    def __init__(self, download: Download) -> None:
+        self.endpoint, self._response, self._data = download
+        headers = self._response.headers
+        self.cluster_id = headers.get(HEADER.lower(), "")
+        self.group = headers.get(SNAPSHOT_GROUP.lower())
+        keys = headers.get("raftkv-keys", "")
+        self.keys = int(keys) if keys.isdecimal() else None
+
+    async def read(self, size_bytes: int) -> bytes:
+        """Read the next bytes.
+
+        Args:
+            size_bytes: How many to read.
+
+        Returns:
+            That many bytes, or fewer at the end.
+
+        Raises:
+            Unreachable: The connection broke, or was silent for 30 seconds. The snapshot is incomplete.
+        """
+        pieces, left_bytes = [self._data], size_bytes - len(self._data)
+        while left_bytes > 0 and (piece := await anext(self._response.pieces, None)) is not None:
+            pieces.append(piece)
+            left_bytes -= len(piece)
+        data = b"".join(pieces)
+        self._data = data[size_bytes:]
+        return data[:size_bytes]
+
+    async def close(self) -> None:
+        """Close the connection. This may be repeated."""
+        self._response.close()
+
+
+class AsyncSnapshots(Calls):
+    """``client.snapshots``. It needs the permission ``admin``."""
+
+    async def download(
+        self, *, consistency: str | None = None, timeout: Duration | None = None
+    ) -> AsyncSnapshotDownload:
+        """Begin to download a snapshot of one cluster, which may be only one group of a sharded store.
+
+        Args:
+            consistency: ``linearizable`` (the default), or ``stale`` for a node's data without a quorum.
+            timeout: The time limit in seconds until the first bytes arrive. None means the client's.
+
+        Returns:
+            The download from the first node that begins to send.
+
+        Raises:
+            NoQuorum: The cluster had no leader in time.
+            TooManyRequests: All nodes are busy with other backups.
+        """
+        request = Request("GET", "/v1/snapshot", query_of(consistency=consistency))
+        return AsyncSnapshotDownload(await self._caller.download(request, stall_s=_STALL_S, timeout=timeout))

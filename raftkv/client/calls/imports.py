@@ -1,0 +1,88 @@
+"""The requests of ``raftkv import``. Their formats may change: use that command, not these calls."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from raftkv.base.durations import Duration
+from raftkv.client.errors import Unreachable
+from raftkv.client.http.caller import Calls
+from raftkv.client.http.http1 import NoReply, NotSent
+from raftkv.client.requests import Request
+from raftkv.client.results import Result, read
+from raftkv.errors import BadRequest
+
+_MSGPACK = {"Content-Type": "application/msgpack", "Accept": "application/json"}
+
+
+@dataclass(frozen=True, slots=True)
+class ImportProgress(Result):
+    """``revision`` is the store's after a part. ``more`` says that the part must be sent again."""
+
+    revision: int
+    more: bool
+
+
+class AsyncImports(Calls):
+    """``client.imports``: the steps of an import from etcd. They need the permission ``admin``."""
+
+    async def send(self, part: bytes, *, timeout: Duration | None = None) -> ImportProgress:
+        """Apply one part of an import. Parts are numbered, so a retry is applied only once.
+
+        Args:
+            part: The part in MessagePack.
+            timeout: The time limit in seconds. None means the client's.
+
+        Returns:
+            The store's revision, and whether the part is complete.
+
+        Raises:
+            Importing: The cluster has keys, or another import is running.
+        """
+        request = Request("POST", "/v1/import", headers=_MSGPACK, body=part)
+        return read(ImportProgress, await self._json(request, timeout))
+
+    async def requires_credentials(self, *, timeout: Duration | None = None) -> bool:
+        """Ask whether the cluster requires credentials, as a client of etcd would.
+
+        Args:
+            timeout: The time limit in seconds. None means the client's.
+
+        Returns:
+            Whether the node that responds requires them.
+
+        Raises:
+            Unreachable: No node responded in time.
+        """
+        request = Request("POST", "/v3/auth/status", body=b"{}", timed=False)
+        return bool((await self._json(request, timeout)).get("enabled"))
+
+    async def change_account(self, method: str, body: bytes, *, may_exist: bool = False) -> None:
+        """Add a user, role or permission through etcd's API, which also accepts hashed passwords.
+
+        Each given endpoint gets one attempt, within the client's timeout.
+
+        Args:
+            method: The method of etcd's ``Auth`` service, as its JSON gateway names it: ``user/add``.
+            body: The request in JSON.
+            may_exist: Whether it counts as a success that the user or role exists already.
+
+        Raises:
+            BadRequest: The cluster has rejected the change.
+            Unreachable: No node has made the change or rejected it.
+        """
+        request, failure = Request("POST", f"/v3/auth/{method}", body=body, repeatable=False), ""
+        for endpoint in self._caller.endpoints.given:
+            try:
+                reply = await self._caller.exchange(request, endpoint, self._caller.timeout_s)
+            except (NotSent, NoReply) as error:
+                failure, may_exist = f"no response: {error}", may_exist or isinstance(error, NoReply)
+                continue
+            if reply.status == 200:
+                return
+            failure = str(reply.json().get("message", reply.status))
+            if may_exist and failure.endswith("already exists"):
+                return
+            if reply.status != 503:
+                raise BadRequest(failure)
+        raise Unreachable(failure)

@@ -1,0 +1,91 @@
+"""Probes of single nodes, for monitoring. Each is one attempt at one node, and a failure is a result."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from raftkv.base.durations import Duration
+from raftkv.client.encoding import json_object
+from raftkv.client.errors import read_error
+from raftkv.client.http.caller import Calls
+from raftkv.client.http.endpoints import parse_endpoint
+from raftkv.client.http.http1 import NoReply, NotSent, TlsFailed
+from raftkv.client.http.retries import above_zero
+from raftkv.client.requests import Request
+from raftkv.client.results import Document
+from raftkv.errors import RaftkvError
+
+
+@dataclass(frozen=True, slots=True)
+class Probe:
+    """The response of one node, or the reason why there is none.
+
+    Attributes:
+        endpoint: The node that was asked.
+        report: What the node says about itself. None if the probe has failed.
+        reason: Why the probe has failed, such as "connection refused" or "no quorum". "" if it hasn't.
+        rejection: The error, if the node has rejected the request, for example without credentials.
+        has_tls_failed: Whether something listens there, but no TLS connection could be made.
+    """
+
+    endpoint: str
+    report: Document | None
+    reason: str = ""
+    rejection: RaftkvError | None = None
+    has_tls_failed: bool = False
+
+    @property
+    def ok(self) -> bool:
+        """Whether the probe has succeeded."""
+        return self.report is not None
+
+
+class AsyncNodes(Calls):
+    """``client.nodes``: the state of one particular node."""
+
+    async def status(self, endpoint: str, *, timeout: Duration | None = None) -> Probe:
+        """Ask one node for its status.
+
+        Args:
+            endpoint: The node's client URL. It gets the client's credentials.
+            timeout: The time limit in seconds. None means the client's.
+
+        Returns:
+            A probe whose ``report`` has the fields of ``NodeStatus``.
+
+        Raises:
+            ValueError: The endpoint isn't a URL.
+        """
+        return await self._probe(endpoint, "/v1/status", timeout)
+
+    async def health(self, endpoint: str, *, ready: bool = False, timeout: Duration | None = None) -> Probe:
+        """Check whether one node is running.
+
+        Args:
+            endpoint: The node's client URL. It gets the client's credentials.
+            ready: Whether it must also be able to serve requests, for which it needs a quorum.
+            timeout: The time limit in seconds. None means the client's.
+
+        Returns:
+            A probe that is ``ok`` if the node is running, or ready.
+
+        Raises:
+            ValueError: The endpoint isn't a URL.
+        """
+        return await self._probe(endpoint, "/readyz" if ready else "/livez", timeout)
+
+    async def _probe(self, endpoint: str, path: str, timeout: Duration | None) -> Probe:
+        timeout_s = self._caller.timeout_s if timeout is None else above_zero(timeout)
+        request = Request("GET", path, repeatable=False)  # NB: so it has a connection of its own
+        try:
+            reply = await self._caller.exchange(request, parse_endpoint(endpoint), timeout_s)
+        except (NotSent, NoReply) as failure:
+            return Probe(endpoint, None, str(failure), has_tls_failed=isinstance(failure, TlsFailed))
+        if 400 <= reply.status < 500:
+            error = read_error(reply)
+            return Probe(endpoint, None, error.detail, error)
+        report = json_object(reply.body)
+        if reply.status == 200:
+            return Probe(endpoint, report, "not a raftkv node" if report is None else "")
+        state = (report or {}).get("status")  # why it isn't ready. In a problem document, it is a number
+        return Probe(endpoint, None, state if isinstance(state, str) else f"answered {reply.status}")

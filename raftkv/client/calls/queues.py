@@ -1,0 +1,101 @@
+"""The single steps of locks and elections, for a lease that the program renews itself.
+
+Most programs use ``client.lock`` and ``client.campaign`` instead, which do all of this in a ``with`` block.
+"""
+
+from __future__ import annotations
+
+from raftkv.base.durations import Duration, limit
+from raftkv.client.encoding import Data, data_bytes, name_path
+from raftkv.client.http.caller import Calls
+from raftkv.client.recipes.locks import acquired, proclamation
+from raftkv.client.requests import Request, query_of
+from raftkv.client.results import DeleteResult, Holder, LockInfo, read, read_holder, read_place
+
+
+class AsyncLocks(Calls):
+    """``client.locks``: each lock is a queue of leases, of which the first one holds it."""
+
+    _path = "/v1/locks"
+
+    async def acquire(
+        self, name: str, lease: int, *, value: Data = b"", wait: Duration | None = None
+    ) -> Holder:
+        """Join the queue, and wait until the lease is the first in it.
+
+        The lease keeps its place also after an error. To give up, release it or revoke the lease.
+
+        Args:
+            name: The name of the lock or election.
+            lease: The id of a lease. Keep renewing it.
+            value: What other clients see of the holder.
+            wait: How long to wait, in seconds. 0 doesn't join the queue if it is held. None means no limit.
+
+        Returns:
+            The new holder, with its fencing token.
+
+        Raises:
+            LockHeld: Another lease was the first for all of ``wait``.
+            NoSuchLease: The lease has ended.
+        """
+        path = name_path(self._path, name)
+        return read_place(await acquired(self._caller, path, lease, limit(wait), data_bytes(value)))
+
+    async def release(self, name: str, lease: int, *, timeout: Duration | None = None) -> DeleteResult:
+        """Leave the queue. If the lease was the first, the next one takes over.
+
+        Args:
+            name: The name of the lock or election.
+            lease: The id of the lease, which stays.
+            timeout: The time limit in seconds. None means the client's.
+
+        Returns:
+            A result whose ``deleted`` is 0 if the lease wasn't in the queue.
+
+        Raises:
+            NoQuorum: The cluster had no leader in time.
+        """
+        request = Request("DELETE", name_path(self._path, name), query_of(lease=lease), is_write=True)
+        return read(DeleteResult, await self._json(request, timeout))
+
+
+class AsyncElections(AsyncLocks):
+    """``client.elections``: an election is a lock whose holder is the leader, and publishes a value."""
+
+    _path = "/v1/elections"
+
+    async def info(self, name: str, *, timeout: Duration | None = None) -> LockInfo:
+        """Read the leader, and how many candidates wait.
+
+        Args:
+            name: The name of the election.
+            timeout: The time limit in seconds. None means the client's.
+
+        Returns:
+            The leader as the ``holder``, which is None if there is no leader.
+
+        Raises:
+            NoQuorum: The cluster had no quorum in time.
+        """
+        document = await self._look(name_path(self._path, name), timeout=timeout)
+        return read(LockInfo, document, name=name, holder=read_holder(document.get("leader")))
+
+    async def proclaim(
+        self, name: str, lease: int, value: Data, *, timeout: Duration | None = None
+    ) -> Holder:
+        """Change the value that the leader publishes.
+
+        Args:
+            name: The name of the election.
+            lease: The id of the leader's lease.
+            value: The new value.
+            timeout: The time limit in seconds. None means the client's.
+
+        Returns:
+            The leader with its new value.
+
+        Raises:
+            NotHolder: The lease isn't the leader's. Nothing was changed.
+        """
+        request = proclamation(name_path(self._path, name), lease, data_bytes(value))
+        return read_place(await self._json(request, timeout))

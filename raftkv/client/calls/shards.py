@@ -1,0 +1,250 @@
+"""The groups of a sharded store, and the moves of shards between them: see docs/operations/sharding.md.
+
+A change returns as soon as the home cluster has stored it. The shards then move in the background.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass
+
+from raftkv.base.cluster_id import HEADER
+from raftkv.base.durations import Duration, seconds
+from raftkv.client.encoding import name_path
+from raftkv.client.http.caller import Calls
+from raftkv.client.requests import Request, flag, json_request, query_of
+from raftkv.client.results import Result, read
+
+_SHARDS, _GROUPS, _MOVES = "/v1/shards", "/v1/groups", "/v1/moves"
+
+
+@dataclass(frozen=True, slots=True)
+class Group(Result):
+    """A cluster that is part of a store.
+
+    Attributes:
+        name: Its name in the store, such as ``g2``.
+        cluster_id: The id of its cluster.
+        urls: The client URLs of its nodes.
+        shards: The number of shards that it owns.
+        leaves: Whether it is being removed.
+    """
+
+    name: str
+    cluster_id: str
+    urls: tuple[str, ...]
+    shards: int
+    leaves: bool
+
+
+@dataclass(frozen=True, slots=True)
+class Shard(Result):
+    """One of the 256 shards.
+
+    Attributes:
+        shard: Its number, from 0 to 255.
+        group: The group that owns it.
+        moves_to: The group that it is moving to now, or None.
+        wanted: The group that it shall move to, or None.
+        refusal: Why its last move was refused, or None.
+        requests: With ``load``: its requests since the nodes were started.
+        keys: With ``load``: the number of its keys, counted about once a minute.
+        bytes: With ``load``: their size in bytes.
+    """
+
+    shard: int
+    group: str
+    moves_to: str | None = None
+    wanted: str | None = None
+    refusal: str | None = None
+    requests: int = 0
+    keys: int = 0
+    bytes: int = 0
+
+    @property
+    def target(self) -> str | None:
+        """The group that it moves to or shall move to. None if it stays."""
+        return self.wanted or self.moves_to
+
+
+@dataclass(frozen=True, slots=True)
+class ShardTable(Result):
+    """Which group owns which shards. A store that isn't sharded has one group.
+
+    Attributes:
+        home: The name of the home cluster, which moves the shards.
+        version: Grows with each change. Other groups get a new version a moment after the home cluster.
+        groups: All groups.
+        shards: All shards, by their number.
+        incomplete_shards: After ``confirm``: the shards that lack keys, because they moved after the backup.
+        endpoint: The node that responded.
+        cluster_id: The cluster of that node.
+    """
+
+    home: str
+    version: int
+    groups: tuple[Group, ...]
+    shards: tuple[Shard, ...]
+    incomplete_shards: tuple[int, ...] = ()
+    endpoint: str = ""
+    cluster_id: str = ""
+
+    def group(self, name: str) -> Group:
+        """Return the group with this name, or raise ``KeyError``."""
+        return {each.name: each for each in self.groups}[name]
+
+
+class AsyncShards(Calls):
+    """``client.shards``: groups and moves. Changes need the permission ``admin``."""
+
+    async def table(self, *, load: bool = False, timeout: Duration | None = None) -> ShardTable:
+        """Read the table of shards.
+
+        Args:
+            load: Whether to ask all nodes for the requests, keys and bytes of each shard.
+            timeout: The time limit in seconds. None means the client's.
+
+        Returns:
+            The table of the node that responds.
+
+        Raises:
+            Unreachable: No node responded in time.
+        """
+        return await self._table(Request("GET", _SHARDS, query_of(load=flag(load))), timeout)
+
+    async def poll(self, *, patience: Duration = 60.0) -> ShardTable:
+        """Read the table, for a loop that waits for a change.
+
+        Each call asks the next node, because one that is cut off would never show the change. So ignore
+        tables with an older ``version`` than one that you have seen.
+
+        Args:
+            patience: How long to keep trying while no node responds, in seconds.
+
+        Returns:
+            The table of the node that responds, at once.
+
+        Raises:
+            Unreachable: No node responded in that time.
+        """
+        endpoints = self._caller.endpoints
+        endpoints.leave(endpoints.current)
+        wait_s = max(0.0, seconds(patience) - self._caller.timeout_s)
+        return await self._table(Request("GET", _SHARDS, wait_s=wait_s), None)
+
+    async def add_group(
+        self, name: str, urls: Iterable[str], *, timeout: Duration | None = None
+    ) -> ShardTable:
+        """Add an empty cluster to the store, which then stays sharded. It gets shards with ``rebalance``.
+
+        Args:
+            name: The name of the new group.
+            urls: The client URLs of one or more of its nodes.
+            timeout: The time limit in seconds. None means the client's.
+
+        Returns:
+            The table after the change.
+
+        Raises:
+            ChangeRefused: The cluster isn't empty, or it is a group already.
+        """
+        return await self._table(json_request("POST", _GROUPS, {"name": name, "urls": list(urls)}), timeout)
+
+    async def remove_group(self, name: str, *, timeout: Duration | None = None) -> ShardTable:
+        """Begin to move all shards away from a group. It is removed when it has none.
+
+        Args:
+            name: The group's name.
+            timeout: The time limit in seconds. None means the client's.
+
+        Returns:
+            The table after the change.
+
+        Raises:
+            NotFound: There is no such group.
+            ChangeRefused: It is the home cluster.
+        """
+        return await self._table(Request("DELETE", name_path(_GROUPS, name)), timeout)
+
+    async def rebalance(self, *, dry_run: bool = False, timeout: Duration | None = None) -> ShardTable:
+        """Begin the fewest moves that give all groups equally many shards.
+
+        Args:
+            dry_run: Whether to only return the moves, without making them.
+            timeout: The time limit in seconds. None means the client's.
+
+        Returns:
+            The table, in which each shard that moves has a ``target``.
+
+        Raises:
+            NotFound: The store isn't sharded.
+        """
+        return await self._table(Request("POST", _MOVES, query_of(dry_run=flag(dry_run))), timeout)
+
+    async def move(self, shard: int, to: str, *, timeout: Duration | None = None) -> ShardTable:
+        """Begin to move a shard.
+
+        Args:
+            shard: Its number, from 0 to 255.
+            to: The name of the group that shall own it.
+            timeout: The time limit in seconds. None means the client's.
+
+        Returns:
+            The table after the change.
+
+        Raises:
+            NotFound: There is no such group.
+        """
+        return await self._table(json_request("PUT", f"{_MOVES}/{shard}", {"to": to}), timeout)
+
+    async def abort(self, shard: int, *, timeout: Duration | None = None) -> ShardTable:
+        """Cancel the move of a shard.
+
+        Args:
+            shard: Its number, from 0 to 255.
+            timeout: The time limit in seconds. None means the client's.
+
+        Returns:
+            The table after the change.
+
+        Raises:
+            ChangeRefused: The move can't be canceled any more.
+        """
+        return await self._table(Request("DELETE", f"{_MOVES}/{shard}"), timeout)
+
+    async def confirm(
+        self,
+        *,
+        replace: bool = False,
+        groups: Mapping[str, Iterable[str]] | None = None,
+        timeout: Duration | None = None,
+    ) -> ShardTable:
+        """Let restored groups serve again. The client's endpoints must be those of the home cluster.
+
+        Args:
+            replace: Whether the restored groups replace the old ones, for good. Otherwise all groups must be
+                restored ones, and they become a separate store.
+            groups: The client URLs of the groups that have new addresses, by name.
+            timeout: The time limit in seconds. None means the client's.
+
+        Returns:
+            The table after the change, with its ``incomplete_shards``.
+
+        Raises:
+            ChangeRefused: There is nothing to confirm, or the groups don't fit together.
+        """
+        body = {"replace": replace, "groups": {name: list(urls) for name, urls in (groups or {}).items()}}
+        return await self._table(json_request("POST", f"{_SHARDS}/confirm", body), timeout)
+
+    async def _table(self, request: Request, timeout: Duration | None) -> ShardTable:
+        reply = await self._caller.call(request, timeout)
+        document = reply.json()
+        return read(
+            ShardTable,
+            document,
+            groups=tuple(read(Group, each, urls=tuple(each["urls"])) for each in document.get("groups", ())),
+            shards=tuple(read(Shard, each) for each in document.get("shards", ())),
+            incomplete_shards=tuple(document.get("incomplete_shards", ())),
+            endpoint=reply.endpoint,
+            cluster_id=reply.headers.get(HEADER.lower(), ""),
+        )
