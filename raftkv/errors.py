@@ -280,7 +280,7 @@ class DiskFull(RaftkvError):
 
 
 class NotInstalled(ImportError):
-    """A part of raftkv whose packages come with an extra. The message says how to install them."""
+    """A part of raftkv needs an extra, or another platform. The message says what to do."""
 
 
 class StartError(Exception):

@@ -4,21 +4,23 @@ from __future__ import annotations
 
 import functools
 import os
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any, TypeVar
 
 import click
 from click.core import ParameterSource
 
+import raftkv
 from raftkv.base.durations import seconds
-from raftkv.cli.cluster import Cluster
 from raftkv.cli.output import reported
 from raftkv.cli.settings import option_word
+from raftkv.client.encoding import key_text
 from raftkv.client.http.credentials import TOKEN_FILE_VARIABLE, TOKEN_VARIABLE
 from raftkv.client.http.endpoints import DEFAULT_ENDPOINTS, Endpoints
 
 MAX_DURATION_S = 3600.0
+PATIENCE_S = 60.0  # how long a command that waits or follows looks for another node
 
 Command = TypeVar("Command", bound=Callable[..., Any])
 
@@ -71,6 +73,11 @@ def raw_key(ctx: click.Context, parameter: click.Parameter, value: str) -> bytes
     if not value:
         raise click.BadParameter("a key must not be empty")
     return os.fsencode(value)
+
+
+def nonempty_name(ctx: click.Context, parameter: click.Parameter, value: str) -> str:
+    """The name of a lock, an election or a service, as the client takes bytes that aren't UTF-8."""
+    return key_text(raw_key(ctx, parameter, value))
 
 
 def _for_clients(ctx: click.Context, parameter: click.Parameter, value: Path | None) -> None:
@@ -162,23 +169,35 @@ output_option = click.option(
 )
 
 
-def with_cluster(timeout: str, what: str) -> Callable[[Callable[..., None]], Callable[..., None]]:
+def connect(endpoints: Sequence[str], timeout_s: float) -> raftkv.Client:
+    """The client of a command. Its credentials and TLS files are in the environment. Close it.
+
+    It generates no idempotency keys, because nodes would keep one for each command. So a write that may have
+    been applied is retried only if the user has given a key.
+    """
+    return raftkv.Client(list(endpoints), timeout=timeout_s, idempotent=False, learn=False)
+
+
+def with_client(
+    timeout: str, what: str, *, writes: bool
+) -> Callable[[Callable[..., None]], Callable[..., None]]:
     """``--endpoints``, ``--output``, and ``--timeout`` with this default and help. The command gets a
-    ``cluster`` and the ``output`` format. Its errors become messages and exit codes: see ``reported``.
+    ``client`` and the ``output`` format. Its errors become messages and exit codes: see ``reported``.
     """
 
     def decorate(command: Callable[..., None]) -> Callable[..., None]:
         @functools.wraps(command)
         def run(*, endpoints: tuple[str, ...], timeout_s: float, **rest: Any) -> None:
-            with reported(endpoints):
-                command(cluster=Cluster(endpoints, timeout_s), **rest)
+            with reported(endpoints, writes=writes), connect(endpoints, timeout_s) as client:
+                command(client=client, **rest)
 
         return endpoints_option(timeout_option(timeout, what)(output_option(run)))
 
     return decorate
 
 
-cluster_options = with_cluster("5s", "Give up after this time.")
+read_options = with_client("5s", "Give up after this time.", writes=False)
+write_options = with_client("5s", "Give up after this time.", writes=True)
 
 
 class ParentCommand(click.Command):

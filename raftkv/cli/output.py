@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from raftkv.client.errors import MAYBE_DONE
+from raftkv.client.errors import MAYBE_DONE, BadAnswer
 from raftkv.client.http.credentials import TOKEN_FILE_VARIABLE, TOKEN_VARIABLE
 from raftkv.client.http.endpoints import DEFAULT_ENDPOINTS
 from raftkv.errors import (
@@ -57,12 +57,21 @@ class Failure(click.ClickException):
 
 @contextmanager
 def reported(
-    endpoints: Sequence[str], unknown: str = f"{MAYBE_DONE}: check the current state before you try again"
+    endpoints: Sequence[str],
+    unknown: str = f"{MAYBE_DONE}: check the current state before you try again",
+    *,
+    writes: bool = False,
 ) -> Iterator[None]:
-    """Turn the client's errors into messages and exit codes. ``unknown``: advice for an unknown outcome."""
+    """Turn the client's errors into messages and exit codes. ``unknown``: advice for an unknown outcome.
+    ``writes``: whether the block makes a change.
+    """
     try:
         yield
     except RaftkvError as error:
+        if isinstance(error, BadAnswer) and not writes:
+            error.outcome = Outcome.NOT_APPLIED
+        if isinstance(error, NoQuorum) and writes and error.outcome == Outcome.NOT_APPLIED:
+            error.detail += ". Nothing was changed"
         raise _failure_of(error, endpoints, unknown) from error
 
 

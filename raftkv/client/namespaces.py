@@ -18,10 +18,11 @@ from raftkv.client.loop_thread import LoopThread
 P = ParamSpec("P")
 T = TypeVar("T")
 A = TypeVar("A")
+A_co = TypeVar("A_co", covariant=True)
 
 
-class _Blocking(Generic[A]):
-    def __init__(self, thread: LoopThread, inner: A) -> None:
+class _Blocking(Generic[A_co]):
+    def __init__(self, thread: LoopThread, inner: A_co) -> None:
         self._thread = thread
         self._inner = inner
 
@@ -80,6 +81,7 @@ class Nodes(_Blocking[AsyncNodes]):
     """``client.nodes``: the state of one particular node."""
 
     status = _call(AsyncNodes.status)
+    urls = _call(AsyncNodes.urls)
     health = _call(AsyncNodes.health)
 
 

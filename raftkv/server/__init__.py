@@ -1,11 +1,21 @@
 """The server: the asyncio loop round a replica, its disk and its links, as a process.
 
-Importing it raises ``NotInstalled`` if raftkv was installed without the extra "server".
+Importing it raises ``NotInstalled`` if raftkv was installed without the extra "server", or can't run a node
+on this platform.
 """
 
 from importlib.util import find_spec
 
+import google_crc32c
+
+from raftkv.base.platforms import require_unix
 from raftkv.errors import NotInstalled
 
+require_unix("A raftkv node")
 if find_spec("aiohttp") is None:
     raise NotInstalled("This needs raftkv's server, which isn't installed. Run: pip install 'raftkv[server]'")
+if google_crc32c.implementation != "c":  # in Python it is only fast enough for backups
+    raise NotInstalled(
+        "A raftkv node needs the C extension of google-crc32c. Install the library crc32c and a C compiler, "
+        "and run: pip install --force-reinstall --no-binary google-crc32c google-crc32c"
+    )

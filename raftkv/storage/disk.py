@@ -15,7 +15,6 @@ This module knows neither asyncio nor logging: commands that read and write back
 
 from __future__ import annotations
 
-import fcntl
 import os
 import sys
 import threading
@@ -203,6 +202,8 @@ def _all_of(thens: list[_Then]) -> _Then:
 
 def _sync(fd: int) -> None:
     if sys.platform == "darwin":
+        import fcntl  # noqa: PLC0415 - backups import this module also on Windows
+
         # NB: on macOS, fsync doesn't flush the drive's own cache; this does.
         fcntl.fcntl(fd, fcntl.F_FULLFSYNC)
     else:
@@ -283,6 +284,8 @@ class OsLock:
     __slots__ = ("_fd",)
 
     def __init__(self, path: Path) -> None:
+        import fcntl  # noqa: PLC0415 - backups import this module also on Windows
+
         self._fd = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
         try:
             fcntl.flock(self._fd, fcntl.LOCK_EX | fcntl.LOCK_NB)

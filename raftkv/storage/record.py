@@ -44,8 +44,6 @@ _ENTRY = struct.Struct("<QQBQ")
 _POSITION = struct.Struct("<QQQ")
 _PADDING = tuple(bytes(n) for n in range(ALIGNMENT_BYTES))
 
-if google_crc32c.implementation != "c":  # pragma: no cover
-    raise ImportError("google-crc32c has no C implementation on this platform; in Python it is too slow")
 _crc = google_crc32c.value
 _extend = google_crc32c.extend
 

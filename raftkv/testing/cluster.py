@@ -9,7 +9,6 @@ import time
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Any, Self
-from urllib.request import urlopen
 
 from raftkv.client.client import AsyncClient
 from raftkv.client.sync import Client
@@ -114,8 +113,5 @@ class LocalCluster:
 
 def is_ready(node: NodeProcess) -> bool:
     """Whether it responds, and knows a leader that has a majority."""
-    try:
-        with urlopen(f"{node.url}/readyz", timeout=2.0) as answer:  # noqa: S310 - an http URL
-            return bool(answer.status == 200)
-    except OSError:
-        return False
+    with Client(node.url, timeout=2.0) as client:
+        return client.nodes.health(node.url, ready=True).ok

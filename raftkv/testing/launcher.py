@@ -9,7 +9,6 @@ Rules:
 
 from __future__ import annotations
 
-import fcntl
 import os
 import random
 import signal
@@ -227,6 +226,8 @@ def free_ports(count: int) -> list[int]:
     Between the choice of a port and its use, another process could choose it as well. So each choice is noted
     in a file that all processes of this user share, and it is valid for as long as the process lives.
     """
+    import fcntl  # noqa: PLC0415 - the command line imports this module also on Windows
+
     path = Path(tempfile.gettempdir(), f"raftkv-ports-{os.getuid()}")
     with path.open("a+") as file:
         fcntl.flock(file, fcntl.LOCK_EX)

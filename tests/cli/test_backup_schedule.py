@@ -12,8 +12,8 @@ import pytest
 
 from raftkv.cli.backup import schedule
 from raftkv.cli.backup.schedule import due_in_s, next_path, repeat, rotate
-from raftkv.cli.node.serve import signals_end_it
 from raftkv.cli.output import Failure
+from raftkv.cli.signals import signals_end_it
 from raftkv.consensus.types import Index, SnapshotMeta
 from raftkv.storage.segment import FileOwner
 from raftkv.storage.snapshot import SnapshotEncoder

@@ -51,18 +51,13 @@ print(json.dumps(list(sys.modules)), file=sys.stderr)
 """
     heavy = {
         "aiohttp",
-        "email",
-        "http",
-        "orjson",
+        "msgpack",
+        "raftkv.consensus",
+        "raftkv.kv.machine.machine",
         "rich",
         "structlog",
         "tomllib",
-        "raftkv.consensus",
-        "msgpack",
-        "raftkv.kv.machine.machine",
     }
-    if command != ["health"]:
-        heavy |= {"asyncio", "concurrent", "dataclasses", "encodings.idna", "logging", "ssl"}
     with running(Stub(values={b"k": (b"v", 1, 1)})) as (node,):
         line, env = [sys.executable, "-c", code, *command], {"RAFTKV_ENDPOINTS": node.url}
         done = subprocess.run(line, env=env, capture_output=True, text=True, check=True)

@@ -7,14 +7,14 @@ from contextlib import closing
 
 import pytest
 
-from raftkv.cli.cluster import Cluster, DownloadReader
-from raftkv.client import requests
+from raftkv import Client
+from raftkv.cli.options import connect
 from raftkv.errors import NoQuorum, RaftkvError, RevisionCompacted
 from raftkv.kv.machine.machine import KvMachine
 from raftkv.kv.machine.restore import founding_chunks
 from tests.api.node import FakeService, LoopThread, RestNode
 
-PUT, GET = requests.put("a", b"v"), requests.get("a")
+RESTORED = "2" * 16
 
 
 @pytest.fixture
@@ -33,8 +33,8 @@ def nodes(thread: LoopThread) -> Iterator[tuple[RestNode, RestNode]]:
         node.close()
 
 
-def of(*nodes: RestNode) -> Cluster:
-    return Cluster([f"http://127.0.0.1:{node.port}" for node in nodes], 2.0)
+def of(*nodes: RestNode) -> Client:
+    return connect([f"http://127.0.0.1:{node.port}" for node in nodes], 2.0)
 
 
 def restore(node: RestNode, *, bump: int) -> None:
@@ -44,39 +44,37 @@ def restore(node: RestNode, *, bump: int) -> None:
     for chunk in founding_chunks(node.service.machine.export(), node.service.machine.store.revision + bump):
         restoring.feed(chunk)
     restoring.finish()
-    node.restart(FakeService(restored, cluster_id="new", previous_cluster_ids=("old",)))
+    node.restart(FakeService(restored, cluster_id=RESTORED, previous_cluster_ids=("old",)))
 
 
 @pytest.mark.slow
 def test_a_node_of_another_cluster_is_not_used(nodes: tuple[RestNode, RestNode]) -> None:
     one, two = nodes
-    cluster = of(one, two)
-    assert cluster.call(PUT)["created"]
-    one.service.propose_error = one.service.barrier_error = NoQuorum("gone")
-    for request in (PUT, GET):
-        # It tries again until its timeout. On a busy machine, the last request may get no response.
-        with pytest.raises(RaftkvError, match=r"gone|no response in time"):
-            cluster.call(request)
+    with of(one, two) as client:
+        assert client.put("a", "v").created
+        one.service.propose_error = one.service.barrier_error = NoQuorum("gone")
+        for call in (lambda: client.put("a", "v"), lambda: client.get("a")):
+            # It tries again until its timeout. On a busy machine, the last request may get no response.
+            with pytest.raises(RaftkvError, match=r"gone|no response in time"):
+                call()
     assert len(two.store) == 0
 
 
 def test_a_restored_cluster_is_followed(nodes: tuple[RestNode, RestNode]) -> None:
-    cluster = of(nodes[0])
-    cluster.call(PUT)
-    restore(nodes[0], bump=1000)
-    assert cluster.call(PUT)["version"] == 2
-    assert cluster.caller.cluster.id == "new"
-    with closing(DownloadReader(cluster, GET, 5.0)) as download:
-        assert download.read(2) == b'{"'
+    with of(nodes[0]) as client:
+        client.put("a", "v")
+        restore(nodes[0], bump=1000)
+        assert client.put("a", "v").version == 2
+        with closing(client.snapshots.download()) as download:
+            assert download.cluster_id == RESTORED
 
 
 @pytest.mark.parametrize("bump", [0, 1000])
 def test_a_watch_ends_where_the_cluster_is_restored(nodes: tuple[RestNode, RestNode], bump: int) -> None:
     """Also where its next revision would be one that the watch waits for."""
-    cluster = of(nodes[0])
-    cluster.call(PUT)
-    with closing(cluster.events("/v1/watch", (("prefix", b""),))) as events:
-        assert next(events)["event"] == "progress"
-        restore(nodes[0], bump=bump)
-        with pytest.raises(RevisionCompacted, match="before this cluster was restored"):
-            next(events)
+    with of(nodes[0]) as client:
+        client.put("a", "v")
+        with client.watch(prefix="") as events:
+            restore(nodes[0], bump=bump)
+            with pytest.raises(RevisionCompacted, match="before this cluster was restored"):
+                next(events)

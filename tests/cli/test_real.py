@@ -15,6 +15,7 @@ from click.testing import CliRunner
 from raftkv.cli import main
 from raftkv.cli.admin.observation import NodeView, leader_of
 from raftkv.cli.admin.polling import look_at_all
+from raftkv.cli.options import connect
 from raftkv.testing.launcher import free_ports
 from tests.cli.test_local import DEADLINE_S, ROOT, Local
 
@@ -29,7 +30,8 @@ def run(local: Local, *arguments: str, stdin: bytes | None = None) -> tuple[int,
 
 
 def leader(local: Local) -> str | None:
-    looks = look_at_all([f"http://127.0.0.1:{local.first + n}" for n in range(3)], DEADLINE_S)
+    with connect([f"http://127.0.0.1:{local.first + n}" for n in range(3)], DEADLINE_S) as client:
+        looks = look_at_all(client, client.endpoints)
     view = leader_of([NodeView(str(look.endpoint), None, look.report, None, 0.0) for look in looks])
     return str(view.report["node"]) if view is not None and view.report is not None else None
 

@@ -7,16 +7,18 @@ import io
 import json
 from collections.abc import Iterator
 from contextlib import contextmanager
+from dataclasses import replace
 from types import SimpleNamespace
-from typing import cast
+from typing import Any, cast
 
 import pytest
 from click.testing import CliRunner
 from rich.console import Console
 
+from raftkv import Client, Shard, ShardTable
 from raftkv.cli import main
 from raftkv.cli.admin.shards import _moved, _view, moving, settled
-from raftkv.cli.cluster import Cluster
+from raftkv.cli.options import connect
 from raftkv.database.sharding.mover import Mover
 from raftkv.kv.store.ring import shard_of
 from tests.api.node import LoopThread
@@ -108,8 +110,10 @@ def test_a_move_that_is_refused(
 
 
 def test_a_narrow_terminal_shows_the_whole_ring(groups: Groups) -> None:
-    table = json.loads(run(groups.home, "shards", "--output", "json").output)
-    table["groups"][0]["urls"] *= 3
+    with connect([url_of(groups.home)], DEADLINE_S) as client:
+        table = client.shards.table()
+    home, other = table.groups
+    table = replace(table, groups=(replace(home, urls=home.urls * 3), other))
     console = Console(width=80, file=io.StringIO())
     with console.capture() as shown:
         console.print(_view(table))
@@ -153,6 +157,11 @@ async def wanted(groups: Groups) -> None:
             await asyncio.sleep(0)
 
 
+def table_of(document: dict[str, Any]) -> ShardTable:
+    shards = (Shard(each["shard"], each["group"], wanted=each["wanted"]) for each in document["shards"])
+    return ShardTable("g1", document["version"], (), tuple(shards))
+
+
 def test_moves_are_followed(groups: Groups, thread: LoopThread) -> None:
     command = ("shards", "--watch", "--output", "json")
     with started(groups.home, *command) as process, mover(groups, thread):
@@ -163,39 +172,33 @@ def test_moves_are_followed(groups: Groups, thread: LoopThread) -> None:
         while after["shards"][7]["group"] != "g2":
             after = json.loads(says(process))
         assert after["version"] > before["version"]
-    assert list(_moved(iter([before, before, after]))) == ["7\tg1\tg2"]
+    tables = [table_of(each) for each in (before, before, after)]
+    assert list(_moved(iter(tables))) == ["7\tg1\tg2"]
     assert run(groups.home, "shards", "--watch", "--limit", "1", "--output", "json").exit_code == 0
+
+
+def listed(version: int, wanted: str | None) -> dict[str, Any]:
+    return {"home": "g1", "version": version, "shards": [{"shard": 0, "group": "g1", "wanted": wanted}]}
 
 
 def test_earlier_tables_of_other_nodes_do_not_count(monkeypatch: pytest.MonkeyPatch) -> None:
     """They don't know yet that a shard moves."""
     monkeypatch.setattr("raftkv.cli.admin.shards.LOOK_S", 0)
-    tables = [
-        {"home": "g1", "groups": [], "version": version, "shards": [{"wanted": wanted, "moves_to": None}]}
-        for version, wanted in ((5, "g2"), (4, None), (5, "g2"), (6, None))
-    ]
-    cluster = SimpleNamespace(poll=lambda _: tables.pop(0))
-    first = tables.pop(0)
-    assert settled(cast(Cluster, cluster), first, lambda table: moving(table, [0]), "json")["version"] == 6
+    first, *tables = (table_of(listed(*each)) for each in ((5, "g2"), (4, None), (5, "g2"), (6, None)))
+    client = SimpleNamespace(endpoints=(), shards=SimpleNamespace(poll=lambda patience: tables.pop(0)))
+    assert settled(cast(Client, client), first, lambda table: moving(table, [0]), "json").version == 6
 
 
 async def test_a_wait_outlasts_an_outage_and_a_node_that_is_cut_off() -> None:
-    def table(version: int, wanted: str | None) -> dict[str, object]:
-        return {
-            "home": "g1",
-            "groups": [],
-            "version": version,
-            "shards": [{"wanted": wanted, "moves_to": None}],
-        }
-
     outage = [problem(502, "")] * 5  # with the pauses between them, longer than the timeout
     async with (
-        Stub([*outage, Answer(table(5, "g2"))], lists_shards=False) as cut_off,
-        Stub([*outage, Answer(table(5, "g2")), Answer(table(6, None))], lists_shards=False) as other,
+        Stub([*outage, Answer(listed(5, "g2"))], lists_shards=False) as cut_off,
+        Stub([*outage, Answer(listed(5, "g2")), Answer(listed(6, None))], lists_shards=False) as other,
     ):
-        cluster = Cluster([cut_off.url, other.url], 0.5)
-        waiting = asyncio.to_thread(settled, cluster, table(5, "g2"), lambda each: moving(each, [0]), "json")
-        assert (await asyncio.wait_for(waiting, DEADLINE_S))["version"] == 6
+        with connect([cut_off.url, other.url], 0.5) as client:
+            first = table_of(listed(5, "g2"))
+            waiting = asyncio.to_thread(settled, client, first, lambda each: moving(each, [0]), "json")
+            assert (await asyncio.wait_for(waiting, DEADLINE_S)).version == 6
 
 
 def test_what_is_impossible_is_said(groups: Groups) -> None:

@@ -12,9 +12,8 @@ from typing import Any
 import pytest
 from click.testing import CliRunner, Result
 
+from raftkv import Client
 from raftkv.cli import main
-from raftkv.cli.admin.polling import advertised
-from raftkv.cli.cluster import Cluster
 from tests.cli.stub import CUT, HANG, Stub, dead_url, problem, running
 from tests.cli.test_observation import report
 
@@ -115,11 +114,12 @@ def test_discover_asks_the_advertised_urls_too() -> None:
         assert len(json.loads(run("--output", "json", endpoints=two.url).stdout)) == 1
 
 
-def test_discover_sends_no_credentials_without_tls(monkeypatch: pytest.MonkeyPatch) -> None:
-    members = [{"url": "http://a:1"}, {"url": "https://b:1"}]
-    monkeypatch.setattr(Cluster, "call", lambda *_: {"members": members})
-    assert advertised(["https://c:1"], 1.0) == ("https://c:1", "https://b:1")
-    assert advertised(["http://c:1"], 1.0) == ("http://c:1", "http://a:1", "https://b:1")
+def test_discover_sends_no_credentials_without_tls() -> None:
+    with running(Stub(members=[{"url": "http://a:1"}, {"url": "https://b:1"}])) as (node,):
+        with Client([node.url, "https://c:1"], learn=False) as client:
+            assert client.nodes.urls() == (node.url, "https://c:1", "https://b:1")
+        with Client(node.url, learn=False) as client:
+            assert client.nodes.urls() == (node.url, "http://a:1", "https://b:1")
 
 
 @pytest.mark.slow

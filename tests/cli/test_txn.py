@@ -13,10 +13,10 @@ import pytest
 from click.testing import CliRunner, Result
 
 from raftkv.cli import main
-from raftkv.cli.cluster import Cluster
 from raftkv.kv.commands.commands import encode_level
 from raftkv.kv.commands.features import FEATURE_LEVEL
 from tests.api.node import LoopThread, RestNode
+from tests.cli.stub import Stub, running
 from tests.logs import capture_logs
 
 LOOSE = {"if": [{"key": "k", "value": "old"}], "then": [{"put": {"key": "k", "value": "new"}}]}
@@ -59,10 +59,10 @@ def test_a_transaction_from_a_file_and_from_a_pipe(node: RestNode, tmp_path: Pat
 
 
 @pytest.mark.parametrize(("command", "exit_code"), [("txn", 0), ("batch", 3)])
-def test_results_that_were_not_kept(monkeypatch: pytest.MonkeyPatch, command: str, exit_code: int) -> None:
+def test_results_that_were_not_kept(command: str, exit_code: int) -> None:
     response = {"revision": 7, "succeeded": True, "results": None, "detail": "the results were too large"}
-    monkeypatch.setattr(Cluster, "call", lambda *_: response)
-    done = CliRunner().invoke(main, [command, "-"], input="{}")
+    with running(Stub(fail=(200, response))) as (stub,):
+        done = CliRunner().invoke(main, [command, "-", "--endpoints", stub.url], input="{}")
     assert (done.exit_code, done.stderr) == (exit_code, "the results were too large\n")
     assert "revision 7" in done.stdout
 
@@ -167,7 +167,7 @@ def test_a_prefix_is_deleted(node: RestNode) -> None:
 
 
 def test_many_keys_are_deleted_in_steps(node: RestNode, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("raftkv.client.requests.DELETED_KEYS", 2)
+    monkeypatch.setattr("raftkv.cli.data.kv.DELETED_KEYS", 2)
     for number in range(5):
         run(node, "put", f"a/{number}", "v")
     assert (
@@ -189,7 +189,7 @@ def test_a_deletion_shows_its_progress(node: RestNode, monkeypatch: pytest.Monke
         yield shown.append
 
     monkeypatch.setattr("raftkv.cli.data.kv.bar", bar)
-    monkeypatch.setattr("raftkv.client.requests.DELETED_KEYS", 2)
+    monkeypatch.setattr("raftkv.cli.data.kv.DELETED_KEYS", 2)
     node.store.put_all([(b"a/%d" % number, b"v", None) for number in range(5)])
     run(node, "delete", "a/", "--prefix")
     assert shown == [5, 2, 2, 1]

@@ -9,7 +9,6 @@ from pathlib import Path
 import pytest
 
 from raftkv import AsyncClient, BadRequest
-from raftkv.cli.cluster import Cluster
 from raftkv.client.http.credentials import Credentials
 
 TOKEN, OTHER = "0123456789abcdef0123", "3210fedcba9876543210"
@@ -63,8 +62,11 @@ def test_a_scheduled_command_remembers_its_former_token(
 ) -> None:
     (file := tmp_path / "token").write_text(TOKEN)
     monkeypatch.setenv("RAFTKV_TOKEN_FILE", str(file))
-    cluster = Cluster(["http://127.0.0.1:1"], 1)
-    assert sent(cluster.renewed().caller.credentials) == f"Bearer {TOKEN}"
+    client = AsyncClient("http://127.0.0.1:1")
+    assert sent(client.with_endpoints("a:1")._caller.credentials) == f"Bearer {TOKEN}"
     file.write_text(f"{OTHER}\n")
-    tried = [each["Authorization"].split()[1] for each in cluster.renewed().caller.credentials.alternatives()]
+    tried = [
+        each["Authorization"].split()[1]
+        for each in client.with_endpoints("a:1")._caller.credentials.alternatives()
+    ]
     assert tried == [OTHER, TOKEN, OTHER]

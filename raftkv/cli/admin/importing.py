@@ -4,14 +4,18 @@ from __future__ import annotations
 
 import signal
 import threading
+from collections.abc import Iterator
+from contextlib import contextmanager
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import click
 
-from raftkv.cli.cluster import Cluster
-from raftkv.cli.options import endpoint_list, with_cluster
-from raftkv.cli.output import Failure, counted, reported, show
+from raftkv import Client
+from raftkv.cli.options import endpoint_list, with_client
+from raftkv.cli.output import Failure, counted, printable, reported, show
+from raftkv.cli.progress import bar
 from raftkv.client.http.tls import TlsSettings
 
 if TYPE_CHECKING:
@@ -19,7 +23,7 @@ if TYPE_CHECKING:
     from raftkv.etcd.importing.copy import Copy
 
 _FILE = click.Path(exists=True, dir_okay=False, path_type=Path)
-_cluster_options = with_cluster("30s", "How long to try each step until a node responds.")
+_client_options = with_client("30s", "How long to try each step until a node responds.", writes=True)
 _only_users_option = click.option(
     "--only-users", is_flag=True, help="Only add the users and roles that an import has left out."
 )
@@ -38,13 +42,12 @@ def import_data() -> None:
 @import_data.command("etcd-snapshot")
 @click.argument("file", type=_FILE)
 @_only_users_option
-@_cluster_options
-def from_snapshot(*, file: Path, only_users: bool, cluster: Cluster, output: str) -> None:
+@_client_options
+def from_snapshot(*, file: Path, only_users: bool, client: Client, output: str) -> None:
     """Import FILE, which etcdctl snapshot save has written."""
-    from raftkv.etcd.importing.copy import Copy, opened  # noqa: PLC0415 - needs an extra
+    from raftkv.etcd.importing.copy import opened  # noqa: PLC0415 - needs an extra
 
-    with reported(cluster.endpoints, _AGAIN), file.open("rb") as raw, opened(raw, str(file)) as snapshot:
-        copy = Copy(cluster, output)
+    with _copying(client, output) as copy, file.open("rb") as raw, opened(raw, str(file)) as snapshot:
         if only_users:
             _add_users(copy, snapshot, output)
             return
@@ -61,25 +64,23 @@ def from_snapshot(*, file: Path, only_users: bool, cluster: Cluster, output: str
 @click.option("--etcd-key", type=_FILE, help="The private key of --etcd-cert.")
 @click.option("--follow/--no-follow", default=True, help="Copy further changes until Ctrl-C.")
 @_only_users_option
-@_cluster_options
+@_client_options
 def from_cluster(
-    *, urls: tuple[str, ...], follow: bool, only_users: bool, cluster: Cluster, output: str, **etcd: Any
+    *, urls: tuple[str, ...], follow: bool, only_users: bool, client: Client, output: str, **etcd: Any
 ) -> None:
     """Copy a running etcd, and follow it until you switch over.
 
     Meanwhile raftkv is read-only. To switch over: stop the clients of etcd, press Ctrl-C here, and start
     the clients with raftkv's address.
     """
-    from raftkv.etcd.importing.copy import Copy  # noqa: PLC0415 - needs an extra
-    from raftkv.etcd.importing.source import Source  # noqa: PLC0415
+    from raftkv.etcd.importing.source import Source  # noqa: PLC0415 - needs an extra
 
     user, has_password, password = (etcd["etcd_user"] or "").partition(":")
     if user and not has_password:
         password = click.prompt(f"Password of {user} in etcd", hide_input=True, err=True)
     tls = TlsSettings(*(str(etcd[name] or "") for name in ("etcd_ca", "etcd_cert", "etcd_key")))
     source, switch = Source(urls, tls, user, password), threading.Event()
-    with reported(cluster.endpoints, _AGAIN):
-        copy = Copy(cluster, output)
+    with _copying(client, output) as copy:
         with copy.downloaded(source) as snapshot:
             if only_users:
                 _add_users(copy, snapshot, output)
@@ -99,16 +100,31 @@ def from_cluster(
 
 
 @import_data.command()
-@_cluster_options
-def finish(cluster: Cluster, output: str) -> None:
+@_client_options
+def finish(client: Client, output: str) -> None:
     """Accept writes after an import has stopped following etcd.
 
     The cluster keeps what was copied. It lacks later changes of etcd, and etcd's users and roles.
     """
     from raftkv.etcd.importing.copy import finish_any  # noqa: PLC0415 - needs an extra
 
-    revision = finish_any(cluster)
+    revision = finish_any(client)
     show({"revision": revision}, output, f"The cluster accepts writes, after revision {revision}.")
+
+
+@contextmanager
+def _copying(client: Client, output: str) -> Iterator[Copy]:
+    """An import whose progress, warnings and errors are shown."""
+    from raftkv.etcd.importing.copy import Copy  # noqa: PLC0415 - needs an extra
+    from raftkv.etcd.importing.errors import ImportFailed, ReservedKey  # noqa: PLC0415
+
+    try:
+        with reported(client.endpoints, _AGAIN, writes=True):
+            yield Copy(client, lambda unit, total: bar(unit, total, output), partial(click.echo, err=True))
+    except ReservedKey as error:
+        raise Failure(f"{error}: {printable(error.key[:100])}. Delete it in etcd, and compact") from None
+    except ImportFailed as error:
+        raise Failure(str(error)) from None
 
 
 def _add_users(copy: Copy, snapshot: EtcdSnapshot, output: str) -> None:

@@ -15,7 +15,7 @@ MAX_EVENTS = 200
 
 @dataclass(frozen=True, slots=True)
 class NodeView:
-    """The last response of an endpoint. ``report``: its ``/v1/status``; None while it doesn't respond.
+    """The last response of an endpoint. ``report``: its status; None while it doesn't respond.
 
     ``node``: None before the first response. ``lost``: why it doesn't respond. ``since_s``: the beginning of
     this state, on the observer's clock.

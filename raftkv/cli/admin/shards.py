@@ -15,8 +15,8 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from raftkv.cli.cluster import Cluster
-from raftkv.cli.options import cluster_options, endpoint_list, limit_option, raw_key
+from raftkv import Client, Shard, ShardTable
+from raftkv.cli.options import PATIENCE_S, endpoint_list, limit_option, raw_key, read_options, write_options
 from raftkv.cli.output import (
     Failure,
     console,
@@ -25,12 +25,11 @@ from raftkv.cli.output import (
     print_json,
     print_rows,
     ranges,
+    reported,
     rich_table,
     show_rows,
 )
 from raftkv.cli.progress import bar
-from raftkv.client.encoding import name_path
-from raftkv.client.requests import Request, flag, json_request, query_of
 from raftkv.kv.store.ring import SHARDS, shard_of
 
 if TYPE_CHECKING:
@@ -41,9 +40,6 @@ COLUMNS = ("group", "shards", "moving", "ring 0-255", "nodes")
 LOAD_COLUMNS = ("shard", "group", "requests", "keys", "bytes")
 STYLES = {"group": "bold", "moving": "yellow", "ring 0-255": "green"}
 HEIGHTS = "·▁▂▃▄▅▆▇█"  # for 0 to 8 shards of 8
-
-Table = dict[str, Any]
-"""As ``/v1/shards`` has it."""
 
 
 class _Shards(click.Group):
@@ -73,8 +69,8 @@ shard_argument = click.argument("shard", type=click.IntRange(0, SHARDS - 1))
 @shards.command()
 @click.option("--watch", is_flag=True, help="Follow all changes until Ctrl-C.")
 @limit_option
-@cluster_options
-def show(watch: bool, limit: int | None, cluster: Cluster, output: str) -> None:
+@read_options
+def show(watch: bool, limit: int | None, client: Client, output: str) -> None:
     """Show each group and its shards.
 
     MOVING counts the shards that the group is about to get (+) and to lose (-). RING has a bar for every 8
@@ -84,39 +80,39 @@ def show(watch: bool, limit: int | None, cluster: Cluster, output: str) -> None:
     separated by tabs.
     """
     if not watch:
-        _print(table := _table(cluster), output)
+        _print(table := _table(client), output)
         if output == "table" and not on_terminal():  # the other formats have them
             for line in _refusal_lines(table):
                 click.echo(line, err=True)
         return
     with suppress(KeyboardInterrupt):
-        _follow(_changes(cluster), limit, output)
+        _follow(_changes(client), limit, output)
 
 
 @shards.command()
 @click.argument("key", callback=raw_key)
-@cluster_options
-def where(key: bytes, cluster: Cluster, output: str) -> None:
+@read_options
+def where(key: bytes, client: Client, output: str) -> None:
     """Show which group has KEY. For a lock, an election or a service, give its name."""
-    table = _table(cluster)
-    found = table["shards"][shard_of(key)]
-    urls = next(group["urls"] for group in table["groups"] if group["name"] == found["group"])
-    row = (str(found["shard"]), found["group"], found["wanted"] or found["moves_to"] or "", " ".join(urls))
-    show_rows({**found, "urls": urls}, output, ("shard", "group", "moves to", "nodes"), [row])
+    table = _table(client)
+    found = table.shards[shard_of(key)]
+    urls = table.group(found.group).urls
+    row = (str(found.shard), found.group, found.target or "", " ".join(urls))
+    show_rows({**found.document, "urls": urls}, output, ("shard", "group", "moves to", "nodes"), [row])
 
 
 @shards.command()
 @click.option("--limit", type=click.IntRange(1, SHARDS), default=10, help="Number of shards.")
-@cluster_options
-def busiest(limit: int, cluster: Cluster, output: str) -> None:
+@read_options
+def busiest(limit: int, client: Client, output: str) -> None:
     """List the shards with the most requests since their nodes were started.
 
     Nodes count the keys and bytes about once a minute.
     """
-    table = cluster.get("/v1/shards", load=True)
-    if len(table["groups"]) < 2:
+    table = client.shards.table(load=True)
+    if len(table.groups) < 2:
         raise Failure("this store has a single group")
-    found = sorted(table["shards"], key=lambda shard: -shard["requests"])[:limit]
+    found = [each.document for each in sorted(table.shards, key=lambda shard: -shard.requests)[:limit]]
     rows = [[str(each[name]) for name in LOAD_COLUMNS] for each in found]
     show_rows(found, output, LOAD_COLUMNS, rows, styles=STYLES)
 
@@ -127,34 +123,35 @@ def busiest(limit: int, cluster: Cluster, output: str) -> None:
 @shards.command()
 @click.argument("name")
 @click.argument("urls", callback=endpoint_list, metavar="URL,URL,...")
-@cluster_options
-def add(name: str, urls: tuple[str, ...], cluster: Cluster, output: str) -> None:
+@write_options
+def add(name: str, urls: tuple[str, ...], client: Client, output: str) -> None:
     """Add the empty cluster at these URLs as the group NAME.
 
     It gets shards when you run raftkv shards rebalance. The store stays sharded for good: etcd's API
     stops working, leases need a key, and watches and deletions of a prefix need a tag.
     """
-    _print(cluster.call(json_request("POST", "/v1/groups", {"name": name, "urls": urls})), output)
+    _print(client.shards.add_group(name, urls), output)
 
 
 @shards.command()
 @click.argument("group")
 @no_wait_option
-@cluster_options
-def remove(group: str, no_wait: bool, cluster: Cluster, output: str) -> None:
+@write_options
+def remove(group: str, no_wait: bool, client: Client, output: str) -> None:
     """Move all shards away from GROUP, and remove it from the store."""
-    changed = cluster.call(Request("DELETE", name_path("/v1/groups", group)))
+    changed = client.shards.remove_group(group)
 
-    def left(table: Table) -> int:
-        is_there = any(each["name"] == group for each in table["groups"])
-        owned = [each["shard"] for each in table["shards"] if each["group"] == group]
+    def left(table: ShardTable) -> int:
+        is_there = any(each.name == group for each in table.groups)
+        owned = [each.shard for each in table.shards if each.group == group]
         refused = sum(map(len, _refusals(table, owned).values()))
         return len(owned) - refused if refused else max(is_there, len(owned))
 
-    groups = {each["name"]: each for each in changed["groups"]}
-    if groups[group]["cluster_id"] == cluster.id:  # once it is removed, it can't tell that
-        cluster = Cluster(groups[changed["home"]]["urls"], cluster.timeout_s)
-    _print(changed if no_wait else _completed(cluster, changed, left, output), output)
+    is_asked = changed.group(group).cluster_id == changed.cluster_id  # once it is removed, it can't tell that
+    with client.with_endpoints(
+        changed.group(changed.home).urls if is_asked else client.endpoints
+    ) as remaining:
+        _print(changed if no_wait else _completed(remaining, changed, left, output), output)
 
 
 def _addresses(ctx: click.Context, parameter: click.Parameter, given: tuple[str, ...]) -> dict[str, Any]:
@@ -174,8 +171,8 @@ def _addresses(ctx: click.Context, parameter: click.Parameter, given: tuple[str,
     metavar="NAME=URL,URL,...",
     help="A group at new addresses, except the home cluster. Can be repeated.",
 )
-@cluster_options
-def confirm(replace: bool, groups: dict[str, Any], cluster: Cluster, output: str) -> None:
+@write_options
+def confirm(replace: bool, groups: dict[str, Any], client: Client, output: str) -> None:
     """Let restored groups serve again.
 
     Use the --endpoints of the home cluster (g1): the restored one, if it was restored. All groups must be
@@ -187,9 +184,9 @@ def confirm(replace: bool, groups: dict[str, Any], cluster: Cluster, output: str
     Without it, all groups must be restored ones. They become a separate store, as for a drill, and the old
     store is not affected.
     """
-    table = cluster.call(json_request("POST", "/v1/shards/confirm", {"replace": replace, "groups": groups}))
+    table = client.shards.confirm(replace=replace, groups=groups)
     _print(table, output)
-    if incomplete := table["incomplete_shards"]:
+    if incomplete := table.incomplete_shards:
         click.echo(
             f"Warning: keys are missing in {counted(len(incomplete), 'shard')} ({ranges(incomplete)}) that "
             "moved after the backup was made. To get them back, restore all groups from one backup.",
@@ -203,48 +200,48 @@ def confirm(replace: bool, groups: dict[str, Any], cluster: Cluster, output: str
 @shards.command()
 @click.option("--dry-run", is_flag=True, help="Only show what would move.")
 @no_wait_option
-@cluster_options
-def rebalance(dry_run: bool, no_wait: bool, cluster: Cluster, output: str) -> None:
+@write_options
+def rebalance(dry_run: bool, no_wait: bool, client: Client, output: str) -> None:
     """Give all groups equally many shards, by the fewest moves."""
-    changed = cluster.call(Request("POST", "/v1/moves", query_of(dry_run=flag(dry_run))))
+    changed = client.shards.rebalance(dry_run=dry_run)
     if dry_run and output == "table":
         _print_moves(changed)
     else:
-        _print(changed if no_wait or dry_run else _completed(cluster, changed, moving, output), output)
+        _print(changed if no_wait or dry_run else _completed(client, changed, moving, output), output)
 
 
 @shards.command()
 @shard_argument
 @click.argument("group")
 @no_wait_option
-@cluster_options
-def move(shard: int, group: str, no_wait: bool, cluster: Cluster, output: str) -> None:
+@write_options
+def move(shard: int, group: str, no_wait: bool, client: Client, output: str) -> None:
     """Move SHARD, a number from 0 to 255, to GROUP."""
-    changed = cluster.call(json_request("PUT", f"/v1/moves/{shard}", {"to": group}))
+    changed = client.shards.move(shard, group)
     if not no_wait:
-        changed = _completed(cluster, changed, lambda table: moving(table, [shard]), output, [shard])
-        if (owner := changed["shards"][shard]["group"]) != group:
+        changed = _completed(client, changed, lambda table: moving(table, [shard]), output, [shard])
+        if (owner := changed.shards[shard].group) != group:
             raise Failure(f"the move was aborted: shard {shard} is in group {owner}")
     _print(changed, output)
 
 
 @shards.command()
 @shard_argument
-@cluster_options
-def abort(shard: int, cluster: Cluster, output: str) -> None:
+@write_options
+def abort(shard: int, client: Client, output: str) -> None:
     """Cancel the move of SHARD, unless it is complete."""
-    changed = cluster.call(Request("DELETE", f"/v1/moves/{shard}"))
-    _print(settled(cluster, changed, lambda table: moving(table, [shard]), output), output)
+    changed = client.shards.abort(shard)
+    _print(settled(client, changed, lambda table: moving(table, [shard]), output), output)
 
 
-def settled(cluster: Cluster, table: Table, left: Callable[[Table], int], output: str) -> Table:
+def settled(client: Client, table: ShardTable, left: Callable[[ShardTable], int], output: str) -> ShardTable:
     """Wait until ``left`` of the table is 0, with a progress bar. ``table``: the first that counts."""
     before = left(table)
     try:
-        with bar("shards", before, output, short=1) as advance:
+        with reported(client.endpoints), bar("shards", before, output, short=1) as advance:
             while before:
                 time.sleep(LOOK_S)
-                table = _table(cluster, table["version"])
+                table = _table(client, table.version)
                 now = left(table)
                 advance(before - now)
                 before = now
@@ -254,30 +251,30 @@ def settled(cluster: Cluster, table: Table, left: Callable[[Table], int], output
 
 
 def _completed(
-    cluster: Cluster,
-    table: Table,
-    left: Callable[[Table], int],
+    client: Client,
+    table: ShardTable,
+    left: Callable[[ShardTable], int],
     output: str,
     shards: Collection[int] = range(SHARDS),
-) -> Table:
+) -> ShardTable:
     """As ``settled``, but fails if a move is refused that ``table`` asks for one of ``shards``."""
     asked = [shard for shard in shards if moving(table, [shard])]
-    table = settled(cluster, table, left, output)
+    table = settled(client, table, left, output)
     if lines := _refusal_lines(table, asked):
         raise Failure("\n".join([*lines, "Then repeat this command."]))
     return table
 
 
-def _refusals(table: Table, shards: Collection[int]) -> dict[str, list[int]]:
+def _refusals(table: ShardTable, shards: Collection[int]) -> dict[str, list[int]]:
     """Those of ``shards`` that stay because their last move was refused, by the reason."""
     found = defaultdict[str, list[int]](list)
     for shard in shards:
-        if (refusal := table["shards"][shard]["refusal"]) and not moving(table, [shard]):
+        if (refusal := table.shards[shard].refusal) and not moving(table, [shard]):
             found[refusal].append(shard)
     return found
 
 
-def _refusal_lines(table: Table, shards: Collection[int] = range(SHARDS)) -> list[str]:
+def _refusal_lines(table: ShardTable, shards: Collection[int] = range(SHARDS)) -> list[str]:
     return [
         f"{counted(len(refused), 'shard')} ({ranges(refused)}) did not move, because {refusal}."
         for refusal, refused in _refusals(table, shards).items()
@@ -287,45 +284,41 @@ def _refusal_lines(table: Table, shards: Collection[int] = range(SHARDS)) -> lis
 # -- the table -----------------------------------------------------------------------------------------------
 
 
-def _table(cluster: Cluster, version: int = 0) -> Table:
+def _table(client: Client, version: int = 0) -> ShardTable:
     """A table that has at least this version: other groups get it a moment after it has changed."""
     while True:
-        table = cluster.poll("/v1/shards") if version else cluster.get("/v1/shards")
-        if not {"home", "version", "groups", "shards"} <= table.keys():
-            raise Failure("the response does not list the shards: is this a raftkv node?")
-        if table["version"] >= version:
+        table = client.shards.poll(patience=PATIENCE_S) if version else client.shards.table()
+        if table.version >= version:
             return table
         time.sleep(LOOK_S)
 
 
-def _changes(cluster: Cluster) -> Iterator[Table]:
+def _changes(client: Client) -> Iterator[ShardTable]:
     """The current table, and each later one that is seen."""
     version = -1
     while True:
-        table = _table(cluster, version + 1)
-        version = table["version"]
+        table = _table(client, version + 1)
+        version = table.version
         yield table
 
 
-def _goal(shard: Table) -> str:
-    return str(shard["wanted"] or shard["moves_to"] or shard["group"])
+def _goal(shard: Shard) -> str:
+    return shard.target or shard.group
 
 
-def moving(table: Table, shards: Collection[int] = range(SHARDS)) -> int:
+def moving(table: ShardTable, shards: Collection[int] = range(SHARDS)) -> int:
     """How many of ``shards`` move, or shall move."""
-    return sum(
-        bool(table["shards"][shard]["wanted"] or table["shards"][shard]["moves_to"]) for shard in shards
-    )
+    return sum(bool(table.shards[shard].target) for shard in shards)
 
 
-def _print(table: Table, output: str) -> None:
+def _print(table: ShardTable, output: str) -> None:
     if output == "table" and on_terminal():
         console().print(_view(table))
     else:
-        show_rows(table, output, COLUMNS, _rows(table))
+        show_rows(table.document, output, COLUMNS, _rows(table))
 
 
-def _view(table: Table) -> Group:
+def _view(table: ShardTable) -> Group:
     """For a terminal."""
     from rich.console import Group  # noqa: PLC0415 - it is slow to import
 
@@ -333,32 +326,32 @@ def _view(table: Table) -> Group:
     return Group(shown, f"\n{_summary(table)}", *_refusal_lines(table))
 
 
-def _rows(table: Table) -> list[list[str]]:
-    coming = Counter(_goal(each) for each in table["shards"] if _goal(each) != each["group"])
-    going = Counter(each["group"] for each in table["shards"] if _goal(each) != each["group"])
+def _rows(table: ShardTable) -> list[list[str]]:
+    coming = Counter(_goal(each) for each in table.shards if _goal(each) != each.group)
+    going = Counter(each.group for each in table.shards if _goal(each) != each.group)
     rows = []
-    for group in table["groups"]:
-        name = group["name"]
+    for group in table.groups:
+        name = group.name
         moving = [f"{sign}{count[name]}" for sign, count in (("+", coming), ("-", going)) if count[name]]
-        owned = [each["group"] == name for each in table["shards"]]
+        owned = [each.group == name for each in table.shards]
         ring = "".join(HEIGHTS[sum(owned[first : first + 8])] for first in range(0, SHARDS, 8))
-        rows.append([name, str(group["shards"]), " ".join(moving), ring, " ".join(group["urls"])])
+        rows.append([name, str(group.shards), " ".join(moving), ring, " ".join(group.urls)])
     return rows
 
 
-def _summary(table: Table) -> str:
+def _summary(table: ShardTable) -> str:
     count = moving(table)
-    leaving = [f"{group['name']} is being removed. " for group in table["groups"] if group["leaves"]]
+    leaving = [f"{group.name} is being removed. " for group in table.groups if group.leaves]
     return (
-        f"{table['home']} is the home cluster, which moves the shards. {''.join(leaving)}"
+        f"{table.home} is the home cluster, which moves the shards. {''.join(leaving)}"
         f"{counted(count, 'shard') if count else 'No shard'} {'is' if count < 2 else 'are'} moving"
     )
 
 
-def _follow(tables: Iterator[Table], limit: int | None, output: str) -> None:
+def _follow(tables: Iterator[ShardTable], limit: int | None, output: str) -> None:
     if output == "json":
         for table in islice(tables, limit):
-            print_json(table)
+            print_json(table.document)
     elif not on_terminal():
         for line in islice(_moved(tables), limit):
             click.echo(line)
@@ -370,18 +363,18 @@ def _follow(tables: Iterator[Table], limit: int | None, output: str) -> None:
                 live.update(_view(table), refresh=True)
 
 
-def _moved(tables: Iterator[Table]) -> Iterator[str]:
+def _moved(tables: Iterator[ShardTable]) -> Iterator[str]:
     for before, after in pairwise(tables):
-        for old, new in zip(before["shards"], after["shards"], strict=True):
-            if old["group"] != new["group"]:
-                yield f"{new['shard']}\t{old['group']}\t{new['group']}"
+        for old, new in zip(before.shards, after.shards, strict=True):
+            if old.group != new.group:
+                yield f"{new.shard}\t{old.group}\t{new.group}"
 
 
-def _print_moves(table: Table) -> None:
+def _print_moves(table: ShardTable) -> None:
     moves = defaultdict[tuple[str, str], list[int]](list)
-    for each in table["shards"]:
-        if (goal := _goal(each)) != each["group"]:
-            moves[each["group"], goal].append(each["shard"])
+    for each in table.shards:
+        if (goal := _goal(each)) != each.group:
+            moves[each.group, goal].append(each.shard)
     rows = [(*groups, str(len(numbers)), ranges(numbers)) for groups, numbers in sorted(moves.items())]
     if rows:
         print_rows(("from", "to", "count", "shards"), rows)

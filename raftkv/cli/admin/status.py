@@ -4,29 +4,21 @@ for Docker's HEALTHCHECK and similar.
 
 from __future__ import annotations
 
-import asyncio
 import signal
 import time
+from collections.abc import Iterator, Sequence
+from concurrent.futures import FIRST_COMPLETED, wait
 from contextlib import suppress
 from typing import Any
 
 import click
 
+from raftkv import Client, PermissionDenied, Probe, Unauthenticated
 from raftkv.cli.admin.observation import ClusterEvent, ClusterObserver, leader_elsewhere, leader_of
-from raftkv.cli.admin.polling import Look, advertised, exchange, look_at, look_at_all
-from raftkv.cli.options import endpoints_option, output_option, timeout_option
-from raftkv.cli.output import (
-    ExitCode,
-    Failure,
-    console,
-    on_terminal,
-    print_json,
-    reported,
-)
-from raftkv.client.encoding import json_object
-from raftkv.client.http.http1 import NoReply, NotSent
-from raftkv.client.requests import Request
-from raftkv.errors import PermissionDenied, Unauthenticated
+from raftkv.cli.admin.polling import look_at_all
+from raftkv.cli.options import connect, endpoints_option, timeout_option, with_client
+from raftkv.cli.output import ExitCode, Failure, console, on_terminal, print_json, reported
+from raftkv.cli.threads import in_background
 
 INTERVAL_S = 0.25
 REFRESH_S = 0.125
@@ -36,33 +28,33 @@ SHOWN_EVENTS = 10
 @click.command()
 @click.option("--watch", is_flag=True, help="Update the table until Ctrl-C.")
 @click.option("--discover", is_flag=True, help="Also ask the other members, at the URLs they advertise.")
-@endpoints_option
-@timeout_option("1s", "How long to wait for each node.")
-@output_option
-def status(watch: bool, discover: bool, endpoints: tuple[str, ...], timeout_s: float, output: str) -> None:
+@with_client("1s", "How long to wait for each node.", writes=False)
+def status(watch: bool, discover: bool, client: Client, output: str) -> None:
     """Show the state of each node.
 
     LAG is the number of committed entries that a node hasn't applied yet. LAST is the index of its last log
     entry, and LINKS shows its connections to peers. In a pipe, --watch prints a line for each event. Exits
     with 1 if no node answers, and with 4 if there is no leader.
     """
+    endpoints = client.endpoints
     if discover:
         # A node may advertise another URL than the one that was given for it.
-        asked = {look.report.get("url") for look in look_at_all(endpoints, timeout_s) if look.report}
-        others = (url for url in advertised(endpoints, timeout_s) if url not in asked)
-        endpoints = tuple(dict.fromkeys((*endpoints, *others)))
+        asked = {look.report.get("url") for look in look_at_all(client, endpoints) if look.report}
+        with client.with_endpoints(endpoints) as other:  # NB: afterwards it only accepts one cluster
+            others = (url for url in other.nodes.urls() if url not in asked)
+            endpoints = tuple(dict.fromkeys((*endpoints, *others)))
     observer = ClusterObserver(endpoints, time.monotonic())
     if watch:
-        with suppress(KeyboardInterrupt, asyncio.CancelledError):
-            asyncio.run(_watch(observer, endpoints, timeout_s, output))
+        signal.signal(signal.SIGTERM, signal.default_int_handler)
+        with suppress(KeyboardInterrupt):
+            _watch(client, observer, endpoints, output)
         return
-    looks = look_at_all(endpoints, timeout_s)
+    looks = look_at_all(client, endpoints)
     for look in looks:
         _note(observer, look)
         is_denied = isinstance(look.rejection, Unauthenticated | PermissionDenied)
         if look.rejection is not None and is_denied and not any(each.report for each in looks):
-            with reported(endpoints):
-                raise look.rejection
+            raise look.rejection
     if output == "json":
         print_json(_document(observer))
     else:
@@ -78,7 +70,7 @@ def status(watch: bool, discover: bool, endpoints: tuple[str, ...], timeout_s: f
         raise Failure(f"no leader: {why}", ExitCode.NO_QUORUM)
 
 
-def _note(observer: ClusterObserver, look: Look) -> list[ClusterEvent]:
+def _note(observer: ClusterObserver, look: Probe) -> list[ClusterEvent]:
     """Returns what has happened since the last look."""
     if look.report is None:
         return observer.lost(look.endpoint, look.reason, time.monotonic())
@@ -100,48 +92,53 @@ def _print(observer: ClusterObserver) -> None:
     screen.print(*status_table.notes(observer.views, now_s), sep="\n")
 
 
-async def _watch(
-    observer: ClusterObserver, endpoints: tuple[str, ...], timeout_s: float, output: str
-) -> None:
+def _watch(client: Client, observer: ClusterObserver, endpoints: Sequence[str], output: str) -> None:
     """Endless."""
-    task = asyncio.current_task()
-    assert task is not None
-    asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, task.cancel)
-    is_table = output == "table" and on_terminal()
-
-    async def poll(endpoint: str) -> None:
-        while True:
-            events = _note(observer, await look_at(endpoint, timeout_s))
-            if output == "table" and not is_table:
-                _print_events(events)
-            await asyncio.sleep(INTERVAL_S)
-
-    async with asyncio.TaskGroup() as group:
-        for endpoint in endpoints:
-            group.create_task(poll(endpoint))
-        if is_table:
-            await _show_table(observer)
-        while output == "json":
-            await asyncio.sleep(INTERVAL_S)
+    if output == "json":
+        for _ in _observed(client, observer, endpoints, INTERVAL_S):
             if observer.complete:
                 print_json(_document(observer))
+    elif on_terminal():
+        _show_table(observer, _observed(client, observer, endpoints, REFRESH_S))
+    else:
+        for events in _observed(client, observer, endpoints, REFRESH_S):
+            _print_events(events)
 
 
-async def _show_table(observer: ClusterObserver) -> None:
+def _observed(
+    client: Client, observer: ClusterObserver, endpoints: Sequence[str], every_s: float
+) -> Iterator[list[ClusterEvent]]:
+    """Keep asking each node on its own. Yields what has happened, every ``every_s`` seconds. Endless."""
+
+    def look_again(endpoint: str) -> Probe:
+        time.sleep(INTERVAL_S)
+        return client.nodes.status(endpoint)
+
+    pending = {in_background(client.nodes.status, endpoint) for endpoint in endpoints}
+    while True:
+        events, until_s = list[ClusterEvent](), time.monotonic() + every_s
+        while (left_s := until_s - time.monotonic()) > 0:
+            done, pending = wait(pending, left_s, FIRST_COMPLETED)
+            for look in (each.result() for each in done):
+                events += _note(observer, look)
+                pending.add(in_background(look_again, look.endpoint))
+        yield events
+
+
+def _show_table(observer: ClusterObserver, updates: Iterator[object]) -> None:
     from rich.live import Live  # noqa: PLC0415
 
     from raftkv.cli.admin.status_table import live_view  # noqa: PLC0415
 
     screen = console()
     with Live(console=screen, auto_refresh=False) as live:
-        while True:
+        for _ in updates:
             # On a small screen the table matters more than the events.
             lost = sum(view.report is None for view in observer.views)  # each has a line with its reason
             room = max(0, screen.height - len(observer.views) - lost - 5)
             shown = min(SHOWN_EVENTS, room)
             view = live_view(observer.views, observer.events, time.monotonic(), screen.width, shown)
             live.update(view, refresh=True)
-            await asyncio.sleep(REFRESH_S)
 
 
 def _print_events(events: list[ClusterEvent]) -> None:
@@ -172,12 +169,8 @@ def _document(observer: ClusterObserver) -> list[dict[str, Any]]:
 def health(ready: bool, endpoints: tuple[str, ...], timeout_s: float) -> None:
     """Check whether the first endpoint is running. Exits with 0 or 1."""
     endpoint, what = endpoints[0], "ready" if ready else "running"
-    try:
-        request = Request("GET", "/readyz" if ready else "/livez")
-        reply = asyncio.run(exchange(endpoint, request, timeout_s))
-    except (NotSent, NoReply) as error:
-        raise Failure(f"{endpoint} is not {what}: {error}") from error
-    if reply.status != 200:
-        reason = (json_object(reply.body) or {}).get("status", f"it answered {reply.status}")
-        raise Failure(f"{endpoint} is not {what}: {reason}")
+    with reported(endpoints), connect(endpoints, timeout_s) as client:
+        probe = client.nodes.health(endpoint, ready=ready)
+    if not probe.ok:
+        raise Failure(f"{endpoint} is not {what}: {probe.reason}")
     click.echo(f"{endpoint} is {what}")

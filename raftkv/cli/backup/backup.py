@@ -7,10 +7,11 @@ from pathlib import Path
 
 import click
 
-from raftkv.cli.cluster import Cluster
-from raftkv.cli.node.serve import signals_end_it
-from raftkv.cli.options import cluster_options, parse_duration
+from raftkv import Client
+from raftkv.base.platforms import require_unix
+from raftkv.cli.options import parse_duration, read_options
 from raftkv.cli.output import Failure, reported
+from raftkv.cli.signals import signals_end_it
 
 MIN_INTERVAL_S = 1
 _STDOUT = "-"
@@ -46,7 +47,7 @@ def _interval(ctx: click.Context, parameter: click.Parameter, value: str | None)
     default="linearizable",
     help="stale: the data of one node, without a quorum.",
 )
-@cluster_options
+@read_options
 def backup(
     *,
     file: str,
@@ -54,7 +55,7 @@ def backup(
     every_s: float | None,
     keep: int | None,
     consistency: str,
-    cluster: Cluster,
+    client: Client,
     output: str,
 ) -> None:
     """Back up all keys to FILE, while the cluster is in use.
@@ -72,12 +73,14 @@ def backup(
     if every_s is not None:
         if file == _STDOUT or force:
             raise click.UsageError("--every writes to a directory: it can't be used with - or --force")
+        require_unix("--every")
         if path.is_file():
             raise click.UsageError(f"{path} is a file, but --every needs a directory")
 
         def save(path: Path) -> None:
-            with reported(cluster.endpoints):
-                download.save(cluster.renewed(), path, consistency, output)
+            # NB: a new client each time, because the cluster may have been created anew.
+            with reported(client.endpoints), client.with_endpoints(client.endpoints) as renewed:
+                download.save(renewed, path, consistency, output)
 
         with signals_end_it() as end_if_told:
             schedule.repeat(save, path, every_s, keep, end_if_told)
@@ -86,7 +89,7 @@ def backup(
             raise click.UsageError("A backup is binary. Give a FILE, or use a pipe.")
     else:
         _check_free(path, force=force)
-    download.save(cluster, None if file == _STDOUT else path, consistency, output)
+    download.save(client, None if file == _STDOUT else path, consistency, output)
 
 
 def _check_free(path: Path, *, force: bool) -> None:

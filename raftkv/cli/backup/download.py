@@ -9,19 +9,20 @@ It needs the storage, which is slow to import. So commands import it only when t
 
 from __future__ import annotations
 
-import asyncio
 import hashlib
 import os
 import sys
 import tempfile
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from concurrent.futures import as_completed
 from contextlib import ExitStack, closing, contextmanager, suppress
 from pathlib import Path
-from typing import IO, Any, cast
+from typing import IO, Any, TypeVar, cast
 
 import click
 
-from raftkv.base.cluster_id import HEADER, SNAPSHOT_GROUP
+from raftkv import Client, ShardTable, SnapshotDownload, Unreachable
+from raftkv.base.cluster_id import SNAPSHOT_GROUP
 from raftkv.cli.backup.parts import (
     BackupPart,
     Incomplete,
@@ -32,34 +33,28 @@ from raftkv.cli.backup.parts import (
     group_lines,
     write_archive,
 )
-from raftkv.cli.cluster import Cluster, DownloadReader
 from raftkv.cli.output import Failure, counted, os_errors_reported, show
-from raftkv.client.errors import Unreachable
-from raftkv.client.http.caller import Caller
-from raftkv.client.http.connections import Response
+from raftkv.cli.threads import in_background
 from raftkv.client.http.endpoints import Endpoints
-from raftkv.client.http.http1 import NotSent
-from raftkv.client.requests import Reply, Request, query_of
-from raftkv.errors import RaftkvError, StartError, Unauthenticated, WrongCluster
+from raftkv.errors import RaftkvError, StartError, Unauthenticated
 from raftkv.storage.disk import OsFiles
 
-STALL_S = 30.0  # how long a node may send nothing in the middle
 ATTEMPTS = 10  # to get parts that cover a sharded store
+_PIECE_BYTES = 1 << 20
 
-_TABLE = Request("GET", "/v1/shards")
+Answer = TypeVar("Answer", ShardTable, SnapshotDownload)
 
 
-def save(cluster: Cluster, path: Path | None, consistency: str, output: str) -> None:
+def save(client: Client, path: Path | None, consistency: str, output: str) -> None:
     """Make one backup, and say what it contains. ``path``: None: standard output. Raises ``Failure`` and
     ``RaftkvError``.
     """
-    request = Request("GET", "/v1/snapshot", query_of(consistency=consistency))
     label = path or Path("the backup")
-    with closing(DownloadReader(cluster, request, STALL_S)) as download, _destination(path) as sink:
-        if SNAPSHOT_GROUP.lower() in download.headers:
+    with closing(client.snapshots.download(consistency=consistency)) as download, _destination(path) as sink:
+        if download.group is not None:
             download.close()  # NB: it is taken again, at the same time as the others
-            with closing(_Store(cluster, download.endpoint, download.headers[HEADER.lower()])) as store:
-                done = store.save(request, label, sink, output)
+            with closing(_Store(client, download.endpoint, download.cluster_id)) as store:
+                done = store.save(consistency, label, sink, output)
             groups = counted(len(done["groups"]), "group")
             what = f"in {groups}, {sink.size_bytes:,} bytes\n{group_lines(done)}"
         else:
@@ -117,7 +112,8 @@ def _destination(path: Path | None) -> Iterator[_Sink]:
                     raise Failure(f"{temporary} can't be read back: the disk has other data than was written")
         with os_errors_reported(path):
             temporary.replace(path)
-            OsFiles().sync_directory(path.parent)
+            if hasattr(os, "O_DIRECTORY"):  # Windows can't sync a directory
+                OsFiles().sync_directory(path.parent)
     finally:
         with suppress(OSError):
             temporary.unlink(missing_ok=True)
@@ -131,12 +127,10 @@ def _private(path: str, flags: int) -> int:
 # -- a single cluster ----------------------------------------------------------------------------------------
 
 
-def _save_snapshot(download: DownloadReader, path: Path, sink: _Sink, output: str) -> dict[str, Any]:
+def _save_snapshot(download: SnapshotDownload, path: Path, sink: _Sink, output: str) -> dict[str, Any]:
     """Copy the snapshot to ``sink``, and check it on the way. Returns its description."""
-    announced = download.headers.get("raftkv-keys", "")
-    keys = int(announced) if announced.isdecimal() else None
     try:
-        checked = check_snapshot(path, _Copied(download, sink), keys, output)
+        checked = check_snapshot(path, _Copied(download, sink), download.keys, output)
     except Unreachable as error:
         raise Failure(f"{error}. No backup was made. Try again") from error
     except StartError as error:
@@ -152,7 +146,7 @@ def _save_snapshot(download: DownloadReader, path: Path, sink: _Sink, output: st
 class _Copied:
     """A download whose bytes go to ``sink`` as they are read (``storage.files.ReadFile``)."""
 
-    def __init__(self, download: DownloadReader, sink: _Sink) -> None:
+    def __init__(self, download: SnapshotDownload, sink: _Sink) -> None:
         self._download = download
         self._sink = sink
 
@@ -171,22 +165,22 @@ class _Copied:
 class _Store:
     """The store of the node at ``endpoint``, which belongs to the cluster ``asked_id``. Close it."""
 
-    def __init__(self, cluster: Cluster, endpoint: str, asked_id: str) -> None:
-        self._cluster = cluster
+    def __init__(self, client: Client, endpoint: str, asked_id: str) -> None:
+        self._client = client
         self._endpoint = endpoint
         self._asked_id = asked_id
-        self._callers: dict[str, _GroupCaller] = {}  # by cluster id. They remember which node answers
+        self._groups_by_id: dict[str, _Group] = {}  # they remember which node answers
 
-    def save(self, request: Request, path: Path, sink: _Sink, output: str) -> dict[str, Any]:
+    def save(self, consistency: str, path: Path, sink: _Sink, output: str) -> dict[str, Any]:
         """Write the archive, if its parts cover the store. Returns their description."""
         for _ in range(ATTEMPTS):
-            groups = self._cluster.run(self._groups())
+            groups = self._groups()
             with ExitStack() as stack:
                 files = {name: stack.enter_context(sink.temporary_file()) for name in groups}
                 try:
-                    self._cluster.run(_download_all(groups, request, files))
+                    _download_all(groups, consistency, files)
                 except (RaftkvError, Failure) as error:
-                    if self._cluster.run(self._groups()) == groups:
+                    if self._groups() == groups:
                         raise
                     problem = str(error)  # perhaps of a group that was just removed
                     continue
@@ -205,86 +199,82 @@ class _Store:
             "made. Check the groups with raftkv shards, and try again"
         )
 
-    async def _groups(self) -> dict[str, _GroupCaller]:
+    def _groups(self) -> dict[str, _Group]:
         """By name, as the home cluster lists them. The one that was asked comes first."""
-        asked = self._caller(self._asked_id, ())
-        copy = await asked.table()
-        home = next(group for group in copy["groups"] if group["name"] == copy["home"])
-        with _failing_as(home["name"]):
-            table = await self._caller(home["cluster_id"], home["urls"]).table()
-        groups = sorted(table["groups"], key=lambda group: group["cluster_id"] != self._asked_id)
-        if groups[0]["cluster_id"] != self._asked_id:
+        copy = self._group(self._asked_id, ()).table()
+        home = copy.group(copy.home)
+        with _failing_as(home.name):
+            table = self._group(home.cluster_id, home.urls).table()
+        groups = sorted(table.groups, key=lambda group: group.cluster_id != self._asked_id)
+        if groups[0].cluster_id != self._asked_id:
             raise Failure(
                 f"no backup was made, because the cluster at {self._endpoint} isn't a group of its store "
                 "now: it was removed or replaced, or was restored and waits for raftkv shards confirm"
             )
-        return {group["name"]: self._caller(group["cluster_id"], group["urls"]) for group in groups}
+        return {group.name: self._group(group.cluster_id, group.urls) for group in groups}
 
-    def _caller(self, cluster_id: str, urls: Sequence[str]) -> _GroupCaller:
+    def _group(self, cluster_id: str, urls: Sequence[str]) -> _Group:
         """The given endpoints are tried, too: the URLs that nodes advertise may not work from here."""
-        if cluster_id not in self._callers:
+        if cluster_id not in self._groups_by_id:
             first = [self._endpoint] if cluster_id == self._asked_id else []
-            endpoints = Endpoints(self._cluster.endpoints).starting_with([*first, *urls])
-            self._callers[cluster_id] = _GroupCaller(endpoints, self._cluster.caller, cluster_id)
-        return self._callers[cluster_id]
+            endpoints = Endpoints(self._client.endpoints).starting_with([*first, *urls]).all
+            self._groups_by_id[cluster_id] = _Group(self._client.with_endpoints(endpoints), cluster_id)
+        return self._groups_by_id[cluster_id]
 
     def close(self) -> None:
-        for caller in self._callers.values():
-            self._cluster.run(caller.close())
+        for group in self._groups_by_id.values():
+            group.client.close()
 
 
-class _GroupCaller(Caller):
-    """Downloads from one cluster only. Unlike other callers, it accepts neither another group of the store,
-    nor a cluster that was restored from this one: their nodes count as unreachable.
+class _Group:
+    """Reads from one cluster only. Unlike a plain client, it accepts neither another group of the store, nor
+    a cluster that was restored from this one: the endpoints of their nodes are dropped.
     """
 
-    def __init__(self, endpoints: Endpoints, like: Caller, cluster_id: str) -> None:
-        """``like``: has the timeout and the credentials."""
-        super().__init__(
-            endpoints, like.timeout_s, learn=False, idempotent=False, credentials=like.credentials
-        )
-        self.cluster.id = cluster_id
-        self._strangers: set[str] = set()
+    def __init__(self, client: Client, cluster_id: str) -> None:
+        self.client = client
+        self._cluster_id = cluster_id
+        self._strangers: list[str] = []
 
-    async def open(self, endpoint: str, request: Request, *, head_s: float, stall_s: float) -> Response:
-        if endpoint not in self._strangers:
-            with suppress(WrongCluster):
-                response = await super().open(endpoint, request, head_s=head_s, stall_s=stall_s)
-                if response.headers.get(HEADER.lower()) == self.cluster.id:
-                    return response
-                response.close()
-            self._strangers.add(endpoint)
-        raise self._unreachable(endpoint, NotSent(f"not a node of cluster {self.cluster.id}"))
+    def table(self) -> ShardTable:
+        return self._ask(lambda: self.client.shards.table())  # noqa: PLW0108 - the client may be replaced
 
-    async def table(self) -> dict[str, Any]:
-        endpoint, response, first = await self.download(_TABLE, stall_s=self.timeout_s)
-        with closing(response):
-            return Reply(endpoint, response.status, response.headers, first + await response.read()).json()
+    def copy(self, consistency: str, file: IO[bytes]) -> None:
+        with closing(self._ask(lambda: self.client.snapshots.download(consistency=consistency))) as download:
+            while piece := download.read(_PIECE_BYTES):
+                file.write(piece)
+        file.flush()
 
-    async def copy(self, request: Request, write: Callable[[bytes], object]) -> None:
-        _, response, first = await self.download(request, stall_s=STALL_S)
-        with closing(response):
-            write(first)
-            async for piece in response.pieces:
-                write(piece)
+    def _ask(self, call: Callable[[], Answer]) -> Answer:
+        while True:
+            try:
+                answer = call()
+            except Unreachable as error:
+                error.detail += f". {self._stranger_note()}" if self._strangers else ""
+                raise
+            if answer.cluster_id == self._cluster_id:
+                return answer
+            if isinstance(answer, SnapshotDownload):
+                answer.close()
+            self._strangers.append(answer.endpoint)
+            if not (rest := [each for each in self.client.endpoints if each != answer.endpoint]):
+                raise Unreachable(self._stranger_note())
+            with self.client as former:
+                self.client = former.with_endpoints(rest)
+
+    def _stranger_note(self) -> str:
+        return f"{', '.join(self._strangers)}: not a node of cluster {self._cluster_id}"
 
 
-async def _download_all(
-    groups: Mapping[str, _GroupCaller], request: Request, files: Mapping[str, IO[bytes]]
-) -> None:
-    """All at once. Raises the first error."""
+def _download_all(groups: Mapping[str, _Group], consistency: str, files: Mapping[str, IO[bytes]]) -> None:
+    """All at once. Raises the first error, when all downloads have ended: they may be repeated then."""
 
-    async def download(name: str) -> None:
+    def download(name: str) -> None:
         with _failing_as(name), os_errors_reported("writing the backup failed"):
-            await groups[name].copy(request, files[name].write)
-            files[name].flush()
+            groups[name].copy(consistency, files[name])
 
-    try:
-        async with asyncio.TaskGroup() as tasks:
-            for name in groups:
-                tasks.create_task(download(name))
-    except ExceptionGroup as errors:
-        raise errors.exceptions[0] from None
+    for ended in list(as_completed([in_background(download, name) for name in groups])):
+        ended.result()
 
 
 @contextmanager

@@ -56,11 +56,12 @@ class BackupPart(NamedTuple):
 
 class _PartReader:
     def __init__(self, part: BackupPart) -> None:
-        self._descriptor = part.file.fileno()
+        self._file = part.file
         self._offset, self._end = part.offset, part.offset + part.size_bytes
 
     def read(self, size_bytes: int = sys.maxsize) -> bytes:
-        data = os.pread(self._descriptor, min(size_bytes, self._end - self._offset), self._offset)
+        self._file.seek(self._offset)
+        data = self._file.read(min(size_bytes, self._end - self._offset))
         self._offset += len(data)
         return data
 
@@ -87,7 +88,8 @@ def opened(path: Path) -> Iterator[IO[bytes]]:
 def parts_of(path: Path, file: IO[bytes]) -> Iterator[BackupPart]:
     """At least one. Raises ``StartError``, after the parts that come before the damage."""
     with disk_errors(path, "reading a backup"):
-        if os.pread(file.fileno(), len(_TAR_MAGIC), _TAR_MAGIC_AT) != _TAR_MAGIC:
+        file.seek(_TAR_MAGIC_AT)
+        if file.read(len(_TAR_MAGIC)) != _TAR_MAGIC:
             yield BackupPart(path, "", file, 0, os.fstat(file.fileno()).st_size)
             return
         file.seek(0)

@@ -6,6 +6,7 @@ from pathlib import Path
 
 import click
 
+from raftkv.base.platforms import require_unix
 from raftkv.cli.backup.restore import NEXT_STEPS, bump_revision_option
 from raftkv.cli.options import output_option
 from raftkv.cli.output import Failure, counted, print_json, start_errors_reported
@@ -55,6 +56,7 @@ def recover(
     Acknowledged writes that this node lacks are lost. Afterwards, start the node with raftkv serve and the
     same --id and --cluster, and add the others as new members: raftkv serve --join, raftkv member add.
     """
+    require_unix("raftkv recover")
     from raftkv.cli.backup import files  # noqa: PLC0415 - slow
     from raftkv.config import parse_cluster  # noqa: PLC0415
     from raftkv.server.bootstrap.force_new_cluster import read_survivor  # noqa: PLC0415

@@ -8,10 +8,10 @@ from typing import Any
 
 import click
 
-from raftkv.cli.cluster import Cluster
-from raftkv.cli.options import output_option, with_cluster
+from raftkv import Client
+from raftkv.base.platforms import require_unix
+from raftkv.cli.options import output_option, with_client
 from raftkv.cli.output import Failure, counted, reported, show, start_errors_reported
-from raftkv.client.requests import Request
 
 bump_revision_option = click.option(
     "--bump-revision",
@@ -64,6 +64,7 @@ def restore(
 
     Each group of a sharded store is restored to a cluster of its own. It serves after raftkv shards confirm.
     """
+    require_unix("raftkv restore")
     from raftkv.cli.backup import files  # noqa: PLC0415 - slow
     from raftkv.cli.backup import parts as backup_parts  # noqa: PLC0415 - slow
     from raftkv.storage.bootstrap import check_empty  # noqa: PLC0415
@@ -114,14 +115,12 @@ def snapshot() -> None:
 
 
 @snapshot.command()
-@with_cluster("1m", "How long to wait. Then the node continues, and the exit code is 3.")
-def take(cluster: Cluster, output: str) -> None:
+@with_client("1m", "How long to wait. Then the node continues, and the exit code is 3.", writes=True)
+def take(client: Client, output: str) -> None:
     """Let the first endpoint write a snapshot to its disk now."""
-    done = Cluster(cluster.endpoints[:1], cluster.timeout_s).call(
-        Request("POST", "/v1/snapshot", is_patient=True)
-    )
-    text = f"up to entry {done.get('index')} of term {done.get('term')}, {done.get('bytes'):,} bytes"
-    show(done, output, text)
+    with client.with_endpoints(client.endpoints[0]) as first:
+        done = first.take_snapshot()
+    show(done.document, output, f"up to entry {done.index} of term {done.term}, {done.size_bytes:,} bytes")
 
 
 @snapshot.command()
@@ -141,6 +140,8 @@ def verify(file: Path, restores: bool, output: str) -> None:
     """
     from raftkv.cli.backup import parts as backup_parts  # noqa: PLC0415 - slow
 
+    if restores:
+        require_unix("--restore")
     with reported(()), start_errors_reported(), backup_parts.opened(file) as opened:
         parts = list(backup_parts.parts_of(file, opened))
         checked = [backup_parts.check_part(part, output) for part in parts]

@@ -30,11 +30,6 @@ _ENDING = (signal.SIGHUP, signal.SIGINT, signal.SIGQUIT, signal.SIGTERM)
 _OTHERS = (signal.SIGUSR1, signal.SIGUSR2, signal.SIGWINCH)
 
 
-def end_on_sigterm() -> None:
-    """Before the command runs, SIGTERM acts like Ctrl-C: everything that is held is released."""
-    signal.signal(signal.SIGTERM, lambda number, frame: sys.exit(128 + number))
-
-
 class Watchdog:
     """The process that stops a process group when its lease ends, or when this process dies.
 

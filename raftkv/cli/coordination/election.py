@@ -3,30 +3,39 @@
 from __future__ import annotations
 
 import sys
+from contextlib import closing, suppress
+from itertools import islice
 
 import click
 
-from raftkv.cli.cluster import Cluster
+from raftkv import Client
 from raftkv.cli.coordination.queues import (
     QueueTarget,
     holder_cells,
     holding_options,
     run_while_held,
     show_holder,
-    states,
     wait_with_lease,
 )
-from raftkv.cli.options import ParentCommand, cluster_options, lease_option, limit_option, raw_bytes, raw_key
+from raftkv.cli.data.watch import FOLLOWING
+from raftkv.cli.options import (
+    ParentCommand,
+    lease_option,
+    limit_option,
+    nonempty_name,
+    raw_bytes,
+    read_options,
+    write_options,
+)
 from raftkv.cli.output import Failure, print_json, printable, show
-from raftkv.client.recipes.locks import proclamation
-from raftkv.client.requests import Request, query_of
+from raftkv.client.encoding import field, key_bytes
 
-name_argument = click.argument("name", callback=raw_key)
+name_argument = click.argument("name", callback=nonempty_name)
 leader_lease_option = lease_option("The leader's lease.", required=True)
 
 
-def _queue(name: bytes) -> QueueTarget:
-    return QueueTarget("/v1/elections", "leadership of", name)
+def _queue(client: Client, name: str) -> QueueTarget:
+    return QueueTarget(client.elections, "leadership of", name)
 
 
 @click.group()
@@ -40,16 +49,16 @@ def election() -> None:
 @click.option("--value", callback=raw_bytes, help="Value that the leader publishes, such as its address.")
 @lease_option("Use this lease, without a COMMAND.")
 @holding_options
-@cluster_options
+@write_options
 def campaign(
     *,
-    name: bytes,
+    name: str,
     command: tuple[str, ...],
     value: bytes | None,
     lease: int | None,
     ttl_s: float,
     wait_s: float,
-    cluster: Cluster,
+    client: Client,
     output: str,
 ) -> None:
     """Run COMMAND while this process is the leader of NAME.
@@ -57,68 +66,69 @@ def campaign(
     Waits to be elected, and resigns when COMMAND ends. COMMAND is stopped if leadership is lost, as with
     raftkv lock. With --lease, it only waits to be elected: renew the lease with raftkv lease keepalive.
     """
-    queue, value = _queue(name), value or b""
+    queue, value = _queue(client, name), value or b""
     if (lease is None) == (not command):
         raise click.UsageError("Give a COMMAND to run, after --, or use --lease.")
     if lease is None:
-        sys.exit(run_while_held(cluster, queue, command, ttl_s=ttl_s, wait_s=wait_s, value=value))
-    held = wait_with_lease(cluster, queue, lease, wait_s, value)
-    show(held, output, f"lease {lease} holds {queue} (fencing token {held.get('fencing_token')})")
+        sys.exit(run_while_held(client, queue, command, ttl_s=ttl_s, wait_s=wait_s, value=value))
+    held = wait_with_lease(queue, lease, wait_s, value)
+    show(held.document, output, f"lease {lease} holds {queue} (fencing token {held.fencing_token})")
 
 
 @election.command()
 @name_argument
-@cluster_options
-def leader(name: bytes, cluster: Cluster, output: str) -> None:
+@read_options
+def leader(name: str, client: Client, output: str) -> None:
     """Show the leader of NAME. Exits with 1 if there is none."""
-    show_holder(cluster, _queue(name), "leader", output)
+    show_holder(_queue(client, name), client.elections.info(name), "leader", output)
 
 
 @election.command()
 @name_argument
 @limit_option
-@cluster_options
-def observe(name: bytes, limit: int | None, cluster: Cluster, output: str) -> None:
+@read_options
+def observe(name: str, limit: int | None, client: Client, output: str) -> None:
     """Print the leader of NAME, now and after each change.
 
     Each line has "leads", the value, the fencing token and the lease, separated by tabs, or only "no leader".
     If the leader changes quickly, some changes may be skipped. Ctrl-C stops it.
     """
-    for event in states(cluster, f"{_queue(name).path}/observe", (), "leader", limit):
-        if output == "json":
-            print_json(event)
-            continue
-        holder = event.get("leader")
-        word, colour = ("leads", "green") if holder else ("no leader", "yellow")
-        cells = holder_cells(holder) if holder else ()
-        click.echo("\t".join((click.style(word, fg=colour), *cells)))
+    with suppress(KeyboardInterrupt), closing(client.observe(name, **FOLLOWING)) as leaders:
+        for holder in islice(leaders, limit):
+            if output == "json":
+                found = None if holder is None else holder.document
+                print_json({"event": "leader", **field("name", key_bytes(name)), "leader": found})
+                continue
+            word, colour = ("leads", "green") if holder else ("no leader", "yellow")
+            cells = holder_cells(holder) if holder else ()
+            click.echo("\t".join((click.style(word, fg=colour), *cells)))
 
 
 @election.command()
 @name_argument
 @click.argument("value", callback=raw_bytes)
 @leader_lease_option
-@cluster_options
-def proclaim(name: bytes, value: bytes, lease: int, cluster: Cluster, output: str) -> None:
+@write_options
+def proclaim(name: str, value: bytes, lease: int, client: Client, output: str) -> None:
     """Change the value that the leader of NAME publishes."""
-    queue = _queue(name)
-    done = cluster.call(proclamation(queue.path, lease, value))
-    show(done, output, f"lease {lease} holds {queue} with the value {printable(value)}")
+    queue = _queue(client, name)
+    done = client.elections.proclaim(name, lease, value)
+    show(done.document, output, f"lease {lease} holds {queue} with the value {printable(value)}")
 
 
 @election.command()
 @name_argument
 @leader_lease_option
-@cluster_options
-def resign(name: bytes, lease: int, cluster: Cluster, output: str) -> None:
+@write_options
+def resign(name: str, lease: int, client: Client, output: str) -> None:
     """Give up leadership of NAME, or stop waiting for it.
 
     Exits with 1 if the lease neither led nor waited. This doesn't stop a COMMAND of raftkv election campaign:
     use raftkv lease revoke for that.
     """
-    queue = _queue(name)
-    done = cluster.call(Request("DELETE", queue.path, query_of(lease=lease), is_write=True))
-    left = f"lease {lease} has left {queue} (revision {done.get('revision')})"
-    show(done, output, left if done.get("deleted") else "")
-    if not done.get("deleted"):
+    queue = _queue(client, name)
+    done = client.elections.release(name, lease)
+    left = f"lease {lease} has left {queue} (revision {done.revision})"
+    show(done.document, output, left if done.deleted else "")
+    if not done.deleted:
         raise Failure(f"lease {lease} neither holds {queue} nor waits for it")

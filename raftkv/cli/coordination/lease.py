@@ -2,23 +2,18 @@
 
 from __future__ import annotations
 
-from typing import Any
-
 import click
 
-from raftkv.cli.cluster import Cluster
-from raftkv.cli.options import cluster_options, duration_text, raw_bytes
+from raftkv import Client
+from raftkv.cli.options import duration_text, raw_bytes, read_options, write_options
 from raftkv.cli.output import (
     counted,
     printable,
     show,
     show_rows,
 )
-from raftkv.client.encoding import field, read_field
-from raftkv.client.requests import Request, json_request
-
-PATH = "/v1/leases"
-PAGE = 1_000
+from raftkv.client.encoding import key_bytes
+from raftkv.client.results import LeaseInfo
 
 lease_argument = click.argument("lease_id", metavar="LEASE", type=click.IntRange(min=1))
 
@@ -38,57 +33,57 @@ def lease() -> None:
     callback=raw_bytes,
     help="Only for a sharded store: create the lease in the shard of this key.",
 )
-@cluster_options
-def grant(ttl: str, wanted: int | None, key: bytes | None, cluster: Cluster, output: str) -> None:
+@write_options
+def grant(ttl: str, wanted: int | None, key: bytes | None, client: Client, output: str) -> None:
     """Create a lease, and print its id. Without renewal, it expires after TTL (30s, 5m)."""
-    chosen = ({} if wanted is None else {"id": wanted}) | ({} if key is None else field("key", key))
-    done = cluster.call(json_request("POST", PATH, {"ttl": ttl, **chosen}, is_write=True))
-    show(done, output, str(done.get("lease")))
+    done = client.grant(ttl, id=wanted, key=key)
+    show(done.document, output, str(done.lease))
 
 
 @lease.command()
 @lease_argument
-@cluster_options
-def keepalive(lease_id: int, cluster: Cluster, output: str) -> None:
+@write_options
+def keepalive(lease_id: int, client: Client, output: str) -> None:
     """Renew LEASE."""
-    done = cluster.call(Request("POST", f"{PATH}/{lease_id}/keepalive"))
-    show(done, output, f"renewed lease {lease_id} for {done.get('ttl_ms')} ms")
+    done = client.keep_alive(lease_id)
+    show(done.document, output, f"renewed lease {lease_id} for {_ms(done.ttl_s)}")
 
 
 @lease.command()
 @lease_argument
-@cluster_options
-def revoke(lease_id: int, cluster: Cluster, output: str) -> None:
+@write_options
+def revoke(lease_id: int, client: Client, output: str) -> None:
     """Revoke LEASE, and delete the keys attached to it."""
-    done = cluster.call(Request("DELETE", f"{PATH}/{lease_id}", is_write=True))
-    show(done, output, f"revoked lease {lease_id} and deleted {counted(done['deleted'], 'key')}")
+    done = client.revoke(lease_id)
+    show(done.document, output, f"revoked lease {lease_id} and deleted {counted(done.deleted, 'key')}")
 
 
 @lease.command()
 @lease_argument
-@cluster_options
-def get(lease_id: int, cluster: Cluster, output: str) -> None:
+@read_options
+def get(lease_id: int, client: Client, output: str) -> None:
     """Show the remaining time of LEASE, and its keys."""
-    found = cluster.get(f"{PATH}/{lease_id}")
-    keys = (printable(read_field(key, "key")) for key in found.get("keys", ()))
-    lines = (f"lease {lease_id}: {_left(found)} of {found.get('ttl_ms')} ms left", *keys)
-    show(found, output, "\n".join(lines))
+    found = client.lease(lease_id)
+    keys = (printable(key_bytes(key)) for key in found.keys)
+    lines = (f"lease {lease_id}: {_left(found)} of {_ms(found.ttl_s)} left", *keys)
+    show(found.document, output, "\n".join(lines))
 
 
 @lease.command("list")
-@cluster_options
-def list_leases(cluster: Cluster, output: str) -> None:
+@read_options
+def list_leases(client: Client, output: str) -> None:
     """List all leases."""
-    found: list[dict[str, Any]] = []
-    after: int | None = 0
-    while after is not None:
-        page = cluster.get(PATH, limit=PAGE, after=after)
-        found += page.get("leases", ())
-        after = page.get("after")
-    rows = [(str(each.get("lease")), f"{each.get('ttl_ms')} ms", _left(each)) for each in found]
-    show_rows(found, output, ("lease", "ttl", "remaining"), rows, empty="no leases")
+    found = client.leases()
+    rows = [(str(each.lease), _ms(each.ttl_s), _left(each)) for each in found]
+    show_rows(
+        [each.document for each in found], output, ("lease", "ttl", "remaining"), rows, empty="no leases"
+    )
 
 
-def _left(lease: dict[str, Any]) -> str:
+def _left(lease: LeaseInfo) -> str:
     """A node that isn't the leader only knows an upper limit."""
-    return f"{'' if lease.get('exact') else 'at most '}{lease.get('remaining_ms')} ms"
+    return f"{'' if lease.exact else 'at most '}{_ms(lease.remaining_s or 0.0)}"
+
+
+def _ms(seconds: float) -> str:
+    return f"{round(seconds * 1000)} ms"

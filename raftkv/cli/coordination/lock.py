@@ -6,26 +6,27 @@ import sys
 
 import click
 
-from raftkv.cli.cluster import Cluster
+from raftkv import Client
 from raftkv.cli.coordination.queues import QueueTarget, holding_options, run_while_held, show_holder
-from raftkv.cli.options import ParentCommand, cluster_options, raw_key
+from raftkv.cli.options import ParentCommand, nonempty_name, write_options
+from raftkv.cli.output import reported
 from raftkv.client.recipes.locks import this_process
 
 
 @click.command(cls=ParentCommand)
-@click.argument("name", callback=raw_key)
+@click.argument("name", callback=nonempty_name)
 @click.argument("command", nargs=-1, type=click.UNPROCESSED)
 @click.option("--show", is_flag=True, help="Show the holder, and how many are waiting.")
 @holding_options
-@cluster_options
+@write_options
 def lock(
     *,
-    name: bytes,
+    name: str,
     command: tuple[str, ...],
     show: bool,
     ttl_s: float,
     wait_s: float,
-    cluster: Cluster,
+    client: Client,
     output: str,
 ) -> None:
     """Run COMMAND while holding the lock NAME.
@@ -38,10 +39,11 @@ def lock(
 
     Returns the exit code of COMMAND, or 1 if the lock wasn't acquired or was lost.
     """
-    queue = QueueTarget("/v1/locks", "lock", name)
+    queue = QueueTarget(client.locks, "lock", name)
     if show == bool(command):
         raise click.UsageError("Give a COMMAND to run, after --, or use --show.")
     if show:
-        show_holder(cluster, queue, "holder", output)
+        with reported(client.endpoints):
+            show_holder(queue, client.lock_info(name), "holder", output)
     else:
-        sys.exit(run_while_held(cluster, queue, command, ttl_s=ttl_s, wait_s=wait_s, value=this_process()))
+        sys.exit(run_while_held(client, queue, command, ttl_s=ttl_s, wait_s=wait_s, value=this_process()))

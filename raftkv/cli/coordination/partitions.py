@@ -4,13 +4,14 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Iterator
+from contextlib import suppress
 from itertools import islice
 from typing import Any
 
 import click
 
-from raftkv.cli.cluster import Cluster
-from raftkv.cli.options import cluster_options, limit_option, raw_bytes
+from raftkv import Client
+from raftkv.cli.options import limit_option, raw_bytes, read_options
 from raftkv.cli.output import (
     Failure,
     print_json,
@@ -21,8 +22,6 @@ from raftkv.cli.output import (
 )
 from raftkv.client.encoding import field
 from raftkv.client.recipes.partition_table import PartitionTable, prefix_of
-from raftkv.client.recipes.partitions import PartitionCalls
-from raftkv.client.recipes.view import View
 from raftkv.client.results import Holder
 
 WORKERS = ("worker", "lease", "count", "partitions")
@@ -46,9 +45,9 @@ def partition_name(ctx: click.Context, parameter: click.Parameter, value: str) -
     "--watch", is_flag=True, help="Print each partition that a worker gains or loses, until Ctrl-C."
 )
 @limit_option
-@cluster_options
+@read_options
 def partitions(
-    *, name: str, key: bytes | None, watch: bool, limit: int | None, cluster: Cluster, output: str
+    *, name: str, key: bytes | None, watch: bool, limit: int | None, client: Client, output: str
 ) -> None:
     """Show how client processes share the work NAME.
 
@@ -62,9 +61,9 @@ def partitions(
     if watch:
         if key is not None:
             raise click.UsageError("Use either KEY or --watch.")
-        _watch(cluster, name, limit, output)
+        _watch(client, name, limit, output)
         return
-    table = cluster.run(PartitionCalls(cluster.caller).partition_table(name))
+    table = client.partition_table(name)
     if not table.assigned:
         raise Failure(f"{name!r} has no partitions: no worker has joined yet")
     if key is not None:
@@ -119,22 +118,15 @@ def _entry(number: int, owner: Holder | None) -> dict[str, Any]:
 # -- watch ---------------------------------------------------------------------------------------------------
 
 
-def _watch(cluster: Cluster, name: str, limit: int | None, output: str) -> None:
-    view = View(cluster.caller, prefix_of(name))
-    cluster.run(view.start())
-    try:
-        with cluster.steps(view.changes()) as states:
-            tables = (PartitionTable(name, items) for items in states)
-            if output == "json":
-                for document in islice(map(_document, tables), limit):
-                    print_json(document)
-            else:
-                for line in islice(_moves(tables), limit):
-                    click.echo(line)
-    except KeyboardInterrupt:
-        return
-    finally:
-        cluster.run(view.stop())
+def _watch(client: Client, name: str, limit: int | None, output: str) -> None:
+    with suppress(KeyboardInterrupt), client.view(prefix_of(name)) as view, view.changes() as states:
+        tables = (PartitionTable(name, items) for items in states)
+        if output == "json":
+            for document in islice(map(_document, tables), limit):
+                print_json(document)
+        else:
+            for line in islice(_moves(tables), limit):
+                click.echo(line)
 
 
 def _moves(tables: Iterator[PartitionTable]) -> Iterator[str]:

@@ -6,22 +6,26 @@ import json
 import sys
 import time
 from collections.abc import Mapping
+from contextlib import closing, suppress
+from itertools import islice
 from secrets import token_hex
 from typing import Any
 
 import click
 
-from raftkv.cli.cluster import Cluster
-from raftkv.cli.coordination.child import POLL_S, child, end_on_sigterm
-from raftkv.cli.coordination.queues import MIN_TTL_S, states
+from raftkv import Client, Instance, RaftkvError
+from raftkv.base.platforms import require_unix
+from raftkv.cli.coordination.queues import MIN_TTL_S
+from raftkv.cli.data.watch import FOLLOWING
 from raftkv.cli.options import (
     ParentCommand,
-    cluster_options,
     lease_option,
     limit_option,
+    nonempty_name,
     raw_bytes,
-    raw_key,
+    read_options,
     ttl_option,
+    write_options,
 )
 from raftkv.cli.output import (
     Failure,
@@ -31,19 +35,16 @@ from raftkv.cli.output import (
     show,
     show_rows,
 )
-from raftkv.client.calls.leases import KeptLease, LeaseCalls, starting
-from raftkv.client.encoding import name_path, read_field
-from raftkv.client.recipes.services import registration
-from raftkv.client.requests import Request
-from raftkv.errors import RaftkvError
+from raftkv.cli.signals import end_on_sigterm
+from raftkv.client.blocking import KeptLease
+from raftkv.client.encoding import key_bytes, key_text
 
-SERVICES = "/v1/services"
 COLUMNS = ("id", "address", "lease", "meta")
 STYLES = {"id": "cyan", "address": "green"}
 COLOURS = {"added": "green", "removed": "red", "changed": "yellow"}
 AGAIN_S = 1.0  # between attempts to register again
 
-name_argument = click.argument("name", callback=raw_key)
+name_argument = click.argument("name", callback=nonempty_name)
 
 
 @click.group()
@@ -69,10 +70,10 @@ def json_value(ctx: click.Context, parameter: click.Parameter, value: str | None
 @click.option(
     "--relist", is_flag=True, help="If the lease is lost, register again instead of stopping COMMAND."
 )
-@cluster_options
+@write_options
 def register(
     *,
-    name: bytes,
+    name: str,
     address: str,
     command: tuple[str, ...],
     instance: str | None,
@@ -80,7 +81,7 @@ def register(
     ttl_s: float,
     lease: int | None,
     relist: bool,
-    cluster: Cluster,
+    client: Client,
     output: str,
 ) -> None:
     """Register an instance of the service NAME at ADDRESS while COMMAND runs.
@@ -91,20 +92,19 @@ def register(
     """
     if command and lease is not None:
         raise click.UsageError("Use either --lease or a COMMAND.")
-    entry = {"id": instance or token_hex(8), "address": address, "meta": meta}
+    entry: dict[str, Any] = {"id": instance or token_hex(8), "address": address, "meta": meta}
     if command:
-        sys.exit(_while_running(command, cluster, name, entry, relist=relist, ttl_s=ttl_s))
-    lifetime = {"ttl": f"{round(ttl_s * 1000)}ms"} if lease is None else {"lease": lease}
+        sys.exit(_while_running(command, client, name, entry, relist=relist, ttl_s=ttl_s))
     unknown = "The instance may be registered. It is safe to run this again with the same --id"
-    with reported(cluster.endpoints, unknown):
-        done = cluster.call(registration(name, {**entry, **lifetime}))
-    show(done, output, f"{entry['id']} is registered with lease {done.get('lease')}")
+    with reported(client.endpoints, unknown, writes=True):
+        done = client.add_instance(name, **entry, lease=lease, ttl=ttl_s)
+    show(done.document, output, f"{done.id} is registered with lease {done.lease}")
 
 
 def _while_running(
     command: tuple[str, ...],
-    cluster: Cluster,
-    name: bytes,
+    client: Client,
+    name: str,
     entry: Mapping[str, Any],
     *,
     relist: bool,
@@ -113,8 +113,11 @@ def _while_running(
     """The command's exit code. Raises ``RaftkvError`` if the instance can't be registered, and ``Failure`` if
     its lease ends.
     """
+    require_unix("Running a COMMAND")
+    from raftkv.cli.coordination.child import POLL_S, child  # noqa: PLC0415 - it needs Unix
+
     end_on_sigterm()
-    lease = cluster.run(_registered(cluster, name, entry, ttl_s))
+    lease = _registered(client, name, entry, ttl_s)
     try:
         with child(command, {}, ttl_s=ttl_s, until_s=float("inf")) as running:
             tried_s = 0.0
@@ -128,70 +131,77 @@ def _while_running(
                     break
                 tried_s = time.monotonic()
                 try:
-                    lease = cluster.run(_registered(cluster, name, entry, ttl_s))
+                    lease = _registered(client, name, entry, ttl_s)
                 except RaftkvError as error:
                     click.echo(f"currently not registered: {error}", err=True)
         raise Failure(f"lease {lease.id} has ended, so the command was stopped")
     finally:
         try:
-            cluster.run(lease.end(cluster.timeout_s))
+            lease.end(client.timeout_s)
         except RaftkvError as error:
             click.echo(f"the instance remains registered for up to {ttl_s:g} s: {error}", err=True)
 
 
-async def _registered(cluster: Cluster, name: bytes, entry: Mapping[str, Any], ttl_s: float) -> KeptLease:
+def _registered(client: Client, name: str, entry: Mapping[str, Any], ttl_s: float) -> KeptLease:
     """Register it. Returns its lease. Raises ``RaftkvError``."""
-    lease = KeptLease(LeaseCalls(cluster.caller), max(MIN_TTL_S, ttl_s), name, survives_outages=True)
-    async with starting(lease):
-        await cluster.caller.call(registration(name, {**entry, "lease": lease.id}))
+    lease = client.kept_lease(max(MIN_TTL_S, ttl_s), key=name, survives_outages=True)
+    lease.start()
+    try:
+        client.add_instance(name, **entry, lease=lease.id)
+    except BaseException:
+        with suppress(RaftkvError):  # then it expires
+            lease.end(client.timeout_s)
+        raise
     return lease
 
 
 @service.command("list")
 @click.argument("name", callback=raw_bytes, required=False)
-@cluster_options
-def list_services(name: bytes | None, cluster: Cluster, output: str) -> None:
+@read_options
+def list_services(name: bytes | None, client: Client, output: str) -> None:
     """List the instances of NAME. Without NAME, list all services."""
-    found = cluster.get(name_path(SERVICES, name) if name else SERVICES)
     if name:
-        rows = [_cells(each) for each in found.get("instances", ())]
-        show_rows(found, output, COLUMNS, rows, empty=f"no instances of {printable(name)}", styles=STYLES)
+        instances = client.instances(key_text(name))
+        rows, empty = [_cells(each) for each in instances], f"no instances of {printable(name)}"
+        show_rows(instances.document, output, COLUMNS, rows, empty=empty, styles=STYLES)
     else:
-        rows = [(printable(read_field(each, "name")),) for each in found.get("services", ())]
-        show_rows(found, output, ("service",), rows, empty="no services", styles={"service": "cyan"})
+        names = client.services()
+        rows = [(_shown(each),) for each in names]
+        show_rows(names.document, output, ("service",), rows, empty="no services", styles={"service": "cyan"})
 
 
 @service.command("watch")
 @name_argument
 @limit_option
-@cluster_options
-def watch_service(name: bytes, limit: int | None, cluster: Cluster, output: str) -> None:
+@read_options
+def watch_service(name: str, limit: int | None, client: Client, output: str) -> None:
     """Print the instances of NAME, now and after each change.
 
     Each line has "added", "changed" or "removed", the id, address, lease and meta, separated by tabs.
     --output json prints all instances after each change. Ctrl-C stops it.
     """
     before: dict[str, tuple[str, ...]] = {}
-    for event in states(cluster, name_path(SERVICES, name), (("watch", "true"),), "instances", limit):
-        if output == "json":
-            print_json(event)
-            continue
-        now = {str(each["id"]): _cells(each) for each in event["instances"]}
-        for word, cells in _differences(before, now):
-            click.echo("\t".join((click.style(word, fg=COLOURS[word]), *cells)))
-        before = now
+    with suppress(KeyboardInterrupt), closing(client.follow_instances(name, **FOLLOWING)) as states:
+        for instances in islice(states, limit):
+            if output == "json":
+                print_json({"event": "instances", **instances.document})
+                continue
+            now = {each.id: _cells(each) for each in instances}
+            for word, cells in _differences(before, now):
+                click.echo("\t".join((click.style(word, fg=COLOURS[word]), *cells)))
+            before = now
 
 
 @service.command()
 @name_argument
-@click.argument("instance", metavar="ID", callback=raw_key)
-@cluster_options
-def remove(name: bytes, instance: bytes, cluster: Cluster, output: str) -> None:
+@click.argument("instance", metavar="ID", callback=nonempty_name)
+@write_options
+def remove(name: str, instance: str, client: Client, output: str) -> None:
     """Remove the instance ID of NAME. Exits with 1 if it doesn't exist."""
-    done = cluster.call(Request("DELETE", name_path(SERVICES, name, instance), is_write=True))
-    what = f"instance {printable(instance)} of {printable(name)}"
-    show(done, output, f"removed {what} (revision {done.get('revision')})" if done.get("deleted") else "")
-    if not done.get("deleted"):
+    done = client.deregister(name, instance)
+    what = f"instance {_shown(instance)} of {_shown(name)}"
+    show(done.document, output, f"removed {what} (revision {done.revision})" if done.deleted else "")
+    if not done.deleted:
         raise Failure(f"there is no {what}")
 
 
@@ -205,8 +215,11 @@ def _differences(
     ]
 
 
-def _cells(instance: Mapping[str, Any]) -> tuple[str, ...]:
-    meta = instance.get("meta")
+def _cells(instance: Instance) -> tuple[str, ...]:
+    meta = instance.document.get("meta")
     shown = "" if meta is None else json.dumps(meta, ensure_ascii=False)
-    texts = (str(instance["id"]), str(instance["address"]), str(instance.get("lease") or ""), shown)
-    return tuple(printable(text.encode("utf-8", "surrogateescape")) for text in texts)
+    return tuple(map(_shown, (instance.id, instance.address, str(instance.lease or ""), shown)))
+
+
+def _shown(text: str) -> str:
+    return printable(key_bytes(text))

@@ -14,15 +14,16 @@ from typing import Any
 
 import click
 
-from raftkv.cli.cluster import Cluster
+from raftkv import Client
 from raftkv.cli.options import (
-    cluster_options,
     combined,
     duration_text,
     lease_option,
     once_option,
     raw_bytes,
     raw_key,
+    read_options,
+    write_options,
 )
 from raftkv.cli.output import (
     Failure,
@@ -34,13 +35,11 @@ from raftkv.cli.output import (
     show,
 )
 from raftkv.cli.progress import bar
-from raftkv.client import requests
 from raftkv.client.encoding import read_field
-from raftkv.client.requests import Query
-from raftkv.errors import KeyNotFound
 
 PAGE_ITEMS = 100  # of up to 1 MiB each
 PAGE_KEYS = 1_000
+DELETED_KEYS = 1_000  # in each request for a large range. Takes each node about 10 ms
 TERMINAL_ITEMS = 1_000  # more don't help on a screen; a pipe or --limit gets them all
 PREVIEW_CHARACTERS = 60
 
@@ -61,8 +60,8 @@ REVISION = "Only if the key was last changed at revision N."
 @lease_option("Attach the key to this lease.")
 @click.option("--content-type", metavar="TYPE", help="Store the type of the value, such as text/plain.")
 @once_option
-@cluster_options
-def put(key: bytes, value: bytes, cluster: Cluster, output: str, **options: Any) -> None:
+@write_options
+def put(key: bytes, value: bytes, client: Client, output: str, **options: Any) -> None:
     """Set KEY to VALUE.
 
     If VALUE is "-", it is read from standard input. Write "--" before a key or value that begins with a dash.
@@ -73,14 +72,14 @@ def put(key: bytes, value: bytes, cluster: Cluster, output: str, **options: Any)
         raise click.UsageError("Use either --ttl or --lease.")
     if value == b"-":
         value = sys.stdin.buffer.read()
-    done = cluster.call(requests.put(key, value, **options))
-    what = "created" if done.get("created") else "replaced"
-    with_lease = f", lease {done['lease']}" if done.get("lease") else ""
-    place = f"revision {done.get('revision')}, version {done.get('version')}{with_lease}"
-    show(done, output, f"{what} {printable(key)} ({place})")
+    done = client.put(key, value, **options)
+    what = "created" if done.created else "replaced"
+    with_lease = f", lease {done.lease}" if done.lease else ""
+    place = f"revision {done.revision}, version {done.version}{with_lease}"
+    show(done.document, output, f"{what} {printable(key)} ({place})")
 
 
-freshness_options = combined(  # see ``_freshness``
+freshness_options = combined(  # see ``_check_freshness``
     click.option(
         "--consistency",
         type=click.Choice(["linearizable", "lease", "stale"]),
@@ -101,30 +100,29 @@ freshness_options = combined(  # see ``_freshness``
 )
 
 
-def _freshness(**options: Any) -> Query:
+def _check_freshness(options: Mapping[str, Any]) -> None:
     if options["max_staleness"] is not None and options["consistency"] != "stale":
         raise click.UsageError("Use --max-staleness with --consistency stale.")
-    return requests.freshness(**options)
 
 
 @click.command()
 @click.argument("key", callback=raw_key)
 @freshness_options
-@cluster_options
-def get(key: bytes, cluster: Cluster, output: str, **freshness: Any) -> None:
+@read_options
+def get(key: bytes, client: Client, output: str, **freshness: Any) -> None:
     """Print the value of KEY.
 
     The value is written unchanged, without a newline. --output json adds its revisions. Exits with 1 if the
     key doesn't exist.
     """
-    try:
-        found = cluster.call(requests.get(key, _freshness(**freshness)))
-    except KeyNotFound:
-        raise Failure(f"there is no key {printable(key)}") from None
+    _check_freshness(freshness)
+    found = client.read(key, **freshness)
+    if found.item is None:
+        raise Failure(f"there is no key {printable(key)}")
     if output == "json":
-        print_json(found)
+        print_json(found.document)
         return
-    value = read_field(found, "value")
+    value = found.item.value
     sys.stdout.buffer.write(value)
     sys.stdout.buffer.flush()
     if on_terminal() and value and not value.endswith(b"\n"):
@@ -139,7 +137,7 @@ def get(key: bytes, cluster: Cluster, output: str, **freshness: Any) -> None:
 )
 @click.option("--if-revision", type=click.IntRange(min=1), metavar="N", help=REVISION)
 @once_option
-@cluster_options
+@write_options
 def delete(
     *,
     key: bytes,
@@ -147,7 +145,7 @@ def delete(
     end: bytes | None,
     if_revision: int | None,
     idempotency_key: str | None,
-    cluster: Cluster,
+    client: Client,
     output: str,
 ) -> None:
     """Delete KEY, or a range of keys.
@@ -158,42 +156,34 @@ def delete(
     if prefix + (end is not None) + (if_revision is not None) > 1:
         raise click.UsageError("Use only one of --prefix, --end and --if-revision.")
     if prefix or end:
-        keys = requests.key_range(prefix=key) if prefix else requests.key_range(start=key, end=end)
-        done = _delete_range(cluster, keys, idempotency_key, output)
-        what = counted(done["deleted"], "key")
-    else:
-        done = cluster.call(requests.delete(key, if_revision=if_revision, idempotency_key=idempotency_key))
-        what = printable(key)
-        if not done.get("deleted"):
-            show(done, output, f"there was no key {what}")
-            return
-    show(done, output, f"deleted {what} (revision {done.get('revision')})")
+        keys = {"prefix": key} if prefix else {"start": key, "end": end}
+        deleted, revision = _delete_range(client, keys, idempotency_key, output)
+        text = f"deleted {counted(deleted, 'key')} (revision {revision})"
+        show({"deleted": deleted, "revision": revision}, output, text)
+        return
+    done = client.delete(key, if_revision=if_revision, idempotency_key=idempotency_key)
+    what = printable(key)
+    text = f"deleted {what} (revision {done.revision})" if done.deleted else f"there was no key {what}"
+    show(done.document, output, text)
 
 
-def _delete_range(cluster: Cluster, keys: Query, token: str | None, output: str) -> dict[str, Any]:
-    """Delete all keys of a range, page by page."""
+def _delete_range(client: Client, keys: Mapping[str, Any], token: str | None, output: str) -> tuple[int, int]:
+    """Delete all keys of a range, page by page. Returns their number, and the last revision."""
     deleted = 0
     try:
-        with bar("keys deleted", _count(cluster, keys)["count"], output) as advance:
+        with bar("keys deleted", client.page(**keys, limit=0, count=True).count, output) as advance:
             for number in numbers(1):
                 key = token if token is None or number == 1 else f"{token}/{number}"
-                page = cluster.call(
-                    requests.delete_range(keys, limit=requests.DELETED_KEYS, idempotency_key=key)
-                )
-                deleted += page["deleted"]
-                advance(page["deleted"])
-                if not page.get("more"):
+                page = client.delete_range(**keys, limit=DELETED_KEYS, idempotency_key=key)
+                deleted += page.deleted
+                advance(page.deleted)
+                if not page.more:
                     break
     except BaseException:
         if deleted:
             click.echo(f"{deleted} keys are deleted, the others are still there", err=True)
         raise
-    return {"deleted": deleted, "revision": page["revision"]}
-
-
-def _count(cluster: Cluster, keys: Query, freshness: Query = ()) -> dict[str, Any]:
-    found = cluster.call(requests.page(keys, freshness, limit=0, count=True))
-    return {"count": found.get("count"), "revision": found.get("revision")}
+    return deleted, page.revision
 
 
 @click.command("list")
@@ -206,7 +196,7 @@ def _count(cluster: Cluster, keys: Query, freshness: Query = ()) -> dict[str, An
 @click.option("--delimiter", callback=raw_bytes, help="Group keys into folders at this text, such as /.")
 @click.option("--count", is_flag=True, help="Only show the number of keys.")
 @freshness_options
-@cluster_options
+@read_options
 def list_keys(
     *,
     prefix: bytes,
@@ -217,7 +207,7 @@ def list_keys(
     reverse: bool,
     delimiter: bytes | None,
     count: bool,
-    cluster: Cluster,
+    client: Client,
     output: str,
     **freshness: Any,
 ) -> None:
@@ -228,22 +218,24 @@ def list_keys(
     """
     if prefix and (start is not None or end is not None):
         raise click.UsageError("Use either PREFIX, or --start and --end.")
-    keys = requests.key_range(start=start, end=end) or requests.key_range(prefix)
-    query = _freshness(**freshness)
+    _check_freshness(freshness)
+    keys: dict[str, Any] = (
+        {"prefix": prefix} if start is None and end is None else {"start": start, "end": end}
+    )
     if count:
-        found = _count(cluster, keys, query)
-        show(found, output, str(found["count"]))
+        found = client.page(**keys, limit=0, count=True, **freshness)
+        show({"count": found.count, "revision": found.revision}, output, str(found.count))
         return
     is_table = output == "table" and on_terminal()
     items = _items(
-        cluster,
-        keys,
+        client,
         limit=limit if limit is not None or not is_table else TERMINAL_ITEMS + 1,
         page_items=PAGE_KEYS if keys_only else PAGE_ITEMS,
-        keys_only=requests.flag(keys_only),
+        keys_only=keys_only,
         reverse=reverse,
         delimiter=delimiter or None,
-        freshness=query,
+        **keys,
+        **freshness,
     )
     if is_table:
         _print_table(items, keys_only, limit)
@@ -257,27 +249,26 @@ def list_keys(
 
 
 def _items(
-    cluster: Cluster, keys: Query, *, limit: int | None, page_items: int, reverse: bool, **options: Any
+    client: Client, *, limit: int | None, page_items: int, reverse: bool, **options: Any
 ) -> Iterator[dict[str, Any]]:
     """The items of a range in the requested order, ``limit`` of them at most, ``page_items`` in each
     request. With a ``delimiter``, keys that contain it after the prefix are one folder: ``{"prefix"}``.
-    ``options``: see ``requests.page``.
+    ``options``: see ``Client.page``.
     """
     cursor: str | None = None
     left = limit
     while left is None or left > 0:
         size = page_items if left is None else min(left, page_items)
-        request = requests.page(keys, limit=size, cursor=cursor, reverse=requests.flag(reverse), **options)
-        document = cluster.call(request)
-        found = _in_order(document, reverse=reverse)
+        page = client.page(limit=size, cursor=cursor, reverse=reverse, **options)
+        found = _in_order(page.document, reverse=reverse)
         yield from found
-        cursor = document.get("cursor")
+        cursor = page.cursor
         if cursor is None:
             return
         left = None if left is None else left - len(found)
 
 
-def _in_order(document: dict[str, Any], *, reverse: bool) -> list[dict[str, Any]]:
+def _in_order(document: Mapping[str, Any], *, reverse: bool) -> list[dict[str, Any]]:
     items, prefixes = document.get("items", ()), document.get("prefixes", ())
     folders = [{"prefix": each} if isinstance(each, str) else each for each in prefixes]
     return sorted((*items, *folders), key=_name, reverse=reverse) if folders else list(items)

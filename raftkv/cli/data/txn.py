@@ -2,23 +2,23 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from typing import Any, BinaryIO
 
 import click
 
-from raftkv.cli.cluster import Cluster
-from raftkv.cli.options import cluster_options, once_option
+from raftkv import Client, ResultsNotKept
+from raftkv.cli.options import once_option, write_options
 from raftkv.cli.output import ExitCode, print_json, printable
 from raftkv.client.encoding import read_field
-from raftkv.client.requests import operations
+from raftkv.client.results import Result
 
 
 @click.command()
 @click.argument("file", type=click.File("rb"))
 @once_option
-@cluster_options
-def txn(file: BinaryIO, idempotency_key: str | None, cluster: Cluster, output: str) -> None:
+@write_options
+def txn(file: BinaryIO, idempotency_key: str | None, client: Client, output: str) -> None:
     """Run the transaction in FILE.
 
     \b
@@ -29,7 +29,7 @@ def txn(file: BinaryIO, idempotency_key: str | None, cluster: Cluster, output: s
 
     All operations take effect at once, or none does. Exits with 1 if "else" ran.
     """
-    done = _submit(cluster, "/v1/txn", file, idempotency_key)
+    done = _submit(client.commit, file, idempotency_key)
     if output == "json":
         print_json(done)
     else:
@@ -43,8 +43,8 @@ def txn(file: BinaryIO, idempotency_key: str | None, cluster: Cluster, output: s
 @click.command()
 @click.argument("file", type=click.File("rb"))
 @once_option
-@cluster_options
-def batch(file: BinaryIO, idempotency_key: str | None, cluster: Cluster, output: str) -> None:
+@write_options
+def batch(file: BinaryIO, idempotency_key: str | None, client: Client, output: str) -> None:
     """Run the independent operations in FILE, in order.
 
     \b
@@ -54,7 +54,7 @@ def batch(file: BinaryIO, idempotency_key: str | None, cluster: Cluster, output:
 
     Exits with 1 if an operation failed.
     """
-    done = _submit(cluster, "/v1/batch", file, idempotency_key)
+    done = _submit(client.batch, file, idempotency_key)
     if output == "json":
         print_json(done)
     else:
@@ -104,5 +104,9 @@ def _items(result: Mapping[str, Any]) -> list[Mapping[str, Any]]:
     return [result["item"]] if result.get("item") else []
 
 
-def _submit(cluster: Cluster, path: str, file: BinaryIO, token: str | None) -> dict[str, Any]:
-    return cluster.call(operations(path, file.read(), idempotency_key=token))
+def _submit(call: Callable[..., Result], file: BinaryIO, idempotency_key: str | None) -> Mapping[str, Any]:
+    """The node's document, whose ``results`` are None if they were too large to be kept for a retry."""
+    try:
+        return call(file.read(), idempotency_key=idempotency_key).document
+    except ResultsNotKept as error:
+        return {**error.extra, "results": None, "detail": error.detail}

@@ -2,21 +2,28 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-from contextlib import closing, contextmanager, suppress
+from contextlib import closing, suppress
 from itertools import islice
 from typing import Any
 
 import click
 
-from raftkv.cli.cluster import PATIENCE_S, Cluster
-from raftkv.cli.options import cluster_options, limit_option, raw_bytes
+from raftkv import Client, Event
+from raftkv.cli.options import PATIENCE_S, limit_option, raw_bytes, read_options
 from raftkv.cli.output import Failure, on_terminal, print_json, printable
-from raftkv.client.encoding import read_field
-from raftkv.client.requests import Query, flag, query_of
+from raftkv.client.encoding import key_bytes
 from raftkv.errors import RevisionCompacted
 
 COLOURS = {"put": "green", "delete": "red"}
+
+
+def _say_that_it_moved(why: str) -> None:
+    if on_terminal():
+        click.echo(f"{why}. Continuing at another node", err=True)
+
+
+FOLLOWING: dict[str, Any] = {"patience": PATIENCE_S, "on_moved": _say_that_it_moved}
+"""The options of a stream that a command follows."""
 
 
 @click.command()
@@ -31,7 +38,7 @@ COLOURS = {"put": "green", "delete": "red"}
 )
 @click.option("--prev", is_flag=True, help="With --output json: add the previous value.")
 @limit_option
-@cluster_options
+@read_options
 def watch(
     *,
     prefix: bytes,
@@ -39,7 +46,7 @@ def watch(
     first: int | None,
     prev: bool,
     limit: int | None,
-    cluster: Cluster,
+    client: Client,
     output: str,
 ) -> None:
     """Follow changes of the keys that begin with PREFIX.
@@ -49,11 +56,12 @@ def watch(
     """
     if key is not None and prefix:
         raise click.UsageError("Use either PREFIX or --key.")
-    keys = query_of(prefix=prefix) if key is None else query_of(key=key)
-    query, start = (*keys, *query_of(prev=flag(prev))), query_of(**{"from": first})
-    with following(cluster, "/v1/watch", query, start=start) as events:
+    changes = client.watch(
+        key, prefix=prefix if key is None else None, from_revision=first, previous=prev, **FOLLOWING
+    )
+    with suppress(KeyboardInterrupt), closing(changes):
         try:
-            for event in islice((each for each in events if each["event"] != "progress"), limit):
+            for event in islice(changes, limit):
                 _print(event, output)
         except RevisionCompacted as error:
             oldest = error.extra.get("oldest")
@@ -64,28 +72,12 @@ def watch(
             ) from error
 
 
-@contextmanager
-def following(
-    cluster: Cluster, path: str, query: Query, **options: Any
-) -> Iterator[Iterator[dict[str, Any]]]:
-    """The events of a stream: see ``Cluster.events``. Ctrl-C ends the block without an error."""
-    events = cluster.events(path, query, patience=PATIENCE_S, on_moved=_say_that_it_moved, **options)
-    with closing(events), suppress(KeyboardInterrupt):
-        yield events
-
-
-def _say_that_it_moved(why: str) -> None:
-    if on_terminal():
-        click.echo(f"{why}. Continuing at another node", err=True)
-
-
-def _print(event: dict[str, Any], output: str) -> None:
+def _print(event: Event, output: str) -> None:
     if output == "json":
-        print_json(event)
+        print_json(event.document)
         return
-    kind = event["event"]
-    shown = click.style(kind, fg=COLOURS.get(kind))
-    fields = [str(event["revision"]), shown, printable(read_field(event, "key"))]
-    if kind == "put":
-        fields.append(printable(read_field(event, "value")))
+    kind = click.style(event.kind, fg=COLOURS.get(event.kind))
+    fields = [str(event.revision), kind, printable(key_bytes(event.key))]
+    if event.item is not None:
+        fields.append(printable(event.item.value))
     click.echo("\t".join(fields))

@@ -21,6 +21,7 @@ from raftkv.cli.admin.observation import NodeView, leader_of
 from raftkv.cli.admin.polling import look_at_all
 from raftkv.cli.node.access import NOT_SECURED, SecuritySetup, secured
 from raftkv.cli.node.local_groups import MAX_GROUPS, PORTS, directories_of, join
+from raftkv.cli.options import connect
 from raftkv.cli.output import Failure, endpoints_argument, plain_columns
 from raftkv.cli.settings import CONFIG_META
 from raftkv.client.http.endpoints import DEFAULT_ENDPOINTS
@@ -202,7 +203,8 @@ def _await_leader(children: Sequence[NodeProcess], stopping: threading.Event) ->
         for child in children:
             if (status := child.exit_status) is not None:
                 raise Failure(_death(child, status))
-        looks = look_at_all([child.url for child in children], 1.0)
+        with connect([child.url for child in children], 1.0) as client:
+            looks = look_at_all(client, client.endpoints)
         views = [NodeView(look.endpoint, None, look.report, look.reason, 0.0) for look in looks]
         leader = leader_of(views)
         if leader is not None and all(view.report is not None for view in views):

@@ -7,9 +7,8 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 
 from raftkv.cli.admin.shards import moving, settled
-from raftkv.cli.cluster import Cluster
+from raftkv.cli.options import connect
 from raftkv.cli.output import Failure, reported
-from raftkv.client.requests import Request, json_request
 
 MAX_GROUPS = 16
 PORTS = 10  # from the first port of a group to that of the next one
@@ -55,15 +54,14 @@ def join(groups: Mapping[str, Sequence[str]], stopping: threading.Event) -> None
     ``groups``: the URLs of their nodes, by name.
     """
     first, *others = groups
-    cluster = Cluster(groups[first], CALL_S)
-    with reported(groups[first]):
-        table = cluster.get("/v1/shards")
-        known = {group["name"] for group in table["groups"]}
+    with reported(groups[first]), connect(groups[first], CALL_S) as client:
+        table = client.shards.table()
+        known = {group.name for group in table.groups}
         for name in others:
             if stopping.is_set():
                 return
             if name not in known:
-                table = cluster.call(json_request("POST", "/v1/groups", {"name": name, "urls": groups[name]}))
-        if not all(group["shards"] for group in table["groups"]):
-            table = cluster.call(Request("POST", "/v1/moves"))
-            settled(cluster, table, lambda table: 0 if stopping.is_set() else moving(table), "table")
+                table = client.shards.add_group(name, groups[name])
+        if not all(group.shards for group in table.groups):
+            table = client.shards.rebalance()
+            settled(client, table, lambda table: 0 if stopping.is_set() else moving(table), "table")

@@ -5,16 +5,15 @@ Imports nothing heavy before its handlers for SIGTERM and SIGINT are there.
 
 from __future__ import annotations
 
-import signal
 import sys
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
 import click
 
 from raftkv.base.durations import seconds
+from raftkv.cli.signals import signals_end_it
 from raftkv.errors import StartError
 
 
@@ -235,32 +234,6 @@ def serve(**options: Any) -> None:
         )
     with signals_end_it() as end_if_told:  # until the server has its own handlers
         _serve(options, end_if_told)
-
-
-@contextmanager
-def signals_end_it() -> Iterator[Callable[[], None]]:
-    """Within the block, SIGTERM and SIGINT exit with 0.
-
-    NB: Python ignores exceptions in finalizers, SystemExit included, and every import runs some. So call the
-    function that this yields before anything that lasts: it exits if a signal has come.
-    """
-    is_told = False
-
-    def end(number: int, frame: Any) -> None:
-        nonlocal is_told
-        is_told = True
-        sys.exit(0)
-
-    def end_if_told() -> None:
-        if is_told:
-            sys.exit(0)
-
-    kept = {number: signal.signal(number, end) for number in (signal.SIGTERM, signal.SIGINT)}
-    try:
-        yield end_if_told
-    finally:
-        for number, handler in kept.items():
-            signal.signal(number, handler)
 
 
 def _serve(options: dict[str, Any], end_if_told: Callable[[], None]) -> None:

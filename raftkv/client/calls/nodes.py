@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from dataclasses import dataclass
 
 from raftkv.base.durations import Duration
 from raftkv.client.encoding import json_object
 from raftkv.client.errors import read_error
 from raftkv.client.http.caller import Calls
-from raftkv.client.http.endpoints import parse_endpoint
+from raftkv.client.http.endpoints import Endpoints, parse_endpoint
 from raftkv.client.http.http1 import NoReply, NotSent, TlsFailed
 from raftkv.client.http.retries import above_zero
 from raftkv.client.requests import Request
@@ -73,6 +74,22 @@ class AsyncNodes(Calls):
             ValueError: The endpoint isn't a URL.
         """
         return await self._probe(endpoint, "/readyz" if ready else "/livez", timeout)
+
+    async def urls(self, *, timeout: Duration | None = None) -> tuple[str, ...]:
+        """List the nodes that can be probed.
+
+        Args:
+            timeout: The time limit in seconds. None means the client's.
+
+        Returns:
+            The given endpoints, followed by the client URLs that the members advertise, if a node responds.
+            If an endpoint has TLS, members without it are left out, so that they get no credentials.
+        """
+        known = Endpoints(self._caller.endpoints.given)
+        with suppress(RaftkvError, ValueError, KeyError, TypeError):
+            members = (await self._json(Request("GET", "/v1/cluster", timed=False), timeout))["members"]
+            known.learn([parse_endpoint(member["url"]) for member in members if member["url"]])
+        return known.all
 
     async def _probe(self, endpoint: str, path: str, timeout: Duration | None) -> Probe:
         timeout_s = self._caller.timeout_s if timeout is None else above_zero(timeout)

@@ -9,24 +9,21 @@ import tempfile
 import threading
 import time
 from base64 import b64encode
-from collections.abc import Iterable, Iterator
-from contextlib import contextmanager, suppress
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import AbstractContextManager, contextmanager, suppress
 from typing import IO, Any
 
-import click
 import msgpack
 
-from raftkv.cli.admin.polling import exchange
-from raftkv.cli.cluster import Cluster
-from raftkv.cli.output import Failure, printable
-from raftkv.cli.progress import Advance, bar
-from raftkv.client.http.http1 import NoReply, NotSent
-from raftkv.client.requests import Request
+from raftkv.client.errors import Unreachable
+from raftkv.client.sync import Client
+from raftkv.errors import BadRequest
 from raftkv.etcd.formats.json_format import Json
 from raftkv.etcd.formats.messages import named
 from raftkv.etcd.formats.snapshot_file import EtcdSnapshot, Version
+from raftkv.etcd.importing.errors import ImportFailed, ReservedKey, SourceError
 from raftkv.etcd.importing.protection import Protection, lost_protection, protection_of
-from raftkv.etcd.importing.source import Source, SourceError
+from raftkv.etcd.importing.source import Source
 from raftkv.kv.commands.cost import MAX_WORK
 from raftkv.kv.machine.etcd.importing import ANY_IMPORT, Part
 from raftkv.kv.store.lease import MIN_TTL_MS
@@ -41,39 +38,38 @@ _CATCH_UP_S = 30.0  # without any progress
 _QUEUED_REVISIONS = 500
 
 Changes = queue.Queue[list[Version] | Exception]
+Advance = Callable[[int], None]
+Progress = Callable[[str, int | None], AbstractContextManager[Advance]]
+"""Begins a long step, with its unit and its total, if known. ``Advance`` gets each further amount."""
 
 
 @contextmanager
 def opened(file: IO[bytes], name: str) -> Iterator[EtcdSnapshot]:
-    """Raises ``Failure`` if it is damaged, also where that shows later."""
+    """Raises ``ImportFailed`` if it is damaged, also where that shows later."""
     try:
         with mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ) as data:
             yield EtcdSnapshot(data)
     except ValueError as error:
-        raise Failure(f"can't import {name}: {error}") from None
+        raise ImportFailed(f"can't import {name}: {error}") from None
 
 
-def finish_any(cluster: Cluster) -> int:
+def finish_any(client: Client) -> int:
     """Finish the import of another process. Returns the store's revision."""
-    return int(cluster.call(_request([ANY_IMPORT, 1, Part.FINISH]))["revision"])
-
-
-def _request(part: list[Any]) -> Request:
-    headers = {"Content-Type": "application/msgpack", "Accept": "application/json"}
-    return Request("POST", "/v1/import", headers=headers, body=msgpack.packb(part))
+    return client.imports.send(msgpack.packb([ANY_IMPORT, 1, Part.FINISH])).revision
 
 
 class Copy:
-    """``load``, perhaps ``follow``, then ``finish``. They raise ``Failure`` and ``RaftkvError``."""
+    """``load``, perhaps ``follow``, then ``finish``. They raise ``ImportFailed`` and ``RaftkvError``."""
 
-    def __init__(self, cluster: Cluster, output: str) -> None:
+    def __init__(self, client: Client, progress: Progress, say: Callable[[str], None]) -> None:
+        """``say`` gets warnings and notes for the operator, as they arise."""
         self.revision = 1  # of etcd, up to which all is copied
         self.changes = self.users = self.roles = 0
         self.leases: dict[int, int] = {}  # TTLs in seconds
         self.requires_credentials = False
         self.missing: list[str] = []  # what wasn't imported, and why
         self.warnings: list[str] = []  # where the copy is less protected than etcd
-        self._cluster, self._output = cluster, output
+        self._client, self._progress, self._say = client, progress, say
         self._id, self._number = 1 + secrets.randbits(62), 0
         self._compacted = 0
 
@@ -81,7 +77,7 @@ class Copy:
     def downloaded(self, source: Source) -> Iterator[EtcdSnapshot]:
         """NB: only a snapshot has the positions of old keys within their revisions, and passwords."""
         with tempfile.TemporaryFile() as file:
-            with bar("bytes downloaded", None, self._output) as advance:
+            with self._progress("bytes downloaded", None) as advance:
                 for message in source.snapshot():
                     advance(file.write(message.blob))
             file.flush()
@@ -96,30 +92,27 @@ class Copy:
         self._warn_if_less_protected(snapshot, source)
         self._compact(snapshot.compacted)
         self._set_leases(snapshot.leases)
-        with bar("changes imported", snapshot.count, self._output) as advance:
+        with self._progress("changes imported", snapshot.count) as advance:
             self._add(snapshot.versions(), advance)
         self._send(Part.FOLLOW)
 
     def _warn_if_less_protected(self, snapshot: EtcdSnapshot, source: Source | None) -> None:
         """Before any key is copied, so that the operator can still stop it."""
         of_connections = () if source is None else (source.requires_certificates(), source.encrypts)
-        etcd, own = Protection(snapshot.requires_credentials, *of_connections), protection_of(self._cluster)
+        etcd, own = Protection(snapshot.requires_credentials, *of_connections), protection_of(self._client)
         self.warnings = lost_protection(etcd, own)
         for warning in self.warnings:
-            click.echo(f"Warning: {warning}.", err=True)
+            self._say(f"Warning: {warning}.")
         if etcd.requires_credentials and not own.requires_credentials:
-            click.echo(
+            self._say(
                 "Warning: etcd requires credentials, but raftkv doesn't until the import is finished. To "
                 "protect it meanwhile, start its nodes with --root-token-file.",
-                err=True,
             )
 
     def finish(self) -> None:
         self._send(Part.FINISH)
         if self._accounts.users or self._accounts.roles:
-            click.echo(
-                "Copying users and roles. If this is interrupted, run it again with --only-users.", err=True
-            )
+            self._say("Copying users and roles. If this is interrupted, run it again with --only-users.")
             self.copy_accounts(self._accounts, may_exist=False)
 
     # -- parts ---------------------------------------------------------------------------------------------
@@ -127,7 +120,7 @@ class Copy:
     def _send(self, *part: Any) -> bool:
         """Returns whether it must be sent again."""
         self._number += 1
-        return bool(self._cluster.call(_request([self._id, self._number, *part]))["more"])
+        return self._client.imports.send(msgpack.packb([self._id, self._number, *part])).more
 
     def _compact(self, revision: int) -> None:
         if revision > self._compacted:
@@ -164,14 +157,14 @@ class Copy:
                 self._copy_unwatched(source)
                 before, failure = failure, ""
             except SourceError as error:
-                before, failure = failure, f"{error.message}. Retrying."
+                before, failure = failure, f"{error}. Retrying."
             if failure != before:
-                click.echo(failure or "etcd responds again.", err=True)
+                self._say(failure or "etcd responds again.")
         try:
             self._catch_up(source, changes)
         except SourceError as error:
-            raise Failure(
-                f"{error.message}. Changes after revision {self.revision} may be missing, so raftkv stays "
+            raise ImportFailed(
+                f"{error}. Changes after revision {self.revision} may be missing, so raftkv stays "
                 "read-only. Run the import again, or accept this with: raftkv import finish"
             ) from None
 
@@ -233,21 +226,12 @@ class Copy:
 
     def _change(self, what: str, path: str, kind: str, **fields: Any) -> bool:
         body = Json().encode(named(f"etcdserverpb.{kind}").DESCRIPTOR, fields)
-        request = Request("POST", f"/v3/auth/{path}", body=body, timed=False)
-        may_exist = self._may_exist
-        for endpoint in self._cluster.endpoints:
-            try:
-                reply = self._cluster.run(exchange(endpoint, request, self._cluster.timeout_s))
-            except (NotSent, NoReply) as error:
-                failure, may_exist = f"no response: {error}", may_exist or isinstance(error, NoReply)
-                continue
-            failure = "" if reply.status == 200 else str(reply.json().get("message", reply.status))
-            failure = "" if may_exist and failure.endswith("already exists") else failure
-            if reply.status != 503:
-                break
-        if failure:
-            self.missing.append(f"{what}: {failure}")
-        return not failure
+        try:
+            self._client.imports.change_account(path, body, may_exist=self._may_exist)
+        except (BadRequest, Unreachable) as error:
+            self.missing.append(f"{what}: {error}")
+            return False
+        return True
 
 
 def _parts(versions: Iterable[Version]) -> Iterator[list[Any]]:
@@ -256,10 +240,7 @@ def _parts(versions: Iterable[Version]) -> Iterator[list[Any]]:
     size_bytes = whole = whole_bytes = 0  # ``whole``: how much of it is complete revisions
     for revision, _, key, row in versions:
         if key[:1] <= b"\0":
-            raise Failure(
-                f"raftkv reserves keys that begin with a NUL byte: {printable(key[:100])}. "
-                "Delete it in etcd, and compact"
-            )
+            raise ReservedKey(key)
         if part and part[-3] != revision:
             whole, whole_bytes = len(part), size_bytes
         more_bytes = len(key) + len(row or b"") + _CHANGE_BYTES

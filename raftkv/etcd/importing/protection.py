@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
+from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from typing import NamedTuple
 
-from raftkv.cli.admin.polling import advertised, look_at_all
-from raftkv.cli.cluster import Cluster
-from raftkv.client.requests import Request
+from raftkv.client.sync import Client
 
 _STATUS_S = 5.0  # a node that doesn't respond sooner is left out
 
@@ -19,15 +19,16 @@ class Protection(NamedTuple):
     encrypts: bool | None = None
 
 
-def protection_of(cluster: Cluster) -> Protection:
+def protection_of(client: Client) -> Protection:
     """That of its least protected node. Raises ``RaftkvError``."""
-    auth = cluster.call(Request("POST", "/v3/auth/status", body=b"{}", timed=False))
-    endpoints = advertised(cluster.endpoints, cluster.timeout_s)
-    reports = [look.report for look in look_at_all(endpoints, _STATUS_S) if look.report is not None]
+    requires_credentials = client.imports.requires_credentials()
+    with ThreadPoolExecutor() as threads:
+        probes = threads.map(partial(client.nodes.status, timeout=_STATUS_S), client.nodes.urls())
+        reports = [probe.report for probe in probes if probe.report is not None]
     return Protection(
-        requires_credentials=bool(auth.get("enabled")),
+        requires_credentials=requires_credentials,
         requires_certificates=bool(reports) and all(each.get("client_cert_auth") for each in reports),
-        encrypts=all(each.startswith("https:") for each in cluster.endpoints),
+        encrypts=all(each.startswith("https:") for each in client.endpoints),
     )
 
 

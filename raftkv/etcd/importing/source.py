@@ -4,31 +4,24 @@ from __future__ import annotations
 
 import json
 from bisect import bisect_left
-from collections.abc import Iterator, Sequence
-from contextlib import closing
-from http.client import HTTPConnection, HTTPException, HTTPSConnection
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from itertools import groupby
 from typing import Any
-from urllib.parse import urlsplit
 
-from raftkv.cli.output import Failure
+import urllib3
+from urllib3.exceptions import HTTPError
+
 from raftkv.client.http.tls import Tls, TlsSettings
 from raftkv.etcd.formats.json_format import Json
 from raftkv.etcd.formats.messages import POOL, Fields, Message
 from raftkv.etcd.formats.snapshot_file import Version, row_of
+from raftkv.etcd.importing.errors import ImportFailed, SourceError
 
 _JSON = Json()
 _TIMEOUT_S = 10.0
 _OUT_OF_RANGE = 11
 _DELETE = 1
-
-
-class SourceError(Failure):
-    """etcd has rejected a request with this gRPC ``code``; 0: it hasn't responded."""
-
-    def __init__(self, message: str, code: int = 0) -> None:
-        super().__init__(message)
-        self.code = code
 
 
 class Source:
@@ -77,10 +70,9 @@ class Source:
             return False
         stranger = Source(self._urls, TlsSettings(self._settings.ca), "", "")
         try:
-            with closing(stranger._connect(self._urls[0])) as connection:
-                connection.request("GET", "/version")
-                return connection.getresponse().status != 200
-        except (OSError, HTTPException):
+            with stranger._request("GET", f"{self._urls[0]}/version") as response:
+                return response.status != 200
+        except (OSError, HTTPError):
             return True
 
     def has_accounts(self) -> bool:
@@ -94,13 +86,13 @@ class Source:
         return self._stream("Maintenance.Snapshot", "maintenance/snapshot", {})
 
     def changes(self, after: int) -> Iterator[list[Version]]:
-        """Those of each later revision. Raises ``Failure`` if some are lost."""
+        """Those of each later revision. Raises ``ImportFailed`` if some are lost."""
         self.revision()  # renews the token
         # NB: not from ``after + 1``. If that is the revision of a compaction, etcd leaves out its deletions.
         request = {"create_request": {"key": b"\0", "range_end": b"\0", "start_revision": after}}
         for message in self._stream("Watch.Watch", "watch", request):
             if message.compact_revision:
-                raise Failure("etcd has compacted changes that weren't copied yet. Run the import again")
+                raise ImportFailed("etcd has compacted changes that weren't copied yet. Run the import again")
             if message.canceled:
                 raise SourceError(f"etcd has ended the watch: {message.cancel_reason}")
             for revision, events in groupby(message.events, key=lambda event: event.kv.mod_revision):
@@ -129,9 +121,8 @@ class Source:
         method, url = POOL.FindMethodByName(f"etcdserverpb.{name}"), self._urls[0]
         headers = {"Authorization": self._token} if self._token else {}
         try:
-            with closing(self._connect(url)) as connection:
-                connection.request("POST", f"/v3/{path}", _JSON.encode(method.input_type, request), headers)
-                response = connection.getresponse()
+            body = _JSON.encode(method.input_type, request)
+            with self._request("POST", f"{url}/v3/{path}", body, headers) as response:
                 for line in (
                     response if method.server_streaming and response.status == 200 else [response.read()]
                 ):
@@ -141,16 +132,23 @@ class Source:
                     message = _JSON.read(method.output_type, document.get("result", document))
                     self._check_cluster(url, message.header.cluster_id)
                     yield message
-        except (OSError, HTTPException) as error:
-            raise SourceError(f"can't reach etcd at {url}: {error}") from None
+        except (OSError, HTTPError) as error:
+            raise SourceError(f"can't reach etcd at {url}: {error.__cause__ or error}") from None
         except (ValueError, AttributeError, TypeError):
             hint = "Use etcd's client port (usually 2379), and don't turn off --enable-grpc-gateway"
             raise SourceError(f"{url} doesn't respond like etcd. {hint}") from None
 
-    def _connect(self, url: str) -> HTTPConnection:
-        if url.startswith("https:"):
-            return HTTPSConnection(urlsplit(url).netloc, timeout=_TIMEOUT_S, context=self._tls.context())
-        return HTTPConnection(urlsplit(url).netloc, timeout=_TIMEOUT_S)
+    @contextmanager
+    def _request(
+        self, method: str, url: str, body: bytes | None = None, headers: Mapping[str, str] | None = None
+    ) -> Iterator[urllib3.BaseHTTPResponse]:
+        """One attempt, on a connection of its own. The body of the response is read as it arrives."""
+        tls = self._tls.context() if url.startswith("https:") else None
+        with (
+            urllib3.PoolManager(timeout=_TIMEOUT_S, retries=False, ssl_context=tls) as pool,
+            pool.request(method, url, body=body, headers=headers, preload_content=False) as response,
+        ):
+            yield response
 
     def _check_cluster(self, url: str, cluster_id: int) -> None:
         self._cluster_id = self._cluster_id or cluster_id
