@@ -98,7 +98,7 @@ def test_the_commands_of_a_client_work(tmp_path: Path) -> None:
 
 def test_the_commands_of_an_operator_work(tmp_path: Path) -> None:
     with running(Stub(status=report("n1", "leader", 3, "n1"), members=LIST)) as (node,):
-        lines = ("status", "members", "member promote n4", "transfer")
+        lines = ("status", "members", "member promote n4", "transfer n1")
         assert failures(run(WITHOUT_UNIX, lines, tmp_path, node.url)) == {}
 
 

@@ -74,6 +74,8 @@ def test_a_node_imports_nothing_it_does_not_need() -> None:
     assert ours & {"raftkv.sim", "raftkv.verify"} == set()
     assert "raftkv.client.client" not in modules, "only what connects to other groups"
     assert {name for name in modules if name.startswith("raftkv.cli.")} == {
+        "raftkv.cli.node",
+        "raftkv.cli.signals",
         "raftkv.cli.group",
         "raftkv.cli.node.serve",
         "raftkv.cli.settings",
