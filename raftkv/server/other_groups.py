@@ -47,7 +47,6 @@ from raftkv.errors import (
     Unauthenticated,
 )
 from raftkv.kv.machine.owners import GroupIdentity
-from raftkv.transport.tls import connector
 
 CALLS_PATH = "/v1/shards/calls"
 _MSGPACK = {"Content-Type": "application/msgpack", "Accept": "application/msgpack"}
@@ -92,7 +91,7 @@ class HttpGroups:
         """``tls``: has this node's certificate, if any. ``max_connections``: to all groups together."""
         self._credentials = Credentials(root_tokens)
         self._has_certificate = tls is not None
-        connections = partial(Connections, tls or TlsSettings(), connect_tls=connector.connect)
+        connections = partial(Connections, tls or TlsSettings())
         # Calls that move shards have their own. Requests that wait get only a part of the rest.
         self.max_waiting = max_connections // 2
         self._for_calls = connections(limit=max_connections // 4)

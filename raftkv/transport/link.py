@@ -41,7 +41,6 @@ from raftkv.transport.socket import (
 from raftkv.transport.tls.reloading import Certificates
 from raftkv.transport.wire.frames import WireError
 from raftkv.transport.wire.reports import Hello, decode_hello, encode_hello
-from raftkv.transport.writer import write_all
 
 logger = get_logger(__name__)
 
@@ -190,14 +189,14 @@ class OutgoingLink:
         self._register.link_up(Direction.OUT, hello)
         self._register.found(self.peer, self._address)
         watcher = asyncio.create_task(self._watch(socket))
-        writer = asyncio.create_task(write_all(self.queue, socket))
+        writer = asyncio.create_task(_send_all(self.queue, socket))
         bulk = asyncio.create_task(self._run_bulk(self._address))
         why = STOPPING
         reason = STOPPING.reason
         try:
             await asyncio.wait((watcher, writer), return_when=asyncio.FIRST_COMPLETED)
             why = _BROKEN
-            reason = watcher.result() if watcher.done() else f"broken: {writer.exception()}"
+            reason = (watcher if watcher.done() else writer).result()
         finally:
             self.queue.close()
             if not self._retired:
@@ -247,7 +246,7 @@ class OutgoingLink:
         self.bulk_queue.open()
         self._on_bulk_up(self.peer)
         reader = asyncio.create_task(next_message(socket))  # ends with the connection
-        writer = asyncio.create_task(write_all(self.bulk_queue, socket))
+        writer = asyncio.create_task(_send_all(self.bulk_queue, socket))
         try:
             await asyncio.wait((reader, writer), return_when=asyncio.FIRST_COMPLETED)
         finally:
@@ -275,3 +274,15 @@ class OutgoingLink:
             logger.error(event, peer=self.peer, address=address, code=int(exc.rejection.code), reason=text)
         else:
             logger.info("Connection to peer failed, retrying", peer=self.peer, address=address, reason=text)
+
+
+async def _send_all(queue: SendQueue, socket: aiohttp.ClientWebSocketResponse) -> str:
+    """Send the frames of ``queue`` until the connection ends, and return why it did.
+
+    If the peer doesn't keep up, ``send_bytes`` waits. Further messages then stay in the bounded queue.
+    """
+    try:
+        while True:
+            await socket.send_bytes(await queue.next_frame())
+    except OSError:
+        return "connection lost"

@@ -11,7 +11,6 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import cast
 
 import aiohttp
 from aiohttp import web
@@ -23,7 +22,6 @@ from raftkv.transport.hello import BULK_PATH, LINK_PATH, STOPPING, CloseCode, Re
 from raftkv.transport.limits import LinkLimits
 from raftkv.transport.peers import Direction, PeerRegister
 from raftkv.transport.port import PeerPort
-from raftkv.transport.reader import FrameReader, PeerConnection
 from raftkv.transport.rejection_log import RejectionLog
 from raftkv.transport.snapshot_transfer import SNAPSHOT_PATH, SnapshotServer
 from raftkv.transport.socket import bound_retransmission, close_politely, ending, next_message
@@ -35,6 +33,7 @@ from raftkv.transport.wire.reports import Hello, decode_hello, decode_status, en
 logger = get_logger(__name__)
 
 _MAX_HANDSHAKES = 64  # at the same time, including unknown nodes; a peer needs one
+_PASS_BYTES = 128 << 10  # of frames; then the event loop does its other work
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -42,7 +41,6 @@ class _IncomingLink:
     hello: Hello
     request: web.Request
     socket: web.WebSocketResponse
-    reader: FrameReader
 
 
 class Listener:
@@ -102,12 +100,11 @@ class Listener:
         self._handshakes += 1
         try:
             await socket.prepare(request)
-            reader = cast(PeerConnection, request.protocol).read_frames(self._limits)
             hello = await self._greet(request, socket)
         finally:
             self._handshakes -= 1
         if hello is not None:
-            link = _IncomingLink(hello, request, socket, reader)
+            link = _IncomingLink(hello, request, socket)
             await (self._serve_bulk(link) if is_bulk else self._serve(link))
         return socket
 
@@ -192,34 +189,22 @@ class Listener:
 
     async def _receive(self, link: _IncomingLink) -> Rejection:
         """Pass on frames. Returns why the link ended, or why it must be closed."""
-        ended: asyncio.Future[Rejection] = asyncio.get_running_loop().create_future()
+        taken_bytes = 0
+        while (message := await next_message(link.socket)).type is aiohttp.WSMsgType.BINARY:
+            if why := self._pass_on(link.hello.node_id, message.data):
+                return why
+            taken_bytes += len(message.data)
+            if taken_bytes >= _PASS_BYTES:  # aiohttp returns the frames that it has buffered without a pause
+                taken_bytes = 0
+                await asyncio.sleep(0)
+        return Rejection(CloseCode.STOPPING, ending(message, link.socket))
 
-        def take(frame: bytes | memoryview) -> None:
-            if not ended.done() and (why := self._pass_on(link.hello.node_id, frame)):
-                ended.set_result(why)
-
-        async def read() -> Rejection:
-            # Most frames go straight to ``take``. NB: those that aiohttp already has come first, because the
-            # loop below takes them without waiting.
-            link.reader.on_frame = take
-            while (message := await next_message(link.socket)).type is aiohttp.WSMsgType.BINARY:
-                take(message.data)
-            return Rejection(CloseCode.STOPPING, ending(message, link.socket))
-
-        reading = asyncio.create_task(read())
-        try:
-            await asyncio.wait((ended, reading), return_when=asyncio.FIRST_COMPLETED)
-            return (ended if ended.done() else reading).result()
-        finally:
-            ended.cancel()
-            reading.cancel()
-
-    def _pass_on(self, node: NodeId, frame: bytes | memoryview) -> Rejection | None:
+    def _pass_on(self, node: NodeId, frame: bytes) -> Rejection | None:
         """Returns why the link from ``node`` must be closed, if so."""
         try:
             kind, items = open_frame(frame)
             if kind is FrameKind.STATUS:
-                self._register.report(node, decode_status(bytes(frame)))
+                self._register.report(node, decode_status(frame))
                 return None
             if kind is not FrameKind.ENVELOPES:
                 raise WireError("a second hello")

@@ -1,4 +1,4 @@
-"""The connections to all peers, as one ``ports.Transport``.
+"""The connections to all peers, as one ``replica.interfaces.Transport``.
 
 Messages may be lost: a peer that is down or too slow misses them, and Raft resends what matters. Everything
 runs on the event loop on which ``start`` was called, and no method may be called from another thread.
@@ -99,16 +99,10 @@ class PeerNetwork:
         blocks: envelopes are dropped if the queue is full, or if the receiver has no link, such as a removed
         member.
         """
-        links = self._links
-        queues = {}  # in order, each once
         for envelope in envelopes:
-            link = links.get(envelope.receiver)
+            link = self._links.get(envelope.receiver)
             if link is not None:
-                queue = link.bulk_queue if envelope.bulk else link.queue
-                queue.push(envelope)
-                queues[queue] = True
-        for queue in queues:
-            queue.flush()
+                (link.bulk_queue if envelope.bulk else link.queue).push(envelope)
 
     def publish(self, status: Mapping[str, Any]) -> None:
         """Send ``status`` (JSON types) to all peers. Raises ``WireError``, also if it exceeds 64 KiB."""

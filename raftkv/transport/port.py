@@ -11,7 +11,7 @@ import asyncio
 import logging
 from collections.abc import Awaitable, Callable
 from functools import partial
-from typing import Any
+from typing import cast
 
 import aiohttp
 from aiohttp import web
@@ -21,7 +21,6 @@ from raftkv.base.logs import get_logger
 from raftkv.errors import StartError
 from raftkv.transport.acceptor import TcpAcceptor
 from raftkv.transport.events import OnQuestion
-from raftkv.transport.reader import PeerConnection
 from raftkv.transport.socket import target
 from raftkv.transport.tls.reloading import Certificates
 
@@ -30,6 +29,7 @@ logger = get_logger(__name__)
 FOUNDER_PATH = "/raft/v1/founder"
 MAX_QUESTION_BYTES = 256 << 10
 MAX_UNIDENTIFIED = 64
+_KEEPALIVE_S = 5.0
 
 Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
 
@@ -71,6 +71,20 @@ async def _reject_others(request: web.Request, handler: Handler) -> web.StreamRe
         raise web.HTTPNotFound(text=text) from None
 
 
+class _NewConnection(asyncio.Protocol):
+    """Reports a new connection, and then passes it on to aiohttp's server."""
+
+    def __init__(self, on_connection: Callable[[asyncio.Transport], None], server: web.Server) -> None:
+        self._on_connection = on_connection
+        self._server = server
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        self._on_connection(cast(asyncio.Transport, transport))
+        protocol = self._server()
+        transport.set_protocol(protocol)
+        protocol.connection_made(transport)
+
+
 class PeerPort:
     """Add routes to ``router`` before calling ``open``."""
 
@@ -84,18 +98,24 @@ class PeerPort:
         self.router.add_post(FOUNDER_PATH, self._answer)
         self._runner: web.AppRunner | None = None
         self._acceptor: TcpAcceptor | None = None
-        self._unidentified: dict[Any, None] = {}  # aiohttp's protocols of these connections, oldest first
+        self._unidentified: dict[asyncio.Transport, None] = {}  # oldest first
 
     async def open(self, host: str, port: int, *, shutdown_timeout_s: float) -> int:
         """Bind and serve. Returns the port, which the kernel chooses for 0. Raises ``StartError`` (73)."""
         http_logger = logging.Logger("raftkv.transport.http")
         http_logger.addHandler(_NotAPeer())
-        runner = web.AppRunner(self._app, shutdown_timeout=shutdown_timeout_s)
+        runner = web.AppRunner(
+            self._app,
+            access_log=None,
+            logger=http_logger,
+            keepalive_timeout=_KEEPALIVE_S,
+            shutdown_timeout=shutdown_timeout_s,
+        )
         await runner.setup()
         assert runner.server is not None
         certificates = self._certificates
         context = None if certificates is None else lambda: certificates.current.peers
-        self._acceptor = TcpAcceptor(partial(self._new_protocol, runner.server, http_logger), tls=context)
+        self._acceptor = TcpAcceptor(partial(_NewConnection, self._admit, runner.server), tls=context)
         try:
             await self._acceptor.open(host, port)
         except OSError as exc:
@@ -105,22 +125,19 @@ class PeerPort:
         self._runner = runner
         return self._acceptor.port
 
-    def _new_protocol(self, server: web.Server, http_logger: logging.Logger) -> asyncio.BaseProtocol:
+    def _admit(self, transport: asyncio.Transport) -> None:
         if len(self._unidentified) >= MAX_UNIDENTIFIED:
-            # NB: closed connections have no transport any more.
-            self._unidentified = {each: None for each in self._unidentified if each.transport is not None}
+            self._unidentified = {each: None for each in self._unidentified if not each.is_closing()}
         if len(self._unidentified) >= MAX_UNIDENTIFIED:
             oldest = next(iter(self._unidentified))
             del self._unidentified[oldest]
-            oldest.transport.abort()
-        settings: dict[str, Any] = {"access_log": None, "logger": http_logger, "keepalive_timeout": 5.0}
-        made = PeerConnection(server, loop=asyncio.get_running_loop(), **settings)
-        self._unidentified[made] = None
-        return made
+            oldest.abort()
+        self._unidentified[transport] = None
 
     def note_peer(self, request: web.Request) -> None:
         """The connection of ``request`` belongs to a peer, so it isn't closed if there are too many."""
-        self._unidentified.pop(request.protocol, None)
+        if request.transport is not None:
+            self._unidentified.pop(request.transport, None)
 
     async def stop_accepting(self) -> None:
         if self._acceptor is not None:

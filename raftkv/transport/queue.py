@@ -8,8 +8,8 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections import deque
-from collections.abc import Callable
 
 from raftkv.base.logs import get_logger
 from raftkv.consensus.messages import Envelope
@@ -30,7 +30,6 @@ class SendQueue:
 
     def __init__(self, peer: NodeId, limits: LinkLimits) -> None:
         self.dropped_messages = 0
-        self.flush: Callable[[], None] = lambda: None  # to be called after ``push``; set by the writer
         self._peer = peer
         self._limits = limits
         self._open = False
@@ -39,6 +38,7 @@ class SendQueue:
         self._latest_status: bytes | None = None
         self._status_waits = False
         self._overflowing = False
+        self._filled = asyncio.Event()
 
     def open(self) -> None:
         """The link is up. Send the latest status again, because the peer may have forgotten it."""
@@ -67,13 +67,21 @@ class SendQueue:
             return
         self._waiting.append(envelope)
         self._waiting_bytes += size
+        self._filled.set()
 
     def publish(self, status_frame: bytes) -> None:
         """Replaces a status that wasn't sent yet."""
         self._latest_status = status_frame
         if self._open:
             self._status_waits = True
-            self.flush()
+            self._filled.set()
+
+    async def next_frame(self) -> bytes:
+        """Wait until there is something to send, and return its frame."""
+        while (frame := self.take()) is None:
+            self._filled.clear()
+            await self._filled.wait()
+        return frame
 
     def take(self) -> bytes | None:
         """The next frame, or None if nothing is waiting."""

@@ -19,7 +19,6 @@ from raftkv.errors import one_line
 from raftkv.transport.hello import Rejection
 from raftkv.transport.limits import LinkLimits
 from raftkv.transport.tls.certificates import reason_of
-from raftkv.transport.tls.connector import TlsConnector
 from raftkv.transport.tls.reloading import Certificates
 
 Socket = aiohttp.ClientWebSocketResponse | web.WebSocketResponse  # they differ only in their type
@@ -91,7 +90,7 @@ def failure_of(error: BaseException) -> str:
 def new_session(*traces: aiohttp.TraceConfig) -> aiohttp.ClientSession:
     """An HTTP client without timeouts, which creates a new connection for each request."""
     return aiohttp.ClientSession(
-        connector=TlsConnector(limit=0, use_dns_cache=False, force_close=True),
+        connector=aiohttp.TCPConnector(limit=0, use_dns_cache=False, force_close=True),
         cookie_jar=aiohttp.DummyCookieJar(),
         timeout=aiohttp.ClientTimeout(total=None),
         trace_configs=list(traces),

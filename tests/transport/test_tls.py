@@ -7,11 +7,14 @@ import gc
 from collections.abc import Iterator, MutableMapping
 from contextlib import suppress
 from itertools import groupby
+from math import inf
 from typing import Any
 
 import aiohttp
 import pytest
+import uvloop
 
+from raftkv.consensus.messages import Propose
 from raftkv.testing.certificates import Issued
 from raftkv.transport.hello import BULK_PATH, LINK_PATH
 from raftkv.transport.port import FOUNDER_PATH
@@ -19,13 +22,13 @@ from raftkv.transport.snapshot_transfer import SNAPSHOT_PATH
 from raftkv.transport.socket import new_session, target
 from raftkv.transport.tls.listener import MAX_HANDSHAKES, TlsListener
 from raftkv.transport.tls.reloading import Certificates
+from raftkv.transport.tls.verified import Authorities
 from tests.certificates import HOST, ca, certificates, user_files
 from tests.logs import capture_logs
-from tests.transport.nodes import NOWHERE, Node, envelope, running, silent_server, until
+from tests.transport.nodes import NOWHERE, Node, envelope, pair, running, silent_server, until
 
 Lines = list[MutableMapping[str, Any]]
 FAILED = "Connection to peer failed, retrying"
-REJECTED = "Rejected a connection: TLS failed"
 
 
 @pytest.fixture
@@ -72,7 +75,7 @@ async def test_a_user_is_rejected_at_the_peer_port(log_lines: Lines, path: str) 
 CASES = {  # what is wrong with the second node: what a node that connects logs, and what one at the port
     "another CA": (
         "its certificate is rejected: self-signed certificate",
-        "the other end rejects our certificate: unknown ca",
+        "doesn't trust our CA",
     ),
     "expired": ("its certificate is rejected: certificate has expired", "certificate has expired"),
     "another host": ("its certificate is rejected: IP address mismatch", ""),
@@ -105,7 +108,7 @@ async def test_both_logs_say_what_is_wrong(
 
     def is_said() -> bool:
         told = [str(line.get("reason")) for line in log_lines if line["event"] == FAILED]
-        logged = [str(line.get("reason")) for line in log_lines if line["event"] == REJECTED]
+        logged = [f"{line['event']}: {line.get('reason')}" for line in log_lines if "remote" in line]
         return any(each.startswith(why) for each in told) and any(rejected in each for each in ["", *logged])
 
     async with running(one, two):
@@ -168,3 +171,50 @@ async def test_an_attempt_that_is_cancelled_at_any_step_logs_no_error() -> None:
             await asyncio.sleep(0)
     gc.collect()
     assert errors == []
+
+
+@pytest.mark.parametrize("run", [asyncio.run, uvloop.run], ids=["asyncio", "uvloop"])
+@pytest.mark.parametrize("reason", ["it expires", "its CA is removed"])
+def test_an_outgoing_link_ends_with_the_certificate_of_its_peer(run: Any, reason: str) -> None:
+    """The peer itself has no reason to close it. Nothing is sent to the peer any more."""
+
+    async def check() -> None:
+        errors: list[str] = []
+        asyncio.get_running_loop().set_exception_handler(lambda _, context: errors.append(context["message"]))
+        own = certificates()
+        one = Node("n1", {"n2": NOWHERE}, certificates=own)
+        two = Node("n2", {"n1": NOWHERE}, certificates=certificates())
+        async with running(one, two):
+            await until(lambda: one.bulk_up and one.connected())
+            trust = own.current.outgoing.connections
+            trust.discard(one.network._listener._links[two.name].request.transport)  # type: ignore[arg-type]
+            if reason == "it expires":
+                trust.close_expired(inf)
+            else:
+                trust.trust_only(Authorities(frozenset(), ()))
+            one.network.send([envelope("n1", "n2")])
+            await until(lambda: ("n2", "out", False) in one.changes)
+            assert two.rounds == []
+        assert errors == []
+
+    run(check())
+
+
+@pytest.mark.parametrize("passes", range(6))
+def test_sending_on_a_link_that_was_just_reset_logs_no_error(passes: int) -> None:
+    async def check() -> None:
+        errors: list[str] = []
+        asyncio.get_running_loop().set_exception_handler(lambda _, context: errors.append(context["message"]))
+        one, two = pair(certificates=certificates())
+        async with running(one, two):
+            await until(lambda: one.connected() and two.connected())
+            two.network._listener.disconnect(one.name)
+            for _ in range(passes):
+                await asyncio.sleep(0)
+            for _ in range(10):
+                one.network.send([envelope("n1", "n2", message=Propose((bytes(200_000),)))] * 3)
+                await asyncio.sleep(0)
+            await until(lambda: ("n2", "out", False) in one.changes)
+        assert errors == []
+
+    uvloop.run(check())

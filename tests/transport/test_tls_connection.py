@@ -1,6 +1,4 @@
-"""A TLS connection in memory: whatever arrives, and in whichever pieces, it passes on the data or fails. With
-and without a batch.
-"""
+"""A TLS connection in memory: whatever arrives, and in whichever pieces, it passes on the data or fails."""
 
 from __future__ import annotations
 
@@ -8,6 +6,7 @@ import asyncio
 import random
 import ssl
 from collections.abc import Iterable
+from contextlib import suppress
 
 import pytest
 from hypothesis import given
@@ -79,13 +78,12 @@ class Above(asyncio.Protocol):
 
 
 class End:
-    """One end of a connection, with everything around it. ``server``: as for ``TlsConnection``."""
+    """The server's end of a connection, with everything around it."""
 
-    def __init__(self, server: str | None = None) -> None:
+    def __init__(self) -> None:
         self.below, self.above = Below(), Above()
         self.errors: list[Exception] = []
-        context = CURRENT.clients if server is None else CURRENT.outgoing
-        self.tls = TlsConnection(context, self, server)
+        self.tls = TlsConnection(CURRENT.clients, self)
         self.tls.connection_made(self.below)  # type: ignore[arg-type]
 
     def arrived(self, connection: TlsConnection) -> None:
@@ -110,6 +108,41 @@ class End:
         return data
 
 
+class Client:
+    """The other end. It has sent its first message."""
+
+    def __init__(self) -> None:
+        self._incoming, self._outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
+        self._tls = CURRENT.outgoing.wrap_bio(self._incoming, self._outgoing, server_hostname=HOST)
+        self.received = bytearray()
+        self.has_ended = False
+        self.shake_hands(b"")
+
+    def shake_hands(self, data: bytes) -> None:
+        self._incoming.write(data)
+        with suppress(ssl.SSLWantReadError):
+            self._tls.do_handshake()
+
+    def write(self, data: bytes) -> None:
+        while data:
+            data = data[self._tls.write(data) :]
+
+    def write_eof(self) -> None:
+        with suppress(ssl.SSLWantReadError):
+            self._tls.unwrap()
+
+    def receive(self, data: bytes) -> None:
+        self._incoming.write(data)
+        with suppress(ssl.SSLWantReadError):
+            with suppress(ssl.SSLZeroReturnError):
+                while piece := self._tls.read(1 << 16):
+                    self.received += piece
+            self.has_ended = True
+
+    def taken(self) -> bytes:
+        return self._outgoing.read()
+
+
 def deliver(data: bytes, to: End, sizes: Iterable[int]) -> None:
     """In pieces of ``sizes``, and then the rest."""
     for size in sizes:
@@ -120,13 +153,13 @@ def deliver(data: bytes, to: End, sizes: Iterable[int]) -> None:
         to.tls.data_received(data)
 
 
-def connected() -> tuple[End, End]:
+def connected() -> tuple[Client, End]:
     """A client and a server."""
-    client, server = End(HOST), End()
+    client, server = Client(), End()
     while any(data := (client.taken(), server.taken())):
         deliver(data[0], server, ())
-        deliver(data[1], client, ())
-    assert not client.errors + server.errors
+        client.shake_hands(data[1])
+    assert not server.errors
     return client, server
 
 
@@ -138,16 +171,17 @@ PIECES = st.lists(st.integers(1, 20_000), max_size=20)
 def test_data_arrives_whole_in_whatever_pieces(lengths: list[int], sizes: list[int]) -> None:
     client, server = connected()
     data = [bytes([number]) * length for number, length in enumerate(lengths)]
-    client.tls.writelines(data)
-    client.tls.write_eof()
+    for each in data:
+        client.write(each)
+    client.write_eof()
     deliver(client.taken(), server, sizes)
     assert server.above.received == b"".join(data)
     assert server.above.has_ended
     server.tls.write(data[0])  # the client may still read
     server.tls.close()
-    deliver(server.taken(), client, sizes)
-    assert client.above.received == data[0]
-    assert client.above.has_ended
+    client.receive(server.taken())
+    assert client.received == data[0]
+    assert client.has_ended
 
 
 @examples(100)
@@ -164,9 +198,9 @@ def test_garbage_is_refused(garbage: bytes, sizes: list[int], looks_like_tls: bo
 @examples(30)
 @given(st.integers(0, 10_000), st.integers(1, 255), st.booleans())
 def test_damaged_data_ends_the_connection(place: int, change: int, within_handshake: bool) -> None:
-    client, server = (End(HOST), End()) if within_handshake else connected()
+    client, server = (Client(), End()) if within_handshake else connected()
     if not within_handshake:
-        client.tls.write(b"x" * 1000)
+        client.write(b"x" * 1000)
     data = bytearray(client.taken())
     data[place % len(data)] ^= change
     deliver(bytes(data), server, ())
@@ -193,5 +227,5 @@ async def test_a_large_write_is_encrypted_in_several_passes(closes_at_once: bool
     for _ in range(5):
         await asyncio.sleep(0)
     assert server.above.flow == (["pause"] if closes_at_once else ["pause", "resume"])
-    deliver(server.taken(), client, ())
-    assert client.above.received == b"".join(data)
+    client.receive(server.taken())
+    assert client.received == b"".join(data)

@@ -12,10 +12,10 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from raftkv.base.certificate_names import NODE_URI, Certificate, common_name, is_node
+from raftkv.base.certificate_names import Certificate, common_name
 from raftkv.base.tls_contexts import new_context
 from raftkv.errors import one_line
-from raftkv.transport.tls.verified import Authorities, NodeContext, VerifiedConnections
+from raftkv.transport.tls.verified import Authorities, NodeContext, ToNode, VerifiedConnections
 
 _STEPS = 8  # of a handshake; it takes three
 _PEM = re.compile(rb"-----BEGIN [A-Z ]*CERTIFICATE-----([^-]*)")
@@ -75,19 +75,6 @@ _ADVICE = {  # by OpenSSL's X509_V_ERR codes: its texts differ between versions
 }
 
 
-class _ToNode(ssl.SSLObject):
-    """A connection that fails unless the other end has a node's certificate."""
-
-    def do_handshake(self) -> None:
-        super().do_handshake()
-        found = self.getpeercert()
-        if not is_node(found):
-            name = common_name(found)
-            raise ssl.SSLCertVerificationError(
-                1, f"the certificate of {name!r} isn't a node's: no {NODE_URI}"
-            )
-
-
 def load(files: TlsFiles, host: str = "", connections: VerifiedConnections | None = None) -> Contexts:
     """``host``: the name or address at which other nodes reach this one; "" if it isn't known.
     ``connections``: gets those that are made with the contexts. Raises ``CertificateError``.
@@ -95,17 +82,19 @@ def load(files: TlsFiles, host: str = "", connections: VerifiedConnections | Non
     try:
         *_, cas = (path.read_bytes() for path in (files.certificate, files.key, files.ca))
         clients, peers, outgoing = (_context(files, is_server=each) for each in (True, True, False))
-        outgoing.sslobject_class = _ToNode
+        authorities = Authorities(
+            frozenset(b"".join(each.split()) for each in _PEM.findall(cas)),
+            tuple(_validity(each).expires_s for each in peers.get_ca_certs()),
+        )
+        outgoing.sslobject_class = ToNode
+        # The trial must not use ``connections``, which doesn't trust new CAs yet.
+        outgoing.authorities, outgoing.connections = authorities, VerifiedConnections()
         chain = _chain(files, _try(files, peers, outgoing, host), clients)
     except OSError as error:
         raise CertificateError(f"can't read {error.filename or 'the TLS files'}: {error.strerror}") from None
     clients.verify_mode = ssl.CERT_OPTIONAL
     # Only gRPC is served over HTTP/2, and its clients offer nothing else. So HTTP/1.1 is preferred.
     clients.set_alpn_protocols(["http/1.1", "h2"])
-    authorities = Authorities(
-        frozenset(b"".join(each.split()) for each in _PEM.findall(cas)),
-        tuple(_validity(each).expires_s for each in peers.get_ca_certs()),
-    )
     connections = connections or VerifiedConnections()
     for context in (clients, peers, outgoing):
         context.authorities, context.connections = authorities, connections

@@ -1,8 +1,8 @@
-"""A TLS connection: a transport for the protocol above it, and a protocol for the socket's transport below.
+"""An accepted TLS connection: a transport for the protocol above it, and a protocol for the socket below.
 
 It replaces the event loop's own TLS layer, under which a server can't keep its promises to clients: data that
 a client hasn't read is partly invisible, a client can't close only its own direction, and closing waits for
-the client. See docs/decisions.
+the client. See decision 34.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ class HandshakeEvents(Protocol):
         ...
 
     def is_plain(self, connection: TlsConnection) -> bytes:
-        """The other end doesn't use TLS. Returns what to tell it; "" to continue."""
+        """The other end doesn't use TLS. Returns what to tell it."""
         ...
 
     def lost(self, connection: TlsConnection, *, within: bool) -> None:
@@ -63,21 +63,16 @@ class TlsConnection(asyncio.Transport, asyncio.Protocol):
         "_pauses",
         "_plain",
         "_protocol",
-        "_read",
         "_socket",
         "_tls",
-        "_write",
     )
 
-    def __init__(self, context: ssl.SSLContext, events: HandshakeEvents, server: str | None = None) -> None:
-        """``server``: the host that this client connects to; None: this is the server."""
+    def __init__(self, context: ssl.SSLContext, events: HandshakeEvents) -> None:
         super().__init__()
         self._context = context
         self._events = events
         self._incoming, self._outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()  # encrypted
-        self._tls = context.wrap_bio(self._incoming, self._outgoing, server is None, server)
-        native = getattr(self._tls, "_sslobj", self._tls)  # saves two calls of Python code per request
-        self._read, self._write = native.read, native.write
+        self._tls = context.wrap_bio(self._incoming, self._outgoing, server_side=True)
         self._plain: deque[memoryview] | None = None  # of large writes, to be encrypted in the next passes
         self._pauses = 0  # reasons why the protocol must not write: a full socket, and ``_plain``
         self._socket: Any = None  # the transport below
@@ -94,13 +89,11 @@ class TlsConnection(asyncio.Transport, asyncio.Protocol):
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._socket = transport
-        if not self._tls.server_side:
-            self.shake_hands()
 
     def _receive_handshake(self, data: bytes) -> None:
         is_first, self._has_begun = not self._has_begun, True
-        if is_first and data[0] != _HANDSHAKE and (answer := self._events.is_plain(self)):
-            self._refuse(answer)
+        if is_first and data[0] != _HANDSHAKE:
+            self._refuse(self._events.is_plain(self))
             return
         self._incoming.write(data)
         self._socket.pause_reading()
@@ -163,7 +156,7 @@ class TlsConnection(asyncio.Transport, asyncio.Protocol):
         incoming, plain = self._incoming, b""
         incoming.write(data)
         try:
-            while piece := self._read(_MAX_RECORD_BYTES):  # a whole record, so nothing stays decrypted
+            while piece := self._tls.read(_MAX_RECORD_BYTES):  # a whole record, so nothing stays decrypted
                 plain += piece
                 if not incoming.pending:
                     return plain
@@ -245,13 +238,13 @@ class TlsConnection(asyncio.Transport, asyncio.Protocol):
         size = len(data)
         if not size or not self._is_open or self._has_finished:
             return
-        sent = self._write(data)
+        sent = self._tls.write(data)
         if sent == size:
             self._socket.write(self._outgoing.read())
             return
         view, pieces = memoryview(data), [self._outgoing.read()]
         while sent < size:  # a record at a time: see ``_decrypt``
-            sent += self._write(view[sent:])
+            sent += self._tls.write(view[sent:])
             pieces.append(self._outgoing.read())
         self._socket.writelines(pieces)
 
