@@ -3,12 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-import re
-from contextlib import suppress
 from functools import cache
-from importlib import import_module
 from time import perf_counter
-from typing import TYPE_CHECKING, cast
 
 import orjson
 from aiohttp import web
@@ -26,18 +22,17 @@ from raftkv.api.admin import (
     tokens,
     users,
 )
-from raftkv.api.fast_path import FastPath
-from raftkv.api.http.audit import RECORD, AuditLog, AuditRecord
-from raftkv.api.http.budget import SMALL_BYTES, ByteBudget
+from raftkv.api.extension import ClientPort, Extension
+from raftkv.api.http.audit import AuditRecord
+from raftkv.api.http.budget import SMALL_BYTES
 from raftkv.api.http.client_certificates import certificate_required, is_probe
 from raftkv.api.http.connection import Connection
+from raftkv.api.http.exchange import Exchange
 from raftkv.api.http.forwarding import Forwarding
-from raftkv.api.http.limits import ApiLimits
-from raftkv.api.http.logins import STATE_TIMEOUT_S, Logins, count
-from raftkv.api.http.origin_check import Guard
+from raftkv.api.http.logins import STATE_TIMEOUT_S, count
 from raftkv.api.http.parameters import REDIRECT
 from raftkv.api.http.request import Context, Request, timeout_before_login_s
-from raftkv.api.http.response import EXTRA_HEADERS, Response, Traffic
+from raftkv.api.http.response import problem
 from raftkv.api.http.routes import Match, Route, Router, Routes, json_only
 from raftkv.api.rest import kv, leases, locks, ranges, services, terraform, txn, watch
 from raftkv.base.cluster_id import CERTIFIED, FORWARDED, SENDER
@@ -57,21 +52,16 @@ from raftkv.errors import (
 )
 from raftkv.kv.store.fair_share import FairShares
 
-if TYPE_CHECKING:
-    from raftkv.etcd.api.gateway import Gateway
-
-
 _METHODS = frozenset({"GET", "HEAD", "PUT", "POST", "PATCH", "DELETE"})
 _OF_THE_CLUSTER = ("nodes", "members")  # the tags of routes that don't concern the other groups
-_ETCD_PATH = re.compile(r"/+v3(beta)?(/|$)|/(version|health)$")
 
 routes = Routes("nodes")
 
 
 @routes.add("GET /openapi.json", returns=json_only("The document", {"type": "object"}), shows_state=True)
-async def get_description(request: Request) -> Response:
+async def get_description(request: Request) -> web.Response:
     """This document."""
-    return Response({"Content-Type": "application/json"}, _encoded_document())
+    return web.Response(headers={"Content-Type": "application/json"}, body=_encoded_document())
 
 
 @cache
@@ -95,166 +85,155 @@ ROUTES = [
 class Dispatcher:
     """Calls the handler of each request, and turns what it raises into a response."""
 
-    def __init__(
-        self, database: Database, limits: ApiLimits, budget: ByteBudget, audit: AuditLog | None = None
-    ) -> None:
-        service = self._service = database.service
-        self._budget = budget
-        self._database = database
-        self._logins = Logins(database)
-        self._audit = audit
+    def __init__(self, port: ClientPort, forwarding: Forwarding, extension: Extension | None) -> None:
+        self._database, self._service = port.database, port.database.service
+        self._budget = port.clients.budget
+        self._common_headers = port.clients.common_headers
+        self._logins = port.logins
+        self._audit = port.audit
+        self._guard = port.guard
+        self._traffic = port.traffic
+        self._forwarding = forwarding
+        self._extension = extension
+        self._context = Context(port.limits, forwarding, port.audit)
         self._router = Router(ROUTES)
         self._in_progress = FairShares()  # requests. A connection with one is never closed to make room
-        self._loading: asyncio.Future[None] | None = None
-        self._guard = Guard(database, limits.allow_host, limits.allow_origin)
-        self.traffic = Traffic(service.histograms, audit)
-        self.forwarding = Forwarding(database, self.traffic)
-        self._context = Context(limits, self.forwarding, audit)
-        self.fast_path = FastPath(
-            database,
-            limits,
-            guard=self._guard,
-            logins=self._logins,
-            traffic=self.traffic,
-            budget=budget,
-            forwarding=self.forwarding,
-        )
 
-    def load_gateway(self) -> asyncio.Future[None]:
-        """Import etcd's API, which costs no memory until it is used. That takes a tenth of a second, so it is
-        done in a thread.
-        """
-        if self._loading is None:
-            self._loading = asyncio.get_running_loop().run_in_executor(None, _import_etcd)
-        return self._loading
+    async def handle(self, http: web.BaseRequest, connection: Connection) -> web.StreamResponse:
+        """Send the response to a request, and return it. Raises ``ConnectionError`` if the client is gone."""
+        record = AuditRecord(self._logins.client_of(http), http.method, http.rel_url.raw_path)
+        exchange = Exchange(http, connection, self._budget, record)
+        exchange.extra_headers |= self._common_headers
+        response = await self._answer(exchange)
+        try:
+            await exchange.send(response)
+        except ValueError as error:  # a header is invalid, so nothing was sent
+            await exchange.send(response := self._failed(exchange, error))
+        return response
 
-    def gateway(self) -> Gateway:
-        """Of etcd's API, after ``load_gateway``."""
-        if self.fast_path.gateway is None:
-            from raftkv.etcd.api.gateway import Gateway  # noqa: PLC0415
-            from raftkv.etcd.api.server import EtcdServer  # noqa: PLC0415
-
-            server = EtcdServer(
-                self._database,
-                self._context.limits,
-                logins=self._logins,
-                traffic=self.traffic,
-                budget=self._budget,
-                audit=self._audit,
-            )
-            self.fast_path.gateway = Gateway(server, self._guard)
-        return self.fast_path.gateway
-
-    async def handle(self, http: web.BaseRequest) -> web.StreamResponse:
-        traffic, connection = self.traffic, cast(Connection, http.protocol)
+    async def _answer(self, exchange: Exchange) -> web.StreamResponse:
+        """The response, which is counted and recorded."""
+        traffic, http, connection = self._traffic, exchange.http, exchange.connection
         traffic.begun += 1
         began_s, path = perf_counter(), http.rel_url.raw_path
         connection.handling = asyncio.current_task()
         match = self._router.find(path)
-        http[RECORD] = AuditRecord(self._logins.client_of(http), http.method, path)
+        extension = None if match.methods else self._extension_for(path)
         response: web.StreamResponse | None = None
         try:
-            response = await self._respond(http, match)
+            response = await self._respond(exchange, match, extension)
         except asyncio.CancelledError:
-            response = self._cancelled(http, connection)
+            response = self._cancelled(exchange)
         finally:
             if self._audit is not None:
-                status = None if response is None else response.status
-                self._audit.write(http[RECORD], status, getattr(response, "error", None))
+                self._audit.write(
+                    exchange.record, None if response is None else response.status, exchange.error
+                )
             traffic.ended += 1
             connection.handling = None
-            connection.release()
+            exchange.release()
         if traffic.is_draining:
             response.force_close()
-        if isinstance(response, Response) and (match.methods or not _ETCD_PATH.match(path)):
-            method = http.method if http.method in _METHODS else "other"
-            traffic.timed(method, match.label, began_s)
+        if extension is None and not response.prepared:  # streams have no meaningful duration
+            traffic.timed(http.method if http.method in _METHODS else "other", match.label, began_s)
         traffic.log(http.method, path, response.status)
         return response
 
-    def _cancelled(self, http: web.BaseRequest, connection: Connection) -> Response:
+    def _extension_for(self, path: str) -> Extension | None:
+        return self._extension if self._extension is not None and self._extension.has_path(path) else None
+
+    def _failed(self, exchange: Exchange, error: Exception) -> web.Response:
+        """The response to a request that raised ``error``. Call it in the ``except`` block."""
+        exchange.error = self._traffic.failed(error, exchange.http.method, exchange.http.path)
+        return problem(exchange.error)
+
+    def _cancelled(self, exchange: Exchange) -> web.Response:
         """The response to a request that was cancelled, if its client can still read it."""
-        if http.transport is None or not connection.has_ended or connection.is_watcher:
+        http, connection = exchange.http, exchange.connection
+        if connection.transport is None or not connection.has_ended or connection.is_watcher:
             raise asyncio.CancelledError
         changes_nothing = http.method in ("GET", "HEAD") or not http.content.is_eof()
         outcome = Outcome.NOT_APPLIED if changes_nothing else Outcome.UNKNOWN
         error: RaftkvError = ShuttingDown("this node is stopping; ask another", outcome=outcome)
-        if not self.traffic.is_draining:
+        if not self._traffic.is_draining:
             detail = "the client closed its side of the connection, which cancels requests that wait"
             error = BadRequest(detail, outcome=outcome)
-        response = self.traffic.failed(error, http.method, http.path)
+        response = self._failed(exchange, error)
         response.force_close()
         return response
 
-    async def _respond(self, http: web.BaseRequest, match: Match) -> web.StreamResponse:
+    async def _respond(
+        self, exchange: Exchange, match: Match, extension: Extension | None
+    ) -> web.StreamResponse:
+        http = exchange.http
         try:
             if "Origin" in http.headers:
-                http[EXTRA_HEADERS] = self._guard.cors_headers(http.headers)
+                exchange.extra_headers |= self._guard.cors_headers(http.headers)
             if SENDER in http.headers:
-                http[EXTRA_HEADERS] = {SENDER: str(self._database.sharding.identity)}
-            if self._lacks_certificate(http) and not is_probe(http):
+                exchange.extra_headers[SENDER] = str(self._database.sharding.identity)
+            if self._lacks_certificate(exchange) and not is_probe(http):
                 raise certificate_required()
-            if not match.methods and _ETCD_PATH.match(http.rel_url.raw_path):
-                await asyncio.shield(self.load_gateway())
-                return await self.gateway().handle(http)
-            self._guard.check(http._message)
+            if extension is not None:
+                return await extension.handle(exchange)
+            self._guard.check(http)
             if http.method == "OPTIONS":
-                return await self._options(http, match)
-            response = await self._call(http, http.method, match)
-            if isinstance(response, Response) and response.size_bytes > SMALL_BYTES:
-                self._check_memory(http)
+                return await self._options(exchange, match)
+            response = await self._call(exchange, http.method, match)
+            if not response.prepared and (response.content_length or 0) > SMALL_BYTES:
+                self._check_memory(exchange)
             return response
         except RaftkvError as error:
             if isinstance(error, Unauthenticated) and "X-Requested-With" in http.headers:
                 # For Basic, browsers open a dialog.
                 error.headers["WWW-Authenticate"] = 'Bearer realm="raftkv"'
-            return _closed_if_body_may_follow(http, self.traffic.failed(error, http.method, http.path))
+            return _closed_if_body_may_follow(http, self._failed(exchange, error))
         except (asyncio.CancelledError, ConnectionError):
             raise  # the client is gone
         except Exception as error:
-            return self.traffic.failed(error, http.method, http.path)
+            return self._failed(exchange, error)
 
-    def _lacks_certificate(self, http: web.BaseRequest) -> bool:
+    def _lacks_certificate(self, exchange: Exchange) -> bool:
         """Whether the client has none, although this node requires one. A forwarding node's doesn't count."""
-        is_missing = FORWARDED in http.headers and CERTIFIED not in http.headers
-        connection = cast(Connection, http.protocol)
+        headers, connection = exchange.http.headers, exchange.connection
+        is_missing = FORWARDED in headers and CERTIFIED not in headers
         return connection.lacks_certificate or (is_missing and self._context.limits.client_cert_auth)
 
-    def _check_memory(self, http: web.BaseRequest) -> None:
+    def _check_memory(self, exchange: Exchange) -> None:
         """Before a large response: thousands of requests may have been admitted while there was room."""
-        cast(Connection, http.protocol).release()
+        exchange.release()
         try:
             self._budget.check()
         except Overloaded as error:
-            if http.method not in ("GET", "HEAD"):
+            if exchange.http.method not in ("GET", "HEAD"):
                 error.outcome = Outcome.UNKNOWN
                 error.detail = f"the request was executed, but its response was dropped: {error.detail}"
             raise
 
-    async def _options(self, http: web.BaseRequest, match: Match) -> web.StreamResponse:
+    async def _options(self, exchange: Exchange, match: Match) -> web.StreamResponse:
         """What a web page may send; at ``/``, where load balancers ask, whether this node is ready; or which
         methods a path has. Only the last needs credentials.
         """
+        http = exchange.http
         if "Access-Control-Request-Method" in http.headers:
             return self._guard.preflight(http.headers)
         if http.rel_url.raw_path in ("/", "*"):
-            return await self._call(http, "GET", self._router.find("/readyz"))
-        await self._database_for(http, None)
+            return await self._call(exchange, "GET", self._router.find("/readyz"))
+        await self._database_for(exchange, None)
         if not match.methods:
             raise _not_found(http)
-        return Response({"Allow": ", ".join([*sorted(match.methods), "OPTIONS"])})
+        return web.Response(headers={"Allow": ", ".join([*sorted(match.methods), "OPTIONS"])})
 
-    async def _database_for(self, http: web.BaseRequest, route: Route | None) -> Database:
+    async def _database_for(self, exchange: Exchange, route: Route | None) -> Database:
         """The database as the user may use it who sends the request. ``route``: None if there is none. Raises
         ``Unauthenticated``, ``TooManyLogins`` and ``UserLimit``; ``PermissionDenied`` for a user without any
         role.
         """
-        accounts = self._database.accounts
+        http, accounts = exchange.http, self._database.accounts
         if route is not None and route.is_open:
-            http[RECORD].is_written = True  # it would only say that someone looks after the node
+            exchange.record.is_written = True  # it would only say that someone looks after the node
             return self._database
         if accounts.is_open:
-            http[RECORD].database = self._database
+            exchange.record.database = self._database
             return self._database
         shows_state = route is not None and route.shows_state
         wait_s = STATE_TIMEOUT_S if shows_state else timeout_before_login_s(http, self._context.limits)
@@ -262,20 +241,20 @@ class Dispatcher:
         if not (accounts.required or shows_state):
             await accounts.settle(deadline)
         if not accounts.required:
-            http[RECORD].database = self._database
+            exchange.record.database = self._database
             return self._database
         database = await self._logins.check(http, deadline, shows_state=shows_state)
-        http[RECORD].database = database
+        exchange.record.database = database
         if not (database.session.is_root or database.sharding.has_accounts):
             database.sharding.require_member()  # the user may have been deleted since
         database.session.require_role()
         if database.session.usage is not None:
-            count(database.session.usage, cast(Connection, http.protocol))
+            count(database.session.usage, exchange.connection)
         return database
 
-    async def _call(self, http: web.BaseRequest, method: str, match: Match) -> web.StreamResponse:
-        route = match.methods.get(method)
-        database = await self._database_for(http, route)
+    async def _call(self, exchange: Exchange, method: str, match: Match) -> web.StreamResponse:
+        http, route = exchange.http, match.methods.get(method)
+        database = await self._database_for(exchange, route)
         if http.rel_url.raw_fragment:
             # Ignoring it would change the key.
             raise BadRequest("a request has no #fragment; write a literal # as %23")
@@ -288,9 +267,9 @@ class Dispatcher:
             )
         if route.group.are_large:
             self._budget.check()
-        request = Request(self._context, database, http, route, match.arguments)
-        if not route.ignores_query:
-            http[RECORD].query = http.rel_url.raw_query_string
+        query = "" if route.ignores_query else http.rel_url.raw_query_string
+        request = Request(self._context, database, exchange, route.signature, match.arguments, query=query)
+        exchange.record.query = query
         leader = self._service.leader
         if REDIRECT in route.parameters and request[REDIRECT] and leader != self._service.node_id:
             return _closed_if_body_may_follow(http, self._redirected(http, leader))
@@ -299,12 +278,12 @@ class Dispatcher:
         with self._in_progress.holding(user):
             sharding = self._database.sharding
             if sharding.shards is None or sharding.shards.is_member:
-                return await self.forwarding.handle(request)
+                return await self._forwarding.handle(request, route)
             if not (route.group.tag in _OF_THE_CLUSTER or route.confirms_groups):
                 sharding.require_member()
             return await route.handler(request)
 
-    def _redirected(self, http: web.BaseRequest, leader: NodeId | None) -> Response:
+    def _redirected(self, http: web.BaseRequest, leader: NodeId | None) -> web.Response:
         """307 to the leader's advertised URL. Raises ``NoQuorum`` if no leader is known."""
         service = self._service
         url = None if leader is None else service.client_url(leader)
@@ -315,13 +294,7 @@ class Dispatcher:
         query = "&".join(part for part in parts if part.partition("=")[0] != REDIRECT.name)
         location = f"{url.rstrip('/')}{http.rel_url.raw_path}{'?' if query else ''}{query}"
         headers = {"Location": location, "Raftkv-Node": service.node_id, "Raftkv-Leader": str(leader)}
-        return Response(headers, status=307)
-
-
-def _import_etcd() -> None:
-    import_module("raftkv.etcd.api.gateway")
-    with suppress(ImportError):  # it needs an extra
-        import_module("raftkv.etcd.api.grpc")
+        return web.Response(headers=headers, status=307)
 
 
 def _not_found(http: web.BaseRequest) -> NotFound:
@@ -331,7 +304,7 @@ def _not_found(http: web.BaseRequest) -> NotFound:
     )
 
 
-def _closed_if_body_may_follow(http: web.BaseRequest, response: Response) -> Response:
+def _closed_if_body_may_follow(http: web.BaseRequest, response: web.Response) -> web.Response:
     if "Expect" in http.headers:
         # After this response, the client may send the body or not: what follows would be ambiguous.
         response.force_close()

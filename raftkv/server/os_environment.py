@@ -15,6 +15,7 @@ from raftkv.base.logs import get_logger
 from raftkv.config import Address, Config
 from raftkv.database import Database
 from raftkv.errors import StartError
+from raftkv.etcd.api.extension import EtcdApi
 from raftkv.server.other_groups import HttpGroups
 from raftkv.server.secrets import Secrets
 from raftkv.server.worker import ThreadWorker
@@ -108,7 +109,7 @@ class RestFrontEnd:
     def __init__(self, config: Config, database: Database, certificates: Certificates | None) -> None:
         self._listen = config.listen
         self._audit = None if config.audit_log is None else AuditLog(config.audit_log, config.node_id)
-        self._api = RestServer(database, limits_of(config), self._audit)
+        self._api = RestServer(database, limits_of(config), self._audit, EtcdApi)
         self._acceptor = client_acceptor(self._api, certificates, self._api.clients.make_room)
 
     async def open(self) -> None:

@@ -15,10 +15,10 @@ Rules (decision 38):
 from __future__ import annotations
 
 import asyncio
+import ssl
 from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from contextlib import closing
 from dataclasses import dataclass
-from functools import partial
 from http import HTTPStatus
 from itertools import chain, count
 from math import inf
@@ -28,12 +28,9 @@ import msgpack
 
 from raftkv.base.cluster_id import FORWARDED, MOVED, NODE_TOKEN, RECEIVER, REFUSED, SENDER
 from raftkv.client.errors import MAYBE_DONE, read_error
-from raftkv.client.http.connections import Connections, Response
 from raftkv.client.http.credentials import HEADER as AUTHORIZATION
 from raftkv.client.http.credentials import Credentials
-from raftkv.client.http.http1 import NoReply, NotSent
-from raftkv.client.http.tls import CurrentContext, TlsSettings
-from raftkv.client.requests import Reply, Request
+from raftkv.client.requests import Reply
 from raftkv.database.sharding.sharding import Answer, Forwarded
 from raftkv.database.types import GroupApi
 from raftkv.errors import (
@@ -47,15 +44,17 @@ from raftkv.errors import (
     Unauthenticated,
 )
 from raftkv.kv.machine.owners import GroupIdentity
+from raftkv.server.group_connections import Connections, NoReply, NotSent, Response
 
 CALLS_PATH = "/v1/shards/calls"
 _MSGPACK = {"Content-Type": "application/msgpack", "Accept": "application/msgpack"}
+_HEALTH_CHECK = Forwarded("GET", "/livez", {}, b"", is_repeatable=True)
 _ALIVE_S = 1.0  # after its last response, a node needs no health check for so long
 _CHECK_S = 10.0  # for a health check
 _NEXT_CHECK_S = 0.1  # without an answer to a health check, the next node is checked, too
 _LATE_S = 0.1  # a node that can't do it says so at the deadline
 _LAST_SHARE = 0.1  # of a timeout: with less left, no other node is tried
-_STALL_S = 60.0  # without a byte of the response; watches report their progress every 15 s
+_MAX_CHECKS = 1024  # at a time. It isn't reached: each node has at most one
 _MAX_CALL_S = 60.0  # nodes reject a longer timeout, by default
 # A request that ends so may succeed later, when it is repeated: its idempotency key isn't used up.
 _NOT_FINAL = frozenset({401, 403, 429})
@@ -86,17 +85,19 @@ class HttpGroups:
     own_identity: Callable[[], GroupIdentity]
 
     def __init__(
-        self, tls: CurrentContext | None, root_tokens: Callable[[], Sequence[str]], max_connections: int
+        self,
+        tls: Callable[[], ssl.SSLContext] | None,
+        root_tokens: Callable[[], Sequence[str]],
+        max_connections: int,
     ) -> None:
         """``tls``: has this node's certificate, if any. ``max_connections``: to all groups together."""
         self._credentials = Credentials(root_tokens)
         self._has_certificate = tls is not None
-        connections = partial(Connections, tls or TlsSettings())
         # Calls that move shards have their own. Requests that wait get only a part of the rest.
         self.max_waiting = max_connections // 2
-        self._for_calls = connections(limit=max_connections // 4)
-        self._for_users = connections(limit=max_connections - max_connections // 4)
-        self._for_checks = connections()  # one to each node
+        self._for_calls = Connections(tls, max(1, max_connections // 4))
+        self._for_users = Connections(tls, max_connections - max_connections // 4)
+        self._for_checks = Connections(tls, _MAX_CHECKS)
         self._nodes: dict[tuple[str, GroupIdentity | None], _Node] = {}
 
     def has_credentials(self) -> bool:
@@ -175,9 +176,7 @@ class HttpGroups:
         if request.wait_until is not None:
             times += f"&wait={_duration(wait_s)}"
         path = f"{request.path}{'&' if '?' in request.path else '?'}{times}"
-        sent = Request(
-            request.method, path, headers=request.headers, body=request.body, repeatable=request.is_repeatable
-        )
+        sent = request._replace(path=path)
         head_s = max(0.0, left_s) + max(0.0, left_s - wait_s) * (request.steps - 1) + _LATE_S
         watching = None
         try:
@@ -200,11 +199,13 @@ class HttpGroups:
             error = ShardMoved("another group serves the shard")
         return Answer(status, headers, _once(body), lambda: None, error)
 
-    async def _open(self, node: _Node, connections: Connections, request: Request, head_s: float) -> Response:
+    async def _open(
+        self, node: _Node, connections: Connections, request: Forwarded, head_s: float
+    ) -> Response:
         """The response, if it is of the node's group. Raises as ``Connections.open``."""
         names = {SENDER: str(self.own_identity())} | ({RECEIVER: str(node.group)} if node.group else {})
         named = request._replace(headers={**request.headers, **names})
-        response = await connections.open(named, node.url, head_s=head_s, stall_s=_STALL_S)
+        response = await connections.open(node.url, named, head_s)
         responder = _responder(response.headers)
         if responder is not None and (node.group is None or node.group.means(responder)):
             node.answered_s = _now()
@@ -241,10 +242,10 @@ class HttpGroups:
 
     async def _check(self, node: _Node) -> None:
         try:
-            response = await self._open(node, self._for_checks, Request("GET", "/livez"), _CHECK_S)
+            response = await self._open(node, self._for_checks, _HEALTH_CHECK, _CHECK_S)
             with closing(response):
                 await response.read()
-        except (NotSent, NoReply) as error:
+        except (NotSent, NoReply, Overloaded) as error:
             node.fail(error)
         finally:
             node.check = None
@@ -296,7 +297,7 @@ def _responder(headers: Mapping[str, str]) -> GroupIdentity | None:
 
 async def _pieces(node: _Node, request: Forwarded, response: Response) -> AsyncIterator[bytes]:
     try:
-        async for piece in response.pieces:
+        async for piece in response.pieces():
             yield piece
     except NoReply as error:
         node.fail(error)

@@ -11,8 +11,6 @@ from contextlib import contextmanager, suppress
 from time import perf_counter
 from typing import Any
 
-from aiohttp.http_parser import HttpRequestParser, HttpRequestParserPy
-
 from raftkv.base.logs import get_logger
 from raftkv.base.metrics import Histogram
 from raftkv.config import Config
@@ -37,8 +35,6 @@ def serve(config: Config) -> None:
     """Run a node until it is stopped. Raises ``StartError`` if it can't start or fails."""
     raise_limit()
     sys.setswitchinterval(_SWITCH_INTERVAL_S)
-    if HttpRequestParser is HttpRequestParserPy:
-        logger.warning("aiohttp's C extension is missing: requests are several times slower")
     runner = asyncio.run
     with suppress(ImportError):  # not on all platforms
         import uvloop  # noqa: PLC0415

@@ -16,7 +16,7 @@ from tests.logs import capture_logs
 def _no_lingering() -> Iterator[None]:
     """A server that waits for the rest of a refused body does so briefly."""
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr("raftkv.api.server._LINGER_S", 0.1)
+        patch.setattr("raftkv.api.http.connection._LINGER_S", 0.1)
         yield
 
 

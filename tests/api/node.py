@@ -24,6 +24,7 @@ from raftkv.database.node_interface import Backup
 from raftkv.database.rejections import REJECTIONS, rejection
 from raftkv.database.sharding.sharding import OtherGroups
 from raftkv.errors import NotReached
+from raftkv.etcd.api.extension import EtcdApi
 from raftkv.kv.commands.commands import BatchId, encode_level
 from raftkv.kv.commands.features import FEATURE_LEVEL, FEATURES
 from raftkv.kv.machine.machine import KvMachine
@@ -271,16 +272,22 @@ class RestNode:
         return self._server.clients.budget
 
     @property
+    def connections(self) -> list[Any]:
+        """The server's ends of them."""
+        assert self._server is not None
+        return self._server.clients.all()
+
+    @property
     def is_idle(self) -> bool:
         """Whether it has answered or given up all requests."""
         assert self._server is not None
-        traffic = self._server._dispatcher.traffic
+        traffic = self._server.traffic
         return traffic.begun == traffic.ended
 
     async def _start(self, port: int) -> int:
         if self._audit_log is not None:
             self._audit = AuditLog(self._audit_log, self.service.node_id)
-        self._server = RestServer(self.service.database, self._limits, self._audit)
+        self._server = RestServer(self.service.database, self._limits, self._audit, EtcdApi)
         self._acceptor = client_acceptor(self._server, self.certificates, self._server.clients.make_room)
         await self._acceptor.open("127.0.0.1", port)
         return self._acceptor.port
@@ -294,7 +301,7 @@ class RestNode:
         """Until the server has seen that its clients are gone."""
         server = self._server
         assert server is not None
-        self.wait(lambda: not server.connections)
+        self.wait(lambda: not (server.clients or server._http.connections))
 
     def run(self, work: Coroutine[Any, Any, T]) -> T:
         """Have ``work`` done on the server's loop."""

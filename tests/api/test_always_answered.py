@@ -9,6 +9,7 @@ from typing import Any
 
 import pytest
 
+from raftkv.errors import RequestTimeout
 from tests.api.client import Connection, request_bytes
 from tests.api.node import DEADLINE_S, LIMITS, LoopThread, RestNode
 
@@ -21,15 +22,43 @@ def stopping(loop_thread: LoopThread) -> Iterator[RestNode]:
     node.close()
 
 
-@pytest.mark.parametrize("target", ["/v1/kv/a", "/v1/kv/a?timeout=4s"], ids=["fast path", "general path"])
-def test_who_closes_its_side_after_its_requests_is_answered(node: RestNode, target: str) -> None:
+def test_who_closes_its_side_after_its_requests_is_answered(node: RestNode) -> None:
     """As ``printf ... | nc`` does."""
     with Connection(node) as client:
-        client.send(request_bytes("PUT", target, body=b"v") + request_bytes("GET", "/v1/kv/a"))
+        client.send(request_bytes("PUT", "/v1/kv/a", body=b"v") + request_bytes("GET", "/v1/kv/a"))
         client.end()
         assert client.reply().status == 201
         assert client.reply().body == b"v"
         assert client.is_closed()
+
+
+def test_a_request_that_has_arrived_is_answered_although_its_connection_seems_idle(node: RestNode) -> None:
+    async def close_after_it_has_arrived() -> None:
+        client.send(request_bytes("PUT", "/v1/kv/a", body=b"v"))  # the event loop can't have seen it
+        node._server.clients.make_room()  # type: ignore[union-attr]
+        assert not node.connections
+
+    with Connection(node) as client:
+        assert client.request("GET", "/livez").status == 200
+        node.wait(lambda: node.connections[0].unused_since_s is not None)
+        node._thread.skip(1)
+        node.run(close_after_it_has_arrived())
+        assert client.reply().status == 201
+        assert len(node.connections) == 1, "it counts again"
+
+
+def test_a_request_that_is_completed_after_its_timeout_was_sent_is_not_executed(node: RestNode) -> None:
+    async def complete_too_late() -> None:
+        (served,) = node.connections
+        served.data_received(request_bytes("PUT", "/v1/kv/a", body=b"v"))
+        served.close(RequestTimeout("too late"))
+
+    with Connection(node) as client:
+        assert client.request("GET", "/livez").status == 200
+        node.run(complete_too_late())
+        assert client.reply().json["outcome"] == "not_applied"
+    node.wait_for_no_connections()
+    assert node.store.revision == 0
 
 
 def test_what_waits_for_long_ends_when_the_client_closes_its_side(node: RestNode) -> None:
@@ -82,7 +111,7 @@ def test_a_node_that_ends_answers_what_hangs(
 def test_a_client_that_sends_first_and_reads_then_learns_that_it_was_too_much(
     loop_thread: LoopThread, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("raftkv.api.server._LINGER_S", DEADLINE_S)
+    monkeypatch.setattr("raftkv.api.http.connection._LINGER_S", DEADLINE_S)
     node = RestNode(loop_thread)
     with Connection(node) as client:
         assert client.request("PUT", "/v1/kv/a", body=bytes(1000 * LIMITS.max_request_bytes)).status == 413

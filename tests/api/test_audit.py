@@ -46,7 +46,7 @@ def test_it_says_who_did_what(node: RestNode, records: Callable[[], list[dict[st
         {"ops": [{"put": {"key": "k", "value": VALUE.decode()}}, {"get": {"key": "a"}}]}
     ).encode()
     with Connection(node) as client:
-        for _ in range(3):  # on the general path, then on the fast one
+        for _ in range(3):
             assert client.request("PUT", "/v1/kv/k", writer, VALUE).status < 300
         assert client.request("PUT", "/v1/kv/x%2Fy", writer, VALUE).status == 403
         assert client.request("GET", "/v1/kv/k", bearer("wrong secret")).status == 401

@@ -139,7 +139,7 @@ def test_headers_without_end_are_refused(client: Connection) -> None:
 def test_a_client_that_does_not_read_is_disconnected(
     loop_thread: LoopThread, looks_often: None, target: str
 ) -> None:
-    """On the fast path and on the general one. One that reads, if slowly, is not."""
+    """Of a response in pieces, and of a whole one. One that reads, if slowly, is not."""
     large = replace(LIMITS, max_value_bytes=1 << 20, max_request_bytes=2 << 20, max_stall_ms=50.0)
     node = RestNode(loop_thread, large)
     with Connection(node) as writer:

@@ -65,7 +65,7 @@ def show_certificate(monkeypatch: pytest.MonkeyPatch, node: RestNode, certificat
     """From now on, all clients of ``node`` seem to have it."""
     with Connection(node) as client:
         client.request("GET", "/livez")
-        kind = type(node._server.connections[-1].transport)  # type: ignore[union-attr]
+        kind = type(node.connections[-1].transport)
     original = kind.get_extra_info  # type: ignore[union-attr]
 
     def get_extra_info(transport: Any, name: str, default: Any = None) -> Any:

@@ -2,27 +2,18 @@
 
 from __future__ import annotations
 
-import pytest
-
 from tests.api.client import Connection, request_bytes
 from tests.api.node import RestNode
-
-TARGETS = pytest.mark.parametrize(
-    "target", ["/v1/kv/a", "/v1/kv/a?timeout=60s"], ids=["fast path", "general path"]
-)
 
 
 def fill(node: RestNode, *, is_freeing: bool) -> None:
     node.service.database.write_space.renew(0, 3, 0, is_freeing=is_freeing)
 
 
-@TARGETS
-def test_a_write_without_space_gets_507_after_another_look_and_a_delete_works(
-    node: RestNode, target: str
-) -> None:
+def test_a_write_without_space_gets_507_after_another_look_and_a_delete_works(node: RestNode) -> None:
     fill(node, is_freeing=False)
     with Connection(node) as client:
-        client.send(request_bytes("PUT", target, body=b"v"))
+        client.send(request_bytes("PUT", "/v1/kv/a", body=b"v"))
         node.wait(lambda: len(node.service.timeouts_ms) == 1)  # it has seen all that was done before
         fill(node, is_freeing=False)
         reply = client.reply()

@@ -19,7 +19,6 @@ from raftkv.errors import NoQuorum, TooManyLogins
 from raftkv.kv.store.claims import LOCK, Places, Queue
 from tests.api.accounts import HASHED, PASSWORD, ROOT_TOKEN, Accounts, basic, bearer, create_accounts
 from tests.api.client import Connection, Headers, request_bytes
-from tests.api.fast_path_spy import spy
 from tests.api.node import LoopThread, RestNode
 from tests.api.stream import Stream
 from tests.api.test_fuzz import BODIES, HEADERS, METHODS, PATHS, QUERIES, check
@@ -51,39 +50,6 @@ def stored(node: RestNode) -> Stored:
 
 def get(client: Connection, headers: Headers) -> int:
     return client.request("GET", "/v1/kv/k", headers).status
-
-
-def test_a_token_takes_the_fast_path(
-    client: Connection, secured: RestNode, accounts: Accounts, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    taken, unparsed = spy(monkeypatch)
-    for _ in range(4):
-        assert client.request("PUT", "/v1/kv/k", accounts.headers["writer"], b"v").status == 200
-        assert client.request("PUT", "/v1/kv/x", accounts.headers["writer"], b"v").status == 403
-        assert get(client, accounts.headers["writer"]) == 403
-        assert get(client, accounts.headers["reader"]) == 200
-    assert taken[-4:] == unparsed[-4:] == [True] * 4
-    assert secured._server is not None
-    heads = secured._server._dispatcher.fast_path._heads
-    known = len(heads)
-    for headers in (accounts.invalid["garbage"], [("X-Request-Id", "1")]):
-        assert get(client, headers) == 401
-        assert taken[-1] is False
-    assert len(heads) == known, "strangers use no memory"
-
-
-def test_strangers_do_not_slow_down_users(
-    client: Connection, accounts: Accounts, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """... by sending many different headers."""
-    monkeypatch.setattr("raftkv.api.fast_path._MAX_HEADS", 2)
-    _, unparsed = spy(monkeypatch)
-    for _ in range(3):
-        assert get(client, accounts.headers["reader"]) == 200
-    for number in range(4):
-        assert get(client, bearer(str(number))) == get(client, [("X-Number", str(number))]) == 401
-    assert get(client, accounts.headers["reader"]) == 200
-    assert unparsed[-1]
 
 
 def test_a_deleted_token_ends_at_once(secured: RestNode, client: Connection, accounts: Accounts) -> None:
@@ -273,7 +239,7 @@ def test_a_node_that_was_away_learns_of_tokens_first(
     def status(headers: Headers = ()) -> int:
         return client.request(method, path, headers, None if method == "GET" else b"v").status
 
-    for _ in range(2):  # the second time on the fast path
+    for _ in range(2):  # the second time, the login is remembered
         assert status(user) == 200
     barrier, secured.service.staleness = secured.service.barrier, staleness
     stored(secured)._is_settled = staleness is not None  # it was restarted, or cut off
@@ -304,9 +270,8 @@ def test_a_client_certificate_names_the_user(
     client: Connection, secured: RestNode, accounts: Accounts, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     assert get(client, []) == 401
-    assert secured._server is not None
-    (connection,) = secured._server.connections
-    transport = connection.transport  # type: ignore[attr-defined]
+    (connection,) = secured.connections
+    transport = connection.transport
     extra: dict[str, Any] = {"peercert": CERTIFICATE}
     own = transport.get_extra_info
     monkeypatch.setattr(

@@ -10,12 +10,12 @@ from typing import Any
 
 import pytest
 import schemathesis
+from aiohttp.web import Response
 
 from raftkv.api.admin.cluster import get_status
 from raftkv.api.http.openapi import document
 from raftkv.api.http.parameters import KEY, integer
 from raftkv.api.http.request import Request
-from raftkv.api.http.response import Response
 from raftkv.api.http.routes import Routes, json_only
 from raftkv.errors import BadRequest
 from tests.api.client import Connection

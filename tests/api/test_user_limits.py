@@ -59,7 +59,7 @@ def test_a_user_with_too_many_requests(node: RestNode, accounts: Accounts) -> No
 
 
 def test_a_request_counts_once(node: RestNode, accounts: Accounts) -> None:
-    """... also if the fast path knows the user, and then leaves the request to the general one."""
+    """... also if it is rejected."""
     limit(node, "writer", requests_per_s=3)
     writer = accounts.headers["writer"]
     with Connection(node) as client:

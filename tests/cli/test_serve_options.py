@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from contextlib import nullcontext
-
 import pytest
 from click.testing import CliRunner
 
@@ -29,7 +27,6 @@ def test_the_peer_port(
     served: list[Config] = []
     monkeypatch.setattr("raftkv.server.process.serve", served.append)
     monkeypatch.setattr("raftkv.base.logs.configure", lambda *_, **__: None)
-    monkeypatch.setattr("raftkv.server.fast_import.fast_imports", lambda *_: nullcontext())
     line = ["serve", "--id", "n2", "--data-dir", "unused", *arguments]
     result = CliRunner().invoke(main, line, env={"RAFTKV_PEER_LISTEN": variable})
     assert result.exit_code == 0, result.output

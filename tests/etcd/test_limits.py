@@ -140,9 +140,9 @@ def test_keys_are_limited(rpc: Grpc, name: str, request_: dict[str, Any]) -> Non
 
 
 def test_silent_streams_use_no_byte_budget(node: RestNode, gateway: Server) -> None:
-    begun = node._server._dispatcher.traffic.begun
+    begun = node._server.traffic.begun
     with open_streams(node, "LeaseKeepAlive", 10, b"\0" + (4200).to_bytes(4) + bytes(4100)):
-        node.wait(lambda: node._server._dispatcher.traffic.begun == begun + 10)
+        node.wait(lambda: node._server.traffic.begun == begun + 10)
         assert gateway.send("/livez", method="GET")[0] == 200
         assert node.budget.used_bytes == 0
 
@@ -150,14 +150,14 @@ def test_silent_streams_use_no_byte_budget(node: RestNode, gateway: Server) -> N
 @pytest.mark.parametrize("node", [{"max_watches": 2}], indirect=True)
 def test_streams_are_limited(node: RestNode, gateway: Server, rpc: Grpc) -> None:
     with open_streams(node, "LeaseKeepAlive", 2, b"\0"):
-        node.wait(lambda: len(node._server._dispatcher.gateway().server._waiting) == 2)
+        node.wait(lambda: len(node._server.extension.gateway.server._waiting) == 2)
         with fails("UNAVAILABLE", "--max-watches"):
             rpc("LeaseKeepAlive", ID=1)
         assert next(rpc.stream("Watch", WATCH)).created, "watches have their own limit"
 
 
 def test_streams_end_in_batches(node: RestNode, gateway: Server) -> None:
-    server, loop = node._server._dispatcher.gateway().server, node._thread.loop
+    server, loop = node._server.extension.gateway.server, node._thread.loop
     passes, done = [], threading.Event()
     with open_streams(node, "LeaseKeepAlive", 100, b"\0"):
         node.wait(lambda: len(server._waiting) == 100)

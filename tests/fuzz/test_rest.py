@@ -25,7 +25,7 @@ NEVER = ("internal", "no_quorum", "shutting_down", "timeout", "too_many_requests
 @pytest.fixture(scope="module")
 def node() -> Iterator[RestNode]:
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr("raftkv.api.server._LINGER_S", 0.1)
+        patch.setattr("raftkv.api.http.connection._LINGER_S", 0.1)
         thread = LoopThread()
         node = RestNode(thread)
         for index in range(30):

@@ -73,7 +73,7 @@ async def test_only_probes_need_no_certificate(node: Node) -> None:
 @pytest.mark.parametrize(
     "request_", [("GET", "/v1/kv/k"), ("PUT", "/v1/kv/k", b"1"), ("POST", "/v3/kv/range", b'{"key":"aw=="}')]
 )
-async def test_the_fast_path_remembers_requests_but_not_certificates(node: Node, request_: Any) -> None:
+async def test_each_connection_needs_its_own_certificate(node: Node, request_: Any) -> None:
     async with (
         http_client(node.url, has_certificate=True) as known,
         http_client(node.url, has_certificate=False) as stranger,

@@ -6,21 +6,20 @@ import asyncio
 import json
 import ssl
 from collections.abc import AsyncIterator
+from contextlib import closing
 from dataclasses import dataclass, field
 from math import inf
 from pathlib import Path
-from unittest.mock import Mock
 from urllib.parse import parse_qs, urlsplit
 
 import pytest
 
 from raftkv.base.cluster_id import FORWARDED
-from raftkv.client.http.connections import Connections, Response
-from raftkv.client.requests import Request
 from raftkv.database.sharding.sharding import Answer, Forwarded
 from raftkv.errors import NoQuorum, Outcome, Overloaded, RaftkvError, TimedOut, Unauthenticated
 from raftkv.kv.machine.owners import GroupIdentity
 from raftkv.server import other_groups
+from raftkv.server.group_connections import Connections, Response
 from raftkv.server.os_environment import max_connections, max_forwarded
 from raftkv.server.other_groups import HttpGroups
 from raftkv.testing.certificates import TrialCa
@@ -72,7 +71,7 @@ class Node:
 async def _head_from(reader: asyncio.StreamReader) -> str:
     try:
         head = (await reader.readuntil(b"\r\n\r\n")).decode()
-        await reader.readexactly(int(head.partition("Content-Length: ")[2].strip() or 0))
+        await reader.readexactly(int(head.partition("Content-Length: ")[2].partition("\r")[0] or 0))
     except (asyncio.IncompleteReadError, ConnectionError):
         return ""
     return head
@@ -250,16 +249,53 @@ async def test_a_later_refusal_does_not_deny_an_earlier_attempt(group: Group, la
 async def test_a_lack_of_connections_does_not_deny_an_earlier_attempt(
     group: Group, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    async def open_one(connections: Connections, request: Request, url: str, **options: float) -> Response:
+    async def open_one(connections: Connections, url: str, request: Forwarded, timeout_s: float) -> Response:
         if url == group.second.url and request.method == "PUT":
             raise Overloaded("no connection is free")
-        return await original(connections, request, url, **options)
+        return await original(connections, url, request, timeout_s)
 
     original, group.first.status = Connections.open, 0
     monkeypatch.setattr(Connections, "open", open_one)
     with pytest.raises(RaftkvError) as failed:
         await group.send(REPEATABLE)
     assert failed.value.outcome is Outcome.UNKNOWN
+
+
+@pytest.mark.parametrize("method", ["PUT", "DELETE"])
+async def test_a_write_whose_connection_breaks_is_sent_once(group: Group, method: str) -> None:
+    """By itself, aiohttp would repeat it."""
+    group.first.status = 0
+    with pytest.raises(TimedOut) as failed:
+        await group.send(PUT._replace(method=method))
+    assert (failed.value.outcome, len(group.first.asked), group.second.asked) == (Outcome.UNKNOWN, 1, [])
+
+
+async def test_only_repeatable_requests_reuse_connections(group: Group) -> None:
+    with_room = Connections(None, 4)
+    for request, connections in ((GET, 1), (REPEATABLE, 1), (PUT, 2), (PUT, 3), (GET, 3)):
+        with closing(await with_room.open(group.first.url, request, 60)) as response:
+            await response.read()
+        assert len(group.first.writers) == connections
+    await with_room.close()
+
+
+async def test_idle_connections_count_towards_the_limit(group: Group) -> None:
+    four = Connections(None, 4)
+    with closing(await four.open(group.first.url, GET, 60)) as response:
+        await response.read()
+    watches = [await four.open(group.second.url, GET._replace(path="/v1/watch"), 60) for _ in range(3)]
+    with pytest.raises(Overloaded):
+        await four.open(group.second.url, GET, 0)
+    for watch in watches:
+        watch.close()
+    await four.close()
+
+
+async def test_a_response_that_is_dropped_frees_its_connection(group: Group) -> None:
+    one = Connections(None, 1)
+    for _ in range(2):
+        assert (await one.open(group.first.url, GET._replace(path="/v1/watch"), 60)).status == 200
+    await one.close()
 
 
 async def test_a_group_that_is_down_has_applied_nothing(group: Group) -> None:
@@ -297,16 +333,12 @@ def test_clients_and_other_groups_share_the_open_files(
     assert max_connections(0) + forwarded <= open_files - 256
 
 
-async def test_connections_avoid_the_tls_layer_of_the_event_loop(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """That of uvloop logs lost connections as errors, with a traceback."""
+async def test_connections_use_tls(tmp_path: Path) -> None:
     issued = TrialCa(tmp_path).issue_node(["127.0.0.1"])
     incoming = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH)
     incoming.load_cert_chain(issued.certificate, issued.key)
     outgoing = ssl.create_default_context(cafile=issued.ca)
-    loop, node = asyncio.get_running_loop(), Node()
-    monkeypatch.setattr(loop, "create_connection", connect := Mock(wraps=loop.create_connection))
+    node = Node()
     others = HttpGroups(lambda: outgoing, lambda: [ROOT_TOKEN], 4)
     others.own_identity = lambda: OWN
     async with await asyncio.start_server(node.serve, "127.0.0.1", 0, ssl=incoming) as server:
@@ -317,4 +349,3 @@ async def test_connections_avoid_the_tls_layer_of_the_event_loop(
             writer.transport.abort()
         await others.close()
     assert (answer.status, body) == (200, b"\x07")
-    assert {call.kwargs.get("ssl") for call in connect.call_args_list} == {None}

@@ -71,7 +71,7 @@ async def rotate(node: Node, file: Path, *tokens: str) -> None:
 
 
 async def statuses(http: aiohttp.ClientSession, token: str) -> set[int]:
-    """Of each way to send it. The fast path has remembered the repeated ones."""
+    """Of each way to send it. The node has remembered the repeated ones."""
     bearer, found = {"Authorization": f"Bearer {token}"}, set()
     for path in ("/v1/kv/k", "/v1/kv/k", "/v1/users"):
         async with http.get(path, headers=bearer) as response:

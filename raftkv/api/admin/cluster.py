@@ -6,9 +6,11 @@ import asyncio
 from collections.abc import Mapping
 from typing import Any
 
+from aiohttp.web import Response
+
 from raftkv.api.http.parameters import CLUSTER_ERRORS, TIMEOUT, flag
 from raftkv.api.http.request import Request
-from raftkv.api.http.response import Response, json_response
+from raftkv.api.http.response import json_response
 from raftkv.api.http.routes import Routes, fields, json_only
 from raftkv.api.http.schema import FLAG, array, component, number, or_null, record, text
 from raftkv.consensus.types import NodeId

@@ -6,13 +6,12 @@ import asyncio
 from typing import Any
 
 import orjson
+from aiohttp.web import Response
 
 from raftkv import dashboard
-from raftkv.api.http.audit import RECORD
 from raftkv.api.http.origin_check import member_origins
 from raftkv.api.http.parameters import flag, string
 from raftkv.api.http.request import Request
-from raftkv.api.http.response import Response
 from raftkv.api.http.routes import Returns, Routes, json_only
 from raftkv.api.http.schema import text
 from raftkv.database.auth.permissions import ADMINISTRATOR, KEY_ACTIONS
@@ -36,7 +35,7 @@ async def get_dashboard(request: Request) -> Response:
 
     The page has no data. If the cluster requires credentials, it asks for them.
     """
-    return Response(*dashboard.page(member_origins(request.database.service)))
+    return _page(request)
 
 
 @routes.add(
@@ -50,10 +49,16 @@ async def get_dashboard(request: Request) -> Response:
 async def get_dashboard_file(request: Request) -> Response:
     """Download a script or style sheet of the dashboard."""
     if not request[_FILE]:
-        return Response(*dashboard.page(member_origins(request.database.service)))
+        return _page(request)
     if (found := dashboard.file(request[_FILE])) is None:
         raise NotFound("there is no such file; the dashboard is at /ui")
-    return Response(*found)
+    headers, body = found
+    return Response(headers=headers, body=body)
+
+
+def _page(request: Request) -> Response:
+    headers, body = dashboard.page(member_origins(request.database.service))
+    return Response(headers=headers, body=body)
 
 
 @routes.add(
@@ -93,8 +98,10 @@ async def get_overview(request: Request) -> Response:
         deadline = asyncio.get_running_loop().time() + _GROUPS_TIMEOUT_S
         overview["silent_groups"] = await database.sharding.silent_groups(deadline)
     if not request[_ALL_EVENTS]:
-        request.http[RECORD].is_written = True  # a page's first request is enough
-    return Response({"Content-Type": "application/json", "Cache-Control": "no-store"}, orjson.dumps(overview))
+        request.exchange.record.is_written = True  # a page's first request is enough
+    return Response(
+        headers={"Content-Type": "application/json", "Cache-Control": "no-store"}, body=orjson.dumps(overview)
+    )
 
 
 def _user_fields(session: Session | None) -> dict[str, Any]:

@@ -4,10 +4,12 @@ does that, whichever node is asked.
 
 from __future__ import annotations
 
+from aiohttp.web import Response
+
 from raftkv.api.admin.shards import TABLE, TABLE_FIELDS, table_fields
 from raftkv.api.http.parameters import TIMEOUT, WRITE_ERRORS, Errors, flag, integer, string
 from raftkv.api.http.request import Request
-from raftkv.api.http.response import Response, json_response
+from raftkv.api.http.response import json_response
 from raftkv.api.http.routes import Routes, fields, json_only
 from raftkv.api.http.schema import FLAG, array, component, number, record, text
 from raftkv.errors import BadRequest, ChangeRefused, NotFound

@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import msgpack
+from aiohttp.web import Response
 
 from raftkv.api.http.formats import MSGPACK
 from raftkv.api.http.parameters import TIMEOUT, WRITE_ERRORS
-from raftkv.api.http.request import Request
-from raftkv.api.http.response import Response
-from raftkv.api.http.routes import Body, Routes, structured
+from raftkv.api.http.request import Body, Request
+from raftkv.api.http.routes import Routes, structured
 from raftkv.api.http.schema import FLAG, number, record
 from raftkv.errors import BadRequest, DiskFull, QuotaExceeded, TooCostly
 

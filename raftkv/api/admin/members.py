@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+from aiohttp.web import Response
+
 from raftkv.api.http.parameters import CLUSTER_ERRORS, NODE_ID, TIMEOUT, Errors, flag, node_id
 from raftkv.api.http.request import Request
-from raftkv.api.http.response import Response, json_response
+from raftkv.api.http.response import json_response
 from raftkv.api.http.routes import Routes, fields, json_only
 from raftkv.api.http.schema import FLAG, NODE_FIELD, array, component, number, or_null, record, text
 from raftkv.config import Address

@@ -7,6 +7,7 @@ from functools import partial
 from itertools import accumulate
 from typing import Any
 
+from aiohttp.web import Response
 from prometheus_client import CollectorRegistry, ProcessCollector, generate_latest
 from prometheus_client.core import (
     CounterMetricFamily,
@@ -20,7 +21,6 @@ from prometheus_client.registry import Collector
 
 from raftkv import __version__
 from raftkv.api.http.request import Request
-from raftkv.api.http.response import Response
 from raftkv.api.http.routes import Returns, Routes
 from raftkv.api.http.schema import text
 from raftkv.base.metrics import Histogram, NodeHistograms
@@ -47,7 +47,7 @@ async def get_metrics(request: Request) -> Response:
     database = request.database
     shards = None if database.sharding.shards is None else await database.sharding.load.read()
     registry.register(_NodeCollector(database, shards))
-    return Response({"Content-Type": CONTENT_TYPE_PLAIN_0_0_4}, generate_latest(registry))
+    return Response(headers={"Content-Type": CONTENT_TYPE_PLAIN_0_0_4}, body=generate_latest(registry))
 
 
 class _NodeCollector(Collector):

@@ -5,11 +5,12 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
+from aiohttp.web import Response
+
 from raftkv.api.admin.users import ACCOUNT_DELETED, UNCONFIRMED, account_name, changed, deleted
 from raftkv.api.http.formats import Fields, bytes_of
 from raftkv.api.http.parameters import READ, TIMEOUT, WRITE_ERRORS
 from raftkv.api.http.request import Request
-from raftkv.api.http.response import Response
 from raftkv.api.http.routes import Routes, fields, structured
 from raftkv.api.http.schema import Schema, array, component, record, text
 from raftkv.api.rest.operations import range_of

@@ -7,12 +7,13 @@ from collections import Counter
 from typing import Any
 
 import msgpack
+from aiohttp.web import Response
 
 from raftkv.api.http.formats import MSGPACK
 from raftkv.api.http.parameters import TIMEOUT, flag
-from raftkv.api.http.request import Request
-from raftkv.api.http.response import Response, json_response
-from raftkv.api.http.routes import Body, Returns, Routes, json_only
+from raftkv.api.http.request import Body, Request
+from raftkv.api.http.response import json_response
+from raftkv.api.http.routes import Returns, Routes, json_only
 from raftkv.api.http.schema import FLAG, array, component, number, or_null, record, text
 from raftkv.database.sharding.groups import unpack_call
 from raftkv.database.sharding.shard_admin import HOME
@@ -149,4 +150,4 @@ async def call(request: Request) -> Response:
     own = request.database.shard_admin.own
     method, arguments = unpack_call(await request.body(_MAX_CALL_BYTES, "the call"))
     result = await own.call(method, *arguments, deadline=request.deadline)
-    return Response({"Content-Type": MSGPACK}, bytes(msgpack.packb(result)))
+    return Response(headers={"Content-Type": MSGPACK}, body=bytes(msgpack.packb(result)))

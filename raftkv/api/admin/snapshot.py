@@ -15,7 +15,7 @@ from aiohttp import web
 
 from raftkv.api.http.parameters import READ, TIMEOUT
 from raftkv.api.http.request import Request, timeout_s
-from raftkv.api.http.response import Response, common_headers, json_response
+from raftkv.api.http.response import common_headers, json_response
 from raftkv.api.http.routes import STORE_HEADERS, Returns, Routes, json_only
 from raftkv.api.http.schema import component, number, record
 from raftkv.base.cluster_id import SNAPSHOT_GROUP
@@ -42,7 +42,7 @@ _CONTENT_TYPE = "application/vnd.raftkv.snapshot"
     ),
     errors=(SnapshotFailed, TimedOut),
 )
-async def take_snapshot(request: Request) -> Response:
+async def take_snapshot(request: Request) -> web.Response:
     """Write a snapshot to this node's disk.
 
     Returns once it is durable. Large ones take long: the default `timeout` is the maximum.
@@ -92,9 +92,8 @@ async def _send(request: Request, backup: Backup) -> web.StreamResponse:
         headers[SNAPSHOT_GROUP] = shards.group
     headers["Cache-Control"] = "no-store"
     if request.http.method == "HEAD":
-        return Response(headers)
-    response = request.open_response(headers)
-    await response.prepare(request.http)
+        return web.Response(headers=headers)
+    response = await request.open_response(headers)
     if why := await _interruption(request, response, backup):
         logger.warning("Backup interrupted", reason=why)
         if request.http.transport is not None:

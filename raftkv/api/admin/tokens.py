@@ -4,10 +4,11 @@ from __future__ import annotations
 
 from typing import Any
 
+from aiohttp.web import Response
+
 from raftkv.api.admin.users import ACCOUNT_DELETED, NAME_FIELD, UNCONFIRMED, account_name, changed, deleted
 from raftkv.api.http.parameters import READ, TIMEOUT, WRITE_ERRORS, ttl_ms
 from raftkv.api.http.request import Request
-from raftkv.api.http.response import Response
 from raftkv.api.http.routes import Routes, fields, structured
 from raftkv.api.http.schema import TTL_FIELD, array, component, number, or_null, record, text
 from raftkv.database.auth.account_rows import TOKEN_ID, Token

@@ -8,10 +8,11 @@ import asyncio
 import re
 from typing import Any
 
+from aiohttp.web import Response
+
 from raftkv.api.http.limits import ApiLimits
 from raftkv.api.http.parameters import READ, TIMEOUT, WRITE_ERRORS, Parameter, decoded
 from raftkv.api.http.request import Request
-from raftkv.api.http.response import Response
 from raftkv.api.http.routes import Routes, fields, structured
 from raftkv.api.http.schema import (
     FLAG,

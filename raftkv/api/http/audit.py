@@ -21,7 +21,6 @@ from pathlib import Path
 from typing import Any
 
 import orjson
-from aiohttp import web
 
 from raftkv.base.logs import get_logger
 from raftkv.database import Database
@@ -51,10 +50,6 @@ class AuditRecord:
     database: Database | None = None  # the user's; None: the request has no valid credentials
     commands: list[bytes] = field(default_factory=list)
     is_written: bool = False
-
-
-RECORD = web.RequestKey("record", AuditRecord)
-"""In each request of the general path. It is only written if there is an audit log."""
 
 
 class AuditLog:

@@ -1,261 +1,305 @@
-"""A client's connection: aiohttp's, with a fast path for simple requests.
+"""A client's connection: a plain asyncio protocol in front of aiohttp's (decision 13).
 
-aiohttp creates a task, a writer and a request object for each request. A simple GET or PUT (``fast_path.py``)
-needs none of them. So ``_Parser`` stands between the connection and aiohttp's parser, and takes simple
-requests out if the connection is idle. aiohttp handles all others. See docs/decisions.
+aiohttp parses all requests and writes their responses. This protocol passes everything on to it, and adds
+what aiohttp has no option for:
+
+- A connection that begins like HTTP/2 is handed over to gRPC.
+- Idle connections can be closed, and unread responses are counted (``connection_limits.py``).
+- A client that closes its side of the connection still gets its responses.
+- The headers of a request are limited in total size and in time.
+- Invalid HTTP is answered with a problem document, as all other errors are.
 """
 
 from __future__ import annotations
 
 import asyncio
-import select
-from collections.abc import Mapping, Sequence
-from typing import TYPE_CHECKING, Any
+import logging
+import socket
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from contextvars import ContextVar, copy_context
+from http import HTTPStatus
+from typing import Any, cast
 
-from aiohttp import web
-from aiohttp.http_exceptions import BadHttpMessage
-from aiohttp.streams import EMPTY_PAYLOAD
+from aiohttp import StreamReader, web
 
 from raftkv.api.http.connection_limits import Clients
-from raftkv.api.http.invalid import MAX_HEAD_BYTES, MAX_HEADER_BYTES, MAX_LINE_BYTES, error_of
-from raftkv.api.http.response import Response, problem
+from raftkv.base.logs import get_logger
 from raftkv.database.auth.usage import Usage
-from raftkv.errors import RequestTimeout
-from raftkv.kv.store.fair_share import NO_USER
+from raftkv.errors import BadRequest, RaftkvError, RequestTimeout, UriTooLong
 
-if TYPE_CHECKING:
-    from raftkv.api.fast_path import FastPath
+logger = get_logger(__name__)
 
-HEAD_END = b"\r\n\r\n"
+MAX_HEADER_BYTES = 16_384
+MAX_HEAD_BYTES = 131_072  # of all headers
+MAX_LINE_BYTES = 32_768  # a key of 8 KiB may take 24 KiB percent-encoded
+
 _HTTP_2 = b"PRI * HTTP/2.0"  # how its connections begin
-_POLL_S = 0.02
-_LATE_S = 1.0  # until then, a request that arrived just before its connection was to be closed is read
+_LINGER_S = 10.0  # how long to read a body that isn't wanted: closed at once, the client would see a reset
+_NEVER_S = 1e8
+_RETRY_S = 1.0  # after an idle connection could not be closed
+# Of the event loop. A complete request needs at most four to get from the kernel to its handler.
+_PASSES = 8
+
+Handler = Callable[[web.BaseRequest, "Connection"], Awaitable[web.StreamResponse]]
+"""Sends the response, and returns it."""
+
+Http2 = Callable[[str], Awaitable[asyncio.Protocol | None]]
+"""Returns the protocol for a client that speaks HTTP/2, given its address. None: there is none."""
+
+_current: ContextVar[Connection] = ContextVar("connection")  # in the tasks that aiohttp creates for it
 
 
-class Connection(web.RequestHandler):
-    """Also answers invalid requests with a problem document. When it is lost, the tasks that work only for
-    this client are cancelled (``Request.while_connected``).
-    """
-
-    __slots__ = (
-        "_answered_s",
-        "_early",
-        "_fast_path",
-        "_held_bytes",
-        "_holder",
-        "_is_busy",
-        "clients",
-        "handling",
-        "has_ended",
-        "has_sent_nothing",
-        "is_watcher",
-        "lacks_certificate",
-        "unread_bytes",
-        "usage",
-        "when_lost",
+def http_server(handler: Handler) -> web.Server:
+    """The factory of aiohttp's protocols, for all connections of a node."""
+    return web.Server(
+        lambda http: _current.get().serve(http, handler),
+        logger=_ErrorReports(logging.getLogger("aiohttp.server")),
+        access_log=None,
+        auto_decompress=False,  # values are stored as they were sent
+        keepalive_timeout=_NEVER_S,  # ``Connection`` closes idle connections
+        lingering_time=_LINGER_S,
+        max_line_size=MAX_LINE_BYTES,
+        max_field_size=MAX_HEADER_BYTES,
     )
-    queued_bytes = 0
 
-    def __init__(
-        self,
-        manager: web.Server,
-        loop: asyncio.AbstractEventLoop,
-        fast_path: FastPath,
-        clients: Clients,
-        **settings: Any,
-    ) -> None:
-        super().__init__(
-            manager,
-            loop=loop,
-            max_line_size=MAX_LINE_BYTES,
-            max_field_size=MAX_HEADER_BYTES,
-            **settings,
-        )
-        self.when_lost: set[asyncio.Task[Any]] = set()
-        self.clients = clients
-        self.handling: asyncio.Task[Any] | None = None  # the request on the general path
+
+class Connection(asyncio.Protocol):
+    """A ``connection_limits.ClientConnection``. It has at most one request at a time."""
+
+    def __init__(self, server: web.Server, clients: Clients, http2: Http2 | None) -> None:
+        self.transport: asyncio.Transport | None = None  # None once it is lost
+        self.client = ""  # its address
+        self.handling: asyncio.Task[Any] | None = None  # the request that has no response yet
+        self.when_lost: set[asyncio.Task[Any]] = set()  # to cancel, since they only work for this client
+        self.usage: Usage | None = None  # of its user, who has limits
         self.has_ended = False  # no more requests will come
-        self.has_sent_nothing = True  # its client has never sent anything
-        self.unread_bytes = 0
-        self._held_bytes = 0
-        self._holder = NO_USER  # of these bytes
-        self._answered_s = float("inf")  # when the last request was, on the general path
+        self.has_sent_nothing = True
         self.is_watcher = False
         self.lacks_certificate = False  # although this node requires one
-        self.usage: Usage | None = None  # of its user, who has limits
-        self._fast_path = fast_path
-        self._is_busy = False  # with a simple request
-        self._early = b""  # received meanwhile
-        self._parser: Any = _Parser(self._parser, self)
+        self.queued_bytes = 0
+        self.unread_bytes = 0
+        self._server = server
+        self._clients = clients
+        self._http2 = http2
+        self._loop = asyncio.get_running_loop()
+        self._protocol: asyncio.Protocol | None = None  # aiohttp's, once the first bytes have shown HTTP/1
+        self._first_bytes = b""
+        self._switching: asyncio.Task[None] | None = None  # to HTTP/2
+        self._requests = 0  # that have begun
+        self._body: StreamReader | None = None  # of the last one
+        self._head_bytes = 0  # that have arrived of the next one
+        self._answered_s: float | None = self._loop.time()  # None: a request is in progress
+        self._is_leaving = False  # it is closed in a moment, unless a request begins
+        self._idle_timer: asyncio.TimerHandle | None = None
+        self._writable = asyncio.Event()
+        self._writable.set()
 
-    # -- fast path -----------------------------------------------------------------------------------------
+    # -- events of the transport ---------------------------------------------------------------------------
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        self.transport = cast(asyncio.Transport, transport)
+        self.client = address_of(transport)
+        if (own := transport.get_extra_info("socket")) is not None:
+            with suppress(OSError):  # the client is gone already
+                own.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+        self._clients.opened(self, transport)
+        self._idle_timer = self._loop.call_later(self._clients.keep_alive_s, self._check_idle)
 
     def data_received(self, data: bytes) -> None:
-        if self.has_sent_nothing:
-            data, self._early = self._early + data, b""
-            if _HTTP_2.startswith(data):
-                self._early = data
-                return
-            if data.startswith(_HTTP_2) and self._switch_to_grpc(data):
-                return
-            self.has_sent_nothing = False
-        if self._is_busy:
-            # Pipelined: its response must not overtake the current one.
-            self._early += data
-            self._pause_transport_reading()
+        if self._protocol is None:
+            self._choose_protocol(data)
             return
-        took_fast_path = self._parser.boundary.is_here and self.take(data)
-        if not took_fast_path:
-            super().data_received(data)  # aiohttp parses it
+        if self._answered_s is not None and not self._is_within_body:
+            before, self._head_bytes = self._head_bytes, self._head_bytes + len(data)
+            if before <= MAX_HEAD_BYTES < self._head_bytes:
+                error = BadRequest(f"the headers are too long: at most {MAX_HEAD_BYTES} bytes in all")
+                self._unless_a_request_begins(lambda: self.close(error))
+        self._protocol.data_received(data)
 
-    def _switch_to_grpc(self, data: bytes) -> bool:
-        server: Any = self._manager  # a ``server.RestServer``
-        if not (loading := server.load_grpc()).done():
-            self._early, self._is_busy = data, True
-            self._pause_transport_reading()
-            loading.add_done_callback(lambda _: self._take_early())
-            return True
-        transport, handler = self.transport, self._task_handler
-        if transport is None or handler is None or (protocol := server.grpc(self.client)) is None:
-            return False
-        self.transport = None  # so that aiohttp leaves it open
-        self.connection_lost(None)
-        handler.cancel()
-        transport.set_protocol(protocol)
-        protocol.connection_made(transport)
-        protocol.data_received(data)
-        return True
-
-    def take(self, data: bytes, parsed: tuple[Any, Any] | None = None, *, is_whole: bool = True) -> bool:
-        """Whether ``data`` is a simple request, which is being answered now. ``parsed``: its parsed form."""
-        # NB: only while aiohttp is idle, and waits for the next request.
-        if self._waiter is None or self._messages or self.writing_paused or self._close or self._force_close:
-            return False
-        if self.lacks_certificate:  # the general path rejects it
-            return False
-        self._is_busy = True
-        if parsed is None:
-            taken = self._fast_path.take_unparsed(self, data)
-        else:
-            taken = self._fast_path.take(self, *parsed, data if is_whole else None)
-        self._is_busy = self._is_busy and taken  # NB: it may be answered already
-        return taken
-
-    def answer(self, response: Response) -> None:
-        """Respond to the request that was taken."""
-        self._is_busy = bool(self._early)
-        transport = self.transport
-        if transport is None or transport.is_closing():
-            return
-        self._next_keepalive_close_time = self._loop.time() + self._keepalive_timeout
-        response.send(transport, self._fast_path.common_lines)
-        if not response.keep_alive:
-            transport.close()  # after everything is sent
-            return
-        if self._early:
-            self._loop.call_soon(self._take_early)  # NB: its errors must not reach the caller
-
-    def _take_early(self) -> None:
-        if self.transport is None:
-            return
-        self._is_busy, early, self._early = False, self._early, b""
-        self._resume_transport_reading()
-        self.data_received(early)
-
-    @property
-    def client(self) -> str:
-        """Its address, without the port; "" for a Unix socket."""
-        peer = None if self.transport is None else self.transport.get_extra_info("peername")
-        return str(peer[0]) if isinstance(peer, tuple) else ""
-
-    @property
-    def common_lines(self) -> str:
-        return self._fast_path.common_lines
-
-    def resume_reading(self, resume_parser: bool = True) -> None:
-        # A body's reader calls this with every piece, even if nothing is paused.
-        if self._reading_paused:
-            super().resume_reading(resume_parser)
-
-    # -- idle ----------------------------------------------------------------------------------------------
-
-    @property
-    def idle_since_s(self) -> float | None:
-        """Since when it has waited for a request, by the event loop's clock; None: it has one."""
-        waiter = self._waiter
-        if waiter is None or waiter.done() or self._is_busy or self._messages:
-            return None
-        return self._next_keepalive_close_time - self._keepalive_timeout
-
-    def close_idle(self) -> bool:
-        """Close it if it is still idle. Returns whether it was.
-
-        A request that the kernel has already received is still answered. One that is on its way is lost, and
-        its client sees a reset: HTTP can't prevent that (RFC 9112, section 9.5).
-        """
-        transport = self.transport
-        if self.idle_since_s is None or transport is None or transport.get_write_buffer_size():
-            return False
-        if _has_arrived(transport):
-            return False
-        if self._parser.head_bytes:
-            response = problem(RequestTimeout("the request's headers did not arrive in time"))
-            response.force_close()
-            response.send(transport, self.common_lines)
-        self.force_close()
-        return True
-
-    @property
-    def unused_since_s(self) -> float | None:
-        """Like ``idle_since_s``, but also if it only receives the rest of a body that isn't wanted, such as
-        that of a request without credentials.
-        """
-        if self._waiter is None and self.handling is None and self._parser.boundary.is_within_body:
-            return self._answered_s
-        return self.idle_since_s
-
-    def close_unused(self) -> bool:
-        """Close it if it is still unused. Returns whether it was."""
-        transport = self.transport
-        if self.idle_since_s is not None or self.unused_since_s is None or transport is None:
-            return self.close_idle()
-        if transport.get_write_buffer_size():
-            return False
-        self.force_close()
-        return True
-
-    def _process_keepalive(self) -> None:
-        """The connection may have been idle for ``--keep-alive``: aiohttp's timer."""
-        self._keepalive_handle = None
-        if self._force_close or not self._keepalive:
-            return
-        now_s = self._loop.time()
-        due_s = self._next_keepalive_close_time
-        if now_s >= due_s:
-            if self.close_idle():
-                return
-            due_s = now_s + _LATE_S
-        self._keepalive_handle = self._loop.call_at(due_s, self._process_keepalive)
-
-    def eof_received(self) -> bool:  # type: ignore[override]
-        """The client sends nothing more, but may still read (as ``nc`` does): answer its request first.
+    def eof_received(self) -> bool:
+        """The client sends nothing more, but may still read (as ``nc`` does): answer its requests first.
         Requests that may wait for long are cancelled, since a dead client looks the same.
         """
-        if self.idle_since_s is not None or self._parser.boundary.is_within_body:
+        if self._protocol is None or self._is_within_body:
             return False
         self.has_ended = True
         for task in self.when_lost:
             task.cancel()
-        self._close_when_answered()
+        if self._answered_s is not None:
+            self._unless_a_request_begins(self.close)
         return True
 
-    def _close_when_answered(self) -> None:
-        if self.transport is None:
+    def pause_writing(self) -> None:
+        self._writable.clear()
+        self.count_unread()
+        if self._protocol is not None:
+            self._protocol.pause_writing()
+
+    def resume_writing(self) -> None:
+        self._writable.set()
+        self._clients.count(self, self.queued_bytes)
+        if self._protocol is not None:
+            self._protocol.resume_writing()
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        protocol = self._protocol
+        self._detach()
+        if protocol is not None:
+            protocol.connection_lost(exc)
+        if self.usage is not None:
+            self.usage.disconnected(self)
+        for task in self.when_lost:
+            task.cancel()
+
+    def _detach(self) -> None:
+        self.transport = self._protocol = self._body = None
+        self._writable.set()
+        self._clients.closed(self)
+        if self._idle_timer is not None:
+            self._idle_timer.cancel()
+
+    # -- HTTP/1 or HTTP/2 ----------------------------------------------------------------------------------
+
+    def _choose_protocol(self, data: bytes) -> None:
+        self._first_bytes += data
+        if self.transport is None or self._switching is not None or _HTTP_2.startswith(self._first_bytes):
             return
-        if self.idle_since_s is None:
-            self._loop.call_later(_POLL_S, self._close_when_answered)
+        self.has_sent_nothing = False
+        if self._http2 is not None and self._first_bytes.startswith(_HTTP_2):
+            self.transport.pause_reading()
+            self._switching = self._loop.create_task(self._switch(self._http2))
         else:
-            self.force_close()
+            self._begin_http_1(self.transport)
+
+    def _begin_http_1(self, transport: asyncio.Transport) -> None:
+        self._protocol, context = self._server(), copy_context()
+        context.run(_current.set, self)
+        context.run(self._protocol.connection_made, transport)
+        data, self._first_bytes = self._first_bytes, b""
+        self.data_received(data)
+
+    async def _switch(self, http2: Http2) -> None:
+        protocol, transport = await http2(self.client), self.transport
+        if transport is None or transport.is_closing():
+            return
+        transport.resume_reading()
+        if protocol is None:
+            self._begin_http_1(transport)  # which rejects it
+            return
+        self._detach()
+        transport.set_protocol(protocol)
+        protocol.connection_made(transport)
+        protocol.data_received(self._first_bytes)
+
+    # -- requests ------------------------------------------------------------------------------------------
+
+    async def serve(self, http: web.BaseRequest, handler: Handler) -> web.StreamResponse:
+        """Have ``handler`` answer a request that aiohttp has parsed."""
+        self._requests += 1
+        self._body, self._head_bytes, self._answered_s = http.content, 0, None
+        try:
+            transport = self.open_transport()  # else its client may have been told that it wasn't executed
+            if self.has_ended and self._is_within_body:
+                raise ConnectionResetError("the request is incomplete")
+            if self._is_leaving:
+                self._is_leaving = False
+                self._clients.opened(self, transport)
+            return await handler(http, self)
+        except ConnectionError as error:
+            error.__traceback__ = None  # aiohttp keeps the error, so the request would stay in a cycle
+            self.close()
+            return web.Response()  # aiohttp needs one, and notices that it can't be sent
+        finally:
+            self._answered_s = self._loop.time()
+            if self.has_ended:
+                self._unless_a_request_begins(self.close)
+
+    @property
+    def _is_within_body(self) -> bool:
+        """Whether the body of the last request is still arriving."""
+        return self._body is not None and not self._body.is_eof()
+
+    def _unless_a_request_begins(self, action: Callable[[], None]) -> None:
+        """Call ``action`` in a moment, unless a request has arrived completely. Only aiohttp's parser knows
+        that, so this waits until aiohttp would have called the handler.
+        """
+        requests = self._requests
+
+        def look(passes_left: int) -> None:
+            if self.transport is None or self._requests != requests:
+                return
+            if passes_left:
+                self._loop.call_soon(look, passes_left - 1)
+            else:
+                action()
+
+        look(_PASSES)
+
+    # -- writing -------------------------------------------------------------------------------------------
+
+    def open_transport(self) -> asyncio.Transport:
+        """The transport. Raises ``ConnectionResetError`` if nothing can be sent any more."""
+        if self.transport is None or self.transport.is_closing():
+            raise ConnectionResetError("the client is gone")
+        return self.transport
+
+    async def until_writable(self) -> None:
+        """Return when the client has read nearly all that was written, or is gone."""
+        await self._writable.wait()
+
+    def count_unread(self) -> None:
+        """Count what the client hasn't read towards the byte budget. Watches count their events instead."""
+        if self.transport is not None and not (self.is_watcher or self.transport.is_closing()):
+            buffered_bytes = 0 if self._writable.is_set() else self.transport.get_write_buffer_size()
+            self._clients.count(self, buffered_bytes + self.queued_bytes)
+
+    # -- closing -------------------------------------------------------------------------------------------
+
+    def close(self, error: RaftkvError | None = None) -> None:
+        """Close it when everything is sent. ``error``: the response to a request that has no handler."""
+        if self.transport is not None and not self.transport.is_closing():
+            if error is not None:
+                self.transport.write(self._clients.last_response(error))
+            self.transport.close()
+
+    @property
+    def unused_since_s(self) -> float | None:
+        """Since when it has had no request, by the event loop's clock; None: it has one. The rest of a body
+        that isn't wanted, such as that of a request without credentials, doesn't count.
+        """
+        return self._answered_s
+
+    def close_unused(self) -> bool:
+        """Close it in a moment if it is still unused. Returns whether it was.
+
+        A request that the kernel has already received is still answered, and keeps the connection open. One
+        that is on its way is lost, and its client sees a reset: HTTP can't prevent that (RFC 9112, section
+        9.5).
+        """
+        if self._answered_s is None or self.transport is None or self.transport.get_write_buffer_size():
+            return False
+        if not self._is_leaving:
+            self._is_leaving = True
+            self._unless_a_request_begins(self._leave)
+        return True
+
+    def _leave(self) -> None:
+        is_late = self._head_bytes > 0
+        self.close(RequestTimeout("the request's headers did not arrive in time") if is_late else None)
+
+    def close_idle(self) -> bool:
+        """As ``close_unused``, but not while a body arrives: its client may not have read the response."""
+        return not self._is_within_body and self.close_unused()
+
+    def _check_idle(self) -> None:
+        """Close it if it has been idle for ``--keep-alive``."""
+        now_s = self._loop.time()
+        due_s = (now_s if self._answered_s is None else self._answered_s) + self._clients.keep_alive_s
+        if due_s <= now_s:
+            self.close_idle()
+            due_s = now_s + _RETRY_S
+        self._idle_timer = self._loop.call_at(due_s, self._check_idle)
 
     def drain(self) -> None:
         """Do nothing: the next response says that it is the last."""
@@ -266,136 +310,30 @@ class Connection(web.RequestHandler):
             self.has_ended = True
             self.handling.cancel()
 
-    # -- memory --------------------------------------------------------------------------------------------
 
-    def hold(self, size_bytes: int, user: str = NO_USER) -> None:
-        """Count ``size_bytes`` of the current request, which is ``user``'s. Raises as ``ByteBudget.hold``."""
-        self.clients.budget.hold(user, size_bytes)
-        self._holder = user
-        self._held_bytes += size_bytes
-
-    def begin(self) -> None:
-        """The next request has arrived, perhaps without its body."""
-        self._answered_s = float("inf")
-
-    def release(self) -> None:
-        """The current request is answered: stop counting its body."""
-        self._answered_s = self._loop.time()
-        if self._held_bytes:
-            self.clients.budget.release(self._holder, self._held_bytes)
-            self._held_bytes = 0
-
-    def pause_writing(self) -> None:
-        super().pause_writing()
-        if not self.is_watcher and self.transport is not None:
-            self.clients.count(self, self.transport.get_write_buffer_size())
-
-    def resume_writing(self) -> None:
-        super().resume_writing()
-        self.clients.count(self, 0)
-
-    def connection_lost(self, exc: BaseException | None) -> None:
-        super().connection_lost(exc)
-        if self.usage is not None:
-            self.usage.disconnected(self)
-        for task in self.when_lost:
-            task.cancel()
-
-    def handle_error(
-        self,
-        request: web.BaseRequest,
-        status: int = 500,
-        exc: BaseException | None = None,
-        message: str | None = None,
-    ) -> web.StreamResponse:
-        response = problem(error_of(status, exc, message))
-        # NB: not the connection's own force_close, which would drop the response.
-        response.force_close()
-        return response
+def address_of(transport: asyncio.BaseTransport | None) -> str:
+    """The client's address, without the port; "" for a Unix socket, or if the client is gone."""
+    peer = None if transport is None else transport.get_extra_info("peername")
+    return str(peer[0]) if isinstance(peer, tuple) else ""
 
 
-def _has_arrived(transport: Any) -> bool:
-    """Whether the kernel has data that the connection hasn't received yet."""
-    if (socket := transport.get_extra_info("socket")) is None:  # a simulated connection
-        return False
-    poll = select.poll()
-    poll.register(socket.fileno(), select.POLLIN)
-    return bool(poll.poll(0))
-
-
-class _Parser:
-    """aiohttp's parser, which doesn't pass on simple requests."""
-
-    def __init__(self, parser: Any, connection: Connection) -> None:
-        self.head_bytes = 0  # of a request whose headers have not arrived in full
-        self._parser = parser
-        self._connection = connection
-        self.boundary = RequestBoundary()
-
-    def feed_data(self, data: bytes) -> tuple[Sequence[Any], bool, bytes]:
-        boundary, connection = self.boundary, self._connection
-        was_here = boundary.is_here
-        was_within_body = boundary.is_within_body
-        found: tuple[Sequence[Any], bool, bytes] = self._parser.feed_data(data)
-        messages, is_upgraded, _ = found
-        boundary.pass_over(data, messages)
-        if messages:
-            connection.begin()
-        if messages or was_within_body:
-            self.head_bytes = 0
-        else:
-            self.head_bytes += len(data)
-            if self.head_bytes > MAX_HEAD_BYTES:
-                raise BadHttpMessage(f"the headers are too long: at most {MAX_HEAD_BYTES} bytes in all")
-        is_one = len(messages) == 1 and not is_upgraded
-        if is_one and connection.take(data, messages[0], is_whole=was_here and boundary.is_here):
-            self._parser.message_consumed()
-            return (), False, b""
-        return found
-
-    def __getattr__(self, name: str) -> Any:
-        return getattr(self._parser, name)
-
-
-class RequestBoundary:
-    """Whether the next byte begins a request.
-
-    The worst possible error would be to treat a part of a body as a request (request smuggling). So messages
-    are only counted from such a boundary on, and the parser must find a message complete exactly when all its
-    bytes are counted (for CONNECT, it ignores the body). After headers that arrive in pieces, or two messages
-    at once, the boundary stays unknown.
+class _ErrorReports(logging.LoggerAdapter[logging.Logger]):
+    """aiohttp's logger. aiohttp reports an invalid request here just before it would answer in plain text, so
+    this answers first. Errors of clients aren't logged: anyone could fill the log with them.
     """
 
-    __slots__ = ("_last", "_left_bytes", "_payload")
-
-    def __init__(self) -> None:
-        self._left_bytes = 0  # of the current message; negative: unknown
-        self._payload: Any = EMPTY_PAYLOAD
-        self._last: Any = EMPTY_PAYLOAD  # that of the last message, even if the boundary is unknown
-
-    @property
-    def is_here(self) -> bool:
-        return self._left_bytes == 0
-
-    @property
-    def is_within_body(self) -> bool:
-        """Whether the last message's body is still arriving."""
-        return not self._last.is_eof()
-
-    def pass_over(self, data: bytes, messages: Sequence[Any]) -> None:
-        """``data`` was received, and with it the headers of ``messages`` are complete."""
-        left = self._left_bytes
-        if messages:
-            self._last = messages[-1][1]
-        if messages and left == 0:
-            message, self._payload = messages[0]
-            left = data.find(HEAD_END) + len(HEAD_END) + (length_of(message.headers) or 0)
-        left -= len(data)
-        self._left_bytes = left if left >= 0 and self._payload.is_eof() == (left == 0) else -1
+    def log(self, level: int, msg: object, *args: object, **kwargs: Any) -> None:
+        error = kwargs.get("exc_info")
+        if getattr(error, "code", None) == HTTPStatus.BAD_REQUEST:
+            _current.get().close(_invalid(getattr(error, "message", "")))
+        elif level >= logging.WARNING and not isinstance(error, ConnectionError | web.RequestPayloadError):
+            logger.error("Connection failed", error=repr(error or msg))
 
 
-def length_of(headers: Mapping[str, str]) -> int | None:
-    """The Content-Length, which the parser has already checked; None if there is none."""
-    digits = headers.get("Content-Length")
-    # NB: it may have any number of leading zeros, and int() rejects thousands of digits.
-    return None if digits is None else int(digits.lstrip("0") or "0")
+def _invalid(reason: str) -> RaftkvError:
+    """The error for a request that aiohttp can't parse."""
+    if reason.startswith(f"Got more than {MAX_LINE_BYTES} bytes"):
+        return UriTooLong(f"the path and query are too long: at most {MAX_LINE_BYTES} bytes")
+    if reason.startswith(f"Got more than {MAX_HEADER_BYTES} bytes"):
+        return BadRequest(f"a header is too long: at most {MAX_HEADER_BYTES} bytes")
+    return BadRequest(f"this isn't a valid HTTP request: {' '.join(reason.split())[:200] or 'unreadable'}")

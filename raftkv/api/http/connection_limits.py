@@ -14,15 +14,17 @@ from __future__ import annotations
 import asyncio
 import socket
 import struct
+from email.utils import formatdate
 from heapq import nsmallest
 from typing import Any, NamedTuple, Protocol
 
 from raftkv.api.http.budget import ByteBudget
 from raftkv.api.http.client_certificates import has_certificate
 from raftkv.api.http.limits import ApiLimits
-from raftkv.api.http.response import problem
+from raftkv.api.http.response import Headers, problem
+from raftkv.base.cluster_id import HEADER
 from raftkv.base.logs import get_logger
-from raftkv.errors import Overloaded
+from raftkv.errors import Overloaded, RaftkvError
 
 logger = get_logger(__name__)
 
@@ -69,7 +71,11 @@ class _Stall(NamedTuple):
 
 
 class Clients:
-    def __init__(self, limits: ApiLimits) -> None:
+    """The connections of a node's clients."""
+
+    def __init__(self, limits: ApiLimits, cluster_id: str) -> None:
+        self.common_headers: Headers = {HEADER: cluster_id, "Server": "raftkv"}  # of all responses
+        self.keep_alive_s = limits.keep_alive_s
         self.budget = ByteBudget(limits.max_buffer_bytes)
         self.refusals = 0  # connections above the limit: see ``Refusal``
         self._limits = limits
@@ -94,14 +100,25 @@ class Clients:
         self._stalls.pop(connection, None)
         self.count(connection, 0)
 
+    def last_response(self, error: RaftkvError) -> bytes:
+        """A problem document for a client whose request aiohttp doesn't answer. Close the connection next."""
+        response = problem(error)
+        assert isinstance(response.body, bytes)
+        headers = {**response.headers, **self.common_headers, "Date": formatdate(usegmt=True)}
+        headers |= {"Content-Length": str(len(response.body)), "Connection": "close"}
+        lines = "".join(f"{name}: {value}\r\n" for name, value in headers.items())
+        return f"HTTP/1.1 {response.status} {response.reason}\r\n{lines}\r\n".encode() + response.body
+
     # -- number --------------------------------------------------------------------------------------------
 
     def has_room(self) -> bool:
         """Whether one more client may connect, after closing idle connections if necessary."""
-        return len(self._transports) < self._limits.max_connections or self.make_room()
+        if len(self) >= self._limits.max_connections:
+            self.make_room()
+        return len(self) < self._limits.max_connections
 
-    def make_room(self) -> bool:
-        """Close the connections that were idle for longest. Returns whether there were any."""
+    def make_room(self) -> None:
+        """Close the connections that were idle for longest."""
         now_s = asyncio.get_running_loop().time()
         idle = [
             (since_s, number, connection)
@@ -117,7 +134,6 @@ class Clients:
             )
         for connection in closed:
             self.closed(connection)
-        return bool(closed)
 
     # -- unread responses ----------------------------------------------------------------------------------
 
@@ -170,12 +186,11 @@ def disconnect(transport: Any) -> None:
 
 class Refusal(asyncio.Protocol):
     """Answers the first request with 503, and continues to read for a moment. Otherwise the client would see
-    a reset instead of the response. ``common_lines``: see ``Response.send``.
+    a reset instead of the response.
     """
 
-    def __init__(self, clients: Clients, common_lines: str) -> None:
+    def __init__(self, clients: Clients) -> None:
         self._clients = clients
-        self._common_lines = common_lines
         self._transport: Any = None
         self._timer: asyncio.TimerHandle | None = None
         self._has_answered = False
@@ -192,15 +207,12 @@ class Refusal(asyncio.Protocol):
         if self._has_answered:
             return
         self._has_answered = True
-        response = problem(
-            Overloaded(
-                f"this node has {len(self._clients)} connections, and none is idle (--max-connections): try "
-                "again in a moment, or ask another node",
-                retry_after_ms=1000,
-            )
+        error = Overloaded(
+            f"this node has {len(self._clients)} connections, and none is idle (--max-connections): try "
+            "again in a moment, or ask another node",
+            retry_after_ms=1000,
         )
-        response.force_close()
-        response.send(self._transport, self._common_lines)
+        self._transport.write(self._clients.last_response(error))
         self._transport.write_eof()
 
     def connection_lost(self, exc: BaseException | None) -> None:

@@ -14,10 +14,10 @@ Rules (decision 38):
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Coroutine, Iterator, Mapping, Sequence
+from collections.abc import Awaitable, Coroutine, Iterator, Mapping, Sequence
 from contextlib import closing, contextmanager, nullcontext, suppress
 from http import HTTPStatus
-from typing import Any, cast
+from typing import Any
 
 import msgpack
 import orjson
@@ -39,7 +39,8 @@ from raftkv.api.http.parameters import (
     STATE_NAME,
 )
 from raftkv.api.http.request import Request, check_encoding
-from raftkv.api.http.response import Response, Traffic
+from raftkv.api.http.routes import Route
+from raftkv.api.http.traffic import Traffic
 from raftkv.base.cluster_id import FORWARDED, HEADER, REQUEST_ID, SENDER
 from raftkv.database import Database
 from raftkv.database.auth.usage import require_share
@@ -57,7 +58,7 @@ _LEAVE_S = 60.0  # to remove a place from a queue that is moving
 # The headers that handlers read, in addition to those that their route declares.
 _SENT = ("Accept", "Content-Encoding", "Content-MD5", "Content-Range", "X-Requested-With")
 _NOT_RETURNED = frozenset(
-    {"connection", "keep-alive", "content-length", "transfer-encoding", "date"}
+    {"connection", "keep-alive", "content-length", "transfer-encoding", "date", "server"}
     | {HEADER.lower(), SENDER.lower()}
 )
 
@@ -89,21 +90,21 @@ class Forwarding:
         self._waiting: set[Connection] = set()  # for a stream, a change or a lock
         self._shares = FairShares()  # of those
 
-    async def handle(self, request: Request) -> web.StreamResponse:
-        """Call the request's handler, or have another group do it."""
-        if self._sharding.shards is not None and self._is_for_home(request):
+    async def handle(self, request: Request, route: Route) -> web.StreamResponse:
+        """Call the route's handler, or have another group do it."""
+        if self._sharding.shards is not None and self._is_for_home(request, route):
             table = self._sharding.table
             if table is None:  # it has joined a moment ago
                 raise NoQuorum("this node doesn't know the home cluster yet", retry_after_ms=1000)
             answer = await self._send(table.home, await _forwarded(request), request.answer_by)
             return await self._returned(request, answer)
         try:
-            return await self._here(request)
+            return await self._here(request, route)
         except ShardMoved as error:
             if request.is_forwarded or self._others is None:
                 raise
             moved = error
-        following = self._follow(request, moved)
+        following = self._follow(request, route, moved)
         found = await (following if request.wait_until is None else request.while_connected(following))
         return await self._returned(request, found) if isinstance(found, Answer) else found
 
@@ -122,7 +123,7 @@ class Forwarding:
         """
         sent = await _forwarded(request, b"" if body is None else bytes(msgpack.packb(body)))
         sent = sent._replace(
-            method=request.route.method,
+            method=_declared_method(request),
             headers={**sent.headers, **headers, "Accept": MSGPACK, "Content-Type": MSGPACK},
         )
         answer = await self._send(group, sent, request.deadline, urls)
@@ -133,29 +134,6 @@ class Forwarding:
         is_msgpack = answer.headers.get("content-type") == MSGPACK
         return msgpack.unpackb(data) if is_msgpack else orjson.loads(data), answer.headers
 
-    def answer_later(
-        self,
-        moved: ShardMoved,
-        request: Forwarded,
-        key: bytes,
-        deadline: float,
-        answer: Callable[[Response], None],
-    ) -> None:
-        """Forward a request of the fast path whose shard has moved since it was accepted."""
-        if self._others is None:
-            answer(self._traffic.failed(moved, request.method, request.path))
-            return
-
-        async def forward() -> None:
-            try:
-                found = await self._deliver(request, shard_of(key), deadline)
-                response = await _complete(found, request.method, deadline)
-            except Exception as error:
-                response = self._traffic.failed(error, request.method, request.path)
-            answer(response)
-
-        self._start(forward())
-
     def drain(self) -> None:
         """End the requests that wait in other groups: their clients must continue at another node."""
         for connection in self._waiting:
@@ -163,27 +141,27 @@ class Forwarding:
 
     # -- finding the group ---------------------------------------------------------------------------------
 
-    def _is_for_home(self, request: Request) -> bool:
+    def _is_for_home(self, request: Request, route: Route) -> bool:
         shards = self._sharding.shards
         if shards is None or self._sharding.is_home or request.is_forwarded:
             return False
-        if LEASE_ID in request.route.in_path:  # the home cluster has those that are older than the shards
+        if LEASE_ID in request.signature.in_path:  # the home cluster has those that are older than the shards
             return shards.shard_of_lease(request[LEASE_ID]) is None
-        return request.route.group.tag in _HOME
+        return route.group.tag in _HOME
 
-    def _here(self, request: Request) -> Awaitable[web.StreamResponse]:
+    def _here(self, request: Request, route: Route) -> Awaitable[web.StreamResponse]:
         """What the handler returns. Raises ``ShardMoved`` at once if the path tells the shard. Other handlers
         raise it before they wait for anything of this group.
         """
-        if self._sharding.shards is not None and request.route.in_path:
-            first = request.route.in_path[0]
+        if self._sharding.shards is not None and request.signature.in_path:
+            first = request.signature.in_path[0]
             if first in _NAMES:
                 self._sharding.require(shard_of(request[first]))
             elif first is LEASE_ID:
                 self._sharding.require_lease(request[LEASE_ID])
-        return request.route.handler(request)
+        return route.handler(request)
 
-    async def _follow(self, request: Request, moved: ShardMoved) -> web.StreamResponse | Answer:
+    async def _follow(self, request: Request, route: Route, moved: ShardMoved) -> web.StreamResponse | Answer:
         """Try the other groups and this one in turn, until one serves the request's shard."""
         attempts, user = Attempts(request.answer_by), _user_of(request)  # NB: while the client is connected
         place: ShardMoved | None = None  # tells the request's place in a queue, which moves with the shard
@@ -208,7 +186,7 @@ class Forwarding:
                     raise moved
                 try:
                     request.resume(moved)
-                    response = await self._here(request)
+                    response = await self._here(request, route)
                 except ShardMoved as error:
                     moved = error
                 else:
@@ -228,7 +206,7 @@ class Forwarding:
         """
         path = f"{request.http.rel_url.raw_path}?lease={place['lease']}&if_revision={place['mod_revision']}"
         leave = Forwarded("DELETE", path, user, b"", is_repeatable=True)
-        shard = shard_of(request[request.route.in_path[0]])
+        shard = shard_of(request[request.signature.in_path[0]])
 
         async def deliver() -> None:
             attempts = Attempts(deadline := asyncio.get_running_loop().time() + _LEAVE_S)
@@ -305,8 +283,8 @@ class Forwarding:
                 retry_after_ms=1000,
             )
         require_share(self._shares, user, most, "requests that may wait in other groups")
-        session, connection = request.database.session, cast(Connection, request.http.protocol)
-        usage = None if session is None or request.route.method != "GET" else session.usage
+        session, connection = request.database.session, request.exchange.connection
+        usage = None if session is None or _declared_method(request) != "GET" else session.usage
         with nullcontext() if usage is None else usage.watching(), self._shares.holding(user):
             self._waiting.add(connection)
             if self._traffic.is_draining:
@@ -321,15 +299,15 @@ class Forwarding:
         method, length = request.http.method, answer.headers.get("content-length")
         is_small = length is not None and int(length) <= SMALL_BYTES
         if is_small or method == "HEAD" or answer.status == HTTPStatus.NOT_MODIFIED or answer.error:
-            return await _complete(answer, method, request.answer_by)
+            return await _complete(request, answer)
         with closing(answer), self._lasting(request) if length is None else nullcontext():
             return await _streamed(request, answer, None if length is None else int(length))
 
 
 async def _forwarded(request: Request, body: bytes | None = None) -> Forwarded:
     """``request`` as another group gets it. ``body``: instead of its own."""
-    http, route = request.http, request.route
-    names = (*_SENT, *(parameter.name for parameter in route.in_headers))
+    http, signature = request.http, request.signature
+    names = (*_SENT, *(parameter.name for parameter in signature.in_headers))
     headers = {name: ", ".join(http.headers.getall(name)) for name in names if name in http.headers}
     if "Content-Type" in http.headers:
         headers["Content-Type"] = http.headers["Content-Type"]
@@ -347,10 +325,16 @@ async def _forwarded(request: Request, body: bytes | None = None) -> Forwarded:
         f"{http.rel_url.raw_path}{'?' if query else ''}{query}",
         headers | _user_of(request),
         body,
-        is_repeatable=route.method == "GET" or route.is_repeatable or IDEMPOTENCY_KEY.name in headers,
+        is_repeatable=_declared_method(request) == "GET"
+        or signature.is_repeatable
+        or IDEMPOTENCY_KEY.name in headers,
         wait_until=request.wait_until,
-        steps=1 + len(body) // PART_BYTES if STATE_NAME in route.in_path else 1,
+        steps=1 + len(body) // PART_BYTES if STATE_NAME in signature.in_path else 1,
     )
+
+
+def _declared_method(request: Request) -> str:
+    return "GET" if request.http.method == "HEAD" else request.http.method
 
 
 def _has_place(moved: ShardMoved) -> bool:
@@ -359,36 +343,29 @@ def _has_place(moved: ShardMoved) -> bool:
 
 
 def _user_of(request: Request) -> dict[str, str]:
-    return user_headers(cast(Connection, request.http.protocol), request.headers.get(AUTHORIZATION))
+    return user_headers(request.exchange.connection, request.headers.get(AUTHORIZATION))
 
 
 def _headers(answer: Answer) -> dict[str, str]:
-    """NB: values were read as Latin-1, but nodes write UTF-8."""
-    return {
-        name.title(): value.encode("latin-1").decode(errors="replace")
-        for name, value in answer.headers.items()
-        if name not in _NOT_RETURNED
-    }
+    return {name.title(): value for name, value in answer.headers.items() if name not in _NOT_RETURNED}
 
 
-async def _complete(answer: Answer, method: str, deadline: float) -> Response:
+async def _complete(request: Request, answer: Answer) -> web.Response:
     headers = _headers(answer)
-    if method == "HEAD" and "content-length" in answer.headers:
+    if request.http.method == "HEAD" and "content-length" in answer.headers:
         headers["Content-Length"] = answer.headers["content-length"]
-    response = Response(headers, await answer.read(deadline), answer.status)
-    response.error = answer.error
-    return response
+    body = await answer.read(request.answer_by)
+    request.exchange.error = answer.error
+    return web.Response(headers=headers, body=body, status=answer.status)
 
 
 async def _streamed(request: Request, answer: Answer, size_bytes: int | None) -> web.StreamResponse:
     """``size_bytes``: None: it has no end."""
-    session, connection = request.database.session, cast(Connection, request.http.protocol)
+    session, connection = request.database.session, request.exchange.connection
     connection.is_watcher = is_endless = size_bytes is None
-    response = request.open_response(_headers(answer), answer.status)
-    response.content_length = size_bytes
+    response = await request.open_response(_headers(answer), answer.status, size_bytes)
 
     async def pass_on() -> None:
-        await response.prepare(request.http)
         async for piece in answer.pieces:
             if is_endless and session is not None and not session.is_valid:
                 return  # NB: this group may know it first, and only this node has seen a certificate

@@ -14,13 +14,13 @@ from base64 import b64decode
 from collections.abc import Callable
 from contextlib import nullcontext, suppress
 from dataclasses import replace
-from typing import Any, cast
+from typing import Any
 from urllib.parse import quote, unquote
 
 from aiohttp import web
 from multidict import MultiMapping
 
-from raftkv.api.http.connection import Connection
+from raftkv.api.http.connection import Connection, address_of
 from raftkv.base.certificate_names import NODE_URI, common_name, is_node
 from raftkv.base.cluster_id import CERTIFIED, FORWARDED, NODE_TOKEN, SENDER
 from raftkv.database import Database
@@ -47,7 +47,7 @@ class Logins:
         # By what is in the header; a certificate's name after a NUL; two for a node's.
         self._known: dict[str, UserDatabase] = {}
 
-    def known(self, headers: MultiMapping[str]) -> UserDatabase | None:
+    def _remembered(self, headers: MultiMapping[str]) -> UserDatabase | None:
         """The database of the user in a header that was accepted before; None: ``find`` must check it."""
         found = self._known.get(headers.get(HEADER, ""))
         if found is None or not found.session.is_valid or len(headers.getall(HEADER)) > 1:
@@ -88,11 +88,7 @@ class Logins:
 
     def client_of(self, http: web.BaseRequest) -> str:
         """The address of the client, also of a forwarded request."""
-        return (
-            http.headers[FORWARDED]
-            if self.is_forwarded_by_node(http)
-            else cast(Connection, http.protocol).client
-        )
+        return http.headers[FORWARDED] if self.is_forwarded_by_node(http) else address_of(http.transport)
 
     async def catch_up(self, deadline: float, *, shows_state: bool) -> None:
         """``Accounts.catch_up``. ``shows_state``: without a quorum, what this node knows is enough."""
@@ -130,7 +126,7 @@ class Logins:
             return found
         if len(given) > 1:
             raise Unauthenticated(f"the request has {len(given)} {HEADER} headers: send one")
-        if (known := self.known(http.headers)) is not None:
+        if (known := self._remembered(http.headers)) is not None:
             return known
         scheme, _, credentials = given[0].partition(" ")
         match scheme.lower():
@@ -152,10 +148,6 @@ class Logins:
             session, asyncio.get_running_loop().time() + timeout_s
         )
         return token, UserDatabase(self._database, session)
-
-    def knows_etcd_token(self, token: str) -> bool:
-        """Whether it was accepted before."""
-        return _OF_ETCD + token in self._known
 
     async def of_etcd_token(self, token: str, deadline: float) -> UserDatabase:
         """``token``: of ``log_in``, or any other of raftkv. Raises ``Unauthenticated``."""

@@ -16,7 +16,7 @@ checks prevent that foreign sites use a cluster:
   neither, and aren't restricted.
 
 Over plain HTTP to another machine, browsers send no such header with a GET for an image, a script or a link.
-Pages can't read these responses: see ``response.content_lines``.
+Pages can't read these responses: see ``response.content_headers``.
 """
 
 from __future__ import annotations
@@ -25,11 +25,10 @@ import re
 from functools import lru_cache
 from ipaddress import AddressValueError, IPv4Address
 
-from aiohttp import HttpVersion11
-from aiohttp.http import RawRequestMessage
+from aiohttp import HttpVersion11, web
 from multidict import MultiMapping
 
-from raftkv.api.http.response import Headers, Response
+from raftkv.api.http.response import Headers
 from raftkv.base.cluster_id import FORWARDED, HEADER, RECEIVER, SENDER
 from raftkv.dashboard import origins_of
 from raftkv.database import Database, NodeInterface
@@ -63,18 +62,17 @@ class Guard:
         self._domains = tuple(host[1:] for host in hosts if host.startswith("*."))
         self._origins = frozenset(origins)
 
-    def check(self, message: RawRequestMessage) -> None:
+    def check(self, http: web.BaseRequest) -> None:
         """Raises ``BadRequest``, ``UnknownHost``, ``CrossSite``, ``WrongCluster`` or ``NoQuorum``."""
-        headers, url = message.headers, message.url
+        headers = http.headers
         hosts = headers.getall("Host", ())
-        if len(hosts) > 1 or (not hosts and message.version == HttpVersion11):
+        if len(hosts) > 1 or (not hosts and http.version == HttpVersion11):
             raise BadRequest("a request must have one Host header")
         # In an absolute target, the host counts, whatever the header says (RFC 9112 section 3.2.2).
-        host = url.raw_authority if url.absolute else hosts[0] if hosts else ""
+        is_absolute = not http.raw_path.startswith(("/", "*"))
+        host = http.url.raw_authority if is_absolute else hosts[0] if hosts else ""
         self._check_host(host)
-        if _is_cross_site(headers, host) and not (
-            self._is_allowed(headers.get("Origin")) or _is_link(message)
-        ):
+        if _is_cross_site(headers, host) and not (self._is_allowed(headers.get("Origin")) or _is_link(http)):
             raise _cross_site(headers.get("Origin"))
         if FORWARDED in headers or RECEIVER in headers:
             self._check_groups(headers)
@@ -143,14 +141,14 @@ class Guard:
             "Vary": "Origin",
         }
 
-    def preflight(self, headers: MultiMapping[str]) -> Response:
+    def preflight(self, headers: MultiMapping[str]) -> web.Response:
         """The response to a browser that checks if it may send a page's request (Fetch section 3.2.2)."""
         allowed = {"Access-Control-Allow-Methods": _METHODS, "Access-Control-Max-Age": str(_PREFLIGHT_S)}
         if names := headers.get("Access-Control-Request-Headers"):
             allowed["Access-Control-Allow-Headers"] = names
         if "Access-Control-Request-Private-Network" in headers:
             allowed["Access-Control-Allow-Private-Network"] = "true"
-        return Response(allowed if self._is_allowed(headers.get("Origin")) else {})
+        return web.Response(headers=allowed if self._is_allowed(headers.get("Origin")) else {})
 
 
 def member_origins(service: NodeInterface) -> set[str]:
@@ -161,11 +159,11 @@ def member_origins(service: NodeInterface) -> set[str]:
 _origins_of = lru_cache(maxsize=8)(origins_of)
 
 
-def _is_link(message: RawRequestMessage) -> bool:
+def _is_link(http: web.BaseRequest) -> bool:
     """Whether a person opens the dashboard, which changes nothing until they tell it to."""
-    is_window = message.headers.get("Sec-Fetch-Dest", "document") == "document"
-    is_opened = message.method == "GET" and message.headers.get("Sec-Fetch-Mode") == "navigate"
-    return is_window and is_opened and message.url.raw_path in ("/ui", "/ui/")
+    is_window = http.headers.get("Sec-Fetch-Dest", "document") == "document"
+    is_opened = http.method == "GET" and http.headers.get("Sec-Fetch-Mode") == "navigate"
+    return is_window and is_opened and http.rel_url.raw_path in ("/ui", "/ui/")
 
 
 def is_of_page(headers: MultiMapping[str]) -> bool:

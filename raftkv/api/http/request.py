@@ -4,20 +4,22 @@ from __future__ import annotations
 
 import asyncio
 import re
-from collections.abc import Coroutine, Sequence
+from collections.abc import Coroutine, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from http import HTTPStatus
 from secrets import token_hex
 from string import punctuation
-from typing import TYPE_CHECKING, Any, TypedDict, TypeVar
+from typing import Any, Protocol, TypedDict, TypeVar
 from urllib.parse import quote, unquote_to_bytes
 
 from aiohttp import web
+from aiohttp.web import Response
 from multidict import MultiMapping
 
-from raftkv.api.http.audit import RECORD, AuditLog
+from raftkv.api.http.audit import AuditLog
 from raftkv.api.http.events import SharedEvents, StreamEvent
+from raftkv.api.http.exchange import Exchange
 from raftkv.api.http.formats import JSON, Form, check_document_type, form_of, parse_document
 from raftkv.api.http.limits import ApiLimits
 from raftkv.api.http.parameters import (
@@ -30,10 +32,9 @@ from raftkv.api.http.parameters import (
     TIMEOUT,
     Parameter,
 )
-from raftkv.api.http.response import EXTRA_HEADERS, Headers, Response, common_headers
-from raftkv.api.http.routes import Route
-from raftkv.api.http.schema import check_fields, field_names
-from raftkv.base.cluster_id import FORWARDED, HEADER, REQUEST_ID
+from raftkv.api.http.response import Headers, common_headers
+from raftkv.api.http.schema import Schema, check_fields, field_names
+from raftkv.base.cluster_id import FORWARDED, REQUEST_ID
 from raftkv.database import Consistency, Database, Freshness
 from raftkv.database.large_requests import LARGE_BYTES, TimeSlice
 from raftkv.errors import (
@@ -45,9 +46,6 @@ from raftkv.errors import (
     UnsupportedMediaType,
 )
 
-if TYPE_CHECKING:
-    from raftkv.api.http.forwarding import Forwarding
-
 T = TypeVar("T")
 
 MAX_DOCUMENT_BYTES = 4096  # of most routes
@@ -56,12 +54,48 @@ _WAIT, _SINCE = "wait", "since"  # parameters of requests that wait
 _NODE_SHARE = 0.95  # of the timeout: the response must arrive before the client gives up
 
 
+@dataclass(frozen=True, slots=True)
+class Body:
+    """What a request's body may be. ``content``: schemas by media type."""
+
+    content: Mapping[str, Schema]
+    required: bool = True
+
+
+class Signature:
+    """What a route declares about its requests. ``is_repeatable``: see ``Route``."""
+
+    def __init__(
+        self, parameters: Sequence[Parameter[Any]], body: Body | None, *, is_repeatable: bool
+    ) -> None:
+        self.body = body
+        self.is_repeatable = is_repeatable
+        self.defaults = {each.name: each.default for each in parameters}
+        self.in_path = [each for each in parameters if each.location == "path"]
+        self.in_query = {each.name: each for each in parameters if each.location == "query"}
+        self.in_headers = [each for each in parameters if each.location == "header"]
+
+
+class Forwarder(Protocol):
+    """How handlers ask other groups: see ``forwarding.Forwarding``."""
+
+    async def ask(
+        self,
+        request: Request,
+        group: str,
+        body: Any = None,
+        *,
+        headers: Mapping[str, str] = ...,
+        urls: Sequence[str] | None = None,
+    ) -> tuple[dict[str, Any], Mapping[str, str]]: ...
+
+
 @dataclass(slots=True)
 class Context:
     """What the requests of one node share."""
 
     limits: ApiLimits
-    forwarding: Forwarding
+    forwarding: Forwarder
     audit: AuditLog | None = None
     events: SharedEvents[StreamEvent] = field(default_factory=SharedEvents)
     backups: int = 0  # being sent
@@ -88,11 +122,12 @@ class Request:
         "context",
         "database",
         "deadline",
+        "exchange",
         "freshness",
         "headers",
         "http",
         "limits",
-        "route",
+        "signature",
         "timeout_s",
         "wait_until",
     )
@@ -101,30 +136,32 @@ class Request:
         self,
         context: Context,
         database: Database,
-        http: web.BaseRequest,
-        route: Route,
+        exchange: Exchange,
+        signature: Signature,
         in_path: Sequence[str],
+        *,
+        query: str,
     ) -> None:
-        """``database``: as the user may use it. Raises ``BadRequest`` or ``TooLarge`` for an invalid or
-        unknown parameter.
+        """``database``: as the user may use it. ``in_path`` and ``query`` are percent-encoded. Raises
+        ``BadRequest`` or ``TooLarge`` for an invalid or unknown parameter.
         """
         self.context = context
         self.database, self.limits = database, context.limits
-        self.http, self.headers = http, http.headers
-        self.route = route
+        self.exchange, self.http, self.headers = exchange, exchange.http, exchange.http.headers
+        self.signature = signature
         self.freshness: Freshness | None = None  # of what was read, after ``refresh``
         self._body: bytes | None = None  # once it was read
         self._form: Form | None = None
         self._id = ""
         self._overridden: dict[str, object] = {}
-        self._values = dict(route.defaults)
-        for parameter, value in zip(route.in_path, in_path, strict=True):
+        self._values = dict(signature.defaults)
+        for parameter, value in zip(signature.in_path, in_path, strict=True):
             if "/" in value and parameter is not KEY:
                 raise BadRequest(f"the {parameter.name} is one part of the path; write a / in it as %2F")
             self._parse(parameter, value)
-        if (query := http.rel_url.raw_query_string) and not route.ignores_query:
+        if query:
             self._parse_query(query)
-        for parameter in route.in_headers:
+        for parameter in signature.in_headers:
             if parameter.name in self.headers:
                 lines = ", ".join(self.headers.getall(parameter.name))  # RFC 9110 section 5.3
                 self._values[parameter.name] = parameter.parse(_encoded(lines), self.limits)
@@ -135,7 +172,7 @@ class Request:
         self.answer_by = self.deadline + wait_s
 
     def _parse_query(self, query: str) -> None:
-        known, seen = self.route.in_query, set()
+        known, seen = self.signature.in_query, set()
         for part in filter(None, query.split("&")):
             name, _, value = part.partition("=")
             if name not in known:
@@ -200,7 +237,7 @@ class Request:
         wait_s = max(0.001, self.wait_until - asyncio.get_running_loop().time())
         self._values[_WAIT], self.deadline = wait_s * 1000, self.answer_by - wait_s
         if isinstance(since := moved.extra.pop(_SINCE, None), int):
-            self.override(self.route.in_query[_SINCE], since)
+            self.override(self.signature.in_query[_SINCE], since)
 
     # -- reading -------------------------------------------------------------------------------------------
 
@@ -219,9 +256,9 @@ class Request:
         """The result of ``work``, which may take long. It is cancelled when the client closes its connection,
         or its side of it.
         """
-        connection: Any = self.http.protocol  # a ``connection.Connection``
+        connection = self.exchange.connection
         task = asyncio.ensure_future(work)
-        if self.http.transport is None or connection.has_ended:
+        if connection.transport is None or connection.has_ended:
             task.cancel()
         connection.when_lost.add(task)
         try:
@@ -234,13 +271,12 @@ class Request:
 
     def hold(self, size_bytes: int) -> None:
         """Count so many bytes towards the byte budget until the response. Raises ``Overloaded``."""
-        connection: Any = self.http.protocol
-        connection.hold(size_bytes, self.database.user)
+        self.exchange.hold(size_bytes, self.database.user)
 
     def note(self, command: bytes) -> None:
         """The request applies ``command``: for the audit log."""
         if self.context.audit is not None:
-            self.http[RECORD].commands.append(command)
+            self.exchange.record.commands.append(command)
 
     # -- the body ------------------------------------------------------------------------------------------
 
@@ -249,7 +285,7 @@ class Request:
 
         Raises ``UnsupportedMediaType``, and as ``body``.
         """
-        declared = self.route.body
+        declared = self.signature.body
         assert declared is not None
         if self.http.body_exists:
             check_encoding(self.headers)
@@ -275,13 +311,12 @@ class Request:
 
     async def _receive(self, max_bytes: int, name: str, hint: str) -> bytes:
         http = self.http
-        length = http.content_length
+        length = length_of(self.headers)
         if length is not None and length > max_bytes:
             raise TooLarge(f"{name} has {length} bytes; at most {max_bytes} are allowed{hint}")
         if not http.body_exists:
             return b""
-        if self.headers.get("Expect", "").lower() == "100-continue":
-            await http.writer.write(b"HTTP/1.1 100 Continue\r\n\r\n")
+        self.exchange.ask_for_body()
         try:
             if http.content.is_eof():  # usually, it arrived together with the head
                 body = http.content.read_nowait()
@@ -315,12 +350,16 @@ class Request:
 
     # -- responses -----------------------------------------------------------------------------------------
 
-    def open_response(self, headers: Headers, status: int = HTTPStatus.OK) -> web.StreamResponse:
-        """A response that is sent in pieces. ``prepare`` it first."""
+    async def open_response(
+        self, headers: Headers, status: int = HTTPStatus.OK, size_bytes: int | None = None
+    ) -> web.StreamResponse:
+        """A response that is sent in pieces. Its headers are sent now. Raises ``ConnectionError``."""
         if self.context.audit is not None:
-            self.context.audit.write(self.http[RECORD], status)
-        cluster = {HEADER: self.database.service.cluster_id}
-        return web.StreamResponse(status=status, headers=headers | cluster | self.http.get(EXTRA_HEADERS, {}))
+            self.context.audit.write(self.exchange.record, status)
+        response = web.StreamResponse(status=status, headers=headers)
+        response.content_length = size_bytes
+        await self.exchange.begin(response)
+        return response
 
     @property
     def form(self) -> Form:
@@ -331,13 +370,17 @@ class Request:
 
     def respond(self, document: dict[str, Any], revision: int | None = None, status: int = 200) -> Response:
         """``revision``: the store's at a write. Default: the current one."""
-        return Response(self._headers_at(revision), self.form.dump(document), status)
+        return Response(headers=self._headers_at(revision), body=self.form.dump(document), status=status)
 
-    async def respond_large(self, document: dict[str, Any], revision: int, size_bytes: int) -> Response:
+    async def respond_large(
+        self, document: dict[str, Any], revision: int, size_bytes: int
+    ) -> web.StreamResponse:
         """As ``respond``, with keys and values of ``size_bytes``. Others run while it is encoded."""
         if size_bytes <= LARGE_BYTES:
             return self.respond(document, revision)
-        return Response(self._headers_at(revision), await TimeSlice().collect(self.form.pieces(document)))
+        return self.exchange.in_pieces(
+            self._headers_at(revision), await TimeSlice().collect(self.form.pieces(document))
+        )
 
     def _headers_at(self, revision: int | None) -> Headers:
         revision = self.database.revision if revision is None else revision
@@ -355,6 +398,13 @@ def timeout_before_login_s(http: web.BaseRequest, limits: ApiLimits) -> float:
         with suppress(BadRequest):
             return timeout_s(limits, TIMEOUT.parse(_encoded(given), limits))
     return timeout_s(limits)
+
+
+def length_of(headers: Mapping[str, str]) -> int | None:
+    """The Content-Length, which the parser has already checked; None if there is none."""
+    digits = headers.get("Content-Length")
+    # NB: it may have any number of leading zeros, and int() rejects thousands of digits.
+    return None if digits is None else int(digits.lstrip("0") or "0")
 
 
 def check_encoding(headers: MultiMapping[str]) -> None:

@@ -16,19 +16,17 @@ from __future__ import annotations
 import re
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple
 
 from aiohttp import web
 
 from raftkv.api.http.formats import JSON, MSGPACK
 from raftkv.api.http.parameters import REDIRECT, Errors, Parameter
+from raftkv.api.http.request import Body, Request, Signature
 from raftkv.api.http.response import KEY_PATH, KEY_ROUTE
 from raftkv.api.http.schema import Schema
 
-if TYPE_CHECKING:
-    from raftkv.api.http.request import Request
-
-Handler = Callable[["Request"], Awaitable[web.StreamResponse]]
+Handler = Callable[[Request], Awaitable[web.StreamResponse]]
 
 STORE_HEADERS = ("Raftkv-Revision", "Raftkv-Node", "Raftkv-Leader")
 
@@ -41,14 +39,6 @@ class Returns:
     content: Mapping[str, Schema]
     headers: tuple[str, ...] = ()
     status: int = 200
-
-
-@dataclass(frozen=True, slots=True)
-class Body:
-    """What a request's body may be. ``content``: schemas by media type."""
-
-    content: Mapping[str, Schema]
-    required: bool = True
 
 
 def structured(description: str, schema: Schema, status: int = 200) -> Returns:
@@ -115,16 +105,10 @@ class Route:
     shows_state: bool = False  # of the node or its cluster, also without a quorum
     confirms_groups: bool = False  # so it works in a group that isn't a member of its store
     is_repeatable: bool = False  # a write that does no harm if it is applied twice
-    defaults: dict[str, Any] = field(init=False)
-    in_path: list[Parameter[Any]] = field(init=False)
-    in_query: dict[str, Parameter[Any]] = field(init=False)
-    in_headers: list[Parameter[Any]] = field(init=False)
+    signature: Signature = field(init=False)
 
     def __post_init__(self) -> None:
-        self.defaults = {each.name: each.default for each in self.parameters}
-        self.in_path = [each for each in self.parameters if each.location == "path"]
-        self.in_query = {each.name: each for each in self.parameters if each.location == "query"}
-        self.in_headers = [each for each in self.parameters if each.location == "header"]
+        self.signature = Signature(self.parameters, self.body, is_repeatable=self.is_repeatable)
 
     @property
     def method(self) -> str:

@@ -4,7 +4,7 @@ Rules:
 
 - All events of a revision are written at once. The id of an event is where to resume after it.
 - Nothing is prepared before the socket accepts it. A client that accepts nothing for too long is disconnected
-  (``clients.py``). It can resume after the last event that it received, on this node or another.
+  (``connection_limits.py``). It can resume after the last event that it received, on this node or another.
 - The last event of a stream that the node ends says why, and where to resume.
 """
 
@@ -18,8 +18,9 @@ from aiohttp import web
 
 from raftkv.api.http.accept import accept_of, best_of
 from raftkv.api.http.events import NDJSON, SSE, StreamEvent
+from raftkv.api.http.exchange import JOINED_BYTES
 from raftkv.api.http.request import Request
-from raftkv.api.http.response import Response, common_headers
+from raftkv.api.http.response import common_headers
 from raftkv.api.http.routes import STORE_HEADERS, Returns
 from raftkv.api.http.schema import Schema, component, number, record, text
 from raftkv.base.logs import get_logger
@@ -29,7 +30,6 @@ from raftkv.errors import CrossShard, PermissionDenied, ShardMoved, Unauthentica
 
 logger = get_logger(__name__)
 
-_JOINED_BYTES = 16 << 10  # more isn't copied
 _EVENTS_AT_ONCE = 200
 _MOVED = "these keys have moved to another group of nodes: watch again"
 
@@ -110,12 +110,10 @@ async def stream(request: Request, source: StreamSource) -> web.StreamResponse:
     headers["Cache-Control"] = "no-store"
     headers["X-Accel-Buffering"] = "no"  # otherwise nginx holds the events back
     if request.http.method == "HEAD":
-        return Response(headers)
-    response = request.open_response(headers)
-    connection: Any = request.http.protocol  # a ``connection.Connection``
-    connection.is_watcher = True
-    writer = await response.prepare(request.http)
-    sender = _Sender(request, media_type, is_chunked=getattr(writer, "chunked", False))
+        return web.Response(headers=headers)
+    request.exchange.connection.is_watcher = True
+    response = await request.open_response(headers)
+    sender = _Sender(request, response, media_type)
     try:
         await request.while_connected(sender.run(source))
     except ConnectionError:
@@ -130,13 +128,10 @@ async def stream(request: Request, source: StreamSource) -> web.StreamResponse:
 
 
 class _Sender:
-    def __init__(self, request: Request, media_type: str, *, is_chunked: bool) -> None:
-        """``is_chunked``: else the response ends with the connection, as in HTTP/1.0."""
+    def __init__(self, request: Request, response: web.StreamResponse, media_type: str) -> None:
         self._request = request
-        self._http = request.http
-        self._connection: Any = request.http.protocol
+        self._response = response
         self._media_type = media_type
-        self._is_chunked = is_chunked
 
     async def run(self, source: StreamSource) -> None:
         try:
@@ -204,32 +199,20 @@ class _Sender:
         size_bytes = sum(map(len, pieces))
         if size_bytes > LARGE_BYTES:
             await next_slice()
-        transport = self._http.transport
-        if transport is None or transport.is_closing():
-            raise ConnectionResetError("the client is gone")
-        if self._is_chunked:
-            pieces = [b"%x\r\n" % size_bytes, *pieces, b"\r\n"]
-        if size_bytes <= _JOINED_BYTES:
-            transport.write(b"".join(pieces))
-        else:
-            transport.writelines(pieces)
-        if self._connection.writing_paused:
-            await self._drain(events)
-
-    async def _drain(self, events: Sequence[StreamEvent]) -> None:
-        """Meanwhile each event counts towards the byte budget, once for all clients that haven't read it."""
-        budget = self._connection.clients.budget
-        for event in events:
-            event.readers += 1
-            if event.readers == 1:
-                budget.add(len(event.encoded(self._media_type)))
+        counted = events if size_bytes > JOINED_BYTES else ()  # a smaller chunk is a copy
+        self._count(counted, 1)
         try:
-            await self._http.writer.drain()
+            await self._request.exchange.write_chunk(self._response, pieces)
         finally:
-            for event in events:
-                event.readers -= 1
-                if not event.readers:
-                    budget.add(-len(event.encoded(self._media_type)))
+            self._count(counted, -1)
+
+    def _count(self, events: Sequence[StreamEvent], change: int) -> None:
+        """An event counts towards the byte budget once, for all clients that haven't read it."""
+        for event in events:
+            was_counted = event.readers > 0
+            event.readers += change
+            if was_counted != (event.readers > 0):
+                self._request.exchange.budget.add(change * len(event.encoded(self._media_type)))
 
 
 # -- in the OpenAPI document -------------------------------------------------------------------------------

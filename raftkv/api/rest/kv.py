@@ -1,9 +1,10 @@
-"""``/v1/kv/{key}``: read, store and delete a key. Most requests take the fast path (``fast_path.py``)."""
+"""``/v1/kv/{key}``: read, store and delete a key."""
 
 from __future__ import annotations
 
 import asyncio
 
+from aiohttp.web import Response
 from multidict import MultiMapping
 
 from raftkv.api.http.accept import accept_of, favourites
@@ -21,19 +22,9 @@ from raftkv.api.http.parameters import (
     duration,
     integer,
 )
-from raftkv.api.http.request import Request, check_encoding
-from raftkv.api.http.response import (
-    Response,
-    common_lines,
-    content_lines,
-    freshness_lines,
-    item_lines,
-    no_such_key,
-    put_response,
-    type_line,
-    value_head,
-)
-from raftkv.api.http.routes import STORE_HEADERS, Body, Returns, Routes, structured
+from raftkv.api.http.request import Body, Request, check_encoding
+from raftkv.api.http.response import common_headers, content_headers, item_headers, no_such_key, put_response
+from raftkv.api.http.routes import STORE_HEADERS, Returns, Routes, structured
 from raftkv.api.http.schema import DELETED, ENVELOPE, FLAG, KEY_FIELD, LEASE_FIELD, component, number, record
 from raftkv.api.rest.conditions import READ_CONDITIONS, WRITE_CONDITIONS, read_condition, write_condition
 from raftkv.database.rejections import condition_failed, text_or_base64
@@ -85,7 +76,7 @@ async def put_key(request: Request) -> Response:
         raise BadRequest("a value can't be written in parts: send all of it, without Content-Range")
     if request[LEASE] is not None and request[TTL] is not None:
         raise BadRequest("give lease or ttl, not both")
-    condition, content_type = write_condition(request), content_type_of(request.headers)
+    condition, content_type = write_condition(request), _content_type_of(request.headers)
     result = await request.database.put(
         request[KEY],
         await request.body(request.limits.max_value_bytes, "the value", "--max-value-bytes"),
@@ -143,27 +134,29 @@ async def get_key(request: Request) -> Response:
     """Read a key."""
     database, key = request.database, request[KEY]
     if request[_FORMAT] is None:
-        form = envelope_form(request.headers)
+        form = _envelope_form(request.headers)
         variant = _variant_of(form, request.headers)
     else:
         form, variant = IN_JSON if request[_FORMAT] == "json" else None, ""
     condition = read_condition(request, variant)
     freshness = await request.refresh()
     if (unchanged_at := await _unchanged_at(request)) is not None:
-        lines = common_lines(database.service, unchanged_at) + freshness_lines(freshness)
-        return Response(lines, status=304)
+        return Response(headers=common_headers(database.service, unchanged_at, None, freshness), status=304)
     item = database.item(key, request[REVISION] or 0)
     if item is None:
         raise no_such_key(database.service, database.revision, freshness)
-    lines = value_head(database.service, database.revision, freshness) + item_lines(item, variant)
+    headers = common_headers(database.service, database.revision, None, freshness) | item_headers(
+        item, variant
+    )
     if condition is not None and not condition.holds(item.mod_revision):
         if condition.kind in (ConditionKind.EXISTS, ConditionKind.REVISION_IN):
             raise condition_failed(item.mod_revision, database.revision, condition)
-        return Response(lines, status=304)
+        return Response(headers=headers, status=304)
     if form is not None:
-        return Response(type_line(form.content_type) + lines, form.dump(envelope(key, item, form.fields)))
+        headers["Content-Type"] = form.content_type
+        return Response(headers=headers, body=form.dump(envelope(key, item, form.fields)))
     content_type = item.content_type or (_TEXT if variant and _is_text(item.value) else None)
-    return Response(content_lines(content_type) + lines, item.value)
+    return Response(headers=headers | content_headers(content_type), body=item.value)
 
 
 async def _unchanged_at(request: Request) -> int | None:
@@ -191,7 +184,7 @@ async def _unchanged_at(request: Request) -> int | None:
     return unchanged_at
 
 
-def content_type_of(headers: MultiMapping[str]) -> str | None:
+def _content_type_of(headers: MultiMapping[str]) -> str | None:
     """Of the value in a request. Raises ``BadRequest``."""
     content_type = headers.get("Content-Type")
     if content_type is None or content_type == _CURL_TYPE:
@@ -200,7 +193,7 @@ def content_type_of(headers: MultiMapping[str]) -> str | None:
     return content_type
 
 
-def envelope_form(headers: MultiMapping[str]) -> Form | None:
+def _envelope_form(headers: MultiMapping[str]) -> Form | None:
     """The format of the envelope, if a client prefers it to everything else; None: return the value itself.
 
     Most libraries name JSON among other types in every request: that doesn't ask for an envelope.
@@ -211,7 +204,7 @@ def envelope_form(headers: MultiMapping[str]) -> Form | None:
     return IN_MSGPACK if wanted[0] == MSGPACK else IN_JSON
 
 
-def shows_pages(headers: MultiMapping[str]) -> bool:
+def _shows_pages(headers: MultiMapping[str]) -> bool:
     """Whether the client is a browser that displays the response. Without a type, it would download it."""
     return "text/html" in favourites(accept_of(headers))
 
@@ -220,7 +213,7 @@ def _variant_of(form: Form | None, headers: MultiMapping[str]) -> str:
     """What distinguishes the entity tags of responses to the same URL (RFC 9110 section 8.8.3)."""
     if form is not None:
         return form.variant
-    return "-page" if shows_pages(headers) else ""
+    return "-page" if _shows_pages(headers) else ""
 
 
 def _is_text(value: bytes) -> bool:

@@ -5,6 +5,8 @@ from __future__ import annotations
 from operator import itemgetter
 from typing import Any
 
+from aiohttp.web import Response, StreamResponse
+
 from raftkv.api.http.formats import bytes_of
 from raftkv.api.http.parameters import (
     LEASE_ID,
@@ -16,7 +18,6 @@ from raftkv.api.http.parameters import (
     ttl_ms,
 )
 from raftkv.api.http.request import Request
-from raftkv.api.http.response import Response
 from raftkv.api.http.routes import Routes, fields, structured
 from raftkv.api.http.schema import (
     DELETED,
@@ -110,7 +111,7 @@ async def grant_lease(request: Request) -> Response:
         component("LeaseState", record({**_STATE, "keys": array(record(data={"key": NAME_FIELD}))})),
     ),
 )
-async def get_lease(request: Request) -> Response:
+async def get_lease(request: Request) -> StreamResponse:
     """Show a lease's remaining time and its keys."""
     await request.refresh()
     database, lease = request.database, request[LEASE_ID]

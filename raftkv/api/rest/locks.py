@@ -28,7 +28,6 @@ from raftkv.api.http.parameters import (
     ttl_ms,
 )
 from raftkv.api.http.request import Request
-from raftkv.api.http.response import Response
 from raftkv.api.http.routes import Routes, fields, structured
 from raftkv.api.http.schema import (
     DELETED,
@@ -120,7 +119,7 @@ def _queues_schema(plural: str) -> Schema:
 
 
 @routes.add("GET /v1/locks", _ONLY, *READ, returns=structured("The locks", _queues_schema("locks")))
-async def list_locks(request: Request) -> Response:
+async def list_locks(request: Request) -> web.Response:
     """List the locks that are held, each with its holder and its waiters in order.
 
     `more`: there are too many for one response. Ask for the others by `name`.
@@ -134,7 +133,7 @@ async def list_locks(request: Request) -> Response:
     *READ,
     returns=structured("The holder", component("Lock", _queue_schema("holder"))),
 )
-async def get_lock(request: Request) -> Response:
+async def get_lock(request: Request) -> web.Response:
     """Show the current holder, and how many wait."""
     return await _show_queue(request, Queue(LOCK, request[LOCK_NAME]), "holder")
 
@@ -149,13 +148,13 @@ async def get_lock(request: Request) -> Response:
     returns=_ACQUIRED,
     errors=_ERRORS,
 )
-async def acquire_lock(request: Request) -> Response:
+async def acquire_lock(request: Request) -> web.Response:
     """Acquire the lock, or wait for it in the queue."""
     return await _acquire(request, Queue(LOCK, request[LOCK_NAME]))
 
 
 @routes.add("DELETE /v1/locks/{name}", LOCK_NAME, *_RELEASE, returns=_RELEASED)
-async def release_lock(request: Request) -> Response:
+async def release_lock(request: Request) -> web.Response:
     """Release the lock, or leave the queue. Requires `lease` or `fencing_token`."""
     return await _release(request, Queue(LOCK, request[LOCK_NAME]))
 
@@ -166,7 +165,7 @@ async def release_lock(request: Request) -> Response:
 @election_routes.add(
     "GET /v1/elections", _ONLY, *READ, returns=structured("The elections", _queues_schema("elections"))
 )
-async def list_elections(request: Request) -> Response:
+async def list_elections(request: Request) -> web.Response:
     """List the elections, each with its leader and the other candidates in order."""
     return await _list_queues(request, ELECTION, "elections")
 
@@ -177,7 +176,7 @@ async def list_elections(request: Request) -> Response:
     *READ,
     returns=structured("The leader", component("Election", _queue_schema("leader"))),
 )
-async def get_election(request: Request) -> Response:
+async def get_election(request: Request) -> web.Response:
     """Show the current leader, and how many wait."""
     return await _show_queue(request, Queue(ELECTION, request[ELECTION_NAME]), "leader")
 
@@ -192,7 +191,7 @@ async def get_election(request: Request) -> Response:
     returns=_ACQUIRED,
     errors=_ERRORS,
 )
-async def campaign(request: Request) -> Response:
+async def campaign(request: Request) -> web.Response:
     """Become the leader, or wait for it in the queue."""
     return await _acquire(request, Queue(ELECTION, request[ELECTION_NAME]))
 
@@ -206,7 +205,7 @@ async def campaign(request: Request) -> Response:
     returns=structured("Changed", _PLACE),
     errors=(NotHolder,),
 )
-async def proclaim(request: Request) -> Response:
+async def proclaim(request: Request) -> web.Response:
     """Change the leader's value.
 
     Requires `lease`, the leader's lease.
@@ -221,7 +220,7 @@ async def proclaim(request: Request) -> Response:
 
 
 @election_routes.add("DELETE /v1/elections/{name}", ELECTION_NAME, *_RELEASE, returns=_RELEASED)
-async def resign(request: Request) -> Response:
+async def resign(request: Request) -> web.Response:
     """Resign, or leave the queue. Requires `lease` or `fencing_token`."""
     return await _release(request, Queue(ELECTION, request[ELECTION_NAME]))
 
@@ -252,7 +251,7 @@ async def observe(request: Request) -> web.StreamResponse:
 # -- both ----------------------------------------------------------------------------------------------------
 
 
-async def _show_queue(request: Request, queue: Queue, holder: str) -> Response:
+async def _show_queue(request: Request, queue: Queue, holder: str) -> web.Response:
     """``holder``: the name of the field that shows the first place."""
     await request.refresh()
     places, form = request.database.queues.places(queue), request.form
@@ -266,7 +265,7 @@ async def _show_queue(request: Request, queue: Queue, holder: str) -> Response:
     )
 
 
-async def _list_queues(request: Request, kind: bytes, plural: str) -> Response:
+async def _list_queues(request: Request, kind: bytes, plural: str) -> web.Response:
     database, fields = request.database, request.form.fields
 
     async def read() -> _Queues:
@@ -316,7 +315,7 @@ def _place_in(holder: dict[str, Any]) -> Place:
     return Place(b"", holder["lease"], holder["fencing_token"], 0, holder["value"])
 
 
-async def _acquire(request: Request, queue: Queue) -> Response:
+async def _acquire(request: Request, queue: Queue) -> web.Response:
     body = await request.document()
     lease, lasts_ms = lease_or_ttl(body)
     value = bytes_of(body, "value") or b""
@@ -331,7 +330,7 @@ async def _acquire(request: Request, queue: Queue) -> Response:
     return _respond_with_place(request, queue, await request.while_connected(acquired))
 
 
-async def _release(request: Request, queue: Queue) -> Response:
+async def _release(request: Request, queue: Queue) -> web.Response:
     lease, token = request[_HOLDER_LEASE], request[_FENCING_TOKEN]
     if (lease is None) == (token is None):
         raise BadRequest("give either ?lease= or ?fencing_token=")
@@ -341,7 +340,7 @@ async def _release(request: Request, queue: Queue) -> Response:
     return request.respond({"deleted": result.deleted, "revision": result.revision})
 
 
-def _respond_with_place(request: Request, queue: Queue, place: Place) -> Response:
+def _respond_with_place(request: Request, queue: Queue, place: Place) -> web.Response:
     fields = request.form.fields
     return request.respond(
         {**fields("name", queue.name), **_holder_fields(place, fields), **fields("key", place.key)}

@@ -13,7 +13,6 @@ from typing import Any, TypeVar
 from raftkv.api.http.forwarding import Attempts
 from raftkv.api.http.parameters import CONSISTENCY, MAX_STALENESS, MIN_REVISION
 from raftkv.api.http.request import Request
-from raftkv.api.http.response import EXTRA_HEADERS
 from raftkv.base.cluster_id import SHARDS_SERVED
 from raftkv.errors import NoQuorum, RaftkvError, ShardMoved
 from raftkv.kv.store.ring import SHARDS
@@ -45,7 +44,7 @@ async def read_parts(
         own = await read()
         if layout == sharding.layout:
             if request.is_forwarded:
-                request.http[EXTRA_HEADERS][SHARDS_SERVED] = layout.serving.hex()
+                request.exchange.extra_headers[SHARDS_SERVED] = layout.serving.hex()
                 return [own]
             answers, failure = await _ask_others(request, everyone=attempts.failed > 0)
             served = [bytes.fromhex(headers[SHARDS_SERVED.lower()]) for _, headers in answers]

@@ -6,6 +6,8 @@ import base64
 import binascii
 from typing import Any, NamedTuple
 
+from aiohttp.web import Response, StreamResponse
+
 from raftkv.api.http.formats import Fields, envelope, item_in
 from raftkv.api.http.limits import ApiLimits
 from raftkv.api.http.parameters import (
@@ -20,7 +22,6 @@ from raftkv.api.http.parameters import (
     raw,
 )
 from raftkv.api.http.request import Request
-from raftkv.api.http.response import Response
 from raftkv.api.http.routes import Routes, structured
 from raftkv.api.http.schema import (
     ENVELOPE,
@@ -123,7 +124,7 @@ _PAGE = component(
     *READ,
     returns=structured("A page", _PAGE),
 )
-async def list_keys(request: Request) -> Response:
+async def list_keys(request: Request) -> StreamResponse:
     """List keys in order. All pages show the same revision.
 
     Select keys with `prefix`, or `start` and `end`. Default: all keys.

@@ -13,7 +13,6 @@ from aiohttp import web
 from raftkv.api.http.formats import IN_JSON
 from raftkv.api.http.parameters import INSTANCE_ID, READ, SERVICE_NAME, WRITE, flag, parse_name
 from raftkv.api.http.request import Request
-from raftkv.api.http.response import Response
 from raftkv.api.http.routes import Routes, fields, structured
 from raftkv.api.http.schema import (
     DELETED,
@@ -72,7 +71,7 @@ _EVENTS = states("InstancesEvent", "instances", record({"instances": _INSTANCES}
         ),
     ),
 )
-async def list_services(request: Request) -> Response:
+async def list_services(request: Request) -> web.Response:
     """List services that have instances."""
 
     async def read() -> tuple[list[bytes], int]:
@@ -130,7 +129,7 @@ async def list_instances(request: Request) -> web.StreamResponse:
     ),
     errors=(QuotaExceeded, DiskFull, NoSuchLease, TooManyLeases, TooCostly),
 )
-async def register_instance(request: Request) -> Response:
+async def register_instance(request: Request) -> web.Response:
     """Register an instance, or replace the one with the same id."""
     body = await request.document()
     lease, ttl_ms = lease_or_ttl(body)
@@ -157,7 +156,7 @@ async def register_instance(request: Request) -> Response:
     *WRITE,
     returns=structured("1, or 0 if it didn't exist", DELETED),
 )
-async def deregister_instance(request: Request) -> Response:
+async def deregister_instance(request: Request) -> web.Response:
     """Remove an instance."""
     result = await request.database.delete(
         Queue(SERVICE, request[SERVICE_NAME]).key(request[INSTANCE_ID]), **request.write_options

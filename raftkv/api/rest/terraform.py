@@ -14,11 +14,13 @@ from base64 import b64encode
 from collections.abc import Awaitable
 from hashlib import md5
 
+from aiohttp.web import Response
+
 from raftkv.api.http.formats import JSON
 from raftkv.api.http.parameters import STATE_NAME, TIMEOUT, WRITE_ERRORS, string
-from raftkv.api.http.request import Request, check_encoding
-from raftkv.api.http.response import Response, content_lines, lines_of
-from raftkv.api.http.routes import Body, Returns, Routes
+from raftkv.api.http.request import Body, Request, check_encoding
+from raftkv.api.http.response import content_headers
+from raftkv.api.http.routes import Returns, Routes
 from raftkv.api.http.schema import Schema, text
 from raftkv.database.terraform import Locked, TerraformState, is_lock
 from raftkv.errors import BadRequest, DiskFull, NotFound, NotHolder, QuotaExceeded
@@ -47,7 +49,7 @@ async def get_state(request: Request) -> Response:
     if (data := await _state(request).read(request.hold)) is None:
         raise NotFound("there is no such state")
     headers = {"Content-MD5": await _digest(data), "Cache-Control": "no-store"}
-    return Response(content_lines(JSON) + lines_of(headers), data)
+    return Response(headers=content_headers(JSON) | headers, body=data)
 
 
 @routes.add(f"POST {_PATH}", STATE_NAME, _ID, TIMEOUT, body=Body(_ANY), returns=_DONE, errors=_ERRORS)
@@ -103,8 +105,8 @@ async def _unless_locked(change: Awaitable[None]) -> Response:
     try:
         await change
     except Locked as locked:
-        return Response(content_lines(JSON), locked.holder, 423)
-    return Response({})
+        return Response(headers=content_headers(JSON), body=locked.holder, status=423)
+    return Response()
 
 
 async def _digest(data: bytes) -> str:

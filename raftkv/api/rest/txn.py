@@ -4,9 +4,10 @@ from __future__ import annotations
 
 from typing import Any
 
+from aiohttp.web import Response, StreamResponse
+
 from raftkv.api.http.parameters import WRITE
 from raftkv.api.http.request import Request
-from raftkv.api.http.response import Response
 from raftkv.api.http.routes import Routes, fields, structured
 from raftkv.api.http.schema import FLAG, Schema, array, component, number, or_null, record, text
 from raftkv.api.rest.batches import ShardedBatch
@@ -51,7 +52,7 @@ _NOT_KEPT = (
     ),
     errors=(QuotaExceeded, DiskFull, NotANumber, NumberTooLarge, NoSuchLease, TooManyLeases),
 )
-async def transact(request: Request) -> Response:
+async def transact(request: Request) -> StreamResponse:
     """Run a transaction: all operations take effect at once, or none does."""
     limits = request.limits
     document = await request.document(limits.max_request_bytes)
@@ -84,7 +85,7 @@ async def transact(request: Request) -> Response:
     ),
     errors=(QuotaExceeded, DiskFull),
 )
-async def batch(request: Request) -> Response:
+async def batch(request: Request) -> StreamResponse:
     """Run many independent operations."""
     limits = request.limits
     operations = (await request.document(limits.max_request_bytes))["ops"]
@@ -122,7 +123,7 @@ async def batch(request: Request) -> Response:
     return await _respond(request, {**outcome, "results": results}, size_bytes)
 
 
-async def _respond(request: Request, outcome: dict[str, Any], size_bytes: int) -> Response:
+async def _respond(request: Request, outcome: dict[str, Any], size_bytes: int) -> StreamResponse:
     revision: int = outcome["revision"]
     if outcome["results"] is None:
         outcome["detail"] = _NOT_KEPT.format(revision)

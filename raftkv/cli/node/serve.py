@@ -239,7 +239,6 @@ def serve(**options: Any) -> None:
 def _serve(options: dict[str, Any], end_if_told: Callable[[], None]) -> None:
     # The server takes long to import, and signals must work before.
     from raftkv.config import Address, Config, parse_allowed, parse_cluster, parse_join  # noqa: PLC0415
-    from raftkv.server.fast_import import fast_imports, is_console  # noqa: PLC0415
 
     try:
         advertised, cluster = options["advertise_peer"], parse_cluster(options["cluster"])
@@ -257,10 +256,11 @@ def _serve(options: dict[str, Any], end_if_told: Callable[[], None]) -> None:
             advertise_peer=Address.parse(advertised, "--advertise-peer") if advertised else None,
         )
         config = Config(**options)
-        with fast_imports(config.log_format, config.join):
-            from raftkv.base import logs  # noqa: PLC0415
-            from raftkv.server import process  # noqa: PLC0415
-        logs.configure(config.log_level, config.node_id, console=is_console(config.log_format))
+        from raftkv.base import logs  # noqa: PLC0415
+        from raftkv.server import process  # noqa: PLC0415
+
+        is_console = config.log_format == "console" or (config.log_format == "auto" and sys.stderr.isatty())
+        logs.configure(config.log_level, config.node_id, console=is_console)
         end_if_told()
         process.serve(config)
     except StartError as error:

@@ -35,7 +35,7 @@ async def authenticate(call: EtcdCall, request: Message) -> Fields:
         raise impossible("authentication is not enabled")
     try:
         source = call.connection.client, request.name
-        token, call.database = await call.server.logins.log_in(source, request.password, call.timeout_s)
+        token, call.database = await call.context.logins.log_in(source, request.password, call.timeout_s)
     except Unauthenticated:
         raise invalid("authentication failed, invalid user ID or password") from None
     return {"header": call.header(), "token": token}
@@ -75,7 +75,7 @@ async def _current(call: EtcdCall) -> Accounts:
 def _own(call: EtcdCall) -> User | None:
     """Who calls. Users may see their own roles."""
     session = call.database.session
-    return None if session is None else call.server.database.accounts.user(session.user)
+    return None if session is None else call.context.database.accounts.user(session.user)
 
 
 def _protect_root(call: EtcdCall, *names: str) -> None:
@@ -195,7 +195,7 @@ async def add_role(call: EtcdCall, request: Message) -> Fields:
 async def get_role(call: EtcdCall, request: Message) -> Fields:
     await call.database.service.barrier(call.deadline)
     own = _own(call)
-    database = call.server.database if own and request.role in own.roles else call.database
+    database = call.context.database if own and request.role in own.roles else call.database
     role = _role(database.accounts.role(request.role))
     shown = [each for each in role.permissions if role.name != ROOT or each != _ADMIN]
     return {"header": call.header(), "perm": [_fields(each) for each in shown]}

@@ -15,9 +15,12 @@ from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from functools import lru_cache
 from hashlib import sha256
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import Any, TypeVar
 
+from raftkv.api.extension import ClientPort
+from raftkv.api.http.audit import AuditRecord
 from raftkv.api.http.budget import SMALL_BYTES
+from raftkv.api.http.events import SharedEvents
 from raftkv.api.http.logins import count
 from raftkv.database import Database
 from raftkv.database.auth.usage import Usage
@@ -25,13 +28,12 @@ from raftkv.database.large_requests import TimeSlice
 from raftkv.errors import Outcome, RaftkvError, UserLimit
 from raftkv.etcd.api.status import Code, Status
 from raftkv.etcd.formats.messages import POOL, Descriptor, Fields, Format, Message
-from raftkv.kv.commands.etcd import Operation
-
-if TYPE_CHECKING:
-    from raftkv.etcd.api.server import EtcdServer
+from raftkv.kv.commands.etcd import Operation, encode
 
 Handler = TypeVar("Handler", bound=Callable[..., Awaitable[Fields | None]])
 
+_OVERHEAD_BYTES = 512 << 10  # as in etcd: a request that is too large by less gets a clearer error
+_FIELDS_BYTES = 4 << 10  # of a request in a stream, besides its two keys
 _ITEM_BYTES = 400  # of memory for a key in a response, besides its own bytes
 _MESSAGE_BYTES = 64  # the same for a request that waits
 _TINY_BYTES = 4 << 10  # instead of ``SMALL_BYTES``, if the client hasn't read earlier responses
@@ -75,6 +77,23 @@ def method(name: str, *paths: str, **options: bool) -> Callable[[Handler], Handl
     return declare
 
 
+class CallContext:
+    """What the calls of one node share. ``database``: without any user's restrictions."""
+
+    def __init__(self, port: ClientPort) -> None:
+        self.database, self.service, self.limits = port.database, port.database.service, port.limits
+        self.logins, self.traffic, self.audit = port.logins, port.traffic, port.audit
+        self.budget = port.clients.budget
+        self.cluster_id = number_of(self.service.cluster_id)
+        self.member_id = number_of(self.service.cluster_id, self.service.node_id)
+        self.max_message_bytes = self.limits.max_request_bytes + _OVERHEAD_BYTES
+        # So an incomplete message needs little memory, however long its stream stays open.
+        self.max_stream_message_bytes = 2 * self.limits.max_key_bytes + _FIELDS_BYTES
+        self.events = SharedEvents[bytes]()
+        self.whole_store = asyncio.Semaphore(self.limits.max_backups)  # for calls that read all of it
+        self.time = asyncio.get_running_loop().time
+
+
 class EtcdCall:
     """A transport passes on what arrives (``feed``, ``end``), and implements ``write`` and ``finish``."""
 
@@ -94,29 +113,46 @@ class EtcdCall:
     _held_bytes = _waiting_bytes = 0
     _waiter: asyncio.Future[None] | None = None
 
-    def __init__(self, server: EtcdServer, called: Method, connection: Any, timeout_s: float) -> None:
-        self.server = server
+    def __init__(self, context: CallContext, called: Method, connection: Any, timeout_s: float) -> None:
+        self.context = context
         self.method = called
         self.connection = connection
         self.timeout_s = timeout_s
         is_long = called.waits or called.returns_stream
-        self.max_message_bytes = server.max_stream_message_bytes if is_long else server.max_message_bytes
+        self.max_message_bytes = context.max_stream_message_bytes if is_long else context.max_message_bytes
         self.requests = deque[bytes]()
 
     @property
     def deadline(self) -> float:
         """Of a step that begins now."""
-        return self.server.time() + self.timeout_s
+        return self.context.time() + self.timeout_s
 
     def header(self, revision: int = 0) -> Fields:
         """``revision``: of a write or read. Default: the current one."""
-        server = self.server
+        context = self.context
         return {
-            "cluster_id": server.cluster_id,
-            "member_id": server.member_id,
-            "revision": revision or server.database.revision or 1,
-            "raft_term": server.service.term,
+            "cluster_id": context.cluster_id,
+            "member_id": context.member_id,
+            "revision": revision or context.database.revision or 1,
+            "raft_term": context.service.term,
         }
+
+    @property
+    def is_outdated(self) -> bool:
+        """Whether the cluster has begun to require credentials, or to shard its keys, since it began."""
+        database, is_anonymous = self.context.database, self.database.session is None
+        return (is_anonymous and database.accounts.required) or database.sharding.shards is not None
+
+    def record(self, error: Status | None = None) -> None:
+        """Write the call, with its ``operation``, to the audit log if there is one."""
+        if self.context.audit is not None:
+            database = None if self.method.is_open and error else getattr(self, "database", None)
+            commands = [] if self.operation is None else [encode(self.operation)]
+            record = AuditRecord(
+                self.connection.client, "POST", self.method.grpc_path, self.query, database, commands
+            )
+            self.context.audit.write(record, 200 if error is None else error.status, error)
+        self.operation, self.query = None, ""
 
     # -- requests ------------------------------------------------------------------------------------------
 
@@ -126,14 +162,14 @@ class EtcdCall:
         self.requests.append(request)
         if self.method.takes_stream:
             self._count_waiting(len(request) + _MESSAGE_BYTES)
-            most_bytes = SMALL_BYTES if self.server.budget.is_used_up else _MAX_WAITING_BYTES
+            most_bytes = SMALL_BYTES if self.context.budget.is_used_up else _MAX_WAITING_BYTES
             if self._waiting_bytes > min(most_bytes, self.max_waiting_bytes):
                 self.abort(Status(Code.UNAVAILABLE, "raftkv: too many requests of this stream are waiting"))
         self.wake()
 
     def _count_waiting(self, change_bytes: int) -> None:
         self._waiting_bytes += change_bytes
-        self.server.budget.add(change_bytes)
+        self.context.budget.add(change_bytes)
 
     def end(self) -> None:
         self.has_ended = True
@@ -205,20 +241,20 @@ class EtcdCall:
         """The next response has so many more keys and bytes."""
         size_bytes += items * _ITEM_BYTES
         self._held_bytes += size_bytes
-        self.server.budget.add(size_bytes)
+        self.context.budget.add(size_bytes)
 
     def hold(self, items: int, size_bytes: int) -> None:
         """As ``count``. Raises an error if there is no memory for them."""
         self.count(items, size_bytes)
-        if self.server.budget.is_used_up and self._is_large:
-            if self._held_bytes > self.server.limits.max_buffer_bytes // 2:
+        if self.context.budget.is_used_up and self._is_large:
+            if self._held_bytes > self.context.limits.max_buffer_bytes // 2:
                 text = "raftkv: the response is too large: read in pages (limit), or raise --max-buffer-bytes"
                 raise Status(Code.RESOURCE_EXHAUSTED, text)
-            self.server.budget.check()
+            self.context.budget.check()
 
     def check_written(self) -> None:
         """A write was applied. Raises an error if other requests have left no memory for its response."""
-        if self._is_large and self.server.budget.is_used_up_without(self._held_bytes):
+        if self._is_large and self.context.budget.is_used_up_without(self._held_bytes):
             text = "raftkv: the request was executed, but its response was dropped (--max-buffer-bytes)"
             raise Status(Code.RESOURCE_EXHAUSTED, text, Outcome.UNKNOWN)
 
@@ -228,7 +264,7 @@ class EtcdCall:
 
     def release(self) -> None:
         """It has ended."""
-        self.server.budget.add(-self._held_bytes - self._waiting_bytes)
+        self.context.budget.add(-self._held_bytes - self._waiting_bytes)
         self._held_bytes = self._waiting_bytes = 0
 
     async def encode(self, response: Fields) -> list[bytes]:

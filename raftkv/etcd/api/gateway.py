@@ -14,11 +14,9 @@ from http import HTTPStatus
 import orjson
 from aiohttp import WSMsgType, web
 
-from raftkv.api.http.audit import RECORD
-from raftkv.api.http.connection import Connection
+from raftkv.api.extension import ClientPort
+from raftkv.api.http.exchange import Exchange
 from raftkv.api.http.formats import check_document_type
-from raftkv.api.http.origin_check import Guard
-from raftkv.api.http.response import EXTRA_HEADERS, Response, lines_of
 from raftkv.database.large_requests import LARGE_BYTES
 from raftkv.errors import BadRequest, Outcome, RaftkvError
 from raftkv.etcd.api.calls import JSON_METHODS, EtcdCall, Method
@@ -29,7 +27,6 @@ from raftkv.etcd.formats.json_format import Json, Splitter
 
 _LARGE_TEXT_FRAME = b"\x81\x7f"  # its length follows (RFC 6455 section 5.2)
 _JSON = {"Content-Type": "application/json"}
-_JSON_LINE = lines_of(_JSON)
 _TEXT = {"Content-Type": "text/plain; charset=utf-8", "X-Content-Type-Options": "nosniff"}
 _MAX_TIMEOUT_S = 3.0  # Patroni gives each of three nodes 3.3 s
 _HEALTH_TIMEOUT_S = 1.0
@@ -37,83 +34,71 @@ _READ_BYTES = 8 << 10  # of a stream's requests, in one pass of the event loop
 
 
 class Gateway:
-    def __init__(self, server: EtcdServer, guard: Guard) -> None:
-        self.server = server
-        self._guard = guard
-        self._timeout_s = min(_MAX_TIMEOUT_S, server.limits.request_timeout_ms / 1000)
-        self.simple = {
-            path.encode(): each
-            for path, each in JSON_METHODS.items()
-            if not (each.waits or each.returns_stream)
-        }
-        self._start = asyncio.get_running_loop().create_task
+    def __init__(self, port: ClientPort) -> None:
+        self.server = EtcdServer(port)
+        self._guard = port.guard
+        self._timeout_s = min(_MAX_TIMEOUT_S, port.limits.request_timeout_ms / 1000)
 
-    def take(self, connection: Connection, path: bytes, token: str, body: bytes) -> None:
-        """For the fast path: begin to answer a complete request for one of the ``simple`` methods."""
-        call = _SimpleCall(self.server, self.simple[path], connection, self._timeout_s)
-        call.token = token
-        call.requests.append(body)
-        connection.handling = self._start(self.server.run(call))
-
-    async def handle(self, http: web.BaseRequest) -> web.StreamResponse:
-        path = http.rel_url.raw_path
+    async def handle(self, exchange: Exchange) -> web.StreamResponse:
+        http, path = exchange.http, exchange.http.rel_url.raw_path
         try:
-            self._guard.check(http._message)
+            self._guard.check(http)
             if http.method == "POST":
                 check_document_type(http.headers)
         except RaftkvError as error:
-            return _failure(status_of(error))
+            exchange.error = status = status_of(error)
+            return _failure(status)
         if http.method == "OPTIONS":
             return self._guard.preflight(http.headers)
         if path in ("/version", "/health"):
-            http[RECORD].is_written = True
+            exchange.record.is_written = True
             return await self._probe(http) if http.method in ("GET", "HEAD") else _plain(405, Allow="GET")
         if "//" in path or path.count("/") == 1:
-            return Response({"Location": re.sub("/+", "/", path) if "//" in path else f"{path}/"}, status=301)
+            return web.Response(
+                headers={"Location": re.sub("/+", "/", path) if "//" in path else f"{path}/"}, status=301
+            )
         if (method := JSON_METHODS.get(path)) is None:
             return _plain(404)
         is_socket = method.returns_stream and http.headers.get("Upgrade", "").lower() == "websocket"
         if http.method != ("GET" if is_socket else "POST"):
             return _plain(405, Allow="POST")
-        http[RECORD].is_written = True  # the call has a record of its own
+        exchange.record.is_written = True  # the call has a record of its own
         kind = _SocketCall if is_socket else _HttpCall
-        return await kind(self.server, method, http, self._timeout_s).serve()
+        return await kind(self.server, method, exchange, self._timeout_s).serve()
 
-    async def _probe(self, http: web.BaseRequest) -> Response:
+    async def _probe(self, http: web.BaseRequest) -> web.Response:
         if http.path == "/version":
-            return Response(_JSON, orjson.dumps({"etcdserver": VERSION, "etcdcluster": VERSION}))
-        reason, server = "", self.server
+            return web.Response(
+                headers=_JSON, body=orjson.dumps({"etcdserver": VERSION, "etcdcluster": VERSION})
+            )
+        reason, context = "", self.server.context
         try:
             if http.query.get("serializable") != "true":
-                await server.service.barrier(server.time() + _HEALTH_TIMEOUT_S)
-                reason = "RAFT LOG STUCK" if server.service.is_log_stuck else ""
+                await context.service.barrier(context.time() + _HEALTH_TIMEOUT_S)
+                reason = "RAFT LOG STUCK" if context.service.is_log_stuck else ""
         except RaftkvError:
             reason = "RAFT NO LEADER"
-        for _, kind in server.database.etcd.alarms:
+        for _, kind in context.database.etcd.alarms:
             if ALARMS[kind] not in http.query.getall("exclude", ()):
                 reason = f"ALARM {ALARMS[kind]}"
         body = orjson.dumps({"health": "false" if reason else "true", "reason": reason})
-        return Response(_JSON, body + b"\n", 503) if reason else Response(_JSON, body)
-
-
-class _SimpleCall(EtcdCall):
-    format = Json()
-
-    def finish(self, response: list[bytes], error: Status | None) -> None:
-        answer = _answer(response, error)
-        if self.server.traffic.is_draining:
-            answer.force_close()
-        self.connection.handling = None
-        self.connection.answer(answer)
+        return (
+            web.Response(headers=_JSON, body=body + b"\n", status=503)
+            if reason
+            else web.Response(headers=_JSON, body=body)
+        )
 
 
 class _HttpCall(EtcdCall):
     format = Json()
 
-    def __init__(self, server: EtcdServer, method: Method, http: web.BaseRequest, timeout_s: float) -> None:
-        super().__init__(server, method, http.protocol, timeout_s)
+    def __init__(self, server: EtcdServer, method: Method, exchange: Exchange, timeout_s: float) -> None:
+        super().__init__(server.context, method, exchange.connection, timeout_s)
+        http = exchange.http
         self.token = http.headers.get("Authorization", "")
         self.needs_leader = http.headers.get("Grpc-Metadata-Hasleader") == "true"
+        self._server = server
+        self._exchange = exchange
         self._http = http
         self._stream: web.StreamResponse | None = None
         self._response: list[bytes] = []
@@ -122,7 +107,7 @@ class _HttpCall(EtcdCall):
     async def serve(self) -> web.StreamResponse:
         await self._run()
         if self._stream is None:
-            response = _answer(self._response, self._error)
+            response = self._complete_response()
             if not self.has_ended:
                 response.force_close()
             return response
@@ -132,6 +117,13 @@ class _HttpCall(EtcdCall):
                 await self._stream.write(_last_message(self._error) + b"\n")
         return self._stream
 
+    def _complete_response(self) -> web.StreamResponse:
+        if self._error is not None:
+            return _failure(self._error)
+        if len(self._response) > 1:
+            return self._exchange.in_pieces(_JSON, self._response)
+        return web.Response(headers=_JSON, body=b"".join(self._response))
+
     async def _run(self) -> None:
         reading, connection = asyncio.create_task(self._read_all()), self.connection
         task = asyncio.current_task()
@@ -140,7 +132,7 @@ class _HttpCall(EtcdCall):
             if connection.transport is None or connection.has_ended:
                 self.abort(Status(Code.CANCELED, "context canceled"))
         try:
-            await self.server.run(self)
+            await self._server.run(self)
         finally:
             connection.when_lost.discard(task)
             connection.is_watcher = False
@@ -161,8 +153,7 @@ class _HttpCall(EtcdCall):
 
     async def _read(self) -> None:
         http, body, is_stream = self._http, Splitter(), self.method.takes_stream
-        if http.headers.get("Expect", "").lower() == "100-continue":
-            await http.writer.write(b"HTTP/1.1 100 Continue\r\n\r\n")
+        self._exchange.ask_for_body()
         most_bytes = _READ_BYTES
         while piece := await (http.content.read(_READ_BYTES) if is_stream else http.content.readany()):
             if is_stream:
@@ -174,7 +165,7 @@ class _HttpCall(EtcdCall):
             if len(body.rest) > 2 * self.max_message_bytes:  # in base64
                 raise too_large((http.content_length or len(body.rest)) * 3 // 4, self.max_message_bytes)
             if len(body.rest) > most_bytes and not self.method.waits:
-                self.connection.hold(len(body.rest) - most_bytes)
+                self._exchange.hold(len(body.rest) - most_bytes)
                 most_bytes = len(body.rest)
         if body.rest.strip() or not is_stream:
             self.feed(bytes(body.rest))
@@ -182,24 +173,9 @@ class _HttpCall(EtcdCall):
     async def write(self, pieces: list[bytes]) -> None:
         if self._stream is None:
             self.connection.is_watcher = self.method.waits
-            headers = _JSON | {"X-Accel-Buffering": "no"} | self._http.get(EXTRA_HEADERS, {})
-            self._stream = web.StreamResponse(headers=headers)
-            await self._stream.prepare(self._http)
-        pieces = [b'{"result":', *pieces, b"}\n"]
-        if (size_bytes := sum(map(len, pieces))) <= LARGE_BYTES:
-            await self._stream.write(b"".join(pieces))
-        elif getattr(self._http.writer, "chunked", False):
-            await self._write_large([b"%x\r\n" % size_bytes, *pieces, b"\r\n"])
-        else:
-            await self._write_large(pieces)
-
-    async def _write_large(self, pieces: list[bytes]) -> None:
-        """aiohttp would need them joined, and a revision with previous values can have gigabytes."""
-        transport = self._http.transport
-        if transport is None or transport.is_closing():
-            raise ConnectionResetError("the client is gone")
-        transport.writelines(pieces)
-        await self._http.writer.drain()
+            self._stream = web.StreamResponse(headers=_JSON | {"X-Accel-Buffering": "no"})
+            await self._exchange.begin(self._stream)
+        await self._exchange.write_chunk(self._stream, [b'{"result":', *pieces, b"}\n"])
 
     def finish(self, response: list[bytes], error: Status | None) -> None:
         self._response, self._error = response, error
@@ -211,7 +187,7 @@ class _SocketCall(_HttpCall):
         self._socket = web.WebSocketResponse(max_msg_size=most_bytes, compress=False, timeout=1.0)
         if not self._socket.can_prepare(self._http):
             return _plain(400)
-        await self._socket.prepare(self._http)
+        await self._exchange.begin(self._socket)
         self.connection.is_watcher = True
         await self._run()
         with suppress(ConnectionError):
@@ -230,22 +206,16 @@ class _SocketCall(_HttpCall):
         pieces = [b'{"result":', *pieces, b"}"]
         if (size_bytes := sum(map(len, pieces))) <= LARGE_BYTES or self._socket.closed:
             await self._socket.send_frame(b"".join(pieces), WSMsgType.TEXT)
-        else:
-            await self._write_large([_LARGE_TEXT_FRAME + size_bytes.to_bytes(8), *pieces])
+        else:  # aiohttp would need them joined, and a revision with previous values can have gigabytes
+            self.connection.open_transport().writelines([_LARGE_TEXT_FRAME + size_bytes.to_bytes(8), *pieces])
+            await self.connection.until_writable()
 
 
-def _answer(response: list[bytes], error: Status | None) -> Response:
-    if error is not None:
-        return _failure(error)
-    return Response(_JSON_LINE, response[0] if len(response) == 1 else response or b"")
-
-
-def _failure(error: Status) -> Response:
+def _failure(error: Status) -> web.Response:
     # NB: after UNAVAILABLE, clients repeat a write on another node.
     number = Code.UNKNOWN if error.outcome is Outcome.UNKNOWN else error.number
     body = orjson.dumps({"error": error.detail, "code": number, "message": error.detail})
-    response = Response(_JSON_LINE, body, error.status)
-    response.error = error
+    response = web.Response(headers=_JSON, body=body, status=error.status)
     if error.number == Code.UNAVAILABLE:
         response.force_close()
     return response
@@ -259,5 +229,7 @@ def _last_message(error: Status) -> bytes:
     )
 
 
-def _plain(status: int, **headers: str) -> Response:
-    return Response(_TEXT | headers, f"{HTTPStatus(status).phrase}\n".encode(), status)
+def _plain(status: int, **headers: str) -> web.Response:
+    return web.Response(
+        headers=_TEXT | headers, body=f"{HTTPStatus(status).phrase}\n".encode(), status=status
+    )

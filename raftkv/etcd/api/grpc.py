@@ -44,7 +44,7 @@ _CONFIGURATION = ngh2.Configuration(
 
 
 class GrpcConnection(asyncio.Protocol):
-    """A ``clients.ClientConnection``. ``client``: its address."""
+    """A ``connection_limits.ClientConnection``. ``client``: its address."""
 
     has_sent_nothing = is_watcher = lacks_certificate = False
 
@@ -60,15 +60,15 @@ class GrpcConnection(asyncio.Protocol):
         self._clients = clients
         self._unread = bytearray()
         self._repair = AuthorityRepair()
-        self._timeout_s = timeout_s(server.limits)
+        self._timeout_s = timeout_s(server.context.limits)
         self._loop = asyncio.get_running_loop()
         self._used_s = self._loop.time()
         self._is_paused = self._will_flush = False
-        self._idle_timer = self._loop.call_later(server.limits.keep_alive_s, self._close_if_idle)
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self.transport = transport
         self._clients.opened(self, transport)
+        self._idle_timer = self._loop.call_later(self._clients.keep_alive_s, self._close_if_idle)
         self.http2.initiate_connection(_SETTINGS)
         self.http2.set_local_window_size(_WINDOW_BYTES)
 
@@ -128,10 +128,10 @@ class GrpcConnection(asyncio.Protocol):
         elif method is None:
             service, _, name = headers.get(b":path", b"")[1:200].decode("latin-1").rpartition("/")
             self._reject(stream, Status(Code.UNIMPLEMENTED, f"unknown method {name} for service {service}"))
-        elif server.budget.is_used_up and (len(self.calls) >= _FEW_CALLS or self.unread_bytes):
+        elif server.context.budget.is_used_up and (len(self.calls) >= _FEW_CALLS or self.unread_bytes):
             self._reject(stream, Status(Code.UNAVAILABLE, TRY_ANOTHER))
         else:
-            call = self.calls[stream] = _GrpcCall(server, method, self, self._timeout_s)
+            call = self.calls[stream] = _GrpcCall(server.context, method, self, self._timeout_s)
             call.stream, call.has_ended = stream, has_ended
             call.token = (headers.get(b"token") or headers.get(b"authorization", b"")).decode("latin-1")
             call.needs_leader = headers.get(b"hasleader") == b"true"
@@ -211,7 +211,7 @@ class GrpcConnection(asyncio.Protocol):
     def _close_if_idle(self) -> None:
         """After ``--keep-alive``. NB: a ping counts as a use."""
         now_s = self._loop.time()
-        due_s = (self.unused_since_s or now_s) + self._server.limits.keep_alive_s
+        due_s = (self.unused_since_s or now_s) + self._clients.keep_alive_s
         if due_s > now_s:
             self._idle_timer = self._loop.call_at(due_s, self._close_if_idle)
         else:
@@ -230,7 +230,7 @@ class _GrpcCall(EtcdCall):
     _counted_bytes = 0  # for the call and its request, in the byte budget
 
     def count_requests(self, size_bytes: int) -> None:
-        self.server.budget.add(size_bytes - self._counted_bytes)
+        self.context.budget.add(size_bytes - self._counted_bytes)
         self._counted_bytes = size_bytes
 
     def arrived(self, data: bytes, *, is_last: bool) -> None:
@@ -259,7 +259,7 @@ class _GrpcCall(EtcdCall):
         if at or self._partial is None:
             self._partial = bytearray(data[at:]) if at < len(data) else None
         if len(data) > max(self._counted_bytes, _CALL_BYTES) and not self.method.waits:
-            self.server.budget.check()
+            self.context.budget.check()
             self.count_requests(len(data))
 
     def cancel(self) -> None:
@@ -297,7 +297,7 @@ class _GrpcCall(EtcdCall):
         """A stream that isn't read is reset, so that the others of its connection can continue."""
         http2 = self.connection.http2
         try:
-            async with asyncio.timeout(self.server.limits.max_watch_stall_ms / 1000):
+            async with asyncio.timeout(self.context.limits.max_watch_stall_ms / 1000):
                 while http2.queued_body_size(self.stream) >= left_bytes:
                     await self.wait()
         except TimeoutError:

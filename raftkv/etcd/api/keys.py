@@ -64,7 +64,7 @@ async def transact(call: EtcdCall, request: Message) -> Fields:
     operation = call.operation = parsed.txn(request)
     if parsed.writes:
         if parsed.writes > 1:
-            if (steps := _least_steps(operation)) > (budget := call.server.limits.work_budget):
+            if (steps := _least_steps(operation)) > (budget := call.context.limits.work_budget):
                 raise TooCostly(cost.too_costly(budget, steps))
             await _written([operation], TimeSlice())
         await pause_if_large(call.request_bytes)
@@ -103,7 +103,7 @@ async def write(call: EtcdCall, operation: Operation, adds_bytes: int) -> Any:
 def _refresh(call: EtcdCall, *, is_serializable: bool) -> Awaitable[Any]:
     if is_serializable:
         return call.database.refresh(_STALE, call.deadline)
-    return call.server.service.barrier(call.deadline)
+    return call.context.service.barrier(call.deadline)
 
 
 # -- requests ----------------------------------------------------------------------------------------------
@@ -121,7 +121,7 @@ def check_key(call: EtcdCall, key: bytes) -> bytes:
     """Raises an error unless it can be written."""
     if not key:
         raise invalid("key is not provided")
-    return parse_key(key, call.server.limits)
+    return parse_key(key, call.context.limits)
 
 
 def _query(request: Message) -> Query:
@@ -183,7 +183,7 @@ class _Parser:
 
     def txn(self, request: Message, depth: int = 0) -> Operation:
         self._operations += len(request.compare) + len(request.success) + len(request.failure)
-        if self._operations > self._call.server.limits.max_txn_operations or depth == MAX_DEPTH:
+        if self._operations > self._call.context.limits.max_txn_operations or depth == MAX_DEPTH:
             raise invalid("too many operations in txn request")
         return (
             EtcdStep.TXN,

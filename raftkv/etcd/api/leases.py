@@ -51,7 +51,7 @@ async def keep_alive(call: EtcdCall) -> None:
                     await asyncio.sleep(0)
         finally:
             await asyncio.gather(*renewals.values())
-        call.server.record(call)
+        call.record()
         for lease in leases:
             await call.send(renewals[lease].result())
 

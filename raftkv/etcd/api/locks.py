@@ -74,7 +74,7 @@ async def observe(call: EtcdCall, request: Message) -> None:
     with _watch(call, query.start, query.end) as watch, suppress(Compacted):
         if (leader := await _first(call, query)) is not None:
             await call.send({"header": call.header(), "kv": key_value(*leader)})
-        while not call.server.is_outdated(call):
+        while not call.is_outdated:
             changes, more = watch.pull()
             for revision, key, _, _ in changes:
                 if leader is None or key == leader[0]:
@@ -106,15 +106,15 @@ async def _acquire(call: EtcdCall, name: bytes, lease: int, value: bytes | None)
         with suppress(RaftkvError):
             await joining
             if not has_lease:
-                await call.server.database.revoke_lease(lease, deadline=call.deadline)
-            elif call.failure is None and not call.server.traffic.is_draining:  # else it tries another node
+                await call.context.database.revoke_lease(lease, deadline=call.deadline)
+            elif call.failure is None and not call.context.traffic.is_draining:  # else it tries another node
                 await _leave(call, query, key)
         raise
 
 
 async def _leave(call: EtcdCall, query: Query, key: bytes) -> None:
     """NB: not if the key is the first by then. The client may have got the lock through another node."""
-    database = call.server.database
+    database = call.context.database
     if (own := database.item(key)) is not None:
         is_first = query.start, query.end, Target.CREATE_REVISION, Relation.GREATER, own.create_revision - 1
         delete = _if_created(key, own.create_revision, _delete(key))
@@ -151,7 +151,7 @@ async def _first(call: EtcdCall, query: Query) -> Pair | None:
 
 
 def _watch(call: EtcdCall, start: bytes, end: bytes | None) -> Watch:
-    call.database.check_watches(call.server.limits.max_watches)
+    call.database.check_watches(call.context.limits.max_watches)
     return call.database.watch(start, end)
 
 

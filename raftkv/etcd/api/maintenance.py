@@ -87,9 +87,9 @@ async def check_alarms(call: EtcdCall, *, adds: bool) -> None:
 
 async def raise_no_space(call: EtcdCall) -> None:
     """A write has exceeded the quota."""
-    server = call.server
+    context = call.context
     with suppress(RaftkvError):  # the next write tries again
-        await server.database.etcd.set_alarm(server.member_id, _NO_SPACE, call.deadline, is_raised=True)
+        await context.database.etcd.set_alarm(context.member_id, _NO_SPACE, call.deadline, is_raised=True)
 
 
 # -- the whole store ---------------------------------------------------------------------------------------
@@ -110,7 +110,7 @@ async def hash_keys(call: EtcdCall, request: Message) -> Fields:
 async def _versions(call: EtcdCall) -> AsyncIterator[Versions]:
     call.database.etcd.require_admin()
     await call.database.service.barrier(call.deadline)
-    async with call.server.whole_store, aclosing(await call.database.etcd.versions()) as versions:
+    async with call.context.whole_store, aclosing(await call.database.etcd.versions()) as versions:
         yield versions
 
 

@@ -7,31 +7,25 @@ from time import perf_counter
 from typing import Any
 from urllib.parse import urlencode
 
-from raftkv.api.http.audit import AuditLog, AuditRecord
-from raftkv.api.http.budget import SMALL_BYTES, ByteBudget
+from raftkv.api.extension import ClientPort
+from raftkv.api.http.budget import SMALL_BYTES
 from raftkv.api.http.client_certificates import CERTIFICATE_REQUIRED
-from raftkv.api.http.events import SharedEvents
-from raftkv.api.http.limits import ApiLimits
-from raftkv.api.http.logins import STATE_TIMEOUT_S, Logins, count
-from raftkv.api.http.response import Traffic
+from raftkv.api.http.logins import STATE_TIMEOUT_S, count
 from raftkv.base.logs import get_logger
 from raftkv.database import Database
 from raftkv.database.large_requests import LARGE_BYTES, in_batches, pause_if_large
 from raftkv.errors import Outcome, PermissionDenied, RaftkvError, TooManyRequests, Unauthenticated
 from raftkv.etcd.api import auth, keys, leases, locks, maintenance, members, watch
-from raftkv.etcd.api.calls import EtcdCall, number_of
+from raftkv.etcd.api.calls import CallContext, EtcdCall
 from raftkv.etcd.api.status import NO_LEADER, STOPPED, Code, Status, invalid, status_of, too_large
 from raftkv.etcd.formats.messages import Fields, Message
-from raftkv.kv.commands.etcd import encode
 from raftkv.kv.store.fair_share import FairShares, share_used_up
 
 logger = get_logger(__name__)
 
 SERVICES = (keys, watch, leases, members, maintenance, auth, locks)  # they declare the methods
 
-_OVERHEAD_BYTES = 512 << 10  # as in etcd: a request that is too large by less gets a clearer error
 _MAX_STRANGERS, _MAX_STRANGE_BYTES = 100, 16 << 10
-_FIELDS_BYTES = 4 << 10  # of a request in a stream, besides its two keys
 # The fields of requests that the audit log shows. Never values or passwords.
 _AUDITED = frozenset(
     {"name", "user", "role", "permType", "ID", "targetID", "peerURLs", "action", "alarm", "revision"}
@@ -45,31 +39,15 @@ _NO_LEADER_MS = 3_000  # as in etcd
 
 
 class EtcdServer:
-    """What the calls of one node share. ``database``: without any user's restrictions."""
+    """Runs the calls of one node."""
 
-    def __init__(
-        self,
-        database: Database,
-        limits: ApiLimits,
-        *,
-        logins: Logins,
-        traffic: Traffic,
-        budget: ByteBudget,
-        audit: AuditLog | None,
-    ) -> None:
-        self.database, self.service, self.limits = database, database.service, limits
-        self.logins, self.traffic, self.budget = logins, traffic, budget
-        self.cluster_id = number_of(self.service.cluster_id)
-        self.member_id = number_of(self.service.cluster_id, self.service.node_id)
-        self.max_message_bytes = limits.max_request_bytes + _OVERHEAD_BYTES
-        # So an incomplete message needs little memory, however long its stream stays open.
-        self.max_stream_message_bytes = 2 * limits.max_key_bytes + _FIELDS_BYTES
-        self.events = SharedEvents[bytes]()
-        self.whole_store = asyncio.Semaphore(limits.max_backups)  # for calls that read all of it
+    def __init__(self, port: ClientPort) -> None:
+        self.context = CallContext(port)
+        self._database, self._limits = port.database, port.limits
+        self._logins, self._traffic = port.logins, port.traffic
+        self._service, self._accounts = port.database.service, port.database.accounts
+        self._audit = port.audit
         self._loop = asyncio.get_running_loop()
-        self.time = self._loop.time
-        self._accounts = database.accounts
-        self._audit = audit
         self._waiting: dict[EtcdCall, str] = {}
         self._waiting_counts = FairShares(), FairShares()  # by ``is_read``
         self._strangers: dict[EtcdCall, None] = {}  # calls without credentials that wait for their client
@@ -78,7 +56,7 @@ class EtcdServer:
     async def run(self, call: EtcdCall) -> None:
         """Until it is finished. Cancelling this finishes it, too."""
         method, began_s = call.method, perf_counter()
-        self.traffic.begun += 1
+        self._traffic.begun += 1
         encoded: list[bytes] = []
         status: Status | None = None
         try:
@@ -94,18 +72,17 @@ class EtcdServer:
             error.__traceback__ = None  # NB: a cycle, which would keep a large response until a collection
         call.task = None
         call.release()
-        self.traffic.ended += 1
+        self._traffic.ended += 1
         if not (method.waits or method.returns_stream):
-            self.traffic.timed("POST", method.grpc_path, began_s)
+            self._traffic.timed("POST", method.grpc_path, began_s)
         elif call in self._waiting:
             self._forget_waiting(call)
         self._strangers.pop(call, None)
-        if self._audit is not None:
-            self.record(call, status)
+        call.record(status)
         call.finish(encoded, status)
 
     async def _handle(self, call: EtcdCall) -> Fields | None:
-        method, database = call.method, self.database
+        method, database = call.method, self._database
         if call.connection.lacks_certificate:
             raise Status(Code.UNAUTHENTICATED, f"raftkv: {CERTIFICATE_REQUIRED}")
         if self._accounts.is_open or method.is_open:
@@ -123,7 +100,7 @@ class EtcdServer:
         if method.takes_stream:
             return await method.handler(call)
         request = call.take() if call.requests else await self._receive(call)
-        if call.request_bytes > self.limits.max_request_bytes:
+        if call.request_bytes > self._limits.max_request_bytes:
             self._check_size(request.ByteSize())
         if call.request_bytes > LARGE_BYTES:
             await pause_if_large(call.request_bytes)
@@ -135,14 +112,14 @@ class EtcdServer:
         if call.method.is_open:
             self._admit_stranger(call)
         try:
-            async with asyncio.timeout(self.limits.max_stall_ms / 1000):
+            async with asyncio.timeout(self._limits.max_stall_ms / 1000):
                 request = await call.receive()
         except TimeoutError:
             request = None
         if request is None:
             raise Status(Code.INVALID_ARGUMENT, "raftkv: the request did not arrive completely")
         self._strangers.pop(call, None)
-        if not call.method.is_open and self.is_outdated(call):
+        if not call.method.is_open and call.is_outdated:
             await self._find_user(call)
         return request
 
@@ -157,9 +134,9 @@ class EtcdServer:
             oldest.abort(TooManyRequests("too many calls without credentials"))
 
     def _check_size(self, size_bytes: int) -> None:
-        if size_bytes > self.max_message_bytes:
-            raise too_large(size_bytes, self.max_message_bytes)
-        if size_bytes > self.limits.max_request_bytes:
+        if size_bytes > self.context.max_message_bytes:
+            raise too_large(size_bytes, self.context.max_message_bytes)
+        if size_bytes > self._limits.max_request_bytes:
             raise invalid("request is too large")
 
     def _failed(self, call: EtcdCall, error: BaseException) -> Status:
@@ -171,23 +148,12 @@ class EtcdServer:
         elif not isinstance(error, asyncio.CancelledError | ConnectionError):
             logger.exception("Request failed", method=call.method.grpc_path)
             status = Status(Code.UNKNOWN, "raftkv: internal error; the node's log has the details", outcome)
-        elif self.traffic.is_draining:
+        elif self._traffic.is_draining:
             status = Status(Code.UNAVAILABLE, STOPPED, outcome)
         else:
             return Status(Code.CANCELED, "context canceled", outcome)
-        self.service.histograms.errors[status.code] += 1
+        self._service.histograms.errors[status.code] += 1
         return status
-
-    def record(self, call: EtcdCall, error: Status | None = None) -> None:
-        """Write the call, with its ``operation``, to the audit log if there is one."""
-        if self._audit is not None:
-            database = None if call.method.is_open and error else getattr(call, "database", None)
-            commands = [] if call.operation is None else [encode(call.operation)]
-            record = AuditRecord(
-                call.connection.client, "POST", call.method.grpc_path, call.query, database, commands
-            )
-            self._audit.write(record, 200 if error is None else error.status, error)
-        call.operation, call.query = None, ""
 
     # -- users ---------------------------------------------------------------------------------------------
 
@@ -198,7 +164,7 @@ class EtcdServer:
         except (Status, Unauthenticated, PermissionDenied) as error:
             if call.method.handler is not watch.watch:
                 raise
-            self.record(call, status_of(error))
+            call.record(status_of(error))
             self._admit_stranger(call)
             await watch.reject(call, status_of(error))
             return False
@@ -208,14 +174,14 @@ class EtcdServer:
         accounts, method, transport = self._accounts, call.method, call.connection.transport
         if transport is None:
             raise ConnectionResetError("the client is gone")
-        deadline = self.time() + STATE_TIMEOUT_S if method.shows_state else call.deadline
+        deadline = self._loop.time() + STATE_TIMEOUT_S if method.shows_state else call.deadline
         if not accounts.are_known(for_write=not method.is_read):
-            await self.logins.catch_up(deadline, shows_state=method.shows_state)
+            await self._logins.catch_up(deadline, shows_state=method.shows_state)
         if not accounts.required:
-            return self.database
+            return self._database
         if call.token:
-            database = await self.logins.of_etcd_token(call.token, deadline)
-        elif (certified := self.logins.of_certificate(transport)) is not None:
+            database = await self._logins.of_etcd_token(call.token, deadline)
+        elif (certified := self._logins.of_certificate(transport)) is not None:
             database = certified
         else:
             raise invalid("user name is empty")
@@ -233,11 +199,11 @@ class EtcdServer:
         separately, so that they can't keep leases from being renewed.
         """
         is_read = call.method.is_read
-        if self.traffic.is_draining:
+        if self._traffic.is_draining:
             raise Status(Code.UNAVAILABLE, STOPPED)
-        if self._waiting_counts[is_read].total >= self.limits.max_watches:
+        if self._waiting_counts[is_read].total >= self._limits.max_watches:
             raise Status(Code.UNAVAILABLE, "raftkv: this node has too many streams (--max-watches)")
-        if not self._waiting_counts[is_read].admits(call.database.user, self.limits.max_watches):
+        if not self._waiting_counts[is_read].admits(call.database.user, self._limits.max_watches):
             raise Status(Code.UNAVAILABLE, f"raftkv: {share_used_up(call.database.user, 'streams')}")
         if call.usage is not None:
             if not call.usage.maybe_open_stream(is_read, call):
@@ -254,31 +220,24 @@ class EtcdServer:
             call.usage.close_stream(call.method.is_read, call)
 
     def _lacks_leader(self, for_ms: float) -> bool:
-        return (self.service.staleness_ms() or 0.0) > for_ms
+        return (self._service.staleness_ms() or 0.0) > for_ms
 
     def _check(self) -> None:
         """NB: clients continue on another node only after UNAVAILABLE."""
         self._timer = self._loop.call_later(_CHECK_S, self._check) if self._waiting else None
         has_no_leader = self._lacks_leader(_NO_LEADER_MS)
-        is_cut_off = self._lacks_leader(self.limits.max_watch_staleness_ms)
+        is_cut_off = self._lacks_leader(self._limits.max_watch_staleness_ms)
 
         def check(call: EtcdCall) -> None:
             if has_no_leader and call.needs_leader:
                 call.abort(Status(Code.UNAVAILABLE, NO_LEADER))
             elif is_cut_off:
                 call.abort(Status(Code.UNAVAILABLE, "raftkv: this node has no connection to a leader"))
-            elif self.is_outdated(call):
+            elif call.is_outdated:
                 call.abort(Status(Code.UNAVAILABLE, "raftkv: the cluster has changed: call again"))
 
         is_alone = has_no_leader or is_cut_off
-        in_batches(check, self._waiting if is_alone else filter(self.is_outdated, self._waiting))
-
-    def is_outdated(self, call: EtcdCall) -> bool:
-        """Whether the cluster has begun to require credentials, or to shard its keys, since the call
-        began.
-        """
-        is_anonymous = call.database.session is None
-        return (is_anonymous and self._accounts.required) or self.database.sharding.shards is not None
+        in_batches(check, self._waiting if is_alone else [call for call in self._waiting if call.is_outdated])
 
     def drain(self) -> None:
         """The node is stopping."""

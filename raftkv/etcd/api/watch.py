@@ -127,19 +127,19 @@ class _Stream:
             return await call.send(_rejection(call, "mvcc: watcher range is empty"))
         if request.watch_id and request.watch_id in self._watches:
             return await call.send(_rejection(call, "mvcc: duplicate watch ID provided on the WatchStream"))
-        if max(len(key), len(request.range_end) - 1) > call.server.limits.max_key_bytes:
+        if max(len(key), len(request.range_end) - 1) > call.context.limits.max_key_bytes:
             return await call.send(_rejection(call, "raftkv: the key is longer than --max-key-bytes"))
         span, first = span_of(key, request.range_end), request.start_revision
         call.operation = EtcdStep.RANGE, *span
         try:
-            database.check_watches(call.server.limits.max_watches)
+            database.check_watches(call.context.limits.max_watches)
             earliest = database.etcd.last_compacted(*span) if 0 < first == database.etcd.compacted else None
             after = max(0, first - (earliest is None)) if first else None
             opened = database.watch(*span, after)
         except (PermissionDenied, Unauthenticated, TooManyRequests, UserLimit) as error:
-            call.server.record(call, status_of(error))
+            call.record(status_of(error))
             return await call.send(_rejection(call, status_of(error).as_reason))
-        call.server.record(call)
+        call.record()
         watch_id, filters = request.watch_id or self._free_id(), {_PUT, _DELETE}.intersection(request.filters)
         watched = _Watched(
             watch_id, opened, filters, request.prev_kv, request.progress_notify, request.fragment
@@ -165,7 +165,7 @@ class _Stream:
     ) -> None:
         call, opened = self._call, watched.watch
         await self._pace.step()
-        while call.server.is_outdated(call):  # noqa: ASYNC110 - the server ends it in a moment
+        while call.is_outdated:  # noqa: ASYNC110 - the server ends it in a moment
             await asyncio.sleep(_PAUSE_S)
         try:
             changes, more = opened.pull(until)
@@ -193,14 +193,14 @@ class _Stream:
         ``position``.
         """
         call, filters, with_previous = self._call, watched.filters, watched.with_previous
-        server = call.server
+        context = call.context
         total_bytes = sum(len(old or b"") + len(new or b"") for *_, old, new in changes)
         if total_bytes > LARGE_BYTES:
             await next_slice()
-        while total_bytes > _SMALL_BYTES and server.budget.is_used_up:
+        while total_bytes > _SMALL_BYTES and context.budget.is_used_up:
             await asyncio.sleep(_PAUSE_S)
             await next_slice()
-        max_bytes = server.limits.max_request_bytes if watched.in_fragments else float("inf")
+        max_bytes = context.limits.max_request_bytes if watched.in_fragments else float("inf")
         events: list[bytes] = []
         last = revisions = size_bytes = 0
         for revision, key, old, new in changes:
@@ -217,7 +217,7 @@ class _Stream:
             call.count(1, more_bytes)
             encode = partial(_encoded, call, (revision, key, previous, new))
             name = type(call.format), revision, key, previous is None
-            events.append(server.events.get(name, encode, more_bytes))
+            events.append(context.events.get(name, encode, more_bytes))
             last, revisions, size_bytes = revision, revisions + (revision != last), size_bytes + more_bytes
             if self._pace.is_due:
                 await self._pace.step()

@@ -17,7 +17,7 @@ from aiohttp import web
 
 from raftkv import __version__
 from raftkv.api.http.client_certificates import certificate_required, has_certificate, is_probe
-from raftkv.api.http.response import Response, problem
+from raftkv.api.http.response import problem
 from raftkv.base.tls_contexts import new_context
 from raftkv.config import Config
 from raftkv.errors import BadRequest, NoQuorum, Unauthenticated
@@ -174,5 +174,7 @@ def waiting_status(config: Config, founders: Founders) -> dict[str, Any]:
     }
 
 
-def _json(document: dict[str, Any], status: int = 200) -> Response:
-    return Response({"Content-Type": "application/json"}, orjson.dumps(document), status)
+def _json(document: dict[str, Any], status: int = 200) -> web.Response:
+    return web.Response(
+        headers={"Content-Type": "application/json"}, body=orjson.dumps(document), status=status
+    )

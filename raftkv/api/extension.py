@@ -1,0 +1,51 @@
+"""How another API shares the client port with REST. ``server/`` plugs in etcd's."""
+
+from __future__ import annotations
+
+import asyncio
+from dataclasses import dataclass
+from typing import Protocol
+
+from aiohttp import web
+
+from raftkv.api.http.audit import AuditLog
+from raftkv.api.http.connection_limits import Clients
+from raftkv.api.http.exchange import Exchange
+from raftkv.api.http.limits import ApiLimits
+from raftkv.api.http.logins import Logins
+from raftkv.api.http.origin_check import Guard
+from raftkv.api.http.traffic import Traffic
+from raftkv.database import Database
+
+
+@dataclass(frozen=True, slots=True)
+class ClientPort:
+    """What the APIs of a node share. ``database``: without any user's restrictions."""
+
+    database: Database
+    limits: ApiLimits
+    clients: Clients
+    guard: Guard
+    logins: Logins
+    traffic: Traffic
+    audit: AuditLog | None
+
+
+class Extension(Protocol):
+    """It gets paths that REST doesn't have, and all connections that speak HTTP/2."""
+
+    def has_path(self, path: str) -> bool:
+        """Whether it answers requests for ``path``, which is percent-encoded."""
+        ...
+
+    async def handle(self, exchange: Exchange) -> web.StreamResponse:
+        """The response to such a request. It checks the origin and the credentials itself."""
+        ...
+
+    async def http2(self, client: str) -> asyncio.Protocol | None:
+        """See ``connection.Http2``."""
+        ...
+
+    def drain(self) -> None:
+        """End the requests that wait: the node is stopping."""
+        ...

@@ -1,0 +1,119 @@
+"""A request and its response, with what REST and etcd's gateway both need to know about them."""
+
+from __future__ import annotations
+
+from collections import deque
+
+from aiohttp import HttpVersion11, web
+
+from raftkv.api.http.audit import AuditRecord
+from raftkv.api.http.budget import ByteBudget
+from raftkv.api.http.connection import Connection
+from raftkv.api.http.response import Headers
+from raftkv.database.large_requests import TimeSlice
+from raftkv.errors import RaftkvError
+from raftkv.kv.store.fair_share import NO_USER
+
+JOINED_BYTES = 16 << 10  # a larger part of a stream isn't copied
+
+
+class Exchange:
+    """One request on a connection, from its headers until its response is sent."""
+
+    __slots__ = (
+        "_held_bytes",
+        "_holder",
+        "_pieces",
+        "budget",
+        "connection",
+        "error",
+        "extra_headers",
+        "http",
+        "record",
+    )
+
+    def __init__(
+        self, http: web.BaseRequest, connection: Connection, budget: ByteBudget, record: AuditRecord
+    ) -> None:
+        self.http = http
+        self.connection = connection
+        self.budget = budget
+        self.record = record  # it is only written if there is an audit log
+        self.extra_headers: Headers = {}  # for any response
+        self.error: RaftkvError | None = None  # that the response is about
+        self._held_bytes = 0
+        self._holder = NO_USER  # of these bytes
+        self._pieces: tuple[web.StreamResponse, deque[bytes]] | None = None  # see ``in_pieces``
+
+    # -- the request ---------------------------------------------------------------------------------------
+
+    def ask_for_body(self) -> None:
+        """Tell a client that waits for permission to send its body. Raises ``ConnectionError``."""
+        if self.http.headers.get("Expect", "").lower() == "100-continue":
+            self.connection.open_transport().write(b"HTTP/1.1 100 Continue\r\n\r\n")
+
+    def hold(self, size_bytes: int, user: str = NO_USER) -> None:
+        """Count ``size_bytes`` of the request, which is ``user``'s. Raises as ``ByteBudget.hold``."""
+        self.budget.hold(user, size_bytes)
+        self._holder = user
+        self._held_bytes += size_bytes
+
+    def release(self) -> None:
+        """Stop counting what the request holds."""
+        if self._held_bytes:
+            self.budget.release(self._holder, self._held_bytes)
+            self._held_bytes = 0
+
+    # -- the response --------------------------------------------------------------------------------------
+
+    def in_pieces(self, headers: Headers, pieces: list[bytes]) -> web.StreamResponse:
+        """A response whose body is too large to be joined at once. ``send`` writes the pieces."""
+        response = web.StreamResponse(headers=headers)
+        response.content_length = sum(map(len, pieces))
+        self._pieces = response, deque(pieces)
+        return response
+
+    async def begin(self, response: web.StreamResponse) -> None:
+        """Send the headers. Raises ``ConnectionError``, and ``ValueError`` if one has a control character."""
+        response.headers.extend(self.extra_headers)
+        await response.prepare(self.http)
+
+    async def send(self, response: web.StreamResponse) -> None:
+        """Send ``response``, or its end if it has begun. Raises as ``begin``."""
+        large, self._pieces = self._pieces, None
+        if not response.prepared:
+            await self.begin(response)
+        if large is not None and large[0] is response and self.http.method != "HEAD":
+            await self._write_pieces(*large)
+        await response.write_eof()
+
+    async def _write_pieces(self, response: web.StreamResponse, pieces: deque[bytes]) -> None:
+        """Those that wait count towards the byte budget, as any unread response does."""
+        connection, pace = self.connection, TimeSlice()
+        connection.queued_bytes = response.content_length or 0
+        try:
+            while pieces:
+                connection.count_unread()
+                await pace.step()
+                connection.queued_bytes -= len(pieces[0])
+                await response.write(pieces.popleft())
+        finally:
+            pieces.clear()
+            connection.queued_bytes = 0
+            connection.count_unread()
+
+    async def write_chunk(self, stream: web.StreamResponse, pieces: list[bytes]) -> None:
+        """Send ``pieces`` as one chunk of ``stream``, and return when the client has read nearly all. Raises
+        ``ConnectionError``.
+
+        aiohttp would copy a chunk for each client. But thousands of them may share an event, and a revision
+        can have gigabytes. So a large chunk is written to the transport (decision 12).
+        """
+        size_bytes = sum(map(len, pieces))
+        if size_bytes <= JOINED_BYTES:
+            await stream.write(b"".join(pieces))
+        elif self.http.version >= HttpVersion11:
+            self.connection.open_transport().writelines([b"%x\r\n" % size_bytes, *pieces, b"\r\n"])
+        else:  # the response ends with the connection
+            self.connection.open_transport().writelines(pieces)
+        await self.connection.until_writable()

@@ -1,0 +1,42 @@
+"""Counts and times the requests of a node."""
+
+from __future__ import annotations
+
+import logging
+from time import perf_counter
+
+from raftkv.base.logs import get_logger
+from raftkv.base.metrics import NodeHistograms
+from raftkv.errors import Outcome, RaftkvError
+
+logger = get_logger(__name__)
+_standard_logger = logging.getLogger(__name__)
+
+
+class Traffic:
+    """The requests of REST and of etcd's API together."""
+
+    def __init__(self, histograms: NodeHistograms) -> None:
+        self._histograms = histograms
+        self.is_draining = False  # each response is the last on its connection
+        self.begun = 0  # requests
+        self.ended = 0
+
+    def timed(self, method: str, route: str, began_s: float) -> None:
+        """Count a request that was answered. ``route``: the label that it is counted by. ``began_s``: when it
+        arrived, by ``perf_counter``.
+        """
+        self._histograms.requests[method, route].observe(perf_counter() - began_s)
+
+    def log(self, method: str, path: str, status: int) -> None:
+        if _standard_logger.isEnabledFor(logging.DEBUG):  # cheaper than a call for each request
+            logger.debug("request", method=method, path=path, status=status)
+
+    def failed(self, error: Exception, method: str, path: str) -> RaftkvError:
+        """What to tell the client of a request that raised ``error``. Call it in the ``except`` block."""
+        if isinstance(error, RaftkvError):
+            self._histograms.errors[error.code] += 1
+            error.__traceback__ = None  # its frames may hold large results
+            return error
+        logger.exception("Request failed", method=method, path=path)
+        return RaftkvError("internal error; the node's log has the details", outcome=Outcome.UNKNOWN)

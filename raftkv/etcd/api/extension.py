@@ -1,0 +1,75 @@
+"""etcd's API on the client port. It is imported when it is first used, and costs no memory until then."""
+
+from __future__ import annotations
+
+import asyncio
+import re
+from contextlib import suppress
+from functools import cache
+from importlib import import_module
+from importlib.util import find_spec
+from typing import TYPE_CHECKING
+
+from aiohttp import web
+
+from raftkv.api.extension import ClientPort
+from raftkv.api.http.exchange import Exchange
+from raftkv.base.logs import get_logger
+
+if TYPE_CHECKING:
+    from raftkv.etcd.api.gateway import Gateway
+
+logger = get_logger(__name__)
+
+_PATH = re.compile(r"/+v3(beta)?(/|$)|/(version|health)$")
+
+
+class EtcdApi:
+    """An ``api.extension.Extension``: the JSON gateway, and gRPC."""
+
+    def __init__(self, port: ClientPort) -> None:
+        self.gateway: Gateway | None = None  # once it is loaded
+        self._port = port
+        self._importing: asyncio.Future[None] | None = None
+
+    def has_path(self, path: str) -> bool:
+        return _PATH.match(path) is not None
+
+    async def handle(self, exchange: Exchange) -> web.StreamResponse:
+        return await (self.gateway or await self._load()).handle(exchange)
+
+    async def http2(self, client: str) -> asyncio.Protocol | None:
+        gateway = self.gateway or await self._load()
+        if not _has_grpc():
+            return None
+        from raftkv.etcd.api.grpc import GrpcConnection  # noqa: PLC0415 - optional
+
+        return GrpcConnection(gateway.server, self._port.clients, client)
+
+    def drain(self) -> None:
+        if self.gateway is not None:
+            self.gateway.server.drain()
+
+    async def _load(self) -> Gateway:
+        """The imports take a tenth of a second, so they run in a thread."""
+        if self._importing is None:
+            self._importing = asyncio.get_running_loop().run_in_executor(None, _import_all)
+        await asyncio.shield(self._importing)
+        from raftkv.etcd.api.gateway import Gateway  # noqa: PLC0415
+
+        self.gateway = self.gateway or Gateway(self._port)
+        return self.gateway
+
+
+def _import_all() -> None:
+    import_module("raftkv.etcd.api.gateway")
+    with suppress(ImportError):  # it needs an extra
+        import_module("raftkv.etcd.api.grpc")
+
+
+@cache
+def _has_grpc() -> bool:
+    if find_spec("ngh2") is None:
+        logger.warning("Rejected a gRPC client. To serve it, run: pip install 'raftkv[etcd]', and restart")
+        return False
+    return True
