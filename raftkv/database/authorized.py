@@ -31,7 +31,8 @@ from raftkv.database.sharding.sharding import OtherGroups, Sharding
 from raftkv.database.types import LeaseState, Statistics
 from raftkv.database.watching import Watch
 from raftkv.errors import LockHeld
-from raftkv.kv.commands.commands import encode_put
+from raftkv.kv.commands.commands import UserCommand
+from raftkv.kv.commands.operations import Put
 from raftkv.kv.commands.results import CompactResult, DeleteResult, LeaseResult, PutResult, RevokeResult
 from raftkv.kv.store.claims import Place, Places, Queue
 from raftkv.kv.store.fair_share import NO_USER, FairShares
@@ -61,7 +62,7 @@ class UserDatabase:
         if not options:  # NB: nearly always, and passing them on takes longer than the check
             return self._all.put(key, value, deadline=deadline, content_type=content_type)
         if lease := options.get("lease"):
-            self.sharding.require_command(encode_put(key, b"", lease=lease))
+            self.sharding.require_command(Put(key, b"", lease=lease))
             self._require_lease(WRITE, lease)
         return self._all.put(
             key, value, deadline=deadline, content_type=content_type, user=self.session.user, **options
@@ -75,7 +76,7 @@ class UserDatabase:
         self.session.require(WRITE, start, end)
         return await self._all.delete_range(start, end, user=self.session.user, **options)
 
-    def authorize(self, command: bytes) -> None:
+    def authorize(self, command: UserCommand) -> None:
         if self.session.access.is_admin:
             return
         needs = dict.fromkeys(needs_of(command))  # a lease has many keys
@@ -97,11 +98,11 @@ class UserDatabase:
         self.session.require_any(WRITE)
         await self._all.require_room(adds_bytes, deadline, idempotency_key, self.session.user)
 
-    async def transact(self, command: bytes, **options: Any) -> Any:
+    async def transact(self, command: UserCommand, **options: Any) -> Any:
         self.authorize(command)
         return await self._all.transact(command, user=self.session.user, **options)
 
-    async def execute(self, command: bytes, **options: Any) -> Any:
+    async def execute(self, command: UserCommand, **options: Any) -> Any:
         self.authorize(command)
         return await self._all.execute(command, user=self.session.user, **options)
 
@@ -291,7 +292,7 @@ class UserLocks:
     async def acquire(self, queue: Queue, candidate: QueueRequest, **options: Any) -> Place:
         self._session.require_key(WRITE, queue.name)
         if candidate.lease:
-            self._sharding.require_command(encode_put(queue.name, b"", lease=candidate.lease))
+            self._sharding.require_command(Put(queue.name, b"", lease=candidate.lease))
             self._require_lease(WRITE, candidate.lease)
 
         def check() -> None:

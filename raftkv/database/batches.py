@@ -19,6 +19,7 @@ from raftkv.database.large_requests import (
     within_read_limit,
 )
 from raftkv.errors import Outcome, RaftkvError, ShardMoved
+from raftkv.kv.commands.commands import Batch, encode
 from raftkv.kv.commands.cost import MAX_READ_BYTES
 from raftkv.kv.commands.idempotency_numbers import client_token, parse_token
 from raftkv.kv.commands.results import BatchResult, Reason, Rejected
@@ -28,7 +29,7 @@ _HEAD_START_S = 0.5
 
 
 class BatchPart(NamedTuple):
-    command: bytes
+    command: Batch
     operations: int
 
 
@@ -175,7 +176,7 @@ def _next_parts(
     while pending and operations < PART_OPERATIONS and size_bytes < LARGE_BYTES:
         shard, number = pending.popleft()
         operations += parts[shard][number].operations
-        size_bytes += len(parts[shard][number].command)
+        size_bytes += len(encode(parts[shard][number].command))
         yield shard, number
 
 

@@ -42,18 +42,19 @@ from raftkv.errors import (
     TooManyRequests,
 )
 from raftkv.kv.commands.commands import (
-    Condition,
-    ConditionKind,
-    encode_as_user,
-    encode_compact,
-    encode_delete,
-    encode_delete_range,
-    encode_grant,
-    encode_keep_alive,
-    encode_once,
-    encode_put,
-    encode_revoke,
+    AsUser,
+    Compact,
+    Grant,
+    KeepAlive,
+    Once,
+    OnceForClient,
+    Revoke,
+    UserCommand,
+    encode,
+    is_plain,
 )
+from raftkv.kv.commands.idempotency_numbers import applied_once
+from raftkv.kv.commands.operations import Condition, ConditionKind, Delete, DeleteRange, Put
 from raftkv.kv.commands.results import (
     CompactResult,
     ConditionNotMet,
@@ -222,15 +223,13 @@ class NodeDatabase:
         self._hub.close()
 
     async def require_history(self, after: int, deadline: float) -> None:
-        await self.service.require("history", deadline)
         history = self._store.history
-        if history is not None and after < history.compacted:
+        if after < history.compacted:
             raise compacted(self._store, after + 1, history.compacted + 1)
 
     async def wait_for_change(self, key: bytes, since: int, *, until: float) -> bool:
         self.sharding.require_range(key, key + b"\0")
         check_same_history(self._store, since)
-        await self.service.require("history", until)
         changed_at = self._store.mod_revision(key)  # NB: a move doesn't change it
         if changed_at > since:
             return True
@@ -288,12 +287,11 @@ class NodeDatabase:
         ):
             if self._machine.shards is not None:
                 self.sharding.take(key)
-            return self.service.propose(encode_put(key, value, content_type), deadline)
+            return self.service.propose(encode(Put(key, value, content_type)), deadline)
         condition = _condition(if_revision)
-        command = encode_put(key, value, content_type, condition, lease=lease, ttl_ms=ttl_ms)
-        feature = "leases" if lease or ttl_ms else None
+        command = Put(key, value, content_type, condition, lease=lease, ttl_ms=ttl_ms)
         return self._execute_if(
-            condition, command, deadline, idempotency_key, user=user, feature=feature, adds_bytes=adds_bytes
+            condition, command, deadline, idempotency_key, user=user, adds_bytes=adds_bytes
         )
 
     def delete(
@@ -306,9 +304,7 @@ class NodeDatabase:
         user: str = NO_USER,
     ) -> Awaitable[DeleteResult]:
         condition = _condition(if_revision)
-        return self._execute_if(
-            condition, encode_delete(key, condition), deadline, idempotency_key, user=user
-        )
+        return self._execute_if(condition, Delete(key, condition), deadline, idempotency_key, user=user)
 
     async def delete_range(
         self,
@@ -322,18 +318,18 @@ class NodeDatabase:
     ) -> DeleteResult:
         if not limit:
             await check_deletion(self, self._machine, [(start, end)], deadline, idempotency_key, user=user)
-        command = encode_delete_range(start, end, limit)
+        command = DeleteRange(start, end, limit)
         deleted: DeleteResult = await self.execute(
-            command, deadline=deadline, idempotency_key=idempotency_key, user=user, feature="transactions"
+            command, deadline=deadline, idempotency_key=idempotency_key, user=user
         )
         return deleted
 
-    def authorize(self, command: bytes) -> None:
+    def authorize(self, command: UserCommand) -> None:
         pass  # the node itself may do everything
 
     async def transact(
         self,
-        command: bytes,
+        command: UserCommand,
         *,
         deadline: float,
         adds_bytes: int,
@@ -349,7 +345,6 @@ class NodeDatabase:
             deadline=deadline,
             idempotency_key=idempotency_key,
             user=user,
-            feature="transactions",
             adds_bytes=adds_bytes,
             fingerprint=fingerprint,
         )
@@ -357,14 +352,12 @@ class NodeDatabase:
     def compact(
         self, revision: int, *, deadline: float, idempotency_key: str | None = None, user: str = NO_USER
     ) -> Awaitable[CompactResult]:
-        command = encode_compact(revision)
-        return self.execute(
-            command, deadline=deadline, idempotency_key=idempotency_key, user=user, feature="history"
-        )
+        command = Compact(revision)
+        return self.execute(command, deadline=deadline, idempotency_key=idempotency_key, user=user)
 
     async def execute(
         self,
-        command: bytes,
+        command: UserCommand,
         *,
         deadline: float,
         idempotency_key: str | None = None,
@@ -375,21 +368,19 @@ class NodeDatabase:
     ) -> Any:
         if self._machine.shards is not None:
             self.sharding.take_command(command)
-        if idempotency_key is not None:
-            command = _applied_once(command, idempotency_key, fingerprint)
-            feature = feature or "tokens"
-        if user != NO_USER and feature is not None:  # without one, it has no key and grants no lease
-            command, feature = encode_as_user(user, command), "users' shares"
+        once = command if idempotency_key is None else _applied_once(command, idempotency_key, fingerprint)
+        # A plain write has no idempotency key and grants no lease, so its user doesn't matter.
+        encoded = encode(once if user == NO_USER or is_plain(once) else AsUser(user, once))
         if adds_bytes:
             await self.require_room(adds_bytes, deadline, idempotency_key, user)
         if feature is not None:
             await self.service.require(feature, deadline)
-        return await self.service.propose(command, deadline)
+        return await self.service.propose(encoded, deadline)
 
     async def _execute_if(
         self,
         condition: Condition | None,
-        command: bytes,
+        command: UserCommand,
         deadline: float,
         idempotency_key: str | None,
         **options: Any,
@@ -473,30 +464,26 @@ class NodeDatabase:
         idempotency_key: str | None = None,
         user: str = NO_USER,
     ) -> Awaitable[LeaseResult]:
-        command = encode_grant(ttl_ms, lease, key if self._machine.shards is not None else None)
-        return self.execute(
-            command, deadline=deadline, idempotency_key=idempotency_key, user=user, feature="leases"
-        )
+        command = Grant(lease, ttl_ms, key if self._machine.shards is not None else None)
+        return self.execute(command, deadline=deadline, idempotency_key=idempotency_key, user=user)
 
     def renew_lease(self, lease: int, *, deadline: float) -> Awaitable[LeaseResult]:
-        return self.execute(encode_keep_alive(lease), deadline=deadline, feature="leases")
+        return self.execute(KeepAlive(lease), deadline=deadline)
 
     def revoke_lease(
         self, lease: int, *, deadline: float, idempotency_key: str | None = None, user: str = NO_USER
     ) -> Awaitable[RevokeResult]:
-        command = encode_revoke(lease)
-        return self.execute(
-            command, deadline=deadline, idempotency_key=idempotency_key, user=user, feature="leases"
-        )
+        command = Revoke(lease)
+        return self.execute(command, deadline=deadline, idempotency_key=idempotency_key, user=user)
 
 
-def _applied_once(command: bytes, key: str, fingerprint: bytes | None) -> bytes:
+def _applied_once(command: UserCommand, key: str, fingerprint: bytes | None) -> Once | OnceForClient:
     """See ``kv/machine/idempotency.py``. Raises ``BadRequest``."""
     if not key or len(key) > _MAX_KEY_CHARS or not (key.isascii() and key.isprintable()):
         raise BadRequest(
             f"Idempotency-Key must be 1 to {_MAX_KEY_CHARS} printable ASCII characters, such as a UUID"
         )
-    return encode_once(key, fingerprint or fingerprint_of(command), command)
+    return applied_once(key, fingerprint or fingerprint_of(encode(command)), command)
 
 
 def _condition(if_revision: int | Condition | None) -> Condition | None:

@@ -8,7 +8,15 @@ from itertools import chain
 from raftkv.database.auth.permissions import KeySet
 from raftkv.database.executor import Executor
 from raftkv.errors import TooCostly
-from raftkv.kv.commands.cost import MAX_DELETED, OPERATION, RANGE, TAKEN, VISITED, costs_at, deletion_limits
+from raftkv.kv.commands.cost import (
+    MAX_DELETED,
+    OPERATION,
+    RANGE,
+    TAKEN,
+    VISITED,
+    deletion_limits,
+    deletion_steps,
+)
 from raftkv.kv.machine.machine import KvMachine
 
 Range = tuple[bytes, bytes | None]
@@ -44,4 +52,4 @@ def _can_delete(machine: KvMachine, ranges: Sequence[Range]) -> bool:
     if sum(store.count(*each) for each in apart) > steps // (VISITED + TAKEN):
         return False
     rows = dict(chain.from_iterable(store.rows(*each) for each in apart))
-    return costs_at(machine.level).deletion_steps(rows) <= steps
+    return deletion_steps(rows) <= steps

@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Any, Protocol
 
 from raftkv.database.node_interface import NodeInterface
+from raftkv.kv.commands.commands import UserCommand
 from raftkv.kv.store.fair_share import NO_USER
 
 
@@ -16,7 +17,7 @@ class Executor(Protocol):
 
     async def execute(
         self,
-        command: bytes,
+        command: UserCommand,
         *,
         deadline: float,
         idempotency_key: str | None = None,

@@ -35,9 +35,8 @@ from raftkv.database.sharding.shard_load import Load
 from raftkv.database.sharding.sharding import OtherGroups, Sharding
 from raftkv.database.types import LeaseState, Statistics
 from raftkv.database.watching import Watch
-from raftkv.kv.commands.commands import (
-    Condition,
-)
+from raftkv.kv.commands.commands import UserCommand
+from raftkv.kv.commands.operations import Condition
 from raftkv.kv.commands.results import (
     CompactResult,
     DeleteResult,
@@ -244,13 +243,13 @@ class Database(Protocol):
         """
         ...
 
-    def authorize(self, command: bytes) -> None:
-        """Raises ``PermissionDenied`` if the user may not apply an encoded command."""
+    def authorize(self, command: UserCommand) -> None:
+        """Raises ``PermissionDenied`` if the user may not apply a command."""
         ...
 
     async def transact(
         self,
-        command: bytes,
+        command: UserCommand,
         *,
         deadline: float,
         adds_bytes: int,
@@ -259,7 +258,7 @@ class Database(Protocol):
         user: str = NO_USER,
         fingerprint: bytes | None = None,
     ) -> Any:
-        """Apply a transaction or batch, encoded by ``kv.commands.commands``. ``adds_bytes``: of the keys and
+        """Apply a transaction or batch. ``adds_bytes``: of the keys and
         values that it may store. ``deletes``: ranges that it deletes in any case.
 
         Returns a ``TxnResult`` or ``BatchResult``. Raises ``TooCostly``, ``DiskFull``, ``QuotaExceeded`` and
@@ -275,7 +274,7 @@ class Database(Protocol):
 
     async def execute(
         self,
-        command: bytes,
+        command: UserCommand,
         *,
         deadline: float,
         idempotency_key: str | None = None,
@@ -284,7 +283,7 @@ class Database(Protocol):
         adds_bytes: int = 0,
         fingerprint: bytes | None = None,
     ) -> Any:
-        """Apply any encoded command, and return the state machine's result.
+        """Apply any command, and return the state machine's result.
 
         ``feature``: of ``kv.commands.features.FEATURES``, what the command needs. ``adds_bytes``: how much it
         may store. ``fingerprint``: ``fingerprint_of`` the request, if the command is only a part of it, or

@@ -40,11 +40,6 @@ class RangeView:
         self._hides = hides
         self._view = RangeReader(store, revision, start, end, hides)
 
-    @property
-    def is_kept(self) -> bool:
-        """Whether the same revision can be read again later."""
-        return self._store.history is not None
-
     async def count(self) -> int:
         """How many keys there are."""
         if self._hides is None:

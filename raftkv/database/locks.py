@@ -47,17 +47,8 @@ from raftkv.errors import (
     TooCostly,
     TooManyRequests,
 )
-from raftkv.kv.commands.commands import (
-    Compare,
-    Relation,
-    Target,
-    encode_delete,
-    encode_get,
-    encode_keep_alive,
-    encode_put,
-    encode_range,
-    encode_txn,
-)
+from raftkv.kv.commands.commands import KeepAlive, UserCommand
+from raftkv.kv.commands.operations import Compare, Delete, Get, GetRange, Put, Relation, Target, Txn
 from raftkv.kv.commands.results import DeleteResult, PutResult, TxnResult
 from raftkv.kv.store.claims import ELECTION, LOCK, Place, Places, Queue
 from raftkv.kv.store.fair_share import NO_USER, FairShares
@@ -72,7 +63,7 @@ MAX_SERVICE_BYTES = 1 << 20
 _LEAVE_TIMEOUT_MS = 10_000.0
 _MAX_SHOWN_BYTES = 512  # of a holder's value, to others who want its place
 _RETRY_S = 0.2  # after a confirmation that found no majority
-_NOTHING = encode_txn([Compare(LOCK, Target.EXISTS, Relation.EQUAL, 1)], [], [])  # no key is called that
+_NOTHING = Txn([Compare(LOCK, Target.EXISTS, Relation.EQUAL, 1)], [], [])  # no key is called that
 
 
 @dataclass(frozen=True, slots=True)
@@ -215,7 +206,6 @@ class NodeLocks:
             deadline=deadline,
             idempotency_key=idempotency_key,
             user=user,
-            feature="leases",
             fingerprint=fingerprint_of(b"release %b%d %d %d" % (queue.prefix, lease, token, if_revision)),
         )
         return DeleteResult(int(left.succeeded), left.revision)
@@ -239,7 +229,6 @@ class NodeLocks:
                 deadline=deadline,
                 idempotency_key=idempotency_key,
                 user=user,
-                feature="leases",
                 adds_bytes=len(queue.prefix) + len(value),
                 fingerprint=fingerprint_of(b"proclaim %b%d " % (queue.prefix, lease) + value),
             )
@@ -254,7 +243,7 @@ class NodeLocks:
     async def _try(self, queue: Queue, key: bytes, candidate: QueueRequest, timeout_ms: float) -> Place:
         """The place at once, or none. The log decides which: one write, and no confirmation."""
         free = Compare(queue.prefix, Target.CREATE_REVISION, Relation.EQUAL, 0, queue.end)
-        command = encode_txn([free], [_encode_put(key, candidate)], [encode_get(key)])
+        command = Txn([free], [_put_of(key, candidate)], [Get(key)])
         result: TxnResult = await self._request(queue, candidate, command, timeout_ms)
         first = Places(self._store, queue).first
         if first and (first.key == key or first.lease == candidate.lease):
@@ -263,13 +252,14 @@ class NodeLocks:
             raise NoSuchLease("it was granted, and its lease has expired since")
         raise held(queue, first)
 
-    async def _request(self, queue: Queue, candidate: QueueRequest, command: bytes, timeout_ms: float) -> Any:
+    async def _request(
+        self, queue: Queue, candidate: QueueRequest, command: UserCommand, timeout_ms: float
+    ) -> Any:
         return await self._executor.execute(
             command,
             deadline=_after(timeout_ms),
             idempotency_key=candidate.idempotency_key,
             user=candidate.user,
-            feature="leases",
             adds_bytes=len(queue.prefix) + len(candidate.value),
         )
 
@@ -339,13 +329,13 @@ class NodeLocks:
         self, queue: Queue, key: bytes, candidate: QueueRequest, timeout_ms: float
     ) -> PutResult:
         """Put the candidate's place. One that it has already keeps its position, and its lease."""
-        command = _encode_put(key, candidate)
+        command = _put_of(key, candidate)
         if candidate.lease or candidate.idempotency_key or self._sharding.shards is None:
             return cast(PutResult, await self._request(queue, candidate, command, timeout_ms))
         lease = 0  # that the place is known to have; 0: it doesn't exist
         while True:
-            put = encode_put(key, candidate.value, lease=lease) if lease else command
-            txn = encode_txn([Compare(key, Target.LEASE, Relation.EQUAL, lease)], [put], [encode_get(key)])
+            put = Put(key, candidate.value, lease=lease) if lease else command
+            txn = Txn([Compare(key, Target.LEASE, Relation.EQUAL, lease)], [put], [Get(key)])
             (result,) = (await self._request(queue, candidate, txn, timeout_ms)).results
             if isinstance(result, PutResult):
                 return result
@@ -359,11 +349,9 @@ class NodeLocks:
         """
         unchanged = Compare(key, Target.MOD_REVISION, Relation.EQUAL, mod_revision)
         earlier = [] if behind is None else [_exists(behind)]
-        command = encode_txn(earlier, [encode_txn([unchanged], [encode_delete(key)], [])], [])
+        command = Txn(earlier, [Txn([unchanged], [Delete(key)], [])], [])
         try:
-            left: TxnResult = await self._executor.execute(
-                command, deadline=_after(timeout_ms), feature="leases"
-            )
+            left: TxnResult = await self._executor.execute(command, deadline=_after(timeout_ms))
         except ShardMoved:
             raise
         except RaftkvError as error:
@@ -454,9 +442,7 @@ class _Waiter:
             await self._renew(timeout_ms)
 
     async def _renew(self, timeout_ms: float) -> None:
-        await self._executor.execute(
-            encode_keep_alive(self._lease), deadline=_after(timeout_ms), feature="leases"
-        )
+        await self._executor.execute(KeepAlive(self._lease), deadline=_after(timeout_ms))
 
     async def _keep_alive(self, timeout_ms: float) -> None:
         try:
@@ -498,26 +484,26 @@ def _suffix_of(candidate: QueueRequest) -> bytes:
     return b"r" + sha256((candidate.request_id or secrets.token_hex(16)).encode()).hexdigest()[:32].encode()
 
 
-def _encode_put(key: bytes, candidate: QueueRequest) -> bytes:
-    return encode_put(key, candidate.value, lease=candidate.lease, ttl_ms=candidate.ttl_ms)
+def _put_of(key: bytes, candidate: QueueRequest) -> Put:
+    return Put(key, candidate.value, lease=candidate.lease, ttl_ms=candidate.ttl_ms)
 
 
 def _exists(place: Place) -> Compare:
     return Compare(place.key, Target.CREATE_REVISION, Relation.EQUAL, place.token)
 
 
-def _encode_leave(place: Place, mod_revision: int) -> bytes:
+def _encode_leave(place: Place, mod_revision: int) -> Txn:
     there = _exists(place)
     if mod_revision:
         there = Compare(place.key, Target.MOD_REVISION, Relation.EQUAL, mod_revision)
-    return encode_txn([there], [encode_delete(place.key)], [])
+    return Txn([there], [Delete(place.key)], [])
 
 
-def _encode_proclaim(own: Place, value: bytes) -> bytes:
+def _encode_proclaim(own: Place, value: bytes) -> Txn:
     # NB: who is first stays first while its place is there.
     there = _exists(own)
-    put = encode_put(own.key, value, lease=own.lease)
-    return encode_txn([there], [put, encode_range(own.key, own.key + b"\0", 1, keys_only=True)], [])
+    put = Put(own.key, value, lease=own.lease)
+    return Txn([there], [put, GetRange(own.key, own.key + b"\0", 1, keys_only=True)], [])
 
 
 def held(queue: Queue, first: Place | None = None, waited: str = "") -> LockHeld:

@@ -7,7 +7,7 @@ from typing import Any
 
 from raftkv import errors
 from raftkv.errors import BadRequest, ConditionFailed, RaftkvError
-from raftkv.kv.commands.commands import Condition, ConditionKind
+from raftkv.kv.commands.operations import Condition, ConditionKind
 from raftkv.kv.commands.results import ConditionNotMet, Malformed, Reason, Rejected
 
 _SURELY_TEXT_BYTES = 64 << 10  # if they are UTF-8

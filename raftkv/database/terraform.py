@@ -18,15 +18,7 @@ import orjson
 from raftkv.database.interface import Database
 from raftkv.database.large_requests import next_slice
 from raftkv.errors import BadRequest, NotHolder, Outcome, RaftkvError
-from raftkv.kv.commands.commands import (
-    Compare,
-    Relation,
-    Target,
-    encode_delete,
-    encode_delete_range,
-    encode_put,
-    encode_txn,
-)
+from raftkv.kv.commands.operations import Compare, Delete, DeleteRange, Operation, Put, Relation, Target, Txn
 from raftkv.kv.store.store import prefix_end
 
 PART_BYTES = 512 << 10
@@ -90,14 +82,14 @@ class TerraformState:
             )
         # NB: a client that doesn't lock may have finished meanwhile, and deleted them.
         are_there = [Compare(self._parts + name, Target.EXISTS, Relation.EQUAL, 1) for name in names]
-        put = encode_put(self._state, b" ".join(names) or data, _PARTS if names else _JSON)
-        before = encode_delete_range(self._parts, self._parts + own)
-        after = encode_delete_range(self._parts + own + b"\xff", prefix_end(self._parts))
+        put = Put(self._state, b" ".join(names) or data, _PARTS if names else _JSON)
+        before = DeleteRange(self._parts, self._parts + own)
+        after = DeleteRange(self._parts + own + b"\xff", prefix_end(self._parts))
         return await self._change([held, *are_there], [put, before, after], len(put))
 
     async def _remove_parts(self, own: bytes) -> None:
         with suppress(RaftkvError):
-            await self._change([], [encode_delete_range(self._parts + own, prefix_end(self._parts + own))])
+            await self._change([], [DeleteRange(self._parts + own, prefix_end(self._parts + own))])
 
     async def delete(self, holder: str) -> None:
         """Raises ``NotHolder`` without the lock. NB: ``force-unlock`` with another server's ``unlock_method``
@@ -106,26 +98,26 @@ class TerraformState:
         if not holder:
             await self._free_or_held_by(holder)
             raise NotHolder("the state was not deleted: lock it first, and send the lock's ID")
-        deletes = [encode_delete(self._state), encode_delete_range(self._parts, prefix_end(self._parts))]
+        deletes: list[Operation] = [Delete(self._state), DeleteRange(self._parts, prefix_end(self._parts))]
         while not await self._change([await self._held_by(holder)], deletes):
             pass
 
     async def lock(self, info: bytes) -> None:
         """``info``: JSON with an ``ID``. The holder may lock again."""
         while not (seen := await self._free_or_held_by(_required_id(info))).operand:
-            if await self._change([seen], [encode_put(self._lock, info, _JSON)], len(info)):
+            if await self._change([seen], [Put(self._lock, info, _JSON)], len(info)):
                 return
 
     async def unlock(self, info: bytes | None) -> None:
         """``info``: as for ``lock``; None: any holder. It needn't be locked."""
         while True:
             compares = [] if info is None else [await self._free_or_held_by(_required_id(info))]
-            if await self._change(compares, [encode_delete(self._lock)]):
+            if await self._change(compares, [Delete(self._lock)]):
                 return
 
     async def _free_or_held_by(self, holder: str) -> Compare:
         """Holds as long as the lock doesn't change."""
-        self._database.authorize(encode_delete(self._lock))
+        self._database.authorize(Delete(self._lock))
         item = await self._database.get(self._lock, deadline=self._deadline)
         if item is not None and _id_in(item.value) != holder:
             raise Locked(item.value)
@@ -139,8 +131,10 @@ class TerraformState:
             raise NotHolder("the state isn't locked with this ID: it may have been unlocked by force")
         return seen
 
-    async def _change(self, compares: Sequence[Compare], then: Sequence[bytes], adds_bytes: int = 0) -> bool:
-        command = encode_txn(compares, then, [])
+    async def _change(
+        self, compares: Sequence[Compare], then: Sequence[Operation], adds_bytes: int = 0
+    ) -> bool:
+        command = Txn(compares, then, [])
         result = await self._database.transact(command, deadline=self._deadline, adds_bytes=adds_bytes)
         return bool(result.succeeded)
 

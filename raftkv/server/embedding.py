@@ -17,7 +17,9 @@ from raftkv.config import EXIT_CONFIG, Address, Config, parse_cluster
 from raftkv.consensus.types import NodeId
 from raftkv.database import Database
 from raftkv.errors import NoQuorum, StartError
-from raftkv.kv.machine.custom_machine import Guest, GuestResult, HostMachine, encode_hosted
+from raftkv.kv.commands.commands import Custom
+from raftkv.kv.commands.results import CustomResult
+from raftkv.kv.machine.custom_machine import Guest, GuestResult, HostMachine
 from raftkv.kv.machine.machine import KvMachine
 from raftkv.server.bootstrap import joining, start
 from raftkv.server.bootstrap.discovery import http_discovery, waiting_status
@@ -124,10 +126,9 @@ class Node:
             raise TypeError(f"a command must be bytes, got {command!r}")
         deadline = self._deadline(timeout)
         database = await self._served(deadline)
-        result: GuestResult = await database.execute(
-            encode_hosted(command), deadline=deadline, idempotency_key=idempotency_key
-        )
-        return result
+        result = await database.execute(Custom(command), deadline=deadline, idempotency_key=idempotency_key)
+        value: GuestResult = result.value if isinstance(result, CustomResult) else result
+        return value
 
     async def barrier(self, *, timeout: float | None = None) -> None:
         """Return once this node's machine has applied everything that was acknowledged anywhere before the

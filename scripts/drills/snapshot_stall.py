@@ -22,7 +22,8 @@ from process_stats import load_average, resident_bytes
 
 from raftkv.config import Address, Config, parse_cluster
 from raftkv.consensus.types import Index, NodeId, SnapshotMeta, Term
-from raftkv.kv.commands.commands import BatchId, encode_put
+from raftkv.kv.commands.commands import BatchId, encode
+from raftkv.kv.commands.operations import Put
 from raftkv.kv.machine.machine import KvMachine
 from raftkv.storage.bootstrap import write_starting_data
 from raftkv.storage.disk import OsFiles
@@ -50,7 +51,7 @@ def machine_with(keys: int) -> tuple[KvMachine, SnapshotMeta]:
     batches = range(0, keys, BATCH_KEYS)
     for number, first in enumerate(batches, 1):
         numbers = range(first, min(keys, first + BATCH_KEYS))
-        commands = [encode_put(key_of(n).encode(), rng.randbytes(VALUE_BYTES)) for n in numbers]
+        commands = [encode(Put(key_of(n).encode(), rng.randbytes(VALUE_BYTES))) for n in numbers]
         machine.apply(number, machine.encode_batch(BatchId(NodeId("n1"), 1, number, number), commands))
     return machine, SnapshotMeta(Index(len(batches)), Term(1), len(batches))
 

@@ -16,7 +16,8 @@ from typing import Any
 
 from process_stats import resident_bytes
 
-from raftkv.kv.commands.commands import BatchId, encode_put
+from raftkv.kv.commands.commands import BatchId, encode
+from raftkv.kv.commands.operations import Put
 from raftkv.kv.machine.machine import KvMachine
 
 BATCH_COMMANDS = 50
@@ -49,7 +50,7 @@ class Bench:
 
     def batch(self, keys: Iterable[bytes]) -> bytes:
         self.seq += 1
-        commands = [encode_put(key, self.random.randbytes(64)) for key in keys]
+        commands = [encode(Put(key, self.random.randbytes(64))) for key in keys]
         return self.machine.encode_batch(BatchId("n1", 1, self.seq, self.seq), commands)
 
     def put(self, what: str, keys: list[bytes]) -> None:

@@ -25,7 +25,7 @@ from raftkv.database.rejections import REJECTIONS, rejection
 from raftkv.database.sharding.sharding import OtherGroups
 from raftkv.errors import NotReached
 from raftkv.etcd.api.extension import EtcdApi
-from raftkv.kv.commands.commands import BatchId, encode_level
+from raftkv.kv.commands.commands import BatchId
 from raftkv.kv.commands.features import FEATURE_LEVEL, FEATURES
 from raftkv.kv.machine.machine import KvMachine
 from raftkv.kv.store.store import Store
@@ -35,6 +35,7 @@ from raftkv.server.os_environment import client_acceptor
 from raftkv.server.snapshots.backup import MachineBackup
 from raftkv.storage.segment import FileOwner
 from raftkv.transport.tls.reloading import Certificates
+from tests.kv.encoded import encode_level
 
 T = TypeVar("T")
 N1, N2 = NodeId("n1"), NodeId("n2")

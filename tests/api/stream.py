@@ -6,9 +6,9 @@ import json
 import socket
 from typing import Any
 
-from raftkv.kv.commands.commands import encode_compact
 from tests.api.client import Headers, request_bytes
 from tests.api.node import DEADLINE_S, LoopThread, RestNode
+from tests.kv.encoded import encode_compact
 
 
 class Stream:

@@ -15,11 +15,11 @@ import orjson
 import pytest
 
 from raftkv.api.app import ROUTES
-from raftkv.kv.commands.commands import encode_grant, encode_put
 from tests.api import test_cluster, test_metrics
 from tests.api.accounts import ROLES, ROOT_TOKEN, Accounts, create_accounts
 from tests.api.client import Connection, Headers, Reply, request_bytes
 from tests.api.node import LIMITS, LoopThread, RestNode
+from tests.kv.encoded import encode_grant, encode_put
 
 
 class Row(NamedTuple):

@@ -11,11 +11,11 @@ import orjson
 import pytest
 
 from raftkv.errors import NoQuorum
-from raftkv.kv.commands.commands import encode_puts
 from raftkv.kv.commands.cost import MAX_DELETED
 from raftkv.kv.commands.idempotency_numbers import client_token
 from tests.api.client import Connection, Reply
 from tests.api.node import LIMITS, LoopThread, RestNode
+from tests.kv.encoded import encode_puts
 
 KEYS = 15_000
 

@@ -13,10 +13,10 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from raftkv.database.auth.permissions import Action, Permission
-from raftkv.kv.commands.commands import encode_put
 from tests.api.accounts import ROOT_TOKEN, bearer
 from tests.api.client import Connection, Headers
 from tests.api.node import LoopThread, RestNode
+from tests.kv.encoded import encode_put
 from tests.scale import examples
 
 HIDDEN = ("b", "own", "own0", "z", "\x01", "\0lock/b\0x", "\0service/b\0x")

@@ -6,10 +6,10 @@ import msgpack
 import pytest
 
 from raftkv.errors import NoQuorum
-from raftkv.kv.commands.commands import encode_put, encode_tick
 from raftkv.kv.store.lease import MAX_CHOSEN_ID
 from tests.api.client import Connection
 from tests.api.node import RestNode
+from tests.kv.encoded import encode_put, encode_tick
 
 
 def grant(client: Connection, body: bytes = b'{"ttl": "30s"}') -> int:

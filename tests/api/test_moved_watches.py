@@ -12,11 +12,11 @@ from urllib.request import urlopen
 import pytest
 
 from raftkv.api.http import streams
-from raftkv.kv.commands.commands import encode_put, encode_step
-from raftkv.kv.machine.shards import Step
+from raftkv.kv.commands import steps
 from tests.api.node import DEADLINE_S, LoopThread, RestNode
 from tests.api.stream import Stream
 from tests.api.test_groups import KEY, SHARD, Groups, url_of
+from tests.kv.encoded import encode_put, encode_step
 
 
 @pytest.fixture
@@ -60,7 +60,7 @@ def test_a_watch_ends_after_the_last_change_before_the_move(
     async def write_and_freeze() -> None:  # before the stream can send anything
         for number in range(20):
             await service.database.put(KEY.encode(), b"%d" % number, deadline=inf)
-        await service.propose(encode_step(service.cluster_id, Step.FREEZE, SHARD, 9))
+        await service.propose(encode_step(service.cluster_id, steps.Freeze, SHARD, 9))
 
     groups.home.run(write_and_freeze())
     seen = []
@@ -155,7 +155,7 @@ def test_a_slow_watcher_is_told_of_changes_that_were_made_elsewhere(
 def test_a_move_that_is_aborted_keeps_the_history(groups: Groups) -> None:
     first, _ = put(groups, "1"), put(groups, "2")
     service = groups.home.service
-    for step in (Step.FREEZE, Step.THAW):
+    for step in (steps.Freeze, steps.Thaw):
         groups.home.run(service.propose(encode_step(service.cluster_id, step, SHARD, 9)))
     assert groups.ask(groups.home, "GET", f"/v1/kv/{KEY}?revision={first}").body == b"1"
     with closing(Stream(groups.home, f"?key={KEY}&from={first}")) as stream:
@@ -187,7 +187,7 @@ def test_a_watch_of_all_keys_ends_when_the_store_gets_a_second_group(loop_thread
 
     async def begin() -> None:
         await node.service.require("shards")
-        await node.service.propose(encode_step("home", Step.BEGIN, "g1", []))
+        await node.service.propose(encode_step("home", steps.Begin, "g1", []))
         node.service.hub.beat()
 
     try:

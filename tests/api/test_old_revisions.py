@@ -6,10 +6,10 @@ import json
 
 import pytest
 
-from raftkv.kv.commands.commands import encode_level
 from raftkv.kv.commands.features import FEATURE_LEVEL
 from tests.api.client import Connection, Reply
 from tests.api.node import LoopThread, RestNode
+from tests.kv.encoded import encode_level
 
 
 @pytest.fixture(autouse=True)

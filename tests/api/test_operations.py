@@ -9,8 +9,8 @@ import pytest
 
 from raftkv.api.rest.operations import Encoder
 from raftkv.errors import RaftkvError
-from raftkv.kv.commands.commands import encode_batch_of
 from tests.api.node import LIMITS
+from tests.kv.encoded import encode_batch_of
 
 SMALL = replace(LIMITS, max_key_bytes=4, max_value_bytes=6)
 

@@ -13,8 +13,7 @@ import pytest
 from raftkv.database import listing
 from raftkv.database.sharding.sharding import Sharding
 from raftkv.errors import NoQuorum
-from raftkv.kv.commands.commands import encode_step
-from raftkv.kv.machine.shards import Step
+from raftkv.kv.commands import steps
 from raftkv.kv.store.claims import ELECTION, LOCK, Places, Queue
 from raftkv.kv.store.ring import shard_of
 from raftkv.kv.store.row import pack_row
@@ -23,6 +22,7 @@ from tests.api.node import LoopThread, RestNode
 from tests.api.stream import Stream
 from tests.api.test_groups import JSON, KEY, SHARD, Groups
 from tests.api.test_groups import groups as groups  # noqa: PLC0414 - a fixture
+from tests.kv.encoded import encode_step
 
 QUEUES = {"locks": Queue(LOCK, KEY.encode()), "elections": Queue(ELECTION, KEY.encode())}
 DOWN = NoQuorum("no leader")
@@ -80,11 +80,11 @@ def test_a_client_that_hangs_up_while_no_group_has_the_lock_leaves_the_queue(
     author, epoch = home.service.cluster_id, 9
     with join_queue(groups, node, "locks"):
         home.wait(lambda: len(home.service.hub) == 2)
-        home.run(home.service.propose(encode_step(author, Step.FREEZE, SHARD, epoch)))
+        home.run(home.service.propose(encode_step(author, steps.Freeze, SHARD, epoch)))
         home.wait(lambda: home.service.hub.beat() or not len(home.service.hub))
         home.wait(lambda: node is home or home.service.histograms.errors["moved"] > 1)  # it asks again
     node.wait(lambda: node.is_idle)
-    home.run(home.service.propose(encode_step(author, Step.THAW, SHARD, epoch)))
+    home.run(home.service.propose(encode_step(author, steps.Thaw, SHARD, epoch)))
     home.wait(lambda: places(home, "locks") == 1)
 
 
@@ -149,9 +149,9 @@ def test_a_waiter_outlasts_a_time_in_which_no_group_has_the_lock(
     with join_queue(groups, home, "locks"):
         home.wait(lambda: len(home.service.hub) == 2)
         loop_thread.skip(30)  # more than its timeout
-        home.run(home.service.propose(encode_step(author, Step.FREEZE, SHARD, epoch)))
+        home.run(home.service.propose(encode_step(author, steps.Freeze, SHARD, epoch)))
         home.wait(lambda: home.service.hub.beat() or not len(home.service.hub))
-        home.run(home.service.propose(encode_step(author, Step.THAW, SHARD, epoch)))
+        home.run(home.service.propose(encode_step(author, steps.Thaw, SHARD, epoch)))
         home.wait(lambda: len(home.service.hub) == 2 or home.is_idle)
         assert (home.is_idle, places(home, "locks")) == (False, 2)
 
@@ -325,7 +325,7 @@ def test_a_list_has_no_keys_that_arrive_while_it_is_read(
     batch(groups, groups.home, *({"put": {"key": key, "value": ""}} for key in keys))
     shard, home = shard_of(b"~"), groups.home.service.cluster_id
     rows = [b"{~}deleted", pack_row(b"", 1, 1, 1, None)]
-    steps = [(Step.STAGE, shard, 9), (Step.IMPORT, shard, 9, 1, 1, rows, [], [], [])]
+    steps = [(steps.Prepare, shard, 9), (steps.Import, shard, 9, 1, 1, rows, [], [], [])]
 
     async def copy() -> None:
         while steps:

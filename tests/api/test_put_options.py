@@ -7,10 +7,10 @@ from collections.abc import Iterator
 
 import pytest
 
-from raftkv.kv.commands.commands import encode_grant, encode_level
 from raftkv.kv.commands.features import FEATURE_LEVEL
 from tests.api.client import Connection
 from tests.api.node import LoopThread, RestNode
+from tests.kv.encoded import encode_grant, encode_level
 
 KEY = [("Idempotency-Key", "0f1e-1")]
 BATCH = b'{"ops": [{"increment": {"key": "n"}}]}'

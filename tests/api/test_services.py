@@ -6,9 +6,9 @@ import msgpack
 import pytest
 
 from raftkv.database import locks
-from raftkv.kv.commands.commands import encode_tick
 from tests.api.client import Connection, Reply
 from tests.api.node import RestNode
+from tests.kv.encoded import encode_tick
 
 BODY = b'{"id": "i1", "address": "10.0.0.1:80", "ttl": "10s", "meta": {"zone": "a"}}'
 

@@ -11,7 +11,6 @@ import pytest
 from raftkv.database.fingerprint import fingerprint_of
 from raftkv.database.locks import QueueRequest
 from raftkv.kv.commands import idempotency_keys, idempotency_numbers
-from raftkv.kv.commands.commands import encode_batch_of, encode_increment
 from raftkv.kv.commands.idempotency_numbers import client_token
 from raftkv.kv.machine import txn
 from raftkv.kv.store.claims import LOCK, Places, Queue
@@ -19,6 +18,7 @@ from tests.api.accounts import ROOT_TOKEN, create_accounts
 from tests.api.node import LIMITS, LoopThread, RestNode
 from tests.api.test_groups import KEY, Groups
 from tests.kv.driven import restored
+from tests.kv.encoded import encode_batch_of, encode_increment
 
 KEYS = ["payment", client_token("0" * 32, 1, 1), client_token("0" * 32, 5_000, 1)]
 

@@ -10,12 +10,12 @@ from typing import Any
 import pytest
 
 from raftkv.api.http.formats import envelope
-from raftkv.kv.commands.commands import encode_put, encode_txn
 from raftkv.kv.store.history import History
 from raftkv.kv.store.row import Item
 from tests.api.client import Connection, Headers
 from tests.api.node import DEADLINE_S, LIMITS, LoopThread, RestNode
 from tests.api.stream import Stream, compact
+from tests.kv.encoded import encode_put, encode_txn
 
 Watch = Callable[..., Stream]
 

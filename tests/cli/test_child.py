@@ -17,10 +17,10 @@ from collections.abc import Callable, Iterator
 import pytest
 
 from raftkv.cli.coordination import watchdog
-from raftkv.kv.commands.commands import encode_revoke
 from raftkv.kv.store.claims import LOCK, Places, Queue
 from tests.api.node import LoopThread, RestNode
 from tests.cli.run_commands import DEADLINE_S, says, started
+from tests.kv.encoded import encode_revoke
 from tests.logs import capture_logs
 
 pytestmark = pytest.mark.cluster

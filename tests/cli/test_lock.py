@@ -17,12 +17,12 @@ from click.testing import CliRunner
 from raftkv.cli import main
 from raftkv.database import QueueRequest
 from raftkv.errors import NoQuorum
-from raftkv.kv.commands.commands import encode_keep_alive, encode_put, encode_tick
 from raftkv.kv.store.claims import LOCK, Places, Queue
 from tests.api.node import LoopThread, RestNode
 from tests.cli.run_commands import DEADLINE_S, run, says, url
 from tests.cli.run_commands import started as started_command
 from tests.cli.stub import dead_url
+from tests.kv.encoded import encode_keep_alive, encode_put, encode_tick
 from tests.logs import capture_logs
 
 pytestmark = pytest.mark.cluster

@@ -73,7 +73,6 @@ def test_a_node_imports_nothing_it_does_not_need() -> None:
         "raftkv.cli.node",
         "raftkv.cli.signals",
         "raftkv.cli.group",
-        "raftkv.cli.node",
         "raftkv.cli.node.serve",
         "raftkv.cli.settings",
     }

@@ -10,10 +10,10 @@ import pytest
 
 from raftkv.cli import output
 from raftkv.errors import NoQuorum
-from raftkv.kv.commands.commands import encode_revoke
 from raftkv.kv.store.claims import SERVICE, Places, Queue
 from tests.api.node import LoopThread, RestNode
 from tests.cli.run_commands import DEADLINE_S, run, says, started
+from tests.kv.encoded import encode_revoke
 from tests.logs import capture_logs
 
 WEB = Queue(SERVICE, b"web")

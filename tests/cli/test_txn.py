@@ -13,10 +13,10 @@ import pytest
 from click.testing import CliRunner, Result
 
 from raftkv.cli import main
-from raftkv.kv.commands.commands import encode_level
 from raftkv.kv.commands.features import FEATURE_LEVEL
 from tests.api.node import LoopThread, RestNode
 from tests.cli.stub import Stub, running
+from tests.kv.encoded import encode_level
 from tests.logs import capture_logs
 
 LOOSE = {"if": [{"key": "k", "value": "old"}], "then": [{"put": {"key": "k", "value": "new"}}]}

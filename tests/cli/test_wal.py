@@ -24,16 +24,14 @@ from raftkv.consensus.types import (
     Term,
     Write,
 )
-from raftkv.kv.commands.commands import (
-    BatchId,
-    Compare,
-    Condition,
-    ConditionKind,
-    Opcode,
-    Relation,
-    Target,
+from raftkv.kv.commands import steps
+from raftkv.kv.commands.commands import BatchId, encode_batch
+from raftkv.kv.commands.operations import Compare, Condition, ConditionKind, Relation, Target
+from raftkv.storage.disk import OsFiles
+from raftkv.storage.start import open_storage
+from raftkv.storage.wal import Wal
+from tests.kv.encoded import (
     encode_as_user,
-    encode_batch,
     encode_batch_of,
     encode_compact,
     encode_delete,
@@ -50,10 +48,6 @@ from raftkv.kv.commands.commands import (
     encode_tick,
     encode_txn,
 )
-from raftkv.kv.machine.shards import Step
-from raftkv.storage.disk import OsFiles
-from raftkv.storage.start import open_storage
-from raftkv.storage.wal import Wal
 
 
 def run(*arguments: object) -> Result:
@@ -159,7 +153,7 @@ def test_every_command_is_shown() -> None:
         encode_keep_alive(7): "keep alive lease=7",
         encode_revoke(7): "revoke lease=7",
         encode_compact(9): "compact revision=9",
-        encode_step("home", Step.FREEZE, 17, 3): "shards step=5 shard=17 epoch=3",
+        encode_step("home", steps.Freeze, 17, 3): "shards step=5 shard=17 epoch=3",
         msgpack.packb(
             [18, [4, [], [[1, b"a", b"x", 7, False]], []]]
         ): "etcd txn if 0 comparisons then [etcd put a lease=7]",

@@ -12,9 +12,9 @@ import pytest
 from click.testing import CliRunner, Result
 
 from raftkv.cli import main
-from raftkv.kv.commands.commands import encode_compact, encode_delete, encode_put
 from tests.api.node import LIMITS, LoopThread, RestNode
 from tests.cli.stub import dead_url
+from tests.kv.encoded import encode_compact, encode_delete, encode_put
 
 DEADLINE_S = 60.0
 

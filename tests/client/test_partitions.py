@@ -21,9 +21,9 @@ from raftkv.api import RestServer
 from raftkv.client.calls import leases
 from raftkv.client.recipes import partitions
 from raftkv.client.recipes.partitions import Partitions
-from raftkv.kv.commands.commands import encode_tick
 from raftkv.server.os_environment import client_acceptor
 from tests.api.node import LIMITS, FakeService
+from tests.kv.encoded import encode_tick
 from tests.scale import scaled
 from tests.server.virtual_time import advance, in_connected_time
 

@@ -9,7 +9,8 @@ import pytest
 from raftkv import AsyncClient, Outcome, ResultsNotKept, TooManyKeys
 from raftkv.client.http import idempotency
 from raftkv.client.http.idempotency import WriteKeys
-from raftkv.kv.commands.idempotency_numbers import MAX_SPAN, ClientToken, parse_token
+from raftkv.kv.commands.commands import MAX_SPAN
+from raftkv.kv.commands.idempotency_numbers import ClientToken, parse_token
 from tests.client.stub import LOST, Answer, Stub, problem
 from tests.server.virtual_time import in_connected_time
 

@@ -10,15 +10,7 @@ from typing import Any, NamedTuple
 import orjson
 
 from raftkv.database.locks import MAX_INSTANCES
-from raftkv.kv.commands.commands import (
-    BatchId,
-    encode_batch_of,
-    encode_delete_range,
-    encode_grant,
-    encode_put,
-    encode_puts,
-    encode_txn,
-)
+from raftkv.kv.commands.commands import BatchId
 from raftkv.kv.commands.cost import (
     CHANGED,
     GRANT,
@@ -38,6 +30,14 @@ from raftkv.kv.store.claims import LOCK, SERVICE, Queue
 from raftkv.kv.store.history import MAX_CHANGES
 from raftkv.kv.store.store import prefix_end
 from tests.api.node import LIMITS
+from tests.kv.encoded import (
+    encode_batch_of,
+    encode_delete_range,
+    encode_grant,
+    encode_put,
+    encode_puts,
+    encode_txn,
+)
 
 BATCH = 10_000
 COMMAND = 1_000  # puts in one command

@@ -5,7 +5,14 @@ from __future__ import annotations
 from cProfile import Profile
 from itertools import count
 
-from raftkv.kv.commands.commands import (
+from raftkv.kv.commands import steps
+from raftkv.kv.commands.commands import encode
+from raftkv.kv.commands.results import EtcdResult
+from raftkv.kv.machine.copying import read_rest
+from raftkv.kv.machine.restore import founding_chunks
+from raftkv.kv.store.ring import SHARDS, shard_of
+from tests.kv.driven import Driven
+from tests.kv.encoded import (
     encode_grant,
     encode_keep_alive,
     encode_put,
@@ -13,14 +20,6 @@ from raftkv.kv.commands.commands import (
     encode_step,
     encode_tick,
 )
-from raftkv.kv.commands.etcd import EtcdStep, encode
-from raftkv.kv.commands.results import EtcdResult
-from raftkv.kv.machine.copying import read_rest
-from raftkv.kv.machine.etcd.importing import Part
-from raftkv.kv.machine.restore import founding_chunks
-from raftkv.kv.machine.shards import Step
-from raftkv.kv.store.ring import SHARDS, shard_of
-from tests.kv.driven import Driven
 from tests.kv.test_snapshot import chunks_of, restored
 
 LEASES = range(1, 2_001)
@@ -63,14 +62,14 @@ def test_a_backup_of_an_import_gives_each_lease_its_ttl() -> None:
 
 def test_the_steps_of_a_move() -> None:
     driven, shard = Driven(), shard_of(b"{tag}")
-    driven.do(encode_step("home", Step.BEGIN, "g1", []))
+    driven.do(encode_step("home", steps.Begin, "g1", []))
     for number in LEASES:
         driven.do(encode_put(b"{tag}%d" % number, b"", ttl_ms=TTL_MS))
     most = MAX_CALLS + 5 * SHARDS  # the state of all shards is written
-    assert _calls(driven, encode_step("home", Step.FREEZE, shard, 2)) < most
+    assert _calls(driven, encode_step("home", steps.Freeze, shard, 2)) < most
     assert not read_rest(driven.machine, {shard: 2}, driven.time_ms + 1).pieces, "they go with their keys"
     driven.time_ms += TTL_MS // 2
-    assert _calls(driven, encode_step("home", Step.THAW, shard, 2)) < most
+    assert _calls(driven, encode_step("home", steps.Thaw, shard, 2)) < most
     driven.time_ms += TTL_MS - 1
     driven.do(encode_tick())
     assert (len(driven.machine.leases), driven.machine.due_ms) == (len(LEASES), driven.time_ms + 1)

@@ -7,17 +7,11 @@ from collections.abc import Iterator
 
 import pytest
 
-from raftkv.kv.commands.commands import (
-    encode_batch_of,
-    encode_compact,
-    encode_delete_range,
-    encode_put,
-    encode_tick,
-)
 from raftkv.kv.machine.copying import read_left
 from raftkv.kv.store import history
 from raftkv.kv.store.ring import shard_of
 from tests.kv.driven import Driven
+from tests.kv.encoded import encode_batch_of, encode_compact, encode_delete_range, encode_put, encode_tick
 
 MIB = 1 << 20
 VALUES = 60

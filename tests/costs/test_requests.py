@@ -15,12 +15,12 @@ from typing import Any
 import orjson
 import pytest
 
-from raftkv.kv.commands.commands import encode_delete_range, encode_level, encode_put
 from raftkv.kv.commands.features import FEATURE_LEVEL
 from tests.api.client import Connection
 from tests.api.node import LoopThread, RestNode
 from tests.api.stream import Stream
 from tests.costs.requests import LIMITS, Sizes, each, fill, of_etcd
+from tests.kv.encoded import encode_delete_range, encode_level, encode_put
 
 SIZES = Sizes(
     keys=40_000, changes=20_000, folders=400, large_values=8, leases=4_000, services=4_000, waiters=30_000

@@ -17,9 +17,9 @@ from raftkv.database.authorized import UserDatabase
 from raftkv.database.batches import BatchPart, apply_batch
 from raftkv.database.locks import Locks
 from raftkv.errors import PermissionDenied, Unauthenticated
-from raftkv.kv.commands.commands import encode_delete, encode_put, encode_puts
 from raftkv.kv.store.claims import LOCK, Queue
 from tests.api.node import FakeService
+from tests.kv.encoded import encode_delete, encode_put, encode_puts
 
 TOKEN = "0123456789abcdef0123"
 PUT = encode_put(b"k", b"v")

@@ -10,13 +10,13 @@ import pytest
 
 from raftkv.database.sharding.shard_admin import HOME
 from raftkv.errors import NoQuorum, ShardMoved
-from raftkv.kv.commands.commands import encode_put, encode_step, encode_tick, encode_txn
+from raftkv.kv.commands import steps
 from raftkv.kv.commands.idempotency_keys import KEPT_MS
 from raftkv.kv.machine import copying, moves
-from raftkv.kv.machine.shards import Step
 from tests.api.node import FakeService
 from tests.database.sharded import ShardedStore
 from tests.database.test_kept_promises import KEY, SHARD, before_each, move, restored
+from tests.kv.encoded import encode_put, encode_step, encode_tick, encode_txn
 from tests.server.virtual_time import in_virtual_time, settle
 
 PIECE_BYTES = 4_000
@@ -307,7 +307,7 @@ async def test_a_long_poll_leaves_a_busy_group_with_its_shard(monkeypatch: pytes
     home = store.services[HOME]
     polling = asyncio.create_task(home.database.wait_for_change(KEY, 0, until=store.deadline))
     await settle()
-    await home.propose(encode_step(home.cluster_id, Step.FREEZE, SHARD, 2))
+    await home.propose(encode_step(home.cluster_id, steps.Freeze, SHARD, 2))
     await settle()
     assert polling.done()
     assert isinstance(polling.exception(), ShardMoved)

@@ -10,12 +10,12 @@ import pytest
 
 from raftkv.database.sharding.shard_admin import HOME
 from raftkv.errors import CrossShard, NoQuorum, NoSuchLease, Outcome, ShardMoved
-from raftkv.kv.commands.commands import encode_step, encode_tick
+from raftkv.kv.commands import steps
 from raftkv.kv.machine.machine import KvMachine
-from raftkv.kv.machine.shards import Step
 from raftkv.kv.store.ring import shard_of
 from raftkv.kv.store.row import FIRST_KEY, pack_row
 from tests.database.sharded import ShardedStore
+from tests.kv.encoded import encode_step, encode_tick
 from tests.server.virtual_time import in_virtual_time
 
 KEY = b"job"
@@ -219,9 +219,9 @@ async def test_a_list_has_no_rows_that_are_still_being_copied() -> None:
         await service.database.put(b"{job}%d" % number, b"", deadline=store.deadline)
     layout = service.database.sharding.layout
     row = pack_row(b"", 1, 1, 1, None)
-    await service.propose(encode_step(store.table.author, Step.STAGE, OTHER, 9))
+    await service.propose(encode_step(store.table.author, steps.Prepare, OTHER, 9))
     await service.propose(
-        encode_step(store.table.author, Step.IMPORT, OTHER, 9, 1, 1, [b"{%d}" % TAG, row], [], [], [])
+        encode_step(store.table.author, steps.Import, OTHER, 9, 1, 1, [b"{%d}" % TAG, row], [], [], [])
     )
     assert service.database.sharding.layout != layout, "a list that has begun is read again"
     assert await service.database.view(FIRST_KEY, None, partial=True).count() == 2_000
@@ -278,7 +278,7 @@ async def test_a_shard_can_move_after_moves_that_the_home_cluster_has_forgotten(
     backup = store.backup(HOME)
     forgotten = store.table.owners[SHARD].epoch + 3
     await store.admins["g3"].own.call(
-        "steps", store.table.author, [(Step.REFUSE, SHARD, forgotten)], deadline=store.deadline
+        "steps", store.table.author, [(steps.Refuse, SHARD, forgotten)], deadline=store.deadline
     )
     store.restore(HOME, backup)
     await store.admins[HOME].confirm(store.deadline, replace=True)
@@ -293,9 +293,9 @@ async def test_what_an_unfinished_copy_has_left_is_removed() -> None:
     own = store.admins["g2"].own
     row = store.services[HOME].machine.store.row(KEY)
     revision = store.services[HOME].machine.store.revision
-    steps = [(Step.STAGE, SHARD, 2), (Step.IMPORT, SHARD, 2, 1, revision, [KEY, row], [], [], [])]
+    steps = [(steps.Prepare, SHARD, 2), (steps.Import, SHARD, 2, 1, revision, [KEY, row], [], [], [])]
     assert await own.call("steps", store.table.author, steps, deadline=store.deadline) == ["", ""]
-    await own.call("steps", store.table.author, [(Step.STAGE, SHARD, 3)], deadline=store.deadline)
+    await own.call("steps", store.table.author, [(steps.Prepare, SHARD, 3)], deadline=store.deadline)
     shards = store.services["g2"].machine.shards
     assert shards is not None
     assert shards.held[SHARD].has_rows
@@ -312,7 +312,7 @@ async def test_a_retry_is_recognized_if_only_a_part_of_a_lot_moves() -> None:
         await store.admins[HOME].move(shard, "g2", store.deadline)
 
     async def refuse_first(*_: Any) -> None:
-        refusal = (Step.REFUSE, first, 2)
+        refusal = (steps.Refuse, first, 2)
         await store.admins["g2"].own.call("steps", store.table.author, [refusal], deadline=store.deadline)
 
     before_each(store, HOME, "freeze", refuse_first)

@@ -11,12 +11,12 @@ import pytest
 
 from raftkv.database.sharding.shard_admin import HOME
 from raftkv.errors import ChangeRefused, CrossShard, RaftkvError, ShardMoved
-from raftkv.kv.commands.commands import encode_step
+from raftkv.kv.commands import steps
 from raftkv.kv.machine.owners import Group
-from raftkv.kv.machine.shards import Step
 from raftkv.kv.store.claims import LOCK, Queue
 from raftkv.kv.store.ring import shard_of
 from tests.database.sharded import ShardedStore
+from tests.kv.encoded import encode_step
 from tests.scale import scaled, spread
 from tests.server.virtual_time import in_virtual_time
 
@@ -186,7 +186,7 @@ async def test_a_group_may_be_asked_to_join_again() -> None:
     """... because the response was lost."""
     own = ShardedStore().admins["g2"].own
     for group, answer in (("g2", ""), ("g2", ""), ("g3", "this is group g2 already")):
-        step = (Step.JOIN, group, "store", "group", 0, 0)
+        step = (steps.Join, group, "store", "group", 0, 0)
         assert await own.call("steps", "home", [step], deadline=asyncio.get_running_loop().time() + 60) == [
             answer
         ]
@@ -226,6 +226,6 @@ async def test_a_store_never_has_shards_without_a_table() -> None:
     store = ShardedStore()
     home = store.services[HOME]
     await home.require("shards")
-    await home.propose(encode_step(home.cluster_id, Step.BEGIN, HOME, ["http://n1:8001"]))
+    await home.propose(encode_step(home.cluster_id, steps.Begin, HOME, ["http://n1:8001"]))
     assert store.table.groups[HOME] == Group(home.cluster_id, home.cluster_id, ("http://n1:8001",))
     assert {owner.group for owner in store.table.owners} == {HOME}

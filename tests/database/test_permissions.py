@@ -20,8 +20,8 @@ from raftkv.database.auth.permissions import (
     permission_text,
 )
 from raftkv.kv.commands import commands as kv
-from raftkv.kv.commands.commands import Compare, Relation, Target
-from raftkv.kv.machine.custom_machine import encode_hosted
+from raftkv.kv.commands.operations import Compare, Relation, Target
+from tests.kv.encoded import encode_custom
 from tests.scale import examples
 
 READ, WRITE, WATCH = Action.READ, Action.WRITE, Action.WATCH
@@ -140,7 +140,7 @@ NEEDS = [
     (kv.encode_compact(3), [ADMIN]),
     (kv.encode_level(3), [ADMIN]),
     (kv.encode_once("a", b"", PUT), [ADMIN]),
-    (encode_hosted(b"x"), [ADMIN]),
+    (encode_custom(b"x"), [ADMIN]),
 ]
 
 

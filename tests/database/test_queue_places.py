@@ -18,12 +18,8 @@ from raftkv.errors import (
     TooManyRequests,
     Unauthenticated,
 )
-from raftkv.kv.commands.commands import (
-    encode_delete,
-    encode_put,
-    encode_tick,
-)
 from tests.database.table import JOB, Table, waiting
+from tests.kv.encoded import encode_delete, encode_put, encode_tick
 from tests.server.virtual_time import advance, in_virtual_time, settle
 
 

@@ -9,12 +9,13 @@ import pytest
 
 from raftkv.database.sharding.shard_admin import HOME
 from raftkv.errors import ChangeRefused, NotInStore, RaftkvError, ShardMoved
-from raftkv.kv.commands.commands import encode_step
-from raftkv.kv.machine.shards import GroupStatus, Stage, Step
+from raftkv.kv.commands import steps
+from raftkv.kv.machine.shards import GroupStatus, Stage
 from raftkv.kv.store.ring import SHARDS, shard_of
 from raftkv.kv.store.row import FIRST_KEY
 from tests.api.node import FakeService
 from tests.database.sharded import Backup, ShardedStore
+from tests.kv.encoded import encode_step
 from tests.server.virtual_time import advance, in_virtual_time
 
 GROUPS = (HOME, "g2", "g3")
@@ -121,7 +122,7 @@ async def test_a_copy_can_not_take_a_group_that_the_live_store_has_claimed() -> 
     store = await started()
     saved = backups(store)
     store.restore("g2", saved["g2"])
-    claim = encode_step(store.table.author, Step.FOLLOW, store.table.store_id, "", 0)
+    claim = encode_step(store.table.author, steps.Follow, store.table.store_id, "", 0)
     await store.services["g2"].propose(claim)
     store.restore(COPY, saved[HOME])
     store.restore("copy of g3", saved["g3"])
@@ -388,7 +389,7 @@ async def test_a_step_of_the_old_home_cluster_is_rejected_in_the_log() -> None:
     old, g2 = store.table.author, store.admins["g2"].own
     store.restore(HOME, store.backup(HOME))
     await store.admins[HOME].confirm(store.deadline, replace=True)
-    (why,) = await g2.call("steps", old, [(Step.FREEZE, shard_of(b"g2"), 9)], deadline=store.deadline)
+    (why,) = await g2.call("steps", old, [(steps.Freeze, shard_of(b"g2"), 9)], deadline=store.deadline)
     assert "no member of a store with that home cluster" in why
     assert store.owners(shard_of(b"g2")) == ["g2"]
 

@@ -11,11 +11,11 @@ import pytest
 
 from raftkv.errors import NoQuorum, Outcome, RaftkvError, ShuttingDown, TimedOut
 from raftkv.etcd.formats.messages import POOL
-from raftkv.kv.commands.commands import encode_step
-from raftkv.kv.machine.shards import Step
+from raftkv.kv.commands import steps
 from tests.api.node import RestNode
 from tests.etcd.grpc_client import METHODS, Grpc, fails
 from tests.etcd.servers import DEADLINE_S, Server
+from tests.kv.encoded import encode_step
 
 ALL = {"key": b"\0", "range_end": b"\0"}
 WATCH = {"create_request": ALL}
@@ -222,7 +222,7 @@ def test_the_quota_raises_an_alarm(node: RestNode, rpc: Grpc) -> None:
 
 
 def test_sharded_stores_are_rejected(node: RestNode, gateway: Server, rpc: Grpc) -> None:
-    begin, lease = encode_step("home", Step.BEGIN, "g1", []), rpc("LeaseGrant").ID
+    begin, lease = encode_step("home", steps.Begin, "g1", []), rpc("LeaseGrant").ID
     with pytest.raises(RaftkvError, match="have leases here"):
         node.run(node.service.propose(begin))
     rpc("LeaseRevoke", ID=lease)

@@ -12,10 +12,10 @@ import pytest
 
 from raftkv.database.etcd import operations
 from raftkv.etcd.formats.messages import joined
-from raftkv.kv.commands.commands import encode_puts
 from tests.api.node import RestNode
 from tests.etcd.grpc_client import Grpc
 from tests.etcd.servers import Server, encoded
+from tests.kv.encoded import encode_puts
 
 ALL = {"key": b"\0", "range_end": b"\0"}
 KEYS = 1_200

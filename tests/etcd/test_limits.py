@@ -19,11 +19,11 @@ from raftkv.api.http import logins
 from raftkv.database.large_requests import next_slice
 from raftkv.etcd.api import watch
 from raftkv.etcd.formats.messages import Protobuf, class_of
-from raftkv.kv.commands.commands import encode_put
 from tests.api.client import Connection, request_bytes
 from tests.api.node import RestNode
 from tests.etcd.grpc_client import METHODS, Grpc, fails
 from tests.etcd.servers import DEADLINE_S, Server
+from tests.kv.encoded import encode_put
 
 WATCH = {"create_request": {"key": b"k"}}
 MIB = 1 << 20

@@ -15,7 +15,6 @@ import aiohttp
 
 from raftkv.consensus import ConsensusNode, Envelope, Log
 from raftkv.consensus.types import Membership, NodeId, Write
-from raftkv.kv.commands.commands import encode_put
 from raftkv.kv.machine.machine import KvMachine
 from raftkv.replica.replica import Replica
 from raftkv.server.driver import Driver
@@ -24,6 +23,7 @@ from raftkv.transport.hello import LINK_PATH
 from raftkv.transport.limits import LinkLimits
 from raftkv.transport.network import PeerNetwork
 from raftkv.transport.wire.reports import encode_hello
+from tests.kv.encoded import encode_put
 from tests.server.virtual_time import after
 from tests.transport.nodes import NOWHERE, hello, identity, moved, received, until
 

@@ -20,11 +20,12 @@ from raftkv.consensus.types import (
     NodeId,
     Term,
 )
-from raftkv.kv.commands.commands import BatchId, encode_batch, encode_put
+from raftkv.kv.commands.commands import BatchId, encode_batch
 from raftkv.kv.machine.machine import KvMachine
 from raftkv.replica.replica import Replica, ReplicaLimits
 from raftkv.transport.wire.codec import decode_envelopes, encode_envelopes
 from raftkv.transport.wire.frames import MAX_NUMBER
+from tests.kv.encoded import encode_put
 
 ME, PEERS = NodeId("n1"), (NodeId("n2"), NodeId("n3"))
 LIMITS = ReplicaLimits(max_waiting_requests=20)

@@ -7,21 +7,15 @@ from typing import Any
 
 import pytest
 
-from raftkv.kv.commands.commands import (
-    BatchId,
-    encode_delete,
-    encode_grant,
-    encode_level,
-    encode_put,
-    encode_step,
-)
+from raftkv.kv.commands import steps
+from raftkv.kv.commands.commands import BatchId
 from raftkv.kv.commands.features import FEATURE_LEVEL
 from raftkv.kv.commands.idempotency_numbers import ClientRow, pack_client
 from raftkv.kv.machine.machine import KvMachine
 from raftkv.kv.machine.owners import Group, Owner, Table
-from raftkv.kv.machine.shards import Step
 from raftkv.kv.store.ring import SHARDS, shard_of
 from raftkv.kv.store.row import pack_row
+from tests.kv.encoded import encode_delete, encode_grant, encode_level, encode_put, encode_step
 from tests.scale import scaled
 
 KEY = b"k"
@@ -40,22 +34,25 @@ def step_of(rng: Random, changed_at: int) -> list[Any]:
     leases, results = [LEASE, 1_000, 500, False], ["once", 9, b"f" * 17, b"r"]
     step: list[Any] = rng.choice(
         [
-            [Step.BEGIN, "g1", []],
-            [Step.JOIN, "g2", "store", "group", SHARDS, rng.choice([0, 9])],
-            [Step.TAKE_OVER, TABLE.encode()],
-            [Step.FOLLOW, "another store", "home", 9],
-            [Step.LEAVE, changed_at],
-            [Step.CONFIRM, changed_at, [1] * SHARDS, b"\x04" * SHARDS],
-            [Step.IMPORT, SHARD, epoch, piece, 5, [KEY, ROW], leases, results, CLIENT],
-            [Step.IMPORT, SHARD, epoch, piece, 5, None, leases, [], []],
-            [Step.ACTIVATE, SHARD, epoch, piece, 9, rng.choice([0, 10**9]), 400 * SHARDS],
-            [Step.SWEEP, SHARD, epoch, rng.choice([[], [KEY]])],
-            [Step.CONFIRM, changed_at, [1] * SHARDS, b"\x02" * SHARDS],
-            *([each, SHARD, epoch] for each in (Step.STAGE, Step.FREEZE, Step.REFUSE, Step.THAW, Step.DROP)),
+            [steps.Begin, "g1", []],
+            [steps.Join, "g2", "store", "group", SHARDS, rng.choice([0, 9])],
+            [steps.TakeOver, TABLE.encode()],
+            [steps.Follow, "another store", "home", 9],
+            [steps.Leave, changed_at],
+            [steps.Confirm, changed_at, [1] * SHARDS, b"\x04" * SHARDS],
+            [steps.Import, SHARD, epoch, piece, 5, [KEY, ROW], leases, results, CLIENT],
+            [steps.Import, SHARD, epoch, piece, 5, None, leases, [], []],
+            [steps.Activate, SHARD, epoch, piece, 9, rng.choice([0, 10**9]), 400 * SHARDS],
+            [steps.Sweep, SHARD, epoch, rng.choice([[], [KEY]])],
+            [steps.Confirm, changed_at, [1] * SHARDS, b"\x02" * SHARDS],
+            *(
+                [each, SHARD, epoch]
+                for each in (steps.Prepare, steps.Freeze, steps.Refuse, steps.Thaw, steps.Drop)
+            ),
         ]
     )
     if rng.random() < 0.01:
-        return [Step.FENCE]
+        return [steps.Fence]
     if rng.random() < 0.5:
         at = rng.randrange(1, len(step))
         if isinstance(step[at], list) and step[at] and rng.random() < 0.7:

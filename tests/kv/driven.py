@@ -4,9 +4,10 @@ from __future__ import annotations
 
 from typing import Any
 
-from raftkv.kv.commands.commands import BatchId, encode_level
+from raftkv.kv.commands.commands import BatchId
 from raftkv.kv.commands.features import FEATURE_LEVEL
 from raftkv.kv.machine.machine import KvMachine
+from tests.kv.encoded import encode_level
 
 
 class Driven:

@@ -10,8 +10,10 @@ from typing import Any
 
 import msgpack
 
-from raftkv.kv.commands.commands import BatchId, Condition, ConditionKind, encode_delete, encode_put
+from raftkv.kv.commands.commands import BatchId
+from raftkv.kv.commands.operations import Condition, ConditionKind
 from raftkv.kv.machine.machine import KvMachine
+from tests.kv.encoded import encode_delete, encode_put
 
 
 def seen(machine: KvMachine) -> Any:

@@ -5,17 +5,10 @@ from __future__ import annotations
 import pytest
 
 from raftkv.kv.commands import cost
-from raftkv.kv.commands.commands import (
-    encode_batch_of,
-    encode_delete,
-    encode_get,
-    encode_put,
-    encode_range,
-    encode_txn,
-)
 from raftkv.kv.commands.results import GetResult, RangeResult, Reason, Rejected, TxnResult
 from raftkv.kv.store import history
 from tests.kv.driven import Driven
+from tests.kv.encoded import encode_batch_of, encode_delete, encode_get, encode_put, encode_range, encode_txn
 
 VALUE = b"v" * 100
 

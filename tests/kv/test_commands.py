@@ -5,16 +5,9 @@ from __future__ import annotations
 import msgpack
 import pytest
 
-from raftkv.kv.commands.commands import (
-    BatchId,
-    Condition,
-    ConditionKind,
-    Opcode,
-    decode_batch,
-    encode_batch,
-    encode_delete,
-    encode_put,
-)
+from raftkv.kv.commands.commands import BatchId, decode_batch, encode_batch
+from raftkv.kv.commands.operations import Condition, ConditionKind
+from tests.kv.encoded import encode_delete, encode_put
 
 GOLDEN = {
     "put": (encode_put(b"k", b"v"), "95 01 c4016b c40176 c0 c0"),

@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import pytest
 
-from raftkv.kv.commands.commands import BatchId, Condition, ConditionKind, encode_delete, encode_put
+from raftkv.kv.commands.commands import BatchId
+from raftkv.kv.commands.operations import Condition, ConditionKind
 from raftkv.kv.commands.results import ConditionNotMet, DeleteResult, PutResult
 from raftkv.kv.machine.machine import KvMachine
+from tests.kv.encoded import encode_delete, encode_put
 
 # The key is absent (0) or was put second (2): condition -> does it hold then?
 TABLE = [

@@ -7,19 +7,9 @@ from typing import Any
 
 import pytest
 
-from raftkv.kv.commands.commands import (
-    BatchId,
-    encode_delete_range,
-    encode_grant,
-    encode_increment,
-    encode_put,
-    encode_tick,
-    encode_txn,
-)
-from raftkv.kv.commands.etcd import EtcdStep, encode
+from raftkv.kv.commands.commands import BatchId, encode
+from raftkv.kv.commands.etcd import ANY_IMPORT
 from raftkv.kv.commands.results import Malformed, Reason, Rejected
-from raftkv.kv.machine.etcd.importing import ANY_IMPORT, Part
-from raftkv.kv.machine.etcd.ranges import Query
 from raftkv.kv.machine.machine import KvMachine
 from raftkv.kv.machine.restore import founding_chunks
 from raftkv.kv.store import history
@@ -27,6 +17,14 @@ from raftkv.kv.store.lease import MAX_CHOSEN_ID
 from raftkv.kv.store.row import pack_row
 from raftkv.kv.store.watch import Hub
 from tests.kv.driven import Driven, chunks_of, restored
+from tests.kv.encoded import (
+    encode_delete_range,
+    encode_grant,
+    encode_increment,
+    encode_put,
+    encode_tick,
+    encode_txn,
+)
 
 ODD = [None, True, -1, 0, 1, 2, 1 << 63, -(1 << 63), 1.0, "a", b"", b"a", b"a" * 40, [], [[]], {}]
 

@@ -10,7 +10,15 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from raftkv.kv.commands import idempotency_keys, idempotency_numbers
-from raftkv.kv.commands.commands import (
+from raftkv.kv.commands.commands import encode
+from raftkv.kv.commands.idempotency_numbers import client_token
+from raftkv.kv.commands.results import BatchResult, Malformed, Rejected
+from raftkv.kv.machine import txn
+from raftkv.kv.machine.machine import KvMachine
+from raftkv.kv.machine.restore import founding_chunks
+from raftkv.kv.store.fair_share import NO_USER, FairShares
+from tests.kv.driven import Driven, chunks_of, restored
+from tests.kv.encoded import (
     encode_as_user,
     encode_batch_of,
     encode_delete,
@@ -23,14 +31,6 @@ from raftkv.kv.commands.commands import (
     encode_tick,
     encode_txn,
 )
-from raftkv.kv.commands.etcd import EtcdStep, encode
-from raftkv.kv.commands.idempotency_numbers import client_token
-from raftkv.kv.commands.results import BatchResult, Malformed, Rejected
-from raftkv.kv.machine import txn
-from raftkv.kv.machine.machine import KvMachine
-from raftkv.kv.machine.restore import founding_chunks
-from raftkv.kv.store.fair_share import NO_USER, FairShares
-from tests.kv.driven import Driven, chunks_of, restored
 
 COUNT = encode_increment(b"n", 1)
 ROOM = 40

@@ -4,20 +4,14 @@ from __future__ import annotations
 
 import pytest
 
-from raftkv.kv.commands.commands import (
-    BatchId,
-    encode_delete,
-    encode_grant,
-    encode_level,
-    encode_once,
-    encode_put,
-)
+from raftkv.kv.commands.commands import BatchId
 from raftkv.kv.commands.features import FEATURE_LEVEL
 from raftkv.kv.commands.results import PutResult
 from raftkv.kv.machine.machine import KvMachine
 from raftkv.kv.machine.restore import founding_chunks, unused_revision
 from raftkv.kv.store.row import MAX_REVISION
 from tests.kv.dump import seen
+from tests.kv.encoded import encode_delete, encode_grant, encode_level, encode_once, encode_put
 from tests.kv.test_snapshot import chunks_of, filled, restored
 from tests.kv.test_snapshot_checker import newer, sample
 

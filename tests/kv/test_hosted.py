@@ -7,10 +7,11 @@ from typing import Any
 import msgpack
 import pytest
 
-from raftkv.kv.commands.commands import BatchId, encode_batch_of, encode_level, encode_once, encode_put
+from raftkv.kv.commands.commands import BatchId
 from raftkv.kv.commands.results import Malformed, PutResult
-from raftkv.kv.machine.custom_machine import Guest, HostMachine, encode_hosted
+from raftkv.kv.machine.custom_machine import Guest, HostMachine
 from raftkv.kv.machine.machine import KvMachine
+from tests.kv.encoded import encode_batch_of, encode_custom, encode_level, encode_once, encode_put
 
 
 class Words:
@@ -63,9 +64,9 @@ def copy(source: HostMachine, guest: Guest) -> HostMachine:
 def test_commands_of_both_kinds_are_applied_in_one_order() -> None:
     words = Words()
     host = Host(words)
-    assert host.do(encode_hosted(b"one"), time_ms=7) == 1
+    assert host.do(encode_custom(b"one"), time_ms=7) == 1
     assert host.do(encode_put(b"k", b"v")) == PutResult(1, 1)
-    assert host.do(encode_hosted(b"two"), time_ms=3) == 2
+    assert host.do(encode_custom(b"two"), time_ms=3) == 2
     assert words.words == ["one", "two"]
     assert words.times_ms == [7, 7]  # time never goes back
 
@@ -73,8 +74,8 @@ def test_commands_of_both_kinds_are_applied_in_one_order() -> None:
 def test_a_refusal_is_the_answer_and_changes_nothing() -> None:
     words = Words()
     host = Host(words)
-    host.do(encode_hosted(b"one"))
-    assert host.do(encode_hosted(b"one")) == Malformed("'one' is there already")
+    host.do(encode_custom(b"one"))
+    assert host.do(encode_custom(b"one")) == Malformed("'one' is there already")
     assert words.words == ["one"]
 
 
@@ -82,11 +83,11 @@ def test_under_an_idempotency_key_a_command_is_applied_once() -> None:
     words = Words()
     host = Host(words)
     host.do(encode_level(2))
-    once = encode_once("token", b"fingerprint", encode_hosted(b"one"))
+    once = encode_once("token", b"fingerprint", encode_custom(b"one"))
     assert (host.do(once), host.do(once)) == (1, 1)
-    refused = encode_once("another", b"fingerprint", encode_hosted(b"one"))
+    refused = encode_once("another", b"fingerprint", encode_custom(b"one"))
     assert host.do(refused) == host.do(refused) == Malformed("'one' is there already")
-    batch = host.do(encode_batch_of([encode_hosted(b"two"), encode_put(b"k", b"v")]))
+    batch = host.do(encode_batch_of([encode_custom(b"two"), encode_put(b"k", b"v")]))
     assert getattr(batch, "results", None) == (2, PutResult(1, 1))
 
 
@@ -97,7 +98,7 @@ def test_a_result_that_could_not_be_kept_is_a_bug(result: Any) -> None:
             return result  # type: ignore[no-any-return]
 
     with pytest.raises(TypeError, match="a guest's result must be"):
-        Host(Bad()).do(encode_hosted(b"one"))
+        Host(Bad()).do(encode_custom(b"one"))
 
 
 @pytest.mark.parametrize("count", [0, 1, 30_000])
@@ -117,9 +118,9 @@ def test_a_snapshot_holds_both_and_replaces_what_the_guest_was(count: int) -> No
 def test_what_is_applied_while_a_snapshot_is_read_is_not_in_it() -> None:
     words = Words()
     host = Host(words)
-    host.do(encode_hosted(b"one"))
+    host.do(encode_custom(b"one"))
     export = host.machine.export()
-    host.do(encode_hosted(b"two"))
+    host.do(encode_custom(b"two"))
     other = Words()
     restoring = HostMachine(other).restorer()
     for chunk in export:
@@ -163,7 +164,7 @@ def test_a_guest_that_is_not_whole_is_refused(chunks: list[object]) -> None:
 def test_nothing_is_restored_from_half_a_snapshot() -> None:
     host, words = Host(Words()), Words()
     words.words = ["before"]
-    host.do(encode_hosted(b"one"))
+    host.do(encode_custom(b"one"))
     chunks = list(host.machine.export())
     restoring = HostMachine(words).restorer()
     restoring.feed(chunks[0])

@@ -7,22 +7,7 @@ from typing import Any
 
 import pytest
 
-from raftkv.kv.commands.commands import (
-    BatchId,
-    encode_batch_of,
-    encode_compact,
-    encode_delete,
-    encode_delete_range,
-    encode_get,
-    encode_grant,
-    encode_increment,
-    encode_keep_alive,
-    encode_level,
-    encode_once,
-    encode_put,
-    encode_revoke,
-    encode_txn,
-)
+from raftkv.kv.commands.commands import BatchId
 from raftkv.kv.commands.results import (
     CompactResult,
     DeleteResult,
@@ -42,6 +27,21 @@ from raftkv.kv.store.lease import MAX_CHOSEN_ID, MAX_ID
 from raftkv.kv.store.range_reader import RangeReader
 from raftkv.kv.store.row import item_of
 from tests.kv.driven import Driven, chunks_of, restored
+from tests.kv.encoded import (
+    encode_batch_of,
+    encode_compact,
+    encode_delete,
+    encode_delete_range,
+    encode_get,
+    encode_grant,
+    encode_increment,
+    encode_keep_alive,
+    encode_level,
+    encode_once,
+    encode_put,
+    encode_revoke,
+    encode_txn,
+)
 from tests.kv.model import Model
 from tests.scale import scaled
 

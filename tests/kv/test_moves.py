@@ -13,9 +13,11 @@ from typing import NamedTuple
 
 import pytest
 
+from raftkv.kv.commands import steps
+from raftkv.kv.commands.steps import Step
 from raftkv.kv.machine import owners
 from raftkv.kv.machine.owners import Owner, Send, confirmation, next_action
-from raftkv.kv.machine.shards import Holding, Stage, Step, advance
+from raftkv.kv.machine.shards import Holding, Stage, advance
 
 MAX_WRITES = 2
 NAMES = "abc"
@@ -88,7 +90,7 @@ def following(world: World, moves: int, advance: Advance) -> Iterator[tuple[str,
     if isinstance(action, Owner):
         yield f"{action}", world._replace(owner=action)
     elif isinstance(action, Send):
-        copied = world.writes(owner.group) if action.step is Step.ACTIVATE else 0
+        copied = world.writes(owner.group) if action.step is steps.Activate else 0
         sent = Message(action.group, action.step, owner.epoch, copied)
         yield f"send {sent}", world._replace(sent=world.sent | {sent})
     for message in world.sent:
@@ -117,26 +119,26 @@ def after_backups(world: World) -> Iterator[tuple[str, World]]:
         if owner != world.owner:
             yield f"{owner}", world._replace(owner=owner)
         else:
-            sent = Message(name, Step.CONFIRM, owner.epoch, stage=stage)
+            sent = Message(name, steps.Confirm, owner.epoch, stage=stage)
             yield f"send {sent}", world._replace(sent=world.sent | {sent})
 
 
 def arrive(world: World, message: Message, advance: Advance) -> World | None:
     name, step, epoch, copied, stage = message
     held, writes = world.held(name), world.writes(name)
-    if step is Step.CONFIRM:
+    if step is steps.Confirm:
         if world.is_confirmed(name):
             return None
         return world.with_group(name, Holding(stage, epoch, has_rows=True), writes)._replace(backup=None)
     if not world.is_confirmed(name):
         return None
-    if step is Step.SWEEP:
+    if step is steps.Sweep:
         is_left = held.has_rows and held.epoch == epoch and held.stage not in (Stage.SERVING, Stage.FROZEN)
         return world.with_group(name, held._replace(has_rows=False), 0) if is_left else None
     after = advance(held, step, epoch)
     if after is None:
         return None
-    return world.with_group(name, after, copied if step is Step.ACTIVATE else writes)
+    return world.with_group(name, after, copied if step is steps.Activate else writes)
 
 
 def fault(world: World) -> str | None:
@@ -212,7 +214,7 @@ def test_a_restored_group_must_be_confirmed(monkeypatch: pytest.MonkeyPatch) -> 
 
 def test_epochs_are_needed() -> None:
     def careless(held: Holding, step: Step, epoch: int) -> Holding | None:
-        return advance(held, step, held.epoch if step is Step.ACTIVATE else epoch)
+        return advance(held, step, held.epoch if step is steps.Activate else epoch)
 
     assert search(2, 3, careless).fault
 
@@ -223,7 +225,7 @@ def test_a_refusal_is_needed(monkeypatch: pytest.MonkeyPatch) -> None:
     def careless(owner: Owner, held: Callable[[str], Holding]) -> Send | Owner | None:
         here = held(owner.group)
         if owner.gives_up and here.stage is Stage.FROZEN:
-            return Send(owner.group, Step.THAW)
+            return Send(owner.group, steps.Thaw)
         return owners.next_action(owner, held)
 
     monkeypatch.setattr(f"{__name__}.next_action", careless)

@@ -8,10 +8,13 @@ from typing import Any
 import msgpack
 import pytest
 
-from raftkv.kv.commands.commands import (
-    BatchId,
-    Condition,
-    ConditionKind,
+from raftkv.kv.commands.commands import BatchId
+from raftkv.kv.commands.operations import Condition, ConditionKind
+from raftkv.kv.commands.results import BatchResult, Malformed, PutResult
+from raftkv.kv.machine.machine import KvMachine
+from raftkv.kv.store import history
+from tests.kv.driven import Driven, chunks_of
+from tests.kv.encoded import (
     encode_batch_of,
     encode_compact,
     encode_delete,
@@ -19,10 +22,6 @@ from raftkv.kv.commands.commands import (
     encode_put,
     encode_puts,
 )
-from raftkv.kv.commands.results import BatchResult, Malformed, PutResult
-from raftkv.kv.machine.machine import KvMachine
-from raftkv.kv.store import history
-from tests.kv.driven import Driven, chunks_of
 from tests.scale import scaled
 
 KEYS = (b"a", b"b", b"c", b"d")

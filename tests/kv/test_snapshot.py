@@ -10,7 +10,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from raftkv.kv.commands.commands import BatchId, Condition, ConditionKind, encode_delete, encode_put
+from raftkv.kv.commands.commands import BatchId
+from raftkv.kv.commands.operations import Condition, ConditionKind
 from raftkv.kv.commands.results import PutResult
 from raftkv.kv.machine.machine import KvMachine
 from raftkv.kv.machine.snapshot import Export
@@ -18,6 +19,7 @@ from raftkv.kv.store import row as row_module
 from raftkv.kv.store import store_snapshot
 from raftkv.kv.store.store import MAX_OPEN_SNAPSHOTS
 from tests.kv.dump import seen
+from tests.kv.encoded import encode_delete, encode_put
 
 KEYS = st.sampled_from([bytes([letter]) for letter in b"abcdefgh"] + [b"", b"a\0", b"\xff"])
 CONDITIONS = st.none() | st.builds(

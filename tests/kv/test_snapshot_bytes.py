@@ -12,10 +12,11 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from raftkv.kv.commands.commands import BatchId, encode_delete, encode_put
+from raftkv.kv.commands.commands import BatchId
 from raftkv.kv.commands.results import PutResult
 from raftkv.kv.machine.machine import KvMachine
 from raftkv.kv.machine.snapshot import VERSION, UnknownVersion
+from tests.kv.encoded import encode_delete, encode_put
 from tests.scale import examples
 
 GOLDEN = [

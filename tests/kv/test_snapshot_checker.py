@@ -7,9 +7,10 @@ from collections.abc import Callable
 import msgpack
 import pytest
 
-from raftkv.kv.commands.commands import BatchId, encode_put
+from raftkv.kv.commands.commands import BatchId
 from raftkv.kv.machine.machine import KvMachine
 from raftkv.kv.machine.snapshot import VERSION, SnapshotChecker, UnknownVersion
+from tests.kv.encoded import encode_put
 from tests.kv.test_snapshot import chunks_of, filled
 
 

@@ -7,11 +7,11 @@ from typing import Any
 import pytest
 
 from raftkv.kv.commands import idempotency_keys, idempotency_numbers, results
-from raftkv.kv.commands.commands import encode_get, encode_increment, encode_once, encode_put, encode_txn
 from raftkv.kv.commands.idempotency_numbers import client_token, parse_token
 from raftkv.kv.commands.results import Done, GetResult, RangeResult, Reason, Rejected, TxnResult
 from raftkv.kv.store.row import Item
 from tests.kv.driven import Driven, chunks_of, restored
+from tests.kv.encoded import encode_get, encode_increment, encode_once, encode_put, encode_txn
 
 COUNT = encode_txn([], [encode_increment(b"n", 1)], [])
 ONE, OTHER = "0123456789abcdef" * 2, "f" * 32

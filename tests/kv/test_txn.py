@@ -4,19 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from raftkv.kv.commands.commands import (
-    Compare,
-    Condition,
-    ConditionKind,
-    Relation,
-    Target,
-    encode_delete,
-    encode_delete_range,
-    encode_get,
-    encode_increment,
-    encode_put,
-    encode_txn,
-)
+from raftkv.kv.commands.operations import Compare, Condition, ConditionKind, Relation, Target
 from raftkv.kv.commands.results import (
     ConditionNotMet,
     GetResult,
@@ -26,6 +14,14 @@ from raftkv.kv.commands.results import (
     TxnResult,
 )
 from tests.kv.driven import Driven, chunks_of
+from tests.kv.encoded import (
+    encode_delete,
+    encode_delete_range,
+    encode_get,
+    encode_increment,
+    encode_put,
+    encode_txn,
+)
 
 
 def test_a_transaction_that_fails_leaves_nothing() -> None:

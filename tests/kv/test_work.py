@@ -4,11 +4,24 @@ from __future__ import annotations
 
 import pytest
 
-from raftkv.kv.commands.commands import (
-    BatchId,
-    Compare,
-    Relation,
-    Target,
+from raftkv.kv.commands.commands import BatchId, encode
+from raftkv.kv.commands.cost import MAX_DELETED, MAX_LEASE_BYTES, MAX_LEASE_KEYS, MAX_WORK, OPERATION, RANGE
+from raftkv.kv.commands.features import FEATURES
+from raftkv.kv.commands.operations import Compare, Relation, Target
+from raftkv.kv.commands.results import (
+    BatchResult,
+    DeleteResult,
+    LeaseResult,
+    Postponed,
+    PutResult,
+    Reason,
+    Rejected,
+    RevokeResult,
+    TxnResult,
+)
+from raftkv.kv.machine.machine import KvMachine
+from tests.kv.driven import Driven, restored
+from tests.kv.encoded import (
     encode_batch_of,
     encode_compact,
     encode_delete,
@@ -26,23 +39,6 @@ from raftkv.kv.commands.commands import (
     encode_tick,
     encode_txn,
 )
-from raftkv.kv.commands.cost import MAX_DELETED, MAX_LEASE_BYTES, MAX_LEASE_KEYS, MAX_WORK, OPERATION, RANGE
-from raftkv.kv.commands.etcd import EtcdStep, encode
-from raftkv.kv.commands.features import FEATURES
-from raftkv.kv.commands.results import (
-    BatchResult,
-    DeleteResult,
-    LeaseResult,
-    Postponed,
-    PutResult,
-    Reason,
-    Rejected,
-    RevokeResult,
-    TxnResult,
-)
-from raftkv.kv.machine.etcd.ranges import Query
-from raftkv.kv.machine.machine import KvMachine
-from tests.kv.driven import Driven, restored
 
 KEYS = 30_000
 ALL = Compare(b"k", Target.VERSION, Relation.GREATER, 0, b"l")

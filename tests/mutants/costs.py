@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from typing import Any
 
 from raftkv.kv.commands.cost import BudgetExceeded, Work
-from raftkv.kv.commands.idempotency_keys import TokenRejected
+from raftkv.kv.commands.idempotency_keys import Objection
 from raftkv.kv.commands.idempotency_numbers import ClientRow, ClientToken, ClientTokens
 from raftkv.kv.commands.results import Result
 from raftkv.kv.commands.stored_result import StoredResult
@@ -52,7 +52,7 @@ def _not_put_back(self: PendingCommands, commands: Sequence[Any]) -> None:
 def _late_copies_taken() -> Patch:
     original = ClientTokens.look_up
 
-    def look_up(self: ClientTokens, token: ClientToken, time_ms: int) -> StoredResult | TokenRejected | None:
+    def look_up(self: ClientTokens, token: ClientToken, time_ms: int) -> StoredResult | Objection | None:
         known = self._clients.get(token.client)
         if known is not None and token.seq < known.low:
             return None

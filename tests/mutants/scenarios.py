@@ -12,7 +12,6 @@ from raftkv.consensus.types import Limits, Timing
 from raftkv.database.consistency import Consistency
 from raftkv.errors import NoSuccessor, RevisionCompacted, TooCostly, TooManyKeys
 from raftkv.kv.commands import idempotency_keys as token_module
-from raftkv.kv.commands.commands import encode_put, encode_txn
 from raftkv.kv.commands.cost import MAX_LEASE_KEYS
 from raftkv.kv.machine.restore import founding_chunks
 from raftkv.server.environment import Intervals
@@ -21,6 +20,7 @@ from raftkv.sim.node.server import SimServer
 from raftkv.sim.world.durable import DurableState
 from raftkv.sim.world.files import SimFiles
 from raftkv.storage.bootstrap import write_starting_data
+from tests.kv.encoded import encode_put, encode_txn
 from tests.mutants.cluster import PLAN, ScriptedCluster, scenario
 
 MINUTE_MS = 60_000

@@ -14,7 +14,7 @@ from raftkv.consensus.transfer import Transfers
 from raftkv.consensus.types import NodeId, Run
 from raftkv.database import consistency as consistency_module
 from raftkv.database import database as database_module
-from raftkv.kv.commands.idempotency_keys import KEPT_MS, TokenRejected, Tokens
+from raftkv.kv.commands.idempotency_keys import KEPT_MS, Objection, Tokens
 from raftkv.kv.commands.stored_result import StoredResult
 from raftkv.kv.machine.txn import OpenTxn
 from raftkv.server.bootstrap import initial_members as founders_module
@@ -54,7 +54,7 @@ def _oldest_evicted() -> Patch:
     original = Tokens.look_up
 
     def look_up(self: Tokens, token: str, time_ms: int) -> StoredResult | None:
-        while isinstance(known := original(self, token, time_ms), TokenRejected):
+        while isinstance(known := original(self, token, time_ms), Objection):
             self._forget(self.rows()[0][1].time_ms + KEPT_MS)
         return known
 

@@ -9,12 +9,14 @@ from raftkv.database.sharding import mover as mover_module
 from raftkv.database.sharding.restoring import Confirmation
 from raftkv.database.sharding.shard_admin import ShardAdmin
 from raftkv.database.sharding.sharding import Sharding
+from raftkv.kv.commands import steps
 from raftkv.kv.commands.results import Result
+from raftkv.kv.commands.steps import Step
 from raftkv.kv.machine import copying as copying_module
 from raftkv.kv.machine import moves as moves_module
 from raftkv.kv.machine.copying import Rest
 from raftkv.kv.machine.owners import Owner, Send, next_action
-from raftkv.kv.machine.shards import GroupStatus, Holding, Shards, Stage, Step, advance
+from raftkv.kv.machine.shards import GroupStatus, Holding, Shards, Stage, advance
 from raftkv.kv.machine.state import State
 from raftkv.kv.store.ring import shard_of
 
@@ -25,7 +27,7 @@ def _thaw_at_once(owner: Owner, held: Callable[[str], Holding]) -> Send | Owner 
     """The source continues although the target may still be activated."""
     action = next_action(owner, held)
     is_frozen = held(owner.group).stage is Stage.FROZEN
-    return Send(owner.group, Step.THAW) if owner.gives_up and is_frozen else action
+    return Send(owner.group, steps.Thaw) if owner.gives_up and is_frozen else action
 
 
 def _any_epoch(held: Holding, step: Step, epoch: int) -> Holding | None:
@@ -50,7 +52,7 @@ def _revision_not_raised() -> Patch:
     def execute(state: State, home: str, step: Any, arguments: Any) -> Result:
         before = state.store.revision
         result = original(state, home, step, arguments)
-        if step in (Step.IMPORT, Step.ACTIVATE) and state.store.revision > before + 1:
+        if step in (steps.Import, steps.Activate) and state.store.revision > before + 1:
             state.store.revision = before + 1
         return result
 

@@ -26,12 +26,12 @@ from raftkv.consensus.types import (
     SnapshotMeta,
     Term,
 )
-from raftkv.kv.commands.commands import encode_put
 from raftkv.kv.commands.interface import Restoring
 from raftkv.kv.commands.results import Result
 from raftkv.kv.machine.machine import KvMachine
 from raftkv.replica.replica import Replica
 from raftkv.replica.waiting import ReplicaLimits
+from tests.kv.encoded import encode_put
 
 Snapshot = tuple[SnapshotMeta, tuple[bytes, ...]]
 

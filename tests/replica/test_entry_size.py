@@ -8,13 +8,13 @@ from raftkv.config import MAX_BODY_BYTES
 from raftkv.consensus.messages import AppendEntries, Envelope, Propose
 from raftkv.consensus.types import MAX_ENTRY_BYTES, EntryKind, GroupId, Index, InvariantBroken, Term
 from raftkv.errors import Outcome, TooLarge
-from raftkv.kv.commands.commands import encode_put
 from raftkv.kv.commands.results import PutResult
 from raftkv.kv.machine.copying import PIECE_BYTES
 from raftkv.replica.waiting import ReplicaLimits
 from raftkv.replica.writes import MAX_COMMAND_BYTES
 from raftkv.transport.limits import LinkLimits
 from raftkv.transport.wire.codec import envelope_size
+from tests.kv.encoded import encode_put
 from tests.replica.harness import Cluster
 
 VALUE_BYTES = MAX_COMMAND_BYTES - (len(encode_put(b"k", bytes(1 << 16))) - (1 << 16))  # the largest

@@ -5,9 +5,9 @@ from __future__ import annotations
 import pytest
 
 from raftkv.consensus.roles import Leader
-from raftkv.kv.commands.commands import encode_grant, encode_keep_alive, encode_level, encode_put, encode_tick
 from raftkv.kv.commands.features import FEATURE_LEVEL
 from raftkv.kv.commands.results import Done, LeaseResult, PutResult
+from tests.kv.encoded import encode_grant, encode_keep_alive, encode_level, encode_put, encode_tick
 from tests.replica.harness import Cluster, Server
 from tests.scale import scaled
 

@@ -5,11 +5,11 @@ from __future__ import annotations
 from raftkv.consensus.ready import Ready
 from raftkv.consensus.types import Index
 from raftkv.errors import NoQuorum, Outcome
-from raftkv.kv.commands.commands import encode_batch_of, encode_increment, encode_level, encode_puts
 from raftkv.kv.commands.cost import PLAIN
 from raftkv.kv.commands.features import FEATURE_LEVEL
 from raftkv.kv.commands.results import BatchResult, IncrementResult, PutResult
 from raftkv.replica.waiting import Answer, ReplicaLimits
+from tests.kv.encoded import encode_batch_of, encode_increment, encode_level, encode_puts
 from tests.replica.harness import Cluster, Server
 
 INCREMENTS = 200  # 5,600 steps: two of them are too many for one entry

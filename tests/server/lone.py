@@ -22,7 +22,6 @@ from raftkv.consensus.messages import Envelope, Message
 from raftkv.consensus.node import ConsensusNode
 from raftkv.consensus.ready import Ready
 from raftkv.consensus.types import GroupId, Membership, NodeId, Term
-from raftkv.kv.commands.commands import encode_put
 from raftkv.kv.commands.results import PutResult
 from raftkv.replica.replica import Replica
 from raftkv.server.bootstrap import start
@@ -34,6 +33,7 @@ from raftkv.storage.bootstrap import NewCluster, begin_log, open_identity
 from raftkv.storage.disk import Disk, OsFiles
 from raftkv.storage.files import AppendFile
 from tests.cluster import harness
+from tests.kv.encoded import encode_put
 from tests.server.virtual_time import after
 
 DEADLINE_S = 60.0

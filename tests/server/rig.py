@@ -23,10 +23,10 @@ from raftkv.consensus.messages import (
 from raftkv.consensus.messages import Heartbeat as HeartbeatMessage
 from raftkv.consensus.ready import Ready
 from raftkv.consensus.types import Entry, EntryKind, GroupId, Index, Membership, NodeId, Term, Write
-from raftkv.kv.commands.commands import encode_put
 from raftkv.kv.machine.machine import KvMachine
 from raftkv.replica.replica import Replica
 from raftkv.server.driver import Driver
+from tests.kv.encoded import encode_put
 from tests.server.virtual_time import advance, after, settle
 
 N1 = NodeId("n1")

@@ -10,12 +10,12 @@ import pytest
 
 from raftkv.consensus.types import Membership, NodeId
 from raftkv.errors import NoQuorum
-from raftkv.kv.commands.commands import encode_compact, encode_level, encode_put, encode_tick
 from raftkv.kv.commands.features import FEATURE_LEVEL
 from raftkv.replica.interfaces import PeerView
 from raftkv.server.environment import Intervals
 from raftkv.server.monitors.housekeeping import Housekeeping
 from tests.database.table import Table
+from tests.kv.encoded import encode_compact, encode_level, encode_put, encode_tick
 from tests.server.virtual_time import advance, in_virtual_time
 
 CONFIG = SimpleNamespace(history_changes=10, history_ms=1000)

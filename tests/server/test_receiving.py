@@ -16,12 +16,13 @@ from raftkv.consensus.membership import encode_membership
 from raftkv.consensus.messages import AppendEntriesReply, Heartbeat
 from raftkv.consensus.types import GroupId, Index, Membership, NodeId, SnapshotMeta, Term
 from raftkv.errors import SnapshotFailed
-from raftkv.kv.commands.commands import BatchId, encode_put
+from raftkv.kv.commands.commands import BatchId
 from raftkv.kv.machine.machine import KvMachine
 from raftkv.server.snapshots.receiving import SnapshotReceiver
 from raftkv.server.snapshots.snapshots import Taken
 from raftkv.transport.snapshot_transfer import SnapshotRejected
 from raftkv.transport.wire.snapshot_stream import SnapshotOffer
+from tests.kv.encoded import encode_put
 from tests.server.lone import Lone, Reluctant, lone, until
 from tests.server.rig import append
 

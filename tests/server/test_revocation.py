@@ -11,7 +11,6 @@ import pytest
 from raftkv import AsyncClient, Node, Unauthenticated
 from raftkv.client.requests import Request
 from raftkv.database.auth.account_rows import User
-from raftkv.kv.machine.etcd.importing import Part
 from tests.server.test_credentials import create_token, put
 from tests.server.test_embedding import DEADLINE_S
 from tests.server.test_secrets import OLD, running, with_token

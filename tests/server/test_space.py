@@ -11,10 +11,10 @@ import pytest
 
 from raftkv.consensus.types import NodeId
 from raftkv.errors import SnapshotFailed
-from raftkv.kv.commands.commands import encode_delete
 from raftkv.replica.interfaces import PeerView
 from raftkv.server.monitors.disk_space import DiskSpace, OwnSpace, majority_free_bytes
 from raftkv.storage.files import Space
+from tests.kv.encoded import encode_delete
 from tests.server.lone import Lone, Reluctant, lone
 from tests.server.virtual_time import after
 

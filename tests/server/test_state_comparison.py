@@ -10,11 +10,12 @@ import pytest
 from raftkv.consensus import ConsensusNode
 from raftkv.consensus.types import Membership, NodeId
 from raftkv.errors import StartError
-from raftkv.kv.commands.commands import BatchId, encode_level, encode_put
+from raftkv.kv.commands.commands import BatchId
 from raftkv.kv.machine.machine import KvMachine
 from raftkv.kv.store import history
 from raftkv.replica.interfaces import PeerView
 from raftkv.server.monitors.state_comparison import EXIT_DIVERGED, StateComparison
+from tests.kv.encoded import encode_level, encode_put
 
 N1, N2, N3 = NodeId("n1"), NodeId("n2"), NodeId("n3")
 

@@ -6,11 +6,13 @@ import pytest
 
 from raftkv.consensus.types import InvariantBroken
 from raftkv.kv.commands import cost
-from raftkv.kv.commands.commands import (
-    BatchId,
-    Compare,
-    Relation,
-    Target,
+from raftkv.kv.commands.commands import BatchId
+from raftkv.kv.commands.features import FEATURE_LEVEL
+from raftkv.kv.commands.idempotency_numbers import client_token
+from raftkv.kv.commands.operations import Compare, Relation, Target
+from raftkv.kv.machine.machine import KvMachine
+from raftkv.sim.checks.reference import Reference
+from tests.kv.encoded import (
     encode_as_user,
     encode_batch_of,
     encode_compact,
@@ -28,10 +30,6 @@ from raftkv.kv.commands.commands import (
     encode_tick,
     encode_txn,
 )
-from raftkv.kv.commands.features import FEATURE_LEVEL
-from raftkv.kv.commands.idempotency_numbers import client_token
-from raftkv.kv.machine.machine import KvMachine
-from raftkv.sim.checks.reference import Reference
 
 CLIENT = "0123456789abcdef" * 2
 COUNT = encode_once("token", b"print", encode_increment(b"n", 2))

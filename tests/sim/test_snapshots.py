@@ -19,7 +19,7 @@ from raftkv.consensus.types import (
     Term,
     Write,
 )
-from raftkv.kv.commands.commands import BatchId, encode_delete, encode_put
+from raftkv.kv.commands.commands import BatchId
 from raftkv.kv.machine.machine import KvMachine
 from raftkv.sim.checks.reference import Reference
 from raftkv.sim.world.durable import DurableState
@@ -30,6 +30,7 @@ from raftkv.sim.world.world import World
 from raftkv.storage.segment import FileOwner
 from raftkv.storage.snapshot import DamagedSnapshotError, snapshot_name
 from raftkv.storage.snapshot_files import SnapshotFiles
+from tests.kv.encoded import encode_delete, encode_put
 
 DIRECTORY = Path("/data")
 N1, N2 = NodeId("n1"), NodeId("n2")

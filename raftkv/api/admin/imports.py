@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import msgpack
 from aiohttp.web import Response
 
 from raftkv.api.http.formats import MSGPACK
@@ -11,11 +10,12 @@ from raftkv.api.http.request import Body, Request
 from raftkv.api.http.routes import Routes, structured
 from raftkv.api.http.schema import FLAG, number, record
 from raftkv.errors import BadRequest, DiskFull, QuotaExceeded, TooCostly
+from raftkv.kv.commands.commands import decode_import
+from raftkv.kv.commands.etcd import ImportChanges, ImportLeases
 
 routes = Routes("nodes", are_large=True)
 
 _OVERHEAD_BYTES = 1 << 10  # a part may have the largest value that etcd accepts
-_MAX_VALUES = 40_000
 
 
 @routes.add(
@@ -36,14 +36,9 @@ async def import_part(request: Request) -> Response:
         request.limits.max_request_bytes + _OVERHEAD_BYTES, "the part (--max-request-bytes)"
     )
     try:
-        part = msgpack.unpackb(body, max_array_len=_MAX_VALUES)
-    except (ValueError, TypeError, msgpack.UnpackException):
-        part = None
-    match part:
-        case [int(), int(), int()] | [int(), int(), int(), int()]:
-            done = await etcd.import_part(part, 0, request.deadline)
-        case [int(), int(), int(), list(values)] if set(map(type, values)) <= {int, bytes, type(None)}:
-            done = await etcd.import_part(part, len(body), request.deadline)
-        case _:
-            raise BadRequest("the body isn't a part of an import")
+        command = decode_import(body)
+    except ValueError as error:
+        raise BadRequest(f"the body isn't a part of an import: {error}") from None
+    adds_bytes = len(body) if isinstance(command.part, ImportLeases | ImportChanges) else 0
+    done = await etcd.import_part(command, adds_bytes, request.deadline)
     return request.respond({"revision": done.revision, "more": done.more})

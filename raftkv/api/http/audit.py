@@ -26,6 +26,7 @@ from raftkv.base.logs import get_logger
 from raftkv.database import Database
 from raftkv.database.auth.permissions import Need, needs_of, permission_text
 from raftkv.errors import RaftkvError
+from raftkv.kv.commands.commands import UserCommand
 
 logger = get_logger(__name__)
 
@@ -48,7 +49,7 @@ class AuditRecord:
     path: str  # percent-encoded
     query: str = ""
     database: Database | None = None  # the user's; None: the request has no valid credentials
-    commands: list[bytes] = field(default_factory=list)
+    commands: list[UserCommand] = field(default_factory=list)
     is_written: bool = False
 
 

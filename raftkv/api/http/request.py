@@ -45,6 +45,7 @@ from raftkv.errors import (
     Unauthenticated,
     UnsupportedMediaType,
 )
+from raftkv.kv.commands.commands import UserCommand
 
 T = TypeVar("T")
 
@@ -273,7 +274,7 @@ class Request:
         """Count so many bytes towards the byte budget until the response. Raises ``Overloaded``."""
         self.exchange.hold(size_bytes, self.database.user)
 
-    def note(self, command: bytes) -> None:
+    def note(self, command: UserCommand) -> None:
         """The request applies ``command``: for the audit log."""
         if self.context.audit is not None:
             self.exchange.record.commands.append(command)

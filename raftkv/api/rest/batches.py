@@ -9,8 +9,6 @@ from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from typing import Any
 
-import msgpack
-
 from raftkv.api.http.formats import item_in
 from raftkv.api.http.forwarding import Attempts
 from raftkv.api.http.parameters import IDEMPOTENCY_KEY
@@ -21,6 +19,7 @@ from raftkv.database.batches import PART_OPERATIONS, BatchKey, BatchPart, HeadSt
 from raftkv.database.fingerprint import fingerprint_of
 from raftkv.database.large_requests import TimeSlice, within_read_limit
 from raftkv.errors import BadRequest, CrossShard, Outcome, RaftkvError, ShardMoved, TimedOut
+from raftkv.kv.commands.commands import Single, encode
 from raftkv.kv.commands.results import BatchResult, GetResult, RangeResult, Reason, Rejected, TxnResult
 from raftkv.kv.commands.stored_result import FINGERPRINT_BYTES
 from raftkv.kv.machine.shards import SeveralShards
@@ -82,11 +81,11 @@ class ShardedBatch:
         """Find the shard of each operation. Raises ``PermissionDenied`` before any is applied."""
         database, shards, pace = self._request.database, self._sharding.shards, TimeSlice()
         assert shards is not None
-        commands = []
+        commands: list[Single] = []
         for part in parts:
             with suppress(ShardMoved, CrossShard):  # a lease is checked by its group
                 database.authorize(part.command)
-            commands += msgpack.unpackb(part.command)[1]
+            commands += part.command.commands
             await pace.step()
         for at, command in enumerate(commands):
             try:
@@ -106,7 +105,7 @@ class ShardedBatch:
         for shard, positions in sorted(self._pending.items()):
             first_parts[shard] = operations // PART_OPERATIONS
             operations += len(positions)
-        return BatchKey(key, fingerprint_of(b"".join(part.command for part in parts)), first_parts)
+        return BatchKey(key, fingerprint_of(b"".join(encode(part.command) for part in parts)), first_parts)
 
     def _by_group(self, *, to_targets: bool) -> dict[str, list[int]]:
         """The pending shards by the other group to ask. ``to_targets``: the one that they move to."""

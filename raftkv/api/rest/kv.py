@@ -29,7 +29,7 @@ from raftkv.api.http.schema import DELETED, ENVELOPE, FLAG, KEY_FIELD, LEASE_FIE
 from raftkv.api.rest.conditions import READ_CONDITIONS, WRITE_CONDITIONS, read_condition, write_condition
 from raftkv.database.rejections import condition_failed, text_or_base64
 from raftkv.errors import BadRequest, DiskFull, KeyNotFound, QuotaExceeded, UpgradeUnfinished
-from raftkv.kv.commands.commands import ConditionKind
+from raftkv.kv.commands.operations import ConditionKind
 
 routes = Routes("keys", are_large=True)
 

@@ -32,21 +32,22 @@ from raftkv.database.batches import PART_OPERATIONS, BatchPart
 from raftkv.database.deletions import Range
 from raftkv.errors import BadRequest, TooCostly, TooLarge
 from raftkv.kv.commands import cost
-from raftkv.kv.commands.commands import (
+from raftkv.kv.commands.commands import Batch
+from raftkv.kv.commands.operations import (
+    MAX_DEPTH,
+    MAX_NUMBER,
     Compare,
+    Delete,
+    DeleteRange,
+    Get,
+    GetRange,
+    Increment,
+    Operation,
+    Put,
     Relation,
     Target,
-    encode_batch_of,
-    encode_delete,
-    encode_delete_range,
-    encode_get,
-    encode_increment,
-    encode_put,
-    encode_puts,
-    encode_range,
-    encode_txn,
+    Txn,
 )
-from raftkv.kv.machine.txn import MAX_DEPTH, MAX_NUMBER
 from raftkv.kv.store.claims import ELECTION, LOCK
 from raftkv.kv.store.lease import MAX_ID, MIN_ID
 from raftkv.kv.store.row import FIRST_KEY
@@ -88,7 +89,7 @@ class Encoder:
         self.adds_bytes = 0  # of keys and values that it may store
         self.deletes: list[Range] = []  # the ranges that it deletes in any case
 
-    def txn(self, document: Mapping[str, Any]) -> bytes:
+    def txn(self, document: Mapping[str, Any]) -> Operation:
         """Encode ``{"if": [...], "then": [...], "else": [...]}``; all fields are optional. Raises
         ``TooCostly`` if no branch is within the budget.
         """
@@ -98,7 +99,7 @@ class Encoder:
             raise TooCostly(cost.too_costly(self._limits.work_budget, self._least_steps))
         return command
 
-    def _txn(self, document: Mapping[str, Any], depth: int) -> bytes:
+    def _txn(self, document: Mapping[str, Any], depth: int) -> Operation:
         _check_fields("a transaction", document, _FIELDS["txn"])
         if depth == MAX_DEPTH:
             raise BadRequest(f"transactions are nested deeper than {MAX_DEPTH}")
@@ -114,24 +115,24 @@ class Encoder:
         del self.deletes[deletes:]
         if not depth:
             self._txn_until = inf
-        return encode_txn(compares, then, otherwise)
+        return Txn(compares, then, otherwise)
 
     def batch(self, documents: Sequence[Mapping[str, Any]]) -> Iterator[BatchPart]:
         """Encode independent operations, in parts that delay other requests only briefly."""
         for start in range(0, len(documents) or 1, PART_OPERATIONS):
             some = documents[start : start + PART_OPERATIONS]
             if (puts := self._plain_puts(some)) is not None:
-                yield BatchPart(encode_puts(puts), len(some))
+                yield BatchPart(Batch([Put(key, value) for key, value in puts]), len(some))
                 continue
-            commands: list[bytes] = []
+            commands: list[Operation] = []
             until_steps = self._most_steps + _PART_STEPS
             for each in some:
                 steps, command = self._most_steps, self.operation(each)
                 if commands and self._most_steps > until_steps:
-                    yield BatchPart(encode_batch_of(commands), len(commands))
+                    yield BatchPart(Batch(commands), len(commands))
                     commands, until_steps = [], steps + _PART_STEPS
                 commands.append(command)
-            yield BatchPart(encode_batch_of(commands), len(commands))
+            yield BatchPart(Batch(commands), len(commands))
 
     def _plain_puts(self, documents: Sequence[Mapping[str, Any]]) -> Iterable[tuple[bytes, bytes]] | None:
         """The keys and values, if all ``documents`` are valid puts of short text without options, as usual;
@@ -155,7 +156,7 @@ class Encoder:
         self.adds_bytes += sum(key_sizes) + sum(value_sizes)
         return zip(keys, values, strict=True)
 
-    def operation(self, document: Mapping[str, Any], depth: int = -1) -> bytes:
+    def operation(self, document: Mapping[str, Any], depth: int = -1) -> Operation:
         """``depth``: the number of transactions around it, minus one."""
         self._count()
         name, fields = named(document)
@@ -169,17 +170,17 @@ class Encoder:
             case "delete":
                 if "key" in fields or "key_base64" in fields:
                     _check_fields("delete of one key", fields, _KEY_FIELDS)
-                    return encode_delete(self._key(fields))
+                    return Delete(self._key(fields))
                 self.deletes.append(range_of(fields))
-                return encode_delete_range(*self.deletes[-1])
+                return DeleteRange(*self.deletes[-1])
             case "increment":
                 key = self._key(fields)
                 self.adds_bytes += len(key)
-                return encode_increment(key, _number(fields, "by", 1, -MAX_NUMBER, MAX_NUMBER))
+                return Increment(key, _number(fields, "by", 1, -MAX_NUMBER, MAX_NUMBER))
             case _:
                 return self._txn(fields, depth + 1)
 
-    def _put(self, fields: Mapping[str, Any]) -> bytes:
+    def _put(self, fields: Mapping[str, Any]) -> Operation:
         key, value = self._key(fields), bytes_of(fields, "value")
         if value is None:
             raise BadRequest("a put needs a value, or value_base64")
@@ -197,19 +198,19 @@ class Encoder:
             raise BadRequest("lease must be the id of a lease, got 0")
         lasts_ms = ttl_ms(fields["ttl"]) if "ttl" in fields else 0
         self._spend(cost.WRITTEN * cost.steps_of(len(value)))
-        return encode_put(key, value, content_type, lease=lease, ttl_ms=lasts_ms)
+        return Put(key, value, content_type, lease=lease, ttl_ms=lasts_ms)
 
-    def _get(self, fields: Mapping[str, Any]) -> bytes:
+    def _get(self, fields: Mapping[str, Any]) -> Operation:
         if "key" in fields or "key_base64" in fields:
             _check_fields("get of one key", fields, _KEY_FIELDS)
-            return encode_get(self._key(fields))
+            return Get(self._key(fields))
         limit = _number(fields, "limit", 100, 1, _MAX_ITEMS)
         self._items += limit
         self._most_steps += (cost.VISITED + cost.TAKEN) * limit
         if self._items > (most := self._limits.max_read_items):
             raise TooLarge(f"at most {most} items can be read at once: give smaller limits")
         start, end = range_of(fields)
-        return encode_range(
+        return GetRange(
             start, end, limit, reverse=_flag(fields, "reverse"), keys_only=_flag(fields, "keys_only")
         )
 

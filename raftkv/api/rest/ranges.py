@@ -157,7 +157,7 @@ async def list_keys(request: Request) -> StreamResponse:
                 max_bytes=max_bytes,
                 keys_only=keys_only,
             )
-        return _Part(found, await view.count() if request[_COUNT] else 0, view.revision, view.is_kept)
+        return _Part(found, await view.count() if request[_COUNT] else 0, view.revision, is_kept=True)
 
     if request.database.sharding.spans_groups(start, end):
         parts = await read_parts(request, read, lambda page: _part_in(page, request.limits))

@@ -60,7 +60,7 @@ async def transact(request: Request) -> StreamResponse:
     encoder = Encoder(limits)
     command = encoder.txn(document)
     request.note(command)
-    await pause_if_large(len(command))
+    await pause_if_large(encoder.adds_bytes)
     try:
         result = await request.database.transact(
             command, adds_bytes=encoder.adds_bytes, deletes=encoder.deletes, **request.write_options

@@ -23,6 +23,7 @@ from raftkv.api.http.schema import (
 from raftkv.api.rest.operations import named
 from raftkv.database.rejections import rejection
 from raftkv.errors import NotANumber, NumberTooLarge, RaftkvError
+from raftkv.kv.commands.operations import MAX_NUMBER
 from raftkv.kv.commands.results import (
     ConditionNotMet,
     DeleteResult,
@@ -34,7 +35,6 @@ from raftkv.kv.commands.results import (
     Rejected,
     TxnResult,
 )
-from raftkv.kv.machine.txn import MAX_NUMBER
 
 _NAMED_KEYS = 5  # in an error
 

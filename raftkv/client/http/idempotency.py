@@ -11,7 +11,8 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 
 from raftkv.client.forks import notify_after_fork
-from raftkv.kv.commands.idempotency_numbers import MAX_RETRY_MS, MAX_SPAN, client_token
+from raftkv.kv.commands.commands import MAX_SPAN
+from raftkv.kv.commands.idempotency_numbers import MAX_RETRY_MS, client_token
 
 MAX_RETRY_S = MAX_RETRY_MS / 1000
 """How long after the first attempt a write may be sent again with such a key."""

@@ -23,17 +23,18 @@ from raftkv.database.auth.usage import Usage
 from raftkv.database.executor import Executor
 from raftkv.database.large_requests import TimeSlice
 from raftkv.errors import BadRequest, NoQuorum, NotFound, TooCostly
-from raftkv.kv.commands.commands import (
+from raftkv.kv.commands.cost import MAX_DELETED
+from raftkv.kv.commands.operations import (
     Compare,
+    Delete,
+    DeleteRange,
+    Increment,
+    Operation,
+    Put,
     Relation,
     Target,
-    encode_delete,
-    encode_delete_range,
-    encode_increment,
-    encode_put,
-    encode_txn,
+    Txn,
 )
-from raftkv.kv.commands.cost import MAX_DELETED
 from raftkv.kv.commands.results import TxnResult
 from raftkv.kv.machine.machine import KvMachine
 from raftkv.kv.store.row import ACCOUNTS, item_of
@@ -291,8 +292,8 @@ class Accounts:
         end = prefix_end(tokens)
         await self._executor.service.barrier(deadline)
         while self._store.count(tokens, end) > MAX_DELETED:
-            await self._change([encode_delete_range(tokens, end, MAX_DELETED)], deadline)
-        return await self._delete(USER, name, deadline, encode_delete_range(tokens, end))
+            await self._change([DeleteRange(tokens, end, MAX_DELETED)], deadline)
+        return await self._delete(USER, name, deadline, DeleteRange(tokens, end))
 
     async def delete_role(self, name: str, *, deadline: float) -> bool:
         """Also takes it from its users: a later one of this name isn't theirs. Returns whether it existed.
@@ -310,7 +311,7 @@ class Accounts:
             ]
             if others:
                 await self._change(without, deadline, [unchanged])
-            elif await self._change([encode_delete(ROLE + name.encode()), *without], deadline, [unchanged]):
+            elif await self._change([Delete(ROLE + name.encode()), *without], deadline, [unchanged]):
                 return True
         return False
 
@@ -321,11 +322,11 @@ class Accounts:
         """Whether all nodes authenticate clients. Those with a root token do in any case."""
         await self._executor.service.barrier(deadline)
         if required is (self._store.row(REQUIRED) is None):
-            enable = [encode_put(REQUIRED, b""), encode_increment(CHANGES, -1)]
-            await self._change(enable if required else [encode_delete(REQUIRED)], deadline)
+            enable: list[Operation] = [Put(REQUIRED, b""), Increment(CHANGES, -1)]
+            await self._change(enable if required else [Delete(REQUIRED)], deadline)
 
-    async def _delete(self, kind: bytes, name: str, deadline: float, *more: bytes) -> bool:
-        delete = encode_delete(kind + name.encode())
+    async def _delete(self, kind: bytes, name: str, deadline: float, *more: Operation) -> bool:
+        delete = Delete(kind + name.encode())
         return await self._change([delete, *more], deadline, [_exists(kind, name)])
 
     def _unchanged(self, kind: bytes, name: str) -> Compare:
@@ -339,10 +340,12 @@ class Accounts:
     def _all_unchanged(self) -> Compare:
         return self._unchanged(CHANGED, "")
 
-    async def _change(self, then: Sequence[bytes], deadline: float, compares: Sequence[Compare] = ()) -> bool:
+    async def _change(
+        self, then: Sequence[Operation], deadline: float, compares: Sequence[Compare] = ()
+    ) -> bool:
         """Whether ``compares`` held, and so ``then`` was done."""
-        command = encode_txn(compares, [*then, encode_increment(CHANGES, 1), encode_put(CHANGED, b"")], [])
-        result: TxnResult = await self._executor.execute(command, deadline=deadline, feature="transactions")
+        command = Txn(compares, [*then, Increment(CHANGES, 1), Put(CHANGED, b"")], [])
+        result: TxnResult = await self._executor.execute(command, deadline=deadline)
         if result.succeeded:
             await self.reach_all(deadline)
         return result.succeeded
@@ -376,5 +379,5 @@ def _exists(kind: bytes, name: str) -> Compare:
     return Compare(kind + name.encode(), Target.EXISTS, Relation.EQUAL, 1)
 
 
-def _put(kind: bytes, name: str, fields: dict[str, Any]) -> bytes:
-    return encode_put(kind + name.encode(), bytes(msgpack.packb(fields)))
+def _put(kind: bytes, name: str, fields: dict[str, Any]) -> Put:
+    return Put(kind + name.encode(), bytes(msgpack.packb(fields)))

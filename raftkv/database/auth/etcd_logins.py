@@ -15,7 +15,8 @@ from typing import NamedTuple
 from raftkv.database.auth.accounts import Accounts
 from raftkv.database.auth.sessions import Session
 from raftkv.database.executor import Executor
-from raftkv.kv.commands.etcd import EtcdStep, encode
+from raftkv.kv.commands.commands import Etcd
+from raftkv.kv.commands.etcd import EtcdLogin
 from raftkv.kv.machine.machine import KvMachine
 
 PREFIX = "login."
@@ -44,8 +45,8 @@ class EtcdLogins:
         if issued is None or issued.password != password or now_s - issued.at_s >= _SAME_TOKEN_S:
             issued = self._latest[user] = _Issued(PREFIX + token_urlsafe(24), password, now_s)
         if not self.use(issued.token):
-            command = encode([EtcdStep.LOGIN, _digest(issued.token), user, password])
-            await self._executor.execute(command, deadline=deadline, feature="etcd")
+            command = Etcd(EtcdLogin(_digest(issued.token), user, password))
+            await self._executor.execute(command, deadline=deadline)
         return issued.token
 
     def use(self, token: str) -> bool:

@@ -17,9 +17,8 @@ from collections.abc import Iterable, Iterator, Mapping
 from enum import StrEnum
 from typing import NamedTuple
 
-import msgpack
-
-from raftkv.kv.commands.spans import spans_of
+from raftkv.kv.commands.base import NotAboutKeys
+from raftkv.kv.commands.commands import UserCommand
 from raftkv.kv.store.claims import governing_keys
 from raftkv.kv.store.row import FIRST_KEY
 from raftkv.kv.store.store import prefix_end
@@ -130,10 +129,10 @@ class Need(NamedTuple):
 ADMIN = Need(Action.ADMIN)
 
 
-def needs_of(command: bytes) -> Iterator[Need]:
-    """``command``: encoded by ``kv.commands.commands``."""
+def needs_of(command: UserCommand) -> Iterator[Need]:
+    """What a user needs for ``command``. One that isn't about keys needs an administrator."""
     try:
-        for start, end, reads, writes, lease in spans_of(msgpack.unpackb(command, use_list=True)):
+        for start, end, reads, writes, lease in command.spans():
             if lease:
                 yield Need(Action.WRITE, lease=lease)
                 continue
@@ -141,7 +140,7 @@ def needs_of(command: bytes) -> Iterator[Need]:
                 yield Need(Action.READ, start, end)
             if writes:
                 yield Need(Action.WRITE, start, end)
-    except ValueError:
+    except NotAboutKeys:
         yield ADMIN
 
 

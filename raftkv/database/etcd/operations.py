@@ -10,6 +10,7 @@ from secrets import randbits
 from typing import Any, Protocol
 
 import msgpack
+from msgspec.structs import replace
 
 from raftkv.database.auth.permissions import Action
 from raftkv.database.auth.sessions import Session
@@ -19,14 +20,23 @@ from raftkv.database.large_requests import TimeSlice
 from raftkv.database.listing import RangeView
 from raftkv.database.rejections import rejection
 from raftkv.errors import CrossShard, Outcome, RaftkvError, TooCostly, TooLarge
+from raftkv.kv.commands.commands import Etcd, UserCommand
 from raftkv.kv.commands.cost import MAX_DELETED, BudgetExceeded, Work
-from raftkv.kv.commands.etcd import EtcdStep, Operation, encode
-from raftkv.kv.commands.features import FEATURES
+from raftkv.kv.commands.etcd import (
+    EtcdAlarm,
+    EtcdDelete,
+    EtcdGrant,
+    EtcdImport,
+    EtcdOperation,
+    EtcdRange,
+    EtcdStart,
+    EtcdTxn,
+)
 from raftkv.kv.commands.results import EtcdResult, LeaseResult, TxnResult
 from raftkv.kv.machine.etcd.execution import SHARDED
-from raftkv.kv.machine.etcd.ranges import Pair, Query, Selection
+from raftkv.kv.machine.etcd.ranges import Pair, Selection
 from raftkv.kv.machine.etcd.state import Phase
-from raftkv.kv.machine.etcd.txn import EtcdTxn
+from raftkv.kv.machine.etcd.txn import Branch, Chosen, OpenEtcdTxn
 from raftkv.kv.machine.machine import KvMachine
 from raftkv.kv.machine.txn import TxnFailed
 from raftkv.kv.store.history import Change
@@ -35,7 +45,6 @@ from raftkv.kv.store.row import Item
 Hold = Callable[[int, int], None]
 """Is told how many more items and bytes a result has. Raises an error if there is no memory for them."""
 
-_LEVEL = FEATURES["etcd"]
 _PAGE_ROWS, _PAGE_BYTES = 500, 1 << 20
 _MAX_UNPACKED = 20_000  # keys in a range
 _MAX_SORTED = 10_000
@@ -73,7 +82,7 @@ class Keys(Executor, Protocol):
 
     def view(self, start: bytes, end: bytes | None, revision: int = 0) -> RangeView: ...
 
-    def authorize(self, command: bytes) -> None: ...
+    def authorize(self, command: UserCommand) -> None: ...
 
 
 class EtcdOperations:
@@ -100,7 +109,7 @@ class EtcdOperations:
         machine = self._machine
         if machine.shards is not None:
             raise CrossShard(SHARDED)
-        return bool(machine.level >= _LEVEL and machine.store.revision and not self.is_loading)
+        return bool(machine.store.revision and not self.is_loading)
 
     @property
     def is_loading(self) -> bool:
@@ -114,15 +123,13 @@ class EtcdOperations:
     async def prepare(self, deadline: float) -> None:
         """Return once the other operations may be used."""
         await self._all.service.barrier(deadline)
-        await self._all.service.require("etcd", deadline)
         if not self._machine.store.revision:
-            await self._all.execute(encode([EtcdStep.START]), deadline=deadline)
+            await self._all.execute(Etcd(EtcdStart()), deadline=deadline)
 
     @property
     def compacted(self) -> int:
         """The oldest revision that can be read; 0 if nothing was compacted."""
-        history = self._machine.store.history
-        return 0 if history is None else history.compacted
+        return self._machine.store.history.compacted
 
     @property
     def alarms(self) -> Sequence[tuple[int, int]]:
@@ -131,14 +138,19 @@ class EtcdOperations:
 
     # -- keys ----------------------------------------------------------------------------------------------
 
-    async def read(self, query: Query, hold: Hold) -> EtcdResult:
+    async def read(self, query: EtcdRange, hold: Hold) -> EtcdResult:
         """From this node's state: see ``Database.refresh``."""
-        now, revision, (start, end) = self._machine.store.revision, max(0, query.revision), query[:2]
+        now, revision, start, end = (
+            self._machine.store.revision,
+            max(0, query.revision),
+            query.start,
+            query.end,
+        )
         if end == start + b"\0":
             item = self._keys.item(start, revision)
             if item is None:
                 return EtcdResult(now)
-            if not any(query[6:]):
+            if not (query.keys_only or query.count_only or query.has_filters):
                 hold(1, len(item.value))
                 return EtcdResult(now, ((start, item),), 1)
         view, pace = self._keys.view(start, end, revision), TimeSlice()
@@ -152,35 +164,38 @@ class EtcdOperations:
             await pace.step()
         return EtcdResult(now, selection, count, selection.has_more)
 
-    async def read_txn(self, txn: Operation, hold: Hold) -> Any:
+    async def read_txn(self, txn: EtcdTxn, hold: Hold) -> Any:
         """The result of a transaction without writes, from this node's state."""
-        self._keys.authorize(encode(txn))
+        self._keys.authorize(Etcd(txn))
         machine, now, pace = self._machine, self._machine.store.revision, TimeSlice()
         work = Work(machine.work_limit)
         try:
-            chosen = EtcdTxn(machine.store, machine.leases, machine.time_ms, work).choose(txn)
+            chosen = OpenEtcdTxn(machine.store, machine.leases, machine.time_ms, work).choose(txn)
         except TxnFailed as failure:
             raise rejection(failure.result) from None
         except BudgetExceeded:
             raise TooCostly("the comparisons visit too many keys: narrow their ranges") from None
 
-        async def run(operation: Operation) -> EtcdResult | TxnResult:
-            if operation[0] == EtcdStep.TXN:
-                return TxnResult(operation[1], tuple([await run(each) for each in operation[2]]), now)
-            query = Query(*operation[1:])
-            found = await self.read(query if query.revision > 0 else query._replace(revision=now), hold)
-            found.revision = now
+        async def run(operation: Chosen) -> EtcdResult | TxnResult:
+            if isinstance(operation, Branch):
+                return TxnResult(
+                    operation.succeeded, tuple([await run(each) for each in operation.operations]), now
+                )
+            assert isinstance(operation, EtcdRange)
+            found = await self.read(
+                operation if operation.revision > 0 else replace(operation, revision=now), hold
+            )
             await pace.step()
-            return found
+            return replace(found, revision=now)
 
         return await run(chosen)
 
-    async def write(self, operation: Operation, deadline: float, adds_bytes: int = 0) -> Any:
-        """A PUT, DELETE or TXN. Returns an ``EtcdResult`` or ``TxnResult``."""
-        return await self._keys.execute(encode(operation), deadline=deadline, adds_bytes=adds_bytes)
+    async def write(self, operation: EtcdOperation, deadline: float, adds_bytes: int = 0) -> Any:
+        """Apply ``operation``. Returns an ``EtcdResult`` or ``TxnResult``."""
+        return await self._keys.execute(Etcd(operation), deadline=deadline, adds_bytes=adds_bytes)
 
-    async def delete(self, operation: Operation, deadline: float, hold: Hold) -> EtcdResult:
-        """A DELETE. If it is too costly for one revision, it takes several."""
+    async def delete(self, operation: EtcdDelete, deadline: float, hold: Hold) -> EtcdResult:
+        """Delete a range. If that is too costly for one revision, it takes several."""
         with suppress(TooCostly, TooLarge):
             whole: EtcdResult = await self.write(operation, deadline)
             return whole
@@ -190,7 +205,9 @@ class EtcdOperations:
             while True:
                 began_s = now()
                 try:
-                    page: EtcdResult = await self.write([*operation[:-1], limit], began_s + _MAX_PAGE_S)
+                    page: EtcdResult = await self.write(
+                        replace(operation, limit=limit), began_s + _MAX_PAGE_S
+                    )
                 except (TooCostly, TooLarge):  # to return their values
                     if limit := limit // 2:
                         continue
@@ -212,7 +229,7 @@ class EtcdOperations:
         if self._session is not None:
             self._session.require(Action.WATCH, start, end)
         history = self._machine.store.history
-        if history is None or history.last_compacted is None:
+        if history.last_compacted is None:
             return None
         return [
             each for each in history.last_compacted if start <= each[1] and (end is None or each[1] < end)
@@ -222,9 +239,9 @@ class EtcdOperations:
         """``lease``: any unused id of 64 bits; 0: a random one. Raises ``LeaseExists``."""
         if self._session is not None:
             self._session.require_any(Action.WRITE)
-        command = encode([EtcdStep.GRANT, lease or randbits(62) | _LARGE_ID, ttl_ms])
+        command = Etcd(EtcdGrant(lease or randbits(62) | _LARGE_ID, ttl_ms))
         user = self._keys.user
-        granted: LeaseResult = await self._all.execute(command, deadline=deadline, user=user, feature="etcd")
+        granted: LeaseResult = await self._all.execute(command, deadline=deadline, user=user)
         return granted
 
     async def lease_ids(self) -> list[int]:
@@ -240,18 +257,16 @@ class EtcdOperations:
     # -- for administrators --------------------------------------------------------------------------------
 
     async def set_alarm(self, member: int, kind: int, deadline: float, *, is_raised: bool) -> None:
-        await self._keys.execute(encode([EtcdStep.ALARM, member, kind, is_raised]), deadline=deadline)
+        await self._keys.execute(Etcd(EtcdAlarm(member, kind, is_raised)), deadline=deadline)
 
     async def versions(self) -> Versions:
         """All that this node has. Raises ``TooManyRequests``."""
         self.require_admin()
         return await Versions.of(self._machine)
 
-    async def import_part(self, part: list[Any], size_bytes: int, deadline: float) -> EtcdResult:
-        """``part``: ``[id, number, kv.etcd.importing.Part, ...]``. Raises ``Importing``."""
+    async def import_part(self, part: EtcdImport, size_bytes: int, deadline: float) -> EtcdResult:
+        """Raises ``Importing``."""
         self.require_admin()
-        command = encode([EtcdStep.IMPORT, *part])
-        done: EtcdResult = await self._all.execute(
-            command, deadline=deadline, feature="etcd", adds_bytes=size_bytes
-        )
+        command = Etcd(part)
+        done: EtcdResult = await self._all.execute(command, deadline=deadline, adds_bytes=size_bytes)
         return done

@@ -21,7 +21,6 @@ class Versions:
 
     def __init__(self, machine: KvMachine) -> None:
         history = machine.store.history
-        assert history is not None
         self.revision, self.compacted = machine.store.revision, history.compacted
         self.leases = machine.leases.rows()
         self._blocks = [changes for _, changes in history.blocks()]

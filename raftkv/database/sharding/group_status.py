@@ -10,16 +10,19 @@ state that it is meant for.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Mapping
+from collections.abc import Awaitable, Iterable, Mapping
 from contextlib import suppress
-from typing import Any, NamedTuple, TypeVar
+from typing import NamedTuple, TypeVar
 
 from raftkv.base.logs import get_logger
 from raftkv.database.sharding.groups import ChangeTable, GroupState
 from raftkv.database.types import GroupApi
 from raftkv.errors import RaftkvError, WrongStep
+from raftkv.kv.commands import steps
+from raftkv.kv.commands.commands import encode
+from raftkv.kv.commands.steps import Step
 from raftkv.kv.machine.owners import Owner, Table, confirmation
-from raftkv.kv.machine.shards import GroupStatus, Shards, Step
+from raftkv.kv.machine.shards import GroupStatus, Shards
 
 logger = get_logger(__name__)
 
@@ -68,9 +71,14 @@ async def look(groups: Groups, deadline: float) -> dict[str, Seen]:
     return {name: Seen(state, shards) for name, state in states.items() if (shards := state.shards())}
 
 
-async def send_step(group: GroupApi, home: str, *step: Any, deadline: float) -> None:
+async def send_steps(group: GroupApi, home: str, sent: Iterable[Step], *, deadline: float) -> list[str]:
+    """Apply steps of the incarnation ``home``. Returns for each why it wasn't possible, or nothing."""
+    return list(await group.call("steps", home, [encode(step) for step in sent], deadline=deadline))
+
+
+async def send_step(group: GroupApi, home: str, step: Step, *, deadline: float) -> None:
     """Apply one step of the incarnation ``home``. Raises ``WrongStep`` if it isn't possible."""
-    if why := (await group.call("steps", home, [step], deadline=deadline))[0]:
+    if why := (await send_steps(group, home, [step], deadline=deadline))[0]:
         raise WrongStep(why)
 
 
@@ -135,8 +143,8 @@ async def confirm_waiting(
     for name in sorted(waiting, key=lambda name: name == table.home):  # clients wait for the home cluster
         shards = waiting[name]
         stages = bytes(confirmation(table.owners[at], name, held)[0] for at, held in enumerate(shards.held))
-        step = (Step.CONFIRM, shards.affiliation.changed_at, epochs, stages)
-        if not (await groups[name].call("steps", table.author, [step], deadline=deadline))[0]:
+        step = steps.Confirm(shards.affiliation.changed_at, epochs, stages)
+        if not (await send_steps(groups[name], table.author, [step], deadline=deadline))[0]:
             logger.info("Group confirmed", group=name)
     return []
 
@@ -180,5 +188,7 @@ async def report(table: Table, name: str, groups: Groups, successors: Groups) ->
     if status == GroupStatus.REPLACED:
         await groups[name].call("fence", own.state.cluster_id, deadline=deadline)
     elif status == GroupStatus.REMOVED:
-        await send_step(groups[name], affiliation.home, Step.LEAVE, affiliation.changed_at, deadline=deadline)
+        await send_step(
+            groups[name], affiliation.home, steps.Leave(affiliation.changed_at), deadline=deadline
+        )
         logger.warning("Group was removed from the store: it serves no client", group=name)

@@ -18,20 +18,13 @@ from raftkv.database.large_requests import TimeSlice
 from raftkv.database.node_interface import NodeInterface
 from raftkv.database.sharding.sharding import OtherGroups, Sharding
 from raftkv.errors import BadRequest, WrongStep
-from raftkv.kv.commands.commands import (
-    Compare,
-    Relation,
-    Target,
-    encode_delete,
-    encode_put,
-    encode_step,
-    encode_txn,
-)
+from raftkv.kv.commands.commands import FromHome, decode_step, encode
+from raftkv.kv.commands.operations import Compare, Delete, Put, Relation, Target, Txn
+from raftkv.kv.commands.steps import Fence, Freeze, Import
 from raftkv.kv.machine import copying
 from raftkv.kv.machine.machine import KvMachine
-from raftkv.kv.machine.moves import added_bytes
 from raftkv.kv.machine.owners import TABLE_KEY, Table
-from raftkv.kv.machine.shards import GroupStatus, Shards, Step
+from raftkv.kv.machine.shards import GroupStatus, Shards
 from raftkv.kv.store.history import Compacted
 from raftkv.kv.store.lease import MIN_ID
 from raftkv.kv.store.row import ACCOUNTS, FIRST_KEY, Item
@@ -129,14 +122,14 @@ class OwnGroup:
         has_keys = next(self._machine.store.rows(FIRST_KEY, None), None) is not None
         return not (has_keys or self._machine.leases.page(MIN_ID - 1, 1))
 
-    async def steps(self, home: str, steps: Sequence[Sequence[Any]], *, deadline: float) -> list[str]:
+    async def steps(self, home: str, encoded: Sequence[bytes], *, deadline: float) -> list[str]:
         """Apply steps that the incarnation ``home`` sends. Returns for each why it wasn't possible, or "".
         Raises ``QuotaExceeded`` or ``DiskFull``, and applies none, if there is no room for their rows.
         """
-        await self._host.service.require("shards", deadline)
-        if adds_bytes := sum(map(added_bytes, steps)):
+        steps = [decode_step(each) for each in encoded]
+        if adds_bytes := sum(step.added_bytes for step in steps if isinstance(step, Import)):
             await self._host.admit_moved(adds_bytes, deadline)
-        proposed = [self._host.service.propose(encode_step(home, *step), deadline) for step in steps]
+        proposed = [self._host.service.propose(encode(FromHome(home, step)), deadline) for step in steps]
         results = await asyncio.gather(*proposed, return_exceptions=True)
         for result in results:
             if isinstance(result, BaseException) and not isinstance(result, WrongStep):
@@ -167,7 +160,7 @@ class OwnGroup:
         """Stop serving shards, each with the epoch of its move. Returns the beginning of ``changes``
         and of ``rest``. Raises ``WrongStep`` if another group may serve one of them.
         """
-        await self.steps(home, [(Step.FREEZE, *each) for each in lot], deadline=deadline)
+        await self.steps(home, [encode(Freeze(*each)) for each in lot], deadline=deadline)
         shards = frozenset(shard for shard, _ in lot)
         rest = copying.read_rest(self._machine, dict(lot), copied_ms)
         return copying.read_changes(self._machine, shards, since), rest
@@ -215,7 +208,7 @@ class OwnGroup:
         if shards is None or shards.affiliation.home != table.author:
             raise WrongStep("this cluster obeys another home cluster")
         version = NO_COPY if known is None else known.accounts_version
-        changes: list[bytes] = []
+        changes: list[Put | Delete] = []
         if accounts is not None and table.accounts_version > version:
             changes, version = _differences(store, accounts), table.accounts_version
         newest = table if known is None or table.version > known.version else known
@@ -225,12 +218,12 @@ class OwnGroup:
         # Each command holds only if the table and the accounts are as they were after the one before. NB: so
         # two copies that arrive together aren't mixed.
         revisions = {key: store.mod_revision(key) for key in (TABLE_KEY, CHANGED)}
-        commands = [[*page, encode_put(CHANGED, b"")] for page in _pages(changes)]
-        for then in (*commands, [encode_put(TABLE_KEY, newest.encode())]):
+        commands: list[list[Put | Delete]] = [[*page, Put(CHANGED, b"")] for page in _pages(changes)]
+        for then in (*commands, [Put(TABLE_KEY, newest.encode())]):
             unchanged = [
                 Compare(key, Target.MOD_REVISION, Relation.EQUAL, at) for key, at in revisions.items()
             ]
-            result = await self._host.service.propose(encode_txn(unchanged, then, []), deadline)
+            result = await self._host.service.propose(encode(Txn(unchanged, then, [])), deadline)
             if not result.succeeded:
                 return False
             revisions[CHANGED] = result.revision
@@ -245,7 +238,7 @@ class OwnGroup:
     async def fence(self, incarnation: str, *, deadline: float) -> None:
         """Stop serving for good, if this is the ``incarnation`` that was replaced."""
         if incarnation == self._host.service.cluster_id:
-            await self.steps("", [(Step.FENCE,)], deadline=deadline)
+            await self.steps("", [encode(Fence())], deadline=deadline)
             logger.error("Group was replaced by a restored one, and serves no client. Stop its nodes")
 
     async def report(
@@ -280,21 +273,23 @@ def _account_rows(store: Store) -> Sequence[tuple[bytes, Item]]:
     return store.page(ACCOUNTS, prefix_end(ACCOUNTS), len(store) or 1).items
 
 
-def _differences(store: Store, accounts: Iterable[tuple[bytes, bytes]]) -> list[bytes]:
-    """The encoded changes that turn this group's accounts into ``accounts``."""
+def _differences(store: Store, accounts: Iterable[tuple[bytes, bytes]]) -> list[Put | Delete]:
+    """The changes that turn this group's accounts into ``accounts``."""
     new = {key: value for key, value in accounts if key.startswith(ACCOUNTS) and key != CHANGED}
     old = {key: item.value for key, item in _account_rows(store) if key != CHANGED}
-    deleted = [encode_delete(key) for key in old if key not in new]
-    return deleted + [encode_put(key, value) for key, value in new.items() if old.get(key) != value]
+    deleted = [Delete(key) for key in old if key not in new]
+    return [*deleted, *(Put(key, value) for key, value in new.items() if old.get(key) != value)]
 
 
-def _pages(changes: Iterable[bytes]) -> Iterator[list[bytes]]:
-    page: list[bytes] = []
+def _pages(changes: Iterable[Put | Delete]) -> Iterator[list[Put | Delete]]:
+    page: list[Put | Delete] = []
+    size_bytes = 0
     for change in changes:
         page.append(change)
-        if len(page) == _CHANGED_AT_ONCE or sum(map(len, page)) >= _BYTES_AT_ONCE:
+        size_bytes += len(encode(change))
+        if len(page) == _CHANGED_AT_ONCE or size_bytes >= _BYTES_AT_ONCE:
             yield page
-            page = []
+            page, size_bytes = [], 0
     if page:
         yield page
 

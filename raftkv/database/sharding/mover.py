@@ -27,14 +27,28 @@ from raftkv.database.sharding.group_status import (
     publish,
     save_owners,
     send_step,
+    send_steps,
     waits,
 )
 from raftkv.database.sharding.groups import ChangeTable
 from raftkv.errors import DiskFull, QuotaExceeded, RaftkvError, WrongStep
+from raftkv.kv.commands.steps import (
+    Activate,
+    Drop,
+    Freeze,
+    Import,
+    Leave,
+    OfMove,
+    Prepare,
+    Refuse,
+    Step,
+    Sweep,
+    Thaw,
+)
 from raftkv.kv.machine.copying import Piece, Rest
 from raftkv.kv.machine.moves import piece_number
 from raftkv.kv.machine.owners import Owner, Send, Table, is_left_over, next_action, start
-from raftkv.kv.machine.shards import GroupStatus, Holding, Step
+from raftkv.kv.machine.shards import GroupStatus, Holding
 
 logger = get_logger(__name__)
 
@@ -169,9 +183,7 @@ class Mover:
         for name in gone:
             # One that doesn't answer learns it when it next reports.
             if name in states and (own := states[name].shards.affiliation).status is not GroupStatus.REMOVED:
-                await send_step(
-                    groups[name], table.author, Step.LEAVE, own.changed_at, deadline=call_deadline()
-                )
+                await send_step(groups[name], table.author, Leave(own.changed_at), deadline=call_deadline())
         after = table._replace(groups={name: each for name, each in table.groups.items() if name not in gone})
         after = after.located(table.author, states[table.home].state.urls)
         if after != table:
@@ -239,28 +251,25 @@ class _Lot:
             await save(decided)
             return True
         sends = {shard: action for shard, action in actions.items() if isinstance(action, Send)}
-        # FREEZE and ACTIVATE come last, for all shards at once.
-        order = [Step.STAGE, Step.REFUSE, Step.THAW, Step.DROP, Step.SWEEP, Step.FREEZE, Step.ACTIVATE]
+        # Freeze and Activate come last, for all shards at once.
+        order = [Prepare, Refuse, Thaw, Drop, Sweep, Freeze, Activate]
         step = min((each.step for each in sends.values()), key=order.index, default=None)
         if step is None:
             return False
         lot = [shard for shard, each in sends.items() if each.step is step]
         try:
-            match step:
-                case Step.SWEEP:
-                    await self._sweep(sends[lot[0]].group, lot)
-                case Step.FREEZE:
-                    if pinned := await self._groups[self._source].call(
-                        "pinned", lot, deadline=self._deadline
-                    ):
-                        await save(self._refused(pinned, _PINNED))
-                        return True
-                    await self._copy_all(lot)
-                    await self._finish(lot)
-                case Step.ACTIVATE:
-                    await self._finish(lot)
-                case _:
-                    await self._send(sends[lot[0]].group, step, lot)
+            if step is Sweep:
+                await self._sweep(sends[lot[0]].group, lot)
+            elif step is Freeze:
+                if pinned := await self._groups[self._source].call("pinned", lot, deadline=self._deadline):
+                    await save(self._refused(pinned, _PINNED))
+                    return True
+                await self._copy_all(lot)
+                await self._finish(lot)
+            elif step is Activate:
+                await self._finish(lot)
+            else:
+                await self._send(sends[lot[0]].group, step, lot)
         except (QuotaExceeded, DiskFull) as error:
             refusal = _NEAR_QUOTA if isinstance(error, QuotaExceeded) else _NO_DISK_SPACE
             await save(self._refused(lot, refusal.format(self._target), detail=error.detail))
@@ -280,9 +289,9 @@ class _Lot:
             if shard in lot
         }
 
-    async def _send(self, name: str, step: Step, lot: Sequence[int]) -> None:
-        steps = [(step, shard, self._owners[shard].epoch) for shard in lot]
-        await self._groups[name].call("steps", self._home, steps, deadline=self._deadline)
+    async def _send(self, name: str, kind: type[OfMove], lot: Sequence[int]) -> None:
+        steps: list[Any] = [kind(shard, self._owners[shard].epoch) for shard in lot]
+        await send_steps(self._groups[name], self._home, steps, deadline=self._deadline)
 
     async def _sweep(self, name: str, lot: Sequence[int]) -> None:
         """Delete what is left of shards in a group that doesn't have them."""
@@ -291,11 +300,11 @@ class _Lot:
         while after is not None:
             left, after = await self._groups[name].call("left", lot, after, deadline=call_deadline())
             if left:
-                steps = [(Step.SWEEP, shard, epochs[shard], keys) for shard, keys in left.items()]
-                await self._groups[name].call("steps", self._home, steps, deadline=call_deadline())
+                steps = [Sweep(shard, epochs[shard], keys) for shard, keys in left.items()]
+                await send_steps(self._groups[name], self._home, steps, deadline=call_deadline())
         while lot:  # each time, some leases without keys go. The step is rejected when nothing is left
-            steps = [(Step.SWEEP, shard, epochs[shard], []) for shard in lot]
-            rejected = await self._groups[name].call("steps", self._home, steps, deadline=call_deadline())
+            steps = [Sweep(shard, epochs[shard], []) for shard in lot]
+            rejected = await send_steps(self._groups[name], self._home, steps, deadline=call_deadline())
             lot = [shard for shard, why in zip(lot, rejected, strict=True) if not why]
 
     # -- copying -----------------------------------------------------------------------------------------
@@ -324,7 +333,7 @@ class _Lot:
         while until is None or copy.since[0] < until:
             piece = await self._read("changes", lot, copy.since)
             await self._import(self._steps_of(copy, piece))
-            changed += sum(map(len, piece.rows.values())) // 2
+            changed += sum(map(len, piece.rows.values()))
             copy.since, until = piece.then, piece.revision if until is None else until
         return changed
 
@@ -360,7 +369,7 @@ class _Lot:
             steps = []
         for shard, epoch in epochs:
             last = copy.last_piece(shard)
-            steps.append((Step.ACTIVATE, shard, epoch, last, *rest.frozen[shard], rest.next_lease))
+            steps.append(Activate(shard, epoch, last, *rest.frozen[shard], rest.next_lease))
         await self._import(steps)
         stopped_ms = round((asyncio.get_running_loop().time() - began) * 1000)
         logger.info(
@@ -372,22 +381,22 @@ class _Lot:
             *await self._groups[self._source].call(method, list(lot), begin, deadline=call_deadline())
         )
 
-    def _steps_of(self, copy: _Copy, piece: Piece) -> list[tuple[Any, ...]]:
+    def _steps_of(self, copy: _Copy, piece: Piece) -> list[Step]:
         """The steps that import ``piece``."""
         return [
             self._step(copy, shard, piece.revision, rows, piece.leases.get(shard, []), [], [])
             for shard, rows in piece.rows.items()
         ]
 
-    def _step(self, copy: _Copy, shard: int, *content: Any) -> tuple[Any, ...]:
+    def _step(self, copy: _Copy, shard: int, *content: Any) -> Step:
         """The step that imports the next piece of ``shard``."""
         copy.pieces[shard] += 1
-        return (Step.IMPORT, shard, self._owners[shard].epoch, copy.last_piece(shard), *content)
+        return Import(shard, self._owners[shard].epoch, copy.last_piece(shard), *content)
 
-    async def _import(self, steps: Sequence[Any]) -> None:
+    async def _import(self, steps: Sequence[Step]) -> None:
         """Apply ``steps`` in the target. Raises ``WrongStep`` unless all are applied."""
         failed = (
-            await self._groups[self._target].call("steps", self._home, steps, deadline=call_deadline())
+            await send_steps(self._groups[self._target], self._home, steps, deadline=call_deadline())
             if steps
             else ()
         )

@@ -18,9 +18,11 @@ from raftkv.database.sharding.group_status import Seen, ask_each, look, send_ste
 from raftkv.database.sharding.groups import ChangeTable, GroupState
 from raftkv.database.types import GroupApi
 from raftkv.errors import BadRequest, ChangeRefused, NoQuorum, NotFound, Outcome, RaftkvError
+from raftkv.kv.commands import steps
+from raftkv.kv.commands.steps import Step
 from raftkv.kv.machine.owners import Group, GroupIdentity, Table, recovered
 from raftkv.kv.machine.restore import unused_revision
-from raftkv.kv.machine.shards import Affiliation, GroupStatus, Step
+from raftkv.kv.machine.shards import Affiliation, GroupStatus
 
 logger = get_logger(__name__)
 
@@ -236,14 +238,14 @@ class Confirmation:
         if any(each.affiliation is None for name, each in found.items() if name != old.home):
             revision = unused_revision(max(revision, old.version), time.time())  # as a restore would
         for name, each in found.items():
-            step: tuple[object, ...]
+            step: Step
             if each.affiliation is not None:
-                step = (Step.FOLLOW, store_id, each.affiliation.home, revision)
+                step = steps.Follow(store_id, each.affiliation.home, revision)
             elif name == old.home:
-                step = (Step.TAKE_OVER, old.encode())
+                step = steps.TakeOver(old.encode())
             else:
-                step = (Step.JOIN, name, store_id, old.groups[name].id, old.first_lease, revision)
-            await send_step(each.api, home, *step, deadline=deadline)
+                step = steps.Join(name, store_id, old.groups[name].id, old.first_lease, revision)
+            await send_step(each.api, home, step, deadline=deadline)
         states = await look({name: each.api for name, each in found.items()}, deadline)
         if missing := [name for name in found if name not in states]:
             raise NoQuorum(f"there is no answer from {', '.join(missing)}")

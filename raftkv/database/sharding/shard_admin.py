@@ -14,11 +14,13 @@ from raftkv.database.sharding.groups import GroupHost, OwnGroup
 from raftkv.database.sharding.restoring import Confirmation, Confirmed, Connect, Found, inspect
 from raftkv.database.types import GroupApi
 from raftkv.errors import BadRequest, ChangeRefused, NoQuorum, NotFound, Outcome, RaftkvError, WrongStep
-from raftkv.kv.commands.commands import Compare, Relation, Target, encode_put, encode_txn
+from raftkv.kv.commands import steps
+from raftkv.kv.commands.commands import encode
+from raftkv.kv.commands.operations import Compare, Put, Relation, Target, Txn
 from raftkv.kv.machine.machine import KvMachine
 from raftkv.kv.machine.owners import TABLE_KEY, Table
 from raftkv.kv.machine.owners import Group as TableGroup
-from raftkv.kv.machine.shards import GroupStatus, Step
+from raftkv.kv.machine.shards import GroupStatus
 from raftkv.kv.store.ring import spread
 
 HOME = "g1"  # the name of the first group
@@ -65,8 +67,8 @@ class ShardAdmin:
     async def _store_table(self, table: Table, deadline: float) -> int:
         """Replace the version that ``table`` has. Returns the new one; 0: there is another already."""
         unchanged = Compare(TABLE_KEY, Target.MOD_REVISION, Relation.EQUAL, table.version)
-        command = encode_txn([unchanged], [encode_put(TABLE_KEY, table._replace(version=0).encode())], [])
-        result = await self._host.service.propose(command, deadline)
+        command = Txn([unchanged], [Put(TABLE_KEY, table._replace(version=0).encode())], [])
+        result = await self._host.service.propose(encode(command), deadline)
         return result.revision if result.succeeded else 0
 
     # -- groups ------------------------------------------------------------------------------------------
@@ -82,11 +84,11 @@ class ShardAdmin:
         cluster_id, joined = found.state.cluster_id, found.affiliation
         try:
             if joined is None:
-                join = (Step.JOIN, name, table.store_id, cluster_id, table.first_lease, 0)
-                await send_step(found.api, table.author, *join, deadline=deadline)
+                join = steps.Join(name, table.store_id, cluster_id, table.first_lease, 0)
+                await send_step(found.api, table.author, join, deadline=deadline)
             elif joined.home != table.author:  # it was no member when the home cluster was replaced
-                follow = (Step.FOLLOW, table.store_id, joined.home, 0)
-                await send_step(found.api, table.author, *follow, deadline=deadline)
+                follow = steps.Follow(table.store_id, joined.home, 0)
+                await send_step(found.api, table.author, follow, deadline=deadline)
         except WrongStep as error:
             raise ChangeRefused(f"group {name} can't be added: {error.detail}") from None
         added = TableGroup(cluster_id if joined is None else joined.group_id, cluster_id, found.urls)
@@ -138,7 +140,7 @@ class ShardAdmin:
         while (table := self._host.sharding.table) is None:
             state = await self.own.call("state", deadline=deadline)
             try:
-                await send_step(self.own, state.cluster_id, Step.BEGIN, HOME, state.urls, deadline=deadline)
+                await send_step(self.own, state.cluster_id, steps.Begin(HOME, state.urls), deadline=deadline)
             except WrongStep as error:
                 raise ChangeRefused(f"no group can be added to this cluster: {error.detail}") from None
         return table

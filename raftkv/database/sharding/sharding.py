@@ -9,9 +9,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from contextlib import suppress
-from typing import Any, NamedTuple, Protocol
-
-import msgpack
+from typing import NamedTuple, Protocol
 
 from raftkv.database.sharding.shard_load import ShardLoad
 from raftkv.database.types import GroupApi
@@ -24,7 +22,7 @@ from raftkv.errors import (
     ShardMoved,
     TimedOut,
 )
-from raftkv.kv.commands.commands import Opcode
+from raftkv.kv.commands.commands import Batch, KeepAlive, Revoke, Single, UserCommand
 from raftkv.kv.machine.machine import KvMachine
 from raftkv.kv.machine.owners import TABLE_KEY, GroupIdentity, Table
 from raftkv.kv.machine.shards import GroupStatus, SeveralShards, Shards, shard_of_range
@@ -228,34 +226,33 @@ class Sharding:
         self.require(shard)
         return shard
 
-    def take_command(self, command: bytes) -> None:
-        """Check and count an encoded command. Raises ``CrossShard``, too."""
-        shards = self.shards
-        if shards is None:
+    def take_command(self, command: UserCommand) -> None:
+        """Check and count a command. Raises ``CrossShard``, too."""
+        if self.shards is None:
             return
-        decoded = msgpack.unpackb(command, use_list=True)
-        if decoded[0] == Opcode.BATCH:  # each of its operations is checked when it is applied
-            self._count_batch(shards, decoded[1])
-            return
-        if (shard := self._require_decoded(shards, decoded)) is not None:
+        if isinstance(command, Batch):  # each of its operations is checked when it is applied
+            self._count_batch(self.shards, command.commands)
+        elif (shard := self.require_command(command)) is not None:
             self.load.requests[shard] += 1
 
-    def require_command(self, command: bytes) -> None:
-        """Check that all of an encoded command is for one shard of this group. Raises ``CrossShard``, too."""
-        if self.shards is not None:
-            self._require_decoded(self.shards, msgpack.unpackb(command, use_list=True))
-
-    def _require_decoded(self, shards: Shards, command: Any) -> int | None:
+    def require_command(self, command: UserCommand) -> int | None:
+        """Check that all of a command is for one shard of this group, and return that shard; None if it has
+        none. Raises ``CrossShard``, too.
+        """
+        if self.shards is None:
+            return None
         try:
-            shard = shards.shard_of(command)
+            shard = self.shards.shard_of(command)
         except SeveralShards as error:
             raise CrossShard(str(error)) from None
-        if shard is None and command[0] in (Opcode.KEEP_ALIVE, Opcode.REVOKE) and not self.is_home:
-            raise ShardMoved(f"lease {command[1]} is older than the shards: only the home cluster has those")
+        if shard is None and isinstance(command, KeepAlive | Revoke) and not self.is_home:
+            raise ShardMoved(
+                f"lease {command.lease} is older than the shards: only the home cluster has those"
+            )
         self.require(shard)
         return shard
 
-    def _count_batch(self, shards: Shards, commands: Sequence[Any]) -> None:
+    def _count_batch(self, shards: Shards, commands: Sequence[Single]) -> None:
         """Its commands are for one shard."""
         with suppress(SeveralShards, IndexError):
             shard = shards.shard_of(commands[0])
@@ -276,7 +273,7 @@ class Sharding:
     def moved(self, shard: int) -> ShardMoved:
         shards = self.shards
         assert shards is not None
-        error = ShardMoved(shards.moved(shard, 0).detail, retry_after_ms=10)
+        error = ShardMoved(shards.why_moved(shard), retry_after_ms=10)
         error.shard = shard
         return error
 

@@ -28,7 +28,8 @@ from raftkv.database.large_requests import TimeSlice
 from raftkv.errors import Outcome, RaftkvError, UserLimit
 from raftkv.etcd.api.status import Code, Status
 from raftkv.etcd.formats.messages import POOL, Descriptor, Fields, Format, Message
-from raftkv.kv.commands.etcd import Operation, encode
+from raftkv.kv.commands.commands import Etcd, UserCommand
+from raftkv.kv.commands.etcd import EtcdOperation
 
 Handler = TypeVar("Handler", bound=Callable[..., Awaitable[Fields | None]])
 
@@ -102,7 +103,7 @@ class EtcdCall:
     needs_leader = False  # its client wants an error as soon as there is none
     has_ended = False  # no more requests will come
     request_bytes = 0  # of the last request
-    operation: Operation | None = None  # for the audit log
+    operation: EtcdOperation | None = None  # for the audit log
     query = ""  # the same: what else the request names, such as a user or a lease
     usage: Usage | None = None  # of its user, who has limits
     is_throttled = False  # see ``admit``
@@ -147,7 +148,7 @@ class EtcdCall:
         """Write the call, with its ``operation``, to the audit log if there is one."""
         if self.context.audit is not None:
             database = None if self.method.is_open and error else getattr(self, "database", None)
-            commands = [] if self.operation is None else [encode(self.operation)]
+            commands: list[UserCommand] = [] if self.operation is None else [Etcd(self.operation)]
             record = AuditRecord(
                 self.connection.client, "POST", self.method.grpc_path, self.query, database, commands
             )

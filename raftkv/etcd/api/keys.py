@@ -16,11 +16,18 @@ from raftkv.etcd.api.maintenance import check_alarms, raise_no_space
 from raftkv.etcd.api.status import invalid
 from raftkv.etcd.formats.messages import Fields, Message, key_value
 from raftkv.kv.commands import cost
-from raftkv.kv.commands.commands import Relation, Target
-from raftkv.kv.commands.etcd import EtcdStep, Operation
+from raftkv.kv.commands.etcd import (
+    MAX_DEPTH,
+    EtcdDelete,
+    EtcdOperation,
+    EtcdPut,
+    EtcdRange,
+    EtcdTxn,
+    Order,
+    SortBy,
+)
+from raftkv.kv.commands.operations import Compare, Relation, Target
 from raftkv.kv.commands.results import Pairs
-from raftkv.kv.machine.etcd.ranges import Order, Query, SortBy
-from raftkv.kv.machine.etcd.txn import MAX_DEPTH
 from raftkv.kv.store.row import FIRST_KEY
 
 Span = tuple[bytes, bytes | None]
@@ -35,7 +42,7 @@ _TARGETS = dict(
 @method("etcdserverpb.KV.Range", "kv/range", is_read=True)
 async def get(call: EtcdCall, request: Message) -> Fields:
     query = _query(request)
-    call.operation = EtcdStep.RANGE, query.start, query.end
+    call.operation = query
     await _refresh(call, is_serializable=request.serializable)
     found = await call.database.etcd.read(query, call.hold)
     kvs = await _key_values(found.items)
@@ -45,17 +52,17 @@ async def get(call: EtcdCall, request: Message) -> Fields:
 @method("etcdserverpb.KV.Put", "kv/put")
 async def put(call: EtcdCall, request: Message) -> Fields:
     operation = _put(request, call)
-    result = await write(call, operation, len(operation[1]) + len(operation[2] or b""))
+    result = await write(call, operation, operation.added_bytes)
     header = call.header(result.revision)
     return await _response(call, operation, result, header) if request.prev_kv else {"header": header}
 
 
 @method("etcdserverpb.KV.DeleteRange", "kv/deleterange")
 async def delete(call: EtcdCall, request: Message) -> Fields:
-    call.operation = _delete(request)
+    operation = call.operation = _delete(request)
     await check_alarms(call, adds=False)
-    result = await call.database.etcd.delete(call.operation, call.deadline, call.hold)
-    return await _response(call, call.operation, result, call.header(result.revision))
+    result = await call.database.etcd.delete(operation, call.deadline, call.hold)
+    return await _response(call, operation, result, call.header(result.revision))
 
 
 @method("etcdserverpb.KV.Txn", "kv/txn")
@@ -64,7 +71,7 @@ async def transact(call: EtcdCall, request: Message) -> Fields:
     operation = call.operation = parsed.txn(request)
     if parsed.writes:
         if parsed.writes > 1:
-            if (steps := _least_steps(operation)) > (budget := call.context.limits.work_budget):
+            if (steps := operation.least_cost) > (budget := call.context.limits.work_budget):
                 raise TooCostly(cost.too_costly(budget, steps))
             await _written([operation], TimeSlice())
         await pause_if_large(call.request_bytes)
@@ -86,14 +93,17 @@ async def compact(call: EtcdCall, request: Message) -> Fields:
     return {"header": call.header(result.revision)}
 
 
-async def write(call: EtcdCall, operation: Operation, adds_bytes: int) -> Any:
-    """Apply a PUT or TXN, unless there is an alarm."""
+async def write(call: EtcdCall, operation: EtcdOperation, adds_bytes: int) -> Any:
+    """Apply a put or transaction, unless there is an alarm."""
     database, call.operation = call.database, operation
     if database.etcd.alarms:
         await check_alarms(call, adds=adds_bytes > 0)
     try:
-        if operation[3:] == (0, False) and operation[2] is not None:  # a plain put costs every node less
-            return await database.put(operation[1], operation[2], deadline=call.deadline)
+        match operation:
+            case EtcdPut(
+                key, bytes(value), lease=0, with_previous=False
+            ):  # a plain put costs every node less
+                return await database.put(key, value, deadline=call.deadline)
         return await database.etcd.write(operation, call.deadline, adds_bytes)
     except QuotaExceeded:
         await raise_no_space(call)
@@ -124,18 +134,18 @@ def check_key(call: EtcdCall, key: bytes) -> bytes:
     return parse_key(key, call.context.limits)
 
 
-def _query(request: Message) -> Query:
+def _query(request: Message) -> EtcdRange:
     start, end = span_of(request.key, request.range_end)
     order, sort_by = request.sort_order, request.sort_target
     if (order or sort_by) and not (0 <= order < len(Order) and 0 <= sort_by < len(SortBy)):
         order = sort_by = 0
-    return Query(
+    return EtcdRange(
         start,
         end,
         request.limit,
         request.revision,
-        order,
-        sort_by,
+        Order(order),
+        SortBy(sort_by),
         request.keys_only,
         request.count_only,
         request.min_mod_revision,
@@ -145,7 +155,7 @@ def _query(request: Message) -> Query:
     )
 
 
-def _put(request: Message, call: EtcdCall) -> Operation:
+def _put(request: Message, call: EtcdCall) -> EtcdPut:
     key, value, lease = check_key(call, request.key), request.value, request.lease
     if request.ignore_value:
         if value:
@@ -155,22 +165,22 @@ def _put(request: Message, call: EtcdCall) -> Operation:
         if lease:
             raise invalid("lease is provided")
         lease = None
-    return EtcdStep.PUT, key, value, lease, request.prev_kv
+    return EtcdPut(key, value, lease, request.prev_kv)
 
 
-def _delete(request: Message) -> Operation:
-    return EtcdStep.DELETE, *span_of(request.key, request.range_end), request.prev_kv, 0
+def _delete(request: Message) -> EtcdDelete:
+    return EtcdDelete(*span_of(request.key, request.range_end), request.prev_kv)
 
 
-def _compare(compare: Message) -> Sequence[Any]:
+def _compare(compare: Message) -> Compare:
     start, end = span_of(compare.key, compare.range_end)
     target, relation = _TARGETS.get(compare.target), _RELATIONS.get(compare.result)
     if target is None or relation is None:
         # For etcd, an unknown target is equal, and an unknown result holds. No version is below -1.
         relation = Relation.LESS if compare.result in (1, 2, 3) else Relation.GREATER
-        return start, None, Target.VERSION, relation, -1
+        return Compare(start, Target.VERSION, relation, -1)
     end = None if end == start + b"\0" else end or b""
-    return start, end, target, relation, getattr(compare, target.name.lower())
+    return Compare(start, target, relation, getattr(compare, target.name.lower()), end)
 
 
 class _Parser:
@@ -181,62 +191,49 @@ class _Parser:
         self.writes = self.adds_bytes = self._operations = 0
         self.serializable: set[bool] = set()  # of its ranges
 
-    def txn(self, request: Message, depth: int = 0) -> Operation:
+    def txn(self, request: Message, depth: int = 0) -> EtcdTxn:
         self._operations += len(request.compare) + len(request.success) + len(request.failure)
         if self._operations > self._call.context.limits.max_txn_operations or depth == MAX_DEPTH:
             raise invalid("too many operations in txn request")
-        return (
-            EtcdStep.TXN,
+        return EtcdTxn(
             [_compare(each) for each in request.compare],
             [self._operation(each, depth) for each in request.success],
             [self._operation(each, depth) for each in request.failure],
         )
 
-    def _operation(self, request: Message, depth: int) -> Operation:
+    def _operation(self, request: Message, depth: int) -> EtcdOperation:
         match request.WhichOneof("kind"):
             case "request_put":
                 operation = _put(request.request_put, self._call)
                 self.writes += 1
-                self.adds_bytes += len(operation[1]) + len(operation[2] or b"")
+                self.adds_bytes += operation.added_bytes
                 return operation
             case "request_delete_range":
                 self.writes += 1
                 return _delete(request.request_delete_range)
             case "request_range":
                 self.serializable.add(request.request_range.serializable)
-                return EtcdStep.RANGE, *_query(request.request_range)
+                return _query(request.request_range)
             case "request_txn":
                 return self.txn(request.request_txn, depth + 1)
             case _:
                 raise invalid("key not found")
 
 
-def _least_steps(operation: Operation) -> int:
-    """Its work, whatever the store holds: see ``kv/commands/cost.py``."""
-    step, first, second = operation[:3]
-    if step == EtcdStep.TXN:
-        branches = operation[2:] if first else [second]
-        least = min(sum([cost.OPERATION + _least_steps(each) for each in branch]) for branch in branches)
-        return cost.OPERATION * len(first) + least
-    if step == EtcdStep.PUT:
-        return cost.CHANGED + cost.WRITTEN * cost.steps_of(len(second or b""))
-    if second != first + b"\0":
-        return cost.RANGE
-    return cost.CHANGED if step == EtcdStep.DELETE else cost.OPERATION
-
-
-async def _written(branch: Sequence[Operation], pace: TimeSlice) -> tuple[set[bytes], list[Span]]:
+async def _written(branch: Sequence[EtcdOperation], pace: TimeSlice) -> tuple[set[bytes], list[Span]]:
     """The keys that a branch may put, and the ranges that it may delete. Raises an error if one of its
     operations puts a key that another one puts or deletes.
     """
     parts: list[tuple[set[bytes], list[Span]]] = []
-    for step, *rest in branch:
-        if step == EtcdStep.TXN:
-            then, otherwise = await _written(rest[1], pace), await _written(rest[2], pace)
+    for operation in branch:
+        if isinstance(operation, EtcdTxn):
+            then, otherwise = await _written(operation.then, pace), await _written(operation.otherwise, pace)
             await pace.step()
             parts.append((then[0] | otherwise[0], then[1] + otherwise[1]))
-        elif step != EtcdStep.RANGE:
-            parts.append(({rest[0]}, []) if step == EtcdStep.PUT else (set(), [(rest[0], rest[1])]))
+        elif isinstance(operation, EtcdPut):
+            parts.append(({operation.key}, []))
+        elif isinstance(operation, EtcdDelete):
+            parts.append((set(), [(operation.start, operation.end)]))
     if len(parts) == 1:
         return parts[0]
     puts = sorted(key for keys, _ in parts for key in keys)
@@ -256,27 +253,29 @@ def _count(keys: list[bytes], start: bytes, end: bytes | None) -> int:
 # -- responses ---------------------------------------------------------------------------------------------
 
 _RESPONSES = {
-    EtcdStep.PUT: "response_put",
-    EtcdStep.DELETE: "response_delete_range",
-    EtcdStep.RANGE: "response_range",
-    EtcdStep.TXN: "response_txn",
+    EtcdPut: "response_put",
+    EtcdDelete: "response_delete_range",
+    EtcdRange: "response_range",
+    EtcdTxn: "response_txn",
 }
 
 
-async def _response(call: EtcdCall, operation: Operation, result: Any, header: Fields) -> Fields:
-    if operation[0] == EtcdStep.TXN:
+async def _response(call: EtcdCall, operation: EtcdOperation, result: Any, header: Fields) -> Fields:
+    if isinstance(operation, EtcdTxn):
         responses = []
-        for each, its in zip(operation[2 if result.succeeded else 3], result.results, strict=True):
-            inner = {} if each[0] == EtcdStep.TXN else {"revision": its.revision}
-            responses.append({_RESPONSES[each[0]]: await _response(call, each, its, inner)})
+        for each, its in zip(
+            operation.then if result.succeeded else operation.otherwise, result.results, strict=True
+        ):
+            inner = {} if isinstance(each, EtcdTxn) else {"revision": its.revision}
+            responses.append({_RESPONSES[type(each)]: await _response(call, each, its, inner)})
         return {"header": header, "succeeded": result.succeeded, "responses": responses}
     is_held = not isinstance(result.items, tuple)  # as it was read
     if not is_held:
         call.count(1 + len(result.items), sum([len(item.value) for _, item in result.items]))
     kvs = await _key_values(result.items)
-    if operation[0] == EtcdStep.PUT:
+    if isinstance(operation, EtcdPut):
         return {"header": header, "prev_kv": next(iter(kvs), None)}
-    if operation[0] == EtcdStep.DELETE:
+    if isinstance(operation, EtcdDelete):
         return {"header": header, "deleted": result.count, "prev_kvs": kvs}
     return {"header": header, "kvs": kvs, "more": result.more, "count": result.count}
 

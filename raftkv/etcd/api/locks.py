@@ -7,6 +7,8 @@ from __future__ import annotations
 import asyncio
 from contextlib import suppress
 
+from msgspec.structs import replace
+
 from raftkv.database import prefix_end
 from raftkv.database.watching import Compacted, Watch
 from raftkv.errors import NoSuchLease, RaftkvError
@@ -14,9 +16,9 @@ from raftkv.etcd.api.calls import EtcdCall, method
 from raftkv.etcd.api.keys import check_key, span_of, write
 from raftkv.etcd.api.status import Code, Status, status_of
 from raftkv.etcd.formats.messages import Fields, Message, key_value
-from raftkv.kv.commands.commands import Relation, Target
-from raftkv.kv.commands.etcd import EtcdStep, Operation
-from raftkv.kv.machine.etcd.ranges import Order, Pair, Query, SortBy
+from raftkv.kv.commands.etcd import EtcdDelete, EtcdOperation, EtcdPut, EtcdRange, EtcdTxn, Order, SortBy
+from raftkv.kv.commands.operations import Compare, Relation, Target
+from raftkv.kv.machine.etcd.ranges import Pair
 
 _TTL_MS = 60_000  # of the lease for a candidate that has none. Nothing renews it
 
@@ -29,7 +31,7 @@ async def lock(call: EtcdCall, request: Message) -> Fields:
 
 @method("v3lockpb.Lock.Unlock", "lock/unlock")
 async def unlock(call: EtcdCall, request: Message) -> Fields:
-    deleted = await write(call, (EtcdStep.TXN, [], [_delete(request.key)], []), 0)
+    deleted = await write(call, EtcdTxn([], [_delete(request.key)], []), 0)
     return {"header": call.header(deleted.revision)}
 
 
@@ -43,7 +45,7 @@ async def campaign(call: EtcdCall, request: Message) -> Fields:
 @method("v3electionpb.Election.Proclaim", "election/proclaim")
 async def proclaim(call: EtcdCall, request: Message) -> Fields:
     key, created = _leader_in(call, request)
-    put = EtcdStep.PUT, key, request.value, None, False
+    put = EtcdPut(key, request.value, lease=None)
     result = await write(call, _if_created(key, created, put), len(key) + len(request.value))
     if not result.succeeded:
         raise Status(Code.UNKNOWN, "election: not leader")
@@ -78,7 +80,7 @@ async def observe(call: EtcdCall, request: Message) -> None:
             changes, more = watch.pull()
             for revision, key, _, _ in changes:
                 if leader is None or key == leader[0]:
-                    before, leader = leader, await _first(call, query._replace(revision=revision))
+                    before, leader = leader, await _first(call, replace(query, revision=revision))
                     if leader is not None and leader != before:
                         await call.send({"header": call.header(revision), "kv": key_value(*leader)})
                     await asyncio.sleep(0)
@@ -94,8 +96,8 @@ async def _acquire(call: EtcdCall, name: bytes, lease: int, value: bytes | None)
     lease = lease or (await call.database.etcd.grant_lease(_TTL_MS, 0, call.deadline)).lease
     key = check_key(call, b"%b%x" % (query.start, lease))
     target, operand = (Target.EXISTS, 1) if value is None else (Target.VALUE, value)
-    is_there = key, None, target, Relation.EQUAL, operand
-    join: Operation = EtcdStep.TXN, [is_there], [], [(EtcdStep.PUT, key, value or b"", lease, False)]
+    is_there = Compare(key, target, Relation.EQUAL, operand)
+    join = EtcdTxn([is_there], [], [EtcdPut(key, value or b"", lease)])
     joining = asyncio.ensure_future(write(call, join, len(key) + len(value or b"")))
     try:
         await asyncio.shield(joining)
@@ -112,19 +114,21 @@ async def _acquire(call: EtcdCall, name: bytes, lease: int, value: bytes | None)
         raise
 
 
-async def _leave(call: EtcdCall, query: Query, key: bytes) -> None:
+async def _leave(call: EtcdCall, query: EtcdRange, key: bytes) -> None:
     """NB: not if the key is the first by then. The client may have got the lock through another node."""
     database = call.context.database
     if (own := database.item(key)) is not None:
-        is_first = query.start, query.end, Target.CREATE_REVISION, Relation.GREATER, own.create_revision - 1
+        is_first = Compare(
+            query.start, Target.CREATE_REVISION, Relation.GREATER, own.create_revision - 1, query.end
+        )
         delete = _if_created(key, own.create_revision, _delete(key))
-        await database.etcd.write((EtcdStep.TXN, [is_first], [], [delete]), call.deadline)
+        await database.etcd.write(EtcdTxn([is_first], [], [delete]), call.deadline)
 
 
-async def _wait_for_turn(call: EtcdCall, query: Query, key: bytes) -> Pair:
+async def _wait_for_turn(call: EtcdCall, query: EtcdRange, key: bytes) -> Pair:
     database = call.database
     while (own := database.item(key)) is not None:
-        earlier = query._replace(order=Order.DESCEND, max_create=own.create_revision - 1)
+        earlier = replace(query, order=Order.DESCEND, max_create=own.create_revision - 1)
         if (ahead := await _first(call, earlier)) is None:
             await database.service.barrier(call.deadline)  # its lease may have ended
             if database.item(key) == own:
@@ -140,12 +144,12 @@ async def _wait_for_turn(call: EtcdCall, query: Query, key: bytes) -> Pair:
     raise Status(Code.UNKNOWN, "mutex: session is expired")
 
 
-def _candidates(call: EtcdCall, name: bytes) -> Query:
+def _candidates(call: EtcdCall, name: bytes) -> EtcdRange:
     prefix = check_key(call, name + b"/")
-    return Query(prefix, prefix_end(prefix), limit=1, order=Order.ASCEND, sort_by=SortBy.CREATE)
+    return EtcdRange(prefix, prefix_end(prefix), limit=1, order=Order.ASCEND, sort_by=SortBy.CREATE)
 
 
-async def _first(call: EtcdCall, query: Query) -> Pair | None:
+async def _first(call: EtcdCall, query: EtcdRange) -> Pair | None:
     found = await call.database.etcd.read(query, lambda *_: None)
     return next(iter(found.items), None)
 
@@ -161,9 +165,9 @@ def _leader_in(call: EtcdCall, request: Message) -> tuple[bytes, int]:
     return check_key(call, request.leader.key), request.leader.rev
 
 
-def _if_created(key: bytes, revision: int, then: Operation) -> Operation:
-    return EtcdStep.TXN, [(key, None, Target.CREATE_REVISION, Relation.EQUAL, revision)], [then], []
+def _if_created(key: bytes, revision: int, then: EtcdOperation) -> EtcdTxn:
+    return EtcdTxn([Compare(key, Target.CREATE_REVISION, Relation.EQUAL, revision)], [then], [])
 
 
-def _delete(key: bytes) -> Operation:
-    return EtcdStep.DELETE, *span_of(key, b""), False, 0
+def _delete(key: bytes) -> EtcdDelete:
+    return EtcdDelete(*span_of(key, b""))

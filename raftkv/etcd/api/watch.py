@@ -22,7 +22,7 @@ from raftkv.etcd.api.calls import EtcdCall, method
 from raftkv.etcd.api.keys import span_of
 from raftkv.etcd.api.status import Status, status_of
 from raftkv.etcd.formats.messages import Fields, Message, Protobuf, key_value
-from raftkv.kv.commands.etcd import EtcdStep
+from raftkv.kv.commands.etcd import EtcdRange
 from raftkv.kv.store.row import MAX_REVISION, item_of
 
 _NO_WATCH = -1
@@ -130,7 +130,7 @@ class _Stream:
         if max(len(key), len(request.range_end) - 1) > call.context.limits.max_key_bytes:
             return await call.send(_rejection(call, "raftkv: the key is longer than --max-key-bytes"))
         span, first = span_of(key, request.range_end), request.start_revision
-        call.operation = EtcdStep.RANGE, *span
+        call.operation = EtcdRange(*span)
         try:
             database.check_watches(call.context.limits.max_watches)
             earliest = database.etcd.last_compacted(*span) if 0 < first == database.etcd.compacted else None

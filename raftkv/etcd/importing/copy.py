@@ -13,8 +13,6 @@ from collections.abc import Callable, Iterable, Iterator
 from contextlib import AbstractContextManager, contextmanager, suppress
 from typing import IO, Any
 
-import msgpack
-
 from raftkv.client.errors import Unreachable
 from raftkv.client.sync import Client
 from raftkv.errors import BadRequest
@@ -24,8 +22,19 @@ from raftkv.etcd.formats.snapshot_file import EtcdSnapshot, Version
 from raftkv.etcd.importing.errors import ImportFailed, ReservedKey, SourceError
 from raftkv.etcd.importing.protection import Protection, lost_protection, protection_of
 from raftkv.etcd.importing.source import Source
+from raftkv.kv.commands.commands import encode
 from raftkv.kv.commands.cost import MAX_WORK
-from raftkv.kv.machine.etcd.importing import ANY_IMPORT, Part
+from raftkv.kv.commands.etcd import (
+    ANY_IMPORT,
+    BeginImport,
+    CompactImport,
+    EtcdImport,
+    FinishImport,
+    FollowImport,
+    ImportChanges,
+    ImportLeases,
+    ImportPart,
+)
 from raftkv.kv.store.lease import MIN_TTL_MS
 
 _PART_CHANGES = MAX_WORK // 2
@@ -55,7 +64,7 @@ def opened(file: IO[bytes], name: str) -> Iterator[EtcdSnapshot]:
 
 def finish_any(client: Client) -> int:
     """Finish the import of another process. Returns the store's revision."""
-    return client.imports.send(msgpack.packb([ANY_IMPORT, 1, Part.FINISH])).revision
+    return client.imports.send(encode(EtcdImport(ANY_IMPORT, 1, FinishImport()))).revision
 
 
 class Copy:
@@ -87,14 +96,14 @@ class Copy:
     def load(self, snapshot: EtcdSnapshot, source: Source | None = None) -> None:
         """``source``: of the snapshot; None: a file."""
         self._accounts = snapshot
-        while self._send(Part.BEGIN):
+        while self._send(BeginImport()):
             pass
         self._warn_if_less_protected(snapshot, source)
         self._compact(snapshot.compacted)
         self._set_leases(snapshot.leases)
         with self._progress("changes imported", snapshot.count) as advance:
             self._add(snapshot.versions(), advance)
-        self._send(Part.FOLLOW)
+        self._send(FollowImport())
 
     def _warn_if_less_protected(self, snapshot: EtcdSnapshot, source: Source | None) -> None:
         """Before any key is copied, so that the operator can still stop it."""
@@ -110,21 +119,21 @@ class Copy:
             )
 
     def finish(self) -> None:
-        self._send(Part.FINISH)
+        self._send(FinishImport())
         if self._accounts.users or self._accounts.roles:
             self._say("Copying users and roles. If this is interrupted, run it again with --only-users.")
             self.copy_accounts(self._accounts, may_exist=False)
 
     # -- parts ---------------------------------------------------------------------------------------------
 
-    def _send(self, *part: Any) -> bool:
+    def _send(self, part: ImportPart) -> bool:
         """Returns whether it must be sent again."""
         self._number += 1
-        return self._client.imports.send(msgpack.packb([self._id, self._number, *part])).more
+        return self._client.imports.send(encode(EtcdImport(self._id, self._number, part))).more
 
     def _compact(self, revision: int) -> None:
         if revision > self._compacted:
-            self._send(Part.COMPACT, revision)
+            self._send(CompactImport(revision))
             self._compacted, self.revision = revision, max(self.revision, revision)
 
     def _set_leases(self, leases: dict[int, int]) -> None:
@@ -133,15 +142,15 @@ class Copy:
             (lease, max(1, ttl) * 1000) for lease, ttl in leases.items() if self.leases.get(lease) != ttl
         ]
         for at in range(0, len(changed), _PART_CHANGES):
-            self._send(Part.LEASES, [number for pair in changed[at : at + _PART_CHANGES] for number in pair])
+            self._send(ImportLeases(changed[at : at + _PART_CHANGES]))
         self.leases = leases
 
     def _add(self, versions: Iterable[Version], advance: Advance = lambda _: None) -> None:
         for part in _parts(versions):
-            self._send(Part.CHANGES, part)
-            self.revision = max(self.revision, part[-3])
-            self.changes += len(part) // 3
-            advance(len(part) // 3)
+            self._send(ImportChanges(part))
+            self.revision = max(self.revision, part[-1][0])
+            self.changes += len(part)
+            advance(len(part))
 
     # -- following -----------------------------------------------------------------------------------------
 
@@ -234,24 +243,24 @@ class Copy:
         return True
 
 
-def _parts(versions: Iterable[Version]) -> Iterator[list[Any]]:
+def _parts(versions: Iterable[Version]) -> Iterator[list[tuple[int, bytes, bytes | None]]]:
     """A revision is only divided if it is larger than a part."""
-    part: list[Any] = []
+    part: list[tuple[int, bytes, bytes | None]] = []
     size_bytes = whole = whole_bytes = 0  # ``whole``: how much of it is complete revisions
     for revision, _, key, row in versions:
         if key[:1] <= b"\0":
             raise ReservedKey(key)
-        if part and part[-3] != revision:
+        if part and part[-1][0] != revision:
             whole, whole_bytes = len(part), size_bytes
         more_bytes = len(key) + len(row or b"") + _CHANGE_BYTES
         while part and (
-            len(part) >= 3 * (_PART_CHANGES if whole else _REVISION_CHANGES)
+            len(part) >= (_PART_CHANGES if whole else _REVISION_CHANGES)
             or size_bytes + more_bytes > _PART_BYTES
         ):
             yield part[: whole or None]
             part, size_bytes = (part[whole:], size_bytes - whole_bytes) if whole else ([], 0)
             whole = 0
-        part += revision, key, row
+        part.append((revision, key, row))
         size_bytes += more_bytes
     if part:
         yield part

@@ -1,8 +1,8 @@
-"""What the log contains: commands, and batches of them that are applied exactly once.
+"""What the log contains: commands, and batches of them that are applied exactly once (decision 58).
 
-A command is a msgpack array ``[opcode, ...]``. It is encoded once, where a request arrives, and is opaque
-bytes elsewhere. Opcodes, condition kinds and similar numbers are stored in logs: never renumber them. Opcodes
-from 3 on, and a PUT with a lease or TTL, need a later feature level than the first (``levels``).
+A command is a ``Record`` with a tag. It stays an object until it is proposed. Then it is encoded, and is
+opaque bytes until the state machine decodes it. ``operations``, ``etcd`` and ``steps`` define further
+commands. A new one needs a new feature level (``features``).
 
 A node combines the commands that its clients send in one turn into a *batch*. It may have to submit the same
 batch to several leaders, because it can't know which of them committed it, so the log may contain it more
@@ -17,219 +17,195 @@ than once. Therefore each batch has an id:
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
-from enum import IntEnum
 from itertools import pairwise
 from struct import pack, unpack
-from typing import Any, NamedTuple
+from typing import Annotated, Any, Final, Literal, NamedTuple, TypeVar
 
-import msgpack
+from msgspec import DecodeError, Meta
+from msgspec.msgpack import Decoder, Encoder
 
+from raftkv.kv.commands.base import Keyless, Record, Span
 from raftkv.kv.commands.cost import MAX_WORK
-from raftkv.kv.commands.idempotency_numbers import parse_token
+from raftkv.kv.commands.etcd import EtcdCommand, EtcdImport
+from raftkv.kv.commands.operations import Delete, Operation, Put
+from raftkv.kv.commands.steps import Step
+from raftkv.kv.store.lease import MAX_CHOSEN_ID, MAX_TTL_MS, MIN_TTL_MS
+
+BATCH_VERSION: Final = 3
+MAX_SPAN = 10_000  # sequence numbers from a client's first unsettled write to its last
+_MAX_REASON_CHARS = 200
+
+T = TypeVar("T")
 
 
-class Opcode(IntEnum):
-    PUT = 1  # [1, key, value, content_type | nil, condition | nil], and from level 2 on [..., lease, ttl_ms]
-    DELETE = 2  # [2, key, condition | nil]
-    LEVEL = 3  # [3, level]: all nodes now support this feature level
-    TICK = 4  # [4]: does nothing but advance the time
-    GET = 5  # [5, key]; only within other commands
-    RANGE = 6  # [6, start, end | nil, limit, flags]; only within other commands
-    DELETE_RANGE = 7  # [7, start, end | nil], or [..., limit]: only the first ``limit`` keys
-    INCREMENT = 8  # [8, key, by]
-    TXN = 9  # [9, [compare ...], [command ...], [command ...]]: one of two branches, all or nothing
-    BATCH = 10  # [10, [command ...]]: independent commands, in order
-    ONCE = 11  # [11, token, fingerprint, command]
-    GRANT = 12  # [12, lease | 0, ttl_ms], or [..., key] in a sharded store: one of those that it is for
-    KEEP_ALIVE = 13  # [13, lease]
-    REVOKE = 14  # [14, lease]
-    COMPACT = 15  # [15, revision]
-    ONCE_FOR_CLIENT = 16  # [16, client, seq, low, fingerprint, command]: see ``client_tokens``
-    SHARDS = 17  # [17, step, ...]: see ``shards``
-    ETCD = 18  # [18, [step, ...]]: see ``etcd.commands``
-    AS_USER = 19  # [19, user, command]: its idempotency key and its new leases are this user's
-
-
-REVERSE, KEYS_ONLY = 1, 2  # flags of a RANGE
-
-
-class ConditionKind(IntEnum):
-    EXISTS = 1  # If-Match: *
-    REVISION_IN = 2  # If-Match: "1", "2"; ?if_revision=1
-    ABSENT = 3  # If-None-Match: *; ?if_absent=true
-    REVISION_NOT_IN = 4  # If-None-Match: "1"
-
-
-@dataclass(frozen=True, slots=True)
-class Condition:
-    """A condition on the key's current ``mod_revision`` (0 if the key doesn't exist)."""
-
-    kind: ConditionKind
-    revisions: tuple[int, ...] = ()
-
-    def holds(self, mod_revision: int) -> bool:
-        match self.kind:
-            case ConditionKind.EXISTS:
-                return mod_revision != 0
-            case ConditionKind.ABSENT:
-                return mod_revision == 0
-            case ConditionKind.REVISION_IN:
-                return mod_revision in self.revisions
-            case ConditionKind.REVISION_NOT_IN:
-                return mod_revision not in self.revisions
-
-
-class Target(IntEnum):
-    """What is compared. For a key that doesn't exist all numbers are 0, and comparing the value fails."""
-
-    VALUE = 1
-    VERSION = 2
-    CREATE_REVISION = 3
-    MOD_REVISION = 4
-    LEASE = 5
-    EXISTS = 6  # with 1 or 0
-
-
-class Relation(IntEnum):
-    EQUAL = 1
-    NOT_EQUAL = 2
-    LESS = 3
-    GREATER = 4
-
-
-@dataclass(frozen=True, slots=True)
-class Compare:
-    """Compares ``target`` of ``key`` with ``operand``: bytes for VALUE, else a number. With ``end``, all keys
-    from ``key`` up to, but not including, ``end`` must satisfy it (b"": to the last key). An empty range
-    counts as one key that doesn't exist, as in etcd.
+class Grant(Keyless, frozen=True, tag=12):
+    """Create a lease. ``lease``: its id; 0: the next free one. ``key``: in a sharded store, one of the keys
+    that it is for.
     """
 
-    key: bytes
-    target: Target
-    relation: Relation
-    operand: bytes | int
-    end: bytes | None = None
+    lease: Annotated[int, Meta(ge=0, le=MAX_CHOSEN_ID)]
+    ttl_ms: Annotated[int, Meta(ge=MIN_TTL_MS, le=MAX_TTL_MS)]
+    key: bytes | None = None
 
 
-BATCH_VERSION = 2
+class KeepAlive(Keyless, frozen=True, tag=13):
+    """Restart a lease's time to live."""
 
-_packer = msgpack.Packer()
-_batch_packer = msgpack.Packer(autoreset=False)
-
-
-def _pack(*command: Any) -> bytes:
-    return bytes(_packer.pack(command))
+    lease: int
 
 
-def encode_put(
-    key: bytes,
-    value: bytes,
-    content_type: str | None = None,
-    condition: Condition | None = None,
-    *,
-    lease: int = 0,
-    ttl_ms: int = 0,
-) -> bytes:
-    """``lease``: attach the key to this lease; or ``ttl_ms``: create a lease for this key only."""
-    if lease or ttl_ms:
-        return _pack(1, key, value, content_type, _encode_condition(condition), lease, ttl_ms)
-    return bytes(_packer.pack((1, key, value, content_type, _encode_condition(condition))))
+class Revoke(Keyless, frozen=True, tag=14):
+    """End a lease, and delete its keys."""
+
+    lease: int
 
 
-def encode_delete(key: bytes, condition: Condition | None = None) -> bytes:
-    return bytes(_packer.pack((2, key, _encode_condition(condition))))
-
-
-def encode_level(level: int) -> bytes:
-    return _pack(3, level)
-
-
-def encode_tick() -> bytes:
-    return _pack(4)
-
-
-def encode_get(key: bytes) -> bytes:
-    return _pack(5, key)
-
-
-def encode_range(
-    start: bytes, end: bytes | None, limit: int, *, reverse: bool = False, keys_only: bool = False
-) -> bytes:
-    return _pack(6, start, end, limit, reverse * REVERSE | keys_only * KEYS_ONLY)
-
-
-def encode_delete_range(start: bytes, end: bytes | None, limit: int = 0) -> bytes:
-    """``limit``: delete only the first ``limit`` keys; 0: delete all, or none if that is too costly."""
-    return _pack(7, start, end, limit) if limit else _pack(7, start, end)
-
-
-def encode_increment(key: bytes, by: int) -> bytes:
-    """The value is a decimal number in ASCII. A key that doesn't exist counts as 0."""
-    return _pack(8, key, by)
-
-
-def encode_txn(compares: Sequence[Compare], then: Sequence[bytes], otherwise: Sequence[bytes]) -> bytes:
-    """``then``, ``otherwise``: encoded PUT, DELETE, GET, RANGE, DELETE_RANGE, INCREMENT and TXN."""
-    packed = [(each.key, each.end, int(each.target), int(each.relation), each.operand) for each in compares]
-    return b"".join([b"\x94\x09", _pack(*packed), *_array(then), *_array(otherwise)])
-
-
-def encode_batch_of(commands: Sequence[bytes]) -> bytes:
-    return b"".join([b"\x92\x0a", *_array(commands)])
-
-
-def encode_puts(puts: Iterable[tuple[bytes, bytes]]) -> bytes:
-    """A batch of plain puts, encoded in a single call because there may be many."""
-    return bytes(_packer.pack((10, [(1, key, value, None, None) for key, value in puts])))
-
-
-def encode_once(token: str, fingerprint: bytes, command: bytes) -> bytes:
-    """``command`` is applied only once for the same ``token`` and ``fingerprint``."""
-    by_client = parse_token(token)
-    if by_client is not None:
-        return b"\x96\x10" + b"".join(map(_packer.pack, (*by_client, fingerprint))) + command
-    return b"\x94\x0b" + bytes(_packer.pack(token)) + bytes(_packer.pack(fingerprint)) + command
-
-
-def encode_as_user(user: str, command: bytes) -> bytes:
-    """The state machine checks no permissions: see ``fair_share`` for what it does with ``user``."""
-    return b"\x93\x13" + bytes(_packer.pack(user)) + command
-
-
-def encode_grant(ttl_ms: int, lease: int = 0, key: bytes | None = None) -> bytes:
-    """``lease``: the id of the new lease; 0: choose one. ``key``: one that it is for, in a sharded store."""
-    return _pack(12, lease, ttl_ms) if key is None else _pack(12, lease, ttl_ms, key)
-
-
-def encode_keep_alive(lease: int) -> bytes:
-    return _pack(13, lease)
-
-
-def encode_revoke(lease: int) -> bytes:
-    return _pack(14, lease)
-
-
-def encode_compact(revision: int) -> bytes:
+class Compact(Keyless, frozen=True, tag=15):
     """Discard the history before ``revision``, which itself stays readable."""
-    return _pack(15, revision)
+
+    revision: int
 
 
-def encode_step(home: str, step: int, *arguments: Any) -> bytes:
-    """A ``shards.Step``, sent by this incarnation of the home cluster."""
-    return _pack(17, home, step, *arguments)
+class Tick(Keyless, frozen=True, tag=4):
+    """Do nothing but advance the cluster time."""
 
 
-def _array(commands: Sequence[bytes]) -> list[bytes]:
-    """The pieces of a msgpack array of encoded commands. Join them only once: each copy of a megabyte needs
-    new memory, which takes a millisecond or more.
+class Custom(Keyless, frozen=True, tag=64):
+    """A command of a custom state machine."""
+
+    data: bytes
+
+
+Single = Operation | Grant | KeepAlive | Revoke | Compact | Tick | Custom
+"""What a ``Batch`` may contain."""
+
+
+class Batch(Record, frozen=True, tag=10):
+    """Independent commands of one request, which are executed in order, and share a work budget."""
+
+    commands: Sequence[Single]
+
+    def spans(self) -> Iterator[Span]:
+        for command in self.commands:
+            yield from command.spans()
+
+
+class Etcd(Record, frozen=True, tag=18):
+    """A command of etcd's API."""
+
+    command: EtcdCommand
+
+    def spans(self) -> Iterator[Span]:
+        return self.command.spans()
+
+    def describe(self) -> dict[str, Any]:
+        return self.command.describe()
+
+
+UserCommand = Single | Batch | Etcd
+"""What a request can ask for."""
+
+
+class Once(Keyless, frozen=True, tag=11):
+    """Apply ``command`` only once for an idempotency key that a user has set: see ``idempotency_keys``."""
+
+    idempotency_key: str
+    fingerprint: bytes
+    command: UserCommand
+
+
+class OnceForClient(Keyless, frozen=True, tag=16):
+    """Apply ``command`` only once as the write ``seq`` of a client: see ``idempotency_numbers``."""
+
+    client: str
+    seq: int
+    low: int
+    fingerprint: bytes
+    command: UserCommand
+
+    def __post_init__(self) -> None:
+        if not are_write_numbers(self.seq, self.low):
+            raise ValueError("the numbers of a client's write are out of range")
+
+
+def are_write_numbers(seq: int, low: int) -> bool:
+    """Whether a client can send the write ``seq`` while ``low`` is its first unsettled one."""
+    return 0 < low <= seq < low + MAX_SPAN
+
+
+class AsUser(Keyless, frozen=True, tag=19):
+    """The idempotency key and the new leases of ``command`` are this user's (``kv/store/fair_share.py``).
+    The state machine checks no permissions.
     """
-    return [_packer.pack_array_header(len(commands)), *commands]
+
+    user: str
+    command: UserCommand | Once | OnceForClient
 
 
-def _encode_condition(condition: Condition | None) -> tuple[int, tuple[int, ...]] | None:
-    return None if condition is None else (condition.kind, condition.revisions)
+class Level(Keyless, frozen=True, tag=3):
+    """All members now support this feature level."""
+
+    level: Annotated[int, Meta(gt=0)]
+
+
+class FromHome(Keyless, frozen=True, tag=17):
+    """A step of a sharded store. ``home``: the incarnation of the home cluster that sends it."""
+
+    home: str
+    step: Step
+
+    def describe(self) -> dict[str, Any]:
+        step = self.step.describe()
+        return {**step, "op": f"shards_{self.step.op}", "home": self.home}
+
+
+Command = UserCommand | Once | OnceForClient | AsUser | Level | FromHome
+
+
+def is_plain(command: Command) -> bool:
+    """Whether it is a put without a lease, or a delete. Those need no work budget."""
+    return type(command) is Delete or (type(command) is Put and not (command.lease or command.ttl_ms))
+
+
+# -- encoding ----------------------------------------------------------------------------------------------
+
+_encode = Encoder().encode
+_commands: Decoder[Command] = Decoder(Command)
+_steps: Decoder[Step] = Decoder(Step)
+_imports = Decoder(EtcdImport)
+
+
+def encode(command: Command | Step | EtcdImport) -> bytes:
+    """A command for the log, or a part of one for the node that proposes it."""
+    return _encode(command)
+
+
+def decode(data: bytes | memoryview) -> Command:
+    """The inverse of ``encode``. Raises ValueError."""
+    return _decode(_commands, data)
+
+
+def decode_step(data: bytes) -> Step:
+    """The inverse of ``encode``. Raises ValueError."""
+    return _decode(_steps, data)
+
+
+def decode_import(data: bytes) -> EtcdImport:
+    """The inverse of ``encode``. Raises ValueError."""
+    return _decode(_imports, data)
+
+
+def _decode(decoder: Decoder[T], data: bytes | memoryview) -> T:
+    try:
+        return decoder.decode(data)
+    except (DecodeError, UnicodeDecodeError) as error:
+        raise ValueError(str(error)[:_MAX_REASON_CHARS]) from None
+    except RecursionError:
+        # NB: how deep a node gets depends on its stack. All nodes reject the command nevertheless, because
+        # only transactions can be nested, and they limit their depth.
+        raise ValueError("transactions are nested too deeply") from None
 
 
 # -- batches -----------------------------------------------------------------------------------------------
@@ -244,28 +220,21 @@ class BatchId(NamedTuple):
     low: int
 
 
+# NB: each command is a string of bytes here, so that whatever it contains can't spoil the others.
+_batches = Decoder(tuple[Literal[3], str, int, int, int, int, list[memoryview]])
+
+
 def encode_batch(batch: BatchId, commands: Sequence[bytes], work_limit: int = MAX_WORK) -> bytes:
-    """``[version, node, incarnation, seq, low, work_limit, [command ...]]`` as msgpack."""
-    packer = _batch_packer
-    packer.reset()
-    packer.pack_array_header(7)
-    for part in (BATCH_VERSION, batch.node, batch.incarnation, batch.seq, batch.low, work_limit):
-        packer.pack(part)
-    packer.pack_array_header(len(commands))
-    return b"".join([packer.bytes(), *commands])
+    """``[version, node, incarnation, seq, low, work_limit, [encoded command ...]]`` as MessagePack."""
+    return _encode((BATCH_VERSION, *batch, work_limit, commands))
 
 
-def decode_batch(data: bytes) -> tuple[BatchId, int, list[Any]]:
-    """The inverse: id, work limit, and commands as decoded msgpack values. Raises ValueError."""
+def decode_batch(data: bytes) -> tuple[BatchId, int, list[memoryview]]:
+    """The inverse: the id, the work limit, and the commands, which are still encoded. Raises ValueError."""
     try:
-        version, node, incarnation, seq, low, work_limit, commands = msgpack.unpackb(data, use_list=True)
-    except (ValueError, TypeError, msgpack.UnpackException) as error:
-        raise ValueError(f"not a batch: {error}") from None
-    if version != BATCH_VERSION or not isinstance(commands, list) or not isinstance(node, str):
-        raise ValueError(f"not a batch of version {BATCH_VERSION}")
-    # NB: a bool isn't accepted as a number.
-    if not (type(version) is type(incarnation) is type(seq) is type(low) is type(work_limit) is int):
-        raise ValueError("a batch's id must have integers")
+        _, node, incarnation, seq, low, work_limit, commands = _decode(_batches, data)
+    except ValueError as error:
+        raise ValueError(f"not a batch of version {BATCH_VERSION}: {error}") from None
     return BatchId(node, incarnation, seq, low), work_limit, commands
 
 

@@ -6,8 +6,8 @@ import operator
 from collections.abc import Callable, Iterable
 from typing import Any
 
-from raftkv.kv.commands.commands import Relation, Target
 from raftkv.kv.commands.cost import VISITED, Work, steps_of
+from raftkv.kv.commands.operations import Compare, Relation, Target
 from raftkv.kv.store.row import item_of, lease_of, unpack_header
 
 _COLUMNS: dict[int, Callable[[bytes], Any]] = {
@@ -26,31 +26,18 @@ _RELATIONS: dict[int, Callable[[Any, Any], bool]] = {
 }
 
 
-def compare_error(compare: Any) -> str:
-    """Why ``compare`` isn't ``[key, end | nil, target, relation, operand]``; "" if it is."""
-    match compare:
-        case [bytes(), None | bytes(), int(target), int(relation), bytes() | int() as operand]:
-            pass
-        case _:
-            return "not a compare"
-    # NB: in Python, True is a number, also in a match; it isn't accepted here.
-    if bool in map(type, compare) or (type(operand) is bytes) != (target == Target.VALUE):
-        return "a compare with an operand of another kind"
-    return "" if target in _COLUMNS and relation in _RELATIONS else "an unknown compare"
-
-
-def row_holds(row: bytes | None, target: int, relation: int, operand: Any) -> bool:
+def row_holds(row: bytes | None, compare: Compare) -> bool:
     """Whether the comparison holds for one key. ``row``: None if it doesn't exist; its numbers are then 0."""
+    target, relation, operand = compare.target, compare.relation, compare.operand
     if row is None:
         return target != Target.VALUE and _RELATIONS[relation](0, operand)
     return _RELATIONS[relation](_COLUMNS[target](row), operand)
 
 
-def range_holds(
-    rows: Iterable[tuple[bytes, bytes]], target: int, relation: int, operand: Any, work: Work
-) -> bool:
+def range_holds(rows: Iterable[tuple[bytes, bytes]], compare: Compare, work: Work) -> bool:
     """Whether the comparison holds for all rows, or for a missing key. Raises ``BudgetExceeded``."""
-    column, stands = _COLUMNS[target], _RELATIONS[relation]
+    target, operand = compare.target, compare.operand
+    column, stands = _COLUMNS[target], _RELATIONS[compare.relation]
     reads_values, is_same_for_all = target == Target.VALUE, target == Target.EXISTS
     affordable, visited, read_bytes, read_steps = work.left // VISITED, 0, 0, 0
     holds = True
@@ -65,4 +52,4 @@ def range_holds(
         if not holds or is_same_for_all:
             break
     work.spend(visited * VISITED + read_steps)
-    return holds if visited else row_holds(None, target, relation, operand)
+    return holds if visited else row_holds(None, compare)

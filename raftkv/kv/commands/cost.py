@@ -3,7 +3,7 @@
 Work is counted in *steps* of one to two microseconds: operations, rows visited, rows changed, and bytes read
 or written. It depends only on the command and the store, so all nodes get the same result. Each batch in the
 log has the limit of the node that created it, so that releases may have different limits. The costs below are
-part of the state machine: changing one needs a new feature level (``levels``).
+part of the state machine: changing one needs a new feature level (``features``).
 
 A command that exceeds its budget changes nothing, and stops as soon as the budget is used up.
 """
@@ -11,9 +11,7 @@ A command that exceeds its budget changes nothing, and stops as soon as the budg
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping
-from typing import NamedTuple
 
-from raftkv.kv.commands.features import FEATURE_LEVEL, FEATURES
 from raftkv.kv.store.row import has_lease
 
 # Steps per command, unless ``--work-budget`` allows more: 5 to 15 ms. Other writes wait twice as long, as the
@@ -38,42 +36,8 @@ MAX_DELETED = 1_000  # keys per page of a range deletion
 MAX_LEASE_KEYS = 2_000  # they are deleted at one revision when the lease expires
 MAX_LEASE_BYTES = 1 << 20  # of its keys. Checked only for a long key: so many others always fit
 
-MAX_REVOKED = 4_000  # keys of a lease at one revision: earlier feature levels allowed so many
+MAX_REVOKED = 4_000  # keys of a lease at one revision: one that was imported from etcd may have more
 ADVICE = "Split it, use a batch if it needn't be atomic, or start the nodes with a larger --work-budget"
-
-
-class Costs(NamedTuple):
-    """What depends on the feature level."""
-
-    changed: int
-    written: int
-    removed: int
-    removed_lease: int
-    removed_kib: int  # per KiB of the keys in a deleted range or lease
-    max_lease_keys: int
-    max_lease_bytes: float
-
-    def deletion_steps(self, rows: Mapping[bytes, bytes]) -> int:
-        """The cost of deleting ``rows`` of a range."""
-        leased = sum(map(has_lease, rows.values()))
-        return self.revocation_steps(rows) + self.removed * len(rows) + self.removed_lease * leased
-
-    def revocation_steps(self, keys: Collection[bytes]) -> int:
-        """The cost of deleting ``keys`` of a lease."""
-        return (VISITED + TAKEN) * len(keys) + self.removed_kib * steps_of(sum(map(len, keys)))
-
-
-COSTS = Costs(CHANGED, WRITTEN, REMOVED, GRANT, 1, MAX_LEASE_KEYS, MAX_LEASE_BYTES)
-_AT_LEVEL_6 = COSTS._replace(removed=0, removed_lease=0)
-_AT_FIRST = _AT_LEVEL_6._replace(
-    changed=0, written=1, removed_kib=0, max_lease_keys=MAX_REVOKED, max_lease_bytes=float("inf")
-)
-
-
-def costs_at(level: int) -> Costs:
-    if level >= FEATURES["costs of deletions"]:
-        return COSTS
-    return _AT_LEVEL_6 if level >= FEATURES["costs of writes"] else _AT_FIRST
 
 
 class BudgetExceeded(Exception):
@@ -83,10 +47,9 @@ class BudgetExceeded(Exception):
 class Work:
     """The rest of a command's budget, which all parts of the command share."""
 
-    __slots__ = ("costs", "left", "left_bytes")
+    __slots__ = ("left", "left_bytes")
 
-    def __init__(self, limit: int = MAX_WORK, level: int = FEATURE_LEVEL) -> None:
-        self.costs = costs_at(level)
+    def __init__(self, limit: int = MAX_WORK) -> None:
         self.left = limit
         self.left_bytes = MAX_READ_BYTES  # how much may still be returned
 
@@ -102,14 +65,15 @@ class Work:
         return BudgetExceeded()
 
 
-def too_costly(limit: int, needed: int = 0, costs: Costs = COSTS) -> str:
+def too_costly(limit: int, needed: int = 0) -> str:
     """What a client is told about a command beyond ``limit``. ``needed``: 0 if it isn't known.
     NB: other operations of its batch may have been applied. The text is stored for retries: see ``results``.
     """
     needs = f"at least {needed} steps of work, and the limit is" if needed else "more work than the limit of"
-    keys = f"{(limit - RANGE) // (VISITED + TAKEN)} keys in ranges"
-    if costs.removed:
-        keys = f"reading {keys}, or deleting {deletion_limits(limit)}; more can be deleted in pages"
+    read = (limit - RANGE) // (VISITED + TAKEN)
+    keys = (
+        f"reading {read} keys in ranges, or deleting {deletion_limits(limit)}; more can be deleted in pages"
+    )
     return (
         f"the operation needs {needs} {limit} steps: about {limit // (OPERATION + CHANGED)} small puts, or "
         f"{keys}. It was not applied. {ADVICE}"
@@ -129,6 +93,21 @@ def deletion_limits(limit: int) -> str:
 def steps_of(size_bytes: int) -> int:
     """The cost of reading ``size_bytes``."""
     return size_bytes >> _STEP_SHIFT
+
+
+def write_steps(value: bytes) -> int:
+    """The cost of giving a key this value; added to its operation."""
+    return CHANGED + WRITTEN * steps_of(len(value))
+
+
+def deletion_steps(rows: Mapping[bytes, bytes]) -> int:
+    """The cost of deleting ``rows`` of a range."""
+    return revocation_steps(rows) + REMOVED * len(rows) + GRANT * sum(map(has_lease, rows.values()))
+
+
+def revocation_steps(keys: Collection[bytes]) -> int:
+    """The cost of deleting ``keys`` of a lease."""
+    return (VISITED + TAKEN) * len(keys) + steps_of(sum(map(len, keys)))
 
 
 def overlay_steps(changes: int) -> int:

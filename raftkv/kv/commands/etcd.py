@@ -1,35 +1,221 @@
-"""The commands of etcd's API: ``[Opcode.ETCD, [Step, ...]]``. The numbers are stored in logs."""
+"""The commands of etcd's API. ``commands.Etcd`` wraps them, so their tags are independent of all others."""
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from enum import IntEnum
-from typing import Any
+from typing import Annotated
 
-import msgpack
+from msgspec import Meta
 
-from raftkv.kv.commands.commands import Opcode
+from raftkv.kv.commands.base import Keyless, Record, Span
+from raftkv.kv.commands.cost import CHANGED, OPERATION, RANGE, write_steps
+from raftkv.kv.commands.operations import Compare
+from raftkv.kv.store.lease import MAX_ETCD_TTL_MS, MAX_ID, MIN_ID, MIN_TTL_MS
 
+MAX_DEPTH = 32  # of transactions within transactions
+ANY_IMPORT = -1  # instead of an id, to finish an import whose process is gone
+_MAX_PART_ITEMS = 20_000
 
-class EtcdStep(IntEnum):
-    # Operations on keys: see ``txn``.
-    PUT = 1  # [1, key, value | nil, lease | nil, with_previous]; nil: as it is
-    DELETE = 2  # [2, start, end | nil, with_previous, limit]; limit 0: all keys, or none
-    RANGE = 3  # [3, *ranges.Query]
-    TXN = 4  # [4, [compare ...], [operation ...], [operation ...]]; compares as in ``kv.commands.compare``
-    # Others: see ``execution``.
-    START = 5  # [5]: an empty store of etcd is at revision 1, not 0
-    GRANT = 6  # [6, lease, ttl_ms], with any id of 64 bits
-    ALARM = 7  # [7, member, kind, is_raised]
-    LOGIN = 8  # [8, digest of the token, user, digest of the stored password]
-    IMPORT = 9  # [9, id, number, importing.Part, ...]
+_LeaseId = Annotated[int, Meta(ge=MIN_ID, le=MAX_ID)]
+_TtlMs = Annotated[int, Meta(ge=MIN_TTL_MS, le=MAX_ETCD_TTL_MS)]
+_Revision = Annotated[int, Meta(ge=0, le=1 << 62)]
 
 
-Operation = Sequence[Any]
-"""``[Step, ...]``"""
-
-_pack = msgpack.Packer().pack
+# -- operations on keys: see ``kv/machine/etcd/txn.py`` ----------------------------------------------------
 
 
-def encode(operation: Operation) -> bytes:
-    return bytes(_pack((Opcode.ETCD, operation)))
+class EtcdPut(Record, frozen=True, tag=1):
+    """Set a key. ``value``, ``lease``: None leaves it as it is."""
+
+    key: bytes
+    value: bytes | None
+    lease: int | None = 0
+    with_previous: bool = False
+
+    def spans(self) -> Iterator[Span]:
+        yield Span.of_key(self.key, reads=self.with_previous, writes=True)
+        if self.lease:
+            yield Span.of_key(self.key, writes=True, lease=self.lease)
+
+    @property
+    def least_cost(self) -> int:
+        return write_steps(self.value or b"")
+
+    @property
+    def added_bytes(self) -> int:
+        return len(self.key) + len(self.value or b"")
+
+
+class EtcdDelete(Record, frozen=True, tag=2):
+    """Delete the keys from ``start`` to before ``end`` (None: to the last). ``limit``: only the first so
+    many; 0: all, or none if that is too costly.
+    """
+
+    start: bytes
+    end: bytes | None
+    with_previous: bool = False
+    limit: Annotated[int, Meta(ge=0)] = 0
+
+    def spans(self) -> Iterator[Span]:
+        yield Span(self.start, self.end, reads=self.with_previous, writes=True)
+
+    @property
+    def least_cost(self) -> int:
+        return CHANGED if self.end == self.start + b"\0" else RANGE
+
+
+class Order(IntEnum):
+    NONE = 0
+    ASCEND = 1
+    DESCEND = 2
+
+
+class SortBy(IntEnum):
+    KEY = 0
+    VERSION = 1
+    CREATE = 2
+    MOD = 3
+    VALUE = 4
+
+
+class EtcdRange(Record, frozen=True, tag=3):
+    """Read the keys from ``start`` to before ``end`` (None: no end). A number that is 0 doesn't restrict
+    them.
+    """
+
+    start: bytes
+    end: bytes | None
+    limit: int = 0
+    revision: int = 0
+    order: Order = Order.NONE
+    sort_by: SortBy = SortBy.KEY
+    keys_only: bool = False
+    count_only: bool = False
+    min_mod: int = 0
+    max_mod: int = 0
+    min_create: int = 0
+    max_create: int = 0
+
+    def spans(self) -> Iterator[Span]:
+        yield Span(self.start, self.end, reads=True)
+
+    @property
+    def least_cost(self) -> int:
+        return OPERATION if self.end == self.start + b"\0" else RANGE
+
+    @property
+    def has_filters(self) -> bool:
+        return bool(self.min_mod or self.max_mod or self.min_create or self.max_create)
+
+
+class EtcdTxn(Record, frozen=True, tag=4):
+    """Execute ``then`` if all ``compares`` hold, and else ``otherwise``."""
+
+    compares: Sequence[Compare]
+    then: Sequence[EtcdOperation]
+    otherwise: Sequence[EtcdOperation]
+
+    def __post_init__(self) -> None:
+        if self._depth() > MAX_DEPTH:
+            raise ValueError(f"transactions are nested deeper than {MAX_DEPTH}")
+
+    def _depth(self) -> int:
+        inner = [each._depth() for each in (*self.then, *self.otherwise) if type(each) is EtcdTxn]
+        return 1 + max(inner, default=0)
+
+    def spans(self) -> Iterator[Span]:
+        """Both branches count."""
+        yield from (compare.span for compare in self.compares)
+        for operation in (*self.then, *self.otherwise):
+            yield from operation.spans()
+
+    @property
+    def least_cost(self) -> int:
+        """The steps that it takes whatever the store holds, with its cheaper branch."""
+        branches = (self.then, self.otherwise) if self.compares else (self.then,)
+        least = min(sum([OPERATION + each.least_cost for each in branch]) for branch in branches)
+        return OPERATION * len(self.compares) + least
+
+
+EtcdOperation = EtcdPut | EtcdDelete | EtcdRange | EtcdTxn
+
+
+# -- the parts of an import: see ``kv/machine/etcd/importing.py`` ------------------------------------------
+
+
+class BeginImport(Record, frozen=True, tag=1):
+    """Begin, and first remove what an interrupted import has left. Repeat it while there is ``more``."""
+
+
+class ImportLeases(Record, frozen=True, tag=2):
+    """``leases``: each an id and a TTL in ms. The shortest TTL means that the lease has ended."""
+
+    leases: Annotated[Sequence[tuple[_LeaseId, _TtlMs]], Meta(max_length=_MAX_PART_ITEMS)]
+
+
+class ImportChanges(Record, frozen=True, tag=3):
+    """``changes``: each a revision, a key and its row, in order. Without a row, the key was deleted."""
+
+    changes: Annotated[Sequence[tuple[_Revision, bytes, bytes | None]], Meta(max_length=_MAX_PART_ITEMS)]
+
+
+class CompactImport(Record, frozen=True, tag=4):
+    """Don't keep the changes up to ``revision`` in the history, also those of later parts."""
+
+    revision: _Revision
+
+
+class FollowImport(Record, frozen=True, tag=5):
+    """The copy is complete."""
+
+
+class FinishImport(Record, frozen=True, tag=6):
+    """The store accepts writes from now on, and each lease has its whole TTL."""
+
+
+ImportPart = BeginImport | ImportLeases | ImportChanges | CompactImport | FollowImport | FinishImport
+
+
+# -- other commands: see ``kv/machine/etcd/execution.py`` --------------------------------------------------
+
+
+class EtcdStart(Keyless, frozen=True, tag=5):
+    """Begin to serve etcd's API: an empty store of etcd is at revision 1, not 0."""
+
+
+class EtcdGrant(Keyless, frozen=True, tag=6):
+    """Create a lease with any id of 64 bits but 0."""
+
+    lease: _LeaseId
+    ttl_ms: _TtlMs
+
+
+class EtcdAlarm(Keyless, frozen=True, tag=7):
+    """Raise or clear an alarm. ``alarm``: etcd's number of its type, which isn't 0."""
+
+    member: int
+    alarm: int
+    is_raised: bool
+
+
+class EtcdLogin(Keyless, frozen=True, tag=8):
+    """Tell all nodes of an access token, with digests of the token and of the user's stored password."""
+
+    token_digest: bytes
+    user: str
+    password_digest: bytes
+
+    def describe(self) -> dict[str, object]:
+        return {"op": self.op, "user": self.user}
+
+
+class EtcdImport(Keyless, frozen=True, tag=9):
+    """The part ``number`` of the import ``id``."""
+
+    id: int
+    number: int
+    part: ImportPart
+
+
+EtcdCommand = EtcdOperation | EtcdStart | EtcdGrant | EtcdAlarm | EtcdLogin | EtcdImport

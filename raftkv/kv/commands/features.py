@@ -9,18 +9,10 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-OLDEST_LEVEL = 1  # assumed for a release that reports none
-FEATURE_LEVEL = 8
+OLDEST_LEVEL = 1  # of a new state machine; also assumed for a member that reports none
+FEATURE_LEVEL = 1
 
-FEATURES: Mapping[str, int] = {
-    "history": 2,
-    "transactions": 2,
-    "leases": 2,
-    "tokens": 2,
-    "shards": 4,
-    "etcd": 5,
-    "costs of writes": 6,  # see ``work.costs_at``
-    "costs of deletions": 7,
-    "users' shares": 8,  # of tables
-}
-"""The level that introduced each feature. Features that aren't listed have existed since the first level."""
+FEATURES: Mapping[str, int] = {}
+"""The level that introduced each feature, for ``Database.execute``. Features that aren't listed have existed
+since the first level; so far, those are all.
+"""

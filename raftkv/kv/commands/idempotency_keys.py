@@ -13,9 +13,8 @@ from __future__ import annotations
 
 from collections import OrderedDict
 from collections.abc import Container
-from typing import NamedTuple
 
-from raftkv.kv.commands.results import Reason
+from raftkv.kv.commands.results import Objection, Reason
 from raftkv.kv.commands.stored_result import StoredResult
 from raftkv.kv.store.fair_share import NO_USER, FairShares, share_used_up
 
@@ -23,13 +22,6 @@ KEPT_MS = 3_600_000
 MAX_BYTES = 32 << 20  # some 120,000 tokens of 32 characters with small results
 _FORGOTTEN = 1_000  # removed per call
 _AFTER_USER = "\n"  # tokens are printable
-
-
-class TokenRejected(NamedTuple):
-    """Why a command with a new token isn't applied."""
-
-    reason: Reason
-    detail: str
 
 
 def name_in(table: Container[str], shares: FairShares, user: str, token: str) -> str:
@@ -70,7 +62,7 @@ class Tokens:
         """What the other methods take for ``user``'s token."""
         return name_in(self._outcomes, self._bytes, user, token)
 
-    def look_up(self, name: str, time_ms: int) -> StoredResult | TokenRejected | None:
+    def look_up(self, name: str, time_ms: int) -> StoredResult | Objection | None:
         """The stored result. None: the token is new; apply the command and ``add`` its result."""
         self._forget(time_ms)
         known, user = self._outcomes.get(name), user_of(name)
@@ -86,7 +78,7 @@ class Tokens:
             minutes = max(1, round((oldest.time_ms + KEPT_MS - time_ms) / 60_000))
             why = f"{len(self)} are stored, for an hour each, and the oldest expires in about {minutes} min"
         detail = f"too many idempotency keys: {why}. Retry later, or send the request without a key"
-        return TokenRejected(Reason.TOO_MANY_KEYS, detail)
+        return Objection(Reason.TOO_MANY_KEYS, detail)
 
     def get(self, name: str) -> StoredResult | None:
         return self._outcomes.get(name)

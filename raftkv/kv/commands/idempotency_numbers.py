@@ -12,12 +12,14 @@ for longer than that. ``MAX_RETRY_MS`` leaves a margin for requests in flight.
 from __future__ import annotations
 
 from collections import OrderedDict
+from collections.abc import Sequence
 from typing import Any, NamedTuple
 
 import msgpack
 
-from raftkv.kv.commands.idempotency_keys import TokenRejected, name_in, user_of
-from raftkv.kv.commands.results import Reason
+from raftkv.kv.commands.commands import MAX_SPAN, Once, OnceForClient, UserCommand, are_write_numbers
+from raftkv.kv.commands.idempotency_keys import name_in, user_of
+from raftkv.kv.commands.results import Objection, Reason
 from raftkv.kv.commands.stored_result import StoredResult
 from raftkv.kv.store.fair_share import FairShares, share_used_up
 
@@ -25,7 +27,6 @@ KEPT_MS = 600_000
 MAX_RETRY_MS = KEPT_MS // 2
 MAX_CLIENTS = 50_000
 MAX_BYTES = 32 << 20  # stored results of all clients
-MAX_SPAN = 10_000  # sequence numbers from a client's first unsettled write to its last
 _FORGOTTEN = 100  # clients at a time
 
 _HEX = frozenset("0123456789abcdef")
@@ -49,18 +50,21 @@ def parse_token(token: str) -> ClientToken | None:
     match token.split(":"):
         case [_, client, seq, low] if len(client) == 32 and _HEX.issuperset(client):
             found = ClientToken(client, _number(seq), _number(low))
-            return found if is_sound(found) else None
+            return found if are_write_numbers(found.seq, found.low) else None
         case _:
             return None
+
+
+def applied_once(key: str, fingerprint: bytes, command: UserCommand) -> Once | OnceForClient:
+    """``command``, to be applied only once for the idempotency ``key`` of a user or a client."""
+    if (by_client := parse_token(key)) is None:
+        return Once(key, fingerprint, command)
+    return OnceForClient(*by_client, fingerprint, command)
 
 
 def _number(text: str) -> int:
     """0 if ``text`` isn't a number."""
     return int(text) if text.isascii() and text.isdigit() and len(text) <= _MAX_DIGITS else 0
-
-
-def is_sound(token: ClientToken) -> bool:
-    return 0 < token.low <= token.seq < token.low + MAX_SPAN
 
 
 class ClientRow(NamedTuple):
@@ -101,7 +105,7 @@ class ClientTokens:
         known = self._clients.get(token.client)
         return None if known is None else known.outcomes.get(token.seq)
 
-    def look_up(self, token: ClientToken, time_ms: int) -> StoredResult | TokenRejected | None:
+    def look_up(self, token: ClientToken, time_ms: int) -> StoredResult | Objection | None:
         """See ``token.Tokens``. Discards the results that ``token`` declares as settled."""
         self._forget(time_ms)
         known = self._clients.get(token.client)
@@ -111,7 +115,7 @@ class ClientTokens:
             self._release(known, token.low)
             if token.seq < known.low:
                 detail = "this copy of the write was not applied: its client has already given it up"
-                return TokenRejected(Reason.KEY_RELEASED, detail)
+                return Objection(Reason.KEY_RELEASED, detail)
             if token.seq in known.outcomes:
                 return known.outcomes[token.seq]
         user = user_of(token.client)
@@ -119,7 +123,7 @@ class ClientTokens:
             return None
         why = f": {share_used_up(user, 'space for them')}" if self._count[user] else ""
         detail = f"too many clients are writing, or have written in the last minutes{why}; try again later"
-        return TokenRejected(Reason.TOO_MANY_CLIENTS, detail)
+        return Objection(Reason.TOO_MANY_CLIENTS, detail)
 
     def _release(self, known: _Client, low: int) -> None:
         if low <= known.low:
@@ -195,7 +199,7 @@ def pack_client(row: ClientRow) -> tuple[str, int, int, bytes]:
     return row.client, row.used_ms, row.low, msgpack.packb(outcomes)
 
 
-def unpack_client(values: tuple[Any, ...]) -> ClientRow:
+def unpack_client(values: Sequence[Any]) -> ClientRow:
     """The inverse of ``pack_client``. Raises ValueError."""
     match values:
         case [str(client), int(used_ms), int(low), bytes(packed)] if type(used_ms) is type(low) is int:

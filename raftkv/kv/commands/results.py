@@ -1,29 +1,32 @@
-"""The results of commands, and their encoding for those that are stored for retries (``token``).
+"""The results of commands, and their encoding for those that are stored for retries (``stored_result``).
 
-Each field is an int, bool, str, bytes or None, or one of these classes, or a tuple of such values. The
-numbers of the classes are in snapshots: never renumber them, only add new ones.
+The tags and the order of fields are in snapshots: never change them.
 
 NB: stored results are part of the replicated state, and their size counts towards its limits. So the texts in
-them, too, must be equal on all nodes: a change needs a new feature level (``levels``).
+them, too, must be equal on all nodes: a change needs a new feature level (``features``).
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-from dataclasses import dataclass, fields, replace
+from collections.abc import Collection
 from enum import StrEnum
-from typing import Any, NamedTuple, Protocol, get_args
+from typing import Any, NamedTuple
 
-import msgpack
+from msgspec import DecodeError, Struct
+from msgspec.msgpack import Decoder, Encoder
+from msgspec.structs import astuple, replace
 
+from raftkv.kv.commands.commands import Command, encode
 from raftkv.kv.store.row import Item
 
 MAX_KEPT_BYTES = 1 << 10  # of a result that is stored for an idempotency key
 
 
-class PutResult(NamedTuple):
-    """NB: a tuple, because every node creates one per put. A frozen dataclass takes three times as long."""
+class _Result(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, gc=False):
+    """Encoded as a MessagePack array: its tag, then its fields in order."""
 
+
+class PutResult(_Result, frozen=True, tag=1):
     revision: int  # the store's after this put, which is the key's new mod_revision
     version: int  # how many times the key was put since its creation; 1 for a new key
     lease: int = 0
@@ -33,23 +36,20 @@ class PutResult(NamedTuple):
         return self.version == 1
 
 
-@dataclass(frozen=True, slots=True)
-class DeleteResult:
+class DeleteResult(_Result, frozen=True, tag=2):
     deleted: int  # number of keys
     revision: int
     more: bool = False  # the range has more keys than the given limit
 
 
-@dataclass(frozen=True, slots=True)
-class ConditionNotMet:
+class ConditionNotMet(_Result, frozen=True, tag=3):
     """The condition didn't hold. Nothing was changed."""
 
     mod_revision: int  # that of the key; 0 if it doesn't exist
     revision: int
 
 
-@dataclass(frozen=True, slots=True)
-class Malformed:
+class Malformed(_Result, frozen=True, tag=4):
     """This state machine can't read the command. Nothing was changed. Never between nodes of one version."""
 
     reason: str
@@ -76,8 +76,14 @@ class Reason(StrEnum):
     IMPORTING = "importing"
 
 
-@dataclass(frozen=True, slots=True)
-class Rejected:
+class Objection(NamedTuple):
+    """Why a command must be ``Rejected`` without being executed."""
+
+    reason: Reason
+    detail: str
+
+
+class Rejected(_Result, frozen=True, tag=5):
     """The command isn't possible in the current state. Nothing was changed."""
 
     reason: Reason
@@ -85,92 +91,84 @@ class Rejected:
     revision: int
 
 
-@dataclass(frozen=True, slots=True)
-class GetResult:
+class GetResult(_Result, frozen=True, tag=6):
     item: Item | None
     revision: int
 
 
-@dataclass(frozen=True, slots=True)
-class RangeResult:
+class RangeResult(_Result, frozen=True, tag=7):
     items: tuple[tuple[bytes, Item], ...]
     more: bool
     revision: int
 
 
-@dataclass(frozen=True, slots=True)
-class IncrementResult:
+class IncrementResult(_Result, frozen=True, tag=8):
     value: int  # the new value
     revision: int
     version: int
 
 
-@dataclass(frozen=True, slots=True)
-class TxnResult:
+class TxnResult(_Result, frozen=True, tag=9):
     succeeded: bool  # whether the compares held; it decides the branch
-    results: tuple[Any, ...] | None  # one per command of the branch; None if they were too large to store
+    results: tuple[Result, ...] | None  # one per command of the branch; None if they were too large to store
     revision: int
 
 
-@dataclass(frozen=True, slots=True)
-class BatchResult:
-    results: tuple[Any, ...] | None  # one per command; None if they were too large to store
+class BatchResult(_Result, frozen=True, tag=10):
+    results: tuple[Result, ...] | None  # one per command; None if they were too large to store
     revision: int
 
 
-@dataclass(frozen=True, slots=True)
-class LeaseResult:
-    """The result of a GRANT or KEEP_ALIVE."""
+class LeaseResult(_Result, frozen=True, tag=11):
+    """The result of ``Grant`` and ``KeepAlive``."""
 
     lease: int
     ttl_ms: int
     expires_ms: int  # cluster time
 
 
-@dataclass(frozen=True, slots=True)
-class RevokeResult:
+class RevokeResult(_Result, frozen=True, tag=12):
     deleted: int  # number of keys that were deleted with the lease
     revision: int
 
 
-@dataclass(frozen=True, slots=True)
-class CompactResult:
+class CompactResult(_Result, frozen=True, tag=13):
     compacted: int  # the oldest revision that can be read
     revision: int
 
 
-@dataclass(frozen=True, slots=True)
-class Done:
-    """The result of a LEVEL or TICK. Also stored for retries instead of a result that is too large."""
+class Done(_Result, frozen=True, tag=14):
+    """The result of ``Level`` and ``Tick``. Also stored for retries instead of a result that is too large."""
 
     revision: int
 
 
-@dataclass(frozen=True, slots=True)
-class Postponed:
+class Postponed(_Result, frozen=True, tag=15):
     """Earlier commands of the batch cost too much. The node that created it proposes this one again."""
 
-    command: list[Any]
+    command: Command
 
     def encoded(self) -> bytes:
-        return bytes(msgpack.packb(self.command))
+        return encode(self.command)
 
 
-class Pairs(Protocol):
-    """Keys with their items."""
-
-    def __len__(self) -> int: ...
-    def __iter__(self) -> Iterator[tuple[bytes, Item]]: ...
+Pairs = Collection[tuple[bytes, Item]]
+"""Keys with their items."""
 
 
-@dataclass(slots=True)
-class EtcdResult:
+class EtcdResult(_Result, frozen=True, tag=16):
     """The result of one of etcd's operations on keys."""
 
     revision: int
     items: Pairs = ()  # that were read, replaced or deleted; a tuple, except for large reads
     count: int = 0  # keys in the range
     more: bool = False  # the limit has cut keys off
+
+
+class CustomResult(_Result, frozen=True, tag=17):
+    """What a custom state machine has returned: bytes, str, int, bool or None."""
+
+    value: Any
 
 
 Result = (
@@ -190,21 +188,19 @@ Result = (
     | Done
     | Postponed
     | EtcdResult
+    | CustomResult
 )
 
-# Stored results contain these positions: only append to ``Result``.
-_CLASSES: tuple[type, ...] = (Item, *get_args(Result))
-_NUMBERS = {each: number for number, each in enumerate(_CLASSES)}
-_TUPLE = 115  # marks a plain tuple
-_TUPLES = (Item, PutResult)
-_NAMES = {each: [field.name for field in fields(each)] for each in _CLASSES if each not in _TUPLES}
+_encode = Encoder().encode
+_results: Decoder[Result] = Decoder(Result)
+_tuples = Decoder(tuple[Result, ...])
 
 
-def pack_result(result: Any) -> bytes:
-    return bytes(msgpack.packb(_plain(result)))
+def pack_result(result: Result | tuple[Result, ...]) -> bytes:
+    return _encode(result)
 
 
-def pack_for_retry(result: Any, revision: int) -> bytes:
+def pack_for_retry(result: Result, revision: int) -> bytes:
     """What is stored of ``result`` for retries: all of it, or if it is large, only that it was applied."""
     if type(result) is PutResult or not _is_surely_large(result):
         packed = pack_result(result)
@@ -219,46 +215,32 @@ def pack_for_retry(result: Any, revision: int) -> bytes:
             return pack_result(Done(revision))
 
 
-def _is_surely_large(result: Any) -> bool:
+def _is_surely_large(result: Result) -> bool:
     """Packing thousands of rows, only to find that they are too many, takes longer than reading them."""
-    left_bytes, parts = MAX_KEPT_BYTES, [result]
+    parts: list[object] = [result]
+    left_bytes = MAX_KEPT_BYTES
     while parts and left_bytes >= 0:
         part = parts.pop()
         if isinstance(part, (bytes, tuple)):
             left_bytes -= len(part)  # each element takes a byte at least
         if isinstance(part, tuple):
             parts += part
-        elif names := _NAMES.get(type(part)):
-            parts += [getattr(part, name) for name in names]
+        elif isinstance(part, Struct):
+            parts += astuple(part)
     return left_bytes < 0
 
 
-def unpack_result(data: bytes) -> Any:
+def unpack_result(data: bytes) -> Result:
     """The inverse of ``pack_result``. Raises ValueError."""
     try:
-        return _made(msgpack.unpackb(data, use_list=True))
-    except (ValueError, TypeError, KeyError, IndexError, msgpack.UnpackException) as error:
+        return _results.decode(data)
+    except DecodeError as error:
         raise ValueError(f"not a result: {error}") from None
 
 
-def _plain(value: Any) -> Any:
-    if isinstance(value, _TUPLES):
-        return [_NUMBERS[type(value)], *value]
-    if type(value) is tuple:
-        return [_TUPLE, *map(_plain, value)]
-    names = _NAMES.get(type(value))
-    if names is None:
-        return str(value) if isinstance(value, Reason) else value
-    return [_NUMBERS[type(value)], *(_plain(getattr(value, name)) for name in names)]
-
-
-def _made(value: Any) -> Any:
-    if not isinstance(value, list):
-        return value
-    number, *parts = value
-    made = [_made(part) for part in parts]
-    if number == _TUPLE:
-        return tuple(made)
-    if number == _NUMBERS[Rejected]:
-        made[0] = Reason(made[0])
-    return _CLASSES[number](*made)
+def unpack_results(data: bytes) -> tuple[Result, ...]:
+    """The inverse of ``pack_result`` for a tuple. Raises ValueError."""
+    try:
+        return _tuples.decode(data)
+    except DecodeError as error:
+        raise ValueError(f"not results: {error}") from None

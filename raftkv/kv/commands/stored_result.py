@@ -12,11 +12,19 @@ In a sharded store, a result moves along with its shard. So a *mark* follows the
 from __future__ import annotations
 
 from collections.abc import Collection
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 import msgpack
 
-from raftkv.kv.commands.results import MAX_KEPT_BYTES, BatchResult, pack_for_retry, pack_result, unpack_result
+from raftkv.kv.commands.results import (
+    MAX_KEPT_BYTES,
+    BatchResult,
+    Result,
+    pack_for_retry,
+    pack_result,
+    unpack_result,
+    unpack_results,
+)
 from raftkv.kv.store.ring import SHARDS
 
 FINGERPRINT_BYTES = 16
@@ -38,8 +46,9 @@ class StoredResult(NamedTuple):
     @staticmethod
     def of_batch(time_ms: int, fingerprint: bytes, shard: int, result: BatchResult) -> StoredResult:
         """Of a batch's operations in one shard."""
-        kept = unpack_result(pack_for_retry(result, result.revision)).results
-        results = None if kept is None else [pack_result(kept)]
+        kept = unpack_result(pack_for_retry(result, result.revision))
+        assert isinstance(kept, BatchResult)
+        results = None if kept.results is None else [pack_result(kept.results)]
         return _Batch(1 << shard, result.revision, results).stored(time_ms, fingerprint)
 
     @property
@@ -55,20 +64,21 @@ class StoredResult(NamedTuple):
         bits = int.from_bytes(mark) if mark else -1
         return next((shard for shard in shards if bits >> shard & 1), None)
 
-    def for_retry(self, batch_shard: int | None) -> Any:
+    def for_retry(self, batch_shard: int | None) -> Result | None:
         """The result. ``batch_shard``: only of a batch's operations in this shard; None if they weren't
         applied yet.
         """
         if not self._is_by_shard:
             result = unpack_result(self.result)
-            is_of_all_shards = batch_shard is not None and isinstance(result, BatchResult)
-            return BatchResult(None, result.revision) if is_of_all_shards else result
+            if batch_shard is not None and isinstance(result, BatchResult):  # it is of all shards
+                return BatchResult(None, result.revision)
+            return result
         batch = _Batch.of(self)
         if batch_shard is not None and not batch.bits >> batch_shard & 1:
             return None
         if batch_shard is None or batch.results is None:
             return BatchResult(None, batch.revision)
-        return BatchResult(unpack_result(batch.results[batch.position(batch_shard)]), batch.revision)
+        return BatchResult(unpack_results(batch.results[batch.position(batch_shard)]), batch.revision)
 
     def joined(self, other: StoredResult) -> StoredResult:
         """With the shards in which ``other`` says that the same batch was applied. Otherwise unchanged."""

@@ -1,5 +1,5 @@
 """Executes the steps that change what a group is in its store: it joins, is confirmed, follows another home
-cluster, leaves, or is replaced. Decision 48 has the design, and ``shards.Step`` their arguments.
+cluster, leaves, or is replaced. Decision 48 has the design, and ``kv/commands/steps.py`` the steps.
 
 Any step may arrive late, or twice. So each one names the state that it was meant for.
 """
@@ -8,48 +8,52 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from itertools import compress
-from typing import Any
+from typing import assert_never
 
+from raftkv.kv.commands import steps
 from raftkv.kv.machine.owners import TABLE_KEY, Group, Owner, Table
-from raftkv.kv.machine.shards import Affiliation, GroupStatus, Holding, Shards, Stage, Step
+from raftkv.kv.machine.shards import Affiliation, GroupStatus, Holding, Shards, Stage
 from raftkv.kv.machine.state import State
-from raftkv.kv.store.lease import MAX_CHOSEN_ID, MAX_OWN_ID, MIN_ID, NO_SHARD
+from raftkv.kv.store.lease import MAX_OWN_ID, MIN_ID, NO_SHARD
 from raftkv.kv.store.ring import SHARDS
 from raftkv.kv.store.row import FIRST_KEY
 
-STEPS = frozenset({Step.BEGIN, Step.JOIN, Step.TAKE_OVER, Step.FOLLOW, Step.CONFIRM, Step.LEAVE, Step.FENCE})
 _OWNED = Holding(Stage.SERVING, 1, has_rows=True)
 
 
-def execute(state: State, home: str, step: Step, arguments: Sequence[Any]) -> str:
+def execute(state: State, home: str, step: steps.GroupStep) -> str:
     """Returns why the step isn't possible, and has no effect; "" if it was applied. Raises ValueError if it
     is malformed.
     """
-    match step, *arguments:
-        case [Step.BEGIN, str(name), list(urls)] if home:
-            return _begin(state, home, name, tuple(map(str, urls)))
-        case [Step.JOIN, str(name), str(store_id), str(group_id), int(first_lease), int(revision)] if (
-            home and 0 <= first_lease <= MAX_OWN_ID and 0 <= revision <= MAX_CHOSEN_ID
-        ):
-            joined = Affiliation(name, store_id, group_id, home, GroupStatus.WAITING, first_lease)
-            return _join(state, joined, revision)
-        case [Step.TAKE_OVER, bytes(table)] if home:
-            return _take_over(state, home, table)
-        case _ if state.shards is None:
-            return "this cluster isn't a group of a sharded store"
-        case [Step.FENCE]:
-            _change(state, state.shards.affiliation._replace(status=GroupStatus.REPLACED))
-            return ""
-        case [Step.FOLLOW, str(store_id), str(former), int(revision)] if home and revision <= MAX_CHOSEN_ID:
-            return _follow(state, state.shards.affiliation, home, store_id, former) or _skip_to(
-                state, revision
+    if not home and not isinstance(step, steps.Fence | steps.Confirm | steps.Leave):
+        raise ValueError("it doesn't name a home cluster")
+    match step:
+        case steps.Begin():
+            return _begin(state, home, step.group, tuple(step.urls))
+        case steps.Join():
+            joined = Affiliation(
+                step.group, step.store_id, step.group_id, home, GroupStatus.WAITING, step.first_lease
             )
-        case [Step.CONFIRM, int(changed_at), list(epochs), bytes(stages)]:
-            return _outdated(state.shards, home, changed_at) or _confirm(state, state.shards, epochs, stages)
-        case [Step.LEAVE, int(changed_at)]:
-            return _outdated(state.shards, home, changed_at) or _leave(state, state.shards)
+            return _join(state, joined, step.revision)
+        case steps.TakeOver():
+            return _take_over(state, home, step.table)
+    if (shards := state.shards) is None:
+        return "this cluster isn't a group of a sharded store"
+    match step:
+        case steps.Fence():
+            _change(state, shards.affiliation._replace(status=GroupStatus.REPLACED))
+            return ""
+        case steps.Follow():
+            why = _follow(state, shards.affiliation, home, step.store_id, step.former)
+            return why or _skip_to(state, step.revision)
+        case steps.Confirm():
+            return _outdated(shards, home, step.changed_at) or _confirm(
+                state, shards, step.epochs, step.stages
+            )
+        case steps.Leave():
+            return _outdated(shards, home, step.changed_at) or _leave(state, shards)
         case _:
-            raise ValueError(f"wrong arguments of {step.name}")
+            assert_never(step)
 
 
 # -- the first step of a group -----------------------------------------------------------------------------
@@ -88,11 +92,12 @@ def _take_over(state: State, home: str, encoded: bytes) -> str:
     try:
         table = Table.decode(encoded)
         ids = (table.home, table.store_id, table.groups[table.home].id)
-    except (LookupError, TypeError) as error:
+        first_lease = int(table.first_lease)
+    except (LookupError, TypeError, OverflowError) as error:
         raise ValueError(f"not a table: {error}") from None
-    if {type(each) for each in ids} != {str} or not 0 <= int(table.first_lease) <= MAX_OWN_ID:
+    if {type(each) for each in ids} != {str} or not 0 <= first_lease <= MAX_OWN_ID:
         raise ValueError("not a table")
-    waiting = Affiliation(*ids, home, GroupStatus.WAITING, int(table.first_lease))
+    waiting = Affiliation(*ids, home, GroupStatus.WAITING, first_lease)
     if state.shards is not None:
         return _unless_repeated(state.shards, waiting)
     if state.leases.page(waiting.first_lease - 1, 1):  # NB: their ids would be taken for those of any shard
@@ -144,8 +149,6 @@ def _confirm(state: State, shards: Shards, epochs: Sequence[int], stages: bytes)
     """The home cluster says what this group has from now on. See ``owners.confirmation``."""
     if shards.is_member:
         return "the group is confirmed already"
-    if {type(epoch) for epoch in epochs} != {int}:
-        raise ValueError("not epochs")
     revision = state.store.revision
     confirmed = [
         Holding(

@@ -16,7 +16,7 @@ from typing import Any, NamedTuple
 
 from raftkv.kv.commands.idempotency_keys import KEPT_MS
 from raftkv.kv.commands.idempotency_numbers import pack_client
-from raftkv.kv.machine.moves import MAX_SWEPT
+from raftkv.kv.commands.steps import MAX_SWEPT, MovedLease, MovedRow
 from raftkv.kv.machine.shards import Stage
 from raftkv.kv.machine.state import State
 from raftkv.kv.store.claims import shard_of_row
@@ -32,12 +32,12 @@ _LEASES, _TOKENS, _CLIENTS = range(3)
 
 
 class Piece(NamedTuple):
-    """``rows``: flat ``[key, row | None ...]`` by shard. ``leases``: theirs, as ``moves`` imports them.
+    """``rows``: by shard. ``leases``: theirs.
     ``revision``, ``time_ms``: the store's. ``then``: where the next piece begins. ``is_last``: for now.
     """
 
-    rows: dict[int, list[Any]]
-    leases: dict[int, list[Any]]
+    rows: dict[int, list[MovedRow]]
+    leases: dict[int, list[MovedLease]]
     revision: int
     time_ms: int
     then: Any
@@ -140,7 +140,7 @@ def read_rest(state: State, shards: Mapping[int, int], copied_ms: int, after: Se
         if room_bytes[shard] <= 0:
             filling[shard], room_bytes[shard] = ([], [], []), PIECE_BYTES
             pieces.append((shard, *filling[shard]))
-        filling[shard][place[0]].extend(values)
+        filling[shard][place[0]].append(values)
         room_bytes[shard] -= _ITEM_BYTES + size_bytes
         page_bytes += _ITEM_BYTES + size_bytes
     return Rest(pieces, None, frozen, state.leases.next_id)
@@ -178,20 +178,19 @@ def _rest(
 
 
 def _piece(state: State, found: Iterable[tuple[bytes, bytes | None]], then: Any, *, is_last: bool) -> Piece:
-    rows: dict[int, list[Any]] = {}
+    rows: dict[int, list[MovedRow]] = {}
     used: dict[int, set[int]] = {}
     first = _first(state)
     for key, row in found:
         shard = shard_of_row(key)
         assert shard is not None
-        rows.setdefault(shard, []).extend((key, row))
+        rows.setdefault(shard, []).append((key, row))
         if row is not None and (lease := lease_of(row)):
             if lease < first:
                 raise Pinned(f"{key!r} is attached to lease {lease}, which is older than the shards")
             used.setdefault(shard, set()).add(lease)
     leased = {
-        shard: [value for lease in sorted(leases) for value in _lease_values(state, lease)]
-        for shard, leases in used.items()
+        shard: [_lease_values(state, lease) for lease in sorted(leases)] for shard, leases in used.items()
     }
     return Piece(rows, leased, state.store.revision, state.time_ms, then, is_last)
 
@@ -201,7 +200,7 @@ def _first(state: State) -> int:
     return state.shards.first_lease
 
 
-def _lease_values(state: State, lease: int) -> tuple[int, int, int, Any]:
+def _lease_values(state: State, lease: int) -> MovedLease:
     """Its id, its TTL, when it expires if its shard stays here and is never frozen, and its origin."""
     row = state.leases.get(lease)
     assert row is not None

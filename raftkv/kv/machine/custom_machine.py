@@ -6,18 +6,15 @@ same guest.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
-from typing import Any, Protocol
+from typing import Protocol
 
 import msgpack
 
-from raftkv.kv.commands.cost import Work
 from raftkv.kv.commands.interface import Applied
-from raftkv.kv.commands.results import Malformed
+from raftkv.kv.commands.results import CustomResult, Malformed, Result
 from raftkv.kv.machine.machine import KvMachine
 from raftkv.kv.machine.snapshot import Export, Restore
 from raftkv.kv.machine.state import State
-
-HOSTED = 64  # an opcode: [64, command]; above all opcodes of the store
 
 _MARK = "guest"
 _MAX_RESULT = (1 << 63) - 1
@@ -50,10 +47,6 @@ class Guest(Protocol):
         ...
 
 
-def encode_hosted(command: bytes) -> bytes:
-    return bytes(msgpack.packb((HOSTED, command)))
-
-
 class HostMachine(KvMachine):
     """The key-value store together with ``guest``."""
 
@@ -66,14 +59,7 @@ class HostMachine(KvMachine):
         self._now_ms = max(self._now_ms, time_ms)
         return super().apply(time_ms, data)
 
-    def _execute_other(self, command: list[Any], work: Work) -> Any:
-        match command:
-            case [opcode, bytes(hosted)] if opcode == HOSTED:
-                return self._execute_hosted(hosted)
-            case _:
-                return super()._execute_other(command, work)
-
-    def _execute_hosted(self, command: bytes) -> GuestResult | Malformed:
+    def _execute_custom(self, command: bytes) -> Result:
         try:
             result = self.guest.apply(self._now_ms, command)
         except ValueError as error:
@@ -82,7 +68,7 @@ class HostMachine(KvMachine):
             raise TypeError(f"a guest's result must be bytes, str, int, bool or None, not {result!r}")
         if isinstance(result, int) and abs(result) > _MAX_RESULT:  # else it couldn't be stored for retries
             raise TypeError(f"a guest's result must be an int of 64 bits at most, not {result!r}")
-        return result
+        return CustomResult(result)
 
     def export(self) -> Export:
         return _HostExport(self)
@@ -98,10 +84,8 @@ class HasGuest(Exception):
 class KeysOnlyMachine(KvMachine):
     """For tools that read a node's data. Raises ``HasGuest`` instead of leaving out a guest's state."""
 
-    def _execute_other(self, command: list[Any], work: Work) -> Any:
-        if command[:1] == [HOSTED]:
-            raise HasGuest
-        return super()._execute_other(command, work)
+    def _execute_custom(self, command: bytes) -> Result:
+        raise HasGuest
 
     def restorer(self) -> Restore[KvMachine]:
         return _KeysOnlyRestore(self._become)

@@ -5,10 +5,9 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any, cast
 
-from raftkv.kv.commands.commands import Opcode
-from raftkv.kv.commands.idempotency_keys import TokenRejected
+from raftkv.kv.commands.commands import Batch, UserCommand
 from raftkv.kv.commands.idempotency_numbers import ClientToken
-from raftkv.kv.commands.results import BatchResult, Reason, Rejected, Result, pack_for_retry
+from raftkv.kv.commands.results import BatchResult, Objection, Reason, Rejected, Result, pack_for_retry
 from raftkv.kv.commands.stored_result import StoredResult
 from raftkv.kv.machine.state import State
 
@@ -17,8 +16,8 @@ def execute_once(
     state: State,
     token: str | ClientToken,
     fingerprint: bytes,
-    command: list[Any],
-    execute: Callable[[list[Any]], Result],
+    command: UserCommand,
+    execute: Callable[[UserCommand], Result],
 ) -> Result:
     """The result of ``command``, or the stored one if it was executed before. In a sharded store, a batch is
     executed once in each shard: see ``stored_result``.
@@ -27,15 +26,15 @@ def execute_once(
     name = table.named(state.user, token)
     known = table.look_up(name, state.time_ms)
     revision = state.store.revision
-    if isinstance(known, TokenRejected):
+    if isinstance(known, Objection):
         return Rejected(*known, revision)
     shard = None if state.shards is None else state.shards.shard_of(command)
-    batch_shard = (shard or 0) if state.shards is not None and command[:1] == [Opcode.BATCH] else None
+    batch_shard = (shard or 0) if state.shards is not None and isinstance(command, Batch) else None
     if known is not None:
         if not known.fingerprint.startswith(fingerprint):
             detail = "this idempotency key was already used for a different request"
             return Rejected(Reason.TOKEN_REUSED, detail, revision)
-        if (stored := known.for_retry(batch_shard)) is not None or batch_shard is None:
+        if (stored := known.for_retry(batch_shard)) is not None:
             return cast(Result, stored)
     result = execute(command)
     if batch_shard is None:

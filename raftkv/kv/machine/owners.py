@@ -11,7 +11,8 @@ from typing import NamedTuple
 
 import msgpack
 
-from raftkv.kv.machine.shards import Holding, Stage, Step
+from raftkv.kv.commands import steps
+from raftkv.kv.machine.shards import Holding, Stage
 from raftkv.kv.store.ring import SHARDS
 
 TABLE_KEY = b"\x00shards/table"  # of the home cluster's table, and of the other groups' copies
@@ -131,14 +132,14 @@ class Send(NamedTuple):
     """Send ``step`` of the owner's epoch to ``group``."""
 
     group: str
-    step: Step
+    step: type[steps.OfMove]
 
 
 def next_action(owner: Owner, held: Callable[[str], Holding]) -> Send | Owner | None:
     """What to do next for a shard: send a step, or change the table to another owner. None: nothing is left
     to do. ``held``: what a group has of the shard now.
 
-    Before FREEZE and ACTIVATE, what the target lacks must be copied.
+    Before ``Freeze`` and ``Activate``, what the target lacks must be copied.
     """
     group, epoch, target, gives_up, former, *_ = owner
     if not target:
@@ -149,24 +150,24 @@ def next_action(owner: Owner, held: Callable[[str], Holding]) -> Send | Owner | 
     if there.epoch == epoch and there.stage is Stage.REFUSED:
         has_thawed = here.stage is Stage.SERVING and here.epoch == epoch
         stays = Owner(group, epoch, former=target, wanted=owner.wanted, refusal=owner.refusal)
-        return stays if has_thawed else Send(group, Step.THAW)
+        return stays if has_thawed else Send(group, steps.Thaw)
     if gives_up:
-        return Send(target, Step.REFUSE)
+        return Send(target, steps.Refuse)
     if there.epoch != epoch:
-        return Send(target, Step.STAGE)
+        return Send(target, steps.Prepare)
     if there.has_rows:
-        return Send(target, Step.SWEEP)
+        return Send(target, steps.Sweep)
     is_frozen = here.stage is Stage.FROZEN and here.epoch == epoch
-    return Send(target, Step.ACTIVATE) if is_frozen else Send(group, Step.FREEZE)
+    return Send(target, steps.Activate) if is_frozen else Send(group, steps.Freeze)
 
 
 def _next_cleaning(owner: Owner, left: Holding) -> Send | Owner:
     if left.stage is Stage.FROZEN and left.epoch <= owner.epoch:
-        return Send(owner.former, Step.DROP)
+        return Send(owner.former, steps.Drop)
     if left.stage is Stage.STAGING and left.epoch <= owner.epoch:  # by a home cluster that was replaced
-        return Send(owner.former, Step.REFUSE)
+        return Send(owner.former, steps.Refuse)
     if left.has_rows and left.stage not in (Stage.FROZEN, Stage.SERVING):
-        return Send(owner.former, Step.SWEEP)
+        return Send(owner.former, steps.Sweep)
     return owner._replace(former="")
 
 

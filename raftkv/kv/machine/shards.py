@@ -3,8 +3,8 @@
 A shard moves in steps, each a command in the log of one of the two groups. Every move has a later *epoch*, so
 commands may arrive late, repeatedly, and in any order::
 
-    target   STAGE, IMPORT ...                    ACTIVATE, or REFUSE, whichever comes first
-    source                      FREEZE, (copied)                       DROP, or THAW after a refusal
+    target   Prepare, Import ...                    Activate, or Refuse, whichever comes first
+    source                        Freeze, (copied)                       Drop, or Thaw after a refusal
 
 Two groups never serve the same shard: the source has stopped before the target is activated, and continues
 only when the target has refused. ``tests/kv/test_moves.py`` tries every order of steps.
@@ -17,13 +17,15 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 from enum import IntEnum
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 import msgpack
 
-from raftkv.kv.commands.commands import Opcode
-from raftkv.kv.commands.results import Reason, Rejected
-from raftkv.kv.commands.spans import Span, spans_of
+from raftkv.kv.commands import steps
+from raftkv.kv.commands.base import NotAboutKeys, Span
+from raftkv.kv.commands.commands import AsUser, Batch, Command, Grant, KeepAlive, Once, OnceForClient, Revoke
+from raftkv.kv.commands.operations import Put
+from raftkv.kv.commands.results import Objection, Reason
 from raftkv.kv.store.claims import ELECTION, LOCK, SERVICE, governing_keys
 from raftkv.kv.store.ring import SHARDS, shard_of, tag_of
 from raftkv.kv.store.row import FIRST_KEY
@@ -54,26 +56,6 @@ class GroupStatus(IntEnum):
     REPLACED = 3  # by another incarnation, for good
 
 
-class Step(IntEnum):
-    """Commands ``[17, home, step, ...]``. ``home``: the incarnation that sends it. The numbers are stored."""
-
-    BEGIN = 1  # [group, urls]: this cluster is ``home``. It owns all shards, and keeps the table
-    JOIN = 2  # [group, store_id, group_id, first_lease, revision]: only without keys. It owns no shard
-    STAGE = 3  # [shard, epoch]
-    IMPORT = 4  # [shard, epoch, number, revision, rows, leases, tokens, clients]: see ``moves``
-    FREEZE = 5  # [shard, epoch]
-    ACTIVATE = 6  # [shard, epoch, pieces, frozen_at, frozen_ms, next_lease]: the last three of the source
-    REFUSE = 7  # [shard, epoch]
-    THAW = 8  # [shard, epoch]
-    DROP = 9  # [shard, epoch]
-    SWEEP = 10  # [shard, epoch, [key ...]]: delete rows that are left of it; without keys: there are none
-    CONFIRM = 11  # [changed_at, [epoch ...], stages]: become a member; a byte per shard, its ``Stage``
-    FOLLOW = 12  # [store_id, former, revision]: obey ``home`` instead of ``former``; "" after a restore
-    LEAVE = 13  # [changed_at]: the group is removed
-    FENCE = 14  # []: another incarnation has replaced this one. Any may say so
-    TAKE_OVER = 15  # [table]: this cluster is ``home``, restored from a backup that is older than the shards
-
-
 class Holding(NamedTuple):
     """What a group has of a shard."""
 
@@ -92,26 +74,26 @@ class Holding(NamedTuple):
         return self.stage in (Stage.SERVING, Stage.FROZEN)
 
 
-def advance(held: Holding, step: Step, epoch: int) -> Holding | None:
+def advance(held: Holding, step: type[steps.OfMove], epoch: int) -> Holding | None:
     """What the group has after ``step`` of the move ``epoch``. None: the step isn't possible, and has no
     effect.
     """
     is_current, is_newer = epoch == held.epoch, epoch > held.epoch
     stage = held.stage
     match step:
-        case Step.STAGE if is_newer and stage is not Stage.SERVING:
+        case steps.Prepare if is_newer and stage is not Stage.SERVING:
             return Holding(Stage.STAGING, epoch, has_rows=held.has_rows or held.pieces > 0)
-        case Step.FREEZE if is_newer and stage is Stage.SERVING:
+        case steps.Freeze if is_newer and stage is Stage.SERVING:
             return held._replace(stage=Stage.FROZEN, epoch=epoch)
-        case Step.ACTIVATE if is_current and stage is Stage.STAGING and not held.has_rows:
+        case steps.Activate if is_current and stage is Stage.STAGING and not held.has_rows:
             return Holding(Stage.SERVING, epoch, has_rows=True)
-        case Step.REFUSE if stage is not Stage.SERVING and (
+        case steps.Refuse if stage is not Stage.SERVING and (
             is_newer or (is_current and stage is Stage.STAGING)
         ):
             return Holding(Stage.REFUSED, epoch, has_rows=held.has_rows or held.pieces > 0)
-        case Step.THAW if (is_current and stage is Stage.FROZEN) or (is_newer and stage is Stage.SERVING):
+        case steps.Thaw if (is_current and stage is Stage.FROZEN) or (is_newer and stage is Stage.SERVING):
             return held._replace(stage=Stage.SERVING, epoch=epoch, frozen_at=0, frozen_ms=0)
-        case Step.DROP if (is_current or is_newer) and stage is Stage.FROZEN:
+        case steps.Drop if (is_current or is_newer) and stage is Stage.FROZEN:
             return held._replace(stage=Stage.NONE, has_rows=True)
         case _:
             return None
@@ -177,53 +159,52 @@ class Shards:
 
     # -- what a command may do -----------------------------------------------------------------------------
 
-    def objection(self, command: Any, revision: int) -> Rejected | None:
-        """Why ``command`` can't be executed in this group; None: it can, or another check will reject it."""
-        if type(command) is list and len(command) == 5 and command[0] == 1 and type(command[1]) is bytes:
-            key = command[1]  # NB: a plain put: most commands are like this
-            return (
-                None if key[:1] != b"\0" and self.serving[shard_of(key)] else self._object(command, revision)
-            )
-        return self._object(command, revision)
-
-    def _object(self, command: Any, revision: int, *, is_stored: bool = False) -> Rejected | None:
-        """``is_stored``: its result will be returned again, so no part may be rejected for its shard."""
+    def objection(self, command: Command, *, is_stored: bool = False) -> Objection | None:
+        """Why ``command`` can't be executed in this group; None: it can, or another check will reject it.
+        ``is_stored``: its result will be returned again, so no part may be rejected for its shard.
+        """
+        if type(command) is Put and not command.lease:  # NB: most commands are like this
+            key = command.key
+            if key[:1] != b"\0" and self.serving[shard_of(key)]:
+                return None
         match command:
-            case [Opcode.BATCH, list()] if not is_stored:
+            case Batch() if not is_stored:
                 return None  # each of its commands is checked by itself
-            case [Opcode.AS_USER, _, [int(opcode), *_] as inner] if opcode != Opcode.AS_USER:
-                return self._object(inner, revision, is_stored=is_stored)
-            case [Opcode.ONCE | Opcode.ONCE_FOR_CLIENT, *_, list(inner)] if not is_stored:
-                return self._object(inner, revision, is_stored=True)
+            case AsUser():
+                return self.objection(command.command)
+            case Once() | OnceForClient():
+                return self.objection(command.command, is_stored=True)
         try:
             shard = self.shard_of(command)
         except SeveralShards as error:
-            return Rejected(Reason.CROSS_SHARD, str(error), revision)
-        return None if shard is None or self.serving[shard] else self.moved(shard, revision)
+            return Objection(Reason.CROSS_SHARD, str(error))
+        return (
+            None if shard is None or self.serving[shard] else Objection(Reason.MOVED, self.why_moved(shard))
+        )
 
-    def shard_of(self, command: Any) -> int | None:
-        """The shard of all that a decoded command touches; None: it isn't about clients' data, or can't be
-        executed. Raises ``SeveralShards``.
+    def shard_of(self, command: Command) -> int | None:
+        """The shard of all that a command touches; None: it isn't about clients' data. Raises
+        ``SeveralShards``.
         """
         match command:
-            case [Opcode.GRANT, 0, int()]:
-                raise SeveralShards(
-                    "in a sharded store, a lease is for the keys of one shard: name one of them (--key)"
-                )
-            case [Opcode.GRANT, 0, int(), bytes(key)]:
-                return shard_of(key)
-            case [Opcode.GRANT, int(lease), *_]:
-                if lease < self.first_lease:
+            case Grant(lease=0):
+                if command.key is None:
+                    raise SeveralShards(
+                        "in a sharded store, a lease is for the keys of one shard: name one of them (--key)"
+                    )
+                return shard_of(command.key)
+            case Grant():
+                if command.lease < self.first_lease:
                     raise SeveralShards(
                         f"in a sharded store, a lease's id must be at least {self.first_lease}"
                     )
-                return lease % SHARDS
-            case [Opcode.KEEP_ALIVE | Opcode.REVOKE, int(lease)]:
-                return self.shard_of_lease(lease)
+                return command.lease % SHARDS
+            case KeepAlive() | Revoke():
+                return self.shard_of_lease(command.lease)
             case _:
                 try:
-                    return self.shard_of_spans(spans_of(command))
-                except (ValueError, TypeError):
+                    return self.shard_of_spans(command.spans())
+                except NotAboutKeys:
                     return None
 
     def shard_of_spans(self, spans: Iterable[Span]) -> int | None:
@@ -249,9 +230,9 @@ class Shards:
         held = self.held[shard]
         return None if revision < held.left_at else max(revision, held.since)
 
-    def moved(self, shard: int, revision: int) -> Rejected:
-        detail = f"shard {shard} isn't served by group {self.group}" if self.is_member else self.why_idle()
-        return Rejected(Reason.MOVED, detail, revision)
+    def why_moved(self, shard: int) -> str:
+        """Why this group doesn't serve ``shard``."""
+        return f"shard {shard} isn't served by group {self.group}" if self.is_member else self.why_idle()
 
     def why_idle(self) -> str:
         """Why a group that isn't a member serves nothing, and what to do."""

@@ -1,23 +1,20 @@
 """The snapshot format of the state machine (docs/internals/snapshots.md): exports it as chunks, and restores
 it.
 
-Every chunk is a flat msgpack array. A state machine of level 1 is written in version 1:
+Every chunk is a flat msgpack array. Version 3 has these, in order:
 
-1. the first four values of ``Head``;
-2. for each node with a session, ordered by name: ``[node, incarnation, low, applied]``, where ``applied`` has
-   8 little-endian bytes per number, in order;
-3. the keys, in order: ``[key, row, key, row ...]``, with at most ``store_snapshot.MAX_PIECE_ROWS`` rows in
-   the layout of ``row``.
-
-Later levels are written in version 3: the first chunk has all of ``Head``, and between 2 and 3 there are
-
+- ``Head``,
+- for each node with a session, ordered by name: ``[node, incarnation, low, applied]``, where ``applied`` has
+  8 little-endian bytes per number, in order,
 - leases, ordered by id: ``[id, ttl_ms, expires_ms, origin ...]`` (see ``Lease.origin``),
 - idempotency keys, oldest first: ``[name, time_ms, fingerprint, result ...]``,
 - clients with their idempotency keys, longest idle first: ``[client, used_ms, low, outcomes ...]``, where
   ``outcomes`` is a msgpack array ``[seq, time_ms, fingerprint, result ...]``,
 - the history, oldest first: ``[begun_ms, revision, key, new, old ...]``. ``begun_ms`` is the time when a
   block began, or nil if the chunk continues a block. ``old`` is False if the previous change of the same key
-  has it as ``new``.
+  has it as ``new``,
+- the keys, in order: ``[key, row, key, row ...]``, with at most ``store_snapshot.MAX_PIECE_ROWS`` rows in the
+  layout of ``row``.
 
 Version 4 is written only if etcd's API has a state of its own. That is its second chunk:
 ``EtcdState.values``.
@@ -46,9 +43,7 @@ from raftkv.kv.store.store_snapshot import MAX_PIECE_ROWS
 
 VERSION = 4
 PLAIN_VERSION = 3  # without a state of etcd's API
-OLDEST_VERSION = 1
 
-_HEAD_VALUES = {1: 4, 3: 14, 4: 14}  # number of values in each version's first chunk
 _MAX_HEAD_VALUES = 64  # to distinguish the head of a later version from garbage
 _ETCD = "states of etcd's API"
 PIECE_VALUES = 1_024
@@ -64,16 +59,16 @@ class Head(NamedTuple):
     revision: int
     keys: int
     sessions: int
-    level: int = OLDEST_LEVEL
-    time_ms: int = 0
-    compacted: int = 0
-    checksum: int = 0
-    next_lease: int = 0
-    leases: int = 0
-    tokens: int = 0
-    changes: int = 0
-    restored_revision: int = 0
-    clients: int = 0
+    level: int
+    time_ms: int
+    compacted: int
+    checksum: int
+    next_lease: int
+    leases: int
+    tokens: int
+    changes: int
+    restored_revision: int
+    clients: int
 
 
 class UnknownVersion(ValueError):
@@ -98,11 +93,8 @@ class Export(Iterator[bytes]):
         self._pack: Callable[[list[Any]], bytes] = msgpack.Packer().pack
         self.revision, self.keys = self._snapshot.revision, self._snapshot.keys  # of the exported store
         sessions, etcd = machine.sessions.rows(), machine.etcd.values()
-        head = [OLDEST_VERSION, self.revision, self.keys, len(sessions)]
-        rest: Iterator[list[Any]] = iter(())
-        if machine.store.history is not None:
-            more, rest = _beyond_rows(machine, machine.store.history)
-            head = list(Head(VERSION if etcd else PLAIN_VERSION, *head[1:], **more))
+        more, rest = _beyond_rows(machine, machine.store.history)
+        head = list(Head(VERSION if etcd else PLAIN_VERSION, self.revision, self.keys, len(sessions), **more))
         self._first = chain([head, etcd] if etcd else [head], sessions, rest)
         self._is_closed = False
 
@@ -130,7 +122,7 @@ class Export(Iterator[bytes]):
 
 
 def _beyond_rows(machine: State, history: History) -> tuple[dict[str, int], Iterator[list[Any]]]:
-    """The additions of later versions to the first: the rest of the head, and more chunks."""
+    """All but the sessions and keys: its fields of the head, and its chunks."""
     leases, tokens, blocks = machine.leases.rows(), machine.tokens.rows(), history.blocks()
     clients = machine.client_tokens.rows()
     head = {
@@ -234,17 +226,14 @@ class Restore(Generic[Machine]):
     def _take_head(self, chunk: bytes) -> None:
         head, machine = read_head(chunk), self._machine
         machine.store.revision = head.revision
-        if head.version != OLDEST_VERSION:
-            if head.level > FEATURE_LEVEL:
-                raise UnknownVersion(f"feature level {head.level} (this release supports {FEATURE_LEVEL})")
-            if head.level == OLDEST_LEVEL or max(head.compacted, head.restored_revision) > head.revision:
-                raise ValueError("the first chunk has invalid numbers")
-            machine.level, machine.time_ms = head.level, head.time_ms
-            machine.leases.next_id = head.next_lease
-            machine.store.history = History(head.compacted, head.checksum)
-            machine.store.restored_revision = head.restored_revision
-        elif head.keys > head.revision:
+        if head.level > FEATURE_LEVEL:
+            raise UnknownVersion(f"feature level {head.level} (this release supports {FEATURE_LEVEL})")
+        if head.level < OLDEST_LEVEL or max(head.compacted, head.restored_revision) > head.revision:
             raise ValueError("the first chunk has invalid numbers")
+        machine.level, machine.time_ms = head.level, head.time_ms
+        machine.leases.next_id = head.next_lease
+        machine.store.history = History(head.compacted, head.checksum)
+        machine.store.restored_revision = head.restored_revision
         counted = ("sessions", "leases", "tokens", "clients", "changes", "keys")
         self._wanted = {_ETCD: int(head.version == VERSION)} | {kind: getattr(head, kind) for kind in counted}
         self._left = self._wanted.copy()
@@ -284,7 +273,6 @@ class Restore(Generic[Machine]):
 
     def _take_changes(self, chunk: bytes) -> None:
         history, last = self._machine.store.history, self._last
-        assert history is not None
         before = max(history.last_revision, history.compacted + 1)
         values = unpack(chunk, PIECE_VALUES * 2)
         begun_ms, rows = values[0] if values else None, values[1:]
@@ -363,10 +351,10 @@ def read_head(chunk: bytes) -> Head:
     if not values or not all(type(value) is int for value in values):
         raise ValueError("the first chunk has other values than numbers")
     version = values[0]
-    if version not in _HEAD_VALUES:
+    if version not in (PLAIN_VERSION, VERSION):
         raise UnknownVersion(f"snapshot version {version} (this release reads {VERSION})")
-    if len(values) != _HEAD_VALUES[version]:
-        raise ValueError(f"the first chunk has {len(values)} numbers instead of {_HEAD_VALUES[version]}")
+    if len(values) != len(Head._fields):
+        raise ValueError(f"the first chunk has {len(values)} numbers instead of {len(Head._fields)}")
     if not all(0 <= value <= MAX_REVISION for value in values):
         raise ValueError("the first chunk has invalid numbers")
     return Head(*values)

@@ -40,6 +40,6 @@ class State:
         return self.leases.due_ms
 
     @property
-    def checksum(self) -> int | None:
-        """A checksum of all changes: equal for equal revisions on all nodes. None at level 1."""
-        return None if self.store.history is None else self.store.history.checksum
+    def checksum(self) -> int:
+        """A checksum of all changes: equal for equal revisions on all nodes."""
+        return self.store.history.checksum

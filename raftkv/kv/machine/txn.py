@@ -7,26 +7,43 @@ trace. Each operation sees the effects of the previous ones. A key that is writt
 from __future__ import annotations
 
 from itertools import islice
-from typing import Any
+from typing import assert_never
 
-from raftkv.kv.commands.commands import KEYS_ONLY, REVERSE, Condition, ConditionKind, Opcode, Target
-from raftkv.kv.commands.compare import compare_error, range_holds, row_holds
+from raftkv.kv.commands.compare import range_holds, row_holds
 from raftkv.kv.commands.cost import (
     GRANT,
+    MAX_LEASE_BYTES,
+    MAX_LEASE_KEYS,
     MAX_READ_BYTES,
-    OPERATION,
     RANGE,
+    REMOVED,
     TAKEN,
     VISITED,
     Work,
+    deletion_steps,
     overlay_steps,
     steps_of,
+)
+from raftkv.kv.commands.operations import (
+    MAX_NUMBER,
+    Compare,
+    Condition,
+    Delete,
+    DeleteRange,
+    Get,
+    GetRange,
+    Increment,
+    Operation,
+    Put,
+    Target,
+    Txn,
 )
 from raftkv.kv.commands.results import (
     ConditionNotMet,
     DeleteResult,
     GetResult,
     IncrementResult,
+    LeaseResult,
     Malformed,
     PutResult,
     RangeResult,
@@ -37,7 +54,7 @@ from raftkv.kv.commands.results import (
 )
 from raftkv.kv.store.claims import shard_of_row
 from raftkv.kv.store.fair_share import NO_USER, share_used_up
-from raftkv.kv.store.lease import MAX_CHOSEN_ID, MAX_LEASES, MAX_TTL_MS, MIN_TTL_MS, Leases
+from raftkv.kv.store.lease import MAX_LEASES, MIN_TTL_MS, Leases
 from raftkv.kv.store.row import (
     Item,
     item_of,
@@ -49,10 +66,7 @@ from raftkv.kv.store.row import (
 )
 from raftkv.kv.store.store import Row, Store
 
-MAX_DEPTH = 8
-MAX_NUMBER = (1 << 63) - 1
 MAX_DIGITS = 20
-MAX_RANGE = 10_000
 _NO_ITEM = Item(b"", 0, 0, 0, None)
 
 
@@ -81,7 +95,7 @@ class OpenTxn:
         """``user``: the leases that it grants are this one's."""
         self._user = user
         self._store = store
-        self._work, self._costs = work, work.costs
+        self._work = work
         self._leases = leases
         self._time_ms = time_ms
         self._changes: dict[bytes, Row] = {}
@@ -123,7 +137,7 @@ class OpenTxn:
 
     def _check_leases(self) -> None:
         """No lease may get more keys than can be deleted at once when it expires."""
-        most, most_bytes = self._costs.max_lease_keys, self._costs.max_lease_bytes
+        most, most_bytes = MAX_LEASE_KEYS, MAX_LEASE_BYTES
         joined: dict[int, int] = {}
         long_bytes: dict[int, int] = {}
         for key, row in self._changes.items():
@@ -145,84 +159,61 @@ class OpenTxn:
 
     # -- operations ----------------------------------------------------------------------------------------
 
-    def execute(self, command: Any, depth: int = 0) -> Result:
-        if type(command) is not list or not command or type(command[0]) is not int or has_bool(command):
-            raise malformed("unknown command")
-        self._work.spend(OPERATION)
-        match command:
-            # NB: the most frequent one. Patterns with classes take as long as the put itself.
-            case [Opcode.PUT, key, value, None, None] if type(key) is type(value) is bytes:
-                return self._put(key, value, None, None)
-            case [Opcode.PUT, bytes(key), bytes(value), None | str() as content_type, condition]:
-                return self._put(key, value, content_type, condition)
-            case [
-                Opcode.PUT,
-                bytes(key),
-                bytes(value),
-                None | str() as content_type,
-                condition,
-                int(lease),
-                int(ttl_ms),
-            ]:
-                return self._put(key, value, content_type, condition, lease=lease, ttl_ms=ttl_ms)
-            case [Opcode.DELETE, bytes(key), condition]:
-                self._check_condition(key, condition)
-                self._work.spend(self._costs.changed)
-                there = self._row(key) is not None
-                if there:
-                    self._remove_all([key])
-                return DeleteResult(int(there), self.revision)
-            case [Opcode.GET, bytes(key)]:
-                row = self._read(key)
-                self._take_room(0 if row is None else len(key) + len(row))
+    def execute(self, operation: Operation) -> Result:
+        self._work.spend(operation.cost)
+        match operation:
+            case Put():
+                return self._put(operation)
+            case Delete():
+                return self._delete_key(operation)
+            case Get():
+                row = self._read(operation.key)
+                self._take_room(0 if row is None else len(operation.key) + len(row))
                 return GetResult(None if row is None else item_of(row), self.revision)
-            case [Opcode.RANGE, bytes(start), None | bytes() as end, int(limit), int(flags)]:
-                return self._range(start, end, limit, flags)
-            case [Opcode.DELETE_RANGE, bytes(start), None | bytes() as end]:
-                return self._delete_range(start, end, None)
-            case [Opcode.DELETE_RANGE, bytes(start), None | bytes() as end, int(limit)] if limit > 0:
-                return self._delete_range(start, end, limit)
-            case [Opcode.INCREMENT, bytes(key), int(by)]:
-                return self._increment(key, by)
-            case [Opcode.TXN, list(compares), list(then), list(otherwise)] if depth < MAX_DEPTH:
-                return self._branch(compares, then, otherwise, depth)
+            case GetRange():
+                return self._range(operation)
+            case DeleteRange():
+                keys, more = self._keys_to_delete(operation.start, operation.end, operation.limit or None)
+                self._remove_all(keys)
+                return DeleteResult(len(keys), self.revision, more)
+            case Increment():
+                return self._increment(operation.key, operation.by)
+            case Txn():
+                succeeded = all(map(self._compare, operation.compares))
+                results = [
+                    self.execute(each) for each in (operation.then if succeeded else operation.otherwise)
+                ]
+                return TxnResult(succeeded, tuple(results), self.revision)
             case _:
-                raise malformed("unknown command in a transaction")
+                assert_never(operation)
 
-    def _holds(self, compares: list[Any]) -> bool:
-        self._work.spend(OPERATION * len(compares))
-        for each in compares:  # check all of them, even if an earlier one fails
-            if objection := compare_error(each):
-                raise malformed(objection)
-        return all(self._compare(*each) for each in compares)
-
-    def _branch(self, compares: list[Any], then: list[Any], otherwise: list[Any], depth: int) -> TxnResult:
-        succeeded = self._holds(compares)
-        results = [self.execute(each, depth + 1) for each in (then if succeeded else otherwise)]
-        return TxnResult(succeeded, tuple(results), self.revision)
-
-    def _put(
-        self,
-        key: bytes,
-        value: bytes,
-        content_type: str | None,
-        condition: Any,
-        *,
-        lease: int = 0,
-        ttl_ms: int = 0,
-    ) -> PutResult:
-        if condition is not None:
-            self._check_condition(key, condition)
-        if ttl_ms:
-            lease = self.grant(ttl_ms, own=True, key=key)
+    def _put(self, put: Put) -> PutResult:
+        key, lease = put.key, put.lease
+        self._check_condition(key, put.condition)
+        if put.ttl_ms:
+            if put.ttl_ms < MIN_TTL_MS:
+                raise malformed(f"a time to live must be at least {MIN_TTL_MS} ms")
+            lease = self._add_lease(put.ttl_ms, own=True, key=key)
         elif lease:
-            self._require_lease(lease)
-        self._joins_lease |= lease != 0 and not ttl_ms
-        self._work.spend(self._costs.changed + self._costs.written * steps_of(len(value)))
+            self._join_lease(lease)
+        return self._write(key, put.value, put.content_type, lease)
+
+    def _write(self, key: bytes, value: bytes, content_type: str | None, lease: int) -> PutResult:
         old, revision = self._row(key), self._store.revision + 1
         create_revision, version = _next_version(old, revision)
         self._changes[key] = pack_row(value, create_revision, revision, version, content_type, lease)
         return PutResult(revision, version, lease)
+
+    def _delete_key(self, delete: Delete) -> DeleteResult:
+        self._check_condition(delete.key, delete.condition)
+        exists = self._row(delete.key) is not None
+        if exists:
+            self._remove_all([delete.key])
+        return DeleteResult(int(exists), self.revision)
+
+    def _join_lease(self, lease: int) -> None:
+        self._require_lease(lease)
+        self._joins_lease = True
 
     def _require_lease(self, lease: int) -> None:
         if self._leases.get(lease) is None:
@@ -230,7 +221,6 @@ class OpenTxn:
 
     def _increment(self, key: bytes, by: int) -> IncrementResult:
         """Content type and lease don't change."""
-        self._work.spend(self._costs.changed)
         row, revision = self._read(key), self._store.revision + 1
         item = _NO_ITEM if row is None else item_of(row)
         digits = item.value if row is not None else b"0"
@@ -245,16 +235,15 @@ class OpenTxn:
         )
         return IncrementResult(value, revision, version)
 
-    def _range(self, start: bytes, end: bytes | None, limit: int, flags: int) -> RangeResult:
-        if not 0 < limit <= MAX_RANGE or flags not in range(4):
-            raise malformed("a range with a limit or flags that can't be")
+    def _range(self, operation: GetRange) -> RangeResult:
+        limit = operation.limit
         self._begin_range()
         affordable = self._work.left // (VISITED + TAKEN)
         page = self._store.page(
-            start,
-            end,
+            operation.start,
+            operation.end,
             min(limit, affordable),
-            reverse=bool(flags & REVERSE),
+            reverse=operation.reverse,
             max_bytes=self._work.left_bytes,
             overlay=self._changes,
         )
@@ -262,27 +251,24 @@ class OpenTxn:
             raise self._work.exhausted()
         self._work.spend((VISITED + TAKEN) * len(page.items))
         self._take_room(sum([len(key) + len(item.value) for key, item in page.items]))
-        items = [(key, without_value(item)) for key, item in page.items] if flags & KEYS_ONLY else page.items
+        items = (
+            [(key, without_value(item)) for key, item in page.items] if operation.keys_only else page.items
+        )
         return RangeResult(tuple(items), page.more, self.revision)
-
-    def _delete_range(self, start: bytes, end: bytes | None, limit: int | None) -> DeleteResult:
-        keys, more = self._keys_to_delete(start, end, limit)
-        self._remove_all(keys)
-        return DeleteResult(len(keys), self.revision, more)
 
     def _keys_to_delete(self, start: bytes, end: bytes | None, limit: int | None) -> tuple[list[bytes], bool]:
         """All keys of a range, or its first ``limit``, and whether it has more. Long keys and leases
         shorten a page.
         """
         self._begin_range()
-        affordable = self._work.left // (VISITED + TAKEN + self._costs.removed)
+        affordable = self._work.left // (VISITED + TAKEN + REMOVED)
         wanted = affordable if limit is None else min(limit, affordable)
         rows = self._store.rows(start, end, overlay=self._changes)
         page = dict(islice(rows, wanted))
         more = next(rows, None) is not None
         if more and wanted != limit:
             raise self._work.exhausted()
-        while (steps := self._costs.deletion_steps(page)) > self._work.left and limit and len(page) > 1:
+        while (steps := deletion_steps(page)) > self._work.left and limit and len(page) > 1:
             page, more = dict(islice(page.items(), len(page) // 2)), True
         self._work.spend(steps)
         return list(page), more
@@ -295,24 +281,21 @@ class OpenTxn:
             del self._changes[key]
 
     def _begin_range(self) -> None:
-        self._work.spend(RANGE + overlay_steps(len(self._changes)))
+        """Pay for including this transaction's changes in a range. The caller has paid ``RANGE``."""
+        self._work.spend(overlay_steps(len(self._changes)))
 
-    def grant(self, ttl_ms: int, *, own: bool = False, lease: int = 0, key: bytes | None = None) -> int:
-        if not MIN_TTL_MS <= ttl_ms <= MAX_TTL_MS:
-            raise malformed("a time to live that can't be")
-        if not 0 <= lease <= MAX_CHOSEN_ID:
-            raise malformed("a lease's id that can't be")
-        return self.add_lease(ttl_ms, own=own, lease=lease, key=key)
+    def grant(self, ttl_ms: int, lease: int, key: bytes | None = None) -> LeaseResult:
+        """Create a lease: see ``Grant``."""
+        self._work.spend(GRANT)
+        return LeaseResult(self._add_lease(ttl_ms, lease=lease, key=key), ttl_ms, self._time_ms + ttl_ms)
 
-    def add_lease(self, ttl_ms: int, *, own: bool = False, lease: int = 0, key: bytes | None = None) -> int:
-        """``grant``, with an id and a TTL that were checked."""
+    def _add_lease(self, ttl_ms: int, *, own: bool = False, lease: int = 0, key: bytes | None = None) -> int:
         user, shares = self._user, self._leases.shares
         if not shares.admits(user, MAX_LEASES):
             why = share_used_up(user, "leases") if shares[user] else f"there are {MAX_LEASES} leases already"
             raise TxnFailed(self._rejected(Reason.TOO_MANY_LEASES, why))
         if lease and self._leases.get(lease) is not None:
             raise TxnFailed(self._rejected(Reason.LEASE_EXISTS, f"there is a lease {lease} already"))
-        self._work.spend(GRANT)
         shard = None if key is None else shard_of_row(key)
         granted = self._leases.grant(ttl_ms, self._time_ms, own=own, lease=lease, shard=shard, user=user)
         self._granted.append(granted)
@@ -337,30 +320,21 @@ class OpenTxn:
     def _rejected(self, reason: Reason, detail: str) -> Rejected:
         return Rejected(reason, detail, self._store.revision)
 
-    def _check_condition(self, key: bytes, condition: Any) -> None:
+    def _check_condition(self, key: bytes, condition: Condition | None) -> None:
         if condition is not None:
             row = self._row(key)
-            current = 0 if row is None else mod_revision_of(row)
-            refused = check_condition(condition, current, self._store.revision)
-            if isinstance(refused, ConditionNotMet):  # the transaction fails, so report the stored revision
-                raise TxnFailed(ConditionNotMet(self._store.mod_revision(key), refused.revision))
-            if refused is not None:
-                raise TxnFailed(refused)
+            if not condition.holds(0 if row is None else mod_revision_of(row)):
+                # The transaction fails, so report the stored revision.
+                raise TxnFailed(ConditionNotMet(self._store.mod_revision(key), self._store.revision))
 
-    def _compare(
-        self, key: bytes, end: bytes | None, target: int, relation: int, operand: bytes | int
-    ) -> bool:
-        if end is None:
-            row = self._read(key) if target == Target.VALUE else self._row(key)
-            return row_holds(row, target, relation, operand)
+    def _compare(self, compare: Compare) -> bool:
+        key = compare.key
+        if compare.end is None:
+            return row_holds(self._read(key) if compare.target == Target.VALUE else self._row(key), compare)
+        self._work.spend(RANGE)
         self._begin_range()
-        rows = self._store.rows(key, end or None, overlay=self._changes)
-        return range_holds(rows, target, relation, operand, self._work)
-
-
-def has_bool(parts: list[Any]) -> bool:
-    """In Python, True is a number, also in a match; it isn't accepted here."""
-    return bool in map(type, parts)
+        rows = self._store.rows(key, compare.end or None, overlay=self._changes)
+        return range_holds(rows, compare, self._work)
 
 
 def _next_version(old: Row, revision: int) -> tuple[int, int]:
@@ -369,17 +343,3 @@ def _next_version(old: Row, revision: int) -> tuple[int, int]:
         return revision, 1
     create_revision, mod_revision, version, _ = unpack_header(old)
     return create_revision, version + (mod_revision != revision)
-
-
-def check_condition(condition: Any, current: int, revision: int) -> ConditionNotMet | Malformed | None:
-    """None if ``condition`` holds for a key whose mod_revision is ``current``."""
-    match condition:
-        case [kind, list(revisions)] if all(type(number) is int for number in (kind, *revisions)):
-            pass
-        case _:
-            return Malformed("not a condition")
-    try:
-        required = Condition(ConditionKind(kind), tuple(revisions))
-    except ValueError:
-        return Malformed("unknown condition")
-    return None if required.holds(current) else ConditionNotMet(current, revision)

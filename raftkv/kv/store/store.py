@@ -29,7 +29,7 @@ __all__ = ["Item", "Page", "Store", "prefix_end"]
 MAX_OPEN_SNAPSHOTS = 4  # at the same time: the node's own snapshot, and backups
 
 Row = bytes | None
-Put = tuple[bytes, bytes | None, str | None]
+Write = tuple[bytes, bytes | None, str | None]
 """(key, value, content type); a value of None deletes the key"""
 Overlay = Mapping[bytes, Row]
 """Rows that replace those of the store; None hides a row."""
@@ -56,7 +56,7 @@ class Store:
         # The first revision of a cluster that was restored or recovered; 0 for others. Smaller ones belong to
         # the previous cluster, which may have continued after the backup.
         self.restored_revision = 0
-        self.history: History | None = None  # None: no history is kept
+        self.history = History(0)
         self.late_changes = 0  # how often an import has added to a revision that watchers may have passed
         self.unseen_changes = 0  # how often accounts may have changed without a new revision
         self.size_bytes = 0  # keys and rows
@@ -85,20 +85,16 @@ class Store:
 
     def get_at(self, key: bytes, revision: int) -> Item | None:
         """The item at ``revision``, which must not be in the future. Raises ``history.Compacted``."""
-        row = self._past.row_at(key, self.row(key), revision)
+        row = self.history.row_at(key, self.row(key), revision)
         return None if row is None else item_of(row)
 
     def changes_since(self, revision: int) -> Iterator[Change]:
         """The changes in order. The store must not change meanwhile. Raises ``history.Compacted``."""
-        return self._past.since(revision)
+        return self.history.since(revision)
 
     def count(self, start: bytes, end: bytes | None) -> int:
         """The number of keys from ``start`` to before ``end`` (None: no end)."""
         return self._rows.count(start, end)
-
-    @property
-    def _past(self) -> History:
-        return History(self.revision) if self.history is None else self.history
 
     def page(
         self,
@@ -152,7 +148,7 @@ class Store:
         """Set ``key`` at a new revision. Returns its new version: the number of puts since its creation."""
         return self.put_all([(key, value, content_type)])[0]
 
-    def put_all(self, puts: Iterable[Put]) -> list[int]:
+    def put_all(self, puts: Iterable[Write]) -> list[int]:
         """Do several puts in order, and return the new versions; of a deletion, 1 if the key existed."""
         # NB: nearly all the work of a busy node happens in this loop.
         rows = self._rows
@@ -194,8 +190,7 @@ class Store:
         self._show(changes)
         if self.keys_by_lease:
             self._note_leases(changes)
-        if self.history is not None:
-            (self.history.extend if removes else self.history.extend_puts)(changes)
+        (self.history.extend if removes else self.history.extend_puts)(changes)
         return versions
 
     def delete(self, key: bytes) -> bool:
@@ -224,8 +219,7 @@ class Store:
         self.size_bytes += added_bytes
         self._show(made)
         self._note_leases(made)
-        if self.history is not None:
-            (self.history.extend if deleted else self.history.extend_puts)(made)
+        (self.history.extend if deleted else self.history.extend_puts)(made)
 
     def adopt(self, rows: Iterable[tuple[bytes, Row]]) -> list[Row]:
         """Set rows as they were in another store, or remove them (None). This takes no revision, and isn't

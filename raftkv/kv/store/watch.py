@@ -207,7 +207,7 @@ class Hub:
     def since(self, revision: int) -> Iterator[Change]:
         """The changes after ``revision``, which may be in the future. Otherwise like ``History.since``."""
         history = self.store.history
-        return iter(()) if history is None or revision >= self.store.revision else history.since(revision)
+        return iter(()) if revision >= self.store.revision else history.since(revision)
 
     def look(self) -> None:
         """Wake the watchers whose keys have changed since the last call."""

@@ -35,8 +35,8 @@ from raftkv.consensus.membership import (
     encode_membership,
 )
 from raftkv.consensus.types import EntryKind, Index, Membership, NodeId, Run
-from raftkv.kv.commands.commands import BatchId, encode_batch, encode_level
-from raftkv.kv.commands.features import FEATURE_LEVEL, OLDEST_LEVEL
+from raftkv.kv.commands.commands import BatchId, Level, encode, encode_batch
+from raftkv.kv.commands.features import FEATURE_LEVEL
 from raftkv.kv.store.row import MAX_REVISION
 from raftkv.storage.bootstrap import NewCluster
 from raftkv.storage.identity import NodeIdentity
@@ -123,10 +123,9 @@ def make_beginning(
     )
     entries = [(EntryKind.CONFIG, encode_membership(membership))]
     level = min(each.level for each in founders)
-    if level > OLDEST_LEVEL:
-        # NB: a batch of the creator's directory before its first start: no other will be taken for it.
-        name = BatchId(min(founders, key=lambda each: each.node).directory, 0, 1, 1)
-        entries.append((EntryKind.BATCH, encode_batch(name, [encode_level(level)])))
+    # NB: a batch of the creator's directory before its first start: no other will be taken for it.
+    name = BatchId(min(founders, key=lambda each: each.node).directory, 0, 1, 1)
+    entries.append((EntryKind.BATCH, encode_batch(name, [encode(Level(level))])))
     return NewCluster(cluster_id, dict(plain.addresses), tuple(entries), min_revision)
 
 

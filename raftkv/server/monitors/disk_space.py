@@ -117,7 +117,7 @@ class DiskSpace:
     def _next_snapshot_bytes(self) -> int:
         """The approximate size of a snapshot taken now."""
         history = self._store.history
-        return self._store.size_bytes + (history.size_bytes if history is not None else 0)
+        return self._store.size_bytes + history.size_bytes
 
     def _judge(self, space: Space) -> None:
         snapshots = self._snapshots

@@ -12,7 +12,7 @@ from raftkv import __version__
 from raftkv.base.logs import get_logger
 from raftkv.consensus.types import NodeId
 from raftkv.errors import RaftkvError, UpgradeUnfinished
-from raftkv.kv.commands.commands import encode_compact, encode_level, encode_tick
+from raftkv.kv.commands.commands import Compact, Level, Tick, encode
 from raftkv.kv.commands.features import FEATURE_LEVEL, FEATURES, OLDEST_LEVEL
 from raftkv.kv.machine.machine import KvMachine
 from raftkv.replica.interfaces import PeerView
@@ -78,17 +78,16 @@ class Housekeeping:
         machine, loop = self._machine, asyncio.get_running_loop()
         while True:
             await asyncio.sleep(interval_s)
-            if machine.store.history is not None:
-                machine.store.history.free_some()  # each entry does, too, but there may be none
+            machine.store.history.free_some()  # each entry does, too, but there may be none
             try:
                 while (command := self._next_command()) is not None:
-                    await self._core.driver.propose(command, loop.time() + _TIMEOUT_S)
+                    await self._core.driver.propose(encode(command), loop.time() + _TIMEOUT_S)
                     if machine.due_ms > machine.time_ms:
                         break  # else one command wasn't enough for all expired leases
             except RaftkvError as error:
                 logger.debug("Periodic command not committed, retrying", reason=str(error))
 
-    def _next_command(self) -> bytes | None:
+    def _next_command(self) -> Level | Tick | Compact | None:
         """The next command to propose, if this node is the leader and there is one."""
         node, machine = self._node, self._machine
         now_ms = node.cluster_time_ms
@@ -98,19 +97,17 @@ class Housekeeping:
             others = [each for each in node.membership.members if each != node.node_id]
             level = common_level(others, self._core.network.views())
             if level > machine.level:
-                return encode_level(level)
+                return Level(level)
         if _tick_due_ms(machine) <= now_ms:
-            return encode_tick()
+            return Tick()
         history = machine.store.history
-        if history is None:
-            return None
         if self._drops_history:
-            return encode_compact(machine.store.revision) if len(history) else None
+            return Compact(machine.store.revision) if len(history) else None
         config, imported = self._core.config, machine.etcd.last_import
         if imported.is_running or (imported.id and now_ms < imported.time_ms + config.history_ms):
             return None  # the whole history is needed to compare the copy with etcd
         upto = history.compactable(config.history_changes, now_ms - config.history_ms)
-        return encode_compact(upto) if upto > history.compacted else None
+        return Compact(upto) if upto > history.compacted else None
 
 
 def _tick_due_ms(machine: KvMachine) -> float:

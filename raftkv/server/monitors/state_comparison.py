@@ -73,7 +73,7 @@ class StateComparison:
         return {
             "revision": self._machine.store.revision,
             "checksum": self._machine.checksum,
-            "mark": None if history is None or history.mark is None else list(history.mark),
+            "mark": None if history.mark is None else list(history.mark),
         }
 
     def compare(self, peers: Sequence[PeerView]) -> None:

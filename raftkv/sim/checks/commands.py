@@ -8,11 +8,34 @@ from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any
 
-import msgpack
-
 from raftkv.client.http.idempotency import WriteKeys
-from raftkv.kv.commands import commands as kv
-from raftkv.kv.commands.commands import Compare, Condition, ConditionKind, Opcode, Relation, Target
+from raftkv.kv.commands.commands import (
+    Batch,
+    Grant,
+    KeepAlive,
+    Once,
+    OnceForClient,
+    Revoke,
+    Single,
+    Tick,
+    UserCommand,
+)
+from raftkv.kv.commands.idempotency_numbers import applied_once
+from raftkv.kv.commands.operations import (
+    Compare,
+    Condition,
+    ConditionKind,
+    Delete,
+    DeleteRange,
+    Get,
+    GetRange,
+    Increment,
+    Operation,
+    Put,
+    Relation,
+    Target,
+    Txn,
+)
 from raftkv.sim.world.plan import Plan
 from raftkv.sim.world.world import World
 
@@ -37,7 +60,7 @@ _COSTLY_END = b"s"
 
 @dataclass(slots=True)
 class Command:
-    data: bytes
+    data: UserCommand | Once | OnceForClient
     floor: int  # the highest acknowledged revision when it was first sent
     began_ms: float  # then
     value: bytes | None = None  # it exists if and only if this was applied
@@ -48,7 +71,7 @@ class Command:
 
     @property
     def name(self) -> str:
-        return Opcode(msgpack.unpackb(self.data)[0]).name.lower()
+        return self.data.op
 
 
 class CommandGenerator:
@@ -74,7 +97,7 @@ class CommandGenerator:
             command = replace(random.choice(self._released), release=None, is_late=True)
         else:
             kind = random.choices(list(_WEIGHTS), list(_WEIGHTS.values()))[0]
-            command = Command(b"", floor, self._world.now_ms)
+            command = Command(Tick(), floor, self._world.now_ms)
             if kind == "once":
                 self._draw_once(command, known)
             else:
@@ -114,21 +137,24 @@ class CommandGenerator:
         else:
             token = command.token = f"t{self._count}"
         self._count += 1
-        command.data = kv.encode_once(token, b"%d" % self._count, inner)
+        command.data = applied_once(token, b"%d" % self._count, inner)
 
-    def _draw(self, kind: str, known: dict[bytes, int], command: Command) -> bytes:
+    def _draw(self, kind: str, known: dict[bytes, int], command: Command) -> Single | Batch:
+        if kind != "batch":
+            return self._draw_single(kind, known, command)
+        kinds = self._random.choices(("txn", "put", "increment", "delete_range", "grant", "costly"), k=2)
+        parts = [self._draw_single(each, known, command) for each in kinds]
+        command.value = None
+        return Batch([*parts, Delete(self.draw_key())])
+
+    def _draw_single(self, kind: str, known: dict[bytes, int], command: Command) -> Single:
         random = self._random
         match kind:
             case "txn":
                 compares = [self._compare(known) for _ in range(random.choice((0, 1, 1, 2)))]
                 then = [self._operation(depth=1) for _ in range(random.randint(1, 4))]
                 otherwise = [self._operation(depth=1) for _ in range(random.randint(0, 4))]
-                return kv.encode_txn(compares, then, otherwise)
-            case "batch":
-                kinds = random.choices(("txn", "put", "increment", "delete_range", "grant", "costly"), k=2)
-                parts = [self._draw(each, known, command) for each in kinds]
-                command.value = None
-                return kv.encode_batch_of([*parts, kv.encode_delete(self.draw_key())])
+                return Txn(compares, then, otherwise)
             case "put":
                 command.value = self._value()
                 return self._put(command.value)
@@ -140,15 +166,15 @@ class CommandGenerator:
                 self._count += 1
                 # NB: the machine's own ids follow the highest one. They must not reach the next chosen one.
                 lease = random.choice((0, 0, 0, 1000 * self._count, REUSED_LEASE))
-                return kv.encode_grant(random.choice(self._plan.features.ttl_ms), lease)
+                return Grant(lease, random.choice(self._plan.features.ttl_ms))
             case "costly":
                 return self._costly()
             case "keep_alive":
-                return kv.encode_keep_alive(random.choice(self.leases))
+                return KeepAlive(random.choice(self.leases))
             case _:
-                return kv.encode_revoke(random.choice(self.leases))
+                return Revoke(random.choice(self.leases))
 
-    def _operation(self, depth: int) -> bytes:
+    def _operation(self, depth: int) -> Operation:
         """An operation of a transaction."""
         random = self._random
         match random.randrange(10):
@@ -156,42 +182,42 @@ class CommandGenerator:
                 return self._put(self._value())
             case 3:
                 condition = random.choice((None, None, None, Condition(ConditionKind.EXISTS)))
-                return kv.encode_put(self.draw_key(), self._value(), None, condition)
+                return Put(self.draw_key(), self._value(), None, condition)
             case 4:
-                return kv.encode_delete(self.draw_key())
+                return Delete(self.draw_key())
             case 5:
-                return kv.encode_get(self.draw_key())
+                return Get(self.draw_key())
             case 6:
                 limit = random.choice((1, 2, 100))
                 flags = {"reverse": random.random() < 0.5, "keys_only": random.random() < 0.3}
-                return kv.encode_range(self.draw_key(), random.choice((None, b"l", b"k3")), limit, **flags)
+                return GetRange(self.draw_key(), random.choice((None, b"l", b"k3")), limit, **flags)
             case 7 if depth < 3:
                 inner = [self._operation(depth + 1) for _ in range(random.randint(0, 2))]
                 exists = Compare(self.draw_key(), Target.EXISTS, Relation.EQUAL, 1)
-                return kv.encode_txn([exists], inner, inner[:1])
+                return Txn([exists], inner, inner[:1])
             case 8 if random.random() < 0.3:
                 return self._delete_range()
             case _:
                 return self._increment()
 
-    def _put(self, value: bytes) -> bytes:
+    def _put(self, value: bytes) -> Operation:
         key = self.draw_key()
         match self._random.randrange(3):
             case 0:
-                return kv.encode_put(key, value, ttl_ms=self._random.choice(self._plan.features.ttl_ms))
+                return Put(key, value, ttl_ms=self._random.choice(self._plan.features.ttl_ms))
             case 1:
-                return kv.encode_put(key, value, lease=self._random.choice(self.leases))
+                return Put(key, value, lease=self._random.choice(self.leases))
             case _:
-                return kv.encode_put(key, value)
+                return Put(key, value)
 
-    def _increment(self) -> bytes:
+    def _increment(self) -> Operation:
         """Mostly of keys that only have numbers."""
         is_number = self._random.random() < 0.85
-        return kv.encode_increment(b"n%d" % self._random.randrange(2) if is_number else self.draw_key(), 3)
+        return Increment(b"n%d" % self._random.randrange(2) if is_number else self.draw_key(), 3)
 
-    def _delete_range(self) -> bytes:
+    def _delete_range(self) -> Operation:
         start = self.draw_key()
-        return kv.encode_delete_range(start, self._random.choice((start + b"\xff", b"k3", b"l", None)))
+        return DeleteRange(start, self._random.choice((start + b"\xff", b"k3", b"l", None)))
 
     def _compare(self, known: dict[bytes, int]) -> Compare:
         random = self._random
@@ -211,31 +237,31 @@ class CommandGenerator:
         self._count += 1
         return b"v%d:" % self._count + bytes(self._random.randint(0, min(20, self._plan.value_bytes)))
 
-    def _costly(self) -> bytes:
+    def _costly(self) -> Operation:
         """A command that costs about as much as the work limit allows."""
         random, lease = self._random, self._random.choice(self.leases)
         match random.randrange(5):
             case 0 | 1:
-                return kv.encode_txn([], self._costly_puts(lease), [])
+                return Txn([], self._costly_puts(lease), [])
             case 2:
                 start, limit = random.choice(_COSTLY_KEYS), random.choice((0, 3, 10))
-                return kv.encode_delete_range(start, _COSTLY_END, limit)
+                return DeleteRange(start, _COSTLY_END, limit)
             case 3:
                 compares = [self._costly_compare() for _ in range(random.randint(1, 4))]
-                put = kv.encode_put(_COSTLY_KEYS[0], self._value())
-                return kv.encode_txn(compares, [put], [kv.encode_get(_COSTLY_KEYS[1])])
+                put = Put(_COSTLY_KEYS[0], self._value())
+                return Txn(compares, [put], [Get(_COSTLY_KEYS[1])])
             case _:  # the puts are undone if the rest costs too much
-                rest = [
-                    kv.encode_delete_range(random.choice(_COSTLY_KEYS), _COSTLY_END),
-                    kv.encode_range(_COSTLY_KEYS[0], _COSTLY_END, random.choice((5, 100))),
-                    kv.encode_increment(b"n0", 3),
+                rest: list[Operation] = [
+                    DeleteRange(random.choice(_COSTLY_KEYS), _COSTLY_END),
+                    GetRange(_COSTLY_KEYS[0], _COSTLY_END, random.choice((5, 100))),
+                    Increment(b"n0", 3),
                 ]
-                return kv.encode_txn([], [*self._costly_puts(lease)[:3], *random.sample(rest, 2)], [])
+                return Txn([], [*self._costly_puts(lease)[:3], *random.sample(rest, 2)], [])
 
-    def _costly_puts(self, lease: int) -> list[bytes]:
+    def _costly_puts(self, lease: int) -> list[Operation]:
         chosen = self._random.sample(_COSTLY_KEYS, self._random.randint(1, 12))
         shared = self._random.choice((0, lease))
-        return [kv.encode_put(key, self._value(), lease=shared) for key in chosen]
+        return [Put(key, self._value(), lease=shared) for key in chosen]
 
     def _costly_compare(self) -> Compare:
         """A comparison of a range that holds for all of its keys."""

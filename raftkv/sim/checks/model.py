@@ -1,16 +1,47 @@
 """A second, simple implementation of the state machine: dicts, full copies, no encodings. It is independent
-of ``raftkv.kv``: it follows the rules in ``kv/commands/commands.py``, and only shares the classes of results.
+of ``raftkv.kv``: it follows the rules in ``kv/commands``, and only shares the fields of commands and
+results, none of their methods.
 """
 
 from __future__ import annotations
 
 import operator
 from collections.abc import Callable, Mapping, Sequence
-from typing import Any, NamedTuple, cast
+from typing import Any, NamedTuple, assert_never, cast
 
 from raftkv.consensus.types import InvariantBroken
-from raftkv.kv.commands.commands import ConditionKind, Opcode, Relation, Target
+from raftkv.kv.commands.commands import (
+    AsUser,
+    Batch,
+    Command,
+    Compact,
+    Custom,
+    Etcd,
+    FromHome,
+    Grant,
+    KeepAlive,
+    Level,
+    Once,
+    OnceForClient,
+    Revoke,
+    Tick,
+)
 from raftkv.kv.commands.cost import CHANGED, GRANT, OPERATION, PLAIN, RANGE, VISITED, WRITTEN
+from raftkv.kv.commands.operations import (
+    Compare,
+    Condition,
+    ConditionKind,
+    Delete,
+    DeleteRange,
+    Get,
+    GetRange,
+    Increment,
+    Operation,
+    Put,
+    Relation,
+    Target,
+    Txn,
+)
 from raftkv.kv.commands.results import (
     BatchResult,
     CompactResult,
@@ -68,7 +99,7 @@ class ModelSummary(NamedTuple):
     level: int = 1
     time_ms: int = 0
     compacted: int = 0
-    checksum: int | None = None
+    checksum: int = 0
     next_lease: int = 1
     leases: Mapping[int, ModelLease] = {}
     tokens: int = 0  # their number
@@ -121,8 +152,6 @@ class StoreModel:
             raise InvariantBroken(f"cluster time goes back from {self._log_ms} to {time_ms}")
         self._log_ms = time_ms
         self._limit, self._worked = work_limit, 0
-        if self._level == 1:
-            return
         self._time_ms = time_ms
         due = [(each.expires_ms, lease) for lease, each in self._leases.items() if each.expires_ms <= time_ms]
         for _, lease in sorted(due):
@@ -140,78 +169,79 @@ class StoreModel:
         self._worked += ROW * len(keys)
         return len(keys)
 
-    def execute(self, command: Sequence[Any]) -> Result:
+    def execute(self, command: Command) -> Result:
         """Execute the next command of the entry."""
         if is_free(command):
             return self._all_or_nothing(command, _UNLIMITED)
         if self._worked > self._limit // 4:
-            return Postponed(list(command))
+            return Postponed(command)
         budget = Budget(self._limit)
         result = self._execute(command, budget)
         self._worked += int(self._limit - budget.left)
         return result
 
-    def _execute(self, command: Sequence[Any], budget: Budget) -> Result:
+    def _execute(self, command: Command, budget: Budget) -> Result:
         revision = self.keys.revision
         match command:
-            case [Opcode.LEVEL, level]:
-                if self._level < level:
-                    self._level, self._compacted, self.keys.checksum = level, revision, 0
+            case Level(level):
+                self._level = max(self._level, level)
                 return Done(revision)
-            case [Opcode.TICK]:
+            case Tick():
                 return Done(revision)
-            case [Opcode.BATCH, commands]:
+            case Batch(commands):
                 if budget.left < PLAIN * len(commands):
                     return self._rejected(Reason.TOO_COSTLY)
                 budget.spend(PLAIN * len(commands))
                 results = tuple([self._execute_in_batch(each, budget) for each in commands])
                 return BatchResult(results, self.keys.revision)
-            case [Opcode.ONCE | Opcode.ONCE_FOR_CLIENT, *_]:
+            case Once() | OnceForClient():
                 return self._execute_once(command)
-            case [Opcode.AS_USER, user, inner]:
+            case AsUser(user, inner):
                 self._user = user
                 result = self.execute(inner)
                 self._user = ""
                 return result
-            case [Opcode.COMPACT, upto]:
+            case Compact(upto):
                 if upto > revision:
                     return self._rejected(Reason.FUTURE_REVISION)
                 self._compacted = max(self._compacted, upto)
                 return CompactResult(self._compacted, revision)
-            case [Opcode.KEEP_ALIVE | Opcode.REVOKE, lease] if lease not in self._leases:
+            case KeepAlive(lease) | Revoke(lease) if lease not in self._leases:
                 return self._rejected(Reason.NO_SUCH_LEASE)
-            case [Opcode.KEEP_ALIVE, lease]:
+            case KeepAlive(lease):
                 ttl_ms = self._leases[lease].ttl_ms
                 renewed = self._leases[lease]._replace(expires_ms=self._time_ms + ttl_ms)
                 self._leases = {**self._leases, lease: renewed}
                 return LeaseResult(lease, ttl_ms, renewed.expires_ms)
-            case [Opcode.REVOKE, lease]:
+            case Revoke(lease):
                 return RevokeResult(self._end_lease(lease), self.keys.revision)
+            case Etcd() | FromHome() | Custom():
+                raise InvariantBroken(f"the model doesn't cover this command: {command!r}")
             case _:
                 return self._all_or_nothing(command, budget)
 
-    def _execute_in_batch(self, command: Sequence[Any], budget: Budget) -> Result:
-        is_small_read = command[0] == Opcode.GET and not steps_to_read([self._current(command[1])])
-        if is_free(command) or is_small_read:
+    def _execute_in_batch(self, command: Command, budget: Budget) -> Result:
+        if is_free(command):
+            return self._all_or_nothing(command, _UNLIMITED)
+        if isinstance(command, Get) and not steps_to_read([self._current(command.key)]):
             return self._all_or_nothing(command, _UNLIMITED)
         return self._execute(command, budget)
 
-    def _execute_once(self, command: Sequence[Any]) -> Result:
-        fingerprint, inner = command[-2:]
-        command = [command[0], self.known.name_of(command, self._user), *command[2:]]
-        known = self.known.look_up(command, self._time_ms)
+    def _execute_once(self, command: Once | OnceForClient) -> Result:
+        name = self.known.name_of(command, self._user)
+        known = self.known.look_up(name, command, self._time_ms)
         if known is RELEASED:
             return self._rejected(Reason.KEY_RELEASED)
         if known is not None:
             known_fingerprint, result = known
-            if known_fingerprint != fingerprint:
+            if known_fingerprint != command.fingerprint:
                 return self._rejected(Reason.TOKEN_REUSED)
             return cast(Result, result)
-        result = self.execute(inner)
-        self.known.add(command, self._time_ms, result)
+        result = self.execute(command.command)
+        self.known.add(name, command, self._time_ms, result)
         return result
 
-    def _all_or_nothing(self, command: Sequence[Any], budget: Budget) -> Result:
+    def _all_or_nothing(self, command: Operation | Grant, budget: Budget) -> Result:
         leases, next_lease = self._leases, self._next_lease
         self._budget = budget
         try:
@@ -237,68 +267,73 @@ class StoreModel:
 
     # -- operations, which take one revision together ------------------------------------------------------
 
-    def _operate(self, command: Sequence[Any]) -> Any:
-        if command[0] != Opcode.GRANT:
-            self._budget.spend(OPERATION)
+    def _operate(self, command: Operation | Grant) -> Any:
         match command:
-            case [Opcode.PUT, key, value, None, condition, *rest]:
-                return self._put(key, value, condition, *rest)
-            case [Opcode.DELETE, key, condition]:
+            case Put(key, value, _, condition, lease, ttl_ms):
+                self._budget.spend(
+                    OPERATION + CHANGED + WRITTEN * steps_to_write(value) + GRANT * bool(ttl_ms)
+                )
+                return self._put(key, value, condition, lease, ttl_ms)
+            case Delete(key, condition):
+                self._budget.spend(OPERATION + CHANGED)
                 self._check(key, condition)
-                self._budget.spend(CHANGED)
                 existed = self._current(key).value is not None
                 if existed:
                     self._remove(key)
                 return DeleteResult(int(existed), self._revision_now)
-            case [Opcode.GET, key]:
+            case Get(key):
+                self._budget.spend(OPERATION)
                 found = self._current(key)
                 self._budget.spend(steps_to_read([found]))
                 return GetResult(None if found.value is None else _item(found), self._revision_now)
-            case [Opcode.RANGE, start, end, limit, flags]:
+            case GetRange(start, end, limit, reverse, keys_only):
+                self._budget.spend(OPERATION + RANGE)
                 rows = [(key, _item(version)) for key, version in self._range(start, end)]
                 self._budget.spend_on_rows(ROW * min(limit, len(rows)))
-                if flags & 1:
+                if reverse:
                     rows.reverse()
-                if flags & 2:
+                if keys_only:
                     rows = [(key, item._replace(value=b"")) for key, item in rows]
                 return RangeResult(tuple(rows[:limit]), len(rows) > limit, self._revision_now)
-            case [Opcode.DELETE_RANGE, start, end, *limit]:
+            case DeleteRange(start, end, limit):
+                self._budget.spend(OPERATION + RANGE)
                 in_range = self._range(start, end)
-                leases = [item.lease for _, item in (in_range[: limit[0]] if limit else in_range)]
+                leases = [item.lease for _, item in in_range[: limit or None]]
                 removed = self._budget.spend_on_deletion(leases, is_page=bool(limit))
                 for key, _ in in_range[:removed]:
                     self._remove(key)
                 return DeleteResult(removed, self._revision_now, removed < len(in_range))
-            case [Opcode.INCREMENT, key, by]:
+            case Increment(key, by):
+                self._budget.spend(OPERATION + CHANGED)
                 return self._increment(key, by)
-            case [Opcode.GRANT, lease, ttl_ms]:
+            case Grant(lease, ttl_ms):
+                self._budget.spend(GRANT)
                 if lease in self._leases:
                     raise self._undone(Reason.LEASE_EXISTS)
                 granted = self._grant(lease, ttl_ms, own=False)
                 return LeaseResult(granted, ttl_ms, self._time_ms + ttl_ms)
-            case [Opcode.TXN, compares, then, otherwise]:
-                self._budget.spend(OPERATION * len(compares))
-                succeeded = all(self._compare(*each) for each in compares)
+            case Txn(compares, then, otherwise):
+                self._budget.spend(OPERATION + OPERATION * len(compares))
+                succeeded = all(self._compare(each) for each in compares)
                 results = tuple([self._operate(each) for each in (then if succeeded else otherwise)])
                 return TxnResult(succeeded, results, self._revision_now)
             case _:
-                raise InvariantBroken(f"the log has an unknown command: {command!r}")
+                assert_never(command)
 
     def _put(
-        self, key: bytes, value: bytes, condition: Sequence[Any] | None, lease: int = 0, ttl_ms: int = 0
+        self, key: bytes, value: bytes, condition: Condition | None, lease: int, ttl_ms: int
     ) -> PutResult:
         self._check(key, condition)
         if ttl_ms:
             lease = self._grant(0, ttl_ms, own=True)
         elif lease and lease not in self._leases:
             raise self._undone(Reason.NO_SUCH_LEASE)
-        self._budget.spend(CHANGED + WRITTEN * steps_to_write(value))
         self._written.append(value)
         return PutResult(self.keys.revision + 1, self._set(key, value, lease), lease)
 
     def _increment(self, key: bytes, by: int) -> IncrementResult:
         current = self._current(key)
-        self._budget.spend(CHANGED + steps_to_read([current]))
+        self._budget.spend(steps_to_read([current]))
         digits = b"0" if current.value is None else current.value
         if len(digits) > 20 or not digits.removeprefix(b"-").isdigit():
             raise self._undone(Reason.NOT_A_NUMBER)
@@ -321,7 +356,6 @@ class StoreModel:
             del self._pending[key]
 
     def _grant(self, lease: int, ttl_ms: int, *, own: bool) -> int:
-        self._budget.spend(GRANT)
         lease = lease or self._next_lease
         self._next_lease = max(self._next_lease, lease + 1)
         self._leases = {**self._leases, lease: ModelLease(ttl_ms, self._time_ms + ttl_ms, own, self._user)}
@@ -337,7 +371,7 @@ class StoreModel:
         return self._pending.get(key) or self.keys.now.get(key, ABSENT)
 
     def _range(self, start: bytes, end: bytes | None) -> list[tuple[bytes, KeyVersion]]:
-        self._budget.spend(RANGE + len(self._pending) // 8)
+        self._budget.spend(len(self._pending) // 8)
         keys = sorted(key for key in {**self.keys.now, **self._pending} if key >= start)
         rows = [(key, self._current(key)) for key in keys if end is None or key < end]
         return [(key, version) for key, version in rows if version.value is not None]
@@ -348,19 +382,20 @@ class StoreModel:
     def _undone(self, reason: Reason) -> _Undone:
         return _Undone(self._rejected(reason))
 
-    def _check(self, key: bytes, condition: Sequence[Any] | None) -> None:
+    def _check(self, key: bytes, condition: Condition | None) -> None:
         modified = self._current(key).modified
-        if condition is not None and not _holds(condition[0], condition[1], modified):
+        if condition is not None and not _holds(condition.kind, condition.revisions, modified):
             raise _Undone(ConditionNotMet(self.keys.now.get(key, ABSENT).modified, self.keys.revision))
 
-    def _compare(
-        self, key: bytes, end: bytes | None, target: int, relation: int, operand: bytes | int
-    ) -> bool:
+    def _compare(self, compare: Compare) -> bool:
+        key, end = compare.key, compare.end
+        target, relation, operand = compare.target, compare.relation, compare.operand
         if end is None:
             current = self._current(key)
             if target == Target.VALUE:
                 self._budget.spend(steps_to_read([current]))
             return _matches(current, target, relation, operand)
+        self._budget.spend(RANGE)
         rows, visited = self._range(key, end or None), []
         holds = bool(rows) or _matches(ABSENT, target, relation, operand)
         for _, version in rows:

@@ -7,11 +7,12 @@ from __future__ import annotations
 from bisect import bisect_right
 from collections.abc import Iterator, Mapping, Sequence
 from struct import pack
-from typing import Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple, TypeGuard
 from zlib import crc32
 
-from raftkv.kv.commands.commands import Opcode
+from raftkv.kv.commands.commands import Command, Once, OnceForClient
 from raftkv.kv.commands.cost import GRANT, REMOVED, TAKEN, VISITED
+from raftkv.kv.commands.operations import Delete, Put
 
 ROW = VISITED + TAKEN  # a row that is returned or removed
 _HEADER_BYTES, _LEASE_BYTES, _STEP_BYTES = 28, 8, 1024
@@ -38,7 +39,7 @@ KeyChange = tuple[int, bytes, KeyVersion, KeyVersion]
 class KeyHistory:
     def __init__(self) -> None:
         self.changes: list[dict[bytes, tuple[KeyVersion, KeyVersion]]] = []  # by revision: (before, after)
-        self.checksum: int | None = None  # from the revision on at which it is set
+        self.checksum = 0
         self.now: dict[bytes, KeyVersion] = {}
         self._past: dict[bytes, list[KeyVersion]] = {}
 
@@ -73,8 +74,7 @@ class KeyHistory:
             if then != before:
                 change[key] = before, then
                 self._past.setdefault(key, []).append(then._replace(modified=self.revision))
-                if self.checksum is not None:
-                    self.checksum = self._add_to_checksum(self.checksum, key, then)
+                self.checksum = self._add_to_checksum(self.checksum, key, then)
 
     def _add_to_checksum(self, checksum: int, key: bytes, then: KeyVersion) -> int:
         if then.value is None:
@@ -99,19 +99,21 @@ class KnownResults:
         self.tokens: list[tuple[str, int, bytes, Any]] = []  # (token, time, fingerprint, result)
         self.clients: dict[str, ClientResults] = {}  # NB: copied before each change, as snapshots share it
 
-    def name_of(self, command: Sequence[Any], user: str) -> str:
+    def name_of(self, command: Once | OnceForClient, user: str) -> str:
         """Of its key or client. Users don't share any, but one without a user is the same for all."""
-        names = [each[0] for each in self.tokens] if command[0] == Opcode.ONCE else list(self.clients)
-        key = command[1]
+        if isinstance(command, Once):
+            names, key = [each[0] for each in self.tokens], command.idempotency_key
+        else:
+            names, key = list(self.clients), command.client
         own = f"{user}\n{key}" if user else key
         same = sorted(name for name in names if name == key or (not user and name.endswith(f"\n{key}")))
         return same[0] if same and own not in names else own
 
-    def look_up(self, command: Sequence[Any], time_ms: int) -> Any:
+    def look_up(self, name: str, command: Once | OnceForClient, time_ms: int) -> Any:
         """(fingerprint, result) of the previous command with the same key, None, or ``RELEASED``."""
-        if command[0] == Opcode.ONCE:
-            return next((known[2:] for known in self.tokens if known[0] == command[1]), None)
-        _, name, seq, low, *_ = command
+        if isinstance(command, Once):
+            return next((known[2:] for known in self.tokens if known[0] == name), None)
+        seq, low = command.seq, command.low
         if name not in self.clients:
             return None
         low = max(low, self.clients[name].low)
@@ -119,11 +121,11 @@ class KnownResults:
         self.clients = {**self.clients, name: ClientResults(time_ms, low, results)}
         return RELEASED if seq < low else results[seq][1:] if seq in results else None
 
-    def add(self, command: Sequence[Any], time_ms: int, result: Any) -> None:
-        if command[0] == Opcode.ONCE:
-            self.tokens.append((command[1], time_ms, command[2], result))
+    def add(self, name: str, command: Once | OnceForClient, time_ms: int, result: Any) -> None:
+        if isinstance(command, Once):
+            self.tokens.append((name, time_ms, command.fingerprint, result))
             return
-        _, name, seq, low, fingerprint, _ = command
+        seq, low, fingerprint = command.seq, command.low, command.fingerprint
         client = self.clients.get(name, ClientResults(time_ms, low, {}))
         results = {**client.results, seq: (time_ms, fingerprint, result)}
         self.clients = {**self.clients, name: client._replace(results=results)}
@@ -139,6 +141,7 @@ class Budget:
     - Each operation, comparison and lease grant has a price. A range has a fixed price, plus one for every 8
       keys that its transaction has changed, plus one for each row that it visits or returns. Reading or
       writing a full KiB costs a step.
+      An operation pays all that doesn't depend on the store before it begins.
     - Single puts and deletes are free, and so is a read of less than a KiB in a batch. A batch also costs the
       price of a plain put for each of its commands.
     - A command that exceeds the limit of its entry changes nothing. A range that exceeds it uses up the rest.
@@ -181,6 +184,6 @@ def steps_to_write(value: bytes) -> int:
     return len(value) // _STEP_BYTES
 
 
-def is_free(command: Sequence[Any]) -> bool:
+def is_free(command: Command) -> TypeGuard[Put | Delete]:
     """Whether ``command`` is a put without a lease, or a delete."""
-    return (command[0], len(command)) in {(Opcode.PUT, 5), (Opcode.DELETE, 3)}
+    return isinstance(command, Delete) or (isinstance(command, Put) and command.lease == command.ttl_ms == 0)

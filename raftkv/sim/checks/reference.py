@@ -8,16 +8,16 @@ batch is applied twice, and that all other nodes agree.
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
-from dataclasses import replace
 from itertools import islice
 from operator import itemgetter
 from struct import unpack, unpack_from
 from typing import Any
 
 import msgpack
+from msgspec.structs import replace
 
 from raftkv.consensus.types import InvariantBroken
-from raftkv.kv.commands.commands import BatchId, decode_batch
+from raftkv.kv.commands.commands import BatchId, decode, decode_batch
 from raftkv.kv.commands.features import FEATURE_LEVEL
 from raftkv.kv.commands.interface import Applied
 from raftkv.kv.commands.results import BatchResult, Rejected, TxnResult, unpack_result
@@ -28,8 +28,6 @@ from raftkv.sim.checks.model_state import ABSENT, LEASED, KeyChange, KeyVersion
 
 StateParts = dict[str, Any]
 """The content of a snapshot, by the name of the part."""
-
-_LEVEL_1 = (1, 0, 0, None, 1, 0, 0, 0, 0, 0)  # what a snapshot of version 1 doesn't have
 
 
 class Reference:
@@ -63,7 +61,7 @@ class Reference:
         if name in self._seen:
             raise InvariantBroken(f"sessions: {name} is applied twice")
         self._seen.add(name)
-        return [self.model.execute(command) for command in commands]
+        return [self.model.execute(decode(command)) for command in commands]
 
     def changed(self, revision: int) -> dict[bytes, bytes | None]:
         """The new value of each key that changed at ``revision``; None: deleted."""
@@ -73,12 +71,12 @@ class Reference:
         """A quick check of a machine that has applied the log's first ``batches``."""
         expected, history = self._summaries[batches], machine.store.history
         found = (machine.store.revision, machine.checksum, machine.time_ms)
-        if found != (expected.revision, expected.checksum, expected.time_ms) or (
-            history is not None and history.compacted != expected.compacted
+        if (
+            found != (expected.revision, expected.checksum, expected.time_ms)
+            or history.compacted != expected.compacted
         ):
-            compacted = None if history is None else history.compacted
             raise InvariantBroken(
-                f"{name} has (revision, checksum, time) {found}, compacted up to {compacted}, after "
+                f"{name} has (revision, checksum, time) {found}, compacted up to {history.compacted}, after "
                 f"{batches} batches, but expected is {expected}"
             )
 
@@ -104,7 +102,7 @@ class Reference:
                 (client, used_ms, low, [(seq, *result) for seq, result in sorted(results.items())])
                 for client, (used_ms, low, results) in sorted(summary.clients.items())
             ],
-            "changes": list(self.keys.between(compacted, revision)) if summary.level > 1 else [],
+            "changes": list(self.keys.between(compacted, revision)),
             "keys": self.keys.all_at(revision),
         }
 
@@ -154,8 +152,8 @@ def _decode_snapshot(chunks: Iterable[bytes]) -> StateParts:
     found = iter([msgpack.unpackb(chunk) for chunk in chunks if chunk])
     version, revision, keys, nodes, *more = next(found)
     sessions = {node: (number, low, _numbers(applied)) for node, number, low, applied in islice(found, nodes)}
-    level, time_ms, compacted, checksum, next_lease, leases, tokens, changes, _, clients = more or _LEVEL_1
-    if (version, level) not in {(1, 1), (PLAIN_VERSION, FEATURE_LEVEL)}:
+    level, time_ms, compacted, checksum, next_lease, leases, tokens, changes, _, clients = more
+    if (version, level) != (PLAIN_VERSION, FEATURE_LEVEL):
         raise InvariantBroken(f"a snapshot of version {version} has feature level {level}")
     rows = {
         lease: (ttl_ms, expires_ms, *(origin if isinstance(origin, list) else (origin, "")))

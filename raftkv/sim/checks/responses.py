@@ -5,13 +5,13 @@ and an idempotency key with two different results. ``reference.py`` checks that 
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
-import msgpack
+from msgspec.structs import replace
 
 from raftkv.consensus.types import InvariantBroken
-from raftkv.kv.commands.commands import Opcode
+from raftkv.kv.commands.commands import Batch, Once, OnceForClient, UserCommand
+from raftkv.kv.commands.operations import Delete, DeleteRange, Increment, Put, Txn
 from raftkv.kv.commands.results import (
     BatchResult,
     DeleteResult,
@@ -55,26 +55,25 @@ class Responses:
             known = self._commands.results.setdefault(command.token, result)
             if not _agree(known, result):
                 raise InvariantBroken(f"the first result for the same idempotency key was {known}")
-        decoded = msgpack.unpackb(command.data)
-        if decoded[0] in (Opcode.ONCE, Opcode.ONCE_FOR_CLIENT):
+        sent = command.data
+        if isinstance(sent, Once | OnceForClient):
             if command.token is None:
                 if not isinstance(result, Rejected) or result.reason is not Reason.TOKEN_REUSED:
                     raise InvariantBroken("an idempotency key was accepted for another request")
                 self._world.probes["token of another request refused"] += 1
                 return result.revision
-            decoded = decoded[-1]
-        self._note_lease(command, decoded, result)
+            sent = sent.command
+        self._note_lease(command, sent, result)
         revision = getattr(result, "revision", 0)
         if not isinstance(result, LeaseResult) and revision < command.floor:
             raise InvariantBroken(f"real time: {command.floor} was acknowledged before the request")
-        parts, results = [decoded], (result,)
-        if decoded[0] == Opcode.BATCH:
-            parts, results = decoded[1], result.results
+        parts: Sequence[UserCommand] = sent.commands if isinstance(sent, Batch) else [sent]
+        results = result.results if isinstance(sent, Batch) else (result,)
         for part, part_result in zip(parts, results or (), strict=results is not None):
             self._check_changes(command, part, part_result)
         return int(revision)
 
-    def _check_changes(self, command: Command, part: Sequence[Any], result: Any) -> None:
+    def _check_changes(self, command: Command, part: UserCommand, result: Any) -> None:
         """``part`` takes one revision at most."""
         if isinstance(result, Malformed):
             raise InvariantBroken("not a result of this operation")
@@ -91,11 +90,11 @@ class Responses:
         if any(found.get(key) != value for key, value in changed.items()):
             raise InvariantBroken(f"revision {result.revision} is {found!r}, not {changed!r}")
 
-    def _note_lease(self, command: Command, decoded: Sequence[Any], result: Any) -> None:
-        match decoded, result:
+    def _note_lease(self, command: Command, sent: UserCommand, result: Any) -> None:
+        match sent, result:
             case _, LeaseResult(lease=lease, ttl_ms=ttl_ms):
                 pass
-            case [Opcode.PUT, _, _, _, _, 0, ttl_ms], PutResult(lease=lease):
+            case Put(ttl_ms=ttl_ms), PutResult(lease=lease) if ttl_ms:
                 pass
             case _:
                 return
@@ -119,7 +118,7 @@ class Responses:
     def read_past(self, machine: KvMachine) -> None:
         """Read at a random revision, and compare with the reference."""
         now = machine.store.revision
-        if machine.store.history is None or not now:
+        if not now:
             return
         random, keys = self._world.random, self._reference.keys
         revision, key = random.randint(max(0, now - 30), now), self._commands.draw_key()
@@ -143,18 +142,18 @@ class Responses:
             raise InvariantBroken(f"at revision {revision}, the keys are {page.items}, expected {then}")
 
 
-def _add_changes(changed: dict[bytes, bytes | None], command: Sequence[Any], result: Any) -> None:
+def _add_changes(changed: dict[bytes, bytes | None], command: UserCommand, result: Any) -> None:
     """Add what the revision of ``result`` must contain, as far as the response tells."""
     match command, result:
-        case [Opcode.PUT, key, value, *_], PutResult():
+        case Put(key, value), PutResult():
             changed[key] = value
-        case [Opcode.INCREMENT, key, _], IncrementResult(value=value):
+        case Increment(key), IncrementResult(value=value):
             changed[key] = b"%d" % value
-        case [Opcode.DELETE, key, _], DeleteResult():
+        case Delete(key), DeleteResult():
             changed.pop(key, None)  # whether it is visible depends on the previous state
-        case [Opcode.DELETE_RANGE, *_], DeleteResult():
+        case DeleteRange(), DeleteResult():
             changed.clear()
-        case [Opcode.TXN, _, then, otherwise], TxnResult(succeeded=succeeded, results=results):
+        case Txn(_, then, otherwise), TxnResult(succeeded=succeeded, results=results):
             for each, its in zip(then if succeeded else otherwise, results or (), strict=results is not None):
                 _add_changes(changed, each, its)
         case _:

@@ -18,8 +18,9 @@ from raftkv.consensus.node import ConsensusNode
 from raftkv.consensus.roles import Leader
 from raftkv.consensus.types import Change, InvariantBroken, NodeId, Promote, SnapshotMeta
 from raftkv.errors import RaftkvError, StartError
-from raftkv.kv.commands.commands import encode_compact, encode_put
+from raftkv.kv.commands.commands import Compact, encode
 from raftkv.kv.commands.interface import Applied
+from raftkv.kv.commands.operations import Put
 from raftkv.kv.commands.results import Postponed
 from raftkv.replica.replica import Replica
 from raftkv.server.bootstrap.initial_members import Founders
@@ -291,11 +292,11 @@ class SimServer:
         self._request("transfer", timeout_ms, lambda service, deadline: service.transfer(target, deadline))
 
     def put(self, key: bytes, value: bytes, timeout_ms: float) -> None:
-        command = encode_put(key, value)
+        command = encode(Put(key, value))
         self._request("", timeout_ms, lambda service, deadline: service.propose(command, deadline))
 
     def compact(self, revision: int, timeout_ms: float) -> None:
-        command = encode_compact(revision)
+        command = encode(Compact(revision))
         self._request("compaction", timeout_ms, lambda service, deadline: service.propose(command, deadline))
 
     def change_members(self, change: Change, *, force: bool, timeout_ms: float) -> None:

@@ -19,7 +19,8 @@ from typing import TYPE_CHECKING
 
 from raftkv.consensus.types import InvariantBroken
 from raftkv.errors import Outcome, RaftkvError
-from raftkv.kv.commands.commands import Condition, ConditionKind, encode_delete, encode_put
+from raftkv.kv.commands.commands import Once, OnceForClient, UserCommand, encode
+from raftkv.kv.commands.operations import Condition, ConditionKind, Delete, Put
 from raftkv.kv.commands.results import ConditionNotMet, DeleteResult, PutResult
 from raftkv.kv.store.history import Compacted
 from raftkv.sim.checks.commands import Command, CommandGenerator
@@ -133,7 +134,7 @@ class SimClients:
             if is_read:
                 response = node.service.barrier(deadline, by_lease=request.by_lease)
             else:
-                response = node.service.propose(command, deadline)
+                response = node.service.propose(encode(command), deadline)
         except RaftkvError as error:
             self._answered(request, error)
         else:
@@ -153,9 +154,9 @@ class SimClients:
         if revision > self._acknowledged[-1][1]:
             self._acknowledged.append((self._world.now_ms, revision))
 
-    def _draw_write(self, request: ClientRequest) -> bytes:
+    def _draw_write(self, request: ClientRequest) -> UserCommand | Once | OnceForClient:
         random, key = self._world.random, request.key
-        if request.server.machine.level > 1 and random.random() < self._plan.features.share:
+        if random.random() < self._plan.features.share:
             command = request.command = self._commands.draw(request.floor, self._known)
             request.value = command.value
             return command.data
@@ -165,11 +166,11 @@ class SimClients:
             revisions = (self._known.get(key, 0),) if "REVISION" in kind.name else ()
             condition = Condition(kind, revisions)
         if random.random() < 0.2:
-            return encode_delete(key, condition)
+            return Delete(key, condition)
         size = random.randint(0, self.value_bytes)
         padding = random.choice((bytes(size), random.randbytes(size), b"x" * size))
         request.value = b"%d:" % request.number + padding
-        return encode_put(key, request.value, None, condition)
+        return Put(key, request.value, None, condition)
 
     def _done(self, request: ClientRequest, response: asyncio.Future[object]) -> None:
         error = response.exception()
@@ -301,8 +302,6 @@ class WatchClient:
     def pull(self, server: SimServer, most: int) -> None:
         """Read the next changes from ``server``, up to ``most`` revisions."""
         history = server.machine.store.history
-        if history is None:
-            return
         if self._seen is None:
             self._seen = history.compacted
         elif server is not self._last:

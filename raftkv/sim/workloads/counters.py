@@ -13,8 +13,8 @@ from functools import partial
 
 from raftkv.consensus.types import InvariantBroken
 from raftkv.errors import RaftkvError
-from raftkv.kv.commands.commands import encode_increment, encode_txn
 from raftkv.kv.commands.idempotency_numbers import client_token
+from raftkv.kv.commands.operations import Increment, Txn
 from raftkv.kv.commands.results import IncrementResult
 from raftkv.kv.store.ring import shard_of
 from raftkv.sim.node.server import SimServer
@@ -132,7 +132,7 @@ class Counters:
         async def ask() -> None:
             try:
                 if request.token:
-                    command = encode_txn([], [encode_increment(request.key.name, 1)], [])
+                    command = Txn([], [Increment(request.key.name, 1)], [])
                     done = await database.transact(
                         command, deadline=deadline, adds_bytes=10, idempotency_key=request.token
                     )

@@ -5,28 +5,14 @@ read in small steps.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator
-from enum import IntEnum
 from heapq import merge
 from itertools import chain, islice
-from typing import Any, NamedTuple
+from typing import Any
 
+from raftkv.kv.commands.etcd import EtcdRange, Order, SortBy
 from raftkv.kv.store.row import MAX_REVISION, Item, without_value
 
 Pair = tuple[bytes, Item]
-
-
-class Order(IntEnum):
-    NONE = 0
-    ASCEND = 1
-    DESCEND = 2
-
-
-class SortBy(IntEnum):
-    KEY = 0
-    VERSION = 1
-    CREATE = 2
-    MOD = 3
-    VALUE = 4
 
 
 _COLUMNS: dict[int, Callable[[Pair], Any]] = {
@@ -37,34 +23,17 @@ _COLUMNS: dict[int, Callable[[Pair], Any]] = {
 }
 
 
-class Query(NamedTuple):
-    """The keys from ``start`` to before ``end`` (None: no end). A number that is 0 doesn't restrict them."""
-
-    start: bytes
-    end: bytes | None
-    limit: int = 0
-    revision: int = 0
-    order: int = Order.NONE
-    sort_by: int = SortBy.KEY
-    keys_only: bool = False
-    count_only: bool = False
-    min_mod: int = 0
-    max_mod: int = 0
-    min_create: int = 0
-    max_create: int = 0
-
-
 class Selection:
     """The result of a query. While rows are ``wanted``, ``add`` the next ones: by key, backwards if
     ``is_reversed``. ``keep``: returns how a page is stored.
     """
 
-    def __init__(self, query: Query, keep: Callable[[list[Pair]], Iterable[Pair]] = list) -> None:
+    def __init__(self, query: EtcdRange, keep: Callable[[list[Pair]], Iterable[Pair]] = list) -> None:
         self._keep = keep
         self._query = query
         self._column = _COLUMNS.get(query.sort_by)
         self._descends = query.order == Order.DESCEND
-        self._filters = any(query[-4:])
+        self._filters = query.has_filters
         self._pages: list[Iterable[Pair]] = []  # each is sorted
         self._found = 0
         self.is_reversed = self._descends and self._column is None
@@ -107,6 +76,9 @@ class Selection:
 
     def __len__(self) -> int:
         return self._query.limit if self.has_more else self._found
+
+    def __contains__(self, pair: object) -> bool:
+        return any(pair == each for each in self)
 
     def __iter__(self) -> Iterator[Pair]:
         query = self._query

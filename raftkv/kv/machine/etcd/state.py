@@ -7,9 +7,10 @@ from dataclasses import astuple, dataclass, fields
 from enum import IntEnum
 from typing import Any
 
-from raftkv.kv.commands.commands import Opcode
-from raftkv.kv.commands.etcd import EtcdStep
-from raftkv.kv.commands.results import Reason, Rejected
+from raftkv.kv.commands.commands import AsUser, Command, Compact, Etcd, Level, Tick
+from raftkv.kv.commands.etcd import EtcdAlarm, EtcdImport, EtcdLogin
+from raftkv.kv.commands.operations import Operation, Put, Txn
+from raftkv.kv.commands.results import Objection, Reason
 from raftkv.kv.store.row import ACCOUNTS
 
 MAX_ALARMS = 100
@@ -41,19 +42,17 @@ class Import:
     def is_running(self) -> bool:
         return self.phase in (Phase.LOADING, Phase.FOLLOWING)
 
-    def objection(self, command: Any, revision: int) -> Rejected | None:
+    def objection(self, command: Command) -> Objection | None:
         """Why ``command`` can't be executed while this runs: all revisions belong to etcd."""
         match command:
-            case [Opcode.AS_USER, _, [int(opcode), *_] as inner] if opcode != Opcode.AS_USER:
-                return self.objection(inner, revision)
-            case [Opcode.LEVEL | Opcode.TICK | Opcode.COMPACT, *_]:
+            case AsUser():
+                return self.objection(command.command)
+            case Level() | Tick() | Compact() | Etcd(EtcdImport() | EtcdLogin() | EtcdAlarm()):
                 return None
-            case [Opcode.ETCD, [EtcdStep.IMPORT | EtcdStep.LOGIN | EtcdStep.ALARM, *_]]:
-                return None
-            case [Opcode.TXN, _, list(then), []] if then and all(map(_changes_accounts, then)):
+            case Txn(then=then, otherwise=[]) if then and all(map(_changes_accounts, then)):
                 return None  # it takes no revision
             case _:
-                return Rejected(Reason.IMPORTING, self.advice, revision)
+                return Objection(Reason.IMPORTING, self.advice)
 
     @property
     def advice(self) -> str:
@@ -65,15 +64,16 @@ class Import:
         )
 
 
-def _changes_accounts(operation: Any) -> bool:
+def _changes_accounts(operation: Operation) -> bool:
     """Whether it only changes users, roles or tokens, without any lease."""
-    match operation:
-        case [Opcode.PUT, bytes(key), _, None, None] | [Opcode.DELETE | Opcode.INCREMENT, bytes(key), _]:
-            return key.startswith(ACCOUNTS)
-        case [Opcode.DELETE_RANGE, bytes(start), bytes(end), *_]:
-            return start.startswith(ACCOUNTS) and end.startswith(ACCOUNTS)
-        case _:
-            return False
+    if isinstance(operation, Txn) or (
+        isinstance(operation, Put) and operation != Put(operation.key, operation.value)
+    ):
+        return False
+    return all(
+        span.writes and span.start.startswith(ACCOUNTS) and (span.end or b"").startswith(ACCOUNTS)
+        for span in operation.spans()
+    )
 
 
 @dataclass(slots=True)

@@ -8,62 +8,80 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from itertools import islice
-from typing import Any
+from typing import NamedTuple, assert_never
 
-from raftkv.kv.commands.cost import OPERATION, TAKEN, VISITED, overlay_steps, steps_of
-from raftkv.kv.commands.etcd import EtcdStep, Operation
+from raftkv.kv.commands.cost import (
+    CHANGED,
+    OPERATION,
+    RANGE,
+    TAKEN,
+    VISITED,
+    overlay_steps,
+    steps_of,
+    write_steps,
+)
+from raftkv.kv.commands.etcd import EtcdDelete, EtcdOperation, EtcdPut, EtcdRange, EtcdTxn
 from raftkv.kv.commands.results import EtcdResult, Reason, TxnResult
-from raftkv.kv.machine.etcd.ranges import Pair, Query, Selection
-from raftkv.kv.machine.txn import OpenTxn, TxnFailed, malformed
+from raftkv.kv.machine.etcd.ranges import Pair, Selection
+from raftkv.kv.machine.txn import OpenTxn, TxnFailed
 from raftkv.kv.store.history import Compacted
 from raftkv.kv.store.row import item_of, with_sub_revision
 from raftkv.kv.store.store import Overlay, Row
 
-MAX_DEPTH = 32
 _PAGE_ROWS = 16  # their values are copied before their cost is known
 _PAGE_CHANGES = 512
 _ROUNDED_CHANGES = 16  # they are paid for in multiples of this
 
 
-class EtcdTxn(OpenTxn):
+class Branch(NamedTuple):
+    """A transaction whose comparisons are decided."""
+
+    succeeded: bool
+    operations: Sequence[Chosen]
+
+
+Chosen = EtcdPut | EtcdDelete | EtcdRange | Branch
+
+
+class OpenEtcdTxn(OpenTxn):
     """``run(choose(operation))``, then ``commit``."""
 
-    def choose(self, operation: Any, depth: int = 0) -> Operation:
-        """``operation`` with its comparisons decided: each txn becomes ``[TXN, succeeded, operations]``."""
+    def choose(self, operation: EtcdOperation, *, is_nested: bool = False) -> Chosen:
+        """``operation`` with its comparisons decided."""
         match operation:
-            case [EtcdStep.TXN, [*compares], [*then], [*otherwise]] if depth < MAX_DEPTH:
-                succeeded = self._holds(compares)
-                chosen = then if succeeded else otherwise
+            case EtcdTxn():
+                self._work.spend(OPERATION * len(operation.compares))
+                succeeded = all(map(self._compare, operation.compares))
+                chosen = operation.then if succeeded else operation.otherwise
                 self._work.spend(OPERATION * len(chosen))
-                return EtcdStep.TXN, succeeded, [self.choose(each, depth + 1) for each in chosen]
-            case [EtcdStep.PUT, bytes(key), None | bytes() as value, None | int() as lease, _]:
+                return Branch(succeeded, [self.choose(each, is_nested=True) for each in chosen])
+            case EtcdPut(key, value, lease):
                 # Of several errors, the same one as in etcd.
                 is_missing = None in (value, lease) and self._row(key) is None
-                if lease and not (is_missing and depth):
+                if lease and not (is_missing and is_nested):
                     self._require_lease(lease)
                 if is_missing:
                     raise self._no_such_key()
-                return tuple(operation)
-            case [EtcdStep.DELETE | EtcdStep.RANGE, *_]:
-                return tuple(operation)
+                return operation
+            case EtcdDelete() | EtcdRange():
+                return operation
             case _:
-                raise malformed("unknown operation in a transaction")
+                assert_never(operation)
 
-    def run(self, chosen: Operation) -> EtcdResult | TxnResult:
+    def run(self, chosen: Chosen) -> EtcdResult | TxnResult:
         match chosen:
-            case [EtcdStep.PUT, key, value, lease, with_previous]:
-                return self._set(key, value, lease, with_previous)
-            case [EtcdStep.DELETE, bytes(start), None | bytes() as end, with_previous, int(limit)] if (
-                limit >= 0
-            ):
-                return self._delete(start, end, with_previous, limit)
-            case [EtcdStep.RANGE, bytes(start), None | bytes() as end, *numbers] if _are_of_query(numbers):
-                return self._select(Query(start, end, *numbers))
-            case [EtcdStep.TXN, succeeded, operations]:
-                return TxnResult(succeeded, tuple(map(self.run, operations)), self.revision)
+            case EtcdPut():
+                return self._set(chosen.key, chosen.value, chosen.lease, chosen.with_previous)
+            case EtcdDelete():
+                return self._delete(chosen.start, chosen.end, chosen.with_previous, chosen.limit)
+            case EtcdRange():
+                return self._select(chosen)
+            case Branch():
+                return TxnResult(chosen.succeeded, tuple(map(self.run, chosen.operations)), self.revision)
             case _:
-                raise malformed("unknown operation in a transaction")
+                assert_never(chosen)
 
     def _set(self, key: bytes, value: bytes | None, lease: int | None, with_previous: bool) -> EtcdResult:
         previous = self._returned([key]) if with_previous else ()
@@ -76,7 +94,10 @@ class EtcdTxn(OpenTxn):
             if value is None:
                 value, content_type = item.value, item.content_type
         sub_revision = len(self._changes)
-        self._put(key, value, content_type, None, lease=lease)
+        if lease:
+            self._join_lease(lease)
+        self._work.spend(write_steps(value))
+        self._write(key, value, content_type, lease)
         if sub_revision and (row := self._changes[key]):
             self._changes[key] = with_sub_revision(row, sub_revision)
         return EtcdResult(self.revision, previous)
@@ -86,9 +107,10 @@ class EtcdTxn(OpenTxn):
 
     def _delete(self, start: bytes, end: bytes | None, with_previous: bool, limit: int) -> EtcdResult:
         if end == start + b"\0":
-            self._work.spend(self._costs.changed)
+            self._work.spend(CHANGED)
             keys, has_more = [start] if self._row(start) else [], False
         else:
+            self._work.spend(RANGE)
             keys, has_more = self._keys_to_delete(start, end, limit or None)
         previous = self._returned(keys) if with_previous else ()
         self._remove_all(keys)
@@ -101,14 +123,15 @@ class EtcdTxn(OpenTxn):
         self._take_room(sum([len(key) + len(row) for key, row in rows]))
         return tuple([(key, item_of(row)) for key, row in rows])
 
-    def _select(self, query: Query) -> EtcdResult:
-        store, selection, (start, end) = self._store, Selection(query), query[:2]
+    def _select(self, query: EtcdRange) -> EtcdResult:
+        store, selection, start, end = self._store, Selection(query), query.start, query.end
         overlay = self._rows_at(query) if query.revision > 0 else self._changes
         self._work.spend(OPERATION)
         if end == start + b"\0":
             row = overlay[start] if start in overlay else store.row(start)
             count, rows = int(row is not None), iter([] if row is None else [(start, row)])
         else:
+            self._work.spend(RANGE)
             self._begin_range()
             is_now = query.revision <= 0  # then all hidden keys are in the store: there may be a thousand
             count = store.count(start, end) + sum(
@@ -122,7 +145,7 @@ class EtcdTxn(OpenTxn):
             self._take_room(selection.add([(key, item_of(row)) for key, row in page])[1])
         return EtcdResult(self.revision, tuple(selection), count, selection.has_more)
 
-    def _rows_at(self, query: Query) -> Overlay:
+    def _rows_at(self, query: EtcdRange) -> Overlay:
         """The rows at the query's revision of those of its keys that have changed since."""
         if query.revision > self._store.revision:
             raise TxnFailed(self._rejected(Reason.FUTURE_REVISION, "the revision doesn't exist yet"))
@@ -143,7 +166,3 @@ class EtcdTxn(OpenTxn):
                 raise self._work.exhausted()
             self._work.spend(steps)
         return rows
-
-
-def _are_of_query(numbers: list[Any]) -> bool:
-    return len(numbers) == len(Query._fields) - 2 and all(isinstance(each, int) for each in numbers)

@@ -1,0 +1,76 @@
+"""What all commands and their parts have in common: their encoding, their description, and spans of keys."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator
+from enum import Enum
+from functools import cache
+from typing import Any, NamedTuple
+
+from msgspec import Struct
+from msgspec.structs import asdict, fields
+
+
+class Span(NamedTuple):
+    """The keys from ``start`` to before ``end`` (None: to the last); or the ``lease`` of a key.
+
+    The permissions that a command needs, and its shard, follow from its spans.
+    """
+
+    start: bytes
+    end: bytes | None
+    reads: bool = False
+    writes: bool = False
+    lease: int = 0
+
+    @staticmethod
+    def of_key(key: bytes, *, reads: bool = False, writes: bool = False, lease: int = 0) -> Span:
+        return Span(key, key + b"\0", reads, writes, lease)
+
+
+class NotAboutKeys(Exception):
+    """A command has no spans. Only administrators may send such a command themselves."""
+
+
+class Record(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, gc=False):
+    """A command, or a part of one. It is encoded as a MessagePack array: its tag if it has one, then its
+    fields in order. Logs contain both, so never change a tag or the order of fields.
+
+    NB: the types of fields and their ``Meta`` limits are checked when a record is decoded, not when it is
+    created.
+    """
+
+    @property
+    def op(self) -> str:
+        """The name of its class, such as ``delete_range``."""
+        return re.sub(r"(?<=.)(?=[A-Z])", "_", type(self).__name__).lower()
+
+    def describe(self) -> dict[str, Any]:
+        """Its name as ``op``, and its fields, for ``raftkv wal dump``. Fields that are None or have their
+        default are left out. A list of anything but records is replaced by its length.
+        """
+        defaults = _defaults(type(self))
+        given = {name: value for name, value in asdict(self).items() if value not in (None, defaults[name])}
+        return {"op": self.op, **{name: _described(value) for name, value in given.items()}}
+
+
+class Keyless(Record, frozen=True):
+    """A command that isn't about keys."""
+
+    def spans(self) -> Iterator[Span]:
+        raise NotAboutKeys
+
+
+@cache
+def _defaults(kind: type[Record]) -> dict[str, object]:
+    return {field.name: field.default for field in fields(kind)}
+
+
+def _described(value: object) -> object:
+    if isinstance(value, Record):
+        return value.describe()
+    if isinstance(value, list | tuple):
+        are_records = all(isinstance(each, Record) for each in value)
+        return [each.describe() for each in value] if are_records else len(value)
+    return value.name.lower() if isinstance(value, Enum) else value

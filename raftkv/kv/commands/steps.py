@@ -1,0 +1,158 @@
+"""The steps by which groups form a sharded store, and move shards (``kv/machine/shards.py``).
+
+``commands.FromHome`` wraps them, and names the incarnation of the home cluster that sends them.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Annotated
+
+from msgspec import Meta
+
+from raftkv.kv.commands.base import Record
+from raftkv.kv.store.lease import MAX_CHOSEN_ID, MAX_OWN_ID, MAX_TTL_MS
+from raftkv.kv.store.ring import SHARDS
+
+MAX_SWEPT = 1_000  # keys or leases in one ``Sweep``
+
+_LeaseId = Annotated[int, Meta(ge=0, le=MAX_OWN_ID)]
+_TtlMs = Annotated[int, Meta(gt=0, le=MAX_TTL_MS)]
+_TimeMs = Annotated[int, Meta(ge=0, le=1 << 48)]  # 9,000 years
+# NB: later revisions couldn't be stored, and no node could start again.
+_Revision = Annotated[int, Meta(ge=0, le=1 << 62)]
+_UnusedRevision = Annotated[int, Meta(ge=0, le=MAX_CHOSEN_ID)]  # it becomes the next lease id, too
+
+MovedRow = tuple[bytes, bytes | None]
+"""A key and its row; None: it was deleted."""
+MovedLease = tuple[_LeaseId, _TtlMs, _TimeMs, bool | tuple[bool, str]]
+"""A lease's id, its TTL, when it expires by the source's time, and ``Lease.origin``."""
+MovedResult = tuple[str, _TimeMs, bytes, bytes]
+"""An idempotency key, its age, and the fingerprint and result of its ``StoredResult``."""
+MovedClient = tuple[str, int, int, bytes]
+"""See ``idempotency_numbers.pack_client``."""
+
+
+# -- what a group is in its store: see ``kv/machine/affiliation.py`` ---------------------------------------
+
+
+class Begin(Record, frozen=True, tag=1):
+    """This cluster is the home cluster. It owns all shards, and keeps the table."""
+
+    group: str
+    urls: Sequence[str]
+
+
+class Join(Record, frozen=True, tag=2):
+    """Become a group that owns no shard. Only a cluster without keys can."""
+
+    group: str
+    store_id: str
+    group_id: str
+    first_lease: _LeaseId
+    revision: _UnusedRevision
+
+
+class Confirm(Record, frozen=True, tag=11):
+    """Become a member. For each shard, ``epochs`` has a number, and ``stages`` a byte: its ``Stage``."""
+
+    changed_at: int
+    epochs: Annotated[Sequence[int], Meta(min_length=SHARDS, max_length=SHARDS)]
+    stages: Annotated[bytes, Meta(min_length=SHARDS, max_length=SHARDS)]
+
+
+class Follow(Record, frozen=True, tag=12):
+    """Obey the sender instead of ``former``, which is "" after a restore."""
+
+    store_id: str
+    former: str
+    revision: _UnusedRevision
+
+
+class Leave(Record, frozen=True, tag=13):
+    """The group is removed."""
+
+    changed_at: int
+
+
+class Fence(Record, frozen=True, tag=14):
+    """Another incarnation has replaced this one. Any cluster may say so."""
+
+
+class TakeOver(Record, frozen=True, tag=15):
+    """This cluster is the home cluster, restored from a backup that is older than the shards."""
+
+    table: bytes
+
+
+GroupStep = Begin | Join | Confirm | Follow | Leave | Fence | TakeOver
+
+
+# -- moves: see ``kv/machine/moves.py`` --------------------------------------------------------------------
+
+
+class OfMove(Record, frozen=True):
+    """A step of the move ``epoch`` of ``shard``."""
+
+    shard: Annotated[int, Meta(ge=0, lt=SHARDS)]
+    epoch: Annotated[int, Meta(gt=0)]
+
+
+class Prepare(OfMove, frozen=True, tag=3):
+    """In the target: expect a copy of the shard."""
+
+
+class Import(OfMove, frozen=True, tag=4):
+    """In the target: store the piece ``number`` (``moves.piece_number``), read at the source's ``revision``.
+
+    The first piece after all rows has None instead of them. Leases without keys come only from then on.
+    """
+
+    number: _Revision
+    revision: _Revision
+    rows: Sequence[MovedRow] | None
+    leases: Sequence[MovedLease] = ()
+    results: Sequence[MovedResult] = ()
+    clients: Sequence[MovedClient] = ()
+
+    @property
+    def added_bytes(self) -> int:
+        """The size of the keys and rows that it stores."""
+        return sum(len(key) + len(row) for key, row in self.rows or () if row is not None)
+
+
+class Freeze(OfMove, frozen=True, tag=5):
+    """In the source: stop serving the shard."""
+
+
+class Activate(OfMove, frozen=True, tag=6):
+    """In the target: serve the shard, if ``pieces`` is the number of its last piece. The other fields are the
+    source's.
+    """
+
+    pieces: int
+    frozen_at: _Revision
+    frozen_ms: _TimeMs
+    next_lease: _LeaseId
+
+
+class Refuse(OfMove, frozen=True, tag=7):
+    """In the target: never serve the shard in this move."""
+
+
+class Thaw(OfMove, frozen=True, tag=8):
+    """In the source: serve the shard again, because the target has refused."""
+
+
+class Drop(OfMove, frozen=True, tag=9):
+    """In the source: give up the shard, because the target serves it."""
+
+
+class Sweep(OfMove, frozen=True, tag=10):
+    """Delete rows that are left of the shard. Without ``keys``: there are none, so delete its leases."""
+
+    keys: Annotated[Sequence[bytes], Meta(max_length=MAX_SWEPT)] = ()
+
+
+MoveStep = Prepare | Import | Freeze | Activate | Refuse | Thaw | Drop | Sweep
+Step = GroupStep | MoveStep
