@@ -1,4 +1,4 @@
-# Alert rules for Prometheus. docs/operations/operations.md says what to do about each. They expect the scrape job to be named raftkv.
+# Alert rules for Prometheus. docs/operations/troubleshooting.md says what to do about each. They expect the scrape job to be named raftkv.
 groups:
   - name: raftkv
     rules:

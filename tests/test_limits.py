@@ -1,4 +1,4 @@
-"""The limits that ``docs/operations/operations.md`` names are those in the code."""
+"""The limits that ``docs/reference/limits.md`` names are those in the code."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ LIMITS = {
     "key": size(DEFAULTS["max_key_bytes"]),
     "value": size(DEFAULTS["max_value_bytes"]),
     "request body": size(DEFAULTS["max_request_bytes"]),
-    "work of a write ([what counts](transactions.md#limits))": f"{DEFAULTS['work_budget']:,} steps",
+    "work of a write ([what counts](../guide/transactions.md#limits))": f"{DEFAULTS['work_budget']:,} steps",
     "transaction": f"{API.max_txn_operations:,} conditions and operations",
     "batch": f"{DEFAULTS['max_batch_operations']:,} operations",
     "keys attached to a lease": f"{MAX_LEASE_KEYS:,}",
@@ -60,12 +60,7 @@ LIMITS = {
 
 
 def test_the_documented_limits() -> None:
-    section = (
-        (DOCS / "operations" / "operations.md")
-        .read_text(encoding="utf-8")
-        .split("\n## Limits\n")[1]
-        .split("\n## ")[0]
-    )
+    section = (DOCS / "reference" / "limits.md").read_text(encoding="utf-8")
     rows = dict(re.findall(r"^\| (\w.*?) \| (.+?) \|", section, re.MULTILINE))
     assert rows.pop("what")
     assert rows == LIMITS

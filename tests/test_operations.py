@@ -1,4 +1,4 @@
-"""Run the commands in docs/operations/operations.md as written, in order, with other addresses."""
+"""Run the commands in the pages of docs/operations as written, in order, with other addresses."""
 
 from __future__ import annotations
 
@@ -15,12 +15,13 @@ from tests.cluster.harness import Cluster, Node, running
 
 pytestmark = pytest.mark.cluster
 
-TEXT = (Path(__file__).parent.parent / "docs" / "operations" / "operations.md").read_text(encoding="utf-8")
+PAGES = Path(__file__).parents[1] / "docs" / "operations"
 
 
-def commands(heading: str) -> list[str]:
-    """The commands in the section ``heading``, with continued lines joined."""
-    parts = dict(part.split("\n", 1) for part in TEXT.split("\n## ")[1:])
+def commands(page: str, heading: str) -> list[str]:
+    """The commands in the section ``heading`` of ``page``, with continued lines joined."""
+    text = (PAGES / page).read_text(encoding="utf-8")
+    parts = dict(part.split("\n", 1) for part in text.split("\n## ")[1:])
     blocks = re.findall(r"```sh\n(.*?)```", parts[heading], re.DOTALL)
     lines = "".join(blocks).replace("\\\n", " ").splitlines()
     return [line.strip() for line in lines if line.strip()]
@@ -52,7 +53,7 @@ def serve_as_written(node: Node, directory: Path, given: list[str]) -> None:
 
 @pytest.mark.deep
 async def test_backup_and_restore(tmp_path: Path) -> None:
-    save, make = commands("Back up"), commands("Restore")
+    save, make = commands("backups.md", "Back up"), commands("backups.md", "Restore")
     serve = [command for command in make if command.startswith("raftkv serve")]
     assert [len(save), len(make), len(serve)] == [2, 6, 3], "a command was added or removed: look here"
     (tmp_path / "old").mkdir()
@@ -78,7 +79,8 @@ async def test_backup_and_restore(tmp_path: Path) -> None:
 
 @pytest.mark.deep
 async def test_starting_and_recovering(tmp_path: Path) -> None:
-    begin, again = commands("Start a cluster"), commands("Recover from the loss of a majority")
+    begin = commands("cluster.md", "Start a cluster")
+    again = commands("backups.md", "Recover from the loss of a majority")
     assert [len(begin), len(again)] == [4, 3], "a command was added or removed: look here"
     nodes = Node.plan_cluster(tmp_path, 3)
     async with running(tmp_path / "unused", start=False) as harness:
@@ -106,7 +108,7 @@ async def test_starting_and_recovering(tmp_path: Path) -> None:
 
 @pytest.mark.deep
 async def test_changing_members(tmp_path: Path) -> None:
-    given = commands("Change members")
+    given = commands("members.md", "Change members")
     kinds = [" ".join(command.split()[1:3]) for command in given]
     assert kinds == [
         "serve --id",

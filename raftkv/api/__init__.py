@@ -1,4 +1,4 @@
-"""REST over ``database.Database``. The table of calls is in README.md; errors are RFC 9457 documents."""
+"""REST over ``database.Database``. docs/reference/rest.md lists the calls and describes the errors."""
 
 from raftkv.api.http.audit import AuditLog
 from raftkv.api.http.limits import ApiLimits

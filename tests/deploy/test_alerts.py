@@ -23,7 +23,7 @@ def alerts() -> set[str]:
 
 
 def test_every_alert_has_a_runbook_entry() -> None:
-    pages = (ROOT / "docs" / "operations" / "operations.md").read_text().split("\n## ")
+    pages = (ROOT / "docs" / "operations" / "troubleshooting.md").read_text().split("\n## ")
     (section,) = (page for page in pages if page.startswith("Alerts\n"))
     assert set(re.findall(r"^\| `(\w+)` \|", section, re.MULTILINE)) == alerts()
 

@@ -1,4 +1,4 @@
-"""The unit for systemd, and the configuration file that ``docs/operations/operations.md`` gives for it."""
+"""The unit for systemd, and the configuration file that ``docs/operations/cluster.md`` gives for it."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ def test_the_configuration_is_understood(tmp_path: Path, monkeypatch: pytest.Mon
     given: dict[str, object] = {}
     monkeypatch.setattr(serve, "_serve", lambda options, _: given.update(options))
     (toml,) = re.findall(
-        r"```toml\n(.*?)```", (ROOT / "docs" / "operations" / "operations.md").read_text(), re.DOTALL
+        r"```toml\n(.*?)```", (ROOT / "docs" / "operations" / "cluster.md").read_text(), re.DOTALL
     )
     file = tmp_path / "raftkv.toml"
     file.write_text(toml)

@@ -1,0 +1,133 @@
+# The documentation as a site. It needs no network, neither to build it nor to read it.
+#
+#   pip install '.[docs]'
+#   mkdocs serve             # preview at http://127.0.0.1:8000
+#   mkdocs build --strict    # write it to site/, and fail on broken links
+
+site_name: raftkv
+site_description: A replicated, durable, linearizable key-value store in Python
+
+theme:
+  name: material
+  font: false  # otherwise, each page loads fonts from another site
+  icon:
+    logo: material/database
+  palette:
+    - media: "(prefers-color-scheme: light)"
+      scheme: default
+    - media: "(prefers-color-scheme: dark)"
+      scheme: slate
+  features:
+    - content.code.copy
+    - navigation.footer
+    - navigation.tabs
+    - search.highlight
+
+hooks:
+  - docs/hooks.py
+exclude_docs: |
+  hooks.py
+  __pycache__/
+# decisions/index.md lists them.
+not_in_nav: |
+  /decisions/*.md
+
+validation:
+  omitted_files: warn
+  absolute_links: warn
+  unrecognized_links: warn
+  anchors: warn
+
+markdown_extensions:
+  - admonition
+  - sane_lists
+  - tables
+  - toc:
+      permalink: true
+  - pymdownx.highlight
+  - pymdownx.superfences
+
+plugins:
+  - search:
+      # Also split at dots and underscores, so that "prefix" finds Client.delete_prefix.
+      separator: '[\s\-_.,:/()`"]+'
+  - mkdocstrings:
+      handlers:
+        python:
+          paths: [.]
+          options:
+            docstring_style: google
+            docstring_section_style: list
+            filters: ["!^_"]
+            inherited_members: true
+            members_order: source
+            merge_init_into_class: true
+            separate_signature: true
+            show_bases: false
+            show_if_no_docstring: true
+            show_root_full_path: false
+            show_root_heading: true
+            show_signature_annotations: true
+            show_source: false
+            signature_crossrefs: true
+
+nav:
+  - Home: index.md
+  - Guide:
+      - Getting started: guide/getting-started.md
+      - Python clients: guide/clients.md
+      - Transactions and ranges: guide/transactions.md
+      - Watches: guide/watch.md
+      - Leases, locks and elections: guide/leases.md
+      - Dividing work: guide/partitions.md
+      - Consistency: guide/consistency.md
+      - Recipes: guide/recipes.md
+      - Testing your program: guide/testing.md
+      - Embedding a node: guide/embedding.md
+      - Replacing etcd: guide/etcd.md
+      - Terraform: guide/terraform.md
+  - Operations:
+      - Running a cluster: operations/cluster.md
+      - A secured cluster: operations/secure-cluster.md
+      - Kubernetes: operations/kubernetes.md
+      - Security: operations/security.md
+      - Changing members: operations/members.md
+      - Backups and recovery: operations/backups.md
+      - Alerts and troubleshooting: operations/troubleshooting.md
+      - Dashboard and playground: operations/dashboard.md
+      - Performance: operations/performance.md
+      - Sharding: operations/sharding.md
+  - Reference:
+      - REST API: reference/rest.md
+      - Command line: reference/cli.md
+      - Python API:
+          - Clients: reference/python/clients.md
+          - Operations and results: reference/python/types.md
+          - Errors: reference/python/errors.md
+          - Embedded nodes: reference/python/node.md
+          - raftkv.testing: reference/python/testing.md
+          - raftkv.verify: reference/python/verify.md
+      - Guarantees: reference/guarantees.md
+      - Limits: reference/limits.md
+      - Metrics: reference/metrics.md
+      - Benchmarks: reference/benchmarks.md
+      - Glossary: reference/glossary.md
+  - Internals:
+      - Architecture: internals/architecture.md
+      - The path of a PUT: internals/put.md
+      - Algorithms:
+          - Raft: internals/paper.md
+          - Paxos: internals/paxos.md
+      - Formats:
+          - Write-ahead log: internals/wal.md
+          - Snapshots: internals/snapshots.md
+          - Peer protocol: internals/protocol.md
+      - How raftkv is tested:
+          - Simulator: internals/simulator.md
+          - Contract suite: internals/contract.md
+          - Real clusters: internals/nemesis.md
+          - Mutants: internals/mutants.md
+          - History checker: internals/verify.md
+          - Conformance: internals/conformance.md
+          - Bugs found: internals/found.md
+  - Decisions: decisions/index.md
