@@ -1,8 +1,7 @@
 # The documentation as a site. It needs no network, neither to build it nor to read it.
 #
-#   pip install '.[docs]'
-#   mkdocs serve             # preview at http://127.0.0.1:8000
-#   mkdocs build --strict    # write it to site/, and fail on broken links
+#   uv run --group docs mkdocs serve             # preview at http://127.0.0.1:8000
+#   uv run --group docs mkdocs build --strict    # write it to site/, and fail on broken links
 
 site_name: raftkv
 site_description: A replicated, durable, linearizable key-value store in Python

@@ -1,4 +1,4 @@
-"""``simulate``: runs a test with many seeds, and explains the first one that fails (docs/guide/testing.md)."""
+"""``simulate`` runs a test with many seeds, and explains the first that fails (docs/guide/testing.md)."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What a replica does at once is bounded: by entry, and by turn. Counted in steps of ``kv/commands/cost.py``."""
+"""A replica's work per entry and per turn is bounded, in the steps of ``kv/commands/cost.py``."""
 
 from __future__ import annotations
 

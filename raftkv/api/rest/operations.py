@@ -77,7 +77,7 @@ _PART_STEPS = cost.MAX_WORK // 5
 
 
 class Encoder:
-    """Encodes the operations of one request, counts them, and estimates their work (``kv/commands/cost.py``)."""
+    """Encodes and counts the operations of one request, and estimates their cost."""
 
     def __init__(self, limits: ApiLimits) -> None:
         self._limits = limits
