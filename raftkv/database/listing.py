@@ -67,9 +67,7 @@ class RangeView:
             await self._catch_up()
             wanted = _FOLDERS if delimiter else _ITEMS
             if limit is not None:
-                left = limit - len(items) - len(folders)
-                # NB: without a history, all of it is read now or never.
-                wanted = min(wanted, left) if self.is_kept else left
+                wanted = min(wanted, limit - len(items) - len(folders))
             part = self._view.page(
                 wanted,
                 bound=bound,

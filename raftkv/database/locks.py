@@ -49,7 +49,7 @@ from raftkv.errors import (
 )
 from raftkv.kv.commands.commands import KeepAlive, UserCommand
 from raftkv.kv.commands.operations import Compare, Delete, Get, GetRange, Put, Relation, Target, Txn
-from raftkv.kv.commands.results import DeleteResult, PutResult, TxnResult
+from raftkv.kv.commands.results import DeleteResult, PutResult, RangeResult, TxnResult
 from raftkv.kv.store.claims import ELECTION, LOCK, Place, Places, Queue
 from raftkv.kv.store.fair_share import NO_USER, FairShares
 from raftkv.kv.store.store import Store
@@ -225,7 +225,7 @@ class NodeLocks:
         own = first if first and first.lease == lease else None
         if own or self._executor.has_applied(idempotency_key, user):
             result: TxnResult = await self._executor.execute(
-                _encode_proclaim(own, value) if own else _NOTHING,
+                _proclamation(own, value) if own else _NOTHING,
                 deadline=deadline,
                 idempotency_key=idempotency_key,
                 user=user,
@@ -234,7 +234,9 @@ class NodeLocks:
             )
             if result.succeeded:
                 assert result.results is not None  # without the value, it is small enough to be kept
-                ((key, item),) = result.results[1].items
+                _, read = result.results
+                assert isinstance(read, RangeResult)
+                ((key, item),) = read.items
                 return Place(key, lease, item.create_revision, item.mod_revision, value)
         raise NotHolder(f"lease {lease} isn't the leader's: it was not elected, or has expired")
 
@@ -499,7 +501,7 @@ def _encode_leave(place: Place, mod_revision: int) -> Txn:
     return Txn([there], [Delete(place.key)], [])
 
 
-def _encode_proclaim(own: Place, value: bytes) -> Txn:
+def _proclamation(own: Place, value: bytes) -> Txn:
     # NB: who is first stays first while its place is there.
     there = _exists(own)
     put = Put(own.key, value, lease=own.lease)

@@ -85,7 +85,7 @@ class TerraformState:
         put = Put(self._state, b" ".join(names) or data, _PARTS if names else _JSON)
         before = DeleteRange(self._parts, self._parts + own)
         after = DeleteRange(self._parts + own + b"\xff", prefix_end(self._parts))
-        return await self._change([held, *are_there], [put, before, after], len(put))
+        return await self._change([held, *are_there], [put, before, after], len(put.key) + len(put.value))
 
     async def _remove_parts(self, own: bytes) -> None:
         with suppress(RaftkvError):

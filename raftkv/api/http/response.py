@@ -51,7 +51,7 @@ def common_headers(
 
 def put_response(service: NodeInterface, key: dict[str, Any], result: PutResult) -> Response:
     """``key``: the field of the body that shows it."""
-    revision, version, lease = result
+    revision, version, lease = result.revision, result.version, result.lease
     body = {**key, "revision": revision, "version": version, "created": version == 1}
     if lease:
         body["lease"] = lease

@@ -89,7 +89,7 @@ def _incremented(name: str, requested: Mapping[str, Any]) -> Iterator[bytes]:
 
 
 def _put_outcome(result: PutResult, revision: int | None) -> dict[str, Any]:
-    applied_at, version, lease = result
+    applied_at, version, lease = result.revision, result.version, result.lease
     outcome: dict[str, Any] = {
         "revision": applied_at if revision is None else revision,
         "version": version,

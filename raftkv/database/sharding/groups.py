@@ -219,7 +219,8 @@ class OwnGroup:
         # two copies that arrive together aren't mixed.
         revisions = {key: store.mod_revision(key) for key in (TABLE_KEY, CHANGED)}
         commands: list[list[Put | Delete]] = [[*page, Put(CHANGED, b"")] for page in _pages(changes)]
-        for then in (*commands, [Put(TABLE_KEY, newest.encode())]):
+        commands.append([Put(TABLE_KEY, newest.encode())])
+        for then in commands:
             unchanged = [
                 Compare(key, Target.MOD_REVISION, Relation.EQUAL, at) for key, at in revisions.items()
             ]

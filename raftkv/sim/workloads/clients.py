@@ -119,7 +119,7 @@ class SimClients:
             timeout_at_ms=server.clock_ms + timeout_ms,
             by_lease=is_read and plan.lease_reads > 0 and random.random() < plan.lease_reads,
         )
-        command = b"" if is_read else self._draw_write(request)
+        command = None if is_read else self._draw_write(request)
         self._world.note(f"{request} at {server.name}")
         node = server.node
         if node is None or not server.takes_requests:
@@ -131,7 +131,7 @@ class SimClients:
         self.pending[request.number] = request
         try:
             deadline = request.timeout_at_ms / 1000
-            if is_read:
+            if command is None:
                 response = node.service.barrier(deadline, by_lease=request.by_lease)
             else:
                 response = node.service.propose(encode(command), deadline)
