@@ -102,7 +102,7 @@ async def a_client_backs_up_only_a_single_group(store: Store) -> None:
 
 
 @promise(
-    "a backup or recovery of a [state machine of your own](embedding.md)",
+    "a backup or recovery of a [state machine of your own](../guide/embedding.md)",
     when=lambda c: c.api == Api.EMBEDDED,
 )
 async def backups_support_only_keys(store: Store) -> None:
