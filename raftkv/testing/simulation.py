@@ -20,14 +20,19 @@ from rich.console import Console
 from raftkv.base.durations import Duration, seconds
 from raftkv.sim.explain.diagram import as_text
 from raftkv.sim.programs.calls import observed
+from raftkv.sim.programs.host import NotSimulated
 from raftkv.sim.programs.run import ProgramRun, Test
 from raftkv.sim.programs.sandbox import is_users, sandbox
+from raftkv.sim.programs.services import ServiceError
+from raftkv.sim.programs.sim import Sim
 from raftkv.sim.report import gc_disabled
 from raftkv.sim.shrink import fewest_faults
 from raftkv.sim.world.story import Story, StoryStep, encode_stories
 from raftkv.testing import options
 from raftkv.testing.options import PYTHON, Replay
 from raftkv.verify import write_history
+
+__all__ = ["NotSimulated", "ServiceError", "Sim", "SimulationFailed", "simulate"]
 
 Function = Callable[..., Awaitable[object]]
 
