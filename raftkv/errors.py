@@ -10,13 +10,33 @@ from enum import StrEnum
 
 
 class Outcome(StrEnum):
+    """Whether an operation that raised an error has changed the store.
+
+    Attributes:
+        APPLIED: It was applied, and only its result is missing. Don't repeat it.
+        NOT_APPLIED: It wasn't applied and never will be, so it is safe to repeat it.
+        UNKNOWN: It may have been applied, or may still be. Repeat it with the same idempotency key, or only
+            if applying it twice does no harm.
+    """
+
     APPLIED = "applied"
     NOT_APPLIED = "not_applied"
     UNKNOWN = "unknown"
 
 
 class RaftkvError(Exception):
-    """An error for a client. The class determines ``code``, ``status`` and the one-line ``title``."""
+    """The base class of all errors of requests.
+
+    Attributes:
+        status: The HTTP status of this class of errors.
+        code: The name of this class of errors in the REST API, such as ``no_quorum``.
+        title: A short description of this class of errors.
+        detail: The message, which says what has failed and why.
+        outcome: Whether the operation may have been applied.
+        leader: The id of the leader, if the node has named one.
+        retry_after_ms: How long the node suggests waiting before a retry, in milliseconds, or None.
+        extra: Further fields of the error, which some subclasses describe.
+    """
 
     status = 500
     code = "internal"
@@ -32,7 +52,16 @@ class RaftkvError(Exception):
         extra: dict[str, object] | None = None,
         headers: dict[str, str] | None = None,
     ) -> None:
-        """``extra`` and ``headers`` are added to the HTTP response."""
+        """Create an error, for example in a test's fake of a client.
+
+        Args:
+            detail: The message.
+            outcome: Whether the operation may have been applied.
+            leader: The id of the leader, if it is known.
+            retry_after_ms: How long to wait before a retry, in milliseconds.
+            extra: Further fields for the body of the HTTP response.
+            headers: Further headers for the HTTP response.
+        """
         super().__init__(detail)
         self.detail = detail
         self.outcome = outcome
@@ -47,11 +76,16 @@ class RaftkvError(Exception):
 
 
 class BadRequest(RaftkvError):
+    """The request is invalid, or a custom state machine has rejected the command."""
+
     status, code, title = 400, "bad_request", "Bad request"
 
 
 class CrossShard(RaftkvError):
-    """See docs/operations/sharding.md."""
+    """The store is sharded, and the request needs keys of several shards at once.
+
+    Give the keys the same ``{tag}``, as described in docs/operations/sharding.md.
+    """
 
     status, code, title = 400, "cross_shard", "Keys are in different shards"
 
@@ -63,7 +97,7 @@ class Unauthenticated(RaftkvError):
 
 
 class PermissionDenied(RaftkvError):
-    """``extra["permission"]`` is what the user's roles lack."""
+    """The user's roles don't allow the request. ``extra["permission"]`` is the permission that is missing."""
 
     status, code, title = 403, "permission_denied", "Permission denied"
 
@@ -81,18 +115,26 @@ class UnknownHost(RaftkvError):
 
 
 class KeyNotFound(RaftkvError):
+    """The key doesn't exist. The clients' ``get`` returns None instead of raising this."""
+
     status, code, title = 404, "key_not_found", "No such key"
 
 
 class NotFound(RaftkvError):
+    """The path, or the user, role, member or group that the request names, doesn't exist."""
+
     status, code, title = 404, "not_found", "No such resource"
 
 
 class MethodNotAllowed(RaftkvError):
+    """The path doesn't support this HTTP method."""
+
     status, code, title = 405, "method_not_allowed", "Method not allowed"
 
 
 class FutureRevision(RaftkvError):
+    """The request names a revision that the store hasn't reached yet."""
+
     status, code, title = 400, "future_revision", "Revision doesn't exist yet"
 
 
@@ -103,22 +145,35 @@ class RequestTimeout(RaftkvError):
 
 
 class NotANumber(RaftkvError):
+    """The key can't be incremented, because its value isn't a decimal integer."""
+
     status, code, title = 409, "not_a_number", "Value is not a number"
 
 
 class NumberTooLarge(RaftkvError):
+    """The result of an increment doesn't fit into a signed integer of 64 bits."""
+
     status, code, title = 409, "number_too_large", "Number is too large"
 
 
 class RevisionCompacted(RaftkvError):
+    """The revision is no longer kept. ``extra["oldest"]``, if present, is the oldest one that can be read."""
+
     status, code, title = 410, "compacted", "Revision is compacted"
 
 
 class ConditionFailed(RaftkvError):
+    """The condition of a put or delete doesn't hold, so nothing was changed.
+
+    ``extra["mod_revision"]`` is the revision of the key's last write, or 0 if the key doesn't exist.
+    """
+
     status, code, title = 412, "condition_failed", "Condition failed"
 
 
 class TooLarge(RaftkvError):
+    """A key, a value, the request or its response is larger than the node allows."""
+
     status, code, title = 413, "too_large", "Too large"
 
 
@@ -129,25 +184,34 @@ class TooCostly(RaftkvError):
 
 
 class UriTooLong(RaftkvError):
+    """The path and query of the request are too long."""
+
     status, code, title = 414, "uri_too_long", "Request line too long"
 
 
 class UnsupportedMediaType(RaftkvError):
+    """The node doesn't support the format or the compression of the request's body."""
+
     status, code, title = 415, "unsupported_media_type", "Unsupported media type or encoding"
 
 
 class WrongCluster(RaftkvError):
-    """``extra``: the ``cluster_id`` of the node that was asked, and its ``previous_cluster_ids``."""
+    """The node belongs to another cluster than the one that the client has used so far.
+
+    ``extra`` has the node's ``cluster_id``, and its ``previous_cluster_ids``.
+    """
 
     status, code, title = 421, "wrong_cluster", "This node belongs to another cluster"
 
 
 class TokenReused(RaftkvError):
+    """The idempotency key was already used for a different request. This request wasn't applied."""
+
     status, code, title = 422, "token_reused", "Idempotency key was used for another request"
 
 
 class KeyReleased(RaftkvError):
-    """A delayed copy of a request that its client has already completed or given up."""
+    """The request is a delayed copy of one that its client has already completed or given up."""
 
     status, code, title = 409, "key_released", "Request is already completed"
 
@@ -159,10 +223,14 @@ class TooManyKeys(RaftkvError):
 
 
 class TooManyLeases(RaftkvError):
+    """The cluster, or the user, has the maximum number of leases. Each key with a TTL counts as one."""
+
     status, code, title = 429, "too_many_leases", "Too many leases"
 
 
 class TooManyRequests(RaftkvError):
+    """The node has too many pending requests or watches. Try again later."""
+
     status, code, title = 429, "too_many_requests", "Too many pending requests"
 
 
@@ -173,54 +241,69 @@ class UserLimit(RaftkvError):
 
 
 class TooManyLogins(RaftkvError):
+    """Too many logins with a password have failed or are pending. Try again later, or use a token."""
+
     status, code, title = 429, "too_many_logins", "Too many failed or pending logins"
 
 
 class NoQuorum(RaftkvError):
-    """There was no leader before the deadline."""
+    """There was no leader with a majority of the nodes before the deadline."""
 
     status, code, title = 503, "no_quorum", "No quorum"
 
 
 class ShardMoved(RaftkvError):
-    """Another group has the shard, or is about to. ``shard``: which one, if that is known."""
+    """Another group has the shard, or is about to get it. The clients retry this until their timeout.
+
+    Attributes:
+        shard: The number of the shard, or None if it isn't known.
+    """
 
     status, code, title = 503, "moved", "Shard is moving to another group"
     shard: int | None = None
 
 
 class NotInStore(RaftkvError):
-    """``extra["group_status"]``: the node's group is waiting, removed or replaced. See
-    docs/operations/sharding.md.
+    """The node's group doesn't serve the sharded store. See docs/operations/sharding.md.
+
+    ``extra["group_status"]`` says whether the group is waiting, removed or replaced.
     """
 
     status, code, title = 503, "not_in_store", "Group is not a member of the store"
 
 
 class TooStale(RaftkvError):
+    """The node can't confirm that its data is as recent as ``max_staleness`` requires."""
+
     status, code, title = 503, "too_stale", "Data may be older than requested"
 
 
 class NotReached(RaftkvError):
+    """The node didn't reach ``min_revision`` before the deadline."""
+
     status, code, title = 503, "revision_not_reached", "Revision is not applied on this node yet"
 
 
 class NoSuccessor(RaftkvError):
+    """Leadership can't be transferred, because no suitable member is reachable and up to date."""
+
     status, code, title = 503, "no_successor", "No eligible transfer target"
 
 
 class ChangeRefused(RaftkvError):
+    """A change of the members or groups is unsafe or impossible now. The message says why."""
+
     status, code, title = 409, "change_refused", "Membership change rejected"
 
 
 class WrongStep(RaftkvError):
-    """Of a move of a shard: it was late, or came twice."""
+    """A step of a shard's move came too late, or twice."""
 
     status, code, title = 409, "wrong_step", "Step of a move isn't possible"
 
 
 class Importing(RaftkvError):
-    """During an import from etcd, a cluster accepts no writes. Or the import itself isn't possible."""
+    """The cluster accepts no writes during an import from etcd, or the import itself isn't possible."""
 
     status, code, title = 409, "importing", "Conflict with an import from etcd"
 
@@ -232,20 +315,26 @@ class NoSuchLease(RaftkvError):
 
 
 class LeaseExists(RaftkvError):
+    """A lease with the requested id exists already."""
+
     status, code, title = 409, "lease_exists", "Lease already exists"
 
 
 class LockHeld(RaftkvError):
-    """``extra["holder"]`` has the holder's lease, fencing token and value."""
+    """Another client holds the lock. ``extra["holder"]`` has its lease, fencing token and value."""
 
     status, code, title = 409, "lock_held", "Already held"
 
 
 class NotHolder(RaftkvError):
+    """The request is only allowed for the holder of a lock or the leader of an election."""
+
     status, code, title = 409, "not_holder", "Not held with this lease"
 
 
 class UpgradeUnfinished(RaftkvError):
+    """The request needs a feature that not all members support yet. Finish the upgrade first."""
+
     status, code, title = 503, "upgrade_unfinished", "Not all members support this yet"
 
 
@@ -256,10 +345,14 @@ class Overloaded(RaftkvError):
 
 
 class SnapshotFailed(RaftkvError):
+    """The node couldn't write a snapshot. The message says why."""
+
     status, code, title = 503, "snapshot_failed", "Snapshot failed"
 
 
 class ShuttingDown(RaftkvError):
+    """The node is stopping. The clients retry this at another node."""
+
     status, code, title = 503, "shutting_down", "Node is stopping"
 
 
@@ -270,6 +363,8 @@ class TimedOut(RaftkvError):
 
 
 class QuotaExceeded(RaftkvError):
+    """The write would make the store larger than ``--quota-bytes``. Deletes still work."""
+
     status, code, title = 507, "quota_exceeded", "Quota exceeded"
 
 
@@ -284,13 +379,17 @@ class NotInstalled(ImportError):
 
 
 class StartError(Exception):
-    """The node can't start or continue. The message is one line with the reason and what to do.
-
-    ``exit_code`` follows sysexits: 65 damaged data, 70 broken invariant, 73 data directory unusable, 74 disk
-    failed, 78 configuration.
-    """
+    """The node can't start or continue. The message is one line with the reason and what to do."""
 
     def __init__(self, message: str, exit_code: int) -> None:
+        """Create the error.
+
+        Args:
+            message: The reason, and what to do.
+            exit_code: The exit status of ``raftkv serve``, as in sysexits: 65 for damaged data, 70 for a
+                broken invariant, 73 for an unusable data directory, 74 for a failed disk, and 78 for the
+                configuration.
+        """
         super().__init__(message)
         self.exit_code = exit_code
 

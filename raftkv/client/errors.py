@@ -33,22 +33,22 @@ class BadAnswer(RaftkvError):
 
 
 class LeaseLost(RaftkvError):
-    """A lease has ended or may have ended, because it was not renewed in time. Keys attached to it are
-    deleted.
-    """
+    """A lease has ended or may have ended, so the keys that are attached to it may be deleted."""
 
     code, title = "lease_lost", "The lease has ended"
 
 
 class LockLost(LeaseLost):
-    """Another client may hold the lock by now."""
+    """A lock or a leadership isn't held, or no longer. Another client may hold it by now."""
 
     code, title = "lock_lost", "The lock is lost"
 
 
 class ResultsNotKept(RaftkvError):
-    """The operations were applied, but their first response was lost, and their results were too large to be
-    kept for a retry. ``extra`` has the ``revision`` and, for a transaction, whether it ``succeeded``.
+    """The operations were applied, but their results are lost.
+
+    The first response didn't arrive, and the results were too large to be kept for the retry. ``extra`` has
+    the ``revision`` and, for a transaction, whether it ``succeeded``.
     """
 
     code, title = "results_not_kept", "Done, but the results are lost"

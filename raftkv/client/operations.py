@@ -15,7 +15,15 @@ from raftkv.client.encoding import Data, Key, data_bytes, duration_text, field, 
 
 @dataclass(frozen=True, slots=True)
 class Put:
-    """``lease``: delete the key when this lease ends. ``ttl``: delete it after this time."""
+    """An operation that sets the value of a key. Its result is a ``PutResult``.
+
+    Attributes:
+        key: The key, as text or bytes.
+        value: The value, as bytes, or as text that is stored in UTF-8.
+        content_type: A media type of up to 256 characters, which is stored with the value.
+        lease: Delete the key when the lease with this id ends.
+        ttl: Instead of ``lease``, delete the key after this time, in seconds. The minimum is 0.1.
+    """
 
     key: Key
     value: Data
@@ -31,7 +39,11 @@ class Put:
 
 @dataclass(frozen=True, slots=True)
 class Get:
-    """The result is an ``Item`` or None."""
+    """An operation that reads a key. Its result is an ``Item``, or None if the key doesn't exist.
+
+    Attributes:
+        key: The key, as text or bytes.
+    """
 
     key: Key
 
@@ -41,8 +53,16 @@ class Get:
 
 @dataclass(frozen=True, slots=True)
 class GetRange:
-    """The keys under ``prefix``, or from ``start`` to before ``end`` (None: all that follow). The result is a
-    ``RangeResult``.
+    """An operation that reads a range of keys, ordered by their bytes. Its result is a ``RangeResult``.
+
+    Attributes:
+        prefix: Read the keys that begin with it. "" means all keys.
+        start: Instead of ``prefix``, the first key of the range. None means from the first key on.
+        end: The key after the range, which is not included. None means up to the last key.
+        limit: The maximum number of keys, from 1 to 1,000. None means 100. By default, the limits of all
+            ranges in a request can add up to 2,000.
+        reverse: Whether to read the keys in descending order.
+        keys_only: Whether to leave out the values.
     """
 
     prefix: Key | None = None
@@ -59,6 +79,12 @@ class GetRange:
 
 @dataclass(frozen=True, slots=True)
 class Delete:
+    """An operation that deletes a key, if it exists. Its result is a ``DeleteResult``.
+
+    Attributes:
+        key: The key, as text or bytes.
+    """
+
     key: Key
 
     def document(self) -> dict[str, Any]:
@@ -67,7 +93,15 @@ class Delete:
 
 @dataclass(frozen=True, slots=True)
 class DeleteRange:
-    """Delete the keys that a ``GetRange`` with these arguments returns."""
+    """An operation that deletes a range of keys. Its result is a ``DeleteResult``.
+
+    By default, the range can have about 1,300 keys, or 550 if they have leases or TTLs.
+
+    Attributes:
+        prefix: Delete the keys that begin with it. "" means all keys.
+        start: Instead of ``prefix``, the first key of the range. None means from the first key on.
+        end: The key after the range, which is not deleted. None means up to the last key.
+    """
 
     prefix: Key | None = None
     start: Key | None = None
@@ -79,7 +113,12 @@ class DeleteRange:
 
 @dataclass(frozen=True, slots=True)
 class Increment:
-    """Add to a decimal number. A missing key counts as 0."""
+    """An operation that adds to a decimal integer. Its result is an ``IncrementResult``.
+
+    Attributes:
+        key: The key, as text or bytes. If it doesn't exist, it counts as 0.
+        by: The number to add, which may be negative. The sum must fit into a signed integer of 64 bits.
+    """
 
     key: Key
     by: int = 1
@@ -90,7 +129,15 @@ class Increment:
 
 @dataclass(frozen=True, slots=True)
 class Txn:
-    """A transaction, also as a part of another one."""
+    """A transaction, for the client's ``commit``. Its result is a ``TxnResult``.
+
+    It is also an operation, so it can be part of a batch or of another transaction, up to 8 levels deep.
+
+    Attributes:
+        when: The conditions.
+        then: The operations that are applied if all conditions hold.
+        otherwise: The operations that are applied if a condition doesn't hold.
+    """
 
     when: tuple[Compare, ...] = ()
     then: tuple[Operation, ...] = ()
@@ -139,7 +186,18 @@ def range_fields(prefix: Key | None, start: Key | None, end: Key | None) -> dict
 
 @dataclass(frozen=True, slots=True)
 class Compare:
-    """A comparison with ``key``; with an ``end``, with every key from ``key`` to before ``end``."""
+    """A condition of a transaction.
+
+    To create one, call ``exists`` or ``absent``, or compare a ``Value``, ``Version``, ``CreateRevision``,
+    ``ModRevision`` or ``LeaseOf`` with ``==``, ``!=``, ``<`` or ``>``.
+
+    Attributes:
+        key: The key that is checked.
+        target: The property that is compared, such as ``value`` or ``version``.
+        relation: One of ``==``, ``!=``, ``<`` and ``>``.
+        operand: What the property is compared with.
+        end: If given, the condition must hold for every key from ``key`` to before ``end``.
+    """
 
     key: Key
     target: str
@@ -170,6 +228,12 @@ class _Target:
     name = ""
 
     def __init__(self, key: Key, end: Key | None = None) -> None:
+        """Name the key whose property is compared.
+
+        Args:
+            key: The key, as text or bytes.
+            end: If given, the condition must hold for every key from ``key`` to before ``end``.
+        """
         self._key, self._end = key, end
 
     def _operand(self, operand: Any) -> bytes | int:
@@ -196,7 +260,10 @@ class _Target:
 
 
 class Value(_Target):
-    """Compare the value with bytes or text. If the key doesn't exist, no comparison holds."""
+    """The value of a key, for a condition such as ``Value("k") == b"v"``.
+
+    Compare it with bytes or text. If the key doesn't exist, no comparison holds, not even ``!=``.
+    """
 
     name = "value"
 
@@ -207,34 +274,59 @@ class Value(_Target):
 
 
 class Version(_Target):
-    """The number of writes since the key was created; 0 if it doesn't exist."""
+    """The number of writes since a key was created, for a condition such as ``Version("k") > 1``.
+
+    It is 0 if the key doesn't exist.
+    """
 
     name = "version"
 
 
 class CreateRevision(_Target):
-    """Revision at which the key was created; 0 if it doesn't exist."""
+    """The revision at which a key was created, for a condition such as ``CreateRevision("k") == 42``.
+
+    It is 0 if the key doesn't exist.
+    """
 
     name = "create_revision"
 
 
 class ModRevision(_Target):
-    """Revision of the last write; 0 if the key doesn't exist."""
+    """The revision of a key's last write, for a condition such as ``ModRevision("k") == item.mod_revision``.
+
+    It is 0 if the key doesn't exist.
+    """
 
     name = "mod_revision"
 
 
 class LeaseOf(_Target):
-    """Id of the key's lease; 0 if it has none."""
+    """The id of a key's lease, for a condition such as ``LeaseOf("k") == 7``. It is 0 if the key has none."""
 
     name = "lease"
 
 
 def exists(key: Key) -> Compare:
+    """Create the condition that a key exists.
+
+    Args:
+        key: The key, as text or bytes.
+
+    Returns:
+        A condition for ``when`` of a transaction.
+    """
     return Compare(key, "exists", "==", True)
 
 
 def absent(key: Key) -> Compare:
+    """Create the condition that a key doesn't exist.
+
+    Args:
+        key: The key, as text or bytes.
+
+    Returns:
+        A condition for ``when`` of a transaction.
+    """
     return Compare(key, "exists", "==", False)
 
 
@@ -259,7 +351,17 @@ class TxnParts:
         self._otherwise: list[Operation] = []
 
     def when(self, *compares: Compare) -> Self:
-        """Apply ``then`` only if all of these comparisons hold."""
+        """Add conditions. All of them must hold for the operations of ``then`` to be applied.
+
+        Args:
+            *compares: The conditions, such as ``Value("k") == b"v"`` or ``absent("k")``.
+
+        Returns:
+            This builder, so that calls can be chained.
+
+        Raises:
+            TypeError: An argument isn't a condition.
+        """
         for each in compares:
             if not isinstance(each, Compare):
                 raise TypeError(f"when() takes comparisons such as Value('k') == b'v', not {each!r}")
@@ -267,10 +369,33 @@ class TxnParts:
         return self
 
     def then(self, *operations: Operation) -> Self:
+        """Add operations that are applied if all conditions hold.
+
+        Args:
+            *operations: The operations, such as ``Put("k", b"v")``. Each sees the effects of the earlier
+                ones.
+
+        Returns:
+            This builder, so that calls can be chained.
+
+        Raises:
+            TypeError: An argument isn't an operation.
+        """
         self._then += checked(operations)
         return self
 
     def otherwise(self, *operations: Operation) -> Self:
+        """Add operations that are applied if a condition doesn't hold.
+
+        Args:
+            *operations: The operations, such as ``Get("k")``. Each sees the effects of the earlier ones.
+
+        Returns:
+            This builder, so that calls can be chained.
+
+        Raises:
+            TypeError: An argument isn't an operation.
+        """
         self._otherwise += checked(operations)
         return self
 

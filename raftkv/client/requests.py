@@ -21,7 +21,16 @@ Query = tuple[tuple[str, str | bytes], ...]
 
 
 class ReadOptions(TypedDict, total=False):
-    """How recent a read must be: see docs/guide/consistency.md."""
+    """The keyword arguments that say how recent a read must be. See docs/guide/consistency.md.
+
+    Attributes:
+        revision: Read the state at this earlier revision instead of the current one.
+        consistency: With ``linearizable``, the default, a read sees every write that was acknowledged before
+            it began. ``lease`` is faster if the nodes have leader leases, but relies on their clocks. With
+            ``stale``, a node responds from its own data, even without a quorum.
+        max_staleness: With ``stale``, how old the data may be, in seconds, up to 24 hours.
+        min_revision: Wait until the node has applied this revision, for example that of your last write.
+    """
 
     revision: int | None
     consistency: str | None

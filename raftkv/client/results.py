@@ -17,13 +17,21 @@ R = TypeVar("R")
 
 @dataclass(frozen=True, slots=True)
 class Result:
-    """The base of most results. ``document`` is the node's JSON, also with fields of later releases."""
+    """The base class of most results.
+
+    Attributes:
+        document: The JSON that the node has sent, including any fields that this client doesn't know yet.
+    """
 
     document: Document = field(default_factory=dict, kw_only=True, repr=False, compare=False)
 
 
 class Listing(tuple[R, ...]):
-    """A tuple of results. ``document`` is the node's JSON, which also has the ``revision``."""
+    """A tuple of results.
+
+    Attributes:
+        document: The JSON that the node has sent, which also has the ``revision`` of the list.
+    """
 
     document: Document
 
@@ -35,23 +43,41 @@ class Listing(tuple[R, ...]):
 
 @dataclass(frozen=True, slots=True)
 class Item:
-    """A key at one revision. ``value`` is b"" if only keys were requested."""
+    """A key and its value, as they were at one revision.
+
+    Attributes:
+        key: The key. Bytes that aren't UTF-8 appear as lone surrogates, as in Python's file names, so you can
+            always pass it to another call.
+        value: The value. It is empty if only keys were requested.
+        create_revision: The revision at which the key was created.
+        mod_revision: The revision of the key's last write.
+        version: The number of writes since the key was created, starting at 1.
+        lease: The id of the lease with which the key is deleted, or None.
+        content_type: The media type that was stored with the value, or None.
+    """
 
     key: str
     value: bytes
-    create_revision: int  # at which the key was created
-    mod_revision: int  # of its last write
-    version: int  # number of writes since it was created
-    lease: int | None = None  # the key is deleted when this lease ends
+    create_revision: int
+    mod_revision: int
+    version: int
+    lease: int | None = None
     content_type: str | None = None
 
     @property
     def text(self) -> str:
-        """The value as UTF-8. Raises ``UnicodeDecodeError``."""
+        """The value as text. Reading this raises ``UnicodeDecodeError`` if the value isn't UTF-8."""
         return self.value.decode()
 
     def json(self) -> Any:
-        """The value as JSON. Raises ``ValueError``."""
+        """Decode the value as JSON.
+
+        Returns:
+            What ``json.loads`` returns for the value.
+
+        Raises:
+            ValueError: The value isn't JSON.
+        """
         try:
             return json.loads(self.value)
         except ValueError as error:
@@ -61,40 +87,78 @@ class Item:
 
 @dataclass(frozen=True, slots=True)
 class ReadResult(Result):
-    """A key as one node has it, and how recent the node's state is."""
+    """A key as one node has it, and how recent that node's data is.
 
-    item: Item | None  # None: the key doesn't exist
-    revision: int  # that the node had applied
+    Attributes:
+        item: The key and its value, or None if the key doesn't exist.
+        revision: The latest revision that the node had applied.
+        node: The id of the node.
+        leader: The id of the leader, or None if the node knows of none.
+        consistency: The consistency that was requested.
+        staleness_s: For a stale read, how old the data may be, in seconds. Otherwise None.
+    """
+
+    item: Item | None
+    revision: int
     node: str
     leader: str | None
-    consistency: str  # as requested
-    staleness_s: float | None = None  # for stale reads: how old the data may be
+    consistency: str
+    staleness_s: float | None = None
 
 
 @dataclass(frozen=True, slots=True)
 class PutResult(Result):
+    """The result of setting a key.
+
+    Attributes:
+        revision: The revision of the write, which is now the key's ``mod_revision``.
+        version: The number of writes since the key was created, including this one.
+        created: Whether the key didn't exist before.
+        lease: The id of the lease that the key is attached to, or None. A TTL creates a lease.
+    """
+
     revision: int
     version: int
     created: bool
-    lease: int | None = None  # that the key is attached to
+    lease: int | None = None
 
 
 @dataclass(frozen=True, slots=True)
 class DeleteResult(Result):
-    deleted: int  # number of keys
+    """The result of deleting keys.
+
+    Attributes:
+        deleted: The number of keys that were deleted.
+        revision: The revision of the store afterwards.
+        more: Whether the range has further keys, which a ``limit`` has left.
+    """
+
+    deleted: int
     revision: int
-    more: bool = False  # with a limit: the range has further keys
+    more: bool = False
 
 
 @dataclass(frozen=True, slots=True)
 class IncrementResult:
-    value: int  # the new one
+    """The result of adding to a counter.
+
+    Attributes:
+        value: The new value.
+        version: The number of writes since the key was created, including this one.
+    """
+
+    value: int
     version: int
 
 
 @dataclass(frozen=True, slots=True)
 class RangeResult:
-    """The result of ``GetRange`` in a transaction. ``more``: the limit was reached."""
+    """The result of ``GetRange``.
+
+    Attributes:
+        items: The keys and their values, in the requested order.
+        more: Whether the range has further keys, which weren't returned.
+    """
 
     items: tuple[Item, ...]
     more: bool
@@ -102,27 +166,46 @@ class RangeResult:
 
 @dataclass(frozen=True, slots=True)
 class Page(Result):
-    """``prefixes``: with a delimiter, the groups of keys, like folders."""
+    """One page of a range of keys.
+
+    Attributes:
+        items: The keys and their values, in the requested order.
+        revision: The revision that was read. It is the same for all pages of a range.
+        cursor: The argument with which to read the next page, or None if this is the last one.
+        prefixes: If a delimiter was given, the groups of keys, which are like folders.
+        count: The number of keys in the whole range, or None if it wasn't requested.
+    """
 
     items: tuple[Item, ...]
-    revision: int  # the same for all pages of a range
-    cursor: str | None  # for the next page; None: this is the last one
+    revision: int
+    cursor: str | None
     prefixes: tuple[str, ...] = ()
-    count: int | None = None  # number of keys in the range, if requested
+    count: int | None = None
 
 
 @dataclass(frozen=True, slots=True)
 class TxnResult(Result):
-    """``results``: one for each operation of the branch that was applied."""
+    """The result of a transaction.
 
-    succeeded: bool  # whether the conditions held
+    Attributes:
+        succeeded: Whether all conditions held, so that ``then`` was applied instead of ``otherwise``.
+        results: One result for each operation of the branch that was applied, in their order.
+        revision: The revision of the store afterwards, which all writes of the transaction share.
+    """
+
+    succeeded: bool
     results: tuple[OpResult, ...]
     revision: int
 
 
 @dataclass(frozen=True, slots=True)
 class BatchResult(Result):
-    """``results``: one for each operation. If an operation failed, its result is a ``RaftkvError``."""
+    """The result of a batch.
+
+    Attributes:
+        results: One result for each operation, in their order. That of a failed operation is its error.
+        revision: The revision of the store afterwards.
+    """
 
     results: tuple[OpResult | RaftkvError, ...]
     revision: int
@@ -133,18 +216,38 @@ OpResult = PutResult | DeleteResult | IncrementResult | RangeResult | TxnResult 
 
 @dataclass(frozen=True, slots=True)
 class LeaseInfo(Result):
+    """The state of a lease.
+
+    Attributes:
+        lease: The id of the lease.
+        ttl_s: How long it lives after each renewal, in seconds.
+        remaining_s: How long it lives from now on without a renewal, in seconds, or None if the response
+            doesn't say.
+        keys: The keys that are attached to it. Only the client's ``lease`` call returns them.
+        exact: Whether ``remaining_s`` is exact. Only the leader knows it exactly, and other nodes report an
+            upper limit.
+    """
+
     lease: int
     ttl_s: float
     remaining_s: float | None = None
     keys: tuple[str, ...] = ()
-    exact: bool = False  # only the leader knows ``remaining_s`` exactly. Others know an upper limit
+    exact: bool = False
 
 
 @dataclass(frozen=True, slots=True)
 class Event(Result):
-    """A change. ``item``: for a put. ``previous``: if requested."""
+    """A change of a key, as a watch delivers it.
 
-    kind: str  # "put" or "delete"
+    Attributes:
+        kind: Either ``put`` or ``delete``. A key whose lease has ended is deleted, too.
+        key: The key that has changed.
+        revision: The revision of the change. The changes of one transaction have the same revision.
+        item: The key after a put, or None after a delete.
+        previous: The key before the change, if the watch asked for it and the key existed. Otherwise None.
+    """
+
+    kind: str
     key: str
     revision: int
     item: Item | None = None
@@ -153,7 +256,13 @@ class Event(Result):
 
 @dataclass(frozen=True, slots=True)
 class Holder(Result):
-    """The holder of a lock, or the leader of an election, and its value."""
+    """The holder of a lock, the leader of an election, or the owner of a partition.
+
+    Attributes:
+        lease: The id of the lease with which it holds the lock.
+        fencing_token: A number that grows with each new holder.
+        value: What it publishes about itself.
+    """
 
     lease: int
     fencing_token: int
@@ -162,6 +271,14 @@ class Holder(Result):
 
 @dataclass(frozen=True, slots=True)
 class LockInfo(Result):
+    """The state of a lock or an election.
+
+    Attributes:
+        name: The name of the lock or election.
+        holder: The holder or leader, or None if there is none.
+        waiters: The number of clients that wait behind the holder.
+    """
+
     name: str
     holder: Holder | None
     waiters: int
@@ -169,7 +286,16 @@ class LockInfo(Result):
 
 @dataclass(frozen=True, slots=True)
 class Instance(Result):
-    """A live instance of a service."""
+    """A live instance of a service.
+
+    Attributes:
+        service: The name of the service.
+        id: The id of the instance, which is unique within the service.
+        address: Where the instance can be reached, as it was registered.
+        lease: The id of the lease with which the registration ends.
+        meta: The data that was registered with it.
+        create_revision: The revision at which it was registered, or 0 if the response doesn't say.
+    """
 
     service: str
     id: str
@@ -181,7 +307,12 @@ class Instance(Result):
 
 @dataclass(frozen=True, slots=True)
 class PartitionChange:
-    """``gained``: partitions and their fencing tokens."""
+    """A change of the partitions that a worker owns.
+
+    Attributes:
+        gained: The numbers of the partitions that it owns from now on, each with its fencing token.
+        lost: The numbers of the partitions on which it must stop working.
+    """
 
     gained: dict[int, int]
     lost: frozenset[int]
