@@ -25,7 +25,7 @@ PURE_STANDARD_LIBRARY = frozenset({
     "__future__", "abc", "bisect", "collections", "contextlib", "dataclasses", "enum", "functools", "heapq",
     "itertools", "math", "operator", "struct", "types", "typing",
 })
-PURE_LIBRARIES = {"consensus": frozenset(), "kv": frozenset({"msgpack", "zlib"})}
+PURE_LIBRARIES = {"consensus": frozenset({"msgspec"}), "kv": frozenset({"msgpack", "msgspec", "zlib"})}
 # fmt: on
 # Builtins that bring in the world, or differ from process to process (law 10).
 IMPURE_BUILTINS = frozenset({"breakpoint", "eval", "exec", "hash", "id", "input", "open", "print"})

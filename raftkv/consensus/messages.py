@@ -1,4 +1,4 @@
-"""The RPCs of the protocol: one dataclass each, and the envelope that carries them.
+"""The RPCs of the protocol: one struct each, and the envelope that carries them.
 
 The names are the paper's. A request and its reply are two one-way messages. Nothing waits for a reply: every
 message may be lost, repeated or late. The sender's term is in the envelope, so ``ConsensusNode.step`` applies
@@ -7,12 +7,15 @@ the term rule (section 5.1) once for all messages.
 A node sends *messages* at once, and *promises* only when the disk has what they promise (``Ready``). Promises
 are ``RequestVote``, a granted ``RequestVoteReply`` and ``AppendEntriesReply``.
 
-NB: never change a message. The frequent ones aren't frozen only because that makes them slow to create.
+The classes also define the format on the wire, and the checks of each field (``WireStruct``).
 """
 
 from __future__ import annotations
 
 from dataclasses import dataclass, field
+from typing import Annotated
+
+from msgspec import Meta
 
 from raftkv.consensus.types import (
     Change,
@@ -22,13 +25,19 @@ from raftkv.consensus.types import (
     Index,
     Membership,
     NodeId,
+    Number,
     SnapshotMeta,
     Term,
+    WireStruct,
 )
 
+MAX_ARRAY_ITEMS = 1 << 16  # entries or batches in a message, and messages in a frame
 
-@dataclass(frozen=True, slots=True)
-class PreVote:
+Entries = Annotated[tuple[Entry, ...], Meta(max_length=MAX_ARRAY_ITEMS)]
+Text = Annotated[str, Meta(max_length=4096)]
+
+
+class PreVote(WireStruct, frozen=True, tag=0):
     """Would you vote for me in ``next_term``? Changes no term (thesis 9.6)."""
 
     next_term: Term
@@ -36,14 +45,12 @@ class PreVote:
     last_log_term: Term
 
 
-@dataclass(frozen=True, slots=True)
-class PreVoteReply:
+class PreVoteReply(WireStruct, frozen=True, tag=1):
     next_term: Term  # that of the request: replies to older requests don't count
     granted: bool
 
 
-@dataclass(frozen=True, slots=True)
-class RequestVote:
+class RequestVote(WireStruct, frozen=True, tag=2):
     """Section 5.2. A promise: it names a log that must be durable, and implies the candidate's own vote.
 
     ``transfer``: the leader asked for this election, so voters answer although they hear from it (thesis
@@ -55,25 +62,22 @@ class RequestVote:
     transfer: bool = False
 
 
-@dataclass(frozen=True, slots=True)
-class RequestVoteReply:
+class RequestVoteReply(WireStruct, frozen=True, tag=3):
     """A granted vote includes the latest cluster time that the voter knows, and the term of that time."""
 
     granted: bool
     time_term: Term = Term(0)
-    time_ms: int = 0
+    time_ms: Number = 0
 
 
-@dataclass(frozen=True, slots=True)
-class WouldPromise(PreVote):
+class WouldPromise(PreVote, frozen=True, tag=20):
     """The PreVote of a Paxos candidate: would you answer my ``Prepare`` with a ``Promise``?"""
 
     commit_index: Index = Index(0)
     commit_term: Term = Term(0)
 
 
-@dataclass(frozen=True, slots=True)
-class Prepare(RequestVote):
+class Prepare(RequestVote, frozen=True, tag=21):
     """Paxos, phase 1a: vote for me, and send me the entries that my log lacks. ``commit_index`` and
     ``commit_term`` are those of the last entry that the candidate knows to be committed (paxos.py).
     """
@@ -82,8 +86,7 @@ class Prepare(RequestVote):
     commit_term: Term = Term(0)
 
 
-@dataclass(frozen=True, slots=True)
-class Promise(RequestVoteReply):
+class Promise(RequestVoteReply, frozen=True, tag=22):
     """Paxos, phase 1b: a granted vote. If the voter's log is more up to date than the candidate's,
     ``entries`` are all of its entries after a common one, which ``prev_log_index`` and its term name as in
     ``AppendEntries``.
@@ -91,21 +94,19 @@ class Promise(RequestVoteReply):
 
     prev_log_index: Index = Index(0)
     prev_log_term: Term = Term(0)
-    entries: tuple[Entry, ...] = ()
+    entries: Entries = ()
 
 
-@dataclass(slots=True)
-class AppendEntries:
+class AppendEntries(WireStruct, frozen=True, tag=4):
     """Section 5.3. ``entries`` follow ``prev_log_index`` without a gap. Without entries it is a probe."""
 
     prev_log_index: Index
     prev_log_term: Term
-    entries: tuple[Entry, ...]
+    entries: Entries
     leader_commit: Index
 
 
-@dataclass(slots=True)
-class AppendEntriesReply:
+class AppendEntriesReply(WireStruct, frozen=True, tag=5):
     """A promise: my log is durable and equal to the leader's up to ``match_index``, which is what the request
     covered (prev + entries), not the end of my log.
     """
@@ -113,8 +114,7 @@ class AppendEntriesReply:
     match_index: Index
 
 
-@dataclass(frozen=True, slots=True)
-class AppendEntriesRefusal:
+class AppendEntriesRefusal(WireStruct, frozen=True, tag=6):
     """My log has no entry with ``prev_log_index`` and its term. It may match up to ``hint_index``, where its
     term is ``hint_term``: the highest index whose term isn't above the requested one. The leader uses it to
     skip whole terms.
@@ -136,8 +136,7 @@ class InstallSnapshot:
     membership: Membership  # the one in force at its last entry
 
 
-@dataclass(slots=True)
-class Heartbeat:
+class Heartbeat(WireStruct, frozen=True, tag=7):
     """I am the leader. Separate from AppendEntries, so that the reply never waits for a disk.
 
     The follower commits up to ``min(leader_commit, match_index)``: its entries after ``match_index``, up to
@@ -148,102 +147,91 @@ class Heartbeat:
 
     leader_commit: Index
     match_index: Index
-    round: int
-    time_ms: int = 0
+    round: Number
+    time_ms: Number = 0
 
 
-@dataclass(slots=True)
-class HeartbeatReply:
+class HeartbeatReply(WireStruct, frozen=True, tag=8):
     """I still follow this term as of ``round``. Promises nothing durable, so it is sent at once.
 
     ``unfit``: why the sender should not lead, or ""; ``is_slow``: whether its disk is slow (fitness.py).
     """
 
-    round: int
-    unfit: str = ""
+    round: Number
+    unfit: Text = ""
     is_slow: bool = False
 
 
-@dataclass(frozen=True, slots=True)
-class LeaseGrant:
+class LeaseGrant(WireStruct, frozen=True, tag=17):
     """For ``lease_ms`` milliseconds of my clock, starting when I received your heartbeat of ``round``, I
     neither vote nor stand for election, unless you ask for it. Not durable: see ``lease.py``.
     """
 
-    round: int
-    lease_ms: int
+    round: Number
+    lease_ms: Number
 
 
-@dataclass(frozen=True, slots=True)
-class ReadIndex:
+class ReadIndex(WireStruct, frozen=True, tag=9):
     """A follower asks for the index that it must apply before it answers reads that arrived before this."""
 
-    context: int  # unique over all runs of the sender
+    context: Number  # unique over all runs of the sender
 
 
-@dataclass(frozen=True, slots=True)
-class LeaseRead:
+class LeaseRead(WireStruct, frozen=True, tag=18):
     """Like ``ReadIndex``, but the leader may answer under its lease, without a round of heartbeats."""
 
-    context: int
+    context: Number
 
 
-@dataclass(frozen=True, slots=True)
-class ReadIndexReply:
-    context: int
+class ReadIndexReply(WireStruct, frozen=True, tag=10):
+    context: Number
     index: Index
 
 
-@dataclass(frozen=True, slots=True)
-class Propose:
+class Propose(WireStruct, frozen=True, tag=11):
     """Batches of a follower's clients, forwarded to the leader as encoded bytes."""
 
-    batches: tuple[bytes, ...]
+    batches: Annotated[tuple[bytes, ...], Meta(max_length=MAX_ARRAY_ITEMS)]
 
 
-@dataclass(frozen=True, slots=True)
-class TransferLeadership:
+class TransferLeadership(WireStruct, frozen=True, tag=12):
     """A follower's client asks for a leadership transfer to ``target``; None: to the fittest member."""
 
     target: NodeId | None
-    context: int = 0  # names the request in a ``TransferRejected``
+    context: Number = 0  # names the request in a ``TransferRejected``
 
 
-@dataclass(frozen=True, slots=True)
-class TransferRejected:
+class TransferRejected(WireStruct, frozen=True, tag=19):
     """The leader has not begun the transfer that ``TransferLeadership`` asked for; ``reason`` says why."""
 
-    context: int
-    reason: str
+    context: Number
+    reason: Text
 
 
-@dataclass(frozen=True, slots=True)
-class TimeoutNow:
+class TimeoutNow(WireStruct, frozen=True, tag=13):
     """From the leader to the target of a transfer (thesis 3.10): you have my whole log, start an election."""
 
 
-@dataclass(frozen=True, slots=True)
-class ChangeMembers:
+class ChangeMembers(WireStruct, frozen=True, tag=15):
     """A follower's client asks the leader for a membership change. Repeating the request is harmless."""
 
-    context: int  # identifies the request in the reply; unique over all runs of the sender
+    context: Number  # identifies the request in the reply; unique over all runs of the sender
     change: Change
     force: bool  # even if too few new voters are reachable, or the learner lags
 
 
-@dataclass(frozen=True, slots=True)
-class ChangeMembersReply:
+class ChangeMembersReply(WireStruct, frozen=True, tag=16):
     """``index``: that of the appended entry (ACCEPTED, in the envelope's term), or at which the membership is
     already as requested (DONE). ``reason``: why nothing was changed (BUSY, REJECTED).
     """
 
-    context: int
+    context: Number
     status: ChangeStatus
     index: Index
-    reason: str
+    reason: Text
 
 
-Message = (
+LinkMessage = (
     PreVote
     | PreVoteReply
     | RequestVote
@@ -254,7 +242,6 @@ Message = (
     | AppendEntries
     | AppendEntriesReply
     | AppendEntriesRefusal
-    | InstallSnapshot
     | Heartbeat
     | HeartbeatReply
     | LeaseGrant
@@ -268,6 +255,9 @@ Message = (
     | ChangeMembers
     | ChangeMembersReply
 )
+"""Messages that are sent over the links between peers."""
+
+Message = LinkMessage | InstallSnapshot
 
 MessageToLeader = (
     AppendEntriesReply

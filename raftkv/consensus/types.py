@@ -8,18 +8,28 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from enum import IntEnum
-from typing import NewType
+from typing import Annotated, NewType
 
-NodeId = NewType("NodeId", str)
+from msgspec import Meta, Struct
+
+MAX_NUMBER = (1 << 63) - 1
+MAX_GROUP = (1 << 32) - 1
+
+# The constraints in ``Meta`` are checked when a message from a peer is decoded, and never otherwise.
+Number = Annotated[int, Meta(ge=0, le=MAX_NUMBER)]
+Name = Annotated[str, Meta(pattern=r"^[A-Za-z0-9._-]{1,64}\Z")]
+Address = Annotated[str, Meta(pattern=r"^[!-~]{1,262}\Z")]  # as ``membership.check_address`` demands
+
+NodeId = NewType("NodeId", Name)
 """The name of a node, unique in its cluster: 1-64 of ``A-Z a-z 0-9 . _ -``."""
 
-GroupId = NewType("GroupId", int)
-"""One replicated log. A cluster has one group (0) until sharding comes; 0 <= group < 2**32."""
+GroupId = NewType("GroupId", Annotated[int, Meta(ge=0, le=MAX_GROUP)])
+"""One replicated log; 0 <= group < 2**32."""
 
-Term = NewType("Term", int)
+Term = NewType("Term", Number)
 """The paper's logical clock (section 5.1); 0 before the first election, never decreases."""
 
-Index = NewType("Index", int)
+Index = NewType("Index", Number)
 """A position in the log; the first entry has index 1, 0 means "before the log"."""
 
 
@@ -34,6 +44,13 @@ class InvariantBroken(Exception):
     """A state that Raft proves impossible: a bug, or storage that lost data it had confirmed."""
 
 
+class WireStruct(Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
+    """A value that is sent to peers as an array: its tag, if it has one, and then its fields in order.
+
+    Tags and fields are part of the protocol (``docs/internals/protocol.md``). Never reuse a tag.
+    """
+
+
 class EntryKind(IntEnum):
     """The content of an entry. The values are stored and sent: never renumber them."""
 
@@ -42,8 +59,7 @@ class EntryKind(IntEnum):
     CONFIG = 2  # the ``Membership`` from here on (membership.py has the encoding)
 
 
-@dataclass(frozen=True, slots=True)
-class Entry:
+class Entry(WireStruct, frozen=True):
     """An immutable entry of the replicated log.
 
     ``time_ms`` is *cluster time* in milliseconds (``clock.py``), stamped by the leader that created the
@@ -53,7 +69,7 @@ class Entry:
     index: Index
     term: Term
     kind: EntryKind
-    time_ms: int
+    time_ms: Number
     data: bytes
 
 
@@ -74,7 +90,7 @@ class SnapshotMeta:
 
     index: Index
     term: Term
-    time_ms: int  # cluster time of that entry
+    time_ms: Number  # cluster time of that entry
 
 
 NO_SNAPSHOT = SnapshotMeta(Index(0), Term(0), 0)
@@ -98,7 +114,7 @@ class Run:
     """One run (start) of a node."""
 
     directory: str  # the random id of its data directory
-    number: int  # grows with every start from that directory; 0: no start is registered yet
+    number: Number  # grows with every start from that directory; 0: no start is registered yet
     id: str  # the random id of this start; "" with number 0
 
 
@@ -175,46 +191,41 @@ NO_MEMBERS = Membership(())
 """The membership on a node that is still joining."""
 
 
-@dataclass(frozen=True, slots=True)
-class AddLearner:
+class AddLearner(WireStruct, frozen=True, tag=0):
     """Add ``node`` at ``address`` (host:port) as a learner. With ``promote``, make it a voter once it has
     caught up, in place of ``replaces`` if given.
     """
 
     node: NodeId
-    address: str
+    address: Address
     promote: bool = True
     replaces: NodeId | None = None
 
 
-@dataclass(frozen=True, slots=True)
-class Promote:
+class Promote(WireStruct, frozen=True, tag=1):
     """Make a learner a voter."""
 
     node: NodeId
 
 
-@dataclass(frozen=True, slots=True)
-class Remove:
+class Remove(WireStruct, frozen=True, tag=2):
     """Remove a voter or a learner."""
 
     node: NodeId
 
 
-@dataclass(frozen=True, slots=True)
-class Move:
+class Move(WireStruct, frozen=True, tag=3):
     """Change the address of a member."""
 
     node: NodeId
-    address: str
+    address: Address
 
 
-@dataclass(frozen=True, slots=True)
-class RegisterRun:
+class RegisterRun(WireStruct, frozen=True, tag=4):
     """A member has started: record its ``address`` and ``run``."""
 
     node: NodeId
-    address: str
+    address: Address
     run: Run
 
 

@@ -120,7 +120,7 @@ class NodeRuntime:
                 client_url=config.client_url,
                 peer_address=config.peer_address,
                 directory=identity.directory,
-                runs=identity.runs,
+                runs=tuple(identity.runs.items()),
             ),
             PeerEvents(
                 on_envelopes=self._on_envelopes,

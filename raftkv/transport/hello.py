@@ -107,18 +107,19 @@ def check_hello(
 def _wrong_data(hello: Hello, known: KnownPeer) -> str:
     """Why the sender may lack promises of the member with its id; "" if it may have them all."""
     registered, heard, copy = known.registered, known.heard, known.copy
-    if registered is not None and (reason := run_conflict(registered, hello.run, hello.runs)):
+    runs = dict(hello.runs)
+    if registered is not None and (reason := run_conflict(registered, hello.run, runs)):
         return reason
     if heard is None or heard.directory != hello.directory:
         return ""
     if hello.last_index < known.acknowledged:
         return f"older copy of its data directory: it has acknowledged entry {known.acknowledged}"
     number = 0 if registered is None else registered.number
-    if copy is not None and number < copy.number and hello.runs.get(copy.number) == copy.id:
+    if copy is not None and number < copy.number and runs.get(copy.number) == copy.id:
         return "another process was started from a copy of its directory"
     if number >= heard.number or registered == hello.run:
         return ""  # NB: the log decides which of two copies is the member, not which connected first
-    return run_conflict(heard, hello.run, hello.runs)
+    return run_conflict(heard, hello.run, runs)
 
 
 def _range(versions: tuple[int, int]) -> str:

@@ -26,9 +26,9 @@ from raftkv.transport.rejection_log import RejectionLog
 from raftkv.transport.snapshot_transfer import SNAPSHOT_PATH, SnapshotServer
 from raftkv.transport.socket import bound_retransmission, close_politely, ending, next_message
 from raftkv.transport.tls.reloading import Certificates
-from raftkv.transport.wire.codec import read_envelopes
-from raftkv.transport.wire.frames import FrameKind, WireError, open_frame
-from raftkv.transport.wire.reports import Hello, decode_hello, decode_status, encode_hello
+from raftkv.transport.wire.codec import decode_frame
+from raftkv.transport.wire.frames import WireError
+from raftkv.transport.wire.reports import Hello, decode_hello, encode_hello
 
 logger = get_logger(__name__)
 
@@ -202,22 +202,20 @@ class Listener:
     def _pass_on(self, node: NodeId, frame: bytes) -> Rejection | None:
         """Returns why the link from ``node`` must be closed, if so."""
         try:
-            kind, items = open_frame(frame)
-            if kind is FrameKind.STATUS:
-                self._register.report(node, decode_status(frame))
+            content = decode_frame(frame)
+            if isinstance(content, dict):
+                self._register.report(node, content)
                 return None
-            if kind is not FrameKind.ENVELOPES:
-                raise WireError("a second hello")
-            envelopes, me = read_envelopes(items), self._register.own.node_id
-            for envelope in envelopes:
+            me = self._register.own.node_id
+            for envelope in content:
                 if envelope.sender != node or envelope.receiver != me:
                     return Rejection(
                         CloseCode.FOREIGN_ENVELOPE,
                         f"{node} sent {me} a message from {envelope.sender} to {envelope.receiver}",
                     )
-            self._on_envelopes(envelopes)
+            self._on_envelopes(content)
         except WireError as exc:
-            return Rejection(CloseCode.MALFORMED, f"malformed frame: {exc}")
+            return Rejection(CloseCode.MALFORMED, str(exc))
         except Exception as exc:  # from ``on_envelopes``: the exception handler decides what that means
             asyncio.get_running_loop().call_exception_handler(
                 {"message": f"handling a frame of {node} failed", "exception": exc}

@@ -12,9 +12,11 @@ its link to us, and is answered at the address that it reports. There are at mos
 from __future__ import annotations
 
 from collections.abc import Callable, Container, Mapping
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from enum import StrEnum
 from typing import Any
+
+from msgspec.structs import replace
 
 from raftkv.base.logs import get_logger
 from raftkv.consensus.runs import run_conflict

@@ -1,5 +1,6 @@
 """The messages that wait to be sent to one peer: envelopes in order, and the latest status report.
 
+- Envelopes are encoded as they are added, so their sizes are exact.
 - The queue is limited. Further envelopes are dropped and counted: Raft resends what matters. Older ones are
   kept because newer ones are often useless without them, such as the next AppendEntries.
 - A closed queue (its link is down) drops everything, so that a peer that reconnects gets only new messages.
@@ -15,7 +16,7 @@ from raftkv.base.logs import get_logger
 from raftkv.consensus.messages import Envelope
 from raftkv.consensus.types import NodeId
 from raftkv.transport.limits import LinkLimits
-from raftkv.transport.wire.codec import encode_envelopes, envelope_size
+from raftkv.transport.wire.codec import encode_envelope, join_envelopes
 from raftkv.transport.wire.frames import WireError
 
 logger = get_logger(__name__)
@@ -33,7 +34,7 @@ class SendQueue:
         self._peer = peer
         self._limits = limits
         self._open = False
-        self._waiting: deque[Envelope] = deque()
+        self._waiting: deque[bytes] = deque()
         self._waiting_bytes = 0
         self._latest_status: bytes | None = None
         self._status_waits = False
@@ -56,7 +57,14 @@ class SendQueue:
         if not self._open:
             self.dropped_messages += 1
             return
-        size = envelope_size(envelope)
+        try:
+            encoded = encode_envelope(envelope)
+        except WireError as error:
+            # A bug of ours. Without this log line it would look like a lossy network.
+            self.dropped_messages += 1
+            logger.error("Message can't be encoded", peer=self._peer, error=str(error))
+            return
+        size = len(encoded)
         limits = self._limits
         if (
             self._waiting_bytes + size > limits.max_queue_bytes
@@ -65,7 +73,7 @@ class SendQueue:
         ):
             self._drop(size)
             return
-        self._waiting.append(envelope)
+        self._waiting.append(encoded)
         self._waiting_bytes += size
         self._filled.set()
 
@@ -85,35 +93,23 @@ class SendQueue:
 
     def take(self) -> bytes | None:
         """The next frame, or None if nothing is waiting."""
-        while self._waiting:
-            envelopes = self._take_envelopes()
+        if self._waiting:
             self._overflowing = False
-            try:
-                return encode_envelopes(envelopes)
-            except WireError as exc:
-                # A bug of ours. Without this log line it would look like a lossy network.
-                self.dropped_messages += len(envelopes)
-                logger.error("Messages can't be encoded", peer=self._peer, error=str(exc))
+            return join_envelopes(self._take_envelopes())
         if self._status_waits:
             self._status_waits = False
             return self._latest_status
         return None
 
-    def _take_envelopes(self) -> list[Envelope]:
+    def _take_envelopes(self) -> list[bytes]:
         waiting = self._waiting
-        if self._waiting_bytes <= self._limits.target_frame_bytes and len(waiting) <= _MAX_FRAME_MESSAGES:
-            envelopes = list(waiting)
-            waiting.clear()
-            self._waiting_bytes = 0
-            return envelopes
         envelopes = [waiting.popleft()]
-        taken_bytes = envelope_size(envelopes[0])
+        taken_bytes = len(envelopes[0])
         while waiting and len(envelopes) < _MAX_FRAME_MESSAGES:
-            size = envelope_size(waiting[0])
-            if taken_bytes + size > self._limits.target_frame_bytes:
+            if taken_bytes + len(waiting[0]) > self._limits.target_frame_bytes:
                 break
             envelopes.append(waiting.popleft())
-            taken_bytes += size
+            taken_bytes += len(envelopes[-1])
         self._waiting_bytes -= taken_bytes
         return envelopes
 

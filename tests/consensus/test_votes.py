@@ -5,10 +5,10 @@ from __future__ import annotations
 import pytest
 
 from raftkv.consensus import Log
-from raftkv.consensus.messages import Prepare, RequestVote
+from raftkv.consensus.messages import MAX_ARRAY_ITEMS, Prepare, RequestVote
 from raftkv.consensus.types import Index, Limits, Term
 from raftkv.consensus.votes import accepted_after
-from raftkv.transport.wire.frames import MAX_ARRAY_ITEMS, MAX_FRAME_BYTES
+from raftkv.transport.wire.frames import MAX_FRAME_BYTES
 from tests.consensus.harness import entries
 
 VOTER = (1, 2, 2, 4, 4)

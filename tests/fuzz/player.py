@@ -10,6 +10,7 @@ from raftkv.consensus import messages as m
 from raftkv.consensus.paxos import PaxosElection
 from raftkv.consensus.roles import Candidate, Leader
 from raftkv.consensus.types import (
+    MAX_NUMBER,
     Change,
     Entry,
     EntryKind,
@@ -24,7 +25,6 @@ from raftkv.kv.commands.commands import BatchId, encode_batch
 from raftkv.kv.machine.machine import KvMachine
 from raftkv.replica.replica import Replica, ReplicaLimits
 from raftkv.transport.wire.codec import decode_envelopes, encode_envelopes
-from raftkv.transport.wire.frames import MAX_NUMBER
 from tests.kv.encoded import encode_put
 
 ME, PEERS = NodeId("n1"), (NodeId("n2"), NodeId("n3"))

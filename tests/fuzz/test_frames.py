@@ -12,11 +12,11 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from raftkv.consensus.messages import AppendEntries, Envelope
-from raftkv.consensus.types import NodeId
+from raftkv.consensus.types import MAX_GROUP, NodeId
 from raftkv.transport.hello import check_hello
-from raftkv.transport.wire.codec import decode_envelopes, encode_envelopes
-from raftkv.transport.wire.frames import WireError
-from raftkv.transport.wire.reports import Hello, decode_hello, decode_status, encode_hello, encode_status
+from raftkv.transport.wire.codec import decode_envelopes, decode_frame, encode_envelopes
+from raftkv.transport.wire.frames import PROTOCOL_VERSION, WireError
+from raftkv.transport.wire.reports import Hello, decode_hello, encode_hello, encode_status
 from tests.fuzz.mutations import mutated
 from tests.scale import examples
 from tests.transport.nodes import identity
@@ -24,12 +24,12 @@ from tests.transport.wire.strategies import envelopes, json_values, names, numbe
 
 hellos = st.builds(
     Hello,
-    st.just(1) | numbers,
+    st.just(PROTOCOL_VERSION) | numbers,
     st.just("c1") | names,
     st.just("n2") | names,
     st.just("n1") | names,
     numbers,
-    st.lists(numbers, max_size=3).map(tuple),
+    st.lists(st.integers(0, MAX_GROUP), max_size=3).map(tuple),
     st.text(st.characters(min_codepoint=33, max_codepoint=126), max_size=40),
 )
 statuses = st.dictionaries(st.text(max_size=10), json_values, max_size=6)
@@ -76,10 +76,10 @@ def test_mutated_frames(frame: bytes) -> None:
         assert decode_hello(encode_hello(hello)) == hello
         no = check_hello(hello, identity("n1"), (NodeId("n2"),))
         assert no is None or len(no.message) <= 123
-    status = read(decode_status, frame)
-    if status is not None:
+    status = read(frame)
+    if isinstance(status, dict):
         # NB: not the values: a NaN differs from itself.
-        assert decode_status(encode_status(status)).keys() == status.keys()
+        assert list(decode_frame(encode_status(status))) == list(status)
 
 
 @given(
@@ -94,6 +94,6 @@ def test_mutated_frames(frame: bytes) -> None:
 def test_entries_that_make_no_sense_are_refused(drawn: Any) -> None:
     prev, prev_term, entries, term = drawn
     items = [[index, entry_term, 1, 0, b""] for index, entry_term in entries]
-    frame = msgpack.packb([1, [0, "n1", "n2", term, 4, prev, prev_term, 0, items]])
+    frame = msgpack.packb([1, [[0, "n1", "n2", term, [4, prev, prev_term, items, 0]]]])
     for envelope in read(decode_envelopes, frame) or ():
         makes_sense(envelope)

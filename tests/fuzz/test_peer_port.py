@@ -19,9 +19,9 @@ from raftkv.consensus.messages import Envelope, HeartbeatReply
 from raftkv.consensus.types import GroupId, NodeId, Term
 from raftkv.transport.hello import LINK_PATH, CloseCode
 from raftkv.transport.limits import LinkLimits
-from raftkv.transport.wire.codec import decode_envelopes, encode_envelopes
+from raftkv.transport.wire.codec import decode_frame, encode_envelopes
 from raftkv.transport.wire.frames import WireError
-from raftkv.transport.wire.reports import decode_status, encode_hello
+from raftkv.transport.wire.reports import encode_hello
 from tests.fuzz.cluster import Pair, quiet, serving_pair
 from tests.fuzz.mutations import mutated
 from tests.fuzz.test_frames import frames, hellos
@@ -39,13 +39,11 @@ SAYS_NOTHING = Envelope(GroupId(0), NodeId("n3"), NodeId("n1"), Term(0), Heartbe
 
 
 def is_read(frame: bytes) -> bool:
-    for decode in (decode_envelopes, decode_status):
-        try:
-            decode(frame)
-        except WireError:
-            continue
-        return True
-    return False
+    try:
+        decode_frame(frame)
+    except WireError:
+        return False
+    return True
 
 
 @pytest.mark.deep

@@ -21,6 +21,7 @@ from hypothesis import strategies as st
 from raftkv.consensus import messages as m
 from raftkv.consensus.membership import encode_membership
 from raftkv.consensus.types import (
+    MAX_NUMBER,
     AddLearner,
     Change,
     ChangeStatus,
@@ -37,7 +38,6 @@ from raftkv.consensus.types import (
     Term,
 )
 from raftkv.errors import Outcome, RaftkvError, TooManyRequests
-from raftkv.transport.wire.frames import MAX_NUMBER
 from tests.fuzz.player import ME, Player, batch, entry
 from tests.scale import examples
 from tests.transport.wire.strategies import memberships

@@ -10,7 +10,7 @@ from itertools import count
 from typing import Any
 
 from raftkv.consensus import Envelope
-from raftkv.transport.wire.codec import envelope_size
+from raftkv.transport.wire.codec import encode_envelope
 from tests.replica.harness import Cluster
 
 LATENCY_MS = 5.0
@@ -31,7 +31,7 @@ class SlowCluster(Cluster):
     def send(self, envelope: Envelope) -> None:
         if {envelope.sender, envelope.receiver} & self.cut:
             return
-        size = envelope_size(envelope)
+        size = len(encode_envelope(envelope))
         link = (envelope.sender, envelope.receiver)
         self.sent_bytes[link] += size
         lane = (*link, envelope.bulk and self._connections > 1)

@@ -11,7 +11,7 @@ from raftkv.consensus.types import Limits, Mark
 from raftkv.errors import Outcome, TimedOut
 from raftkv.kv.commands.results import PutResult
 from raftkv.transport.limits import LinkLimits
-from raftkv.transport.wire.codec import envelope_size
+from raftkv.transport.wire.codec import encode_envelope
 from tests.replica.harness import Cluster, Server
 
 LARGE = b"x" * (1 << 20)  # a follower sends it again after 8 s
@@ -127,7 +127,7 @@ def test_a_follower_forwards_no_more_than_its_send_queue_holds(value_bytes: int)
     for number in range((48 << 20) // value_bytes):
         follower.put(b"%d" % number, bytes(value_bytes))
         follower.turn()
-    sizes = [envelope_size(each) for each in sent if isinstance(each.message, Propose)]
+    sizes = [len(encode_envelope(each)) for each in sent if isinstance(each.message, Propose)]
     assert value_bytes < sum(sizes) < LinkLimits().max_queue_bytes
 
 

@@ -13,7 +13,7 @@ from raftkv.kv.machine.copying import PIECE_BYTES
 from raftkv.replica.waiting import ReplicaLimits
 from raftkv.replica.writes import MAX_COMMAND_BYTES
 from raftkv.transport.limits import LinkLimits
-from raftkv.transport.wire.codec import envelope_size
+from raftkv.transport.wire.codec import encode_envelope
 from tests.kv.encoded import encode_put
 from tests.replica.harness import Cluster
 
@@ -55,7 +55,7 @@ def test_the_largest_command_fits_into_a_link_behind_all_others() -> None:
     cluster.advance(100)
     assert isinstance(follower.answer(b"k"), PutResult)
     message = AppendEntries(Index(1), Term(1), (leader.entries[-1],), Index(1))
-    size_bytes = envelope_size(Envelope(GroupId(0), leader.name, follower.name, Term(1), message))
+    size_bytes = len(encode_envelope(Envelope(GroupId(0), leader.name, follower.name, Term(1), message)))
     assert MAX_COMMAND_BYTES < size_bytes < LinkLimits().max_frame_bytes
     assert size_bytes + ReplicaLimits().max_inflight_bytes < LinkLimits().max_queue_bytes
 

@@ -101,7 +101,7 @@ def test_chunks_that_are_no_machines_are_refused_where_they_begin() -> None:
     assert refused.value.offset == content.index(b"more") - 12
     with pytest.raises(BadBackup, match=r"byte 524: a chunk can't be decoded"):
         checked(files_with(backup_of([b"", *[b"\xc1"]])))
-    with pytest.raises(ValueError, match="of 2500 keys were found"):
+    with pytest.raises(ValueError, match="of 2500 changes were found"):
         checked(files_with(backup_of([head, first])))
     with pytest.raises(BadBackup, match="it contains no data"):
         checked(files_with(backup_of(chunks, SnapshotMeta(Index(0), Term(0), 0))))

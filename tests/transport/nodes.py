@@ -41,7 +41,7 @@ def hello(node: str = "n2", **fields: Any) -> Hello:
         "groups": (GroupId(0),),
         "client_url": f"http://{node}:8001",
     }
-    return Hello(**{**sound, **fields})
+    return Hello(**{**sound, **fields, "runs": tuple(fields.get("runs", {}).items())})
 
 
 def envelope(sender: str, receiver: str, number: int = 0, message: Message | None = None) -> Envelope:

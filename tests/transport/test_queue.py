@@ -10,25 +10,19 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from raftkv.consensus.membership import encode_membership
 from raftkv.consensus.messages import (
     Envelope,
     HeartbeatReply,
     Propose,
 )
 from raftkv.consensus.types import (
-    Entry,
-    EntryKind,
-    Index,
-    Membership,
     NodeId,
-    Term,
 )
 from raftkv.transport.hello import LINK_PATH
 from raftkv.transport.limits import LinkLimits
 from raftkv.transport.queue import SendQueue
-from raftkv.transport.wire.codec import decode_envelopes, envelope_size
-from raftkv.transport.wire.reports import decode_status, encode_hello, encode_status
+from raftkv.transport.wire.codec import decode_envelopes, decode_frame, encode_envelope
+from raftkv.transport.wire.reports import encode_hello, encode_status
 from tests.logs import capture_logs
 from tests.transport.nodes import Node, envelope, hello, running, until
 
@@ -83,7 +77,7 @@ def test_overflow_in_bytes_drops_the_newest() -> None:
     sent = [blob(1000 + number) for number in range(6)]
     for one in sent:
         queue.push(one)
-    held = 5000 // envelope_size(sent[0])
+    held = 5000 // len(encode_envelope(sent[0]))
     assert queue.dropped_messages == 6 - held
     assert [one for frame in taken(queue) for one in frame] == sent[:held]
     queue.push(sent[5])  # what was taken no longer counts
@@ -104,9 +98,9 @@ def test_a_message_over_the_frame_limit_is_an_error_and_others_pass() -> None:
 
 def test_what_cannot_be_encoded_is_an_error_and_others_pass() -> None:
     queue = opened()
-    queue.push(envelope("n1", "n2", message=HeartbeatReply(2**64)))
     with capture_logs() as lines:
-        assert queue.take() is None
+        queue.push(envelope("n1", "n2", message=HeartbeatReply(2**64)))
+    assert queue.take() is None
     assert [line["log_level"] for line in lines] == ["error"]
     queue.push(envelope("n1", "n2"))
     assert len(taken(queue)) == 1
@@ -144,7 +138,7 @@ def test_the_latest_status_goes_after_the_messages() -> None:
     assert first is not None
     assert second is not None
     assert len(decode_envelopes(first)) == 1
-    assert decode_status(second) == {"n": 2}
+    assert decode_frame(second) == {"n": 2}
     assert queue.take() is None
 
 
@@ -230,11 +224,3 @@ def test_push_and_take_leave_nothing(count: int) -> None:
         queue.push(envelope("n1", "n2", number))
     assert len(taken(queue)) == 1
     assert queue._waiting_bytes == 0
-
-
-def config_entry(index: int) -> Entry:
-    return Entry(Index(index), Term(1), EntryKind.CONFIG, 0, encode_membership(Membership.of("n1")))
-
-
-def noop(index: int) -> Entry:
-    return Entry(Index(index), Term(1), EntryKind.NOOP, 0, b"")

@@ -6,6 +6,7 @@ import asyncio
 from typing import Any
 
 import aiohttp
+import msgpack
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
@@ -14,7 +15,7 @@ from raftkv.consensus.types import NodeId
 from raftkv.transport.hello import LINK_PATH, CloseCode, check_hello
 from raftkv.transport.limits import LinkLimits
 from raftkv.transport.wire.codec import encode_envelopes
-from raftkv.transport.wire.frames import FrameKind, WireError, pack_frame
+from raftkv.transport.wire.frames import WireError
 from raftkv.transport.wire.reports import encode_hello, encode_status
 from tests.logs import capture_logs
 from tests.scale import examples
@@ -35,9 +36,9 @@ from tests.transport.nodes import (
 
 REFUSALS: list[tuple[dict[str, Any], CloseCode, str]] = [
     (
-        {"version": 5, "max_version": 6},
+        {"version": 6, "max_version": 7},
         CloseCode.VERSION,
-        "n1 supports protocol 4, n2 5-6: upgrade n1, one release at a time",
+        "n1 supports protocol 5, n2 6-7: upgrade n1, one release at a time",
     ),
     ({"cluster_id": "c2"}, CloseCode.WRONG_CLUSTER, "n1 belongs to cluster c1, not c2"),
     (
@@ -63,6 +64,22 @@ async def test_refused_hello(fields: dict[str, Any], code: CloseCode, reason: st
     assert [(line["code"], line["reason"]) for line in refused] == [(code, reason)]
     assert one.changes == []
     assert one.lost == []
+
+
+async def test_a_node_of_an_older_build_is_told_to_upgrade() -> None:
+    """With the bytes that version 4 sent, whose messages had another format."""
+    older = (
+        b"\x92\x00\x8d\xa7version\x04\xa7cluster\xa2c1\xa4node\xa2n2\xa8receiver\xa2n1\xabincarnation\x07"
+        b"\xa6groups\x91\x00\xaaclient_url\xadhttp://a:8001\xabmax_version\x04\xacpeer_address\xa6a:9001"
+        b"\xa5moved\xc2\xa9directory\xa2d1\xa4runs\x91\x92\x07\xa1x\xaalast_index\x09"
+    )
+    reason = "n1 supports protocol 5, n2 4: upgrade n2, one release at a time"
+    one = Node("n1", {"n2": NOWHERE})
+    with capture_logs() as lines:
+        async with running(one), raw_link(one) as socket:
+            await socket.send_bytes(older)
+            assert await close_of(socket) == (CloseCode.VERSION, reason)
+    assert [line["reason"] for line in lines if line["event"] == "Rejected connection"] == [reason]
 
 
 def test_a_sound_hello_is_welcome() -> None:
@@ -133,8 +150,8 @@ def count_attempts(node: Node) -> list[float]:
     [
         (encode_hello(hello("n3")), "n1 doesn't accept n3"),
         (encode_hello(hello(cluster_id="c2")), "n1 belongs to cluster c1, not c2"),
-        (b"garbage", "not msgpack"),
-        (encode_status({}), "expected a hello"),
+        (b"garbage", "invalid hello"),
+        (encode_status({}), "invalid hello"),
         ("text", "the peer sent a text frame"),
         (None, "closed by the peer"),
     ],
@@ -172,8 +189,8 @@ BAD_FRAMES = {
     "garbage": (b"\xc1garbage", CloseCode.MALFORMED),
     "empty": (b"", CloseCode.MALFORMED),
     "second hello": (encode_hello(hello()), CloseCode.MALFORMED),
-    "malformed envelope": (pack_frame(FrameKind.ENVELOPES, [[0, "n2", "n1", -1, 8, 1]]), CloseCode.MALFORMED),
-    "malformed status": (pack_frame(FrameKind.STATUS, [5]), CloseCode.MALFORMED),
+    "malformed envelope": (msgpack.packb([1, [[0, "n2", "n1", -1, [8, 1]]]]), CloseCode.MALFORMED),
+    "malformed status": (msgpack.packb([2, 5]), CloseCode.MALFORMED),
     "foreign sender": (encode_envelopes([envelope("n3", "n1")]), CloseCode.FOREIGN_ENVELOPE),
     "foreign receiver": (encode_envelopes([envelope("n2", "n3")]), CloseCode.FOREIGN_ENVELOPE),
     "one foreign of two": (
@@ -323,9 +340,9 @@ def test_random_bytes_never_stop_the_node(pieces: list[bytes], upgraded: bool) -
 
 
 async def test_an_identity_that_could_not_be_sent_is_refused_at_once() -> None:
-    with pytest.raises(WireError, match="is not an id"):
+    with pytest.raises(WireError, match=r"invalid hello: .*\.node"):
         Node("n 1", {})
-    with pytest.raises(WireError, match="is not a number"):
+    with pytest.raises(WireError, match=r"invalid hello: .*\.incarnation"):
         Node("n1", {}, incarnation=2**63)
 
 

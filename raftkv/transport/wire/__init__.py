@@ -1,4 +1,4 @@
-"""The wire format between nodes: msgpack frames with envelopes, hellos and status reports
+"""The wire format between nodes: MessagePack frames with envelopes, hellos and status reports
 (``docs/internals/protocol.md``).
 
 Pure functions that convert values to bytes and back. This package doesn't know sockets, clocks, disks, or the

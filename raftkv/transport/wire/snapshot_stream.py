@@ -10,15 +10,13 @@ from __future__ import annotations
 
 import struct
 from collections.abc import Iterable
-from dataclasses import dataclass
 from enum import IntEnum
-from typing import Any
 
 import google_crc32c
-import msgpack
+from msgspec.msgpack import Decoder
 
-from raftkv.consensus.types import GroupId, Index, SnapshotMeta, Term
-from raftkv.transport.wire.frames import WireError, check_numbers
+from raftkv.consensus.types import GroupId, SnapshotMeta, Term, WireStruct
+from raftkv.transport.wire.frames import WireError, decode, encode
 from raftkv.transport.wire.reports import MAX_HELLO_BYTES, Hello, decode_hello, encode_hello
 
 MAX_OFFER_BYTES = 1 << 20
@@ -49,14 +47,16 @@ _MAX_BYTES = {
 }
 
 
-@dataclass(frozen=True, slots=True)
-class SnapshotOffer:
+class SnapshotOffer(WireStruct, frozen=True):
     """The snapshot of ``group`` that ends at ``meta``, offered by a leader of ``term``."""
 
     group: GroupId
     term: Term
     meta: SnapshotMeta
     extra: bytes
+
+
+_OFFER = Decoder(SnapshotOffer)
 
 
 class StreamEncoder:
@@ -68,9 +68,7 @@ class StreamEncoder:
 
     def head(self, hello: Hello, offer: SnapshotOffer) -> bytes:
         """Raises ``WireError`` if a limit is exceeded."""
-        meta = offer.meta
-        values = [offer.group, offer.term, meta.index, meta.term, meta.time_ms, offer.extra]
-        packed: bytes = msgpack.packb(values)
+        packed = encode(offer, "offer", MAX_OFFER_BYTES)
         return self._record(_Type.HELLO, encode_hello(hello)) + self._record(_Type.OFFER, packed)
 
     def chunks(self, chunks: Iterable[bytes]) -> bytes:
@@ -149,16 +147,10 @@ class StreamDecoder:
 
 
 def _decode_offer(payload: bytes) -> SnapshotOffer:
-    try:
-        values: Any = msgpack.unpackb(payload, max_array_len=16, max_map_len=0, max_ext_len=0)
-    except Exception as error:  # the data is untrusted, so msgpack may raise anything
-        raise WireError("an offer is not msgpack") from error
-    if type(values) is not list or len(values) != 6 or type(values[5]) is not bytes:
-        raise WireError("an offer has the wrong format")
-    group, term, index, meta_term, time_ms, extra = values
-    check_numbers((group, term, index, meta_term, time_ms))
-    if not index > 0 or not 0 < meta_term <= term:
-        raise WireError(f"invalid offer in term {term}: a snapshot that ends at {index}@{meta_term}")
-    return SnapshotOffer(
-        GroupId(group), Term(term), SnapshotMeta(Index(index), Term(meta_term), time_ms), extra
-    )
+    offer = decode(_OFFER, payload, "offer", MAX_OFFER_BYTES)
+    meta = offer.meta
+    if not meta.index > 0 or not 0 < meta.term <= offer.term:
+        raise WireError(
+            f"invalid offer in term {offer.term}: a snapshot that ends at {meta.index}@{meta.term}"
+        )
+    return offer

@@ -9,6 +9,7 @@ from hypothesis import strategies as st
 from raftkv.consensus import messages as m
 from raftkv.consensus.membership import encode_membership
 from raftkv.consensus.types import (
+    MAX_NUMBER,
     AddLearner,
     Change,
     ChangeStatus,
@@ -24,10 +25,8 @@ from raftkv.consensus.types import (
     RegisterRun,
     Remove,
     Run,
-    SnapshotMeta,
     Term,
 )
-from raftkv.transport.wire.frames import MAX_NUMBER
 
 numbers = st.integers(0, MAX_NUMBER) | st.integers(0, 300)
 names = st.from_regex(r"[A-Za-z0-9._-]{1,64}", fullmatch=True)
@@ -123,7 +122,6 @@ messages: st.SearchStrategy[Any] = st.one_of(
     st.builds(m.TransferLeadership, st.none() | names.map(NodeId), numbers),
     st.builds(m.TransferRejected, numbers, st.text(max_size=40)),
     st.builds(m.TimeoutNow),
-    st.builds(m.InstallSnapshot, st.builds(SnapshotMeta, numbers, numbers, numbers), memberships()),
     st.builds(m.ChangeMembers, numbers, changes(), st.booleans()),
     st.builds(
         m.ChangeMembersReply,

@@ -1,4 +1,4 @@
-"""Opening frames: limits, kinds, and errors of one bounded line."""
+"""Decoding frames: kinds, limits, and the memory that hostile ones take."""
 
 from __future__ import annotations
 
@@ -9,115 +9,114 @@ from typing import Any
 import msgpack
 import pytest
 
-from raftkv.transport.wire import frames
-from raftkv.transport.wire.frames import FrameKind, WireError, check_name, open_frame, pack_frame, show
+from raftkv.consensus.messages import MAX_ARRAY_ITEMS, Propose
+from raftkv.transport.wire import codec
+from raftkv.transport.wire.codec import decode_frame, encode_envelopes, join_envelopes
+from raftkv.transport.wire.frames import WireError
+from raftkv.transport.wire.reports import decode_hello, encode_status
+from tests.transport.nodes import envelope
+
+ENVELOPE = b"\x95\x00\xa2n1\xa2n2\x07"  # up to its message
+MOST = b"\xdd\x00\x01\x00\x00"  # begins an array of MAX_ARRAY_ITEMS
+ENDLESS = b"\xdd\xff\xff\xff\xff"
 
 
-def test_a_frame_is_its_kind_and_its_items() -> None:
-    assert open_frame(pack_frame(FrameKind.STATUS, [{"a": 1}, b"x"])) == (FrameKind.STATUS, [{"a": 1}, b"x"])
+def peak_bytes(frame: bytes) -> int:
+    tracemalloc.start()
+    try:
+        for decode in (decode_frame, decode_hello):
+            with contextlib.suppress(WireError):
+                decode(frame)
+        return tracemalloc.get_traced_memory()[1]
+    finally:
+        tracemalloc.stop()
 
 
-@pytest.mark.parametrize(
-    ("value", "says"),
-    [
-        ([], "non-empty array"),
-        ({}, "non-empty array"),
-        (1, "non-empty array"),
-        ([9], "unknown frame kind 9"),
-        ([True], "unknown frame kind True"),
-        ([None], "unknown frame kind None"),
-        ([[]], "unknown frame kind a list"),
-        ([1.0], "unknown frame kind 1.0"),
-    ],
-)
-def test_not_a_frame(value: Any, says: str) -> None:
-    with pytest.raises(WireError, match=says):
-        open_frame(msgpack.packb(value))
+@pytest.mark.parametrize("value", [[], {}, 1, [1], [9, []], [True, []], [None, []], [[], []], [1.0, []]])
+def test_not_a_frame(value: Any) -> None:
+    with pytest.raises(WireError, match="invalid frame"):
+        decode_frame(msgpack.packb(value))
 
 
 @pytest.mark.parametrize(
     "value",
     [
-        [1, "x" * 5000],
-        [1, *([0] * frames.MAX_ARRAY_ITEMS)],
-        [1, {str(key): 0 for key in range(1025)}],
-        [1, msgpack.ExtType(5, b"x")],
-        [1, msgpack.Timestamp(0)],
-        [1, {1: 2}],
+        [1, [[0, "n1", "n2", 7, [13]]] * (MAX_ARRAY_ITEMS + 1)],
+        [1, [[0, "n1", "n2", 7, [11, [b""] * (MAX_ARRAY_ITEMS + 1)]]]],
+        [1, [[0, "n1", "n2", 7, [4, 0, 0, [[1, 1, 0, 0, b""]] * (MAX_ARRAY_ITEMS + 1), 0]]]],
     ],
-    ids=["text", "array", "map", "ext", "timestamp", "number as a key"],
+    ids=["envelopes", "batches", "entries"],
 )
-def test_over_a_limit(value: Any) -> None:
-    with pytest.raises(WireError, match="not msgpack"):
-        open_frame(msgpack.packb(value))
+def test_too_long_an_array(value: Any) -> None:
+    with pytest.raises(WireError, match="length <= 65536"):
+        decode_frame(msgpack.packb(value))
+
+
+@pytest.mark.parametrize("value", [msgpack.ExtType(5, b"x"), msgpack.Timestamp(0), {1: 2}])
+def test_what_only_msgpack_has_is_no_status(value: Any) -> None:
+    with pytest.raises(WireError, match="a status has a"):
+        decode_frame(msgpack.packb([2, {"key": value}]))
 
 
 def test_frame_over_the_limit(monkeypatch: pytest.MonkeyPatch) -> None:
-    frame = pack_frame(FrameKind.ENVELOPES, [b"x" * 100])
-    monkeypatch.setattr(frames, "MAX_FRAME_BYTES", 100)
+    frame = encode_envelopes([envelope("n1", "n2", message=Propose((b"x" * 100,)))])
+    monkeypatch.setattr(codec, "MAX_FRAME_BYTES", 100)
     with pytest.raises(WireError, match="exceeds the limit of 100"):
-        open_frame(frame)
+        decode_frame(frame)
     with pytest.raises(WireError, match="exceeds the limit of 100"):
-        pack_frame(FrameKind.ENVELOPES, [b"x" * 100])
+        encode_envelopes([envelope("n1", "n2")] * 10)
+
+
+def test_too_many_envelopes_are_not_joined() -> None:
+    with pytest.raises(WireError, match="65537 envelopes"):
+        join_envelopes([ENVELOPE + b"\x91\x0d"] * (MAX_ARRAY_ITEMS + 1))
 
 
 def test_trailing_bytes_are_refused() -> None:
-    with pytest.raises(WireError, match="not msgpack"):
-        open_frame(pack_frame(FrameKind.STATUS, [{}]) + b"\x00")
+    with pytest.raises(WireError, match="trailing"):
+        decode_frame(encode_status({}) + b"\x00")
 
 
-def test_a_small_frame_cannot_ask_for_much_memory() -> None:
-    """Each of many nested arrays claims to be long: what is set aside for them stays bounded."""
-    tracemalloc.start()
-    try:
-        with pytest.raises(WireError):
-            open_frame(b"\xdd\x00\x01\x00\x00" * 500)
-        with pytest.raises(WireError):
-            open_frame(b"\xdf\x00\x00\x04\x00\xa1a" * 500)
-        with pytest.raises(WireError):
-            open_frame(b"\xc6\x7f\xff\xff\xff" + b"x" * 100)
-        _, peak = tracemalloc.get_traced_memory()
-    finally:
-        tracemalloc.stop()
-    assert peak < 600 << 20
+def test_deep_nesting_is_refused() -> None:
+    with pytest.raises(WireError):
+        decode_frame(b"\x92\x02\x81\xa1a" + b"\x91" * 1_000_000)
+    with pytest.raises(WireError):
+        decode_hello(b"\x92\x00\x81\xa1a" + b"\x91" * 60_000)
 
 
-# What takes one to four bytes in a frame and many more in memory, 65,535 times over in each of many arrays.
+CLAIMS = {
+    "envelopes": b"\x92\x01" + ENDLESS,
+    "batches": b"\x92\x01" + MOST + ENVELOPE + b"\x92\x0b" + ENDLESS,
+    "a batch": b"\x92\x01" + MOST + ENVELOPE + b"\x92\x0b" + MOST + b"\xc6\x7f\xff\xff\xff",
+    "arrays in a status": b"\x92\x02\x81\xa1a" + ENDLESS * 500,
+    "maps in a status": b"\x92\x02" + b"\xdf\xff\xff\xff\xff\xa1a" * 500,
+    "groups": b"\x92\x00\x81\xa6groups" + ENDLESS,
+    "an unknown key": b"\x92\x00\x81\xa1a" + ENDLESS * 500,
+}
+
+
+@pytest.mark.parametrize("name", CLAIMS)
+def test_a_small_frame_cannot_ask_for_much_memory(name: str) -> None:
+    """Its headers claim lengths that it doesn't have."""
+    assert peak_bytes(CLAIMS[name]) < 2 << 20
+
+
+# What takes a few bytes in a frame and many more in memory: (the frame's start, a part that is repeated).
 SMALL_THINGS = {
-    "empty arrays": b"\x90",
-    "empty maps": b"\x80",
-    "arrays of one": b"\x91\xc0",
-    "maps of one": b"\x81\xa1a\xc0",
-    "short texts": b"\xa2ab",
-    "numbers": b"\xcd\x30\x39",
+    "short batches": (b"\x92\x01\x94", ENVELOPE + b"\x92\x0b" + MOST + b"\xc4\x02ab" * MAX_ARRAY_ITEMS),
+    "empty entries": (
+        b"\x92\x01\x94",
+        ENVELOPE + b"\x95\x04\x00\x00" + MOST + b"\x95\x01\x01\x00\x00\xc4\x00" * MAX_ARRAY_ITEMS + b"\x00",
+    ),
+    "empty arrays": (b"\x92\x02\x81\xa1a\x94", MOST + b"\x90" * MAX_ARRAY_ITEMS),
+    "empty maps": (b"\x92\x02\x81\xa1a\x94", MOST + b"\x80" * MAX_ARRAY_ITEMS),
 }
 
 
 @pytest.mark.deep
 @pytest.mark.parametrize("name", SMALL_THINGS)
 def test_a_large_frame_takes_memory_in_proportion(name: str) -> None:
-    """Uncounted, empty arrays would take 64 times the frame."""
-    row = b"\xdc\xff\xff" + SMALL_THINGS[name] * 0xFFFF
-    rows = -(-(1 << 20) // len(row))
-    frame = b"\xdc" + (rows + 1).to_bytes(2, "big") + b"\x01" + row * rows
-    tracemalloc.start()
-    try:
-        with contextlib.suppress(WireError):
-            open_frame(frame)
-        _, peak = tracemalloc.get_traced_memory()
-    finally:
-        tracemalloc.stop()
-    assert peak < 24 * len(frame)
-
-
-def test_names() -> None:
-    check_name("a.B-9_")
-    for bad in ("", "a b", "ä", "a\n", "x" * 65, None, 5, b"a", True):
-        with pytest.raises(WireError, match="is not an id"):
-            check_name(bad)
-
-
-def test_shown_values_are_bounded() -> None:
-    assert len(show("x" * 10_000)) < 60
-    assert show([1] * 1000) == "a list"
-    assert "\n" not in show("a\nb")
+    """Decoded without a type, empty arrays would take 64 times the frame."""
+    start, part = SMALL_THINGS[name]
+    frame = start + part * 4
+    assert peak_bytes(frame) < 24 * len(frame)

@@ -3,16 +3,18 @@
 from __future__ import annotations
 
 import contextlib
-from dataclasses import replace
 from typing import Any
 
+import msgpack
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
+from msgspec.structs import replace
 
-from raftkv.consensus.types import GroupId, NodeId
-from raftkv.transport.wire.frames import FrameKind, WireError, pack_frame
-from raftkv.transport.wire.reports import Hello, decode_hello, decode_status, encode_hello, encode_status
+from raftkv.consensus.types import MAX_GROUP, GroupId, NodeId
+from raftkv.transport.wire.codec import decode_frame
+from raftkv.transport.wire.frames import WireError
+from raftkv.transport.wire.reports import Hello, decode_hello, encode_hello, encode_status
 from tests.transport.wire.strategies import json_values, names, numbers, packable
 
 HELLO = Hello(1, "c1", NodeId("n1"), NodeId("n2"), 77, (GroupId(0),), "http://a:8001")
@@ -35,7 +37,13 @@ _GOLDEN = (
 
 def test_golden_hello() -> None:
     hello = replace(
-        HELLO, max_version=2, peer_address="a:9001", moved=True, directory="d1", runs={7: "x"}, last_index=9
+        HELLO,
+        max_version=2,
+        peer_address="a:9001",
+        moved=True,
+        directory="d1",
+        runs=((7, "x"),),
+        last_index=9,
     )
     golden = (
         b"\x92\x00\x8d" + _GOLDEN + b"\xabmax_version\x02\xacpeer_address\xa6a:9001"
@@ -63,7 +71,7 @@ def test_golden_status() -> None:
         names,
         names,
         numbers,
-        st.lists(numbers, max_size=3).map(tuple),
+        st.lists(st.integers(0, MAX_GROUP), max_size=3).map(tuple),
         st.text(st.characters(min_codepoint=33, max_codepoint=126), max_size=40),
         numbers,
         st.sampled_from(["", "a:1", "[::1]:9001", "h" * 253 + ":65535"]),
@@ -77,14 +85,14 @@ def test_hello_round_trip(hello: Hello) -> None:
 
 def test_unknown_keys_of_a_hello_are_passed_over() -> None:
     """How a later version adds to it."""
-    assert decode_hello(pack_frame(FrameKind.HELLO, [{**FIELDS, "new": [1]}])) == HELLO
+    assert decode_hello(msgpack.packb([0, {**FIELDS, "new": [1]}])) == HELLO
 
 
 @pytest.mark.parametrize("key", FIELDS)
 def test_every_key_of_a_hello_is_needed(key: str) -> None:
     fields = {name: value for name, value in FIELDS.items() if name != key}
     with pytest.raises(WireError, match=key):
-        decode_hello(pack_frame(FrameKind.HELLO, [fields]))
+        decode_hello(msgpack.packb([0, fields]))
 
 
 @pytest.mark.parametrize(
@@ -112,25 +120,27 @@ def test_every_key_of_a_hello_is_needed(key: str) -> None:
         ("moved", 1),
         ("directory", "a b"),
         ("directory", None),
+        ("runs", [[1, ""]]),
+        ("runs", [[1, "a"]] * 1025),
     ],
 )
 def test_malformed_hello(key: str, value: Any) -> None:
     with pytest.raises(WireError):
-        decode_hello(pack_frame(FrameKind.HELLO, [{**FIELDS, key: value}]))
+        decode_hello(msgpack.packb([0, {**FIELDS, key: value}]))
 
 
 @pytest.mark.slow
 @given(packable)
 def test_random_hello_and_status_raise_wire_error_only(value: Any) -> None:
-    for kind, decode in ((FrameKind.HELLO, decode_hello), (FrameKind.STATUS, decode_status)):
+    for kind, decode in ((0, decode_hello), (2, decode_frame)):
         for items in ([value], [value, value], [{"version": value}], [{**FIELDS, "groups": value}]):
             with contextlib.suppress(WireError):
-                decode(pack_frame(kind, items))
+                decode(msgpack.packb([kind, *items]))
 
 
 @given(st.dictionaries(st.text(max_size=10), json_values, max_size=5))
 def test_status_round_trip(status: dict[str, Any]) -> None:
-    assert decode_status(encode_status(status)) == status
+    assert decode_frame(encode_status(status)) == status
 
 
 @pytest.mark.parametrize(
@@ -143,14 +153,14 @@ def test_status_holds_json_only(value: Any) -> None:
 
 def test_received_status_holds_json_only() -> None:
     with pytest.raises(WireError, match="not a JSON value"):
-        decode_status(pack_frame(FrameKind.STATUS, [{"key": [b"bytes"]}]))
+        decode_frame(msgpack.packb([2, {"key": [b"bytes"]}]))
 
 
 def test_status_is_bounded() -> None:
     with pytest.raises(WireError, match="exceeds the limit"):
         encode_status({"key": ["x" * 1000] * 100})
     with pytest.raises(WireError, match="exceeds the limit"):
-        decode_status(pack_frame(FrameKind.STATUS, [{"key": ["x" * 1000] * 100}]))
+        decode_frame(msgpack.packb([2, {"key": ["x" * 1000] * 100}]))
     deep: Any = 1
     for _ in range(9):
         deep = [deep]
@@ -162,13 +172,13 @@ def test_a_hello_is_bounded_before_it_is_read() -> None:
     """Whoever can reach the port may send one."""
     fields = FIELDS | {f"key{n}": "x" * 4000 for n in range(17)}
     with pytest.raises(WireError, match="exceeds the limit of 65536"):
-        decode_hello(pack_frame(FrameKind.HELLO, [fields]))
+        decode_hello(msgpack.packb([0, fields]))
     with pytest.raises(WireError, match="exceeds the limit of 65536"):
         decode_hello(bytes(100_000))
 
 
 def test_frames_of_another_kind_are_refused() -> None:
-    with pytest.raises(WireError, match="expected a hello, got a frame of kind status"):
+    with pytest.raises(WireError, match="invalid hello: Invalid value 2"):
         decode_hello(encode_status({}))
-    with pytest.raises(WireError, match="expected a status, got a frame of kind hello"):
-        decode_status(encode_hello(HELLO))
+    with pytest.raises(WireError, match="invalid frame: Invalid value 0"):
+        decode_frame(encode_hello(HELLO))

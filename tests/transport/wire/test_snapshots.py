@@ -44,10 +44,14 @@ def test_the_bytes_stay() -> None:
     NB: the checksums begin with the hello, and change where it says more.
     """
     encoder = StreamEncoder()
-    offer = encoder.head(HELLO, OFFER)[-33:]
-    assert offer.hex() == "1500000002000000ab59fe21960007cd126706ce00015f90c4076d656d62657273"
-    assert encoder.chunks([b"chunk"]).hex() == "0500000003000000ca33ca216368756e6b"
-    assert encoder.end().hex() == "08000000040000000f4b0e210100000000000000"
+    offer = encoder.head(HELLO, OFFER)[-53:]
+    assert offer[:12].hex() == "2900000002000000f0d085cc"
+    assert (
+        offer[12:].hex()
+        == "94000783a5696e646578cd1267a47465726d06a774696d655f6d73ce00015f90c4076d656d62657273"
+    )
+    assert encoder.chunks([b"chunk"]).hex() == "0500000003000000e9cbfef86368756e6b"
+    assert encoder.end().hex() == "0800000004000000b440523b0100000000000000"
 
 
 def test_several_chunks_at_once_are_the_same_as_one_by_one() -> None:
