@@ -68,7 +68,10 @@ _CHOICES = {
 
 @dataclass(frozen=True, slots=True)
 class Config:
-    """The settings of one node."""
+    """The settings of one node, which can't be changed. ``node_config`` creates them from texts.
+
+    An invalid value raises ``StartError``, with a message that names it.
+    """
 
     node_id: NodeId
     """Id of this node: 1-64 of ``A-Z a-z 0-9 . _ -``. It can't be changed later."""
@@ -336,6 +339,7 @@ class Config:
 
     @property
     def has_tls(self) -> bool:
+        """Whether clients and other nodes must use TLS."""
         return self.tls_cert is not None
 
     @property

@@ -29,10 +29,15 @@ class BadConfig(StartError):
 
 @dataclass(frozen=True, slots=True)
 class Address:
-    """Where a listener is, or is to be found. ``host`` may be a name: it is looked up at every connection."""
+    """An address at which a node listens, or can be reached.
+
+    Attributes:
+        host: An IP address, or a name that is looked up for each connection.
+        port: The TCP port, from 1 to 65535.
+    """
 
     host: str
-    port: int  # 1-65535
+    port: int
 
     @property
     def is_anywhere(self) -> bool:
@@ -47,6 +52,18 @@ class Address:
 
     @staticmethod
     def parse(text: str, what: str) -> Address:
+        """Read an address from text.
+
+        Args:
+            text: The address as ``HOST:PORT``. An IPv6 address needs brackets, as in ``[::1]:8001``.
+            what: The name of the option, for the error message.
+
+        Returns:
+            The address.
+
+        Raises:
+            StartError: The text isn't an address.
+        """
         match = _HOST_PORT.fullmatch(text)
         if match is None or not 0 < int(match[2]) < 65536:
             raise BadConfig(f"{what} must be HOST:PORT, got {text!r}")

@@ -34,9 +34,21 @@ from raftkv.storage.disk import OsFiles
 def node_config(
     node_id: str, data_dir: str | Path, *, listen: str, peer_listen: str, cluster: str, **more: Any
 ) -> Config:
-    """A ``Config`` from texts, as ``raftkv serve`` takes them: addresses are ``HOST:PORT``, ``cluster`` is
-    ``n1=HOST:PORT,n2=HOST:PORT`` with the nodes' ``peer_listen``. ``more``: other fields of ``Config``.
-    Raises ``StartError``.
+    """Create the configuration of a node from texts, as ``raftkv serve`` takes them.
+
+    Args:
+        node_id: The id of this node: 1 to 64 letters, digits, dots, underscores and hyphens.
+        data_dir: The directory for its log and snapshots, which is created if it is missing.
+        listen: The address for clients, as ``HOST:PORT``.
+        peer_listen: The address for the other nodes, as ``HOST:PORT``.
+        cluster: The ids and peer addresses of all initial members, as ``n1=HOST:PORT,n2=HOST:PORT``.
+        **more: Any other fields of ``Config``, such as ``max_value_bytes``.
+
+    Returns:
+        The configuration, for ``Node``.
+
+    Raises:
+        StartError: A value is invalid. The message names it.
     """
     return Config(
         node_id=NodeId(node_id),
@@ -49,11 +61,18 @@ def node_config(
 
 
 class Node:
-    """Start and stop it once. All calls are for the event loop that it was started on."""
+    """A member of a cluster that runs on your program's event loop. Use it in an ``async with`` block.
+
+    A node can only be started once. Make all calls on the event loop that it was started on.
+    """
 
     def __init__(self, config: Config, machine: Guest | None = None) -> None:
-        """``machine``: your own state machine, replicated with the keys. Pass an empty one: the node restores
-        it from its disk. All nodes of the cluster need the same kind.
+        """Create a node, without starting it.
+
+        Args:
+            config: Its settings, for example from ``node_config``.
+            machine: Your own state machine, which is replicated together with the keys. Pass an empty one,
+                because the node restores it from its disk. All members need the same kind.
         """
         self._config = config
         self._guest = machine
@@ -64,11 +83,12 @@ class Node:
 
     @property
     def id(self) -> str:
+        """The id of this node."""
         return self._config.node_id
 
     @property
     def machine(self) -> Any:
-        """The state machine that was passed in. It has what this node has applied; see ``barrier``."""
+        """Your state machine, with what this node has applied. To read the latest state, see ``barrier``."""
         return self._guest
 
     @property
@@ -84,15 +104,27 @@ class Node:
         return None if self._is_waiting else self._started.service.leader
 
     def status(self) -> dict[str, Any]:
-        """As ``GET /v1/status``."""
+        """Describe the state of this node.
+
+        Returns:
+            The fields of ``GET /v1/status``. There are fewer while the cluster isn't created yet.
+
+        Raises:
+            RuntimeError: The node isn't started.
+        """
         if self._process is None and self._founders is not None:
             return waiting_status(self._config, self._founders)
         return self._started.service.status()
 
     def client(self, **options: Any) -> AsyncClient:
-        """Create a client that uses this node, or another if it fails. ``options``: of ``AsyncClient``.
+        """Create a client that uses this node, or another member if this one fails.
 
-        Without a ``token``, ``user`` or ``cert``, it has the node's own credentials, an administrator's.
+        Args:
+            **options: Keyword arguments of ``AsyncClient``. Without a ``token``, ``user`` or ``cert``, the
+                client has the node's own credentials, which are an administrator's.
+
+        Returns:
+            A new client, which you must close.
         """
         config = self._config
         own: dict[str, Any] = {"ca": config.tls_ca}
@@ -105,8 +137,10 @@ class Node:
 
     @property
     def database(self) -> Database:
-        """The keys, without HTTP: ``await node.database.put(b"k", b"v", deadline=loop.time() + 5)``. Use it
-        on the event loop that the node runs on. Raises RuntimeError until the cluster is created.
+        """The keys, without HTTP, as in ``await node.database.put(b"k", b"v", deadline=loop.time() + 5)``.
+
+        This is ``raftkv.database.Database``, the low-level interface of the node's own APIs. Most programs
+        use ``client`` instead. Reading this raises ``RuntimeError`` until the cluster is created.
         """
         return self._started.database
 
@@ -115,10 +149,24 @@ class Node:
     async def propose(
         self, command: bytes, *, timeout: float | None = None, idempotency_key: str | None = None
     ) -> GuestResult:
-        """Replicate ``command``, and return the result of this node's machine. With an ``idempotency_key``,
-        it can be proposed again through any node, and is applied once. Raises ``BadRequest`` if the machine
-        rejects the command, and otherwise a ``RaftkvError`` whose ``outcome`` says whether it may have been
-        applied.
+        """Replicate a command, and apply it to your state machine on all members.
+
+        Args:
+            command: The command, in a format of your choice. It must be smaller than 20 MiB.
+            timeout: The time limit in seconds. None means the configuration's ``request_timeout_ms``, which
+                is 5 seconds by default.
+            idempotency_key: Commands with the same key are applied only once within an hour, even if they are
+                proposed at different nodes. Without one, a retry may be applied twice.
+
+        Returns:
+            What ``apply`` of this node's state machine has returned.
+
+        Raises:
+            BadRequest: The state machine has rejected the command with a ``ValueError``.
+            TooLarge: The command is too large.
+            TypeError: The command isn't bytes, or the node has no state machine of yours.
+            RaftkvError: The call failed for another reason. Its ``outcome`` says whether it may have been
+                applied.
         """
         if self._guest is None:
             raise TypeError("this node has no state machine of its own: pass one to Node(config, machine)")
@@ -131,8 +179,16 @@ class Node:
         return value
 
     async def barrier(self, *, timeout: float | None = None) -> None:
-        """Return once this node's machine has applied everything that was acknowledged anywhere before the
-        call. What you read from it before the next ``await`` is linearizable. Raises ``NoQuorum``.
+        """Wait until this node has applied everything that any node acknowledged before the call.
+
+        What you read from your state machine before the next ``await`` is then linearizable.
+
+        Args:
+            timeout: The time limit in seconds. None means the configuration's ``request_timeout_ms``, which
+                is 5 seconds by default.
+
+        Raises:
+            NoQuorum: No leader with a majority confirmed the node's state in time.
         """
         deadline = self._deadline(timeout)
         database = await self._served(deadline)
@@ -167,8 +223,11 @@ class Node:
         return self._process
 
     async def start(self) -> None:
-        """Return when the node serves. A new cluster may still be waiting for its other members. Raises
-        ``StartError``.
+        """Start the node, and return when it accepts requests. A new cluster may still wait for members.
+
+        Raises:
+            StartError: The node can't start, for example because its port or its directory is in use.
+            RuntimeError: The node was started before.
         """
         if self._running is not None:
             raise RuntimeError("a node can only be started once: create another one")
@@ -206,12 +265,20 @@ class Node:
             lock.release()
 
     async def wait(self) -> None:
-        """Return when the node has stopped, or was removed. Raises ``StartError`` if it failed."""
+        """Wait until the node has stopped, or was removed from the cluster.
+
+        Raises:
+            StartError: The node has failed, for example because of its disk.
+        """
         if self._running is not None:
             await asyncio.shield(self._running)
 
     async def stop(self) -> None:
-        """Transfer leadership, finish pending requests, and stop. Raises as ``wait``."""
+        """Transfer leadership, finish pending requests, and stop the node.
+
+        Raises:
+            StartError: The node had failed before.
+        """
         if self._running is not None:
             if self._process is None:
                 self._running.cancel()

@@ -21,11 +21,25 @@ _LOG_TAIL_LINES = 20
 
 
 class LocalCluster:
-    """``with LocalCluster(nodes=3) as cluster, cluster.client() as client: ...``"""
+    """A cluster of real processes on this machine, on free ports. For example::
+
+        with LocalCluster(nodes=3) as cluster, cluster.client() as client:
+            client.put("greeting", "hello")
+
+    Attributes:
+        directory: The directory with the nodes' data and logs.
+        nodes: The nodes, each of which you can kill, pause and start again.
+    """
 
     def __init__(self, nodes: int = 3, *, directory: Path | None = None, options: Sequence[str] = ()) -> None:
-        """``directory``: for the nodes' data and logs; None: a temporary one, which is deleted at the end.
-        ``options``: further options of ``raftkv serve``, for every node.
+        """Plan a cluster, without starting it.
+
+        Args:
+            nodes: The number of nodes, which are named ``n1``, ``n2`` and so on.
+            directory: The directory for their data and logs. None means a temporary one, which is deleted at
+                the end.
+            options: Further arguments of ``raftkv serve`` for every node, such as ``["--quota-bytes",
+                "1000"]``.
         """
         self._temporary = directory is None
         self.directory = Path(tempfile.mkdtemp(prefix="raftkv-")) if directory is None else directory
@@ -38,18 +52,36 @@ class LocalCluster:
         return ",".join(node.url for node in self.nodes)
 
     def node(self, name: str) -> NodeProcess:
-        """n1, n2, ... Raises ``KeyError``."""
+        """Find a node by its name.
+
+        Args:
+            name: The name, such as ``n1``.
+
+        Returns:
+            The node, whether or not it is running.
+
+        Raises:
+            KeyError: There is no such node.
+        """
         return {node.name: node for node in self.nodes}[name]
 
     def start(self) -> None:
-        """Start all nodes, and wait until each is ready. Raises ``RuntimeError`` with their logs."""
+        """Start all nodes and wait until they are ready, as the beginning of a ``with`` block does.
+
+        Raises:
+            RuntimeError: A node has exited, or wasn't ready within 60 seconds. The message has the logs.
+        """
         atexit.register(self._kill)
         for node in self.nodes:
             node.start()
         self.wait_ready()
 
     def wait_ready(self) -> None:
-        """Wait until every running node can serve requests. Raises ``RuntimeError`` with their logs."""
+        """Wait until every node that was started can serve requests, for example after a restart.
+
+        Raises:
+            RuntimeError: A node has exited, or wasn't ready within 60 seconds. The message has the logs.
+        """
         deadline = time.monotonic() + _START_DEADLINE_S
         for node in self.nodes:
             while node.process is not None and not is_ready(node):
@@ -58,16 +90,36 @@ class LocalCluster:
                 time.sleep(_POLL_S)
 
     def client(self, **options: Any) -> Client:
-        """A ``raftkv.Client`` with all nodes as its endpoints. Close it."""
+        """Create a blocking client with all nodes as its endpoints.
+
+        Args:
+            **options: Keyword arguments of ``Client``, such as ``timeout``.
+
+        Returns:
+            A new client, which you must close.
+        """
         return Client(self.endpoints, **options)
 
     def async_client(self, **options: Any) -> AsyncClient:
-        """A ``raftkv.AsyncClient`` with all nodes as its endpoints. Close it."""
+        """Create a client for asyncio with all nodes as its endpoints.
+
+        Args:
+            **options: Keyword arguments of ``AsyncClient``, such as ``timeout``.
+
+        Returns:
+            A new client, which you must close.
+        """
         return AsyncClient(self.endpoints, **options)
 
     def leader(self) -> NodeProcess:
-        """The leader; waits for an election. Raises ``RaftkvError`` if no node responds, and ``KeyError`` if
-        there is no leader within 10 s.
+        """Find the leader. If there is none, wait up to 10 seconds for an election.
+
+        Returns:
+            The node that leads.
+
+        Raises:
+            KeyError: No leader was elected in time.
+            Unreachable: No node responded.
         """
         deadline = time.monotonic() + _ELECTION_DEADLINE_S
         with self.client() as client:
@@ -76,21 +128,29 @@ class LocalCluster:
         return self.node(str(name))
 
     def clear(self) -> None:
-        """Delete all keys, and end all leases: locks, elections and services with them."""
+        """Delete all keys and revoke all leases, which also ends all locks, elections and registrations.
+
+        Raises:
+            RaftkvError: The cluster is unavailable.
+        """
         with self.client() as client:
             for lease in client.leases():
                 client.revoke(lease.lease)
             client.delete_prefix("")
 
     def logs(self) -> str:
-        """The ends of the nodes' logs."""
+        """Read the ends of the nodes' logs.
+
+        Returns:
+            The last 20 lines of each node, below its name.
+        """
         parts = []
         for node in self.nodes:
             parts += [f"--- {node.name}", node.log_tail(_LOG_TAIL_LINES)]
         return "\n".join(parts)
 
     def stop(self) -> None:
-        """Kill all nodes, and delete a temporary directory. Idempotent."""
+        """Kill all nodes, and delete the directory if it is a temporary one. This may be repeated."""
         self._kill()
         atexit.unregister(self._kill)
         if self._temporary:

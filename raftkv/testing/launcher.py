@@ -37,20 +37,36 @@ _POLL_S = 0.02
 
 @dataclass(slots=True, eq=False)
 class NodeProcess:
-    """One node, running or not."""
+    """One node of a ``LocalCluster``, which may be running or not.
+
+    Attributes:
+        name: The id of the node.
+        port: Its port for clients.
+        peer_port: Its port for the other nodes.
+        data_dir: The directory with its data.
+        cluster: The value of ``--cluster``, which is used unless ``join`` is set.
+        options: Further arguments of ``raftkv serve``.
+        host: The address at which it listens.
+        join: The value of ``--join``, if it is added to the cluster of a running node.
+        tls: The files with its certificate, its key and the CA, or None without TLS.
+        group: The name of its group in a sharded store.
+        program: The command that runs raftkv. By default, it uses this Python.
+        log_path: The file with the output of all its runs, next to ``data_dir``.
+        process: Its latest process, or None if it was never started.
+    """
 
     name: str
     port: int
     peer_port: int
     data_dir: Path
-    cluster: str = ""  # value of --cluster, unless ``join`` is set
-    options: tuple[str, ...] = ()  # further options of ``raftkv serve``
+    cluster: str = ""
+    options: tuple[str, ...] = ()
     host: str = HOST
-    join: str = ""  # value of --join: it is added to the cluster of a running node
-    tls: tuple[Path, Path, Path] | None = None  # certificate, key and CA
-    group: str = ""  # of a sharded store
-    program: tuple[str, ...] = field(init=False)  # what runs it; default: this Python's raftkv
-    log_path: Path = field(init=False)  # output of all its runs; beside ``data_dir``
+    join: str = ""
+    tls: tuple[Path, Path, Path] | None = None
+    group: str = ""
+    program: tuple[str, ...] = field(init=False)
+    log_path: Path = field(init=False)
     process: subprocess.Popen[bytes] | None = field(init=False, default=None)
 
     def __post_init__(self) -> None:
@@ -61,9 +77,17 @@ class NodeProcess:
     def plan_cluster(
         cls, directory: Path, count: int, *, first_port: int = 0, options: Sequence[str] = ()
     ) -> list[Self]:
-        """Nodes n1, n2, ... of one cluster, not started. ``directory``: for their data and logs.
+        """Create the nodes of one cluster, without starting them.
 
-        Node i listens on ``first_port`` + i - 1 (0: free ports), and for its peers 1000 above.
+        Args:
+            directory: The directory for their data and logs.
+            count: The number of nodes.
+            first_port: The client port of the first node, which the others follow. 0 means free ports. Each
+                node's peer port is 1000 higher.
+            options: Further arguments of ``raftkv serve`` for every node.
+
+        Returns:
+            The nodes ``n1``, ``n2`` and so on.
         """
         first = first_port or free_ports(count)[0]
         ports = {f"n{i + 1}": first + i for i in range(count)}
@@ -80,15 +104,17 @@ class NodeProcess:
 
     @property
     def url(self) -> str:
+        """Its URL for clients."""
         return f"{'http' if self.tls is None else 'https'}://{self.host}:{self.port}"
 
     @property
     def peer_address(self) -> str:
+        """Its address for the other nodes, as ``HOST:PORT``."""
         return f"{self.host}:{self.peer_port}"
 
     @property
     def arguments(self) -> list[str]:
-        """Those of ``raftkv serve``."""
+        """The arguments of ``raftkv serve`` with which it is started."""
         named = {
             "--id": self.name,
             "--data-dir": str(self.data_dir),
@@ -102,29 +128,35 @@ class NodeProcess:
 
     @property
     def command(self) -> list[str]:
+        """The whole command with which it is started."""
         return [*self.program, "serve", *self.arguments]
 
     @property
     def alive(self) -> bool:
+        """Whether its process is running or paused."""
         return self.process is not None and self.process.poll() is None
 
     @property
     def exit_status(self) -> int | None:
-        """As ``subprocess`` has it: negative for a signal; None while it runs."""
+        """The exit status of its latest process, which is negative for a signal, or None if there is none."""
         return self.process.poll() if self.process is not None else None
 
     @property
     def pid(self) -> int:
-        """Of its last process. Raises ``RuntimeError`` if there was none."""
+        """The id of its latest process. Reading this raises ``RuntimeError`` if it was never started."""
         if self.process is None:
             raise RuntimeError(f"{self.name} was never started")
         return self.process.pid
 
     def start(self, wrapper: Sequence[str] = (), output: int | IO[bytes] | None = None) -> None:
-        """Start it, with the data of its previous run. Raises ``RuntimeError`` if it is running.
+        """Start the node with the data of its previous run. This doesn't wait until it is ready.
 
-        ``wrapper``: a command that replaces itself with the node (``ip netns exec NAME``). ``output``: as
-        ``stdout`` of ``subprocess.Popen``; None: its log file.
+        Args:
+            wrapper: A command that replaces itself with the node, such as ``["ip", "netns", "exec", "a"]``.
+            output: Where its output goes, as for ``stdout`` of ``subprocess.Popen``. None means its log file.
+
+        Raises:
+            RuntimeError: It is already running.
         """
         if self.alive:
             raise RuntimeError(f"{self.name} is already running")
@@ -144,33 +176,52 @@ class NodeProcess:
         )
 
     def signal(self, number: int) -> None:
-        """Send a signal, unless it has ended. Return at once."""
+        """Send a signal to the node, unless it has ended. This returns at once.
+
+        Args:
+            number: The signal, such as ``signal.SIGTERM``.
+        """
         if self.process is not None:
             self.process.send_signal(number)
 
     def kill(self) -> None:
-        """SIGKILL: no handler runs, no buffer is flushed. Wait until the process is gone."""
+        """Kill the node with SIGKILL, as in a crash, and wait until its process is gone."""
         self.signal(signal.SIGKILL)
         self.wait()
 
     def stop(self) -> None:
-        """SIGTERM: it transfers its leadership and answers pending requests. Wait until it has ended."""
+        """Stop the node gracefully with SIGTERM, and wait for it. After 15 seconds, it is killed."""
         stop_all([self])
 
     def pause(self) -> None:
-        """SIGSTOP: it hangs, with its connections open, until ``resume``."""
+        """Freeze the node with SIGSTOP. It hangs, with its connections open, until ``resume``."""
         self.signal(signal.SIGSTOP)
 
     def resume(self) -> None:
+        """Let a paused node continue."""
         self.signal(signal.SIGCONT)
 
     def wait(self, timeout_s: float = STOP_DEADLINE_S) -> None:
-        """Wait until its process has ended. Raises ``subprocess.TimeoutExpired``."""
+        """Wait until the node's process has ended.
+
+        Args:
+            timeout_s: How long to wait, in seconds.
+
+        Raises:
+            subprocess.TimeoutExpired: It is still running after that time.
+        """
         if self.process is not None:
             self.process.wait(timeout_s)
 
     def log_tail(self, lines: int) -> str:
-        """The last lines of its log; "" if there is none."""
+        """Read the end of the node's log.
+
+        Args:
+            lines: The maximum number of lines. Only the last 16 KiB are read.
+
+        Returns:
+            The lines as one text, which is empty if there is no log.
+        """
         try:
             with self.log_path.open("rb") as log:
                 log.seek(max(0, os.fstat(log.fileno()).st_size - _LOG_TAIL_BYTES))

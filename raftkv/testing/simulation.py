@@ -49,9 +49,15 @@ _HINTS = {  # by a part of Python's message
 
 
 class SimulationFailed(AssertionError):
-    """A seed has failed. The message tells its story. ``replay`` is the text that repeats the run."""
+    """A simulated test has failed with one of its seeds. The message tells what happened."""
 
     def __init__(self, message: str, replay: str = "") -> None:
+        """Create the error.
+
+        Args:
+            message: The report of the failure.
+            replay: The text that repeats the run, for ``simulate(replay=...)`` or ``--raftkv-replay``.
+        """
         super().__init__(message)
         self.replay = replay
 
@@ -75,15 +81,26 @@ def simulate(
     replay: str | int | None = None,
     record: str | os.PathLike[str] | None = None,
 ) -> Any:
-    """Turn ``async def test(sim)`` into an ordinary function that runs it once for each seed, with a new
-    cluster and faults, in virtual time. Other parameters, such as pytest's fixtures, are passed on.
+    """Turn ``async def test(sim)`` into an ordinary function that runs it once for each seed.
 
-    ``seeds``: the number of runs. ``duration``: for how long faults strike, in virtual seconds; None: 60, or
-    twice the longest sleep of a process, up to half an hour. ``replay``: play only this run, from the report
-    of a failure. ``record``: a directory for the trace and the history of the run that fails, or else of the
-    last one.
+    Each run has a new cluster and its own faults, in virtual time. Use this as ``@simulate`` or as
+    ``@simulate(seeds=500)``. See docs/guide/testing.md for examples.
 
-    The function raises ``SimulationFailed``. This raises TypeError and ValueError for wrong arguments.
+    Args:
+        test: The test. It gets a ``Sim``, and its other parameters, such as pytest's fixtures, are passed on.
+        seeds: The number of runs, at least 1.
+        duration: For how long faults occur, in virtual seconds. None means 60, or twice the longest sleep of
+            a process, up to half an hour.
+        replay: The one run to play instead, as the report of a failure names it.
+        record: A directory for the trace and the history of the run that fails, or else of the last one.
+
+    Returns:
+        A function that raises ``SimulationFailed`` if a run fails. Without ``test``, a decorator that returns
+        such a function.
+
+    Raises:
+        TypeError: The test isn't an async function with a parameter.
+        ValueError: ``seeds``, ``duration`` or ``replay`` is invalid.
     """
     duration_ms = None if duration is None else seconds(duration) * 1000
     if type(seeds) is not int or seeds < 1 or duration_ms == 0:

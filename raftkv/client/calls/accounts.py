@@ -69,7 +69,12 @@ class Permission:
 
 @dataclass(frozen=True, slots=True)
 class Role(AccountResult):
-    """A role, and what it allows its users to do."""
+    """A role, and what it allows its users to do.
+
+    Attributes:
+        name: The name of the role.
+        permissions: Everything that it allows.
+    """
 
     name: str
     permissions: tuple[Permission, ...]
@@ -98,7 +103,12 @@ class AccessToken(AccountResult):
 
 @dataclass(frozen=True, slots=True)
 class AccountDeletion(AccountResult):
-    """``deleted`` is 1, or 0 if there was no such user, role or token."""
+    """The result of deleting a user, a role or a token.
+
+    Attributes:
+        deleted: 1 if it existed, or else 0.
+        revision: The revision of the store afterwards.
+    """
 
     deleted: int
     revision: int
@@ -106,7 +116,11 @@ class AccountDeletion(AccountResult):
 
 @dataclass(frozen=True, slots=True)
 class CredentialsRule(AccountResult):
-    """``required`` says whether the node that responded requires credentials now."""
+    """Whether clients must authenticate.
+
+    Attributes:
+        required: Whether the node that has responded requires credentials now.
+    """
 
     required: bool
 

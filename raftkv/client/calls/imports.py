@@ -17,7 +17,12 @@ _MSGPACK = {"Content-Type": "application/msgpack", "Accept": "application/json"}
 
 @dataclass(frozen=True, slots=True)
 class ImportProgress(Result):
-    """``revision`` is the store's after a part. ``more`` says that the part must be sent again."""
+    """The result of sending one part of an import.
+
+    Attributes:
+        revision: The revision of the store afterwards.
+        more: Whether the part isn't complete yet, and must be sent again.
+    """
 
     revision: int
     more: bool

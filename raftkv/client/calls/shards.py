@@ -90,7 +90,17 @@ class ShardTable(Result):
     cluster_id: str = ""
 
     def group(self, name: str) -> Group:
-        """Return the group with this name, or raise ``KeyError``."""
+        """Find a group by its name.
+
+        Args:
+            name: The name of the group, such as ``g2``.
+
+        Returns:
+            The group.
+
+        Raises:
+            KeyError: There is no such group.
+        """
         return {each.name: each for each in self.groups}[name]
 
 

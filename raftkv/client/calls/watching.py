@@ -18,11 +18,14 @@ PUT, DELETE = "put", "delete"
 
 
 class Watch:
-    """``async for event in client.watch(prefix="a/")``. Endless: leave the loop, or call ``aclose``.
+    """An endless stream of changes. Get one from ``AsyncClient.watch``, and read it with ``async for``.
 
-    Without ``from_revision``, it starts with its ``async with`` block, or else with the first read.
+    Without ``from_revision``, it starts with its ``async with`` block, or else with the first read. To end
+    it, leave the block or call ``aclose``.
 
-    ``revision``: all changes up to it were delivered. A new watch from ``revision + 1`` misses nothing.
+    Attributes:
+        revision: All changes up to this revision were received. Once you have handled them, a new watch from
+            ``revision + 1`` misses nothing.
     """
 
     def __init__(
@@ -37,7 +40,11 @@ class Watch:
         self._events = _one_by_one(self._together)
 
     async def start(self) -> None:
-        """Return when a node watches, so that no later change is missed. Raises ``RaftkvError``."""
+        """Wait until a node watches the keys, so that no later change is missed.
+
+        Raises:
+            RaftkvError: The cluster was unavailable until the timeout, or it rejected the request.
+        """
         if not self._has_start:
             self._first.append(await anext(self._received))
 
@@ -65,12 +72,16 @@ class Watch:
         return self._events
 
     def together(self) -> AsyncIterator[tuple[Event, ...]]:
-        """The changes of each revision as one tuple. An empty tuple means that the watch has reached
-        ``revision``; the first one comes at once.
+        """Iterate over whole revisions instead of single changes. Use only one of the two ways.
+
+        Returns:
+            An endless iterator that has a tuple with the changes of each revision. An empty tuple means that
+            the watch has reached its ``revision``, and the first one comes at once.
         """
         return self._together
 
     async def aclose(self) -> None:
+        """End the watch, and close its connection."""
         await self._events.aclose()
         await self._together.aclose()
         await self._received.aclose()
@@ -97,9 +108,28 @@ class WatchCalls(Calls):
         previous: bool = False,
         **options: Unpack[StreamOptions],
     ) -> Watch:
-        """Changes of ``key``, of the keys under ``prefix``, or from ``start`` to before ``end``. They start
-        with ``from_revision``, or when the ``with`` block begins. ``previous``: include the previous item of
-        each key.
+        """Watch a key or a range of keys. Use the result as a context manager, and iterate over it.
+
+        Each change arrives once and in order, even if nodes fail. The iteration raises ``RevisionCompacted``
+        if changes were compacted before they could be delivered. In that case, read the keys again and start
+        a new watch, or use ``view``, which does this for you.
+
+        Args:
+            key: The one key to watch.
+            prefix: Instead of ``key``, watch the keys that begin with it. "" means all keys.
+            start: Instead of ``key`` or ``prefix``, the first key of a range.
+            end: The key after that range, which is not included. None means up to the last key.
+            from_revision: The first revision whose changes are delivered. By default, nodes keep 50,000
+                changes, for up to an hour. None means the changes after the watch's block has begun.
+            previous: Whether each event also has the key as it was before the change.
+            **options: ``patience`` and ``on_moved``, as described in ``StreamOptions``. By default, it looks
+                for another node for as long as it takes.
+
+        Returns:
+            The watch, which delivers an ``Event`` for each change.
+
+        Raises:
+            BadRequest: Not exactly one of a key, a prefix and a range was given.
         """
         if (key is not None) + (prefix is not None) + (start is not None or end is not None) != 1:
             raise BadRequest("watch a key, a prefix, or from start to end; all keys: prefix=''")

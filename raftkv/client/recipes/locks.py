@@ -37,10 +37,6 @@ class Held:
     def __init__(
         self, caller: Caller, name: str, *, ttl: Duration, wait: Duration | None, value: Data | None = None
     ) -> None:
-        """``ttl``: if this process dies, others can acquire it after this time. Longer than any call into C
-        code that doesn't release the interpreter lock, because that stops the renewals. ``wait``: how long to
-        wait for it; None: without a limit. ``value``: shown to other clients; None: host and process id.
-        """
         self.name = name
         self._caller = caller
         self._ttl = ttl
@@ -53,14 +49,17 @@ class Held:
 
     @property
     def fencing_token(self) -> int:
-        """Grows with every new holder. Raises ``LockLost`` if it isn't held."""
+        """A number that grows with each new holder. Reading this raises ``LockLost`` unless it was acquired.
+
+        Pass it to whatever the lock protects, and let that reject tokens below the largest one it has seen.
+        """
         if self._token is None:
             raise self._error()
         return self._token
 
     @property
     def lease(self) -> int:
-        """Id of its lease. Raises ``LockLost`` if it isn't held."""
+        """The id of its lease. Reading this raises ``LockLost`` unless it was acquired."""
         if self._kept is None:
             raise self._error()
         return self._kept.id
@@ -71,13 +70,24 @@ class Held:
         return self._token is None or self._kept is None or self._kept.lost
 
     def check(self) -> None:
-        """Raises ``LockLost`` if it is no longer held."""
+        """Make sure that it is still held, as far as this process can know. This sends no request.
+
+        Raises:
+            LockLost: It isn't held, or another client may hold it by now.
+        """
         if self.lost:
             raise self._error()
 
     def held(self) -> Compare:
-        """A condition for ``when`` of a transaction: the transaction is applied only while this client holds
-        the lock, according to the cluster. Raises ``LockLost`` if it was not acquired.
+        """Create the condition that this client is still the holder, which the cluster checks.
+
+        A transaction with this condition is safe even if the process is paused before it is sent.
+
+        Returns:
+            A condition for ``when`` of a transaction.
+
+        Raises:
+            LockLost: It was not acquired.
         """
         return CreateRevision(self._key) == self.fencing_token
 
@@ -96,15 +106,23 @@ class Held:
         return f"the {self._what} {self.name!r}"
 
     async def wait_lost(self) -> None:
-        """Return when it is lost or released."""
+        """Wait until it is lost or released."""
         if self._kept is not None:
             await self._kept.wait_lost()
 
     async def acquire(self) -> int:
-        """Wait for it, and return its fencing token.
+        """Wait until this client is the holder, as the beginning of its block does.
 
-        Raises ``LockHeld`` if another client holds it for all of ``wait``. Raises ``LockLost`` if the lease
-        expired while waiting, or if this object has lost the lock before: release it first.
+        Returns:
+            The fencing token.
+
+        Raises:
+            LockHeld: Another client was the holder for all of ``wait``.
+            LockLost: The lease expired during the wait. Or this object has lost it before, and must be
+                released first.
+            RuntimeError: This object already holds it or waits for it. Use one object for each task or
+                thread.
+            RaftkvError: The cluster was unavailable until the timeout, or it rejected the request.
         """
         if self._kept is not None:
             if self._token is not None and self._kept.lost:
@@ -127,9 +145,7 @@ class Held:
         return self._token
 
     async def release(self) -> None:
-        """Release it, so that the next client gets it. If no node responds, it is released when its lease
-        expires.
-        """
+        """Release it, so that the next client gets it. If no node responds, that happens after the TTL."""
         self._note_loss()
         kept, self._kept, self._token = self._kept, None, None
         if kept is not None:
@@ -199,20 +215,32 @@ def this_process() -> bytes:
 
 
 class Lock(Held):
-    """``async with client.lock("name", ttl=10) as lock: ... lock.fencing_token``"""
+    """A distributed lock. Get one from ``AsyncClient.lock``, and use it in an ``async with`` block."""
 
     _path, _what = "/v1/locks", "lock"
 
 
 class Leadership(Held):
-    """``async with client.campaign("name", "me", ttl=10) as leadership``: in the block, this client is the
-    leader.
+    """A candidacy in an election. Get one from ``AsyncClient.campaign``.
+
+    Within its ``async with`` block, this client is the leader.
     """
 
     _path, _what = "/v1/elections", "leadership of"
 
     async def proclaim(self, value: Data) -> None:
-        """Change the value that other clients see. Raises ``NoSuchLease`` or ``LockLost``."""
+        """Change the value that other clients see, and remain the leader.
+
+        Args:
+            value: The new value, as bytes or text.
+
+        Raises:
+            LockLost: This client knows that it isn't the leader.
+            NotHolder: The cluster says that this client isn't the leader.
+            NoSuchLease: The cluster says that the lease has ended.
+            RaftkvError: The call failed for another reason. Its ``outcome`` says whether it may have been
+                applied.
+        """
         self.check()
         await self._caller.call(proclamation(name_path(self._path, self.name), self.lease, data_bytes(value)))
 
@@ -221,28 +249,94 @@ class LockCalls(Calls):
     def lock(
         self, name: str, *, ttl: Duration = 10.0, wait: Duration | None = None, value: Data | None = None
     ) -> Lock:
-        """A lock, to be acquired by ``async with``. For the arguments, see ``Held``."""
+        """Prepare a distributed lock. Use the result as a context manager, or call its ``acquire``.
+
+        Clients get the lock in the order in which they have asked for it. The beginning of the block raises
+        ``LockHeld`` if ``wait`` runs out, and its end raises ``LockLost`` if the lock was lost in between.
+
+        A process that was paused may believe that it still holds a lock that has expired. To be safe from
+        that, use the lock's ``held`` in transactions, and pass its ``fencing_token`` to other systems.
+
+        Args:
+            name: The name of the lock. It can't be empty or contain a NUL character.
+            ttl: If this process dies, the lock is released after this time, in seconds. The minimum is 0.1.
+                It must be longer than any call into C code that keeps the interpreter lock.
+            wait: How long to wait for the lock, in seconds. 0 means only one try, and None means no limit.
+            value: What other clients see of the holder. None means the process id and the host name.
+
+        Returns:
+            The lock, which isn't acquired yet.
+        """
         return Lock(self._caller, name, ttl=ttl, wait=wait, value=value)
 
     async def lock_info(self, name: str, *, timeout: Duration | None = None) -> LockInfo:
-        """The holder of a lock, and the number of clients that wait for it."""
+        """Read who holds a lock, without acquiring it.
+
+        Args:
+            name: The name of the lock.
+            timeout: The time limit in seconds, for all attempts together. None means the client's.
+
+        Returns:
+            The holder, which is None if the lock is free, and the number of clients that wait.
+
+        Raises:
+            RaftkvError: The cluster was unavailable until the timeout, or it rejected the request.
+        """
         document = await self._look(name_path("/v1/locks", name), timeout=timeout)
         return read(LockInfo, document, name=name, holder=read_holder(document.get("holder")))
 
     def campaign(
         self, election: str, value: Data | None = None, *, ttl: Duration = 10.0, wait: Duration | None = None
     ) -> Leadership:
-        """Become the leader, by ``async with``, after all earlier candidates have resigned or died."""
+        """Prepare to run in an election. Use the result as a context manager, or call its ``acquire``.
+
+        The block begins when all earlier candidates have resigned or died, and this client resigns at its
+        end. The errors and the pitfalls are those of ``lock``.
+
+        Args:
+            election: The name of the election. It can't be empty or contain a NUL character.
+            value: What other clients see of the leader, such as its address. None means the process id and
+                the host name.
+            ttl: If this process dies, the next candidate takes over after this time, in seconds. The minimum
+                is 0.1.
+            wait: How long to wait for the leadership, in seconds. 0 means only one try, and None means no
+                limit.
+
+        Returns:
+            The leadership, which isn't acquired yet.
+        """
         return Leadership(self._caller, election, ttl=ttl, wait=wait, value=value)
 
     async def leader(self, election: str, *, timeout: Duration | None = None) -> Holder | None:
-        """The leader and its value, or None."""
+        """Read the leader of an election, without taking part in it.
+
+        Args:
+            election: The name of the election.
+            timeout: The time limit in seconds, for all attempts together. None means the client's.
+
+        Returns:
+            The leader and its value, or None if there is no leader.
+
+        Raises:
+            RaftkvError: The cluster was unavailable until the timeout, or it rejected the request.
+        """
         document = await self._look(name_path("/v1/elections", election), timeout=timeout)
         return read_holder(document.get("leader"))
 
     async def observe(self, election: str, **options: Unpack[StreamOptions]) -> AsyncGenerator[Holder | None]:
-        """The leader now, and again after each change of the leader or its value. Endless. Short-lived states
-        may be skipped.
+        """Follow the leader of an election, without taking part in it. The iteration is endless.
+
+        Args:
+            election: The name of the election.
+            **options: ``patience`` and ``on_moved``, as described in ``StreamOptions``. By default, it looks
+                for another node for as long as it takes.
+
+        Yields:
+            The leader now, and again after each change of the leader or its value. None means that there is
+            no leader. States that last only a moment may be skipped.
+
+        Raises:
+            RaftkvError: No node accepted the request in time, at first or after a broken connection.
         """
         path = name_path("/v1/elections", election, "observe")
         async with aclosing(follow(self._caller, path, has_ids=False, **options)) as groups:

@@ -21,7 +21,7 @@ from raftkv.kv.store.ring import shard_of
 
 
 class PartitionTable:
-    """Reads ``items``, the keys below ``prefix``. It is up to date if they are, as a view is."""
+    """The workers and the partitions that they own. Get one from the client's ``partition_table``."""
 
     def __init__(self, name: str, items: Mapping[str, Item]) -> None:
         self.prefix = prefix_of(name)
@@ -29,11 +29,12 @@ class PartitionTable:
 
     @property
     def key(self) -> str:
-        """Of the table itself."""
+        """The key at which the assignment of partitions to workers is stored."""
         return f"{self.prefix}table"
 
     @property
     def count_key(self) -> str:
+        """The key at which the number of partitions is stored."""
         return f"{self.prefix}count"
 
     @property
@@ -43,7 +44,7 @@ class PartitionTable:
 
     @property
     def revision(self) -> int:
-        """At which the table was last changed; 0: there is none."""
+        """The revision at which the assignment was last changed, or 0 if there is none."""
         item = self._items.get(self.key)
         return 0 if item is None else item.mod_revision
 
@@ -68,6 +69,14 @@ class PartitionTable:
         return {number: owner for number, owner in found if owner is not None}
 
     def owner(self, partition: int) -> Holder | None:
+        """Find the owner of a partition.
+
+        Args:
+            partition: The number of the partition.
+
+        Returns:
+            The owner and its value, or None if the partition has no owner.
+        """
         item = self._items.get(self.owned_key(partition))
         if item is None or item.lease is None:
             return None
@@ -75,20 +84,53 @@ class PartitionTable:
         return Holder(item.lease, item.create_revision, b"" if worker is None else worker.value)
 
     def partition_of(self, key: Key) -> int:
-        """The number of the partition that ``key`` belongs to. Raises ``LookupError`` without a table."""
+        """Find the partition that a key belongs to.
+
+        Args:
+            key: Any text or bytes. It needn't be in the store.
+
+        Returns:
+            The number of the partition.
+
+        Raises:
+            LookupError: No worker has ever joined, so the number of partitions is unknown.
+        """
         count = len(self.assigned)
         if not count:
             raise LookupError(f"there is no table at {self.key}: no worker has ever joined")
         return shard_of(key_bytes(key), count)
 
     def owner_of(self, key: Key) -> Holder | None:
-        """The worker that owns the partition of ``key`` now."""
+        """Find the worker that owns the partition of a key.
+
+        Args:
+            key: Any text or bytes. It needn't be in the store.
+
+        Returns:
+            The owner and its value, or None if the partition has no owner.
+        """
         return self.owner(self.partition_of(key)) if self.assigned else None
 
     def worker_key(self, worker: int | str) -> str:
+        """Build the key at which a worker is registered.
+
+        Args:
+            worker: The id of the worker, which is that of its lease.
+
+        Returns:
+            The key, whether or not it exists.
+        """
         return f"{self.prefix}workers/{worker}"
 
     def owned_key(self, number: int) -> str:
+        """Build the key that the owner of a partition creates.
+
+        Args:
+            number: The number of the partition.
+
+        Returns:
+            The key, whether or not it exists.
+        """
         return f"{self.prefix}owned/{number}"
 
 

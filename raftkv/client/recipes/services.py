@@ -24,19 +24,52 @@ _PAUSE_S = 0.2
 
 class ServiceCalls(Calls):
     async def services(self, *, timeout: Duration | None = None) -> Listing[str]:
-        """Names of services with at least one live instance."""
+        """List the services that have at least one live instance.
+
+        Args:
+            timeout: The time limit in seconds, for all attempts together. None means the client's.
+
+        Returns:
+            The names of the services.
+
+        Raises:
+            RaftkvError: The cluster was unavailable until the timeout, or it rejected the request.
+        """
         document = await self._look(_PATH, timeout=timeout)
         return Listing((key_text(read_field(each, "name")) for each in document["services"]), document)
 
     async def instances(self, service: str, *, timeout: Duration | None = None) -> Listing[Instance]:
-        """The live instances of a service."""
+        """List the live instances of a service.
+
+        Args:
+            service: The name of the service.
+            timeout: The time limit in seconds, for all attempts together. None means the client's.
+
+        Returns:
+            The instances. For an unknown service, there are none.
+
+        Raises:
+            RaftkvError: The cluster was unavailable until the timeout, or it rejected the request.
+        """
         document = await self._look(name_path(_PATH, service), timeout=timeout)
         return _instances(service, document)
 
     async def follow_instances(
         self, service: str, **options: Unpack[StreamOptions]
     ) -> AsyncGenerator[Listing[Instance]]:
-        """The live instances now, and again after each change. Endless."""
+        """Follow the live instances of a service. The iteration is endless.
+
+        Args:
+            service: The name of the service.
+            **options: ``patience`` and ``on_moved``, as described in ``StreamOptions``. By default, it looks
+                for another node for as long as it takes.
+
+        Yields:
+            All instances now, and again after each change.
+
+        Raises:
+            RaftkvError: No node accepted the request in time, at first or after a broken connection.
+        """
         path, query = name_path(_PATH, service), (("watch", "true"),)
         async with aclosing(follow(self._caller, path, query, has_ids=False, **options)) as groups:
             async for group in groups:
@@ -53,8 +86,21 @@ class ServiceCalls(Calls):
         ttl: Duration = 10.0,
         meta: Mapping[str, Any] | None = None,
     ) -> Registration:
-        """``async with client.register("web", "10.0.0.7:80")``: registered in the block. If the process dies,
-        the instance is removed after ``ttl``. ``id``: of the instance; random if not given.
+        """Prepare the registration of an instance of a service. Use the result as a context manager.
+
+        The instance is listed from the beginning of the block to its end. If its lease is lost in between, it
+        is registered again. A service can have about 2,000 instances, with 1 MiB of data together.
+
+        Args:
+            service: The name of the service. It can't be empty or contain a NUL character.
+            address: Where the instance can be reached, in any format, such as ``10.0.0.7:80``.
+            id: The id of the instance, which replaces another with the same id. None means a random one.
+            ttl: If this process dies, the instance is removed after this time, in seconds. The minimum is
+                0.1.
+            meta: Any data about the instance that can be encoded as JSON.
+
+        Returns:
+            The registration, which isn't made yet.
         """
         named = id or secrets.token_hex(8)
         return Registration(self._caller, service, address, id=named, ttl=ttl, meta=dict(meta or {}))
@@ -93,7 +139,20 @@ class ServiceCalls(Calls):
         return read(Instance, document, service=service, address=address, meta=meta or {})
 
     async def deregister(self, service: str, id: str, *, timeout: Duration | None = None) -> DeleteResult:
-        """Remove an instance. ``deleted`` is 0 if it didn't exist."""
+        """Remove an instance of a service.
+
+        Args:
+            service: The name of the service.
+            id: The id of the instance.
+            timeout: The time limit in seconds, for all attempts together. None means the client's.
+
+        Returns:
+            A result whose ``deleted`` is 1, or 0 if there was no such instance.
+
+        Raises:
+            RaftkvError: The call failed for another reason. Its ``outcome`` says whether it may have been
+                applied.
+        """
         request = Request("DELETE", name_path(_PATH, service, id), is_write=True)
         return read(DeleteResult, await self._json(request, timeout))
 
@@ -111,7 +170,10 @@ def registration(service: Key, document: Mapping[str, Any]) -> Request:
 
 
 class Registration(Background):
-    """Keeps an instance registered. If its lease is lost, it is registered again with a new one."""
+    """Keeps an instance of a service registered. Get one from the client's ``register``.
+
+    If its lease is lost, the instance is registered again with a new one.
+    """
 
     def __init__(
         self,
@@ -137,12 +199,17 @@ class Registration(Background):
         return self._kept is not None and not self._kept.lost
 
     async def start(self) -> None:
-        """Register it. Raises ``RaftkvError``."""
+        """Register the instance and keep it registered, as the beginning of its block does.
+
+        Raises:
+            TooCostly: The service has too many instances, or too much data.
+            RaftkvError: The cluster was unavailable until the timeout, or it rejected the request.
+        """
         await self._register()
         self._task = asyncio.create_task(self._stay())
 
     async def stop(self) -> None:
-        """Remove it."""
+        """Remove the instance. If no node responds, it is removed after its TTL."""
         await super().stop()
         kept, self._kept = self._kept, None
         if kept is not None:

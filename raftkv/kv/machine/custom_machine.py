@@ -24,26 +24,45 @@ GuestResult = bytes | str | int | bool | None
 
 
 class Guest(Protocol):
-    """A custom state machine. It must be deterministic: equal commands in equal order must give equal results
-    and equal snapshots in every process. So it must not use clocks, random numbers, I/O, or the order of a
-    set. It runs on the node's event loop, so no call may take long.
+    """The methods that a custom state machine needs, for ``Node``. It needn't inherit from this class.
+
+    It must be deterministic: equal commands in equal order must give equal results and equal snapshots in
+    every process. So it must not use clocks, random numbers, I/O, or the order of a set. It runs on the
+    node's event loop, so no call may take long.
     """
 
     def apply(self, time_ms: int, command: bytes) -> GuestResult:
-        """Apply ``command`` and return its result, which goes to the caller that proposed it. ``time_ms`` is
-        the cluster time, which never decreases.
+        """Apply a command. Any exception except ``ValueError`` stops this node, and all other members.
 
-        Raise ``ValueError`` to reject the command, without having changed anything. Any other exception is a
-        bug, and stops this node and every other one.
+        Args:
+            time_ms: The cluster's time in milliseconds. It is the same on all members, and never decreases.
+            command: What was passed to ``Node.propose``.
+
+        Returns:
+            The result for the caller of ``propose``: bytes, text, an integer of up to 64 bits, a bool or
+            None.
+
+        Raises:
+            ValueError: The command is rejected, and the caller gets ``BadRequest`` with this message. Raise
+                it only before you change the state.
         """
         ...
 
     def snapshot(self) -> bytes:
-        """The complete state. Called between two commands; the result stays in memory until it is on disk."""
+        """Encode the whole state. The node calls this between two commands.
+
+        Returns:
+            The state, for ``restore``. It stays in memory until it is on disk, so keep it to some MB.
+        """
         ...
 
     def restore(self, data: bytes) -> None:
-        """Replace the whole state by what ``snapshot`` returned."""
+        """Replace the whole state.
+
+        Args:
+            data: What ``snapshot`` has returned, possibly on another member or in an earlier release of your
+                program.
+        """
         ...
 
 

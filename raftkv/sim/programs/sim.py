@@ -23,7 +23,12 @@ _CLIENT_TIMEOUT_S = 600.0  # longer than outages
 
 
 class Sim:
-    """One run of a test. ``seed`` determines all of it, including the random numbers of ``rng``."""
+    """One run of a simulated test, which ``simulate`` passes to the test function.
+
+    Attributes:
+        seed: The number that determines everything that happens in this run.
+        rng: A generator of random numbers for the test, which also depends only on the seed.
+    """
 
     def __init__(self, run: ProgramRun) -> None:
         self._run = run
@@ -45,21 +50,42 @@ class Sim:
     def process(
         self, name: str, function: Callable[..., Awaitable[object]], /, *args: Any, **options: Any
     ) -> None:
-        """Start a process that runs ``await function(client, *args, **options)`` with a new ``AsyncClient``.
+        """Start a simulated process that runs ``await function(client, *args, **options)``.
 
-        It may be paused, cut off or killed. After a kill or a ``RaftkvError``, it starts again from the
-        beginning. Any other exception fails the test. Raises ValueError if the name is in use.
+        The process may be paused, cut off or killed. After a kill or a ``RaftkvError``, it starts again from
+        the beginning. Any other exception fails the test.
+
+        Args:
+            name: The name of the process in reports.
+            function: An async function. Each time it starts, it gets a new ``AsyncClient``.
+            *args: Further arguments for the function.
+            **options: Keyword arguments for the function.
+
+        Raises:
+            TypeError: ``function`` can't be called.
+            ValueError: The name is in use.
         """
         _require_function(function, f"sim.process({name!r}, worker), not worker(...)")
         self._run.add_lane(name)
         self._run.add_process(Process(self._run, name, lambda client: function(client, *args, **options)))
 
     def service(self, name: str, fake: object) -> Any:
-        """Put ``fake``, such as a database in memory, behind the simulated network.
+        """Put a fake of another service, such as a database in memory, behind the simulated network.
 
-        Returns an object with its attributes, whose methods must be awaited, except in checks that aren't
-        async. Arguments and results are copied. Calls by processes may be delayed, and raise ``ServiceError``
-        if the request or the response is lost. Raises ValueError if the name is in use.
+        Arguments and results are copied. Calls by processes may be delayed, and raise ``ServiceError`` if the
+        request or the response is lost.
+
+        Args:
+            name: The name of the service in reports.
+            fake: Any object whose methods are the calls of the service.
+
+        Returns:
+            An object with the attributes of the fake. Its methods must be awaited, except in checks that
+            aren't async.
+
+        Raises:
+            TypeError: ``fake`` is a class instead of an object.
+            ValueError: The name is in use.
         """
         if isinstance(fake, type):
             raise TypeError(
@@ -69,27 +95,57 @@ class Sim:
         return ServiceProxy(self._run.new_loop(name), name, fake)
 
     def client(self) -> AsyncClient:
-        """A new client, to prepare and check data. It waits until outages are over, and needn't be closed."""
+        """Create a client with which the test itself prepares and checks data.
+
+        Returns:
+            A client whose calls wait up to 600 virtual seconds, so they outlast outages. You needn't close
+            it.
+        """
         return self._run.new_client(timeout=_CLIENT_TIMEOUT_S)
 
     def always(self, check: C) -> C:
-        """``check()`` must be true after every step of every process. It may use ``assert`` instead of
-        ``return``. Returns ``check``, so this can be a decorator.
+        """Add an invariant, which must hold after every step of every process.
+
+        Args:
+            check: A function without parameters that returns whether the invariant holds, or uses ``assert``.
+                It can't be async.
+
+        Returns:
+            ``check``, so that this can be used as a decorator.
+
+        Raises:
+            TypeError: ``check`` can't be called.
         """
         _require_function(check, "sim.always(lambda: ...)")
         self._run.conditions.always.append(check)
         return check
 
     def eventually(self, check: C) -> C:
-        """As ``always``, but at the end of the run, after the faults. ``check`` may be async. While it is
-        false and processes still run, it is repeated, for up to ten times the test's ``duration``.
+        """Add a condition that must hold at the end of the run, after the faults have ended.
+
+        While it is false and processes still run, it is checked again, for up to ten times the test's
+        ``duration``.
+
+        Args:
+            check: A function without parameters that returns whether the condition holds, or uses ``assert``.
+                It may be async.
+
+        Returns:
+            ``check``, so that this can be used as a decorator.
+
+        Raises:
+            TypeError: ``check`` can't be called.
         """
         _require_function(check, "sim.eventually(lambda: ...)")
         self._run.conditions.eventually.append(check)
         return check
 
     def log(self, text: object) -> None:
-        """Add a line to the story, after the name of the calling process."""
+        """Add a line to the report of this run, under the name of the calling process.
+
+        Args:
+            text: The line, which is converted with ``str``.
+        """
         loop = asyncio.get_running_loop()
         assert isinstance(loop, ProgramLoop)
         loop.tell(str(text))
