@@ -11,10 +11,9 @@ from msgspec.structs import replace
 
 from raftkv.consensus.types import InvariantBroken
 from raftkv.kv.commands.commands import Batch, Once, OnceForClient, UserCommand
-from raftkv.kv.commands.operations import Delete, DeleteRange, Increment, Put, Txn
+from raftkv.kv.commands.operations import Increment, Operation, Put, Txn
 from raftkv.kv.commands.results import (
     BatchResult,
-    DeleteResult,
     IncrementResult,
     LeaseResult,
     Malformed,
@@ -149,15 +148,13 @@ def _add_changes(changed: dict[bytes, bytes | None], command: UserCommand, resul
             changed[key] = value
         case Increment(key), IncrementResult(value=value):
             changed[key] = b"%d" % value
-        case Delete(key), DeleteResult():
-            changed.pop(key, None)  # whether it is visible depends on the previous state
-        case DeleteRange(), DeleteResult():
-            changed.clear()
         case Txn(_, then, otherwise), TxnResult(succeeded=succeeded, results=results):
             for each, its in zip(then if succeeded else otherwise, results or (), strict=results is not None):
                 _add_changes(changed, each, its)
-        case _:
-            pass
+        case _ if isinstance(command, Operation):  # what it has written depends on the previous state
+            for start, end, *_ in (span for span in command.spans() if span.writes):
+                for key in [key for key in changed if start <= key and (end is None or key < end)]:
+                    del changed[key]
 
 
 def _agree(one: Any, other: Any) -> bool:

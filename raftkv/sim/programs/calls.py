@@ -25,7 +25,6 @@ from raftkv.sim.programs.sandbox import patch
 
 Method = Callable[..., Any]
 
-_WRITES = frozenset({"put", "delete", "delete_range", "delete_prefix", "increment", "commit", "batch"})
 _RELEASE_MS = 100.0
 _signature = cache(inspect.signature)
 
@@ -73,7 +72,7 @@ async def _request(loop: ProgramLoop, method: Method, client: Any, /, *args: Any
     text = call_text(name, args, options)
     call = run.history.begin(loop.name, name, arguments)
     run.faults.note_ttl(arguments.get("ttl"))
-    if name in _WRITES:
+    if "idempotency_key" in _signature(method).parameters or name == "delete_prefix":  # it writes keys
         run.writes[call] = loop, text
     try:
         result = await request

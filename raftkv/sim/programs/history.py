@@ -61,25 +61,29 @@ def _changed_otherwise(call: Call) -> Iterator[Range]:
     match call.method:
         case "put" | "delete" if not any(map(given.get, ("ttl", "lease", "idempotency_key"))):
             pass
-        case "put" | "delete" | "increment":
-            yield from _ranges([operations.Delete(given["key"])])
+        case "get" | "read" | "poll" | "grant":
+            pass
         case "delete_range" | "delete_prefix":
             yield from _ranges([operations.DeleteRange(*map(given.get, ("prefix", "start", "end")))])
         case "commit" | "batch":
             yield from _ranges(given.get("operations", [given.get("txn")]))
+        case _ if "key" in given:  # any other write
+            yield from _ranges([operations.Delete(given["key"])])
 
 
 def _ranges(parts: Iterable[object]) -> Iterator[Range]:
     for part in parts:
         match part:
-            case operations.Put() | operations.Delete() | operations.Increment():
-                yield key_bytes(part.key), key_bytes(part.key) + b"\0"
+            case operations.Get():
+                pass
             case operations.DeleteRange(prefix=str() | bytes() as prefix):
                 yield key_bytes(prefix), prefix_end(key_bytes(prefix))
             case operations.DeleteRange():
                 yield key_bytes(part.start or b""), None if part.end is None else key_bytes(part.end)
             case operations.Txn():
                 yield from _ranges((*part.then, *part.otherwise))
+            case object(key=key):  # any other write
+                yield key_bytes(key), key_bytes(key) + b"\0"
 
 
 def _action(call: Call) -> history.Get | history.Put | history.Delete | None:
