@@ -84,7 +84,7 @@ class SimStore:
         return random.choice(list(group.servers.values()))
 
     def _is_live(self, server: SimServer) -> bool:
-        return server.sim in self._live.values()
+        return server.setup in self._live.values()
 
     # -- checks ----------------------------------------------------------------------------------------------
 

@@ -22,13 +22,14 @@ from raftkv.server.environment import FrontEnd
 from raftkv.sim.checks.checks import Checks
 from raftkv.sim.checks.reference import Reference
 from raftkv.sim.checks.time_checks import TimeChecks
+from raftkv.sim.checks.unchecked import NoChecks, NoReference
 from raftkv.sim.faults.faults import Faults
 from raftkv.sim.faults.swarm import draw_plan
 from raftkv.sim.faults.trials import try_gray_failure
 from raftkv.sim.node.bootstrap import create
 from raftkv.sim.node.checked_node import CheckedNode
-from raftkv.sim.node.environment import SimFrontEnd
-from raftkv.sim.node.server import SimServer
+from raftkv.sim.node.context import Context
+from raftkv.sim.node.server import SimFrontEnd, SimServer
 from raftkv.sim.workloads.clients import ClientRequest, SimClients, WatchClient
 from raftkv.sim.world.durable import DurableState
 from raftkv.sim.world.files import Tear
@@ -49,9 +50,10 @@ class NotLive(Exception):
 
 
 class Simulation:
-    """A simulated cluster and everything around it. ``SimServer.sim`` refers to it."""
+    """A simulated cluster and everything around it."""
 
     node_class = CheckedNode
+    is_checked = True  # whether the invariants of the nodes are checked
 
     def __init__(
         self,
@@ -78,9 +80,11 @@ class Simulation:
         names = self.plan.names
         committed: list[Entry] = []
         disks = {name: DurableState(committed) for name in names}
-        self.reference = reference or Reference()
-        self.checks = Checks(self.world, disks, committed, self.plan.membership)
-        self.time_checks = TimeChecks(self.plan.clock_drift)
+        if self.is_checked:
+            self.reference = reference or Reference()
+            self.checks = Checks(self.world, disks, committed, self.plan.membership)
+        else:
+            self.reference, self.checks = NoReference(), NoChecks(self.world, self.plan.membership)
         self.network = Network(
             self.world,
             self.plan.network,
@@ -88,13 +92,33 @@ class Simulation:
             deliver=lambda receiver, frame: self.servers[receiver].receive(frame),
             on_peer_lost=lambda name, lost: self.servers[name].peer_lost(lost),
         )
-        self.clients = SimClients(self)
-        self.servers = {name: SimServer(name, self, disks[name]) for name in names}
-        self.faults = Faults(self)
+        servers: dict[NodeId, SimServer] = {}
+        context = Context(
+            self.world,
+            self.plan,
+            self.network,
+            self.checks,
+            TimeChecks(self.plan.clock_drift),
+            self.reference,
+            client_host=self.client_host,
+            on_ended=self._server_ended,
+            on_log_created=lambda: self.faults.replacements.on_log_created(),  # noqa: PLW0108 - not created yet
+            on_snapshot_step=lambda name, is_sent: self.faults.disks.on_snapshot_step(servers[name], is_sent),
+            may_be_rejected=lambda name: self.faults.replacements.may_reject_founder(servers[name]),
+        )
+        self.clients = SimClients(context, servers)
+        servers.update({name: SimServer(name, context, self, servers, disks[name]) for name in names})
+        self.servers: dict[NodeId, SimServer] = servers
+        self.faults: Faults = Faults(context, servers)
         if not self.plan.latest_start_ms:
             create(self.plan, {name: (each.files, each.durable) for name, each in self.servers.items()})
-        self.watcher = WatchClient(self)
-        self.checks.on_election, self.checks.on_commit = self.faults.elected, self.faults.committed
+        self.watcher = WatchClient(context, servers)
+        self.checks.on_election = self.faults.leaders.elected
+        self.checks.on_commit = self.faults.leaders.committed
+
+    def _server_ended(self, name: NodeId) -> None:
+        self.clients.server_ended(self.servers[name])
+        self.faults.server_ended(self.servers[name])
 
     def play(self) -> None:
         """Raises whatever went wrong."""

@@ -7,7 +7,6 @@ A script judges the nodes by what clients and operators see.
 from __future__ import annotations
 
 import asyncio
-from collections import defaultdict
 from collections.abc import Awaitable, Callable
 from dataclasses import replace
 from typing import Any, TypeVar
@@ -16,7 +15,6 @@ from raftkv.database import Database
 from raftkv.server.runtime import NodeRuntime
 from raftkv.sim.node.checked_node import CheckedNode
 from raftkv.sim.node.server import SimServer
-from raftkv.sim.programs.cluster import _NoChecks, _NoReference
 from raftkv.sim.report import Report, report
 from raftkv.sim.run import Simulation
 from raftkv.sim.world.plan import Plan
@@ -49,11 +47,10 @@ class _UncheckedNode(CheckedNode):
 
 class ScriptedCluster(Simulation):
     node_class = _UncheckedNode
+    is_checked = False
 
     def __init__(self, seed: int, plan: Plan, script: Script) -> None:
-        super().__init__(seed, plan=plan, reference=_NoReference())
-        self.checks = _NoChecks(self.world, {}, [], plan.membership)
-        self.checks.batches = defaultdict(int)  # type: ignore[assignment]
+        super().__init__(seed, plan=plan)
         self.faults.stop()
         self.nodes = list(self.servers.values())
         self._script = script

@@ -5,7 +5,7 @@ and an idempotency key with two different results. ``reference.py`` checks that 
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from msgspec.structs import replace
 
@@ -26,22 +26,22 @@ from raftkv.kv.machine.machine import KvMachine
 from raftkv.kv.store.history import Compacted
 from raftkv.kv.store.range_reader import RangeReader
 from raftkv.sim.checks.commands import REUSED_LEASE, Command, CommandGenerator
-
-if TYPE_CHECKING:
-    from raftkv.sim.run import Simulation
+from raftkv.sim.checks.reference import Reference
+from raftkv.sim.world.plan import Plan
+from raftkv.sim.world.world import World
 
 LEASE_SLACK_MS = 3.0  # cluster time is in whole milliseconds, and a response may be a turn late
 
 
 class Responses:
-    def __init__(self, sim: Simulation, commands: CommandGenerator) -> None:
-        self._world = sim.world
-        self._plan = sim.plan
-        self._reference = sim.reference
+    def __init__(self, world: World, plan: Plan, reference: Reference, commands: CommandGenerator) -> None:
+        self._world = world
+        self._plan = plan
+        self._reference = reference
         self._commands = commands
         self._lease_until_ms: dict[int, float] = {}  # the earliest time at which each lease may end
         self._lease_ended_ms: dict[int, float] = {}
-        sim.reference.model.on_lease_end = self._lease_ended
+        reference.model.on_lease_end = self._lease_ended
 
     def check(self, command: Command, result: Any) -> int:
         """Returns the revision in the response, or 0. Raises ``InvariantBroken``."""

@@ -12,16 +12,15 @@ voter keeps the grants that a leader relies on, by the voter's own clock; a lead
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, NoReturn
+from typing import NoReturn, Protocol
 
 from raftkv.consensus.messages import Envelope, Heartbeat, RequestVoteReply
 from raftkv.consensus.node import ConsensusNode
 from raftkv.consensus.roles import Candidate, Leader
 from raftkv.consensus.types import Index, InvariantBroken, NodeId, Term
-
-if TYPE_CHECKING:
-    from raftkv.sim.node.server import SimServer
+from raftkv.sim.checks.checks import Checks
 
 SLACK_MS = 2.0  # cluster time is in whole milliseconds
 ROUNDING_MS = 1e-6
@@ -30,6 +29,24 @@ _LastHeartbeat = tuple[Term, int]
 """(term, cluster time) of a heartbeat"""
 
 _NEVER: _LastHeartbeat = (Term(0), 0)
+
+
+class Clocked(Protocol):
+    """A server with its own clock, and the others of its cluster."""
+
+    name: NodeId
+    consensus: ConsensusNode | None
+
+    @property
+    def servers(self) -> Mapping[NodeId, Clocked]: ...
+
+    @property
+    def leads(self) -> bool: ...
+
+    @property
+    def clock_ms(self) -> float: ...
+
+    def world_ms(self, clock_ms: float) -> float: ...
 
 
 @dataclass(slots=True)
@@ -69,7 +86,7 @@ class TimeChecks:
                 candidacy = node.node_id, envelope.term
                 self._voters_heartbeats[candidacy] = max(self._voters_heartbeats.get(candidacy, _NEVER), last)
 
-    def check(self, leader: SimServer, node: ConsensusNode, role: Leader) -> None:
+    def check(self, leader: Clocked, node: ConsensusNode, role: Leader) -> None:
         """Must be called whenever ``leader`` may have learned that it can commit."""
         time_ms, at_ms = node.cluster_time_ms, leader.clock_ms
         assert time_ms is not None
@@ -109,9 +126,9 @@ class TimeChecks:
         self._ahead_ms = min(self._ahead_ms, ahead_ms)
 
 
-def check_lease(leader: SimServer, node: ConsensusNode, role: Leader) -> None:
+def check_lease(leader: Clocked, node: ConsensusNode, role: Leader, checks: Checks) -> None:
     """Called when ``leader`` may have received a lease grant, or may confirm a read."""
-    checks, servers, clock_ms = leader.sim.checks, leader.sim.servers, leader.clock_ms
+    servers, clock_ms = leader.servers, leader.clock_ms
     for peer, progress in role.progress.items():
         if progress.vote_lease_expires_ms > clock_ms:
             _check_grant(leader, servers[peer], progress.vote_lease_expires_ms)
@@ -133,7 +150,7 @@ def check_lease(leader: SimServer, node: ConsensusNode, role: Leader) -> None:
             fail(f"{other.name} leads term {other.consensus.current_term}")
 
 
-def _check_grant(leader: SimServer, voter: SimServer, expires_ms: float) -> None:
+def _check_grant(leader: Clocked, voter: Clocked, expires_ms: float) -> None:
     """NB: a voter that is down doesn't vote, and keeps its grant when it starts again."""
     if voter.consensus is None:
         return
@@ -143,9 +160,9 @@ def _check_grant(leader: SimServer, voter: SimServer, expires_ms: float) -> None
         raise InvariantBroken(f"lease: {leader.name} relies on {voter.name} for {excess_ms} ms too long")
 
 
-def check_no_older_lease(leader: SimServer, term: Term) -> None:
+def check_no_older_lease(leader: Clocked, term: Term) -> None:
     """While a node leads, no other node has a lease of an earlier term, by its own clock."""
-    for other in leader.sim.servers.values():
+    for other in leader.servers.values():
         if other.consensus is not None and other.consensus.current_term < term:
             left_ms = other.consensus.lease_until_ms - other.clock_ms
             if left_ms > 0:

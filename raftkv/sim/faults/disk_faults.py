@@ -5,6 +5,7 @@ Durable data is damaged on less than half of the nodes, so a cluster can always 
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from functools import partial
 
 from raftkv.sim.faults.injector import Injector, NoEffect
@@ -14,49 +15,55 @@ from raftkv.sim.world.network import Link
 FREE_BYTES = (0, 1_000, 100_000, 1_000_000)  # of full disks. NB: a leader needs more than any of them
 
 
-class DiskFaults(Injector):
-    _snapshots_fail_until_ms = float("-inf")
-    _snapshot_failures = 0.0  # share of the steps of taking one
+class DiskFaults:
+    def __init__(self, injector: Injector, lost_disks: Callable[[], int]) -> None:
+        self._injector = injector
+        self._world = injector.world
+        self._plan = injector.plan
+        self._network = injector.network
+        self._lost_disks = lost_disks
+        self._snapshots_fail_until_ms = float("-inf")
+        self._snapshot_failures = 0.0  # share of the steps of taking one
 
-    def _slow_disk(self) -> None:
-        server = self._random.choice(self._servers)
-        sync_ms = self._random.choice((20.0, 200.0, 1000.0))
+    def slow_disk(self) -> None:
+        server = self._injector.random.choice(self._injector.servers)
+        sync_ms = self._injector.random.choice((20.0, 200.0, 1000.0))
         self._world.note(f"{server.name} disk slow by {sync_ms}")
-        self._slow_down(server, sync_ms)
+        self._injector.slow_down(server, sync_ms)
 
-    def _hung_disk(self) -> None:
-        server = self._random.choice(self._servers)
+    def hung_disk(self) -> None:
+        server = self._injector.random.choice(self._injector.servers)
         if server.fsyncs.is_hanging:
             raise NoEffect
         server.fsyncs.hang()
-        for_ms = self._random.choice((1, 5, 20)) * self._plan.timing.election_timeout_max_ms
-        self._after(for_ms, server.fsyncs.resume)
+        for_ms = self._injector.random.choice((1, 5, 20)) * self._plan.timing.election_timeout_max_ms
+        self._injector.after(for_ms, server.fsyncs.resume)
 
-    def _disk_full(self) -> None:
-        server = self._random.choice(self._servers)
-        free_bytes = self._random.choice(FREE_BYTES)
+    def disk_full(self) -> None:
+        server = self._injector.random.choice(self._injector.servers)
+        free_bytes = self._injector.random.choice(FREE_BYTES)
         self._world.note(f"{server.name} disk has {free_bytes} bytes left")
         server.files.fill(free_bytes)
-        self._after_outage(server.files.empty)
+        self._injector.after_outage(server.files.empty)
 
-    def _fsync_error(self) -> None:
-        server = self._random.choice(self._servers)
-        server.files.fail_syncs = self._random.choice((1, 1, 3))
+    def fsync_error(self) -> None:
+        server = self._injector.random.choice(self._injector.servers)
+        server.files.fail_syncs = self._injector.random.choice((1, 1, 3))
 
-    def _write_error(self) -> None:
-        self._random.choice(self._servers).files.fail_writes = 1
+    def write_error(self) -> None:
+        self._injector.random.choice(self._injector.servers).files.fail_writes = 1
 
-    def _read_error(self) -> None:
+    def read_error(self) -> None:
         """Logs are read when a node starts."""
-        server = self._random.choice(self._servers)
+        server = self._injector.random.choice(self._injector.servers)
         server.files.fail_reads = 1
         server.kill()
 
-    def _flipped_bit(self) -> None:
-        server = self._pick()
+    def flipped_bit(self) -> None:
+        server = self._injector.pick()
         if not self._flip(server):
             raise NoEffect
-        if self._random.random() < 0.7:
+        if self._injector.random.random() < 0.7:
             server.kill()  # the damage is found at the next start; otherwise the file may be sent or removed
 
     def _flip(self, server: SimServer, what: str | None = None) -> bool:
@@ -69,51 +76,53 @@ class DiskFaults(Injector):
         self._world.note(f"{server.name} disk flips {server.files.flip_bit(what)}")
         return True
 
-    def _snapshot(self) -> None:
+    def snapshot(self) -> None:
         """Take a snapshot. Sometimes the node's connections break soon after: then it must resume with
         followers that lack entries which it no longer has.
         """
-        server = self._pick()
+        server = self._injector.pick()
         server.take_snapshot()
-        if self._random.random() < 0.5:
-            pause_ms = self._random.expovariate(1 / (5 * self._plan.fsync_ms))
-            self._after(pause_ms, partial(self._lose_connections, server))
+        if self._injector.random.random() < 0.5:
+            pause_ms = self._injector.random.expovariate(1 / (5 * self._plan.fsync_ms))
+            self._injector.after(pause_ms, partial(self._lose_connections, server))
 
     def _lose_connections(self, server: SimServer) -> None:
-        for other in self._others(server):
+        for other in self._injector.others(server):
             self._network.disconnect(server.name, other.name, [server.name])
 
-    def _fail_in_snapshot(self) -> None:
-        for_ms = self._random.uniform(1, 4) * self._plan.outage_ms
+    def fail_in_snapshot(self) -> None:
+        for_ms = self._injector.random.uniform(1, 4) * self._plan.outage_ms
         self._snapshots_fail_until_ms = self._world.now_ms + for_ms
-        self._snapshot_failures = self._random.choice((0.1, 0.3))
+        self._snapshot_failures = self._injector.random.choice((0.1, 0.3))
 
     def on_snapshot_step(self, server: SimServer, is_transfer: bool) -> None:
         """Called at each step of taking a snapshot, or of sending or receiving one, which is rarer."""
-        if self._world.now_ms < self._snapshots_fail_until_ms and not self._stopped:
+        if self._world.now_ms < self._snapshots_fail_until_ms and not self._injector.stopped:
             flip = partial(self._flip, what=".snap") if is_transfer else self._flip
-            failures = self._cut_power, self._disconnect, SimServer.kill, flip, flip
-            if self._random.random() < (0.5 if is_transfer else self._snapshot_failures):
-                self._fail_soon(server, "fault during a snapshot", self._random.choice(failures))
+            failures = self._injector.cut_power, self._injector.disconnect, SimServer.kill, flip, flip
+            if self._injector.random.random() < (0.5 if is_transfer else self._snapshot_failures):
+                self._injector.fail_soon(
+                    server, "fault during a snapshot", self._injector.random.choice(failures)
+                )
 
-    def _isolate_long(self) -> None:
+    def isolate_long(self) -> None:
         """Disconnect a follower while the others take snapshots and remove log entries."""
-        follower = self._choose([server for server in self._running() if not server.leads])
+        follower = self._injector.choose([server for server in self._injector.running() if not server.leads])
         cut = self._network.cut(self._network.links_of(follower.name))
         self._world.note("cut for long " + follower.name)
-        for_ms = self._random.uniform(2, 6) * self._plan.outage_ms
-        self._after(for_ms / 2, self._take_snapshots)
-        self._after(for_ms, partial(self._reconnect, cut))
+        for_ms = self._injector.random.uniform(2, 6) * self._plan.outage_ms
+        self._injector.after(for_ms / 2, self._take_snapshots)
+        self._injector.after(for_ms, partial(self._reconnect, cut))
         if not cut:
             raise NoEffect
 
     def _take_snapshots(self) -> None:
-        for server in self._running():
+        for server in self._injector.running():
             server.take_snapshot()
 
     def _reconnect(self, cut: list[Link]) -> None:
         """The follower may need a snapshot now. Sometimes the leader's is damaged."""
-        if self._random.random() < 0.6:
-            for server in self._leaders():
+        if self._injector.random.random() < 0.6:
+            for server in self._injector.leaders():
                 self._flip(server, what=".snap")
-        self._heal(cut)
+        self._injector.heal(cut)

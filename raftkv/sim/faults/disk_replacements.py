@@ -13,7 +13,6 @@ from __future__ import annotations
 
 import math
 from functools import partial
-from typing import TYPE_CHECKING
 
 from raftkv.consensus.membership import decode_membership
 from raftkv.consensus.roles import Leader
@@ -27,19 +26,19 @@ from raftkv.sim.world.durable import DiskCopy, DurableState
 from raftkv.sim.world.files import Tear
 from raftkv.sim.world.network import Link
 
-if TYPE_CHECKING:
-    from raftkv.sim.run import Simulation
 
-
-class DiskReplacements(Injector):
-    def __init__(self, sim: Simulation) -> None:
-        super().__init__(sim)
-        self.operator = Operator(sim)
+class DiskReplacements:
+    def __init__(self, injector: Injector, operator: Operator) -> None:
+        self._injector = injector
+        self._world = injector.world
+        self._plan = injector.plan
+        self._network = injector.network
+        self.operator = operator
         self._created_ms: float | None = None
         self._emptied_ms: dict[NodeId, float] = {}  # when founders lost their disks before the creation
 
-    def _lost_disk(self) -> None:
-        server = self._pick()
+    def lost_disk(self) -> None:
+        server = self._injector.pick()
         if not self._may_lose_disk(server):
             raise NoEffect
         self._maybe_stop_all()
@@ -60,18 +59,21 @@ class DiskReplacements(Injector):
             most = 1  # there are fewer members until it is replaced
         if not self._cluster_exists():
             return self._plan.size == 1 or len(self._recently_emptied()) < most
-        return self.operator.replacing is None and not server.is_damaged and self._lost_disks() < most
+        return self.operator.replacing is None and not server.is_damaged and self.lost_disks() < most
 
-    def _lost_disks(self) -> int:
-        return super()._lost_disks() + len(self._recently_emptied())
+    def lost_disks(self) -> int:
+        """How many members have lost their data. A majority must keep its disks."""
+        return sum(each.is_damaged for each in self._injector.servers) + len(self._recently_emptied())
 
     def _maybe_stop_all(self) -> None:
-        if self._random.random() < 0.5:
-            for server in self._running():
+        if self._injector.random.random() < 0.5:
+            for server in self._injector.running():
                 server.power_cut(Tear.LOST)
 
     def _cluster_exists(self) -> bool:
-        return any(name.endswith(".log") for each in self._servers for name in each.files.names(DIRECTORY))
+        return any(
+            name.endswith(".log") for each in self._injector.servers for name in each.files.names(DIRECTORY)
+        )
 
     def _replace(self, server: SimServer, disk: DiskCopy | None, what: str, *, is_foreign: bool) -> None:
         server.kill()
@@ -80,31 +82,31 @@ class DiskReplacements(Injector):
         if self._plan.replaces_members and self._cluster_exists():
             self.operator.replace(server)
             if self._plan.size >= 5:  # the others are still a majority without one more
-                other = self._random.choice(self._others(server))
+                other = self._injector.random.choice(self._injector.others(server))
                 self._keep_disconnected(server, self._network.cut(self._network.links_of(other.name)))
 
     def _keep_disconnected(self, replaced: SimServer, cut: list[Link]) -> None:
         """Keep a node disconnected, which doesn't know the new disk, until the member is ``replaced``."""
         if self.operator.replacing is not None:
-            self._after(self._plan.outage_ms / 4, partial(self._keep_disconnected, replaced, cut))
+            self._injector.after(self._plan.outage_ms / 4, partial(self._keep_disconnected, replaced, cut))
             return
-        for each in self._leaders():
-            self._request_transfer(each, replaced.name)
-        self._after(self._plan.timing.election_timeout_max_ms, partial(self._heal, cut))
+        for each in self._injector.leaders():
+            self._injector.request_transfer(each, replaced.name)
+        self._injector.after(self._plan.timing.election_timeout_max_ms, partial(self._injector.heal, cut))
 
     def _running_founders(self) -> list[SimServer]:
         """Founding members that haven't joined yet; none if all that are left have lost their disks."""
-        waiting = [server for server in self._servers if server.durable.is_blank]
+        waiting = [server for server in self._injector.servers if server.durable.is_blank]
         is_over = all(server.is_replaced for server in waiting)
         return [] if is_over else [server for server in waiting if server.is_up]
 
-    def _fail_founder(self) -> None:
+    def fail_founder(self) -> None:
         """Cut the power of a founding member, or replace its disk."""
-        server = self._choose(self._running_founders())
-        if self._random.random() < 0.5 and self._may_lose_disk(server):
+        server = self._injector.choose(self._running_founders())
+        if self._injector.random.random() < 0.5 and self._may_lose_disk(server):
             self._lose_disk(server)
         else:
-            server.power_cut(self._random.choice(list(Tear)))
+            server.power_cut(self._injector.random.choice(list(Tear)))
 
     def on_log_created(self) -> None:
         """Called when a founding member begins its log. Sometimes another one loses its disk at that moment,
@@ -114,14 +116,16 @@ class DiskReplacements(Injector):
             return  # the cluster is created before the run
         if self._created_ms is None:
             self._created_ms = self._world.now_ms
-        if self._random.random() < 0.5:
-            self._after(0.0, self._lose_founder_briefly)
+        if self._injector.random.random() < 0.5:
+            self._injector.after(0.0, self._lose_founder_briefly)
 
     def _lose_founder_briefly(self) -> None:
         if founders := [each for each in self._running_founders() if self._may_lose_disk(each)]:
-            server = self._random.choice((founders[0], self._random.choice(founders)))  # often the creator
+            server = self._injector.random.choice(
+                (founders[0], self._injector.random.choice(founders))
+            )  # often the creator
             self._lose_disk(server)
-            self._restart(server)
+            self._injector.restart(server)
 
     def may_reject_founder(self, server: SimServer) -> bool:
         """Whether a founding member was asked before it lost its disk, or removed before it joined."""
@@ -141,21 +145,23 @@ class DiskReplacements(Injector):
     def _recently_emptied(self) -> list[SimServer]:
         """Founding members that may have answered the creator's last question with their former disks."""
         asked_ms = (self._created_ms or self._world.now_ms) - TIMEOUT_S * 1000
-        waiting = [server for server in self._servers if server.durable.is_blank and not server.is_replaced]
+        waiting = [
+            server for server in self._injector.servers if server.durable.is_blank and not server.is_replaced
+        ]
         return [server for server in waiting if self._emptied_ms.get(server.name, -math.inf) >= asked_ms]
 
-    def _restore_old_disk(self) -> None:
+    def restore_old_disk(self) -> None:
         """Copy a disk now, and restore it as soon as that is allowed. Half of the time, restart the node."""
-        server = self._pick()
+        server = self._injector.pick()
         if server.node is None or server.is_damaged:
             raise NoEffect
-        if self._random.random() < 0.5:
-            self._after(self._plan.outage_ms / 4, server.kill)
+        if self._injector.random.random() < 0.5:
+            self._injector.after(self._plan.outage_ms / 4, server.kill)
         self._restore_later(server, server.copy_disk())
 
     def _restore_later(self, server: SimServer, copy: DiskCopy) -> None:
-        pause_ms = self._random.uniform(0, self._plan.outage_ms / 2)
-        self._after(pause_ms, partial(self._restore, server, copy))
+        pause_ms = self._injector.random.uniform(0, self._plan.outage_ms / 2)
+        self._injector.after(pause_ms, partial(self._restore, server, copy))
 
     def _restore(self, server: SimServer, copy: DiskCopy) -> None:
         if not self._may_lose_disk(server):
@@ -184,14 +190,14 @@ class DiskReplacements(Injector):
                     since = None
                 elif since is None:
                     since = entry
-        members = [each for each in self._servers if not each.is_foreign]
+        members = [each for each in self._injector.servers if not each.is_foreign]
         return since is not None and all(each.durable.holds(since) for each in members)
 
     def _leader_knows_later_entries(self, server: SimServer, copy: DurableState) -> bool:
         now = server.durable
         if (copy.hard_state, copy.incarnation) != (now.hard_state, now.incarnation) or not now.entries:
             return False
-        others = [each for each in self._others(server) if not each.is_foreign]
+        others = [each for each in self._injector.others(server) if not each.is_foreign]
         if not all(each.durable.holds(now.entries[-1]) for each in others):
             return False
         nodes = [each.consensus for each in others if each.consensus is not None]

@@ -1,28 +1,45 @@
 """Injects the faults of a plan at their times.
 
-To add a kind of fault, add a method ``_kind`` to one of the base classes, and the name to ``plan.FAULTS``.
-Durable data is lost on less than half of the nodes, so a cluster can always recover. All other faults may
-affect all nodes at once.
+To add a kind of fault, add a method of that name to one of the five classes of faults, and the name to
+``plan.FAULTS``. The method raises ``NoEffect`` if nothing can fail now. Durable data is lost on less than
+half of the nodes, so a cluster can always recover. All other faults may affect all nodes at once.
 """
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from functools import partial
 from random import Random
 
+from raftkv.consensus.types import NodeId
 from raftkv.sim.faults.disk_faults import DiskFaults
 from raftkv.sim.faults.disk_replacements import DiskReplacements
-from raftkv.sim.faults.injector import NoEffect
+from raftkv.sim.faults.injector import Injector, NoEffect
 from raftkv.sim.faults.leader_faults import LeaderFaults
 from raftkv.sim.faults.network_faults import NetworkFaults
+from raftkv.sim.faults.operators import Operator
 from raftkv.sim.faults.process_faults import ProcessFaults
+from raftkv.sim.node.context import Context
 from raftkv.sim.node.server import SimServer
 from raftkv.sim.world.plan import ScheduledFault
 
 
-class Faults(ProcessFaults, NetworkFaults, DiskFaults, LeaderFaults, DiskReplacements):
-    injected: tuple[ScheduledFault, ...] = ()
+class Faults:
+    def __init__(self, context: Context, servers: Mapping[NodeId, SimServer]) -> None:
+        self._world = context.world
+        injector = self._injector = Injector(context, servers)
+        self.injected: tuple[ScheduledFault, ...] = ()
+        self.operator = Operator(context, servers)
+        self.replacements = DiskReplacements(injector, self.operator)
+        self.disks = DiskFaults(injector, self.replacements.lost_disks)
+        self.leaders = LeaderFaults(injector)
+        self._groups = (
+            ProcessFaults(injector),
+            NetworkFaults(injector),
+            self.disks,
+            self.leaders,
+            self.replacements,
+        )
 
     def start(self, schedule: Sequence[ScheduledFault]) -> None:
         for fault in schedule:
@@ -30,24 +47,26 @@ class Faults(ProcessFaults, NetworkFaults, DiskFaults, LeaderFaults, DiskReplace
 
     def stop(self) -> None:
         """Inject no more faults, and restart no more processes. Existing damage stays."""
-        self._stopped = True
+        self._injector.stopped = True
 
     def _inject(self, fault: ScheduledFault) -> None:
-        if self._stopped:
+        if self._injector.stopped:
             return
         self.injected += (fault,)
         self._world.tell("", f"fault {fault.number} {fault.kind}")
-        self._random = Random(fault.seed)
+        self._injector.random = Random(fault.seed)
+        [group] = (each for each in self._groups if hasattr(each, fault.kind))
         try:
-            getattr(self, f"_{fault.kind}")()
+            getattr(group, fault.kind)()
             self._world.probes[f"fault {fault.kind}"] += 1
         except NoEffect:
             pass
-        self._random = self._world.random
+        self._injector.random = self._world.random
 
     def server_ended(self, server: SimServer) -> None:
         """Called when a process ends for any reason. Some peers notice it, and it is restarted later."""
-        for other in self._others(server):
-            notified = [other.name] if self._random.random() < 0.7 else []
-            self._network.disconnect(server.name, other.name, notified)
-        self._after_outage(partial(self._restart, server))
+        injector = self._injector
+        for other in injector.others(server):
+            notified = [other.name] if injector.random.random() < 0.7 else []
+            injector.network.disconnect(server.name, other.name, notified)
+        injector.after_outage(partial(injector.restart, server))

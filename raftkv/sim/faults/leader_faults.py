@@ -33,125 +33,142 @@ class _Fork:
     cut: tuple[Link, ...] = ()
 
 
-class LeaderFaults(Injector):
-    _progress_fails_until_ms = float("-inf")
-    _current: _Fork | None = None
+class LeaderFaults:
+    def __init__(self, injector: Injector) -> None:
+        self._injector = injector
+        self._world = injector.world
+        self._plan = injector.plan
+        self._network = injector.network
+        self._progress_fails_until_ms = float("-inf")
+        self._current: _Fork | None = None
 
-    def _leader_churn(self) -> None:
+    def leader_churn(self) -> None:
         """Leaders that fail soon after their election, and come back: for figure 8 of the paper."""
-        until_ms = self._world.now_ms + self._random.uniform(1, 4) * self._plan.outage_ms
-        self._fail_leaders(until_ms, self._random.choice((2.0, 10.0, 60.0)), self._random)
+        until_ms = self._world.now_ms + self._injector.random.uniform(1, 4) * self._plan.outage_ms
+        self._fail_leaders(until_ms, self._injector.random.choice((2.0, 10.0, 60.0)), self._injector.random)
 
     def _fail_leaders(self, until_ms: float, mean_pause_ms: float, random: Random) -> None:
         if self._world.now_ms > until_ms:
             return
-        for server in self._leaders():
-            random.choice((self._cut_power, self._disconnect))(server)
+        for server in self._injector.leaders():
+            random.choice((self._injector.cut_power, self._injector.disconnect))(server)
         pause_ms = random.expovariate(1 / mean_pause_ms)
-        self._after(pause_ms, partial(self._fail_leaders, until_ms, mean_pause_ms, random))
+        self._injector.after(pause_ms, partial(self._fail_leaders, until_ms, mean_pause_ms, random))
 
-    def _fail_on_progress(self) -> None:
+    def fail_on_progress(self) -> None:
         """Nodes that fail before the others learn of their election or commit: the rest of figure 8."""
-        for_ms = self._random.uniform(0.2, 2) * self._plan.outage_ms
+        for_ms = self._injector.random.uniform(0.2, 2) * self._plan.outage_ms
         self._progress_fails_until_ms = self._world.now_ms + for_ms
 
     def elected(self, name: NodeId) -> None:
         """Called at each election. Some leaders are disconnected before their first entry is replicated."""
         self._elected_in_fork(name)
-        if self._random.random() < 0.5:
+        if self._injector.random.random() < 0.5:
             self._fail_after_progress(name, self._cut_outgoing)
 
     def committed(self, name: NodeId) -> None:
         """Called when ``name`` is the first node to commit an entry."""
-        self._fail_after_progress(name, self._random.choice((self._cut_power, self._cut_outgoing)))
+        self._fail_after_progress(
+            name, self._injector.random.choice((self._injector.cut_power, self._cut_outgoing))
+        )
 
     def _fail_after_progress(self, name: NodeId, fail: Callable[[SimServer], object]) -> None:
         if self._world.now_ms < self._progress_fails_until_ms:
-            self._fail_soon(self._by_name[name], "fault after an election or commit", fail)
+            self._injector.fail_soon(self._injector.by_name[name], "fault after an election or commit", fail)
 
     def _cut_outgoing(self, server: SimServer) -> None:
         """Messages that are on their way are lost, too."""
-        self._cut(self._random.choice((self._network.outgoing, self._network.links_of))(server.name))
+        self._injector.cut(
+            self._injector.random.choice((self._network.outgoing, self._network.links_of))(server.name)
+        )
 
-    def _reelect_leader(self) -> None:
+    def reelect_leader(self) -> None:
         """Disconnect a leader until another one is elected, and elect it again. That time must not count."""
-        leader = self._pick_leader()
+        leader = self._injector.pick_leader()
         cut = self._network.cut(self._both_ways(leader))
         self._world.note(f"{leader.name} is cut off until another one leads")
         until_ms = self._world.now_ms + 4 * self._plan.timing.election_timeout_max_ms
         self._await_successor(leader, cut, until_ms)
 
     def _await_successor(self, former: SimServer, cut: list[Link], until_ms: float) -> None:
-        successors = [server for server in self._leaders() if server is not former]
+        successors = [server for server in self._injector.leaders() if server is not former]
         if not successors and self._world.now_ms < until_ms:
-            self._after(POLL_MS, partial(self._await_successor, former, cut, until_ms))
+            self._injector.after(POLL_MS, partial(self._await_successor, former, cut, until_ms))
             return
-        self._heal(cut)
+        self._injector.heal(cut)
         for attempt in range(1, 6):
             for server in successors:
-                self._after(attempt * POLL_MS, partial(self._request_transfer, server, former.name))
+                self._injector.after(
+                    attempt * POLL_MS, partial(self._injector.request_transfer, server, former.name)
+                )
 
-    def _stale_leader(self) -> None:
-        leader = self._pick_leader()
+    def stale_leader(self) -> None:
+        leader = self._injector.pick_leader()
         variants: list[Callable[[SimServer], None]] = [self._late_answers, self._noticed_loss]
         if self._plan.timing.lease_ms:
             variants += [self._quick_restarts, self._late_transfer]
-        variant = self._random.choice(variants)
+        variant = self._injector.random.choice(variants)
         self._world.note(f"{leader.name} becomes stale:{variant.__name__.replace('_', ' ')}")
         variant(leader)
 
     def _late_answers(self, leader: SimServer) -> None:
         """The followers' replies arrive after they have noticed that their connections are broken."""
-        timing, random, now_ms = self._plan.timing, self._random, self._world.now_ms
+        timing, random, now_ms = self._plan.timing, self._injector.random, self._world.now_ms
         outgoing, incoming = self._network.outgoing(leader.name), self._network.incoming(leader.name)
         # NB: a little less than the time after which a leader without replies steps down.
         for_ms = random.uniform(0.6, 1) * (timing.election_timeout_min_ms - timing.heartbeat_ms)
         cut_at_ms = random.uniform(0, 0.5) * timing.heartbeat_ms
         self._network.clog(incoming, now_ms + for_ms)
         self._cut_silently(cut_at_ms, outgoing)
-        self._after(cut_at_ms + 1, partial(self._report_loss, leader, [other for _, other in outgoing]))
+        self._injector.after(
+            cut_at_ms + 1, partial(self._report_loss, leader, [other for _, other in outgoing])
+        )
         self._cut_silently(for_ms + 1, incoming)
 
     def _noticed_loss(self, leader: SimServer) -> None:
         """All followers notice that their connections to the leader are broken. Sometimes their disks are
         slow: then the next leader is elected long before its first commit.
         """
-        if self._random.random() < 0.5:
-            sync_ms = self._random.uniform(0.05, 0.3) * self._plan.timing.election_timeout_min_ms
-            for server in self._others(leader):
-                self._slow_down(server, sync_ms)
+        if self._injector.random.random() < 0.5:
+            sync_ms = self._injector.random.uniform(0.05, 0.3) * self._plan.timing.election_timeout_min_ms
+            for server in self._injector.others(leader):
+                self._injector.slow_down(server, sync_ms)
         self._cut_silently(0.0, self._both_ways(leader))
-        for other in self._others(leader):
+        for other in self._injector.others(leader):
             self._network.disconnect(leader.name, other.name, [other.name])
 
     def _quick_restarts(self, leader: SimServer) -> None:
         """Some followers are disconnected until their grants expire. They notice it when others restart."""
-        random = self._random
-        others = self._others(leader)
+        random = self._injector.random
+        others = self._injector.others(leader)
         cut_off = random.sample(others, random.randint(1, max(1, (len(others) - 1) // 2)))
         at_ms = random.uniform(1.1, 1.4) * self._plan.timing.lease_ms
         links = self._both_ways(leader)
         names = [server.name for server in cut_off]
         self._cut_silently(0.0, [link for link in links if link[0] in names or link[1] in names], at_ms)
         self._cut_silently(at_ms, links)
-        self._after(at_ms, partial(self._kill_and_restart, [each for each in others if each not in cut_off]))
-        self._after(at_ms, partial(self._report_loss, leader, names))
+        self._injector.after(
+            at_ms, partial(self._kill_and_restart, [each for each in others if each not in cut_off])
+        )
+        self._injector.after(at_ms, partial(self._report_loss, leader, names))
 
     def _kill_and_restart(self, servers: Iterable[SimServer]) -> None:
         for server in servers:
             if server.is_up:
                 server.kill()
-                self._restart(server)
+                self._injector.restart(server)
 
     def _late_transfer(self, leader: SimServer) -> None:
         """The target learns of a transfer late, when the leader may have chosen another one."""
-        timing, random = self._plan.timing, self._random
-        target = random.choice(self._others(leader)).name
+        timing, random = self._plan.timing, self._injector.random
+        target = random.choice(self._injector.others(leader)).name
         for_ms = random.uniform(0.1, 1.5) * timing.election_timeout_min_ms
         self._network.clog([(leader.name, target)], self._world.now_ms + for_ms)
-        self._request_transfer(leader, target)
+        self._injector.request_transfer(leader, target)
         if random.random() < 0.5:
-            self._after(random.uniform(0, for_ms), partial(self._request_transfer, leader, leader.name))
+            self._injector.after(
+                random.uniform(0, for_ms), partial(self._injector.request_transfer, leader, leader.name)
+            )
         self._cut_silently(random.uniform(0.9, 1) * for_ms, self._network.incoming(leader.name))
 
     def _both_ways(self, server: SimServer) -> list[Link]:
@@ -166,45 +183,47 @@ class LeaderFaults(Injector):
         """Cut ``links`` without notice; by default for long enough to elect another leader."""
         timing = self._plan.timing
         if for_ms is None:
-            for_ms = timing.lease_ms + self._random.uniform(0.5, 1.5) * timing.election_timeout_max_ms
+            for_ms = (
+                timing.lease_ms + self._injector.random.uniform(0.5, 1.5) * timing.election_timeout_max_ms
+            )
 
         def cut() -> None:
             self._world.tell("", f"cut {arrows(links)}")
-            self._after(for_ms, partial(self._heal, self._network.cut(links)))
+            self._injector.after(for_ms, partial(self._injector.heal, self._network.cut(links)))
 
-        self._after(delay_ms, cut)
+        self._injector.after(delay_ms, cut)
 
-    def _divergent_logs(self) -> None:
+    def divergent_logs(self) -> None:
         if self._current is not None:
             raise NoEffect
-        first = self._choose(self._leaders())
-        hub = self._random.choice(self._others(first))
+        first = self._injector.choose(self._injector.leaders())
+        hub = self._injector.random.choice(self._injector.others(first))
         fork = self._current = _Fork(first, hub)
         self._connect_only(fork, (link for link in self._network.links if first.name not in link))
         for number in range(1, FORK_ENTRIES + 1):
             write = partial(first.compact, 1, self._plan.timeout_ms)  # an entry that changes nothing
-            self._after(number * self._plan.network.mean_delay_ms, write)
-        for_ms = self._random.uniform(6, 12) * self._plan.timing.election_timeout_max_ms
-        self._after(for_ms, partial(self._end_fork, fork))
+            self._injector.after(number * self._plan.network.mean_delay_ms, write)
+        for_ms = self._injector.random.uniform(6, 12) * self._plan.timing.election_timeout_max_ms
+        self._injector.after(for_ms, partial(self._end_fork, fork))
 
     def _elected_in_fork(self, name: NodeId) -> None:
         fork = self._current
-        if fork is None or self._stopped:
+        if fork is None or self._injector.stopped:
             return
         if name == fork.hub.name:
             # NB: when the first write completes, only these two nodes have acknowledged its entries.
-            self._after(4 * fork.hub.slow_ms, partial(self._end_fork, fork))
+            self._injector.after(4 * fork.hub.slow_ms, partial(self._end_fork, fork))
         elif fork.second is None:
-            fork.second = self._by_name[name]
+            fork.second = self._injector.by_name[name]
             self._connect_only(fork, ())
-            self._after(3 * self._plan.fsync_ms, partial(self._connect_hub, fork, fork.second))
+            self._injector.after(3 * self._plan.fsync_ms, partial(self._connect_hub, fork, fork.second))
 
     def _connect_hub(self, fork: _Fork, second: SimServer) -> None:
         if fork is not self._current:
             return
         second.kill()
-        self._restart(second)
-        fork.hub.slow_ms = self._random.uniform(0.1, 0.3) * self._plan.timing.election_timeout_min_ms
+        self._injector.restart(second)
+        fork.hub.slow_ms = self._injector.random.uniform(0.1, 0.3) * self._plan.timing.election_timeout_min_ms
         second.slow_ms = fork.hub.slow_ms / 4  # so its promise arrives second
         pairs = [(fork.hub.name, other.name) for other in (fork.first, second)]
         self._connect_only(fork, [*pairs, *((other, hub) for hub, other in pairs)])
@@ -220,5 +239,5 @@ class LeaderFaults(Injector):
         if fork is self._current:
             self._current = None
             self._connect_only(fork, self._network.links)
-            for server in self._servers:
+            for server in self._injector.servers:
                 server.slow_ms = 0.0

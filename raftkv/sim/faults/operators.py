@@ -4,15 +4,13 @@ documented (remove it, start a new one with ``--join`` and an empty data directo
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from functools import partial
 from random import Random
-from typing import TYPE_CHECKING
 
 from raftkv.consensus.types import AddLearner, Change, Membership, Move, NodeId, Promote, Remove
-
-if TYPE_CHECKING:
-    from raftkv.sim.node.server import SimServer
-    from raftkv.sim.run import Simulation
+from raftkv.sim.node.context import Context
+from raftkv.sim.node.server import SimServer
 
 POLL_MS = 10.0
 
@@ -32,11 +30,12 @@ def draw_change(random: Random, names: list[NodeId]) -> Change:
 class Operator:
     """Replaces one member at a time, and finishes even if the faults are stopped."""
 
-    def __init__(self, sim: Simulation) -> None:
-        self._sim = sim
-        self._world = sim.world
-        self._plan = sim.plan
-        self._random = Random(sim.plan.outage_ms)
+    def __init__(self, context: Context, servers: Mapping[NodeId, SimServer]) -> None:
+        self._checks = context.checks
+        self._servers = servers
+        self._world = context.world
+        self._plan = context.plan
+        self._random = Random(context.plan.outage_ms)
         self.replacing: SimServer | None = None
         self._requested: type[Change] | None = None
         self._timeout_at_ms = 0.0  # of that request
@@ -49,7 +48,7 @@ class Operator:
     def _continue(self) -> None:
         server = self.replacing
         assert server is not None
-        membership = self._sim.checks.membership
+        membership = self._checks.membership
         if server.joins and not membership.is_joint and server.name in membership.voters:
             self._world.probes["member replaced"] += 1
             self._world.note(f"{server.name} is a member again")
@@ -77,11 +76,11 @@ class Operator:
         """Give the new member an empty data directory."""
         server.kill()
         server.replace_disk(None, is_foreign=False)
-        self._sim.checks.forget_votes(server.name)
+        self._checks.forget_votes(server.name)
         server.joins = True
 
     def _request(self, change: Change) -> None:
-        members = [server for server in self._sim.servers.values() if not server.is_replaced]
+        members = [server for server in self._servers.values() if not server.is_replaced]
         servers = [server for server in members if server.takes_requests]
         if servers:
             asked = self._random.choice([each for each in servers if each.leads] or servers)

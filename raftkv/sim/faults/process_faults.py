@@ -13,35 +13,40 @@ from raftkv.sim.world.files import Tear
 POLL_MS = 5.0
 
 
-class ProcessFaults(Injector):
-    def _power_cut(self) -> None:
-        self._pick().power_cut(self._random.choice(list(Tear)))
+class ProcessFaults:
+    def __init__(self, injector: Injector) -> None:
+        self._injector = injector
+        self._world = injector.world
+        self._plan = injector.plan
 
-    def _power_cut_in_write(self) -> None:
-        server = self._pick()
-        server.files.calls_until_power_cut = self._random.randrange(10)
+    def power_cut(self) -> None:
+        self._injector.pick().power_cut(self._injector.random.choice(list(Tear)))
 
-    def _kill(self) -> None:
-        self._pick().kill()
+    def power_cut_in_write(self) -> None:
+        server = self._injector.pick()
+        server.files.calls_until_power_cut = self._injector.random.randrange(10)
 
-    def _mass_power_cut(self) -> None:
-        share, tear = self._random.choice((0.5, 1.0)), self._random.choice(list(Tear))
-        for server in self._running():
-            if self._random.random() < share:
+    def kill(self) -> None:
+        self._injector.pick().kill()
+
+    def mass_power_cut(self) -> None:
+        share, tear = self._injector.random.choice((0.5, 1.0)), self._injector.random.choice(list(Tear))
+        for server in self._injector.running():
+            if self._injector.random.random() < share:
                 server.power_cut(tear)
 
-    def _pause(self) -> None:
-        server = self._pick()
+    def pause(self) -> None:
+        server = self._injector.pick()
         server.pause()
-        self._after_outage(server.resume)
+        self._injector.after_outage(server.resume)
 
-    def _pause_all(self) -> None:
+    def pause_all(self) -> None:
         """As if the host of all virtual machines were suspended."""
-        servers = self._running()
-        for_ms = self._random.uniform(0.5, 4) * self._plan.timing.election_timeout_max_ms
+        servers = self._injector.running()
+        for_ms = self._injector.random.uniform(0.5, 4) * self._plan.timing.election_timeout_max_ms
         for server in servers:
             server.pause()
-        self._after(for_ms, partial(self._resume, servers))
+        self._injector.after(for_ms, partial(self._resume, servers))
         if not servers:
             raise NoEffect
 
@@ -49,16 +54,16 @@ class ProcessFaults(Injector):
         for server in servers:
             server.resume()
 
-    def _stop(self) -> None:
-        server = self._pick()
+    def stop(self) -> None:
+        server = self._injector.pick()
         if server.is_stopping:
             raise NoEffect
         server.stop()
 
-    def _rolling_restart(self) -> None:
+    def rolling_restart(self) -> None:
         """Restart all nodes, as in an upgrade, but without waiting until a node has caught up."""
-        rest = self._random.sample(self._servers, len(self._servers))
-        self._restart_next(rest, self._random.choice((0.0, 0.3)) * self._plan.outage_ms)
+        rest = self._injector.random.sample(self._injector.servers, len(self._injector.servers))
+        self._restart_next(rest, self._injector.random.choice((0.0, 0.3)) * self._plan.outage_ms)
 
     def _restart_next(self, rest: list[SimServer], pause_ms: float) -> None:
         if not rest:
@@ -68,40 +73,43 @@ class ProcessFaults(Injector):
         self._world.note(f"{server.name}'s turn to be restarted")
         if server.is_up and not server.is_stopping:
             server.stop()
-        then = partial(self._after, pause_ms, partial(self._restart_next, rest, pause_ms))
+        then = partial(self._injector.after, pause_ms, partial(self._restart_next, rest, pause_ms))
         self._restart_when_ended(server, server.process, then)
 
     def _restart_when_ended(self, server: SimServer, process: int, then: Callable[[], None]) -> None:
         if server.is_up and server.process == process:
-            self._after(POLL_MS, partial(self._restart_when_ended, server, process, then))
+            self._injector.after(POLL_MS, partial(self._restart_when_ended, server, process, then))
         else:
-            self._restart(server)
+            self._injector.restart(server)
             then()
 
     def _pick_open(self) -> SimServer:
-        server = self._pick()
+        server = self._injector.pick()
         if not server.takes_requests:
             raise NoEffect
         return server
 
-    def _transfer(self) -> None:
+    def transfer(self) -> None:
         """Request a transfer to any node, whatever its state, or to the leader's choice. Sometimes request
         several in a row: then two nodes may become candidates in the same term, both for a transfer.
         """
         asked = self._pick_open()
-        self._request_transfer(asked, self._random.choice([*self._names, None]))
-        for _ in range(self._random.choice((0, 0, 3))):
-            pause_ms = self._random.expovariate(1 / self._plan.network.mean_delay_ms)
-            target = self._random.choice(self._names)
-            self._after(pause_ms, partial(self._request_transfer, asked, target))
+        self._injector.request_transfer(asked, self._injector.random.choice([*self._injector.names, None]))
+        for _ in range(self._injector.random.choice((0, 0, 3))):
+            pause_ms = self._injector.random.expovariate(1 / self._plan.network.mean_delay_ms)
+            target = self._injector.random.choice(self._injector.names)
+            self._injector.after(pause_ms, partial(self._injector.request_transfer, asked, target))
 
-    def _change_members(self) -> None:
+    def change_members(self) -> None:
         asked = self._pick_open()
-        change, force = draw_change(self._random, self._names), self._random.random() < 0.2
+        change, force = (
+            draw_change(self._injector.random, self._injector.names),
+            self._injector.random.random() < 0.2,
+        )
         self._world.note(f"{asked.name} is asked for {change}{' by force' if force else ''}")
         asked.change_members(change, force=force, timeout_ms=self._plan.timeout_ms)
 
-    def _compact(self) -> None:
+    def compact(self) -> None:
         server = self._pick_open()
         revision = server.machine.store.revision - self._plan.features.keep
         if revision > 0:

@@ -6,18 +6,19 @@ fails, so there is one. Each function is one trial.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Sequence
-from typing import TYPE_CHECKING
+from collections.abc import Callable, Collection, Sequence
+from typing import Protocol
 
 from raftkv.consensus.roles import Leader
 from raftkv.consensus.types import Index, InvariantBroken
+from raftkv.sim.checks.checks import Checks
 from raftkv.sim.faults.disk_faults import FREE_BYTES
 from raftkv.sim.faults.swarm import narrow_bytes_per_ms
 from raftkv.sim.node.server import SimServer
-from raftkv.sim.workloads.clients import ClientRequest
-
-if TYPE_CHECKING:
-    from raftkv.sim.run import Simulation
+from raftkv.sim.workloads.clients import ClientRequest, SimClients
+from raftkv.sim.world.network import Network
+from raftkv.sim.world.plan import Plan
+from raftkv.sim.world.world import World
 
 REPLACEMENT_TIMEOUTS = 10  # in longest election timeouts, after the disk timeout
 NARROW_TIMEOUTS = 10  # length of that trial, in longest election timeouts
@@ -27,7 +28,30 @@ _SPACE_CHECKED_MS = 600.0  # by then, each node has checked its disk space
 _SLOW_DISK_TIMEOUTS = 10  # a node counts as slow for so many disk timeouts after a slow write
 
 
-def try_gray_failure(sim: Simulation, core: Sequence[SimServer]) -> None:
+class Cluster(Protocol):
+    """What a trial needs of its simulation, which documents the methods."""
+
+    world: World
+    plan: Plan
+    network: Network
+    checks: Checks
+    clients: SimClients
+
+    @property
+    def recovery_ms(self) -> float: ...
+
+    def until(
+        self, within_ms: float, done: Callable[[], bool], core: Sequence[SimServer], error: str = ...
+    ) -> None: ...
+
+    def serve(self, core: Sequence[SimServer], kinds: Sequence[bool] = ...) -> None: ...
+
+    def converge(self, core: Sequence[SimServer]) -> None: ...
+
+    def has_converged(self, core: Sequence[SimServer]) -> bool: ...
+
+
+def try_gray_failure(sim: Cluster, core: Sequence[SimServer]) -> None:
     """Run the trial of the plan, if any. The nodes of ``core`` must be running and agree."""
     trials = {"hung_disk": _hung_disk, "limit_bandwidth": _limit_bandwidth, "disk_full": _full_disk}
     if sim.plan.trial:
@@ -38,7 +62,7 @@ def try_gray_failure(sim: Simulation, core: Sequence[SimServer]) -> None:
         sim.converge(core)
 
 
-def _hung_disk(sim: Simulation, core: Sequence[SimServer]) -> None:
+def _hung_disk(sim: Cluster, core: Sequence[SimServer]) -> None:
     """The leader's disk hangs, and perhaps others. If the other nodes are a majority, one of them must become
     the leader. Otherwise the leader must stay: reads need no disk, and no other node could be elected.
     """
@@ -70,7 +94,7 @@ def _hung_disk(sim: Simulation, core: Sequence[SimServer]) -> None:
         server.fsyncs.resume()
 
 
-def _limit_bandwidth(sim: Simulation, core: Sequence[SimServer]) -> None:
+def _limit_bandwidth(sim: Cluster, core: Sequence[SimServer]) -> None:
     """Clients write large and small values. Sending a large one takes longer than the election timeout. There
     must be no election, no entry may overtake earlier ones, and none may be appended twice.
 
@@ -108,7 +132,7 @@ def _limit_bandwidth(sim: Simulation, core: Sequence[SimServer]) -> None:
     sim.network.narrow(sim.network.links, 0.0)
 
 
-def _full_disk(sim: Simulation, core: Sequence[SimServer]) -> None:
+def _full_disk(sim: Cluster, core: Sequence[SimServer]) -> None:
     """Some disks are full or nearly full, among them the leader's. If a voter has space, it must become the
     leader. If a majority has space, all nodes must accept writes. In any case, deletes and small writes must
     succeed, and nodes must be able to restart.
@@ -149,7 +173,7 @@ def _leader(core: Sequence[SimServer]) -> SimServer:
     return next(server for server in core if server.leads)
 
 
-def _are_majority(sim: Simulation, servers: Collection[SimServer]) -> bool:
+def _are_majority(sim: Cluster, servers: Collection[SimServer]) -> bool:
     voters = sim.checks.membership.voters
     return 2 * sum(server.name in voters for server in servers) > len(voters)
 
@@ -172,7 +196,7 @@ def _accepts_writes(server: SimServer) -> bool:
     return server.node is not None and server.node.database.write_space.take(1)
 
 
-def _wait_until_fit(sim: Simulation, core: Sequence[SimServer]) -> None:
+def _wait_until_fit(sim: Cluster, core: Sequence[SimServer]) -> None:
     """Wait until the leader considers all nodes fit to lead: after a hang, it would transfer its leadership.
     No write may be in progress either, or that node's disk would count as hung before the others.
 

@@ -4,23 +4,22 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Sequence
-from typing import TYPE_CHECKING
+from typing import Protocol
 
 from raftkv.consensus.messages import Envelope, LeaseGrant, LeaseRead, RequestVote, TimeoutNow
 from raftkv.consensus.ready import Ready
 from raftkv.consensus.roles import Follower, Leader
-from raftkv.consensus.types import InvariantBroken
+from raftkv.consensus.types import InvariantBroken, SnapshotMeta
 from raftkv.errors import RaftkvError, StartError
 from raftkv.kv.commands.interface import Applied
 from raftkv.kv.machine.machine import KvMachine
 from raftkv.replica.replica import Replica
 from raftkv.replica.waiting import Answer
 from raftkv.server.runtime import NodeRuntime
-from raftkv.sim.checks.time_checks import check_lease, check_no_older_lease
+from raftkv.sim.checks.time_checks import Clocked, check_lease, check_no_older_lease
+from raftkv.sim.node.disk import SimDisk
+from raftkv.sim.node.host import Host
 from raftkv.storage.segment import EXIT_DAMAGED, EXIT_DISK, EXIT_UNUSABLE
-
-if TYPE_CHECKING:
-    from raftkv.sim.node.server import SimServer
 
 BAD_DISK = EXIT_DISK, EXIT_UNUSABLE
 _ABOUT_LEASES = LeaseGrant, LeaseRead
@@ -56,15 +55,28 @@ class CheckedReplica(Replica):
         return answers
 
 
+class Watched(Host, Clocked, Protocol):
+    """The server of a node that is checked."""
+
+    node: CheckedNode | None
+    machine: CheckedMachine
+    disk: SimDisk | None
+    is_replaced: bool
+
+    def has_installed(self, meta: SnapshotMeta) -> None: ...
+
+    def check_machine(self, *, whole: bool) -> None: ...
+
+
 class CheckedNode(NodeRuntime):
     replica_class: type[Replica] = CheckedReplica
 
-    def watch(self, server: SimServer) -> None:
+    def watch(self, server: Watched) -> None:
         """Begin the checks. Must be called before ``run``."""
-        self._server, self._sim = server, server.sim
+        self._server, self._context = server, server.context
         self._up_to_date: deque[tuple[float, int]] = deque(maxlen=50)  # (time, commit index)
         self.replica = self._replica
-        self._consensus, self._has_leases = self.replica.node, bool(self._sim.plan.timing.lease_ms)
+        self._consensus, self._has_leases = self.replica.node, bool(self._context.plan.timing.lease_ms)
         assert isinstance(self.replica, CheckedReplica)
         self.replica.checker = self
         assert server.disk is not None
@@ -75,9 +87,9 @@ class CheckedNode(NodeRuntime):
         """A node may only fail because of a bad disk, its removal, or a majority that rejects it."""
         code = error.exit_code if isinstance(error, StartError) else None
         # NB: a new leader doesn't know what a removed node had acknowledged.
-        may_be_removed = self._server.is_replaced and self._sim.plan.replaces_members
+        may_be_removed = self._server.is_replaced and self._context.plan.replaces_members
         if code not in BAD_DISK and not may_be_removed and not (code == EXIT_DAMAGED and self._is_rejected()):
-            self._sim.world.fail(error)
+            self._context.world.fail(error)
         super()._on_fatal(error)
 
     def _is_rejected(self) -> bool:
@@ -85,16 +97,16 @@ class CheckedNode(NodeRuntime):
         voters = self._consensus.membership.voters
         rejecting = [node for node in self._network.rejections() if node in voters]
         is_rejected = self._server.is_replaced and 2 * len(rejecting) > len(voters)
-        self._sim.world.probes["rejected by a majority"] += is_rejected
+        self._context.world.probes["rejected by a majority"] += is_rejected
         return is_rejected
 
     def _on_envelopes(self, envelopes: Sequence[Envelope]) -> None:
-        world, node = self._sim.world, self._consensus
+        world, node = self._context.world, self._consensus
         term, is_about_leases = node.current_term, False
         for envelope in envelopes:
             is_about_leases |= isinstance(envelope.message, _ABOUT_LEASES)
             world.note(f"{envelope.sender}@{envelope.term} ⇒ {self._server.name}")
-            self._sim.time_checks.received(node, envelope)
+            self._context.time_checks.received(node, envelope)
             if isinstance(envelope.message, TimeoutNow) and envelope.term < term:
                 world.probes["TimeoutNow ignored"] += 1
         must_not_vote = self._must_not_vote(envelopes)
@@ -114,7 +126,7 @@ class CheckedNode(NodeRuntime):
 
     def check_ready(self, ready: Ready) -> None:
         self._note_freshness()
-        self._sim.checks.turn_ended(self._consensus, ready)
+        self._context.checks.turn_ended(self._consensus, ready)
         self._check_leader(leases=True)
         if ready.installed is not None:
             self._server.has_installed(ready.installed)
@@ -127,9 +139,9 @@ class CheckedNode(NodeRuntime):
         self._server.check_machine(whole=ready.installed is not None)
         for _, result in answers:
             if type(result) is tuple:
-                self._sim.checks.transfer_completed(self._server.name, result)
+                self._context.checks.transfer_completed(self._server.name, result)
             elif ready.reads and not isinstance(result, RaftkvError):
-                self._sim.world.probes["read granted"] += 1
+                self._context.world.probes["read granted"] += 1
 
     def _note_freshness(self) -> None:
         up_to_date_ms = self._consensus.up_to_date_ms
@@ -146,7 +158,7 @@ class CheckedNode(NodeRuntime):
         """If it is the leader, check its cluster time, and perhaps the ``leases``."""
         server, node = self._server, self._consensus
         if isinstance(role := node.role, Leader) and server.node is self:
-            self._sim.time_checks.check(server, node, role)
+            self._context.time_checks.check(server, node, role)
             if leases and self._has_leases:
-                check_lease(server, node, role)
+                check_lease(server, node, role, self._context.checks)
                 check_no_older_lease(server, node.current_term)

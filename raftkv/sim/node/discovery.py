@@ -4,24 +4,35 @@ others, and answers them.
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Callable, Mapping
 from contextlib import asynccontextmanager
-from typing import TYPE_CHECKING
+from typing import Protocol
 
 import orjson
 
 from raftkv.consensus.types import NodeId
 from raftkv.server.bootstrap.initial_members import Founders
-from raftkv.sim.node.peers import Reply, request
-
-if TYPE_CHECKING:
-    from raftkv.sim.node.server import SimServer
+from raftkv.sim.node.checked_node import CheckedNode
+from raftkv.sim.node.host import Host
+from raftkv.sim.node.peers import Reply, SimPeers, request
 
 TIMEOUT_S = 2.0
 
 
+class Discoverable(Host, Protocol):
+    """A server, as nodes see it that look for their cluster."""
+
+    is_up: bool
+    founders: Founders | None
+    peers: SimPeers | None
+    node: CheckedNode | None
+
+    @property
+    def servers(self) -> Mapping[NodeId, Discoverable]: ...
+
+
 class SimDiscovery:
-    def __init__(self, server: SimServer) -> None:
+    def __init__(self, server: Discoverable) -> None:
         self._server = server
 
     @asynccontextmanager
@@ -39,8 +50,8 @@ class SimDiscovery:
     async def ask_cluster(self, url: str) -> bytes:
         return await self._ask(url.removeprefix("http://"), _describe_cluster)
 
-    async def _ask(self, address: str, question: Callable[[SimServer], bytes | None]) -> bytes:
-        asked = self._server.sim.servers[NodeId(address.partition(":")[0])]
+    async def _ask(self, address: str, question: Callable[[Discoverable], bytes | None]) -> bytes:
+        asked = self._server.servers[NodeId(address.partition(":")[0])]
 
         def take(reply: Reply) -> None:
             answer = question(asked)
@@ -56,14 +67,14 @@ class SimDiscovery:
         return answer
 
 
-def _answer(asked: SimServer, question: bytes) -> bytes | None:
+def _answer(asked: Discoverable, question: bytes) -> bytes | None:
     """Answer a founding member at the peer port."""
     if asked.founders is not None:
         return asked.founders.answer(question)
     return None if asked.peers is None else asked.peers.events.on_question(question)
 
 
-def _describe_cluster(asked: SimServer) -> bytes | None:
+def _describe_cluster(asked: Discoverable) -> bytes | None:
     """The part of ``GET /v1/cluster`` that joining nodes need."""
     if asked.node is None:
         return None

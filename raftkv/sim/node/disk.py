@@ -9,66 +9,28 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable
 from functools import partial
-from typing import TYPE_CHECKING
 
 from raftkv.consensus.types import Index, InvariantBroken, Write
+from raftkv.context.node.host import THREAD_MS, Host
+from raftkv.context.world.world import Call
 from raftkv.errors import StartError
-from raftkv.sim.world.world import Call, World
 from raftkv.storage.datadir import Reserve
 from raftkv.storage.disk import DiskStatistics
 from raftkv.storage.wal import Wal
 
-if TYPE_CHECKING:
-    from raftkv.sim.node.server import SimServer
-
-THREAD_MS = 0.02  # until a thread wakes up
 FULL_RETRY_MS = 200.0
 ENTRY_BYTES = 100  # upper limit of what an entry needs in addition to its data
 SEGMENT_HEAD_BYTES = 2_000  # upper limit of the head of a segment
 
 
-class Fsyncs:
-    """A disk that can hang: then calls of ``fsync`` don't return until it resumes."""
-
-    def __init__(self, world: World, name: str, in_thread: Callable[[float, Call], None]) -> None:
-        self._world = world
-        self._name = name
-        self._in_thread = in_thread
-        self._waiting: list[Call] = []
-        self.is_hanging = False
-
-    def hang(self) -> None:
-        self._world.note(f"{self._name} disk hangs")
-        self.is_hanging = True
-
-    def resume(self) -> None:
-        if self.is_hanging:
-            self._world.note(f"{self._name} disk works again")
-            self.is_hanging = False
-            for call in self._waiting:
-                self._in_thread(0.0, call)
-            self.clear()
-
-    def then(self, call: Call) -> None:
-        """Run ``call`` when an fsync returns that would return now."""
-        if self.is_hanging:
-            self._waiting.append(call)
-        else:
-            call()
-
-    def clear(self) -> None:
-        """The waiting process has ended."""
-        self._waiting.clear()
-
-
 class SimDisk:
     """Implements ``server.environment.LogDisk``."""
 
-    def __init__(self, server: SimServer, wal: Wal, on_failure: Callable[[BaseException], None]) -> None:
-        self._server = server
-        self._loop = server.loop
-        self._durable = server.durable
-        self._probes = server.sim.world.probes
+    def __init__(self, host: Host, wal: Wal, on_failure: Callable[[BaseException], None]) -> None:
+        self._host = host
+        self._loop = host.loop
+        self._durable = host.durable
+        self._probes = host.context.world.probes
         self._wal = wal
         self._path = wal.path
         self._on_failure = on_failure
@@ -79,7 +41,7 @@ class SimDisk:
         self._closed = False  # or failed
         self._is_full = False
         self._removable = Index(0)  # segments up to here can be removed
-        self._reserve = Reserve(server.files, wal.path.parent)
+        self._reserve = Reserve(host.files, wal.path.parent)
 
     def write(self, write: Write, then: Call) -> None:
         self._put(write, partial(_call_all, [then, self.on_durable]))
@@ -94,11 +56,11 @@ class SimDisk:
         self._queue.append((item, then))
         if not self.is_busy:
             self.is_busy = True
-            self._server.in_thread(THREAD_MS, self._begin)
+            self._host.in_thread(THREAD_MS, self._begin)
 
     def close(self) -> None:
         """Complete the queued writes, unless the disk hangs."""
-        if self._server.fsyncs.is_hanging:
+        if self._host.fsyncs.is_hanging:
             self._closed, self._syncing = True, None
         if self._syncing is not None:
             self._finish()
@@ -120,7 +82,7 @@ class SimDisk:
             if self._is_full:
                 # NB: the real thread waits within its call, which isn't possible here.
                 if then_sync:
-                    self._server.in_thread(FULL_RETRY_MS, self._begin)
+                    self._host.in_thread(FULL_RETRY_MS, self._begin)
                 else:
                     self._closed = True
                 return
@@ -137,11 +99,11 @@ class SimDisk:
             self._probes["segment begun"] += 1
         self._syncing = callbacks, drop
         if then_sync:
-            self._server.in_thread(self._server.fsync_ms(), partial(self._server.fsyncs.then, self._finish))
+            self._host.in_thread(self._host.fsync_ms(), partial(self._host.fsyncs.then, self._finish))
 
     def _wait_for_space(self) -> bool:
         """Whether there is space for all waiting writes, after removing what can be removed."""
-        files = self._server.files
+        files = self._host.files
         if not files.is_filled:
             return True
         writes = [item for item, _ in self._queue if isinstance(item, Write)]
@@ -174,7 +136,7 @@ class SimDisk:
             self._wal.sync()
             writes, self._durable.unconfirmed = self._durable.unconfirmed, []
             if self._durable.confirm(writes):
-                self._server.sim.checks.entries_replaced()
+                self._host.context.checks.entries_replaced()
             if drop is not None:
                 self._durable.remove_log_before(drop)
                 self._probes["segment dropped"] += bool(self._wal.drop_before(drop))

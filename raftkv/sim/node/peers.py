@@ -17,11 +17,13 @@ from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import Any, Protocol
 
 from raftkv.consensus.messages import Envelope
+from raftkv.consensus.node import ConsensusNode
 from raftkv.consensus.types import InvariantBroken, NodeId, Run
 from raftkv.replica.interfaces import PeerView
+from raftkv.sim.node.host import Host
 from raftkv.sim.world.loop import settle
 from raftkv.transport.events import IncomingSnapshot, PeerEvents
 from raftkv.transport.hello import CloseCode
@@ -30,9 +32,6 @@ from raftkv.transport.peers import Direction, PeerRegister
 from raftkv.transport.snapshot_transfer import SnapshotNotAccepted, SnapshotRejected
 from raftkv.transport.wire.reports import Hello
 from raftkv.transport.wire.snapshot_stream import SnapshotOffer
-
-if TYPE_CHECKING:
-    from raftkv.sim.node.server import SimServer
 
 LAST_TIMEOUTS = 4  # the last piece has a longer timeout, because the snapshot must become durable
 RECEIVER_TIMEOUTS = 4
@@ -44,11 +43,26 @@ Reply = Callable[..., None]
 """Called with a result, or with None and an error."""
 
 
+class Peer(Host, Protocol):
+    """A server, as the connections between the members see it."""
+
+    process: int  # the number of its current process
+    peers: SimPeers | None
+    consensus: ConsensusNode | None
+    is_replaced: bool
+    is_foreign: bool
+
+    @property
+    def servers(self) -> Mapping[NodeId, Peer]: ...
+
+    def receive_status(self, sender: NodeId, status: Mapping[str, Any]) -> None: ...
+
+
 @dataclass(slots=True, eq=False)
 class _Stream:
     """A snapshot transfer, known to both sides."""
 
-    sender: SimServer
+    sender: Peer
     offer: SnapshotOffer
     connection: int  # of the link, when the transfer began
     has_progress: bool = False
@@ -57,7 +71,7 @@ class _Stream:
 
 
 async def request(
-    server: SimServer,
+    server: Host,
     peer: NodeId,
     arrive: Callable[[Reply], None],
     timeout_s: float,
@@ -68,7 +82,7 @@ async def request(
     """Call ``arrive`` at ``peer``, and return the result that it replies, or raise its error. Raises
     ``TimeoutError`` if a message is lost, or ``connection`` broke (default: the current one).
     """
-    network, there, back = server.sim.network, (server.name, peer), (peer, server.name)
+    network, there, back = server.context.network, (server.name, peer), (peer, server.name)
     number = network.links[there].connection if connection is None else connection
     future = server.loop.create_future()
 
@@ -81,9 +95,9 @@ async def request(
 
 
 class SimPeers:
-    def __init__(self, server: SimServer, own: Hello, events: PeerEvents) -> None:
+    def __init__(self, server: Peer, own: Hello, events: PeerEvents) -> None:
         self.server = server
-        self.sim = server.sim
+        self._context = server.context
         self.events = events
         # The simulated network decides when a lost connection is noticed.
         register_events = replace(events, on_peer_lost=lambda peer: None)
@@ -113,9 +127,9 @@ class SimPeers:
 
     def _disconnect(self, node: NodeId) -> None:
         """Close the connections with ``node``, which notices it."""
-        me, other = self.server.name, self.sim.servers[node].peers
+        me, other = self.server.name, self.server.servers[node].peers
         if node in self._links or (other is not None and me in other._links):
-            self.sim.network.disconnect(me, node, notified=(node,))
+            self._context.network.disconnect(me, node, notified=(node,))
         self._links.pop(node, None)
         self.register.forget(node)
 
@@ -123,29 +137,29 @@ class SimPeers:
         envelopes = [each for each in envelopes if each.receiver in self.register]
         if envelopes and not self.server.loop.is_closed():
             if not self.server.is_foreign:  # otherwise, no node accepts the messages
-                self.sim.checks.messages_sent(self.server.name, envelopes)
-            self.sim.network.send(envelopes)
+                self._context.checks.messages_sent(self.server.name, envelopes)
+            self._context.network.send(envelopes)
 
     def publish(self, status: Mapping[str, Any]) -> None:
-        name, network = self.server.name, self.sim.network
+        name, network = self.server.name, self._context.network
         for peer in self._addresses:
-            if peer in self.sim.servers:
-                receive = partial(self.sim.servers[peer].receive_status, name, status)
+            if peer in self.server.servers:
+                receive = partial(self.server.servers[peer].receive_status, name, status)
                 network.send_piece((name, peer), network.links[name, peer].connection, 0.0, receive)
 
     def views(self) -> list[PeerView]:
         return self.register.views()
 
     def client_url(self, node: NodeId) -> str | None:
-        return f"http://{self.server.sim.client_host(node)}:2"
+        return f"http://{self.server.context.client_host(node)}:2"
 
     def dropped_messages(self) -> dict[NodeId, int]:
         return {}
 
     def accepts(self, sender: NodeId) -> bool:
         """Whether a message from ``sender`` is accepted. If there is no connection yet, exchange hellos."""
-        other = self.sim.servers[sender]
-        link = other.process, self.sim.network.links[sender, self.server.name].connection
+        other = self.server.servers[sender]
+        link = other.process, self._context.network.links[sender, self.server.name].connection
         if self._links.get(sender) == link:
             return True
         if other.peers is None or not other.peers.connect(self):
@@ -166,7 +180,7 @@ class SimPeers:
         if rejection is not None:
             if rejection.code in REJECTIONS:
                 register.rejections[other] = rejection.code, rejection.reason
-            self.sim.world.note(f"{other} rejects {me}: {rejection.reason}")
+            self._context.world.note(f"{other} rejects {me}: {rejection.reason}")
             return False
         answer = others.hello_to(me)
         if register.check(answer, (other,)) is not None:
@@ -177,7 +191,7 @@ class SimPeers:
 
     def lost(self, peer: NodeId) -> None:
         """A connection with ``peer`` broke. There may already be a new one."""
-        me, links, other = self.server.name, self.sim.network.links, self.sim.servers[peer].peers
+        me, links, other = self.server.name, self._context.network.links, self.server.servers[peer].peers
         if self._links.get(peer, (0, -1))[1] != links[peer, me].connection:
             self._links.pop(peer, None)
             self.register.link_down(peer, Direction.IN, "lost")
@@ -190,12 +204,12 @@ class SimPeers:
     ) -> str:
         """Raises ``SnapshotNotAccepted``, and what ``chunks`` raises."""
         server = self.server
-        if peer not in self.sim.servers:
+        if peer not in self.server.servers:
             raise SnapshotNotAccepted(f"{peer} can't be found")
-        connection = self.sim.network.links[server.name, peer].connection
+        connection = self._context.network.links[server.name, peer].connection
         stream = _Stream(server, offer, connection, is_relayed=server.durable.has_installed)
         meta = offer.meta
-        self.sim.world.note(f"{server.name}@{offer.term} → {peer} snapshot {meta.index}@{meta.term}")
+        self._context.world.note(f"{server.name}@{offer.term} → {peer} snapshot {meta.index}@{meta.term}")
         if answer := await self._send_piece(peer, stream, offer):
             return answer
         async for group in chunks:
@@ -205,14 +219,14 @@ class SimPeers:
 
     async def _send_piece(self, peer: NodeId, stream: _Stream, piece: Piece) -> str:
         """Returns the reply; empty: continue. Raises ``SnapshotNotAccepted`` for a refusal or no reply."""
-        plan, receiver = self.sim.plan.snapshots, self.sim.servers[peer]
-        slow_ms = self.sim.world.random.expovariate(1 / plan.stream_ms)
+        plan, receiver = self._context.plan.snapshots, self.server.servers[peer]
+        slow_ms = self._context.world.random.expovariate(1 / plan.stream_ms)
 
         def arrive(reply: Reply) -> None:
             if receiver.peers is not None:
                 receiver.loop.post(receiver.peers.receive_piece, stream, piece, reply)
 
-        self.sim.faults.on_snapshot_step(self.server, True)
+        self._context.on_snapshot_step(self.server.name, True)
         timeout_s = (LAST_TIMEOUTS if piece is None else 1) * plan.timeout_ms / 1000
         try:
             text: str = await request(
@@ -220,7 +234,7 @@ class SimPeers:
             )
         except TimeoutError:
             if stream.has_progress:
-                self.sim.world.probes["stream cut in the middle"] += 1
+                self._context.world.probes["stream cut in the middle"] += 1
             raise SnapshotNotAccepted(f"{peer} took nothing in time") from None
         stream.has_progress = True
         return text
@@ -240,8 +254,8 @@ class SimPeers:
     async def _receive(self, stream: _Stream) -> None:
         incoming: IncomingSnapshot | None = None
         queue = self._incoming[stream]
-        timeout_s = RECEIVER_TIMEOUTS * self.sim.plan.snapshots.timeout_ms / 1000
-        self.sim.world.probes["snapshot offered during another"] += len(self._incoming) > 1
+        timeout_s = RECEIVER_TIMEOUTS * self._context.plan.snapshots.timeout_ms / 1000
+        self._context.world.probes["snapshot offered during another"] += len(self._incoming) > 1
         with suppress(TimeoutError):
             try:
                 while True:
@@ -264,14 +278,14 @@ class SimPeers:
                         reply("taken" if incoming else "not needed")
                         return
                     reply("")
-                    self.sim.faults.on_snapshot_step(self.server, True)
+                    self._context.on_snapshot_step(self.server.name, True)
             finally:
                 del self._incoming[stream]
                 if incoming is not None:
                     incoming.abort()
 
     def _count_result(self, stream: _Stream, incoming: IncomingSnapshot | None, *, is_refused: bool) -> None:
-        node, probes = self.server.consensus, self.sim.world.probes
+        node, probes = self.server.consensus, self._context.world.probes
         if is_refused:
             is_stale = node is not None and stream.offer.term < node.current_term
             probes["stale-term stream refused"] += is_stale

@@ -1,7 +1,7 @@
 """A simulated server: a disk, and the successive processes of its node.
 
-Each process is the real node (``server/runtime.py``) on its own virtual event loop, in the virtual
-environment of ``environment.py``.
+Each process is the real node (``server/runtime.py``) on its own virtual event loop, in a
+``SimEnvironment``.
 """
 
 from __future__ import annotations
@@ -10,29 +10,36 @@ import asyncio
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import nullcontext
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import Any, Protocol
 
 from raftkv.config import Config
 from raftkv.consensus.messages import Envelope
 from raftkv.consensus.node import ConsensusNode
 from raftkv.consensus.roles import Leader
 from raftkv.consensus.types import Change, InvariantBroken, NodeId, Promote, SnapshotMeta
+from raftkv.database import Database
+from raftkv.database.sharding.sharding import OtherGroups
 from raftkv.errors import RaftkvError, StartError
 from raftkv.kv.commands.commands import Compact, encode
 from raftkv.kv.commands.interface import Applied
 from raftkv.kv.commands.operations import Put
 from raftkv.kv.commands.results import Postponed
+from raftkv.kv.machine.machine import KvMachine
 from raftkv.replica.replica import Replica
 from raftkv.server.bootstrap.initial_members import Founders
 from raftkv.server.bootstrap.joining import enter
 from raftkv.server.bootstrap.start import Start, read
+from raftkv.server.environment import FrontEnd
+from raftkv.server.secrets import Secrets
 from raftkv.server.service import NodeService
 from raftkv.sim.node.bootstrap import DIRECTORY, config_of
 from raftkv.sim.node.checked_node import BAD_DISK, CheckedMachine, CheckedNode
+from raftkv.sim.node.context import Context
 from raftkv.sim.node.discovery import SimDiscovery
-from raftkv.sim.node.disk import Fsyncs, SimDisk
-from raftkv.sim.node.environment import SimEnvironment
+from raftkv.sim.node.disk import SimDisk
+from raftkv.sim.node.host import Fsyncs
 from raftkv.sim.node.peers import SimPeers
+from raftkv.sim.node.worker import SimWorker
 from raftkv.sim.world.durable import DiskCopy, DurableState
 from raftkv.sim.world.files import PowerCut, SimFiles, Tear
 from raftkv.sim.world.loop import VirtualLoop
@@ -40,29 +47,56 @@ from raftkv.sim.world.world import Call
 from raftkv.storage.identity import NodeIdentity
 from raftkv.storage.segment import EXIT_DAMAGED
 from raftkv.storage.snapshot import SnapshotReader
+from raftkv.storage.wal import Wal
+from raftkv.transport.events import PeerEvents
+from raftkv.transport.wire.reports import Hello
 
-if TYPE_CHECKING:
-    from raftkv.sim.run import Simulation
+POLL_S = 0.005
 
 ServiceCall = Callable[[NodeService, float], Awaitable[object]]
 """Called with the deadline."""
 
 
+class Setup(Protocol):
+    """How a cluster equips each new process. ``Simulation`` documents the methods."""
+
+    node_class: type[CheckedNode]
+    draw_consensus: Callable[[], str]
+
+    def make_loop(self, name: str, rate: float, waited_s: Callable[[], float]) -> VirtualLoop: ...
+
+    def front_end(self, server: SimServer, config: Config, database: Database) -> FrontEnd: ...
+
+    def prepare(self, machine: KvMachine) -> None: ...
+
+    def other_groups(self, server: SimServer) -> OtherGroups | None: ...
+
+
 class SimServer:
-    def __init__(self, name: NodeId, sim: Simulation, durable: DurableState) -> None:
+    def __init__(
+        self,
+        name: NodeId,
+        context: Context,
+        setup: Setup,
+        servers: Mapping[NodeId, SimServer],
+        durable: DurableState,
+    ) -> None:
+        """``servers``: all of its cluster, once they are created."""
         self.name = name
-        self.sim = sim
+        self.context = context
+        self.setup = setup
+        self.servers = servers
         self.durable = durable
-        self.files = SimFiles(sim.world.random, self._directory_synced)
+        self.files = SimFiles(context.world.random, self._directory_synced)
         self.process = 0  # the number of processes that were started
         self.is_up = False
         self.is_open = False  # for clients
         self.is_stopping = False  # after SIGTERM
         self.resumed_ms = 0.0
         self.slow_ms = 0.0  # additional time per fsync
-        self.fsyncs = Fsyncs(sim.world, name, self.in_thread)
+        self.fsyncs = Fsyncs(context.world, name, self.in_thread)
         self.installed = 0  # snapshots from other nodes, over all processes
-        self.loop = VirtualLoop(sim.world)  # type: ignore[abstract]
+        self.loop = VirtualLoop(context.world)  # type: ignore[abstract]
         self.machine = CheckedMachine(self._applied)
         self.node: CheckedNode | None = None
         self.consensus: ConsensusNode | None = None  # of ``node``
@@ -81,12 +115,12 @@ class SimServer:
         """Start a process, unless one is running."""
         if self.is_up:
             return
-        plan, world = self.sim.plan, self.sim.world
+        plan, world = self.context.plan, self.context.world
         self.process += 1
         self.is_up, self.is_stopping, self.is_open = True, False, False
         # NB: a third of the clocks run at the limits, where everything that depends on them is hardest.
         drift = plan.clock_drift * max(-1.0, min(world.random.uniform(-1.5, 1.5), 1.0))
-        self.loop = self.sim.make_loop(self.name, 1 + drift, self._waited_s)
+        self.loop = self.setup.make_loop(self.name, 1 + drift, self._waited_s)
         self.loop.set_exception_handler(self._on_exception)
         self.fsyncs.then(partial(self.loop.post, self._begin))  # a start writes, too
 
@@ -96,19 +130,19 @@ class SimServer:
 
     async def _run(self) -> None:
         """Does what ``server/process.py`` does."""
-        plan = self.sim.plan
-        host = self.sim.client_host(self.name)
-        config = config_of(plan, self.name, host, self.sim.draw_consensus(), joins=self.joins)
+        plan = self.context.plan
+        host = self.context.client_host(self.name)
+        config = config_of(plan, self.name, host, self.setup.draw_consensus(), joins=self.joins)
         try:
             identity = await enter(config, self.files, nullcontext(SimDiscovery(self)))
         except StartError as error:
             self._check_not_admitted(error)
             raise
         if self.durable.is_blank:
-            self.sim.checks.admitted(self.name, identity, joins=self.joins)
+            self.context.checks.admitted(self.name, identity, joins=self.joins)
             self.is_replaced, self.is_foreign = self.joins, False
         begin = self._read_disk(config, identity)
-        self.node = self.sim.node_class(
+        self.node = self.setup.node_class(
             config,
             begin,
             SimEnvironment(self, config),
@@ -123,9 +157,9 @@ class SimServer:
 
     def _check_not_admitted(self, error: StartError) -> None:
         if error.exit_code in BAD_DISK:
-            self.sim.world.probes["start failed on a bad disk"] += 1
-        elif self.is_replaced or self.sim.faults.may_reject_founder(self):
-            self.sim.world.probes["lost disk rejected"] += 1
+            self.context.world.probes["start failed on a bad disk"] += 1
+        elif self.is_replaced or self.context.may_be_rejected(self.name):
+            self.context.world.probes["lost disk rejected"] += 1
         else:
             raise InvariantBroken(f"identity: {self.name} is rejected: {error}")
 
@@ -133,8 +167,8 @@ class SimServer:
         damage, names = self.files.damaged_names(), self.files.names(DIRECTORY)
         can_start = self.durable.can_start(names, damage)
         self.machine = CheckedMachine(self._applied)
-        self.sim.prepare(self.machine)
-        work_limit = self.sim.world.random.choice(self.sim.plan.features.work_limits)
+        self.setup.prepare(self.machine)
+        work_limit = self.context.world.random.choice(self.context.plan.features.work_limits)
         try:
             begin = read(config, self.files, identity, self.machine)
             self.machine.work_limit = work_limit  # less than the option allows
@@ -145,20 +179,20 @@ class SimServer:
             is_damaged = error.exit_code == EXIT_DAMAGED
             if error.exit_code not in BAD_DISK and (can_start or not is_damaged):
                 raise AssertionError(f"{self.name} can't start from an intact disk: {error}") from error
-            self.sim.world.probes["damage refused" if is_damaged else "start failed on a bad disk"] += 1
+            self.context.world.probes["damage refused" if is_damaged else "start failed on a bad disk"] += 1
             raise
         if any(name.endswith(".log") for name in damage):
             raise AssertionError(f"{self.name} starts with a damaged log")
         snapshot = begin.applied if begin.applied.index else None
         self.durable.check_start(self.files.names(DIRECTORY), damage, snapshot)
-        self.sim.checks.restarted(self.name, begin, snapshot)
-        self.sim.time_checks.started(self.name)
-        self._position = self.sim.checks.batches[begin.applied.index]
+        self.context.checks.restarted(self.name, begin, snapshot)
+        self.context.time_checks.started(self.name)
+        self._position = self.context.checks.batches[begin.applied.index]
         if snapshot is not None:
-            self.sim.world.probes["start from a snapshot"] += 1
+            self.context.world.probes["start from a snapshot"] += 1
         elif any(name.endswith(".snap") for name in damage):
-            self.sim.world.probes["log used without its snapshot"] += 1
-        self.sim.world.tell(self.name, "starts", "running")
+            self.context.world.probes["log used without its snapshot"] += 1
+        self.context.world.tell(self.name, "starts", "running")
         return begin
 
     def _returned(self, main: asyncio.Task[None]) -> None:
@@ -170,23 +204,23 @@ class SimServer:
             end = partial(self._end, "stops", None)
         elif isinstance(error, StartError):
             if self.node is not None and error.exit_code in BAD_DISK:
-                self.sim.world.probes["disk failure stopped a node"] += 1
+                self.context.world.probes["disk failure stopped a node"] += 1
             end = partial(self._end, f"stops: {error}", None)
         else:
-            self.sim.world.fail(error)
+            self.context.world.fail(error)
             return
         self.loop.background(0.0, end)
 
     def _on_exception(self, loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
         """An exception in a callback is a bug. NB: other errors depend on the garbage collector."""
         if "handle" in context:
-            self.sim.world.fail(context["exception"])
+            self.context.world.fail(context["exception"])
 
     def power_cut(self, tear: Tear) -> None:
         self._end(f"loses power, {tear.value}", tear)
 
     def _lose_power(self) -> None:
-        self.power_cut(self.sim.world.random.choice(list(Tear)))
+        self.power_cut(self.context.world.random.choice(list(Tear)))
 
     def kill(self) -> None:
         """Send SIGKILL, if a process is running."""
@@ -194,8 +228,8 @@ class SimServer:
             self._end("is killed", None)
 
     def _end(self, how: str, tear: Tear | None) -> None:
-        self.sim.world.tell(self.name, how, "down")
-        self.sim.world.probes["founder ended before it joined"] += self.durable.is_blank
+        self.context.world.tell(self.name, how, "down")
+        self.context.world.probes["founder ended before it joined"] += self.durable.is_blank
         self.is_up = self.is_open = False
         self.loop.kill()
         self.fsyncs.clear()
@@ -204,26 +238,25 @@ class SimServer:
             self.files.kill()
         else:
             self.files.crash(tear)
-        self.sim.clients.server_ended(self)
-        self.sim.faults.server_ended(self)
+        self.context.on_ended(self.name)
 
     def stop(self) -> None:
         """Send SIGTERM."""
         self.is_stopping = True
-        self.sim.world.tell(self.name, "is told to stop")
+        self.context.world.tell(self.name, "is told to stop")
         if self.node is not None:
             self.loop.post(self.node.stop, "SIGTERM")
         elif self._main is not None:
             self.loop.post(self._main.cancel)
 
     def pause(self) -> None:
-        self.sim.world.tell(self.name, "is paused", "paused")
+        self.context.world.tell(self.name, "is paused", "paused")
         self.loop.pause()
 
     def resume(self) -> None:
         if self.loop.is_paused:
-            self.sim.world.tell(self.name, "continues", "running")
-            self.resumed_ms = self.sim.world.now_ms
+            self.context.world.tell(self.name, "continues", "running")
+            self.resumed_ms = self.context.world.now_ms
             self.loop.resume()
 
     # -- threads and the disk ------------------------------------------------------------------------------
@@ -241,10 +274,10 @@ class SimServer:
 
     def _waited_s(self) -> float:
         """The approximate time that all fsyncs took together."""
-        return self.files.sync_calls * self.sim.plan.fsync_ms / 1000
+        return self.files.sync_calls * self.context.plan.fsync_ms / 1000
 
     def fsync_ms(self) -> float:
-        return self.slow_ms + self.sim.world.random.expovariate(1 / self.sim.plan.fsync_ms)
+        return self.slow_ms + self.context.world.random.expovariate(1 / self.context.plan.fsync_ms)
 
     def copy_disk(self) -> DiskCopy:
         return DiskCopy(self.files.copy(), self.durable.copy())
@@ -264,11 +297,11 @@ class SimServer:
             with SnapshotReader(self.files.inspect(path), path) as reader:
                 meta = reader.meta
                 self.durable.add_snapshot(meta)
-                batches = self.sim.checks.batches[meta.index]
-                self.sim.reference.check_snapshot(f"the snapshot of {self.name}", batches, list(reader))
-            self.sim.world.note(f"{self.name} has a snapshot {meta.index}@{meta.term}")
+                batches = self.context.checks.batches[meta.index]
+                self.context.reference.check_snapshot(f"the snapshot of {self.name}", batches, list(reader))
+            self.context.world.note(f"{self.name} has a snapshot {meta.index}@{meta.term}")
         if self.durable.is_blank and any(name.endswith(".log") for name in new):
-            self.sim.faults.on_log_created()
+            self.context.on_log_created()
         if self.node is not None:  # files found at a start are checked there
             self.durable.check_kept(names, 1 if self.files.was_filled else 2)
 
@@ -278,7 +311,7 @@ class SimServer:
 
     def peer_lost(self, peer: NodeId) -> None:
         if self.peers is not None:
-            self.sim.world.note(f"{self.name} loses {peer}")
+            self.context.world.note(f"{self.name} loses {peer}")
             self.loop.post(self.peers.lost, peer)
 
     def receive_status(self, sender: NodeId, status: Mapping[str, Any]) -> None:
@@ -301,7 +334,7 @@ class SimServer:
 
     def change_members(self, change: Change, *, force: bool, timeout_ms: float) -> None:
         if force and isinstance(change, Promote):
-            self.sim.checks.forced.add(change.node)
+            self.context.checks.forced.add(change.node)
         self._request(
             "change of members",
             timeout_ms,
@@ -312,7 +345,7 @@ class SimServer:
         """Send a request. Its result is only counted, as ``what``; "": not at all."""
         if self.node is None:
             return
-        service, probes = self.node.service, self.sim.world.probes
+        service, probes = self.node.service, self.context.world.probes
 
         async def request() -> None:
             try:
@@ -359,25 +392,79 @@ class SimServer:
 
     def _applied(self, time_ms: int, data: bytes, applied: Applied | None) -> None:
         if applied is not None and applied.results is None:
-            self.sim.world.probes["duplicate batch dropped"] += 1
+            self.context.world.probes["duplicate batch dropped"] += 1
         elif applied is not None and any(type(each) is Postponed for each in applied.results or ()):
-            self.sim.world.probes["command postponed"] += 1
-        self.sim.reference.applied(self._position, time_ms, data, applied)
+            self.context.world.probes["command postponed"] += 1
+        self.context.reference.applied(self._position, time_ms, data, applied)
         self._position += 1
 
     def has_installed(self, meta: SnapshotMeta) -> None:
         """The node replaces its state machine in this turn."""
         self.installed += 1
-        self.sim.world.probes["snapshot installed"] += 1
-        self._position = self.sim.checks.batches[meta.index]
+        self.context.world.probes["snapshot installed"] += 1
+        self._position = self.context.checks.batches[meta.index]
 
     def check_machine(self, *, whole: bool) -> None:
         """Compare the state machine with the log: its revision and checksum, or the ``whole`` state."""
         assert self.node is not None
-        reference = self.sim.reference
-        batches = self.sim.checks.batches[self.node.replica.last_applied]
+        reference = self.context.reference
+        batches = self.context.checks.batches[self.node.replica.last_applied]
         if self._position != batches:
             raise InvariantBroken(f"{self.name} has applied {self._position} of {batches} batches")
         reference.check_machine(self.name, batches, self.machine)
         if whole:
             reference.check_snapshot(self.name, batches, self.machine.export())
+
+
+class SimFrontEnd:
+    """Simulated clients check whether it is open."""
+
+    def __init__(self, server: SimServer) -> None:
+        self._server = server
+
+    async def open(self) -> None:
+        self._server.is_open = True
+
+    async def close(self) -> None:
+        self._server.is_open = False
+
+    async def drain(self, within_s: float) -> None:
+        loop = self._server.loop
+        until_s = loop.time() + within_s
+        while self._server.has_pending and loop.time() < until_s:  # noqa: ASYNC110
+            await asyncio.sleep(POLL_S)
+        how = "with pending requests" if self._server.has_pending else "gracefully"
+        self._server.context.world.probes[f"stopped {how}"] += 1
+
+    async def shutdown(self) -> None:
+        pass
+
+
+class SimEnvironment:
+    """The environment of the current process of ``server``."""
+
+    def __init__(self, server: SimServer, config: Config) -> None:
+        self._server = server
+        self._config = config
+        self.secrets = Secrets(config)
+        self.random = server.context.world.random
+        self.clock = server.loop.time
+
+    def disk(
+        self, wal: Wal, on_failure: Callable[[BaseException], None], on_fsync: Callable[[float], None]
+    ) -> SimDisk:
+        self._server.disk = SimDisk(self._server, wal, on_failure)
+        return self._server.disk
+
+    def peers(self, own: Hello, events: PeerEvents) -> SimPeers:
+        peers = self._server.peers = SimPeers(self._server, own, events)
+        return peers
+
+    def worker(self, name: str) -> SimWorker:
+        return SimWorker(self._server, name)
+
+    def other_groups(self) -> OtherGroups | None:
+        return self._server.setup.other_groups(self._server)
+
+    def front_end(self, database: Database) -> FrontEnd:
+        return self._server.setup.front_end(self._server, self._config, database)

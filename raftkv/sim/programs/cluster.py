@@ -5,7 +5,6 @@ The program is under test here, not raftkv. The simulator's checks are off: they
 
 from __future__ import annotations
 
-from collections import defaultdict
 from collections.abc import Callable
 from typing import TYPE_CHECKING
 
@@ -18,11 +17,8 @@ from raftkv.kv.store.lease import Leases
 from raftkv.server.environment import FrontEnd, Intervals
 from raftkv.server.os_environment import limits_of
 from raftkv.server.runtime import NodeRuntime
-from raftkv.sim.checks.checks import Checks
-from raftkv.sim.checks.reference import Reference
-from raftkv.sim.node.checked_node import CheckedNode
-from raftkv.sim.node.environment import SimFrontEnd
-from raftkv.sim.node.server import SimServer
+from raftkv.sim.node.checked_node import CheckedNode, Watched
+from raftkv.sim.node.server import SimFrontEnd, SimServer
 from raftkv.sim.programs.host import HostLoop
 from raftkv.sim.run import Simulation
 from raftkv.sim.world.loop import VirtualLoop
@@ -40,28 +36,17 @@ _PLAN = Plan(
 )
 
 
-def _nothing(*args: object, **options: object) -> None:
-    pass
-
-
-class _NoChecks(Checks):
-    admitted = restarted = messages_sent = entries_replaced = _nothing
-
-
-class _NoReference(Reference):
-    applied = check_machine = check_snapshot = _nothing
-
-
 class _Node(CheckedNode):
     """Reports to its cluster instead of being checked."""
 
     replica_class = NodeRuntime.replica_class
     _on_envelopes = NodeRuntime._on_envelopes
 
-    def watch(self, server: SimServer) -> None:
-        assert isinstance(server.sim, SimCluster)
-        self._server, self._sim, self.replica = server, server.sim, self._replica
-        self._report = server.sim.applied
+    def watch(self, server: Watched) -> None:
+        assert isinstance(server, SimServer)
+        assert isinstance(server.setup, SimCluster)
+        self._server, self._context, self.replica = server, server.context, self._replica
+        self._report = server.setup.applied
 
     def _on_turn(self, ready: Ready) -> None:
         super()._on_turn(ready)
@@ -71,11 +56,10 @@ class _Node(CheckedNode):
 
 class SimCluster(Simulation):
     node_class = _Node
+    is_checked = False
 
     def __init__(self, run: ProgramRun) -> None:
-        super().__init__(run.seed, world=run.world, plan=_PLAN, reference=_NoReference())
-        self.checks = _NoChecks(run.world, {}, [], _PLAN.membership)
-        self.checks.batches = defaultdict(int)  # type: ignore[assignment]
+        super().__init__(run.seed, world=run.world, plan=_PLAN)
         for server in self.servers.values():
             server.files.total_bytes = 1 << 40
         self.leases = Leases()  # of the node that is furthest ahead
@@ -89,7 +73,7 @@ class SimCluster(Simulation):
     def leader(self) -> SimServer | None:
         return next((each for each in self.servers.values() if each.leads and each.takes_requests), None)
 
-    def applied(self, server: SimServer, entry: Entry) -> None:
+    def applied(self, server: Watched, entry: Entry) -> None:
         """``server`` has applied ``entry``, and hasn't responded to any client yet."""
         if entry.index > self._index:
             if entry.term > self._term > 0:

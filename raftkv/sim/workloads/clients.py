@@ -11,13 +11,12 @@ from __future__ import annotations
 
 import asyncio
 from bisect import bisect_right
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
 from itertools import groupby
-from typing import TYPE_CHECKING
 
-from raftkv.consensus.types import InvariantBroken
+from raftkv.consensus.types import InvariantBroken, NodeId
 from raftkv.errors import Outcome, RaftkvError
 from raftkv.kv.commands.commands import Once, OnceForClient, UserCommand, encode
 from raftkv.kv.commands.operations import Condition, ConditionKind, Delete, Put
@@ -26,10 +25,8 @@ from raftkv.kv.store.history import Compacted
 from raftkv.sim.checks.commands import Command, CommandGenerator
 from raftkv.sim.checks.reference import decode_row
 from raftkv.sim.checks.responses import Responses
-
-if TYPE_CHECKING:
-    from raftkv.sim.node.server import SimServer
-    from raftkv.sim.run import Simulation
+from raftkv.sim.node.context import Context
+from raftkv.sim.node.server import SimServer
 
 MAX_LATE_MS = 1.0  # a response may come a turn after its timeout
 IMMEDIATE_MS = 0.05  # less than any round of heartbeats
@@ -63,20 +60,21 @@ class ClientRequest:
 class SimClients:
     """Each client has one request at a time."""
 
-    def __init__(self, sim: Simulation) -> None:
-        self._sim = sim
-        self._world = sim.world
-        self._plan = sim.plan
-        self._reference = sim.reference
+    def __init__(self, context: Context, servers: Mapping[NodeId, SimServer]) -> None:
+        self._context = context
+        self._servers = servers
+        self._world = context.world
+        self._plan = context.plan
+        self._reference = context.reference
         self.pending: dict[int, ClientRequest] = {}
         self._count = 0
         self.outcomes: dict[str, int] = {"ok": 0, "not_applied": 0, "unknown": 0}
         self._acknowledged = [(float("-inf"), 0)]  # (time, the highest acknowledged revision from then on)
         self._not_applied: list[ClientRequest] = []
         self._known: dict[bytes, int] = {}  # the last known mod_revision of each key
-        self._commands = CommandGenerator(sim.world, sim.plan)
-        self._responses = Responses(sim, self._commands)
-        self.value_bytes = sim.plan.value_bytes  # of plain puts, at most
+        self._commands = CommandGenerator(context.world, context.plan)
+        self._responses = Responses(context.world, context.plan, context.reference, self._commands)
+        self.value_bytes = context.plan.value_bytes  # of plain puts, at most
         self._stopped = False
 
     def start(self) -> None:
@@ -94,9 +92,9 @@ class SimClients:
     def _next(self, client: int) -> None:
         if not self._stopped:
             random = self._world.random
-            servers = [server for server in self._sim.servers.values() if server.takes_requests]
+            servers = [server for server in self._servers.values() if server.takes_requests]
             if not servers or random.random() < 0.02:
-                servers = list(self._sim.servers.values())
+                servers = list(self._servers.values())
             self.send(client, random.choice(servers), self._plan.timeout_ms)
 
     def send(
@@ -113,7 +111,7 @@ class SimClients:
             key=b"k%d" % random.randrange(plan.keys),
             is_read=is_read,
             floor=self._acknowledged[-1][1],
-            committed=len(self._sim.checks.committed),
+            committed=len(self._context.checks.committed),
             server=server,
             began_ms=self._world.now_ms,
             timeout_at_ms=server.clock_ms + timeout_ms,
@@ -280,20 +278,23 @@ class SimClients:
 class WatchClient:
     """Watches all changes, resumes at other nodes, and must see each change once, and in order."""
 
-    def __init__(self, sim: Simulation) -> None:
-        self._sim = sim
-        self._world = sim.world
-        self._keys = sim.reference.keys
+    def __init__(self, context: Context, servers: Mapping[NodeId, SimServer]) -> None:
+        self._context = context
+        self._servers = servers
+        self._world = context.world
+        self._keys = context.reference.keys
         self._seen: int | None = None  # the last revision; None: there is no history yet
         self._last: SimServer | None = None
 
     def start(self) -> None:
-        self._world.after(self._world.random.expovariate(1 / self._sim.plan.features.watch_ms), self._next)
+        self._world.after(
+            self._world.random.expovariate(1 / self._context.plan.features.watch_ms), self._next
+        )
 
     def _next(self) -> None:
         self.start()
         random = self._world.random
-        servers = [server for server in self._sim.servers.values() if server.takes_requests]
+        servers = [server for server in self._servers.values() if server.takes_requests]
         if servers:
             server = self._last if self._last in servers and random.random() < 0.5 else random.choice(servers)
             assert server is not None

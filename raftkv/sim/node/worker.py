@@ -1,0 +1,70 @@
+"""``server.environment.Worker`` in virtual time.
+
+Calls in other threads are events outside the node's event loop. Each takes some time, and anything can happen
+in between, even the end of the process. ``storage/`` is the real code, over ``files.SimFiles``.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+from collections.abc import Callable
+from functools import partial
+from typing import Any, TypeVar
+
+from raftkv.sim.node.host import THREAD_MS, Host
+from raftkv.sim.world.loop import settle
+from raftkv.sim.world.world import Call
+
+T = TypeVar("T")
+
+
+class SimWorker:
+    """A thread that makes one call after the other. Each takes as long as its fsyncs."""
+
+    def __init__(self, host: Host, name: str) -> None:
+        self._host = host
+        self._loop = host.loop
+        self._reads_snapshots = "reader" in name
+        self._queue: deque[tuple[Callable[[], Any], asyncio.Future[Any] | None]] = deque()
+        self._busy = False
+
+    async def do(self, call: Callable[[], T]) -> T:
+        future: asyncio.Future[T] = self._loop.create_future()
+        self._put(call, future)
+        return await future
+
+    def later(self, call: Callable[[], object]) -> None:
+        self._put(call, None)
+
+    def close(self) -> None:
+        pass
+
+    def _put(self, call: Callable[[], Any], future: asyncio.Future[Any] | None) -> None:
+        self._queue.append((call, future))
+        if not self._busy:
+            self._busy = True
+            self._host.in_thread(THREAD_MS, self._next)
+
+    def _next(self) -> None:
+        call, future = self._queue.popleft()
+        host, syncs = self._host, self._host.files.sync_calls
+        result, error = None, None
+        try:
+            result = call()
+        except Exception as raised:
+            error = raised
+        done: Call = partial(self._done, future, result, error)
+        took_ms = 0.0
+        if host.files.sync_calls > syncs:
+            took_ms = sum([host.fsync_ms() for _ in range(host.files.sync_calls - syncs)])
+            done = partial(host.fsyncs.then, done)
+        host.in_thread(THREAD_MS + took_ms, done)
+        host.context.on_snapshot_step(host.name, self._reads_snapshots)
+
+    def _done(self, future: asyncio.Future[Any] | None, result: Any, error: Exception | None) -> None:
+        if future is not None:
+            self._loop.post(settle, future, result, error)
+        self._busy = bool(self._queue)
+        if self._busy:
+            self._next()
