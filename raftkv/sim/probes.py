@@ -7,7 +7,6 @@ Nodes also log some of them. ``record_logs`` adds their log messages to the trac
 from __future__ import annotations
 
 import sys
-from asyncio import events
 from collections.abc import Mapping
 from contextlib import AbstractContextManager
 from typing import Any, NoReturn
@@ -18,6 +17,7 @@ from structlog.typing import EventDict
 from raftkv.base.logs import redirected
 from raftkv.server.background import TASK_FAILED
 from raftkv.sim.faults.swarm import DISK_REPLACEMENTS, FOUNDER_FAULT, GRAY_FAULTS, MEMBER_CHANGE, TRIALS
+from raftkv.sim.world.internals import running_loop
 from raftkv.sim.world.loop import VirtualLoop
 from raftkv.sim.world.plan import FAULTS
 from raftkv.sim.world.world import World
@@ -127,7 +127,7 @@ def record_logs(world: World) -> AbstractContextManager[None]:
         if method != "debug":
             event = values.pop("event")
             values.pop("exc_info", None)
-            loop = events._get_running_loop()
+            loop = running_loop()
             name = loop.name if isinstance(loop, VirtualLoop) else "a thread"
             world.note(" ".join([f"{name}: {event}", *(f"{key}={value}" for key, value in values.items())]))
             if event in LOGGED:

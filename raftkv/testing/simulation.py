@@ -21,10 +21,10 @@ from raftkv.base.durations import Duration, seconds
 from raftkv.sim.explain.diagram import as_text
 from raftkv.sim.programs.calls import observed
 from raftkv.sim.programs.host import NotSimulated
-from raftkv.sim.programs.run import ProgramRun, Test
+from raftkv.sim.programs.run import ProgramRun
 from raftkv.sim.programs.sandbox import is_users, sandbox
 from raftkv.sim.programs.services import ServiceError
-from raftkv.sim.programs.sim import Sim
+from raftkv.sim.programs.sim import Sim, Test
 from raftkv.sim.report import gc_disabled
 from raftkv.sim.shrink import fewest_faults
 from raftkv.sim.world.story import Story, StoryStep, encode_stories
@@ -171,7 +171,7 @@ class _Search:
     def _run(self, seed: int, faults: frozenset[int] | None = None, *, is_shown: bool = False) -> ProgramRun:
         gc.collect(0)  # NB: before the run exists. What survives isn't looked at again
         run = ProgramRun(seed, self._duration_ms, faults, shows_variables=is_shown)
-        run.play(self._test)
+        run.play(lambda: self._test(Sim(run)))
         return run
 
     def _first_failure(self, seeds: int) -> ProgramRun:

@@ -11,9 +11,9 @@ from collections.abc import Callable
 from functools import partial
 
 from raftkv.consensus.types import Index, InvariantBroken, Write
-from raftkv.context.node.host import THREAD_MS, Host
-from raftkv.context.world.world import Call
 from raftkv.errors import StartError
+from raftkv.sim.node.host import THREAD_MS, Host
+from raftkv.sim.world.world import Call
 from raftkv.storage.datadir import Reserve
 from raftkv.storage.disk import DiskStatistics
 from raftkv.storage.wal import Wal

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import inspect
 import sys
-from asyncio.events import _get_running_loop
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from functools import cache, wraps
@@ -21,7 +20,9 @@ from raftkv.client.recipes.services import ServiceCalls
 from raftkv.errors import RaftkvError
 from raftkv.sim.programs.formatting import call_text, error_text, result_text, short
 from raftkv.sim.programs.host import ProgramLoop
+from raftkv.sim.programs.run import run_of
 from raftkv.sim.programs.sandbox import patch
+from raftkv.sim.world.internals import running_loop
 
 Method = Callable[..., Any]
 
@@ -49,7 +50,7 @@ def observed() -> Iterator[None]:
 def _wrapped(method: Method, observer: Method) -> Method:
     @wraps(method)
     def call(*args: Any, **options: Any) -> Any:
-        loop = _get_running_loop()
+        loop = running_loop()
         is_inner = str(sys._getframe(1).f_globals.get("__name__")).startswith("raftkv.client.")
         if not isinstance(loop, ProgramLoop) or (is_inner and observer is _request):
             return method(*args, **options)
@@ -61,7 +62,7 @@ def _wrapped(method: Method, observer: Method) -> Method:
 
 
 async def _request(loop: ProgramLoop, method: Method, client: Any, /, *args: Any, **options: Any) -> Any:
-    run, name = loop.run, method.__name__
+    run, name = run_of(loop), method.__name__
     if name == "batch":  # the operations may be an iterator, and are needed twice
         args = (list(args[0] if args else options.pop("operations", ())), *args[1:])
     await run.faults.step(loop)
@@ -89,7 +90,7 @@ async def _request(loop: ProgramLoop, method: Method, client: Any, /, *args: Any
 
 
 async def _acquire(loop: ProgramLoop, method: Method, held: Held) -> int:
-    loop.waits_since_ms = loop.run.world.now_ms
+    loop.waits_since_ms = run_of(loop).world.now_ms
     try:
         token: int = await method(held)
     except RaftkvError as error:
@@ -98,9 +99,9 @@ async def _acquire(loop: ProgramLoop, method: Method, held: Held) -> int:
     finally:
         loop.waits_since_ms = float("inf")
     loop.held += 1
-    loop.run.leases[held.lease] = loop.name, str(held)
+    run_of(loop).leases[held.lease] = loop.name, str(held)
     loop.tell(f"gets {held}, fencing token {token}")
-    loop.run.faults.trigger("holding", loop)  # NB: without an await, at which it could be cancelled
+    run_of(loop).faults.trigger("holding", loop)  # NB: without an await, at which it could be cancelled
     return token
 
 
@@ -108,7 +109,7 @@ async def _release(loop: ProgramLoop, method: Method, held: Held) -> None:
     if held._token is None:
         await method(held)
         return
-    run, lease, is_lost = loop.run, held.lease, held.lost
+    run, lease, is_lost = run_of(loop), held.lease, held.lost
     loop.held -= 1
     loop.tell(f"notices that it has lost {held}" if is_lost else f"releases {held}")
     if not is_lost and (holder := run.leases.pop(lease, None)):
@@ -120,7 +121,7 @@ async def _release(loop: ProgramLoop, method: Method, held: Held) -> None:
 
 
 async def _keep(loop: ProgramLoop, method: Method, lease: KeptLease) -> None:
-    loop.run.faults.note_ttl(lease.ttl_s, is_renewed=True)
+    run_of(loop).faults.note_ttl(lease.ttl_s, is_renewed=True)
     await method(lease)
 
 
@@ -130,5 +131,5 @@ async def _partitions(loop: ProgramLoop, method: Method, /, *args: Any, **option
         for verb, numbers in (("gets", change.gained), ("gives up", change.lost)):
             if numbers:
                 loop.tell(f"{verb} the partitions {short(sorted(numbers))}")
-        loop.run.faults.trigger("holding", loop)
+        run_of(loop).faults.trigger("holding", loop)
     return change

@@ -6,7 +6,6 @@ The program is under test here, not raftkv. The simulator's checks are off: they
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import TYPE_CHECKING
 
 from raftkv.api import RestServer
 from raftkv.config import Config
@@ -19,13 +18,10 @@ from raftkv.server.os_environment import limits_of
 from raftkv.server.runtime import NodeRuntime
 from raftkv.sim.node.checked_node import CheckedNode, Watched
 from raftkv.sim.node.server import SimFrontEnd, SimServer
-from raftkv.sim.programs.host import HostLoop
+from raftkv.sim.programs.host import HostLoop, Hosts
 from raftkv.sim.run import Simulation
 from raftkv.sim.world.loop import VirtualLoop
 from raftkv.sim.world.plan import FeaturesPlan, Plan, SnapshotPlan
-
-if TYPE_CHECKING:
-    from raftkv.sim.programs.run import ProgramRun
 
 # NB: nodes are idle most of the time. With their usual intervals, that would take nearly all of a run.
 _PLAN = Plan(
@@ -46,7 +42,7 @@ class _Node(CheckedNode):
         assert isinstance(server, SimServer)
         assert isinstance(server.setup, SimCluster)
         self._server, self._context, self.replica = server, server.context, self._replica
-        self._report = server.setup.applied
+        self._report: Callable[[Watched, Entry], None] = server.setup.applied
 
     def _on_turn(self, ready: Ready) -> None:
         super()._on_turn(ready)
@@ -58,12 +54,14 @@ class SimCluster(Simulation):
     node_class = _Node
     is_checked = False
 
-    def __init__(self, run: ProgramRun) -> None:
-        super().__init__(run.seed, world=run.world, plan=_PLAN)
+    def __init__(self, seed: int, run: Hosts, on_applied: Callable[[], None]) -> None:
+        """``on_applied``: called when the first node has applied an entry."""
+        super().__init__(seed, world=run.world, plan=_PLAN)
         for server in self.servers.values():
             server.files.total_bytes = 1 << 40
         self.leases = Leases()  # of the node that is furthest ahead
         self._run = run
+        self._on_applied = on_applied
         self._index = self._term = 0  # of the last entry that any node has applied
         self.network.is_traced = False
         self.faults.stop()  # programs have their own
@@ -79,7 +77,7 @@ class SimCluster(Simulation):
             if entry.term > self._term > 0:
                 self.world.tell(server.name, "is the cluster's new leader")
             self._index, self._term, self.leases = entry.index, entry.term, server.machine.leases
-            self._run.applied()
+            self._on_applied()
 
     def make_loop(self, name: str, rate: float, waited_s: Callable[[], float]) -> VirtualLoop:
         return HostLoop(self._run, name)  # type: ignore[abstract]

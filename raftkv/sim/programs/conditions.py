@@ -11,20 +11,27 @@ from contextlib import suppress
 from functools import cache
 from itertools import pairwise
 from types import CodeType
-from typing import TYPE_CHECKING, Any
+from typing import Any, Protocol
 
 from raftkv.sim.programs.formatting import short
-
-if TYPE_CHECKING:
-    from raftkv.sim.programs.run import ProgramRun
+from raftkv.sim.world.world import World
 
 Check = Callable[[], Any]
 
 _DATA = (int, float, str, bytes, list, tuple, dict, set, frozenset, deque, type(None))
 
 
+class Judged(Protocol):
+    """A run that can fail."""
+
+    world: World
+    failure: RunFailure | None
+
+    def fail(self, failure: RunFailure) -> None: ...
+
+
 class Conditions:
-    def __init__(self, run: ProgramRun, *, shows_variables: bool) -> None:
+    def __init__(self, run: Judged, *, shows_variables: bool) -> None:
         """``shows_variables``: in the story, whenever they change. That is slow."""
         self.always: list[Check] = []
         self.eventually: list[Check] = []

@@ -13,19 +13,18 @@ from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 from random import Random
-from typing import TYPE_CHECKING
+from typing import Protocol
 
 from raftkv.base.durations import seconds
 from raftkv.consensus.types import NodeId
 from raftkv.sim.node.server import SimServer
+from raftkv.sim.programs.cluster import SimCluster
+from raftkv.sim.programs.history import Call as ClientCall
 from raftkv.sim.programs.host import ProgramLoop
 from raftkv.sim.programs.processes import Process
-from raftkv.sim.programs.sockets import Manner, Proxy
+from raftkv.sim.programs.sockets import Manner, Proxy, Sockets
 from raftkv.sim.world.plan import ScheduledFault
-from raftkv.sim.world.world import Call
-
-if TYPE_CHECKING:
-    from raftkv.sim.programs.run import ProgramRun
+from raftkv.sim.world.world import Call, World
 
 _OF_PROCESSES = ("pause", "pause", "kill", "isolate")
 _OF_NODES = ("kill_node", "pause_node", "isolate_node", "split_nodes", "slow_node", "outage")
@@ -45,10 +44,22 @@ _IDLE_S = (2, 4, 15, 30, 60)  # after which a proxy ends a connection
 _PROXIES: dict[Manner, str] = {"closes": "closes", "drops": "silently drops", "answers": "answers 504 on"}
 
 
+class Target(Protocol):
+    """What faults need of the run that they strike."""
+
+    seed: int
+    duration_ms: float
+    world: World
+    sockets: Sockets
+    cluster: SimCluster
+    processes: dict[str, Process]
+    writes: dict[ClientCall, tuple[ProgramLoop, str]]
+
+
 class ProgramFaults:
     """Only ``injected`` faults have a time: that at which they struck."""
 
-    def __init__(self, run: ProgramRun, only: frozenset[int] | None) -> None:
+    def __init__(self, run: Target, only: frozenset[int] | None) -> None:
         self.injected: list[ScheduledFault] = []
         self.have_ended = False
         self._run = run

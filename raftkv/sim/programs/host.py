@@ -3,30 +3,19 @@
 from __future__ import annotations
 
 import asyncio
-import ctypes
-import gc
-import sys
-import sysconfig
 from collections.abc import Callable
-from types import AsyncGeneratorType, CoroutineType, GeneratorType
-from typing import TYPE_CHECKING, Any, NoReturn
+from typing import Any, NoReturn, Protocol
 
 from raftkv.errors import RaftkvError
+from raftkv.sim.programs.conditions import Conditions
+from raftkv.sim.programs.sockets import Sockets
+from raftkv.sim.world.internals import unretrieved_error
 from raftkv.sim.world.loop import VirtualLoop
-
-if TYPE_CHECKING:
-    from raftkv.sim.programs.run import ProgramRun
+from raftkv.sim.world.world import World
 
 TEST = "test"  # the name of the test function in stories
 USE_A_FAKE = "Replace it with an object in memory, and pass that to sim.service()"
 USE_TASKS = "Call the function directly, or use asyncio.create_task() or sim.process()"
-
-_SUSPENDED = frozenset({GeneratorType, CoroutineType, AsyncGeneratorType})
-_HAS_GC_HEADERS = (
-    sys.implementation.name == "cpython"
-    and sys.version_info < (3, 15)
-    and not sysconfig.get_config_var("Py_GIL_DISABLED")
-)
 
 
 class NotSimulated(RuntimeError):
@@ -38,6 +27,19 @@ def is_crash(error: BaseException) -> bool:
     if isinstance(error, BaseExceptionGroup):
         return all(map(is_crash, error.exceptions))
     return isinstance(error, RaftkvError)
+
+
+class Hosts(Protocol):
+    """What the hosts of one run share."""
+
+    world: World
+    sockets: Sockets
+    conditions: Conditions
+    loops: list[HostLoop]
+
+    def is_node(self, host: str) -> bool: ...
+
+    def raised(self, name: str, error: BaseException) -> None: ...
 
 
 class _Task(asyncio.Task[Any]):
@@ -61,7 +63,7 @@ class HostLoop(VirtualLoop):
 
     task_class = _Task
 
-    def __init__(self, run: ProgramRun, name: str) -> None:
+    def __init__(self, run: Hosts, name: str) -> None:
         super().__init__(run.world, name)
         self._began_ms = 0.0
         self.run = run
@@ -78,7 +80,7 @@ class HostLoop(VirtualLoop):
 class ProgramLoop(HostLoop):
     """One that runs the user's code."""
 
-    def __init__(self, run: ProgramRun, name: str) -> None:
+    def __init__(self, run: Hosts, name: str) -> None:
         super().__init__(run, name)
         self.held = 0  # locks and leaderships that it believes to hold
         self.waits_since_ms = float("inf")  # for another one
@@ -97,9 +99,8 @@ class ProgramLoop(HostLoop):
         return task
 
     def _on_done(self, task: asyncio.Task[Any]) -> None:
-        if task._log_traceback:  # it has an exception that wasn't retrieved yet
+        if (error := unretrieved_error(task)) is not None:
             self.failed_tasks.append(task)
-            error: Any = task._exception
             # NB: what pytest.fail() raises is no Exception.
             fails_test = isinstance(error, AssertionError) or not isinstance(error, Exception)
             if fails_test and self.name != TEST:  # don't wait: a kill may come first
@@ -107,7 +108,9 @@ class ProgramLoop(HostLoop):
 
     def lost_errors(self) -> list[BaseException]:
         """The exceptions of tasks that were never awaited."""
-        return [error for task in self.failed_tasks if task._log_traceback and (error := task.exception())]
+        return [
+            error for task in self.failed_tasks if unretrieved_error(task) and (error := task.exception())
+        ]
 
     @property
     def running_tasks(self) -> list[asyncio.Task[Any]]:
@@ -134,7 +137,7 @@ class ProgramLoop(HostLoop):
     async def create_connection(  # type: ignore[override]
         self, protocol_factory: Callable[[], asyncio.Protocol], host: str = "", port: int = 0, **options: Any
     ) -> tuple[asyncio.Transport, asyncio.Protocol]:
-        if host not in self.run.cluster.servers:
+        if not self.run.is_node(host):
             advice = f"{USE_A_FAKE}. For raftkv, use the process's client, or AsyncClient() without endpoints"
             self.refuse(f"A connection to {host}:{port}", advice)
         return await self.run.sockets.connect(self, host, protocol_factory())
@@ -165,15 +168,3 @@ class ProgramLoop(HostLoop):
     sock_accept = sock_recv = sock_recv_into = sock_sendall = _refused("A real socket")
     add_reader = add_writer = _refused("A file descriptor in add_reader() or add_writer()")
     connect_read_pipe = connect_write_pipe = _refused("A real pipe")
-
-
-def discard_coroutines() -> None:
-    """Let all coroutines and generators that were created since the last garbage collection be freed without
-    running them again. See docs/decisions.
-
-    NB: Python finalizes an object only once (PEP 442), and notes that in the lowest bit of the word before
-    it. With other interpreters, the cleanup of killed processes runs after the end of the simulation.
-    """
-    if _HAS_GC_HEADERS:
-        for each in [each for each in gc.get_objects(0) if type(each) in _SUSPENDED]:
-            ctypes.c_size_t.from_address(id(each) - ctypes.sizeof(ctypes.c_size_t)).value |= 1

@@ -6,21 +6,37 @@ import asyncio
 import inspect
 from collections.abc import Awaitable, Callable
 from functools import partial
-from typing import TYPE_CHECKING
+from typing import Protocol
 
 from raftkv.client.client import AsyncClient
 from raftkv.sim.programs.host import ProgramLoop, is_crash
-
-if TYPE_CHECKING:
-    from raftkv.sim.programs.run import ProgramRun
+from raftkv.sim.world.world import World
 
 _CRASH_LOOP = 10  # crashes without any fault
 _START_MS = 10.0  # at most
 _RESTART_MS = (500.0, 2_000.0)  # after a crash
 
 
+class Supervisor(Protocol):
+    """What a process needs of its run."""
+
+    world: World
+    duration_ms: float
+
+    @property
+    def faults_have_ended(self) -> bool: ...
+
+    def new_loop(self, name: str) -> ProgramLoop: ...
+
+    def new_client(self) -> AsyncClient: ...
+
+    def check_tasks(self, loop: ProgramLoop) -> None: ...
+
+    def raised(self, name: str, error: BaseException) -> None: ...
+
+
 class Process:
-    def __init__(self, run: ProgramRun, name: str, main: Callable[[AsyncClient], Awaitable[object]]) -> None:
+    def __init__(self, run: Supervisor, name: str, main: Callable[[AsyncClient], Awaitable[object]]) -> None:
         self.name = name
         self.loop: ProgramLoop | None = None  # None while it is down
         self.has_finished = False
@@ -98,6 +114,6 @@ class Process:
         while isinstance(crash, BaseExceptionGroup):
             crash = crash.exceptions[0]
         self._world.tell(self.name, f"crashes with {type(crash).__name__}", "down")
-        if self._run.faults.have_ended:
+        if self._run.faults_have_ended:
             self._late_crashes.append(f"{type(crash).__name__}: {crash}")
         self._world.after(self._world.random.uniform(*_RESTART_MS), self.start)

@@ -11,7 +11,6 @@ from __future__ import annotations
 import os
 import random
 import sys
-from asyncio import events
 from collections.abc import AsyncGenerator, Awaitable, Callable, Iterator
 from contextlib import contextmanager
 from math import inf
@@ -25,15 +24,13 @@ from raftkv.sim.programs.cluster import SimCluster
 from raftkv.sim.programs.conditions import Conditions, RunFailure, summary
 from raftkv.sim.programs.faults import ProgramFaults
 from raftkv.sim.programs.history import Call, CallHistory
-from raftkv.sim.programs.host import TEST, HostLoop, ProgramLoop, discard_coroutines, is_crash
+from raftkv.sim.programs.host import TEST, HostLoop, ProgramLoop, is_crash
 from raftkv.sim.programs.processes import Process
-from raftkv.sim.programs.sim import Sim
 from raftkv.sim.programs.sockets import Sockets
 from raftkv.sim.report import gc_disabled
+from raftkv.sim.world.internals import discard_coroutines, running_loop, set_running_loop
 from raftkv.sim.world.story import Story
 from raftkv.sim.world.world import World
-
-Test = Callable[[Sim], Awaitable[object]]
 
 MAX_EVENTS = 2_000_000
 _IDLE_EVENTS_PER_S = 200  # don't count: what the nodes and a dozen clients need to wait
@@ -71,16 +68,16 @@ class ProgramRun:
         self.service_calls = 0  # that are on their way, or being executed
         self.failure: RunFailure | None = None
         self.sockets = Sockets(self.world)
-        self.cluster = SimCluster(self)
+        self.cluster: SimCluster = SimCluster(seed, self, self._applied)
         self.history = CallHistory(self.world)
-        self.conditions = Conditions(self, shows_variables=shows_variables)
+        self.conditions: Conditions = Conditions(self, shows_variables=shows_variables)
         self.faults = ProgramFaults(self, only)
         self._lanes = [TEST]
         self._faults_end_ms = inf
         self._sleeps_end_ms = 0.0
         self._clock_reads = (0, 0)  # the event, and how many
 
-    def play(self, test: Test) -> None:
+    def play(self, test: Callable[[], Awaitable[object]]) -> None:
         """Sets ``failure``. Must be called within ``sandbox`` and ``calls.observed``."""
         # NB: when the garbage collector runs would depend on earlier runs.
         with gc_disabled(), _isolated(self.seed, ",".join(self.cluster.endpoints)):
@@ -100,13 +97,13 @@ class ProgramRun:
 
     # -- the phases ----------------------------------------------------------------------------------------
 
-    def _play(self, test: Test) -> None:
+    def _play(self, test: Callable[[], Awaitable[object]]) -> None:
         world, faults, loop = self.world, self.faults, self.new_loop(TEST)
         for server in self.cluster.servers.values():
             server.start()
         self._until(lambda: self.cluster.leader is not None)
         world.steps.clear()
-        self._await(loop, lambda: test(Sim(self)), "The test function")
+        self._await(loop, test, "The test function")
         self._until(lambda: self._have_finished() or (faults.have_ended and faults.are_repaired))
         faults.have_ended, shown = True, len(world.steps)
         faults.repair_now()
@@ -177,6 +174,13 @@ class ProgramRun:
 
     # -- for its parts -------------------------------------------------------------------------------------
 
+    @property
+    def faults_have_ended(self) -> bool:
+        return self.faults.have_ended
+
+    def is_node(self, host: str) -> bool:
+        return host in self.cluster.servers
+
     def add_lane(self, name: str) -> None:
         if not isinstance(name, str) or not name:
             raise TypeError(f"a name must be a text that isn't empty, got {name!r}")
@@ -217,7 +221,7 @@ class ProgramRun:
             loop.refuse("A loop that waits for the clock", "Time only passes during await asyncio.sleep()")
         return loop.time()
 
-    def applied(self) -> None:
+    def _applied(self) -> None:
         """The cluster has applied an entry."""
         self.faults.committed()
         for lease in [each for each in self.leases if self.cluster.leases.get(each) is None]:
@@ -240,13 +244,19 @@ class ProgramRun:
             self.world.at(0.0, lambda: self.world.fail(failure))  # drops what the rest of the pass schedules
 
 
+def run_of(loop: HostLoop) -> ProgramRun:
+    """The whole run, of which a loop itself only knows a part."""
+    assert isinstance(loop.run, ProgramRun)
+    return loop.run
+
+
 @contextmanager
 def _isolated(seed: int, endpoints: str) -> Iterator[None]:
     """Set what belongs to the whole interpreter. NB: a notebook has a running event loop of its own."""
-    outer, hooks = events._get_running_loop(), sys.get_asyncgen_hooks()
+    outer, hooks = running_loop(), sys.get_asyncgen_hooks()
     settings = {name: os.environ.pop(name) for name in list(os.environ) if name.startswith("RAFTKV_")}
     os.environ[ENDPOINTS_VARIABLE] = endpoints
-    events._set_running_loop(None)
+    set_running_loop(None)
     sys.set_asyncgen_hooks(None, _close_later)
     random.seed(seed)
     try:
@@ -255,14 +265,14 @@ def _isolated(seed: int, endpoints: str) -> Iterator[None]:
     finally:
         discard_coroutines()
         sys.set_asyncgen_hooks(*hooks)
-        events._set_running_loop(outer)
+        set_running_loop(outer)
         os.environ.pop(ENDPOINTS_VARIABLE, None)
         os.environ.update(settings)
 
 
 def _close_later(generator: AsyncGenerator[Any, Any]) -> None:
     """As asyncio does with one that is no longer used."""
-    loop = events._get_running_loop()
+    loop = running_loop()
     if isinstance(loop, HostLoop) and not loop.is_closed():
         loop.create_task(generator.aclose())
 

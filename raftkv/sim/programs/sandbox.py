@@ -18,8 +18,6 @@ import sysconfig
 import threading
 import time
 import traceback
-from asyncio.events import _get_running_loop
-from asyncio.mixins import _LoopBoundMixin
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from functools import cache, partialmethod, update_wrapper
@@ -29,6 +27,8 @@ from typing import Any
 
 import raftkv
 from raftkv.sim.programs.host import USE_A_FAKE, USE_TASKS, HostLoop, ProgramLoop
+from raftkv.sim.programs.run import run_of
+from raftkv.sim.world.internals import LOOP_LOOKUP, running_loop
 
 _PACKAGE = f"{Path(raftkv.__file__).parent}{os.sep}"
 _STANDARD_LIBRARY = (sysconfig.get_path("stdlib") + os.sep, "<frozen")
@@ -72,7 +72,7 @@ def sandbox() -> Iterator[None]:
         stack.callback(random.setstate, random.getstate())
         for owner, name, method in (
             (threading.Thread, "start", _start),
-            (_LoopBoundMixin, "_get_loop", _loop_of),
+            (*LOOP_LOOKUP, _loop_of),
         ):
             patch(stack, owner, name, partialmethod(method, getattr(owner, name)))
         for module in [each for each in list(sys.modules.values()) if type(each) is ModuleType]:
@@ -129,7 +129,7 @@ class _Replaced:
         self._real, self._simulated = real, simulated
 
     def __call__(self, *args: Any, **options: Any) -> Any:
-        loop = _get_running_loop()
+        loop = running_loop()
         if isinstance(loop, HostLoop):
             return self._simulated(loop, *args, **options)
         return self._real(*args, **options)
@@ -145,7 +145,7 @@ def _caller() -> str:
 
 def _sleep(loop: HostLoop, delay: float, result: Any = None) -> Any:
     if isinstance(loop, ProgramLoop) and not _caller().startswith(_PACKAGE):
-        loop.run.sleeps(loop, delay * 1000)
+        run_of(loop).sleeps(loop, delay * 1000)
     return _real_sleep(delay, result)
 
 
@@ -157,7 +157,7 @@ def _block(loop: ProgramLoop, seconds: float) -> None:
 
 def _start(thread: threading.Thread, real: Callable[[threading.Thread], None]) -> None:
     """NB: Python 3.11 has no audit event for it."""
-    loop = _get_running_loop()
+    loop = running_loop()
     if isinstance(loop, ProgramLoop) and not _is_tool():
         if thread.name == "raftkv-client":
             loop.refuse("The thread of raftkv.Client", "Use the process's client, which is an AsyncClient")
@@ -167,18 +167,18 @@ def _start(thread: threading.Thread, real: Callable[[threading.Thread], None]) -
 
 def _loop_of(shared: object, real: Callable[[object], object]) -> object:
     """Lets the test and its processes share an ``asyncio.Event`` or ``Queue``."""
-    loop = _get_running_loop()
+    loop = running_loop()
     return loop if isinstance(loop, HostLoop) else real(shared)
 
 
 def _pid(loop: HostLoop) -> int:
     """NB: libraries would take another one for a fork."""
     is_shown = is_users(_caller()) or _caller().startswith(_PACKAGE)
-    return 100 + loop.run.loops.index(loop) if is_shown else _real_pid()
+    return 100 + run_of(loop).loops.index(loop) if is_shown else _real_pid()
 
 
 def _unix_s(loop: HostLoop) -> float:
-    return loop.run.epoch_s + loop.run.read_clock(loop)
+    return run_of(loop).epoch_s + run_of(loop).read_clock(loop)
 
 
 def _of_now(real: Callable[..., Any]) -> Callable[..., Any]:
@@ -206,10 +206,10 @@ class _Datetime(datetime.datetime, metaclass=_LikeDatetime):
 
 
 _SIMULATED: dict[Any, Callable[..., Any]] = {
-    time.monotonic: lambda loop: loop.run.read_clock(loop),
-    time.perf_counter: lambda loop: loop.run.read_clock(loop),
-    time.monotonic_ns: lambda loop: round(loop.run.read_clock(loop) * 1e9),
-    time.perf_counter_ns: lambda loop: round(loop.run.read_clock(loop) * 1e9),
+    time.monotonic: lambda loop: run_of(loop).read_clock(loop),
+    time.perf_counter: lambda loop: run_of(loop).read_clock(loop),
+    time.monotonic_ns: lambda loop: round(run_of(loop).read_clock(loop) * 1e9),
+    time.perf_counter_ns: lambda loop: round(run_of(loop).read_clock(loop) * 1e9),
     time.time: _unix_s,
     time.time_ns: lambda loop: round(_unix_s(loop) * 1e9),
     time.gmtime: _of_now(time.gmtime),
@@ -217,10 +217,10 @@ _SIMULATED: dict[Any, Callable[..., Any]] = {
     time.strftime: lambda loop, form, at=None, real=time.strftime: real(form, at or time.localtime()),
     time.sleep: _block,
     asyncio.sleep: _sleep,
-    os.urandom: lambda loop, size: loop.run.entropy.randbytes(size),
+    os.urandom: lambda loop, size: run_of(loop).entropy.randbytes(size),
     os.getpid: _pid,
     socket.gethostname: lambda loop: loop.name,
-    gc.collect: lambda loop, generation=2: 0,  # see ``host.discard_coroutines``
+    gc.collect: lambda loop, generation=2: 0,  # see ``internals.discard_coroutines``
 }
 _DATETIME_MODULE = ModuleType("datetime")
 vars(_DATETIME_MODULE).update(vars(datetime), datetime=_Datetime)
@@ -236,7 +236,7 @@ def _refuse_io() -> None:
 def _audit(event: str, arguments: tuple[Any, ...]) -> None:
     if event not in _IO_EVENTS:
         return
-    loop = _get_running_loop()
+    loop = running_loop()
     if not isinstance(loop, ProgramLoop) or arguments[:1] == (":memory:",) or _is_tool():
         return
     shown = repr(arguments[_IO_EVENTS[event]]) if arguments else ""

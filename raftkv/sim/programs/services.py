@@ -15,6 +15,7 @@ from typing import Any
 from raftkv.errors import Outcome, RaftkvError
 from raftkv.sim.programs.formatting import call_text, error_text, short
 from raftkv.sim.programs.host import ProgramLoop
+from raftkv.sim.programs.run import run_of
 from raftkv.sim.world.loop import settle
 from raftkv.sim.world.story import StoryStep
 
@@ -44,7 +45,7 @@ class ServiceProxy:
 
     def __call__(self, /, *args: Any, **options: Any) -> Any:
         loop, path = self._service_loop, self._service_path
-        if loop.run.conditions.is_checking:
+        if run_of(loop).conditions.is_checking:
             return _at_once(path, self.__wrapped__(*args, **options))
         call: Any = _call(loop, path, self.__wrapped__, _copied(args), _copied(options))
         call.__qualname__ = path  # for the warning if it is never awaited
@@ -94,7 +95,7 @@ async def _call(
     args: tuple[Any, ...],
     options: dict[str, Any],
 ) -> Any:
-    run = service.run
+    run = run_of(service)
     caller, world = asyncio.get_running_loop(), run.world
     assert isinstance(caller, ProgramLoop)
     await run.faults.step(caller)

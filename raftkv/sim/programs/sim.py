@@ -5,17 +5,15 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable
 from random import Random
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import Any, TypeVar
 
 from raftkv.client.client import AsyncClient
 from raftkv.sim.programs.conditions import Check
 from raftkv.sim.programs.host import ProgramLoop
 from raftkv.sim.programs.processes import Process
+from raftkv.sim.programs.run import ProgramRun
 from raftkv.sim.programs.services import ServiceProxy
 from raftkv.verify.history import Operation
-
-if TYPE_CHECKING:
-    from raftkv.sim.programs.run import ProgramRun
 
 C = TypeVar("C", bound=Check)
 
@@ -149,6 +147,9 @@ class Sim:
         loop = asyncio.get_running_loop()
         assert isinstance(loop, ProgramLoop)
         loop.tell(str(text))
+
+
+Test = Callable[[Sim], Awaitable[object]]
 
 
 def _require_function(given: object, example: str) -> None:

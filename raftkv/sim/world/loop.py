@@ -14,7 +14,6 @@ the same each time.
 from __future__ import annotations
 
 import asyncio
-from asyncio import events
 from collections import deque
 from collections.abc import Callable, Coroutine
 from contextlib import suppress
@@ -22,6 +21,7 @@ from contextvars import Context, copy_context
 from functools import partial
 from typing import Any
 
+from raftkv.sim.world.internals import abandon, running_loop, set_running_loop
 from raftkv.sim.world.world import World
 
 PASS_MS = 0.01
@@ -30,25 +30,33 @@ Callback = Callable[..., object]
 ExceptionHandler = Callable[[asyncio.AbstractEventLoop, dict[str, Any]], object]
 
 
-class Handle(asyncio.TimerHandle):
-    __slots__ = ()
+class Handle:
+    """Has the methods of ``asyncio.TimerHandle``, whose attributes are private."""
+
+    __slots__ = ("args", "callback", "context", "when_s")
 
     def __init__(
         self, callback: Callback, args: tuple[Any, ...], context: Context | None, when_s: float = 0.0
     ) -> None:
-        # NB: the base class isn't called, because it is slow: it checks the loop's debug mode.
-        self._callback = callback
-        self._args = args
-        self._context = context or copy_context()
-        self._when = when_s
-        self._cancelled = False
+        self.callback = callback
+        self.args = args
+        self.context = context or copy_context()
+        self.when_s = when_s
 
     def cancel(self) -> None:
-        self._cancelled = True
-        self._callback, self._args = _nothing, ()
+        self.callback, self.args = _nothing, ()
+
+    def cancelled(self) -> bool:
+        return self.callback is _nothing
+
+    def when(self) -> float:
+        return self.when_s
+
+    def get_context(self) -> Context:
+        return self.context
 
     def __repr__(self) -> str:
-        return f"<Handle {self._callback!r}{' cancelled' if self._cancelled else ''}>"
+        return f"<Handle {'cancelled' if self.cancelled() else repr(self.callback)}>"
 
 
 def _nothing() -> None:
@@ -156,8 +164,8 @@ class VirtualLoop(asyncio.AbstractEventLoop):
         self._world.at(self._world.now_ms + PASS_MS, self._pass)
 
     def _timer_due(self, handle: Handle) -> None:
-        if not handle._cancelled and not self._closed:
-            self._not_before_s = max(self._not_before_s, handle._when)
+        if not handle.cancelled() and not self._closed:
+            self._not_before_s = max(self._not_before_s, handle.when_s)
             self._take(handle)
 
     def _take(self, handle: Handle) -> None:
@@ -176,20 +184,20 @@ class VirtualLoop(asyncio.AbstractEventLoop):
             return
         ready = self._ready
         self._pass_due = True  # calls from within don't start another pass
-        before = events._get_running_loop()
-        events._set_running_loop(self)
+        before = running_loop()
+        set_running_loop(self)
         try:
             for _ in range(len(ready)):
                 handle = ready.popleft()
                 try:
-                    handle._context.run(handle._callback, *handle._args)
+                    handle.context.run(handle.callback, *handle.args)
                 except Exception as error:
                     message = f"exception in callback {handle!r}"
                     self.call_exception_handler({"message": message, "exception": error, "handle": handle})
                 if self.after_callback is not None:
                     self.after_callback()
         finally:
-            events._set_running_loop(before)
+            set_running_loop(before)
         if ready:
             self._schedule_pass()
         else:
@@ -217,14 +225,14 @@ class VirtualLoop(asyncio.AbstractEventLoop):
             return
         self._closed = self._pass_due = True
         self._deferred.clear()
-        before = events._get_running_loop()
-        events._set_running_loop(self)
+        before = running_loop()
+        set_running_loop(self)
         for task in self._tasks:
             if not task.done():
-                task._log_destroy_pending = False  # type: ignore[attr-defined]
+                abandon(task)
                 with suppress(BaseException):
                     task.get_coro().close()
-        events._set_running_loop(before)
+        set_running_loop(before)
         self._tasks.clear()
         self._ready.clear()
 
@@ -235,7 +243,7 @@ class VirtualLoop(asyncio.AbstractEventLoop):
         return self._closed
 
     def is_running(self) -> bool:
-        return events._get_running_loop() is self
+        return running_loop() is self
 
     # -- what asyncio needs --------------------------------------------------------------------------------
 

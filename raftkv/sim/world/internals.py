@@ -1,0 +1,73 @@
+"""Everything that the simulator needs of the internals of asyncio and CPython.
+
+This is the only module of raftkv that may use private names of another package. If a new release of Python
+breaks the simulator, look here first.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import ctypes
+import gc
+import sys
+import sysconfig
+from asyncio import events, mixins
+from functools import cache
+from types import AsyncGeneratorType, CoroutineType, GeneratorType
+from typing import Any
+
+running_loop = events._get_running_loop
+"""The running event loop of this thread, or None."""
+
+set_running_loop = events._set_running_loop
+
+LOOP_LOOKUP = mixins._LoopBoundMixin, "_get_loop"
+"""The class and the method by which locks, events and queues bind themselves to one event loop."""
+
+_SUSPENDED = frozenset({GeneratorType, CoroutineType, AsyncGeneratorType})
+_FINALIZED = 1  # a bit in the word before an object
+
+
+def abandon(task: asyncio.Task[Any]) -> None:
+    """Let ``task`` be freed without a warning, although it is pending."""
+    task._log_destroy_pending = False  # type: ignore[attr-defined]
+
+
+def unretrieved_error(task: asyncio.Task[Any]) -> BaseException | None:
+    """The exception of ``task``, unless other code has retrieved it. This call doesn't retrieve it."""
+    return task._exception if task._log_traceback else None
+
+
+def discard_coroutines() -> None:
+    """Let all coroutines and generators that were created since the last garbage collection be freed without
+    running them again. See decision 39.
+
+    Python finalizes an object only once (PEP 442), so this marks them as finalized. On interpreters that
+    keep the mark elsewhere, the cleanup of killed processes runs after the end of the simulation.
+    """
+    if _has_known_headers():
+        for each in [each for each in gc.get_objects(0) if type(each) in _SUSPENDED]:
+            _header(each).value |= _FINALIZED
+
+
+def _header(tracked: object) -> ctypes.c_size_t:
+    """The last word of the garbage collector's header, which precedes the object."""
+    return ctypes.c_size_t.from_address(id(tracked) - ctypes.sizeof(ctypes.c_size_t))
+
+
+@cache
+def _has_known_headers() -> bool:
+    """Whether the mark is where we expect it. This only reads memory, so it is safe on future releases."""
+    if sys.implementation.name != "cpython" or sysconfig.get_config_var("Py_GIL_DISABLED"):
+        return False
+    finalized: list[object] = []
+
+    class Probe:
+        __slots__ = ("tracked",)  # the garbage collector only tracks objects that can refer to others
+
+        def __del__(self) -> None:
+            finalized.append(self)
+
+    fresh = Probe()
+    Probe()
+    return [_header(each).value & _FINALIZED for each in (fresh, *finalized)] == [0, _FINALIZED]
