@@ -27,7 +27,7 @@ from raftkv.client.http.tls import File, TlsSettings
 from raftkv.client.recipes.locks import LockCalls
 from raftkv.client.recipes.partitions import PartitionCalls
 from raftkv.client.recipes.services import ServiceCalls
-from raftkv.client.recipes.view import View
+from raftkv.client.recipes.view import AsyncView
 
 DEFAULT_TIMEOUT_S = 10.0
 ENDPOINTS_VARIABLE = "RAFTKV_ENDPOINTS"
@@ -86,11 +86,30 @@ class Described:
 class AsyncClient(
     Described, KvCalls, LeaseCalls, LockCalls, ServiceCalls, PartitionCalls, WatchCalls, ClusterCalls
 ):
-    """A client for one cluster. All tasks of an event loop can share it. Close it, or use ``async with
-    AsyncClient("http://10.0.0.1:8001,http://10.0.0.2:8001") as client``.
+    """A client for programs with asyncio. All tasks of an event loop can share it. For example::
 
-    Any node accepts any request. If a node fails, the client uses the next one, and it learns the other
-    members from those given. Writes carry an idempotency key, so that retries are applied only once.
+        async with AsyncClient("http://10.0.0.1:8001,http://10.0.0.2:8001") as client:
+            await client.put("greeting", "hello")
+
+    Any node accepts any request. If a node fails, the client retries at the next one until its timeout.
+    Writes carry an idempotency key, so that they are applied only once.
+
+    A call that fails raises a ``RaftkvError``, whose ``outcome`` says whether it may have been applied.
+    Besides the errors that it lists, any call can raise ``Unreachable``, ``NoQuorum`` or ``TimedOut`` if the
+    cluster is unavailable, ``Unauthenticated`` or ``PermissionDenied`` if access is denied, and
+    ``BadRequest`` if a node finds an argument invalid. An argument of the wrong type raises ``TypeError``,
+    and an invalid duration ``ValueError``.
+
+    Attributes:
+        users: The calls that manage users.
+        roles: The calls that manage roles.
+        tokens: The calls that manage access tokens.
+        locks: The single steps of a lock. Most programs use ``lock`` instead.
+        elections: The single steps of an election. Most programs use ``campaign`` instead.
+        nodes: The calls that probe one particular node.
+        shards: The calls that manage the groups and shards of a sharded store.
+        snapshots: The calls that download snapshots.
+        imports: The steps of ``raftkv import``.
     """
 
     def __init__(
@@ -107,20 +126,29 @@ class AsyncClient(
         user: str | None = None,
         password: str | None = None,
     ) -> None:
-        """``endpoints``: URLs of one or more nodes. None: those in ``RAFTKV_ENDPOINTS``, or else three nodes
-        on this machine. ``timeout``: of each call, with all its attempts. ``idempotent=False``: send no
-        idempotency keys; a write with an unknown outcome is not retried. ``learn=False``: use only the given
-        endpoints.
+        """Create a client. It only connects when it makes its first call.
 
-        For ``https://`` endpoints, these are files in PEM format. ``ca``: the CAs that sign the nodes'
-        certificates; "": the system's. ``cert``: the certificate of this client, and ``key`` its private key.
-        None: those in ``RAFTKV_CA``, ``RAFTKV_CERT`` and ``RAFTKV_CERT_KEY``.
+        Args:
+            endpoints: The URLs of one or more nodes, as a list or separated by commas. None means those in
+                ``RAFTKV_ENDPOINTS``, or else ports 8001 to 8003 of this machine.
+            timeout: The time limit of each call in seconds, for all its attempts together. The default is 10.
+                Like every duration, it may also be a ``timedelta``, or text such as ``"500ms"`` or ``"2m"``.
+            idempotent: Whether writes get an idempotency key, so that they can be retried. Without one, a
+                write whose outcome is unknown is not retried.
+            learn: Whether to learn the URLs of the other members. Turn this off if only the given endpoints
+                can be reached, for example behind a load balancer.
+            ca: For ``https://`` endpoints, a PEM file with the CAs that sign the nodes' certificates. ""
+                means the system's CAs, and None means the file in ``RAFTKV_CA``.
+            cert: A PEM file with this client's certificate. None means the file in ``RAFTKV_CERT``.
+            key: A PEM file with the private key of ``cert``. None means the file in ``RAFTKV_CERT_KEY``.
+            token: An access token as text, or a ``Path`` of a file that contains one. None means
+                ``RAFTKV_TOKEN``, or the file in ``RAFTKV_TOKEN_FILE``. All files may be replaced while the
+                client is in use.
+            user: Instead of a token, the name of a user.
+            password: The password of that user.
 
-        ``token``, or ``user`` and ``password``: for a cluster that requires credentials. None: the token in
-        ``RAFTKV_TOKEN``, or in the file that ``RAFTKV_TOKEN_FILE`` names. A ``Path`` as the ``token`` is such
-        a file. All files may be replaced while the client is in use.
-
-        Raises ``ValueError`` for an invalid endpoint.
+        Raises:
+            ValueError: An endpoint or another setting is invalid.
         """
         if endpoints is None:
             endpoints = os.environ.get(ENDPOINTS_VARIABLE) or DEFAULT_ENDPOINTS
@@ -138,12 +166,21 @@ class AsyncClient(
         self.nodes, self.shards = AsyncNodes(caller), AsyncShards(caller)
         self.snapshots, self.imports = AsyncSnapshots(caller), AsyncImports(caller)
 
-    def view(self, prefix: Key) -> View:
-        """``async with client.view("config/") as view``: a mapping of these keys that is kept up to date."""
-        return View(self._caller, prefix)
+    def view(self, prefix: Key) -> AsyncView:
+        """Prepare a local copy of the keys under a prefix. Use the result as a context manager.
+
+        The beginning of the block reads all those keys into memory, and a watch then keeps them up to date.
+
+        Args:
+            prefix: The prefix, as text or bytes. "" means all keys.
+
+        Returns:
+            A mapping of keys to items, which is empty until its block begins.
+        """
+        return AsyncView(self._caller, prefix)
 
     async def close(self) -> None:
-        """Idempotent."""
+        """Close the client's connections. This may be repeated."""
         await self._caller.close()
 
     if not TYPE_CHECKING:  # NB: type checkers must reject "with", too

@@ -110,7 +110,14 @@ class Imports(_Blocking[AsyncImports]):
 
 
 class SnapshotDownload(_Blocking[AsyncSnapshotDownload]):
-    """Like ``AsyncSnapshotDownload``, but its methods block."""
+    """A snapshot that is still arriving. Read it to its end, and close it.
+
+    Attributes:
+        endpoint: The node that sends it.
+        cluster_id: The cluster of that node.
+        group: In a sharded store, the only group that the snapshot contains. Otherwise None.
+        keys: The number of keys that the node has announced, or None.
+    """
 
     def __init__(self, thread: LoopThread, inner: AsyncSnapshotDownload) -> None:
         super().__init__(thread, inner)
@@ -127,6 +134,18 @@ class Snapshots(_Blocking[AsyncSnapshots]):
     def download(
         self, *, consistency: str | None = None, timeout: Duration | None = None
     ) -> SnapshotDownload:
-        """See ``AsyncSnapshots.download``."""
+        """Begin to download a snapshot of one cluster, which may be only one group of a sharded store.
+
+        Args:
+            consistency: ``linearizable`` (the default), or ``stale`` for a node's data without a quorum.
+            timeout: The time limit in seconds until the first bytes arrive. None means the client's.
+
+        Returns:
+            The download from the first node that begins to send.
+
+        Raises:
+            NoQuorum: The cluster had no leader in time.
+            TooManyRequests: All nodes are busy with other backups.
+        """
         begun = self._thread.run(self._inner.download(consistency=consistency, timeout=timeout))
         return SnapshotDownload(self._thread, begun)

@@ -32,6 +32,7 @@ class Put:
     ttl: Duration | None = None
 
     def document(self) -> dict[str, Any]:
+        """Return it as a document of the REST API."""
         ttl = None if self.ttl is None else duration_text(self.ttl)
         options = _given(content_type=self.content_type, lease=self.lease, ttl=ttl)
         return {"put": field("key", key_bytes(self.key)) | field("value", data_bytes(self.value)) | options}
@@ -48,6 +49,7 @@ class Get:
     key: Key
 
     def document(self) -> dict[str, Any]:
+        """Return it as a document of the REST API."""
         return {"get": field("key", key_bytes(self.key))}
 
 
@@ -73,6 +75,7 @@ class GetRange:
     keys_only: bool = False
 
     def document(self) -> dict[str, Any]:
+        """Return it as a document of the REST API."""
         options = _given(limit=self.limit, reverse=self.reverse or None, keys_only=self.keys_only or None)
         return {"get": range_fields(self.prefix, self.start, self.end) | options}
 
@@ -88,6 +91,7 @@ class Delete:
     key: Key
 
     def document(self) -> dict[str, Any]:
+        """Return it as a document of the REST API."""
         return {"delete": field("key", key_bytes(self.key))}
 
 
@@ -108,6 +112,7 @@ class DeleteRange:
     end: Key | None = None
 
     def document(self) -> dict[str, Any]:
+        """Return it as a document of the REST API."""
         return {"delete": range_fields(self.prefix, self.start, self.end)}
 
 
@@ -124,6 +129,7 @@ class Increment:
     by: int = 1
 
     def document(self) -> dict[str, Any]:
+        """Return it as a document of the REST API."""
         return {"increment": {**field("key", key_bytes(self.key)), "by": self.by}}
 
 
@@ -144,10 +150,11 @@ class Txn:
     otherwise: tuple[Operation, ...] = ()
 
     def document(self) -> dict[str, Any]:
+        """Return it as a document of the REST API."""
         return {"txn": self.fields()}
 
     def fields(self) -> dict[str, Any]:
-        """Its parts, as ``POST /v1/txn`` takes them."""
+        """Return it as the body of ``POST /v1/txn``."""
         return {
             "if": [each.document() for each in self.when],
             "then": [each.document() for each in checked(self.then)],
@@ -206,6 +213,7 @@ class Compare:
     end: Key | None = None
 
     def document(self) -> dict[str, Any]:
+        """Return it as a document of the REST API."""
         operand = field("value", self.operand) if isinstance(self.operand, bytes) else {"value": self.operand}
         end = {} if self.end is None else field("end", key_bytes(self.end))
         return {

@@ -60,7 +60,33 @@ def _made(
 
 
 class Client(Described):
-    """Like ``AsyncClient``, but its methods block. Close it, or use it in a ``with`` block."""
+    """A client whose calls block. All threads of a program can share it. For example::
+
+        with Client("http://10.0.0.1:8001,http://10.0.0.2:8001") as client:
+            client.put("greeting", "hello")
+
+    It has the same calls as ``AsyncClient``, with the same arguments and errors.
+
+    Any node accepts any request. If a node fails, the client retries at the next one until its timeout.
+    Writes carry an idempotency key, so that they are applied only once.
+
+    A call that fails raises a ``RaftkvError``, whose ``outcome`` says whether it may have been applied.
+    Besides the errors that it lists, any call can raise ``Unreachable``, ``NoQuorum`` or ``TimedOut`` if the
+    cluster is unavailable, ``Unauthenticated`` or ``PermissionDenied`` if access is denied, and
+    ``BadRequest`` if a node finds an argument invalid. An argument of the wrong type raises ``TypeError``,
+    and an invalid duration ``ValueError``.
+
+    Attributes:
+        users: The calls that manage users.
+        roles: The calls that manage roles.
+        tokens: The calls that manage access tokens.
+        locks: The single steps of a lock. Most programs use ``lock`` instead.
+        elections: The single steps of an election. Most programs use ``campaign`` instead.
+        nodes: The calls that probe one particular node.
+        shards: The calls that manage the groups and shards of a sharded store.
+        snapshots: The calls that download snapshots.
+        imports: The steps of ``raftkv import``.
+    """
 
     def __init__(
         self,
@@ -76,7 +102,30 @@ class Client(Described):
         user: str | None = None,
         password: str | None = None,
     ) -> None:
-        """See ``AsyncClient``."""
+        """Create a client. It only connects when it makes its first call.
+
+        Args:
+            endpoints: The URLs of one or more nodes, as a list or separated by commas. None means those in
+                ``RAFTKV_ENDPOINTS``, or else ports 8001 to 8003 of this machine.
+            timeout: The time limit of each call in seconds, for all its attempts together. The default is 10.
+                Like every duration, it may also be a ``timedelta``, or text such as ``"500ms"`` or ``"2m"``.
+            idempotent: Whether writes get an idempotency key, so that they can be retried. Without one, a
+                write whose outcome is unknown is not retried.
+            learn: Whether to learn the URLs of the other members. Turn this off if only the given endpoints
+                can be reached, for example behind a load balancer.
+            ca: For ``https://`` endpoints, a PEM file with the CAs that sign the nodes' certificates. ""
+                means the system's CAs, and None means the file in ``RAFTKV_CA``.
+            cert: A PEM file with this client's certificate. None means the file in ``RAFTKV_CERT``.
+            key: A PEM file with the private key of ``cert``. None means the file in ``RAFTKV_CERT_KEY``.
+            token: An access token as text, or a ``Path`` of a file that contains one. None means
+                ``RAFTKV_TOKEN``, or the file in ``RAFTKV_TOKEN_FILE``. All files may be replaced while the
+                client is in use.
+            user: Instead of a token, the name of a user.
+            password: The password of that user.
+
+        Raises:
+            ValueError: An endpoint or another setting is invalid.
+        """
         given: dict[str, Any] = {"ca": ca, "cert": cert, "key": key}
         given |= {"token": token, "user": user, "password": password}
         given |= {} if timeout is None else {"timeout": timeout}
@@ -142,7 +191,7 @@ class Client(Described):
     backup = _made(AsyncClient.backup, Steps[bytes])
 
     def close(self) -> None:
-        """Idempotent. Pending calls of other threads are cancelled."""
+        """Close the client's connections, and end pending calls of other threads. This may be repeated."""
         self._thread.close()
 
     def __enter__(self) -> Self:

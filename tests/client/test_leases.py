@@ -10,8 +10,8 @@ import pytest
 
 from raftkv import AsyncClient, LeaseLost, LockHeld, LockLost, Unreachable
 from raftkv.client.calls import leases
-from raftkv.client.calls.leases import KeptLease, LeaseCalls
-from raftkv.client.recipes.locks import Lock
+from raftkv.client.calls.leases import AsyncKeptLease, LeaseCalls
+from raftkv.client.recipes.locks import AsyncLock
 from raftkv.client.results import DeleteResult, LeaseInfo
 from tests.client.stub import DEADLINE_S, LOST, Answer, Stub, problem
 from tests.server.virtual_time import advance, in_connected_time, in_virtual_time
@@ -30,7 +30,7 @@ def _time_of_the_loop(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(leases, "time", clock)
 
 
-async def hold_until_lost(held: KeptLease | Lock, error: Exception | None = None) -> None:
+async def hold_until_lost(held: AsyncKeptLease | AsyncLock, error: Exception | None = None) -> None:
     """Hold it in a block that ends, with ``error``, when it is lost."""
     async with asyncio.timeout(DEADLINE_S), held:
         await held.wait_lost()
@@ -177,7 +177,7 @@ class SlowCalls(LeaseCalls):
 async def test_a_lease_is_lost_when_its_time_has_passed_since_a_request_was_sent() -> None:
     """For the cluster may have done it then, however late the answer came."""
     calls = SlowCalls(0.4)
-    lease = KeptLease(calls, 1.0)
+    lease = AsyncKeptLease(calls, 1.0)
     await lease.start()  # at 0.4 s
     calls.slow_s = 60.0
     await advance(590)
@@ -185,7 +185,7 @@ async def test_a_lease_is_lost_when_its_time_has_passed_since_a_request_was_sent
     await advance(20)
     assert lease.lost
     calls.slow_s = 0.2
-    lease = KeptLease(calls, 1.0)
+    lease = AsyncKeptLease(calls, 1.0)
     await lease.start()  # at 0.2 s; renewed at 0.533 s, which is answered at 0.733 s
     await advance(600)
     calls.slow_s = 60.0

@@ -20,7 +20,7 @@ from raftkv import AsyncClient, BadRequest, LeaseLost, Unreachable
 from raftkv.api import RestServer
 from raftkv.client.calls import leases
 from raftkv.client.recipes import partitions
-from raftkv.client.recipes.partitions import Partitions
+from raftkv.client.recipes.partitions import AsyncPartitions
 from raftkv.server.os_environment import client_acceptor
 from tests.api.node import LIMITS, FakeService
 from tests.kv.encoded import encode_tick
@@ -63,7 +63,7 @@ class Worker:
         self._count = count
         self._port = 0
         self._client: AsyncClient | None = None
-        self.partitions: Partitions | None = None
+        self.partitions: AsyncPartitions | None = None
 
     @property
     def owned(self) -> dict[int, int]:

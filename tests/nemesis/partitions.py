@@ -20,7 +20,7 @@ from contextlib import suppress
 from subprocess import PIPE
 
 from raftkv import AsyncClient, Put, RaftkvError
-from raftkv.client.recipes.partitions import Partitions
+from raftkv.client.recipes.partitions import AsyncPartitions
 from raftkv.verify.history import Outcome
 from tests.cluster.access import CA_VARIABLE, TOKEN_VARIABLE, url_of
 from tests.nemesis.change_log import ChangeLog
@@ -118,7 +118,7 @@ async def work(name: str, nodes: Sequence[str]) -> None:
             await pause(0.1)
 
 
-async def _observe(partitions: Partitions) -> None:
+async def _observe(partitions: AsyncPartitions) -> None:
     while True:
         begun = time.monotonic()
         owned = partitions.owned
@@ -126,7 +126,7 @@ async def _observe(partitions: Partitions) -> None:
         await pause(LOOK_S)
 
 
-async def _write(client: AsyncClient, partitions: Partitions) -> None:
+async def _write(client: AsyncClient, partitions: AsyncPartitions) -> None:
     """Write the tokens of owned partitions."""
     while True:
         for partition, token in partitions.owned.items():

@@ -403,7 +403,7 @@ class KvCalls(Calls):
         assert isinstance(result, IncrementResult)
         return result
 
-    def txn(self) -> TxnBuilder:
+    def txn(self) -> AsyncTxnBuilder:
         """Begin to build a transaction. Nothing is sent until you call ``commit`` on it.
 
         For example::
@@ -413,7 +413,7 @@ class KvCalls(Calls):
         Returns:
             A builder for an empty transaction.
         """
-        return TxnBuilder(self)
+        return AsyncTxnBuilder(self)
 
     async def commit(
         self, txn: Txn | bytes, *, idempotency_key: str | None = None, timeout: Duration | None = None
@@ -496,7 +496,7 @@ class KvCalls(Calls):
         return int((await self._json(request, timeout))["compacted"])
 
 
-class TxnBuilder(TxnParts):
+class AsyncTxnBuilder(TxnParts):
     """A transaction that is being built. Get one from ``AsyncClient.txn``."""
 
     def __init__(self, calls: KvCalls) -> None:

@@ -26,8 +26,25 @@ class LeaseCalls(Calls):
     async def grant(
         self, ttl: Duration, *, key: Key | None = None, id: int | None = None, timeout: Duration | None = None
     ) -> LeaseInfo:
-        """Create a lease, for ``put`` and others. It ends after ``ttl`` unless it is renewed. ``key``: one of
-        the keys that it is for. A sharded store requires it, and the others must have the same tag.
+        """Create a lease. Keys that are attached to it are deleted when it ends.
+
+        You must renew it with ``keep_alive``. To have it renewed for you, use ``kept_lease`` instead.
+
+        Args:
+            ttl: How long it lives after each renewal, in seconds. The minimum is 0.1.
+            key: One of the keys that it is for. A sharded store requires this, and all keys of the lease must
+                then have the same ``{tag}``.
+            id: The id of the lease, from 1 to 2**52. None lets the cluster choose it.
+            timeout: The time limit in seconds, for all attempts together. None means the client's.
+
+        Returns:
+            The id and the TTL of the lease. Up to 2,000 keys can be attached to it.
+
+        Raises:
+            LeaseExists: A lease with this ``id`` exists already.
+            TooManyLeases: The cluster has 200,000 leases, or the user has its share of them.
+            RaftkvError: The call failed for another reason. Its ``outcome`` says whether it may have been
+                applied.
         """
         about = None if key is None else key_bytes(key)
         named = {} if about is None else field("key", about)
@@ -37,22 +54,70 @@ class LeaseCalls(Calls):
         return read_lease(await self._json(request, timeout))
 
     async def keep_alive(self, lease: int, *, timeout: Duration | None = None) -> LeaseInfo:
-        """Renew the lease for its whole TTL. Raises ``NoSuchLease`` if it has ended."""
+        """Renew a lease once, so that it lives for its whole TTL again.
+
+        Args:
+            lease: The id of the lease.
+            timeout: The time limit in seconds, for all attempts together. None means the client's.
+
+        Returns:
+            The id and the TTL of the lease.
+
+        Raises:
+            NoSuchLease: The lease has ended, or never existed.
+            RaftkvError: The call failed for another reason. Its ``outcome`` says whether it may have been
+                applied.
+        """
         request = Request("POST", f"/v1/leases/{lease}/keepalive")
         return read_lease(await self._json(request, timeout))
 
     async def revoke(self, lease: int, *, timeout: Duration | None = None) -> DeleteResult:
-        """End the lease now, and delete the keys attached to it. Raises ``NoSuchLease``."""
+        """End a lease now, and delete the keys that are attached to it.
+
+        Args:
+            lease: The id of the lease.
+            timeout: The time limit in seconds, for all attempts together. None means the client's.
+
+        Returns:
+            The number of deleted keys, and the revision of the store afterwards.
+
+        Raises:
+            NoSuchLease: The lease has ended, or never existed.
+            RaftkvError: The call failed for another reason. Its ``outcome`` says whether it may have been
+                applied.
+        """
         # NB: repeated without an idempotency key, it raises ``NoSuchLease`` where the first attempt ended it.
         request = Request("DELETE", f"/v1/leases/{lease}", is_write=self._caller.idempotent)
         return read(DeleteResult, await self._json(request, timeout))
 
     async def lease(self, lease: int, *, timeout: Duration | None = None) -> LeaseInfo:
-        """TTL, remaining time and keys of a lease. Raises ``NoSuchLease``."""
+        """Read the state of a lease, without renewing it.
+
+        Args:
+            lease: The id of the lease.
+            timeout: The time limit in seconds, for all attempts together. None means the client's.
+
+        Returns:
+            Its TTL, its remaining time and its keys.
+
+        Raises:
+            NoSuchLease: The lease has ended, or never existed.
+            RaftkvError: The cluster was unavailable until the timeout, or it rejected the request.
+        """
         return read_lease(await self._look(f"/v1/leases/{lease}", timeout=timeout))
 
     async def leases(self, *, timeout: Duration | None = None) -> tuple[LeaseInfo, ...]:
-        """All leases, ordered by id."""
+        """List all leases.
+
+        Args:
+            timeout: The time limit for each page of leases, in seconds. None means the client's.
+
+        Returns:
+            The leases without their keys, ordered by id.
+
+        Raises:
+            RaftkvError: The cluster was unavailable until the timeout, or it rejected the request.
+        """
         found: list[LeaseInfo] = []
         after: int | None = None
         while True:
@@ -64,30 +129,39 @@ class LeaseCalls(Calls):
 
     def kept_lease(
         self, ttl: Duration, *, key: Key | None = None, survives_outages: bool = False
-    ) -> KeptLease:
-        """``async with client.kept_lease(10) as lease``: renewed in the block, and revoked at its end.
-        ``key``: as for ``grant``. ``survives_outages``: it counts as lost only if the cluster says so.
+    ) -> AsyncKeptLease:
+        """Prepare a lease that is renewed in the background. Use the result as a context manager.
+
+        The lease is granted when the block begins, and revoked when it ends. If it was lost in between, the
+        end of the block raises ``LeaseLost``.
+
+        Args:
+            ttl: How long the lease outlives this process, in seconds. The minimum is 0.1. It is renewed three
+                times within this time.
+            key: One of the keys that it is for, as in ``grant``. A sharded store requires this.
+            survives_outages: Whether it counts as lost only when the cluster says so, however long no node
+                responds. Don't use this if the lease must exclude other processes.
+
+        Returns:
+            The lease, which isn't granted yet.
         """
-        return KeptLease(self, ttl, key, survives_outages=survives_outages)
+        return AsyncKeptLease(self, ttl, key, survives_outages=survives_outages)
 
 
-class KeptLease(Background):
-    """A lease that a background task renews.
+class AsyncKeptLease(Background):
+    """A lease that is renewed in the background. Get one from the client's ``kept_lease``.
 
     It counts as lost when the cluster says so, or when the TTL has passed since the last confirmed renewal
-    was *sent*: never later than the cluster ends it, however slow the network is. It is also lost when the
-    cluster is restored or recovered.
+    was *sent*. That is never later than the cluster ends it, however slow the network is. It is also lost
+    when the cluster is restored or recovered.
 
-    NB: a call into C code that doesn't release the interpreter lock stops the renewals. ``ttl`` must be
-    longer than any such call.
+    A call into C code that doesn't release the interpreter lock stops the renewals, so the TTL must be longer
+    than any such call.
     """
 
     def __init__(
         self, calls: LeaseCalls, ttl: Duration, key: Key | None = None, *, survives_outages: bool = False
     ) -> None:
-        """``key``: see ``LeaseCalls.grant``. ``survives_outages``: it is lost only if the cluster ends it,
-        however long no node responds.
-        """
         self._calls = calls
         self._key = key
         self._survives_outages = survives_outages
@@ -99,40 +173,50 @@ class KeptLease(Background):
 
     @property
     def id(self) -> int:
-        """Raises ``LeaseLost`` before it is granted."""
+        """The id of the lease. Reading this raises ``LeaseLost`` before the lease is granted."""
         if self._lease is None:
             raise LeaseLost("the lease was not granted yet")
         return self._lease
 
     @property
     def lost(self) -> bool:
+        """Whether the lease has ended or may have ended. This is also true before it is granted."""
         return time.monotonic() >= self.valid_until
 
     @property
     def valid_until(self) -> float:
-        """The lease certainly lives until then, by ``time.monotonic()``. -inf: it has ended, or may have."""
+        """Until when the lease certainly lives, in seconds of ``time.monotonic()``, or ``-inf`` if lost."""
         if self._lease is None or self._lost.is_set():
             return float("-inf")
         return float("inf") if self._survives_outages else self._valid_until
 
     @property
     def why_lost(self) -> str:
-        """When and why it was lost."""
+        """If the lease is lost, a text that says when and why."""
         return self._why_lost or f"the lease was not renewed within its TTL of {self.ttl_s:g} s"
 
     def check(self) -> None:
-        """Raises ``LeaseLost``."""
+        """Make sure that the lease is still alive. This sends no request.
+
+        Raises:
+            LeaseLost: The lease has ended, or may have ended.
+        """
         if self.lost:
             raise LeaseLost(f"lease {self.id} is lost: {self.why_lost}")
 
     async def wait_lost(self) -> None:
+        """Wait until the lease is lost or revoked."""
         if self._task is None or is_ours(self._task):
             await self._lost.wait()
         else:  # the loop that renewed it has ended
             await asyncio.sleep(max(0.0, self._valid_until - time.monotonic()))
 
     async def start(self) -> None:
-        """Get the lease, and start to renew it. Raises ``RaftkvError``."""
+        """Get the lease and start to renew it, as the beginning of its block does.
+
+        Raises:
+            RaftkvError: The lease wasn't granted, for one of the reasons that the client's ``grant`` lists.
+        """
         self._lost = asyncio.Event()
         sent = time.monotonic()
         granted = await self._calls.grant(self.ttl_s, key=self._key)
@@ -146,7 +230,14 @@ class KeptLease(Background):
             await self.end(self.ttl_s)
 
     async def end(self, timeout: Duration) -> None:
-        """Like ``stop``, but raises ``RaftkvError`` if no node responds in time."""
+        """Stop the renewals and revoke the lease, and report if that fails.
+
+        Args:
+            timeout: The time limit in seconds.
+
+        Raises:
+            RaftkvError: The lease may not be revoked. In that case, it ends after its TTL.
+        """
         await super().stop()
         if self._lease is not None and not self._lost.is_set():
             self._lost.set()
@@ -197,7 +288,7 @@ class KeptLease(Background):
 
 
 @asynccontextmanager
-async def starting(lease: KeptLease) -> AsyncIterator[None]:
+async def starting(lease: AsyncKeptLease) -> AsyncIterator[None]:
     """Start ``lease``, for a block that attaches something to it. It is stopped only if the block fails."""
     await lease.start()
     try:

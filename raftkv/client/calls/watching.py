@@ -17,7 +17,7 @@ from raftkv.errors import BadRequest
 PUT, DELETE = "put", "delete"
 
 
-class Watch:
+class AsyncWatch:
     """An endless stream of changes. Get one from ``AsyncClient.watch``, and read it with ``async for``.
 
     Without ``from_revision``, it starts with its ``async with`` block, or else with the first read. To end
@@ -107,7 +107,7 @@ class WatchCalls(Calls):
         from_revision: int | None = None,
         previous: bool = False,
         **options: Unpack[StreamOptions],
-    ) -> Watch:
+    ) -> AsyncWatch:
         """Watch a key or a range of keys. Use the result as a context manager, and iterate over it.
 
         Each change arrives once and in order, even if nodes fail. The iteration raises ``RevisionCompacted``
@@ -134,7 +134,7 @@ class WatchCalls(Calls):
         if (key is not None) + (prefix is not None) + (start is not None or end is not None) != 1:
             raise BadRequest("watch a key, a prefix, or from start to end; all keys: prefix=''")
         keys = key_range(prefix, start, end) if key is None else (("key", key_bytes(key)),)
-        return Watch(self._caller, (*keys, *query_of(prev=flag(previous))), from_revision, **options)
+        return AsyncWatch(self._caller, (*keys, *query_of(prev=flag(previous))), from_revision, **options)
 
 
 async def _one_by_one(groups: AsyncGenerator[tuple[Event, ...]]) -> AsyncGenerator[Event]:

@@ -17,7 +17,7 @@ from types import TracebackType
 from typing import Any, Self, Unpack
 
 from raftkv.base.durations import Duration, limit
-from raftkv.client.calls.leases import KeptLease, LeaseCalls
+from raftkv.client.calls.leases import AsyncKeptLease, LeaseCalls
 from raftkv.client.encoding import Data, data_bytes, field, name_path, read_field
 from raftkv.client.errors import LockLost
 from raftkv.client.http.caller import Caller, Calls
@@ -42,7 +42,7 @@ class Held:
         self._ttl = ttl
         self._wait_s = limit(wait)
         self._value = None if value is None else data_bytes(value)
-        self._kept: KeptLease | None = None
+        self._kept: AsyncKeptLease | None = None
         self._token: int | None = None
         self._key = b""  # of the place in the queue
         self._why_lost = ""  # the last time, if it was
@@ -131,7 +131,7 @@ class Held:
                 f"this object already holds {self} or waits for it: use one object for each task"
             )
         self._why_lost = ""
-        kept = self._kept = KeptLease(LeaseCalls(self._caller), self._ttl, self.name)
+        kept = self._kept = AsyncKeptLease(LeaseCalls(self._caller), self._ttl, self.name)
         try:
             await kept.start()
             value = this_process() if self._value is None else self._value
@@ -188,7 +188,7 @@ async def acquired(
 
 
 async def acquired_while_kept(
-    caller: Caller, path: str, kept: KeptLease, wait_s: float | None, value: bytes, *, what: object
+    caller: Caller, path: str, kept: AsyncKeptLease, wait_s: float | None, value: bytes, *, what: object
 ) -> dict[str, Any]:
     """As ``acquired``, but raises ``LockLost`` as soon as the lease is lost. ``what``: names the lock."""
     waiting = asyncio.create_task(acquired(caller, path, kept.id, wait_s, value))
@@ -214,13 +214,13 @@ def this_process() -> bytes:
     return os.fsencode(f"process {os.getpid()} on {socket.gethostname()}")
 
 
-class Lock(Held):
+class AsyncLock(Held):
     """A distributed lock. Get one from ``AsyncClient.lock``, and use it in an ``async with`` block."""
 
     _path, _what = "/v1/locks", "lock"
 
 
-class Leadership(Held):
+class AsyncLeadership(Held):
     """A candidacy in an election. Get one from ``AsyncClient.campaign``.
 
     Within its ``async with`` block, this client is the leader.
@@ -248,7 +248,7 @@ class Leadership(Held):
 class LockCalls(Calls):
     def lock(
         self, name: str, *, ttl: Duration = 10.0, wait: Duration | None = None, value: Data | None = None
-    ) -> Lock:
+    ) -> AsyncLock:
         """Prepare a distributed lock. Use the result as a context manager, or call its ``acquire``.
 
         Clients get the lock in the order in which they have asked for it. The beginning of the block raises
@@ -267,7 +267,7 @@ class LockCalls(Calls):
         Returns:
             The lock, which isn't acquired yet.
         """
-        return Lock(self._caller, name, ttl=ttl, wait=wait, value=value)
+        return AsyncLock(self._caller, name, ttl=ttl, wait=wait, value=value)
 
     async def lock_info(self, name: str, *, timeout: Duration | None = None) -> LockInfo:
         """Read who holds a lock, without acquiring it.
@@ -287,7 +287,7 @@ class LockCalls(Calls):
 
     def campaign(
         self, election: str, value: Data | None = None, *, ttl: Duration = 10.0, wait: Duration | None = None
-    ) -> Leadership:
+    ) -> AsyncLeadership:
         """Prepare to run in an election. Use the result as a context manager, or call its ``acquire``.
 
         The block begins when all earlier candidates have resigned or died, and this client resigns at its
@@ -305,7 +305,7 @@ class LockCalls(Calls):
         Returns:
             The leadership, which isn't acquired yet.
         """
-        return Leadership(self._caller, election, ttl=ttl, wait=wait, value=value)
+        return AsyncLeadership(self._caller, election, ttl=ttl, wait=wait, value=value)
 
     async def leader(self, election: str, *, timeout: Duration | None = None) -> Holder | None:
         """Read the leader of an election, without taking part in it.

@@ -25,7 +25,7 @@ from contextlib import suppress
 
 from raftkv.base.durations import Duration, limit
 from raftkv.client.calls.kv import KvCalls
-from raftkv.client.calls.leases import KeptLease, LeaseCalls, starting
+from raftkv.client.calls.leases import AsyncKeptLease, LeaseCalls, starting
 from raftkv.client.encoding import Data, Key, data_bytes, key_bytes
 from raftkv.client.errors import LeaseLost
 from raftkv.client.http.caller import Caller, Calls
@@ -42,7 +42,7 @@ from raftkv.client.operations import (
 )
 from raftkv.client.recipes.locks import this_process
 from raftkv.client.recipes.partition_table import PartitionTable, prefix_of
-from raftkv.client.recipes.view import TEMPORARY_STATUS, View
+from raftkv.client.recipes.view import TEMPORARY_STATUS, AsyncView
 from raftkv.client.results import Holder, Item, PartitionChange, TxnResult
 from raftkv.client.tasks import Background
 from raftkv.errors import BadRequest, ConditionFailed, NoSuchLease, RaftkvError
@@ -57,19 +57,46 @@ _NEVER = float("inf")
 class PartitionCalls(Calls):
     def partitions(
         self, name: str, count: int, *, ttl: Duration = 10.0, value: Data | None = None
-    ) -> Partitions:
-        """Take part in the work ``name``, which is divided into ``count`` partitions, by ``async with``. All
-        workers must use the same ``count``, at most 1,024. For ``ttl`` and ``value``, see ``Partitions``.
+    ) -> AsyncPartitions:
+        """Prepare to share some work with other processes. Use the result as a context manager.
+
+        The work is divided into numbered partitions. Each has at most one owner, and they are spread evenly
+        over the live workers. See docs/guide/partitions.md for examples.
+
+        Args:
+            name: The name of the work. It can't be empty or contain braces.
+            count: The number of partitions, from 1 to 1,024. All workers must use the same number.
+            ttl: If this process dies, others get its partitions after this time, in seconds. The minimum is
+                0.1.
+            value: What other clients see of this worker, such as its address. None means the process id and
+                the host name.
+
+        Returns:
+            This worker's share of the work. It joins the others when its block begins.
+
+        Raises:
+            ValueError: The name or the count is invalid.
         """
-        return Partitions(self._caller, name, count, ttl=ttl, value=value)
+        return AsyncPartitions(self._caller, name, count, ttl=ttl, value=value)
 
     async def partition_table(self, name: str) -> PartitionTable:
-        """The workers and owners of the partitions ``name`` now, also for processes that don't take part."""
+        """Read the workers and the owners of the partitions, without taking part in the work.
+
+        Args:
+            name: The name of the work.
+
+        Returns:
+            The table as it is now. It isn't updated later.
+
+        Raises:
+            ValueError: The name is empty or contains braces.
+            RaftkvError: The cluster was unavailable until the timeout, or it rejected the request.
+        """
         items = KvCalls(self._caller).scan(prefix_of(name))
         return PartitionTable(name, {item.key: item async for item in items})
 
 
-class Partitions(Background):
+class AsyncPartitions(Background):
     """The partitions that this process owns. Use it in one loop, which is either::
 
         async for change in partitions.changes():  # for work that goes on between the changes
@@ -88,9 +115,6 @@ class Partitions(Background):
     def __init__(
         self, caller: Caller, name: str, count: int, *, ttl: Duration, value: Data | None = None
     ) -> None:
-        """``ttl``: if this process dies, others can have its partitions after this time. ``value``: shown to
-        other clients, such as an address; None: host and process id.
-        """
         if not 1 <= count <= MAX_PARTITIONS:
             raise ValueError(f"the number of partitions must be from 1 to {MAX_PARTITIONS}, got {count}")
         self.name = name
@@ -99,32 +123,50 @@ class Partitions(Background):
         self._kv = KvCalls(caller)
         self._ttl = ttl
         self._value = this_process() if value is None else data_bytes(value)
-        self._view = View(caller, prefix_of(name))
+        self._view = AsyncView(caller, prefix_of(name))
         self._table = PartitionTable(name, self._view)
-        self._kept: KeptLease | None = None
+        self._kept: AsyncKeptLease | None = None
         self._owned: dict[int, int] = {}
         self._ending: frozenset[int] = frozenset()  # owned until the next step
 
     @property
     def owned(self) -> dict[int, int]:
-        """The partitions that this process owns, with their fencing tokens. The token of a partition grows
-        with every new owner.
-        """
+        """The numbers of the partitions that this process owns, each with its fencing token."""
         return {} if self._kept is None or self._kept.lost else dict(self._owned)
 
     def partition_of(self, key: Key) -> int:
-        """The partition that ``key`` belongs to: always the same, from 0 to ``count`` - 1. Keys with the same
-        ``{tag}`` belong to the same one.
+        """Find the partition that a key belongs to. Keys with the same ``{tag}`` belong to the same one.
+
+        Args:
+            key: Any text or bytes, such as the id of a customer. It needn't be in the store.
+
+        Returns:
+            A number from 0 to ``count - 1``, which is the same in all processes.
         """
         return shard_of(key_bytes(key), self.count)
 
     def owner_of(self, key: Key) -> Holder | None:
-        """The worker that owns the partition of ``key``, and its ``value``, as far as this process knows."""
+        """Find the worker that owns the partition of a key, as far as this process knows.
+
+        Args:
+            key: Any text or bytes, as for ``partition_of``.
+
+        Returns:
+            The owner and its value, or None while the partition has no owner.
+        """
         return self._table.owner(self.partition_of(key))
 
     def held(self, partition: int) -> Compare:
-        """A condition for ``when`` of a transaction: the transaction is applied only while this process owns
-        the partition, according to the cluster. Raises ``LeaseLost`` if it doesn't.
+        """Create the condition that this process still owns a partition, which the cluster checks.
+
+        Args:
+            partition: The number of the partition.
+
+        Returns:
+            A condition for ``when`` of a transaction.
+
+        Raises:
+            LeaseLost: This process doesn't own the partition.
         """
         token = self.owned.get(partition)
         if token is None:
@@ -132,8 +174,15 @@ class Partitions(Background):
         return CreateRevision(self._table.owned_key(partition)) == token
 
     async def changes(self) -> AsyncGenerator[PartitionChange]:
-        """What this process gains and loses. Endless. The lost partitions are given to others when the loop
-        continues, so finish the work on them first.
+        """Iterate over what this process gains and loses. The iteration is endless.
+
+        Lost partitions are given to others when the loop continues, so finish the work on them first.
+
+        Yields:
+            Each change of the partitions that this process owns.
+
+        Raises:
+            RaftkvError: A step failed, for one of the reasons that ``changed`` lists.
         """
         while True:
             change = await self.changed()
@@ -141,25 +190,51 @@ class Partitions(Background):
                 yield change
 
     async def rounds(self, pause: Duration = 1.0) -> AsyncGenerator[dict[int, int]]:
-        """The owned partitions and their fencing tokens: now, and again after each change, or after
-        ``pause``. Endless.
+        """Iterate over the partitions that this process owns. The iteration is endless.
+
+        Args:
+            pause: The longest wait between two rounds, in seconds. A change ends the wait early.
+
+        Yields:
+            The numbers of the owned partitions, each with its fencing token.
+
+        Raises:
+            RaftkvError: A step failed, for one of the reasons that ``changed`` lists.
         """
         while True:
             yield await self.round(pause)
 
     async def round(self, pause: Duration = 1.0) -> dict[int, int]:
-        """One step of ``rounds``."""
+        """Take one step of ``rounds``.
+
+        Args:
+            pause: How long to wait for a change, in seconds.
+
+        Returns:
+            The numbers of the owned partitions, each with its fencing token.
+
+        Raises:
+            RaftkvError: The step failed, for one of the reasons that ``changed`` lists.
+        """
         change = await self.changed(pause)
         while change is not None:  # nothing is in use now, so all changes can be made at once
             change = await self.changed(0)
         return self.owned
 
     async def changed(self, timeout: Duration | None = None) -> PartitionChange | None:
-        """One step of ``changes``: give up what the last step has returned as lost, and wait for the next
-        change. Returns None if there is none within ``timeout``.
+        """Take one step of ``changes``: give up what the last step has lost, and wait for the next change.
 
-        Raises ``BadRequest`` if other workers use another number of partitions, and errors that don't go away
-        by themselves. Without a majority of nodes, it waits.
+        While the cluster is unavailable, it keeps waiting.
+
+        Args:
+            timeout: How long to wait, in seconds. None means no limit.
+
+        Returns:
+            The change, or None if there was none in time.
+
+        Raises:
+            BadRequest: Other workers use another number of partitions.
+            RaftkvError: A request failed for a reason that won't go away, such as a missing permission.
         """
         wait_s = limit(timeout)
         deadline = _NEVER if wait_s is None else time.monotonic() + wait_s
@@ -181,7 +256,12 @@ class Partitions(Background):
                 return None
 
     async def start(self) -> None:
-        """Join the workers. Raises the errors of ``changed``, and others if there is no majority."""
+        """Join the workers, as the beginning of its block does.
+
+        Raises:
+            BadRequest: Other workers use another number of partitions.
+            RaftkvError: The cluster was unavailable until the timeout, or it rejected the request.
+        """
         await self._join()
         try:
             await self._view.start()
@@ -278,7 +358,7 @@ class Partitions(Background):
         if self._kept is not None:
             await self._kept.stop()
         table, count = self._table, str(self.count)
-        kept = KeptLease(LeaseCalls(self._caller), self._ttl, table.key)
+        kept = AsyncKeptLease(LeaseCalls(self._caller), self._ttl, table.key)
         async with starting(kept):
             register = Put(table.worker_key(kept.id), self._value, lease=kept.id)
             as_first = Txn((CreateRevision(*table.worker_range) == 0,), (Put(table.count_key, count),))

@@ -9,7 +9,7 @@ from contextlib import aclosing
 from typing import Any, Unpack
 
 from raftkv.base.durations import Duration
-from raftkv.client.calls.leases import KeptLease, LeaseCalls, starting
+from raftkv.client.calls.leases import AsyncKeptLease, LeaseCalls, starting
 from raftkv.client.encoding import Key, duration_text, key_text, name_path, read_field
 from raftkv.client.http.caller import Caller, Calls
 from raftkv.client.http.streams import StreamOptions, follow
@@ -85,7 +85,7 @@ class ServiceCalls(Calls):
         id: str | None = None,
         ttl: Duration = 10.0,
         meta: Mapping[str, Any] | None = None,
-    ) -> Registration:
+    ) -> AsyncRegistration:
         """Prepare the registration of an instance of a service. Use the result as a context manager.
 
         The instance is listed from the beginning of the block to its end. If its lease is lost in between, it
@@ -103,7 +103,7 @@ class ServiceCalls(Calls):
             The registration, which isn't made yet.
         """
         named = id or secrets.token_hex(8)
-        return Registration(self._caller, service, address, id=named, ttl=ttl, meta=dict(meta or {}))
+        return AsyncRegistration(self._caller, service, address, id=named, ttl=ttl, meta=dict(meta or {}))
 
     async def add_instance(
         self,
@@ -169,7 +169,7 @@ def registration(service: Key, document: Mapping[str, Any]) -> Request:
     return json_request("POST", name_path(_PATH, service), document)
 
 
-class Registration(Background):
+class AsyncRegistration(Background):
     """Keeps an instance of a service registered. Get one from the client's ``register``.
 
     If its lease is lost, the instance is registered again with a new one.
@@ -191,7 +191,7 @@ class Registration(Background):
         self.meta = meta
         self._caller = caller
         self._ttl = ttl
-        self._kept: KeptLease | None = None
+        self._kept: AsyncKeptLease | None = None
 
     @property
     def listed(self) -> bool:
@@ -216,7 +216,7 @@ class Registration(Background):
             await kept.stop()
 
     async def _register(self) -> None:
-        kept = KeptLease(LeaseCalls(self._caller), self._ttl, self.service)
+        kept = AsyncKeptLease(LeaseCalls(self._caller), self._ttl, self.service)
         async with starting(kept):
             document = {"id": self.id, "address": self.address, "lease": kept.id, "meta": self.meta}
             await self._caller.call(registration(self.service, document))

@@ -7,7 +7,7 @@ from collections.abc import AsyncGenerator, Iterator, Mapping
 
 from raftkv.base.durations import Duration, limit
 from raftkv.client.calls.kv import KvCalls
-from raftkv.client.calls.watching import Watch, WatchCalls
+from raftkv.client.calls.watching import AsyncWatch, WatchCalls
 from raftkv.client.encoding import Key, key_text
 from raftkv.client.http.caller import Caller
 from raftkv.client.results import Item
@@ -18,12 +18,17 @@ _PAUSE_S = 0.2
 TEMPORARY_STATUS = 429  # and above: retry later
 
 
-class View(Background, Mapping[str, Item]):
-    """A mapping of keys to items, unordered, as of ``revision``. Reading it needs no request, and works in
-    any thread. It may be slightly behind: to see your own write, call ``wait_for`` with its revision.
+class AsyncView(Background, Mapping[str, Item]):
+    """A copy of the keys under a prefix, which is kept up to date. Get one from the client's ``view``.
+
+    It is an unordered mapping of keys to items. Reading it needs no request, and works in any thread. It may
+    be slightly behind the cluster: to see your own write, call ``wait_for`` with its revision.
 
     It reads all keys again if changes were compacted while it was disconnected, and if the cluster was
     restored or recovered.
+
+    Attributes:
+        revision: The revision of the store that the view shows.
     """
 
     def __init__(self, caller: Caller, prefix: Key) -> None:
@@ -44,20 +49,48 @@ class View(Background, Mapping[str, Item]):
         return len(self._items)
 
     def value(self, key: Key, default: bytes | None = None) -> bytes | None:
-        """The value of the key, or ``default``."""
+        """Look up the value of a key.
+
+        Args:
+            key: The whole key, including the view's prefix.
+            default: What to return if the key doesn't exist.
+
+        Returns:
+            The value, or ``default``.
+        """
         item = self._items.get(key if isinstance(key, str) else key_text(key))
         return default if item is None else item.value
 
     async def wait_for(self, revision: int, timeout: Duration | None = None) -> None:
-        """Wait until the view has reached ``revision``. Raises ``TimeoutError``, and the error that ended the
-        view.
+        """Wait until the view has reached a revision.
+
+        Args:
+            revision: The revision, for example that of your own write to one of its keys.
+            timeout: How long to wait, in seconds. None means no limit.
+
+        Raises:
+            TimeoutError: The view didn't reach the revision in time.
+            RuntimeError: The view is closed.
+            RaftkvError: The view has ended with this error, for example because a permission was removed.
         """
         async with asyncio.timeout(limit(timeout)):
             while self.revision < revision:
                 await self._until_moved()
 
     async def changed(self, timeout: Duration | None = None) -> int:
-        """Wait for the next change, and return its revision. Raises the same errors as ``wait_for``."""
+        """Wait until the view moves on to another revision.
+
+        Args:
+            timeout: How long to wait, in seconds. None means no limit.
+
+        Returns:
+            The view's new revision.
+
+        Raises:
+            TimeoutError: Nothing changed in time.
+            RuntimeError: The view is closed.
+            RaftkvError: The view has ended with this error.
+        """
         seen = self.revision
         async with asyncio.timeout(limit(timeout)):
             while self.revision == seen:
@@ -65,9 +98,15 @@ class View(Background, Mapping[str, Item]):
         return self.revision
 
     async def changes(self) -> AsyncGenerator[dict[str, Item]]:
-        """All items now, and again after each change, as a new dict of one revision. Endless. If changes
-        arrive faster than they are read, only the last state is returned. Raises the same errors as
-        ``wait_for``.
+        """Iterate over the states of the view. The iteration is endless.
+
+        Yields:
+            A new dict with all items of one revision: now, and again after each change. If changes arrive
+            faster than you read them, you only get the latest state.
+
+        Raises:
+            RuntimeError: The view is closed.
+            RaftkvError: The view has ended with this error.
         """
         seen = -1
         while True:
@@ -94,7 +133,11 @@ class View(Background, Mapping[str, Item]):
             moving.cancel()
 
     async def start(self) -> None:
-        """Read all keys, and start to follow them. Raises ``RaftkvError``."""
+        """Read all keys and start to follow them, as the beginning of its block does.
+
+        Raises:
+            RaftkvError: The cluster was unavailable until the timeout, or it rejected the request.
+        """
         self._moved = asyncio.Event()
         await self._load()
         self._task = asyncio.create_task(self._follow())
@@ -138,7 +181,7 @@ class View(Background, Mapping[str, Item]):
                     raise
                 await asyncio.sleep(_PAUSE_S)
 
-    async def _apply(self, watch: Watch) -> None:
+    async def _apply(self, watch: AsyncWatch) -> None:
         async for events in watch.together():
             for event in events:
                 if event.item is None:  # deleted

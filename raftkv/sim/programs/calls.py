@@ -12,10 +12,10 @@ from contextlib import ExitStack, contextmanager
 from functools import cache, wraps
 from typing import Any
 
-from raftkv.client.calls.kv import KvCalls, TxnBuilder
-from raftkv.client.calls.leases import KeptLease, LeaseCalls
+from raftkv.client.calls.kv import AsyncTxnBuilder, KvCalls
+from raftkv.client.calls.leases import AsyncKeptLease, LeaseCalls
 from raftkv.client.recipes.locks import Held, LockCalls
-from raftkv.client.recipes.partitions import Partitions
+from raftkv.client.recipes.partitions import AsyncPartitions
 from raftkv.client.recipes.services import ServiceCalls
 from raftkv.errors import RaftkvError
 from raftkv.sim.programs.formatting import call_text, error_text, result_text, short
@@ -35,10 +35,10 @@ def observed() -> Iterator[None]:
     observers: list[tuple[type, str, Method]] = [
         (Held, "acquire", _acquire),
         (Held, "release", _release),
-        (KeptLease, "start", _keep),
-        (Partitions, "changed", _partitions),
+        (AsyncKeptLease, "start", _keep),
+        (AsyncPartitions, "changed", _partitions),
     ]
-    for calls in (KvCalls, TxnBuilder, LeaseCalls, LockCalls, ServiceCalls):
+    for calls in (KvCalls, AsyncTxnBuilder, LeaseCalls, LockCalls, ServiceCalls):
         methods = [name for name, each in vars(calls).items() if inspect.iscoroutinefunction(each)]
         observers += [(calls, name, _request) for name in methods if not name.startswith("_")]
     with ExitStack() as stack:
@@ -68,7 +68,7 @@ async def _request(loop: ProgramLoop, method: Method, client: Any, /, *args: Any
     await run.faults.step(loop)
     request = method(client, *args, **options)
     arguments = _signature(method).bind(client, *args, **options).arguments
-    if isinstance(client, TxnBuilder):
+    if isinstance(client, AsyncTxnBuilder):
         arguments["txn"], args = client.txn, (client.txn,)
     text = call_text(name, args, options)
     call = run.history.begin(loop.name, name, arguments)
@@ -120,7 +120,7 @@ async def _release(loop: ProgramLoop, method: Method, held: Held) -> None:
     await method(held)
 
 
-async def _keep(loop: ProgramLoop, method: Method, lease: KeptLease) -> None:
+async def _keep(loop: ProgramLoop, method: Method, lease: AsyncKeptLease) -> None:
     run_of(loop).faults.note_ttl(lease.ttl_s, is_renewed=True)
     await method(lease)
 

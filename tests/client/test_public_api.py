@@ -1,0 +1,149 @@
+"""What programs reach from ``raftkv`` and ``raftkv.testing`` is exported, and documented."""
+
+from __future__ import annotations
+
+import builtins
+import inspect
+import re
+from collections.abc import Callable, Iterator
+from typing import Any, get_args, get_origin, get_type_hints
+
+import pytest
+
+import raftkv
+import raftkv.testing
+from raftkv.client import blocking
+from raftkv.client import operations as client_operations
+from raftkv.consensus.types import Timing
+from raftkv.database import Database
+from raftkv.kv.commands import operations
+from raftkv.verify.history import Operation
+
+EXPORTS = [getattr(package, name) for package in (raftkv, raftkv.testing) for name in package.__all__]
+CLASSES = [each for each in EXPORTS if inspect.isclass(each)]
+# ``Node.database`` and ``Config.timing`` lead into the node, and ``Sim.history`` to ``raftkv.verify``.
+OF_OTHER_PACKAGES = {Database, Timing, Operation}
+
+
+def is_ours(thing: object) -> bool:
+    return str(getattr(thing, "__module__", "")).startswith("raftkv.")
+
+
+def members(kind: type) -> Iterator[tuple[str, Any]]:
+    for name in dir(kind):
+        is_documented_constructor = name == "__init__" and "Args:" in (kind.__init__.__doc__ or "")
+        if not name.startswith("_") or is_documented_constructor:
+            yield f"{kind.__name__}.{name}", getattr(kind, name)
+
+
+MEMBERS = dict(member for kind in CLASSES for member in members(kind))
+PROPERTIES = {name: each for name, each in MEMBERS.items() if isinstance(each, property)}
+FUNCTIONS: dict[str, Callable[..., Any]] = {
+    name: each
+    for name, each in (MEMBERS | {each.__name__: each for each in EXPORTS}).items()
+    if inspect.isroutine(each) and is_ours(each)
+}
+
+
+def classes_in(annotation: object) -> Iterator[type]:
+    kind = get_origin(annotation) or annotation
+    if inspect.isclass(kind) and is_ours(kind):
+        yield kind
+    for argument in get_args(annotation):
+        yield from classes_in(argument)
+
+
+def returned(function: Callable[..., Any]) -> object:
+    return get_type_hints(function).get("return")
+
+
+def section(function: Callable[..., Any], title: str) -> str:
+    found = re.search(rf"^{title}:\n((?: +.*\n?)+)", inspect.getdoc(function) or "", re.MULTILINE)
+    return found[1] if found else ""
+
+
+def test_every_returned_type_is_exported() -> None:
+    results = [returned(each) for each in (*FUNCTIONS.values(), *(each.fget for each in PROPERTIES.values()))]
+    fields = [hint for kind in CLASSES for name, hint in get_type_hints(kind).items() if name[0] != "_"]
+    reached = {kind for annotation in (*results, *fields) for kind in classes_in(annotation)}
+    assert {raftkv.PutResult, raftkv.Holder, raftkv.AsyncLock} <= reached
+    assert reached - set(CLASSES) == OF_OTHER_PACKAGES
+
+
+def test_the_blocking_types_are_exported() -> None:
+    """The methods of ``Client`` have the annotations of ``AsyncClient``, which don't name them."""
+    defined = {each for name, each in inspect.getmembers(blocking, inspect.isclass) if name[0] != "_"}
+    assert {each for each in defined if each.__module__ == blocking.__name__} <= set(CLASSES)
+
+
+@pytest.mark.parametrize("kind", [raftkv.Client, raftkv.AsyncClient])
+def test_the_groups_of_calls_are_exported(kind: type) -> None:
+    groups = {name: type(each) for name, each in vars(kind("http://localhost:1")).items() if name[0] != "_"}
+    assert "users" in groups
+    assert {each for each in groups.values() if is_ours(each)} <= set(CLASSES)
+
+
+def test_everything_has_a_docstring() -> None:
+    everything = FUNCTIONS | PROPERTIES | {kind.__name__: kind for kind in CLASSES}
+    # A dataclass without a docstring gets its signature as one.
+    assert not [
+        name for name, each in everything.items() if (each.__doc__ or f"{name}(").startswith(f"{name}(")
+    ]
+
+
+def test_every_parameter_is_described() -> None:
+    wrong = {}
+    for name, function in FUNCTIONS.items():
+        parameters = [each for each in inspect.signature(function).parameters if each != "self"]
+        described = re.findall(r"^    \*{0,2}(\w+): ", section(function, "Args"), re.MULTILINE)
+        if described != parameters:
+            wrong[name] = described, parameters
+    assert not wrong
+
+
+def test_every_duration_has_a_unit() -> None:
+    wrong = []
+    for name, function in FUNCTIONS.items():
+        described = dict(
+            re.findall(r"^    (\w+): (.*(?:\n     .*)*)", section(function, "Args"), re.MULTILINE)
+        )
+        for parameter in inspect.signature(function).parameters.values():
+            if "Duration" in str(parameter.annotation) and "seconds" not in described.get(parameter.name, ""):
+                wrong.append((name, parameter.name))
+    assert not wrong
+
+
+def test_every_result_is_described() -> None:
+    assert not [
+        name
+        for name, function in FUNCTIONS.items()
+        if returned(function) not in (None, type(None))
+        and not section(function, "(?:Returns|Yields)")
+        and not (function.__doc__ or "").startswith("Return ")
+    ]
+
+
+def test_documented_errors_are_exported() -> None:
+    named = {
+        error
+        for function in FUNCTIONS.values()
+        for error in re.findall(r"^    (\w+): ", section(function, "Raises"), re.MULTILINE)
+    }
+    assert "ConditionFailed" in named
+    assert {error for error in named if not hasattr(builtins, error)} <= {kind.__name__ for kind in CLASSES}
+
+
+def test_the_blocking_client_is_described_without_asyncio() -> None:
+    blocking_types = ("Client.", *(f"{name}." for name in vars(blocking)))
+    assert not [
+        name
+        for name, each in (FUNCTIONS | PROPERTIES).items()
+        if name.startswith(blocking_types) and re.search(r"\b(async (with|for)|await)\b", each.__doc__ or "")
+    ]
+
+
+def test_the_clients_have_every_operation_of_the_state_machine() -> None:
+    """Only JSON connects the two, so mypy can't tell that one is missing."""
+    offered = get_args(client_operations.Operation)
+    assert {each.__name__ for each in offered} == {each.__name__ for each in get_args(operations.Operation)}
+    assert set(offered) <= set(CLASSES)
