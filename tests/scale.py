@@ -1,8 +1,9 @@
 """How many seeds and generated examples the tests try: one setting for all of them.
 
 ``RAFTKV_TEST_SCALE`` multiplies the number that each test names: ``0.1`` for a quick look (``scripts/test
---quick``), ``50`` for a night. Up to 1, every run tries the same examples. Above, hypothesis draws new ones
-in every run, and prints how to reproduce a failure.
+--quick``), ``0.25`` before a commit (``scripts/test``), ``1`` in CI and with ``--all``, ``50`` for a night.
+Up to 1, every run tries the same examples. Above, hypothesis draws new ones in every run, and prints how to
+reproduce a failure.
 """
 
 from __future__ import annotations
@@ -17,11 +18,16 @@ from hypothesis import HealthCheck, settings
 
 SCALE = float(os.environ.get("RAFTKV_TEST_SCALE", "1"))
 
-full_scale = pytest.mark.skipif(SCALE < 1, reason="needs all its seeds, and RAFTKV_TEST_SCALE is below 1")
+
+def scaled(count: int) -> int:
+    """``count`` times the scale, at least 1."""
+    return max(1, round(count * SCALE))
+
 
 # No health check and no deadline may depend on how fast this machine is, or how busy.
 settings.register_profile(
     "raftkv",
+    max_examples=scaled(100),
     deadline=None,
     derandomize=SCALE <= 1,
     database=None,
@@ -37,11 +43,6 @@ settings.register_profile(
 settings.load_profile("raftkv")
 
 
-def scaled(count: int) -> int:
-    """``count`` times the scale, at least 1."""
-    return max(1, round(count * SCALE))
-
-
 def examples(count: int, **options: Any) -> settings:
     """Settings for a hypothesis test that tries ``count`` examples at scale 1. ``options``: further ones."""
     return settings(max_examples=scaled(count), **options)
@@ -49,7 +50,12 @@ def examples(count: int, **options: Any) -> settings:
 
 def spread(cases: Iterable[object], every: int) -> list[ParameterSet]:
     """For ``parametrize``: every ``every``-th of these cases runs always, the others only in depth."""
+    return spread_rows([(case,) for case in cases], every)
+
+
+def spread_rows(rows: Iterable[Iterable[object]], every: int) -> list[ParameterSet]:
+    """As ``spread``, for cases of several parameters."""
     return [
-        pytest.param(case, marks=() if number % every == 0 else pytest.mark.deep)
-        for number, case in enumerate(cases)
+        pytest.param(*row, marks=() if number % every == 0 else pytest.mark.deep)
+        for number, row in enumerate(rows)
     ]

@@ -23,6 +23,7 @@ from tests.api.stream import Stream
 from tests.api.test_groups import JSON, KEY, SHARD, Groups
 from tests.api.test_groups import groups as groups  # noqa: PLC0414 - a fixture
 from tests.kv.encoded import encode_step
+from tests.scale import spread_rows
 
 QUEUES = {"locks": Queue(LOCK, KEY.encode()), "elections": Queue(ELECTION, KEY.encode())}
 DOWN = NoQuorum("no leader")
@@ -61,7 +62,9 @@ def join_queue(groups: Groups, node: RestNode, kind: str, wait: str = "1h") -> C
 
 
 @pytest.mark.parametrize("kind", QUEUES)
-@pytest.mark.parametrize(("before", "after"), [("g1", "g1"), ("g2", "g2"), ("g1", "g2"), ("g2", "g1")])
+@pytest.mark.parametrize(
+    ("before", "after"), spread_rows([("g1", "g1"), ("g2", "g2"), ("g1", "g2"), ("g2", "g1")], 2)
+)
 def test_a_client_that_hangs_up_leaves_the_queue(groups: Groups, kind: str, before: str, after: str) -> None:
     nodes = {"g1": groups.home, "g2": groups.other}
     groups.move(before)

@@ -19,6 +19,7 @@ from tests.api.node import LIMITS, LoopThread, RestNode
 from tests.api.test_groups import KEY, Groups
 from tests.kv.driven import restored
 from tests.kv.encoded import encode_batch_of, encode_increment
+from tests.scale import spread
 
 KEYS = ["payment", client_token("0" * 32, 1, 1), client_token("0" * 32, 5_000, 1)]
 
@@ -39,7 +40,7 @@ def value_of(groups: Groups, key: str) -> bytes:
 
 
 @pytest.mark.parametrize("kind", ["get", "delete"])
-@pytest.mark.parametrize("operations", [20, 200, 1000])
+@pytest.mark.parametrize("operations", spread([20, 200, 1000], 3))
 def test_a_batch_costs_as_much_as_in_a_single_group(
     groups: Groups, loop_thread: LoopThread, kind: str, operations: int
 ) -> None:
@@ -56,7 +57,7 @@ def test_a_batch_costs_as_much_as_in_a_single_group(
     assert costs[1][1] < 2 * costs[0][1]  # it also says which results are of which shard
 
 
-@pytest.mark.parametrize("key", KEYS)
+@pytest.mark.parametrize("key", spread(KEYS, 3))
 @pytest.mark.parametrize("others", [20, 300])
 def test_a_batch_is_applied_once_wherever_its_shards_move(groups: Groups, key: str, others: int) -> None:
     groups.headers = [("Idempotency-Key", key)]
@@ -74,7 +75,7 @@ def test_a_batch_is_applied_once_wherever_its_shards_move(groups: Groups, key: s
     assert groups.ask(groups.home, "POST", "/v1/batch", counting(1)).json["code"] == "token_reused"
 
 
-@pytest.mark.parametrize("key", KEYS)
+@pytest.mark.parametrize("key", spread(KEYS, 3))
 @pytest.mark.parametrize("done", [KEY, "0"])
 def test_a_retry_completes_a_batch_that_was_applied_in_part(groups: Groups, key: str, done: str) -> None:
     """The target has applied a part, or gets one that the source has applied."""

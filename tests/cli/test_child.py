@@ -22,6 +22,7 @@ from tests.api.node import LoopThread, RestNode
 from tests.cli.run_commands import DEADLINE_S, says, started
 from tests.kv.encoded import encode_revoke
 from tests.logs import capture_logs
+from tests.scale import spread, spread_rows
 
 pytestmark = pytest.mark.cluster
 
@@ -60,7 +61,7 @@ def ended(process: subprocess.Popen[bytes]) -> bytes:
 
 
 @pytest.mark.parametrize(
-    ("holder", "script"), [*((holder, SCRIPT) for holder in HOLDERS), ("service", STUBBORN)]
+    ("holder", "script"), spread_rows([*((holder, SCRIPT) for holder in HOLDERS), ("service", STUBBORN)], 3)
 )
 def test_all_processes_of_a_command_end_when_its_lease_does(
     node: RestNode, holder: str, script: tuple[str, ...]
@@ -72,7 +73,7 @@ def test_all_processes_of_a_command_end_when_its_lease_does(
         assert process.returncode == 1
 
 
-@pytest.mark.parametrize("holder", HOLDERS)
+@pytest.mark.parametrize("holder", spread(HOLDERS, 3))
 def test_all_processes_of_a_command_end_when_raftkv_is_killed(node: RestNode, holder: str) -> None:
     with started(node, *HOLDERS[holder], "--ttl", TTL, "--", *STUBBORN) as process:
         assert says(process) == b"runs\n"
@@ -158,6 +159,7 @@ def test_what_a_command_leaves_running_when_it_exits_stays(node: RestNode) -> No
         assert ended(process) == b"still here\n"
 
 
+@pytest.mark.deep
 def test_a_watchdog_that_was_killed_is_replaced(node: RestNode) -> None:
     with started(node, "lock", "job", "--ttl", TTL, "--", *SCRIPT) as process:
         assert says(process) == b"runs\n"

@@ -19,6 +19,7 @@ from raftkv.cli.node.local import REPEAT_S, _stop_signals, plan_nodes
 from raftkv.cli.node.local_groups import directories_of
 from raftkv.cli.output import Failure
 from raftkv.testing.launcher import free_ports
+from tests.scale import spread
 
 pytestmark = pytest.mark.cluster
 
@@ -93,7 +94,9 @@ def alive(pid: int) -> bool:
     return True
 
 
-@pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM, signal.SIGHUP], ids=lambda n: n.name)
+@pytest.mark.parametrize(
+    "number", spread([signal.SIGINT, signal.SIGTERM, signal.SIGHUP], 3), ids=lambda n: n.name
+)
 def test_it_starts_all_introduces_them_and_stops_all(tmp_path: Path, number: signal.Signals) -> None:
     with running(tmp_path) as local:
         told = local.introduction()
@@ -176,6 +179,7 @@ def test_no_leader_in_time_ends_it(tmp_path: Path) -> None:
         assert "no leader after" in stderr
 
 
+@pytest.mark.deep
 def test_a_second_signal_kills_what_does_not_stop(tmp_path: Path) -> None:
     with running(tmp_path, STUB_DEAF="n3") as local:
         pids = local.pids(local.introduction())
@@ -203,6 +207,7 @@ def test_a_signal_that_comes_twice_at_once_kills_nothing(monkeypatch: pytest.Mon
         assert hurry.is_set()
 
 
+@pytest.mark.deep
 def test_logs_on_stderr_have_the_nodes_name(tmp_path: Path) -> None:
     with running(tmp_path, "--logs", "--data-dir", "d") as local:
         local.introduction()
@@ -238,6 +243,7 @@ def test_other_groups_than_those_of_the_data_are_refused(tmp_path: Path) -> None
     assert list(directories_of(tmp_path / "two", 3, 1)) == ["g1", "g2", "g3"], "so that the store can grow"
 
 
+@pytest.mark.deep
 def test_a_port_in_use_is_named(tmp_path: Path) -> None:
     with running(tmp_path) as one:
         one.introduction()

@@ -16,6 +16,7 @@ from raftkv.cli import main
 from raftkv.testing.launcher import free_ports
 from raftkv.transport.tls.certificates import TlsFiles, load
 from tests.cli.test_local import DEADLINE_S, ROOT, Local
+from tests.scale import spread
 
 
 def cert(*arguments: str) -> tuple[int, str]:
@@ -53,7 +54,7 @@ def test_wrong_names_and_a_missing_package_are_said(tmp_path: Path, monkeypatch:
 
 
 @pytest.mark.cluster
-@pytest.mark.parametrize("option", ["--secure", "--client-cert-auth"])
+@pytest.mark.parametrize("option", spread(["--secure", "--client-cert-auth"], 2))
 def test_the_printed_commands_reach_a_secure_cluster(tmp_path: Path, option: str) -> None:
     first = free_ports(1)[0]
     with subprocess.Popen(

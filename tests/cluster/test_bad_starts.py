@@ -91,6 +91,7 @@ async def test_the_data_directory_of_another_node(tmp_path: Path) -> None:
             assert (await cluster.get(node, "key")).raw == b"value"
 
 
+@pytest.mark.deep
 async def test_an_unusable_data_directory(tmp_path: Path) -> None:
     (node,) = Node.plan_cluster(tmp_path, 1)
     file = tmp_path / "file"

@@ -34,6 +34,7 @@ async def check_writes(cluster: Cluster, writes: Writes, prefix: str = "load/") 
         await writes.check(cluster, node, prefix)
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize(
     "leads",
     [pytest.param(True, id="the leader's"), pytest.param(False, id="a follower's", marks=pytest.mark.deep)],

@@ -41,6 +41,7 @@ async def test_kill_all_nodes_under_load(tmp_path: Path) -> None:
         assert len(list(cluster.nodes[0].data_dir.glob("*.log"))) > 3, "the test needs several segments"
 
 
+@pytest.mark.deep
 async def test_a_node_that_was_down_for_long(tmp_path: Path) -> None:
     """It catches up under load. Then a majority needs it, since another node is killed."""
     async with running(tmp_path) as cluster:

@@ -14,6 +14,7 @@ from raftkv.consensus.roles import Leader
 from raftkv.consensus.types import Index, Term
 from tests.consensus.harness import Cluster, Server
 from tests.consensus.single import Single, messages
+from tests.scale import spread_rows
 
 TIMEOUT_MS = 300  # the shortest election timeout
 BEAT_MS = 50
@@ -202,7 +203,9 @@ class History:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("seed", "size"), [(0, 1), (1, 1), (2, 3), (24, 3), (26, 3), (13, 5)])
+@pytest.mark.parametrize(
+    ("seed", "size"), spread_rows([(0, 1), (1, 1), (2, 3), (24, 3), (26, 3), (13, 5)], 3)
+)
 def test_between_any_two_entries_no_more_cluster_time_passes_than_real_time(seed: int, size: int) -> None:
     """So no lease ends before its TTL has passed since the entry that renewed it.
 

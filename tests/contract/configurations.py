@@ -86,12 +86,12 @@ SUPPORTED = [
 
 # Together, these two lists have every supported pair of values. A test names the pairs that are missing.
 BEFORE_EACH_COMMIT = _named("""
-    three-tokens-client-restarted
     through-mtls-rest-restored
 """)
 IN_DEPTH = _named("""
     one-open-rest-imported
     three-open-rest-new
+    three-tokens-client-restarted
     moving-tokens-rest-restarted
 
     one-mtls-client-new

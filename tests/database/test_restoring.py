@@ -16,6 +16,7 @@ from raftkv.kv.store.row import FIRST_KEY
 from tests.api.node import FakeService
 from tests.database.sharded import Backup, ShardedStore
 from tests.kv.encoded import encode_step
+from tests.scale import spread
 from tests.server.virtual_time import advance, in_virtual_time
 
 GROUPS = (HOME, "g2", "g3")
@@ -412,7 +413,7 @@ async def test_a_frozen_copy_is_deleted_although_its_shard_has_moved_again() -> 
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("calls", range(4, 40, 3))
+@pytest.mark.parametrize("calls", spread(range(4, 40, 3), 4))
 @in_virtual_time
 async def test_the_home_cluster_is_lost_at_any_moment_of_a_move(calls: int) -> None:
     store = await started()
@@ -436,7 +437,7 @@ async def test_the_home_cluster_is_lost_at_any_moment_of_a_move(calls: int) -> N
 
 @pytest.mark.slow
 @pytest.mark.parametrize("replace", [True, False])
-@pytest.mark.parametrize("seed", range(4))
+@pytest.mark.parametrize("seed", spread(range(4), 4))
 @in_virtual_time
 async def test_a_confirmation_that_fails_is_repeated(seed: int, replace: bool) -> None:
     rng, store = Random(seed), await started()

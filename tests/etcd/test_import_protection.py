@@ -15,6 +15,7 @@ from raftkv import Node
 from raftkv.cli import main
 from raftkv.etcd.importing.protection import Protection, lost_protection
 from tests.certificates import node_files, user_files
+from tests.scale import spread_rows
 from tests.server.test_client_certificates import requiring
 from tests.server.test_embedding import DEADLINE_S
 
@@ -40,7 +41,7 @@ def test_what_is_lost(etcd: Protection, copy: Protection, advice: list[str]) -> 
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("source_requires", "all_require", "warns"),
-    [(True, False, True), (True, True, False), (False, False, False)],
+    spread_rows([(True, False, True), (True, True, False), (False, False, False)], 3),
 )
 async def test_one_node_that_requires_no_certificate_is_enough(
     tmp_path: Path, source_requires: bool, all_require: bool, warns: bool

@@ -12,7 +12,7 @@ import pytest
 from raftkv import AsyncClient, LockHeld, NoQuorum, Unreachable
 from raftkv.sim.programs.sockets import Manner, Proxy
 from raftkv.testing import Sim, SimulationFailed, simulate
-from tests.scale import scaled
+from tests.scale import scaled, spread_rows
 
 HOUR_S = 3600
 TTL_S = 10
@@ -21,7 +21,8 @@ SOON_S = 10  # without faults, or with a single one that the cluster tolerates
 
 without_faults = simulate(replay="0:none", duration="1h")
 behind_proxies = pytest.mark.parametrize(
-    ("idle_s", "manner"), [(idle_s, manner) for idle_s in (2, 15) for manner in get_args(Manner)]
+    ("idle_s", "manner"),
+    spread_rows([(idle_s, manner) for idle_s in (2, 15) for manner in get_args(Manner)], 4),
 )
 
 
@@ -155,7 +156,7 @@ async def test_waiters_keep_their_places_through_proxies_and_restarts(
     await within(3 * SOON_S, lambda: got == ["a", "b", "c"])
 
 
-@pytest.mark.slow
+@pytest.mark.deep
 @without_faults
 async def test_a_waiter_is_not_overtaken_however_long_it_waits(sim: Sim) -> None:
     async with sim.client().lock("job", ttl=60):

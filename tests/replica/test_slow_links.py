@@ -7,6 +7,7 @@ import pytest
 from raftkv.kv.commands.results import PutResult
 from tests.replica.harness import Server
 from tests.replica.slow_links import SlowCluster
+from tests.scale import spread_rows
 
 MIB = 1 << 20
 
@@ -27,7 +28,7 @@ def write_on(cluster: SlowCluster, server: Server, value: bytes, *, for_ms: floa
 
 @pytest.mark.slow
 @pytest.mark.parametrize("asked", ["leader", "follower"])
-@pytest.mark.parametrize(("mbit_per_s", "size"), [(10, MIB), (5, MIB), (10, 4 * MIB)])
+@pytest.mark.parametrize(("mbit_per_s", "size"), spread_rows([(10, MIB), (5, MIB), (10, 4 * MIB)], 3))
 def test_large_values_cause_no_election(mbit_per_s: float, size: int, asked: str) -> None:
     cluster = SlowCluster(mbit_per_s)
     leader = cluster.elect()

@@ -356,7 +356,7 @@ async def test_a_session_is_not_resumed_with_an_expired_certificate(
             assert (await asyncio.to_thread(read, session))[0] == b""
 
 
-@pytest.mark.slow
+@pytest.mark.deep
 async def test_a_cluster_gets_a_new_ca_and_drops_the_node_that_does_not(tmp_path: Path) -> None:
     old_ca, new_ca = Minimal("old ca"), Minimal("new ca")
     old, new = Minimal("node", old_ca), Minimal("node", new_ca)

@@ -65,7 +65,7 @@ def test_the_command_reports_and_succeeds() -> None:
     assert done.stdout.startswith("2 seeds, 0 failed; ")
 
 
-@pytest.mark.slow
+@pytest.mark.deep
 def test_a_candidate_whose_disk_hung_asks_for_votes_again() -> None:
     """Its requests were lost, and it blocked all elections for twice as long as its disk had hung."""
     assert play(505289, frozenset({1, 3, 7, 14, 18, 19})).failure is None

@@ -25,6 +25,7 @@ from raftkv.storage.snapshot import (
     SnapshotReader,
 )
 from raftkv.storage.snapshot_files import SnapshotFiles
+from tests.scale import spread
 from tests.storage.faulty_files import FaultyFiles
 from tests.storage.samples import CLUSTER, DIRECTORY, NODE, position
 
@@ -227,7 +228,7 @@ def calls_to_take_one(before: list[SnapshotMeta]) -> int:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("tear", list(Tear))
-@pytest.mark.parametrize("before", [[], [position(4)], [META]], ids=["first", "second", "again"])
+@pytest.mark.parametrize("before", spread([[], [position(4)], [META]], 3), ids=["first", "second", "again"])
 def test_a_crash_at_every_call_leaves_it_whole_or_not_there(before: list[SnapshotMeta], tear: Tear) -> None:
     needed = calls_to_take_one(before)
     # create; header and extra, chunk; sync; chunk, end; sync; rename; and the directory's sync
