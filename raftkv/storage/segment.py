@@ -27,7 +27,7 @@ TEMPORARY_SUFFIX = ".tmp"
 EXIT_DAMAGED, EXIT_INVARIANT, EXIT_UNUSABLE, EXIT_DISK, EXIT_CONFIG = 65, 70, 73, 74, 78
 
 _MAGIC = b"raftkvWL"
-FORMAT_VERSION = 1  # of segments and snapshots
+FORMAT_VERSION = 2  # of segments and snapshots
 # magic, version, cluster id, segment number, first index, first batch, salt, length of the node id, node id
 _FIELDS = struct.Struct("<8sI8sQQQIB64s")
 _MAX_NODE_ID_BYTES = 64
@@ -102,7 +102,14 @@ def decode_file_header(
     found, version, cluster_id, *numbers, length, node_id = layout.unpack_from(data)
     if found != magic:
         raise error(path, 0, f"the file doesn't begin with {magic.decode()}")
-    if version != FORMAT_VERSION:
+    if version < FORMAT_VERSION:
+        raise StartError(
+            f"{path}: format version {version} was written by an older build of raftkv, and this one reads "
+            f"only version {FORMAT_VERSION}. Nothing was changed. Run the older build on this data, and copy "
+            "its keys to a new cluster",
+            EXIT_CONFIG,
+        )
+    if version > FORMAT_VERSION:
         raise newer(path, 8, f"format version {version}")
     try:
         if length > _MAX_NODE_ID_BYTES:

@@ -186,7 +186,6 @@ def test_a_watch_of_all_keys_ends_when_the_store_gets_a_second_group(loop_thread
     node = RestNode(loop_thread)
 
     async def begin() -> None:
-        await node.service.require("shards")
         await node.service.propose(encode_step("home", steps.Begin, "g1", []))
         node.service.hub.beat()
 

@@ -328,11 +328,11 @@ def test_a_list_has_no_keys_that_arrive_while_it_is_read(
     batch(groups, groups.home, *({"put": {"key": key, "value": ""}} for key in keys))
     shard, home = shard_of(b"~"), groups.home.service.cluster_id
     rows = [b"{~}deleted", pack_row(b"", 1, 1, 1, None)]
-    steps = [(steps.Prepare, shard, 9), (steps.Import, shard, 9, 1, 1, rows, [], [], [])]
+    unsent = [(steps.Prepare, shard, 9), (steps.Import, shard, 9, 1, 1, rows, [], [], [])]
 
     async def copy() -> None:
-        while steps:
-            await service.propose(encode_step(home, *steps.pop(0)))
+        while unsent:
+            await service.propose(encode_step(home, *unsent.pop(0)))
 
     monkeypatch.setattr(listing, "_ITEMS", 1)
     monkeypatch.setattr(listing, "let_others_run", copy)

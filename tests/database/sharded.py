@@ -100,7 +100,6 @@ class ShardedStore:
     async def begin(self) -> None:
         """All groups join, and the home cluster owns all shards."""
         for service in self.services.values():
-            await service.require("shards")
         for name in list(self.services)[1:]:
             await self.admins[HOME].add(name, [name], self.deadline)
 

@@ -84,7 +84,6 @@ async def test_what_belongs_to_a_shard_moves_along() -> None:
     assert await store.call("put", b"job", b"3", idempotency_key=by_client, lease=lease) == counted
     assert target.database.item(b"job").value == b"3"
     target.time_ms += 1_999
-    await target.require("shards")
     await store.call("put", b"other{job}", b"")
     assert target.database.lease(lease) is not None
     target.time_ms += 1
@@ -225,7 +224,6 @@ async def test_a_store_never_has_shards_without_a_table() -> None:
     """Its leader may die between any two commands."""
     store = ShardedStore()
     home = store.services[HOME]
-    await home.require("shards")
     await home.propose(encode_step(home.cluster_id, steps.Begin, HOME, ["http://n1:8001"]))
     assert store.table.groups[HOME] == Group(home.cluster_id, home.cluster_id, ("http://n1:8001",))
     assert {owner.group for owner in store.table.owners} == {HOME}

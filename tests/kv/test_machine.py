@@ -16,12 +16,11 @@ from hypothesis import strategies as st
 from raftkv.kv.commands import steps
 from raftkv.kv.commands.commands import BATCH_VERSION, BatchId
 from raftkv.kv.commands.cost import MAX_WORK
-from raftkv.kv.commands.features import FEATURE_LEVEL
 from raftkv.kv.commands.interface import Applied
 from raftkv.kv.commands.results import Malformed, PutResult
 from raftkv.kv.machine.machine import KvMachine
 from tests.kv.dump import dump, seen
-from tests.kv.encoded import encode_level, encode_put, encode_step
+from tests.kv.encoded import encode_put, encode_step
 
 SCALARS = (
     st.none()
@@ -184,8 +183,8 @@ def test_malformed(command: Any) -> None:
 @pytest.mark.parametrize("command", BROKEN, ids=repr)
 def test_malformed_in_a_store_with_several_groups(command: Any) -> None:
     machine = started()
-    steps = [encode_level(FEATURE_LEVEL), encode_step("home", steps.Begin, "g1", [])]
-    *_, result = apply(machine, 2, *steps, msgpack.packb(command))
+    begin = encode_step("home", steps.Begin, "g1", [])
+    *_, result = apply(machine, 2, begin, msgpack.packb(command))
     assert isinstance(result, Malformed)
 
 

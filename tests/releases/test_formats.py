@@ -1,7 +1,7 @@
 """Every release can read the files of all releases since 0.1.
 
 Each directory here has the data directory of a node, and a backup, from the release it is named after. Never
-change them. When a release changes a format, add what it writes.
+change them. When a release changes a format, add what it writes. ``older`` is from a build before 0.1.
 """
 
 from __future__ import annotations
@@ -13,11 +13,13 @@ import pytest
 
 from raftkv import Node, node_config
 from raftkv.kv.store.row import Item
+from raftkv.storage.segment import StartError
 from raftkv.testing.launcher import free_ports
 from tests.cli.test_backup import run, started
 from tests.kv.dump import seen
 
 RELEASES = sorted(Path(__file__).parent.glob("[0-9]*"))
+OLDER = Path(__file__).parent / "older"
 REVISION = 10
 ITEMS = {
     b"a/2": Item(b"2", 9, 9, 1, None),
@@ -57,3 +59,19 @@ def test_a_backup_can_be_restored(release: Path, tmp_path: Path) -> None:
     assert result.exit_code == 0, result.output
     revision, items = seen(started(tmp_path / "n1").machine)
     assert (revision, dict(items)) == (REVISION, ITEMS)
+
+
+def test_the_data_of_an_older_build_is_refused_and_left_untouched(tmp_path: Path) -> None:
+    data = shutil.copytree(OLDER / "n1", tmp_path / "n1")
+    before = {path.name: path.read_bytes() for path in data.iterdir()}
+    with pytest.raises(StartError, match="older build"):
+        started(data)
+    assert {path.name: path.read_bytes() for path in data.iterdir() if path.name != "LOCK"} == before
+
+
+def test_the_backup_of_an_older_build_is_refused(tmp_path: Path) -> None:
+    options = ("--id", "n1", "--cluster", "n1=127.0.0.1:9001")
+    result = run("restore", OLDER / "backup.snap", "--data-dir", tmp_path / "n1", *options)
+    assert result.exit_code != 0
+    assert "older build" in result.output
+    assert not (tmp_path / "n1").exists()
