@@ -29,7 +29,6 @@ def node(loop_thread: LoopThread) -> Iterator[RestNode]:
 
 @pytest.fixture
 def full(node: RestNode, loop_thread: LoopThread) -> RestNode:
-    loop_thread.run(node.service.require("transactions"))
     for start in range(0, KEYS, 1_000):
         puts = [(b"jobs/%06d" % number, b"x") for number in range(start, start + 1_000)]
         loop_thread.run(node.service.propose(encode_puts(puts)))

@@ -18,7 +18,6 @@ from tests.api.node import LIMITS, LoopThread, RestNode
 def prepare(node: RestNode) -> None:
     """Keys of every kind: as it is, empty, with a type, with a lease."""
     service = node.service
-    node.run(service.require("leases"))
     for command in (
         encode_put(b"a/b;c=1", b"value"),
         encode_put(b"empty", b""),

@@ -92,7 +92,6 @@ def test_every_command_has_its_help(tmp_path: Path) -> None:
 
 def test_the_commands_of_a_client_work(tmp_path: Path) -> None:
     with capture_logs(), closing(LoopThread()) as thread, closing(RestNode(thread)) as node:
-        thread.run(node.service.require("history"))
         assert failures(run(WITHOUT_UNIX, CLIENT_COMMANDS, tmp_path, url_of(node))) == {}
 
 

@@ -29,7 +29,6 @@ def thread() -> Iterator[LoopThread]:
 @pytest.fixture
 def node(thread: LoopThread) -> Iterator[RestNode]:
     node = RestNode(thread)
-    thread.run(node.service.require("history"))
     yield node
     node.close()
 
@@ -96,8 +95,6 @@ def start(*nodes: RestNode) -> subprocess.Popen[str]:
 def test_it_goes_on_at_another_node(thread: LoopThread, stops: bool) -> None:
     """Without losing anything, or printing it twice; and it ends when it is told to."""
     nodes = [RestNode(thread, LIMITS) for _ in range(2)]
-    for node in nodes:
-        thread.run(node.service.require("history"))
     watching = start(*nodes)
     try:
         assert watching.stdout is not None

@@ -99,7 +99,6 @@ class ShardedStore:
 
     async def begin(self) -> None:
         """All groups join, and the home cluster owns all shards."""
-        for service in self.services.values():
         for name in list(self.services)[1:]:
             await self.admins[HOME].add(name, [name], self.deadline)
 

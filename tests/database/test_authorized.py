@@ -17,12 +17,14 @@ from raftkv.database.authorized import UserDatabase
 from raftkv.database.batches import BatchPart, apply_batch
 from raftkv.database.locks import Locks
 from raftkv.errors import PermissionDenied, Unauthenticated
+from raftkv.kv.commands.commands import Batch
+from raftkv.kv.commands.operations import Put
 from raftkv.kv.store.claims import LOCK, Queue
 from tests.api.node import FakeService
-from tests.kv.encoded import encode_delete, encode_put, encode_puts
+from tests.kv.encoded import encode_delete, encode_put
 
 TOKEN = "0123456789abcdef0123"
-PUT = encode_put(b"k", b"v")
+PUT = Put(b"k", b"v")
 JOB = Queue(LOCK, b"job")
 SOON = {"deadline": inf}
 # The arguments of each operation. None: it is open to all users, as it shows and changes nothing.
@@ -163,7 +165,7 @@ ON_K = Permission(frozenset({Action.WRITE}), b"k", b"k\0")
 async def test_a_batch_is_checked_as_a_whole() -> None:
     """... also if it is applied in parts."""
     service = FakeService(root_token=TOKEN)
-    parts = [BatchPart(encode_puts([(key, b"v")]), 1) for key in (b"k", b"x")]
+    parts = [BatchPart(Batch([Put(key, b"v")]), 1) for key in (b"k", b"x")]
     with pytest.raises(PermissionDenied, match="ada lacks the permission write:x"):
         await apply_batch(database_of(service, ON_K), parts, deadline=inf, adds_bytes=4)
     assert service.commands == []

@@ -11,12 +11,13 @@ import pytest
 
 from raftkv.database import Database
 from raftkv.database.batches import PART_OPERATIONS, BatchKey, BatchPart, apply_batch, apply_in_shards
+from raftkv.kv.commands.commands import Batch
+from raftkv.kv.commands.operations import Get, Increment
 from raftkv.kv.commands.results import MAX_KEPT_BYTES
 from tests.api.node import FakeService
-from tests.kv.encoded import encode_batch_of, encode_get, encode_increment
 from tests.server.virtual_time import advance, in_connected_time
 
-PARTS = [BatchPart(encode_batch_of([encode_get(b"large"), encode_increment(b"n", 1)]), PART_OPERATIONS)] * 5
+PARTS = [BatchPart(Batch([Get(b"large"), Increment(b"n", 1)]), PART_OPERATIONS)] * 5
 
 
 class AtNode:

@@ -12,11 +12,12 @@ from raftkv.database.sharding.shard_admin import HOME
 from raftkv.errors import NoQuorum, ShardMoved
 from raftkv.kv.commands import steps
 from raftkv.kv.commands.idempotency_keys import KEPT_MS
-from raftkv.kv.machine import copying, moves
+from raftkv.kv.commands.operations import Put, Txn
+from raftkv.kv.machine import copying
 from tests.api.node import FakeService
 from tests.database.sharded import ShardedStore
 from tests.database.test_kept_promises import KEY, SHARD, before_each, move, restored
-from tests.kv.encoded import encode_put, encode_step, encode_tick, encode_txn
+from tests.kv.encoded import encode_step, encode_tick
 from tests.server.virtual_time import in_virtual_time, settle
 
 PIECE_BYTES = 4_000
@@ -47,7 +48,7 @@ def remaining_ms(store: ShardedStore, name: str, lease: int) -> int | None:
 def small_pieces(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(copying, "PIECE_BYTES", PIECE_BYTES)
     monkeypatch.setattr(copying, "_PAGE_BYTES", 3 * PIECE_BYTES)
-    for module in (copying, moves):
+    for module in (copying, steps):
         monkeypatch.setattr(module, "MAX_SWEPT", 50)
 
 
@@ -86,7 +87,7 @@ async def test_large_values_that_are_written_during_the_copy(before: str, is_rec
             for key in keys:
                 await store.call("put", key, value)
         else:
-            await store.call("execute", encode_txn([], [encode_put(key, value) for key in keys], []))
+            await store.call("execute", Txn([], [Put(key, value) for key in keys], []))
 
     await move_in_pieces(store, write, before)
     assert [(await store.call("get", key)).value for key in keys] == [value] * len(keys)

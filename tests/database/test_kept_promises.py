@@ -10,8 +10,8 @@ import pytest
 
 from raftkv.database.sharding.shard_admin import HOME
 from raftkv.errors import CrossShard, NoQuorum, NoSuchLease, Outcome, ShardMoved
-from raftkv.kv.commands.commands import encode
 from raftkv.kv.commands import steps
+from raftkv.kv.commands.commands import encode
 from raftkv.kv.machine.machine import KvMachine
 from raftkv.kv.store.ring import shard_of
 from raftkv.kv.store.row import FIRST_KEY, pack_row
@@ -255,7 +255,6 @@ async def test_without_http_keys_of_other_groups_are_an_error_that_changes_nothi
 @in_virtual_time
 async def test_it_learns_of_groups_that_have_joined_since() -> None:
     store = ShardedStore((HOME, "g2", "g3"))
-    for service in store.services.values():
     await store.admins[HOME].add("g2", ["g2"], store.deadline)
     await store.call("put", KEY, b"in the backup")
     backup = store.backup(HOME)
@@ -294,8 +293,11 @@ async def test_what_an_unfinished_copy_has_left_is_removed() -> None:
     row = store.services[HOME].machine.store.row(KEY)
     revision = store.services[HOME].machine.store.revision
     sent = [steps.Prepare(SHARD, 2), steps.Import(SHARD, 2, 1, revision, [KEY, row], [], [], [])]
-    assert await own.call("steps", store.table.author, list(map(encode, sent)), deadline=store.deadline) == ["", ""]
-    await own.call("steps", store.table.author, [(steps.Prepare, SHARD, 3)], deadline=store.deadline)
+    assert await own.call("steps", store.table.author, list(map(encode, sent)), deadline=store.deadline) == [
+        "",
+        "",
+    ]
+    await own.call("steps", store.table.author, [encode(steps.Prepare(SHARD, 3))], deadline=store.deadline)
     shards = store.services["g2"].machine.shards
     assert shards is not None
     assert shards.held[SHARD].has_rows

@@ -19,9 +19,8 @@ from raftkv.database.auth.permissions import (
     needs_of,
     permission_text,
 )
-from raftkv.kv.commands import commands as kv
 from raftkv.kv.commands.operations import Compare, Relation, Target
-from tests.kv.encoded import encode_custom
+from tests.kv import encoded
 from tests.scale import examples
 
 READ, WRITE, WATCH = Action.READ, Action.WRITE, Action.WATCH
@@ -108,26 +107,26 @@ def test_permissions_as_text() -> None:
     assert permission_text([WATCH], b"a", b"c") == "watch:a..c"
 
 
-PUT, GET = kv.encode_put(b"p", b"v"), kv.encode_get(b"g")
+PUT, GET = encoded.encode_put(b"p", b"v"), encoded.encode_get(b"g")
 NEEDS = [
     (PUT, [Need(WRITE, b"p", b"p\0")]),
-    (kv.encode_put(b"p", b"v", ttl_ms=5), [Need(WRITE, b"p", b"p\0")]),
-    (kv.encode_put(b"p", b"v", lease=7), [Need(WRITE, b"p", b"p\0"), Need(WRITE, lease=7)]),
-    (kv.encode_delete(b"d"), [Need(WRITE, b"d", b"d\0")]),
-    (kv.encode_delete_range(b"a", None), [Need(WRITE, b"a", None)]),
-    (kv.encode_delete_range(b"a", b"b", 9), [Need(WRITE, b"a", b"b")]),
-    (kv.encode_increment(b"i", 1), [Need(READ, b"i", b"i\0"), Need(WRITE, b"i", b"i\0")]),
-    (kv.encode_puts([(b"x", b""), (b"y", b"")]), [Need(WRITE, b"x", b"x\0"), Need(WRITE, b"y", b"y\0")]),
-    (kv.encode_batch_of([PUT, GET]), [Need(WRITE, b"p", b"p\0"), Need(READ, b"g", b"g\0")]),
+    (encoded.encode_put(b"p", b"v", ttl_ms=5), [Need(WRITE, b"p", b"p\0")]),
+    (encoded.encode_put(b"p", b"v", lease=7), [Need(WRITE, b"p", b"p\0"), Need(WRITE, lease=7)]),
+    (encoded.encode_delete(b"d"), [Need(WRITE, b"d", b"d\0")]),
+    (encoded.encode_delete_range(b"a", None), [Need(WRITE, b"a", None)]),
+    (encoded.encode_delete_range(b"a", b"b", 9), [Need(WRITE, b"a", b"b")]),
+    (encoded.encode_increment(b"i", 1), [Need(READ, b"i", b"i\0"), Need(WRITE, b"i", b"i\0")]),
+    (encoded.encode_puts([(b"x", b""), (b"y", b"")]), [Need(WRITE, b"x", b"x\0"), Need(WRITE, b"y", b"y\0")]),
+    (encoded.encode_batch_of([PUT, GET]), [Need(WRITE, b"p", b"p\0"), Need(READ, b"g", b"g\0")]),
     (
-        kv.encode_txn(
+        encoded.encode_txn(
             [
                 Compare(b"c", Target.EXISTS, Relation.EQUAL, 1),
                 Compare(b"r", Target.EXISTS, Relation.EQUAL, 1, b"s"),
                 Compare(b"t", Target.EXISTS, Relation.EQUAL, 1, b""),
             ],
-            [kv.encode_range(b"a", b"b", 9)],
-            [kv.encode_txn([], [], [PUT])],
+            [encoded.encode_range(b"a", b"b", 9)],
+            [encoded.encode_txn([], [], [PUT])],
         ),
         [
             Need(READ, b"c", b"c\0"),
@@ -137,10 +136,10 @@ NEEDS = [
             Need(WRITE, b"p", b"p\0"),
         ],
     ),
-    (kv.encode_compact(3), [ADMIN]),
-    (kv.encode_level(3), [ADMIN]),
-    (kv.encode_once("a", b"", PUT), [ADMIN]),
-    (encode_custom(b"x"), [ADMIN]),
+    (encoded.encode_compact(3), [ADMIN]),
+    (encoded.encode_level(3), [ADMIN]),
+    (encoded.encode_once("a", b"", PUT), [ADMIN]),
+    (encoded.encode_custom(b"x"), [ADMIN]),
 ]
 
 
