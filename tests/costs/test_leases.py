@@ -5,8 +5,8 @@ from __future__ import annotations
 from cProfile import Profile
 from itertools import count
 
-from raftkv.kv.commands import steps
-from raftkv.kv.commands.commands import encode
+from raftkv.kv.commands import etcd, steps
+from raftkv.kv.commands.commands import Etcd, encode
 from raftkv.kv.commands.results import EtcdResult
 from raftkv.kv.machine.copying import read_rest
 from raftkv.kv.machine.restore import founding_chunks
@@ -37,13 +37,13 @@ def _importing(driven: Driven) -> bytes:
     """Import the leases. Returns the command that finishes it."""
     numbers = count(1)
 
-    def part(*content: object) -> bytes:
-        return encode([EtcdStep.IMPORT, 7, next(numbers), *content])
+    def part(content: etcd.ImportPart) -> bytes:
+        return encode(Etcd(etcd.EtcdImport(7, next(numbers), content)))
 
-    leases = [value for lease in LEASES for value in (lease, TTL_MS)]
-    for command in (part(Part.BEGIN), part(Part.LEASES, leases), part(Part.FOLLOW)):
+    leases = [(lease, TTL_MS) for lease in LEASES]
+    for command in (part(etcd.BeginImport()), part(etcd.ImportLeases(leases)), part(etcd.FollowImport())):
         assert isinstance(driven.do(command), EtcdResult)
-    return part(Part.FINISH)
+    return part(etcd.FinishImport())
 
 
 def test_the_end_of_an_import() -> None:

@@ -19,6 +19,7 @@ from raftkv.database.auth.permissions import (
     needs_of,
     permission_text,
 )
+from raftkv.kv.commands.commands import decode
 from raftkv.kv.commands.operations import Compare, Relation, Target
 from tests.kv import encoded
 from tests.scale import examples
@@ -145,4 +146,4 @@ NEEDS = [
 
 @pytest.mark.parametrize(("command", "needs"), NEEDS)
 def test_a_command_needs_permissions_for_all_it_may_do(command: bytes, needs: list[Need]) -> None:
-    assert list(needs_of(command)) == needs
+    assert list(needs_of(decode(command))) == needs

@@ -9,8 +9,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from raftkv.kv.commands import idempotency_keys, idempotency_numbers
-from raftkv.kv.commands.commands import encode
+from raftkv.kv.commands import etcd, idempotency_keys, idempotency_numbers
+from raftkv.kv.commands.commands import Etcd, encode
 from raftkv.kv.commands.idempotency_numbers import client_token
 from raftkv.kv.commands.results import BatchResult, Malformed, Rejected
 from raftkv.kv.machine import txn
@@ -39,7 +39,7 @@ WAYS: dict[str, Callable[[int], bytes]] = {
     "clients": lambda number: encode_once(client_token(f"{number:032x}", 1, 1), b"print", COUNT),
     "writes of a client": lambda number: encode_once(client_token("0" * 32, number, 1), b"print", COUNT),
     "leases": lambda number: encode_grant(1000),
-    "leases of etcd": lambda number: encode([EtcdStep.GRANT, -number, 1000]),
+    "leases of etcd": lambda number: encode(Etcd(etcd.EtcdGrant(-number, 1000))),
     "TTLs": lambda number: encode_put(b"%d" % number, b"", ttl_ms=1000),
     "TTLs in batches": lambda number: encode_batch_of([encode_put(b"%d" % number, b"", ttl_ms=1000)]),
     "TTLs with keys": lambda number: encode_once(

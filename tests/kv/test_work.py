@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from raftkv.kv.commands.commands import BatchId, encode
+from raftkv.kv.commands import etcd
+from raftkv.kv.commands.commands import BatchId, Etcd, encode
 from raftkv.kv.commands.cost import MAX_DELETED, MAX_LEASE_BYTES, MAX_LEASE_KEYS, MAX_WORK, OPERATION, RANGE
 from raftkv.kv.commands.features import FEATURES
 from raftkv.kv.commands.operations import Compare, Relation, Target
@@ -164,16 +165,16 @@ def test_long_keys_shorten_a_page() -> None:
 @pytest.mark.parametrize(
     ("own", "of_etcd"),
     [
-        (encode_put(b"k000001", b"v" * 3_000), [EtcdStep.PUT, b"k000001", b"v" * 3_000, 0, False]),
-        (encode_delete(b"k000001"), [EtcdStep.DELETE, b"k000001", b"k000001\0", False, 0]),
-        (encode_delete_range(b"k", b"l"), [EtcdStep.DELETE, b"k", b"l", False, 0]),
-        (encode_range(b"k", b"l", 1_000), [EtcdStep.RANGE, *Query(b"k", b"l")]),
+        (encode_put(b"k000001", b"v" * 3_000), etcd.EtcdPut(b"k000001", b"v" * 3_000)),
+        (encode_delete(b"k000001"), etcd.EtcdDelete(b"k000001", b"k000001\0")),
+        (encode_delete_range(b"k", b"l"), etcd.EtcdDelete(b"k", b"l")),
+        (encode_range(b"k", b"l", 1_000), etcd.EtcdRange(b"k", b"l")),
     ],
     ids=["put", "delete", "delete a range", "read a range"],
 )
-def test_etcds_operations_cost_as_much(own: bytes, of_etcd: list[object]) -> None:
+def test_etcds_operations_cost_as_much(own: bytes, of_etcd: etcd.EtcdOperation) -> None:
     steps = []
-    for txn in (encode_txn([], [own], []), encode([EtcdStep.TXN, [], [of_etcd], []])):
+    for txn in (encode_txn([], [own], []), encode(Etcd(etcd.EtcdTxn([], [of_etcd], [])))):
         driven = Costed()
         fill(driven, 500)
         assert isinstance(driven.do(txn), TxnResult)

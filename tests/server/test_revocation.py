@@ -11,6 +11,7 @@ import pytest
 from raftkv import AsyncClient, Node, Unauthenticated
 from raftkv.client.requests import Request
 from raftkv.database.auth.account_rows import User
+from raftkv.kv.commands.etcd import BeginImport, EtcdImport, FollowImport, ImportPart
 from tests.server.test_credentials import create_token, put
 from tests.server.test_embedding import DEADLINE_S
 from tests.server.test_secrets import OLD, running, with_token
@@ -26,8 +27,9 @@ async def enter(state: str, node: Node, monkeypatch: pytest.MonkeyPatch) -> None
     database = node.database
     if state in ("loading", "following"):
         await database.delete(b"k", deadline=deadline())
-        for number, part in enumerate([Part.BEGIN, Part.FOLLOW][: 1 + (state == "following")], 1):
-            await database.etcd.import_part([7, number, part], 0, deadline())
+        parts: list[ImportPart] = [BeginImport(), FollowImport()]
+        for number, part in enumerate(parts[: 1 + (state == "following")], 1):
+            await database.etcd.import_part(EtcdImport(7, number, part), 0, deadline())
     elif state == "quota":
         monkeypatch.setattr(database, "_quota_bytes", 1)
     elif state == "disk":
