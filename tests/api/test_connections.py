@@ -95,6 +95,12 @@ def test_no_leave_for_what_is_refused_anyway(
     assert reply.headers["connection"] == "close"
 
 
+def test_http_1_0_gets_no_interim_response(client: Connection) -> None:
+    """RFC 9110, section 10.1.1."""
+    client.send(b"PUT /v1/kv/a HTTP/1.0\r\nContent-Length: 1\r\nExpect: 100-continue\r\n\r\nv")
+    assert client.reply().status == 201
+
+
 def test_connection_close_is_heeded(client: Connection) -> None:
     assert client.request("GET", "/livez", [("Connection", "close")]).status == 200
     assert client.is_closed()

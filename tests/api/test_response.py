@@ -40,6 +40,28 @@ def test_a_header_that_would_end_its_line_is_not_sent(node: RestNode, client: Co
     assert client.request("GET", "/livez").status == 200
 
 
+def test_head_has_the_length_of_a_value_and_none_for_a_stream(node: RestNode, client: Connection) -> None:
+    node.store.put(b"a", b"abc", None)
+    assert client.request("HEAD", "/v1/kv/a").headers["content-length"] == "3"
+    reply = client.request("HEAD", "/v1/watch?key=a")
+    assert (reply.status, "content-length" in reply.headers) == (200, False)
+    assert client.request("GET", "/livez").status == 200
+
+
+def test_not_modified_has_no_body_and_no_length(client: Connection) -> None:
+    tag = client.request("PUT", "/v1/kv/a", body=b"abc").headers["etag"]
+    reply = client.request("GET", "/v1/kv/a", [("If-None-Match", tag)])
+    assert (reply.status, reply.headers["etag"], "content-length" in reply.headers) == (304, tag, False)
+    assert client.request("GET", "/livez").status == 200
+
+
+def test_a_body_that_no_buffer_takes_at_once(node: RestNode, client: Connection) -> None:
+    """... also if its connection is closed after it."""
+    node.store.put(b"a", value := bytes(range(256)) * (64 << 10), None)
+    assert client.request("GET", "/v1/kv/a", [("Connection", "close")]).body == value
+    assert client.is_closed()
+
+
 def test_head_has_the_length_of_the_pieces_that_it_leaves_out(node: RestNode, client: Connection) -> None:
     node.store.put(b"a", b"v" * (1 << 20), None)
     head, get = (client.request(method, "/v1/kv") for method in ("HEAD", "GET"))

@@ -38,6 +38,17 @@ def test_no_request_begins_within_another(node: RestNode, client: Connection, wh
     assert node.store.get(b"evil") is None
 
 
+def test_nor_in_what_follows_a_connect(node: RestNode, client: Connection) -> None:
+    """It has no body, whatever it says."""
+    start = b"PUT /v1/kv/good HTTP/1.1\r\nX-Note: "
+    client.send(b"CONNECT a:80 HTTP/1.1\r\nHost: x\r\nContent-Length: %d\r\n\r\n" % len(start))
+    assert client.reply().status == 404
+    client.send(start + EVIL)
+    client.end()
+    client.lines()
+    assert node.store.get(b"evil") is None
+
+
 def test_a_first_packet_that_could_also_begin_http_2(node: RestNode, client: Connection) -> None:
     node.wait(lambda: bool(node.connections))
 

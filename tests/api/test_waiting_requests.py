@@ -10,9 +10,9 @@ from typing import Any
 import pytest
 
 from raftkv.errors import ShuttingDown
-from raftkv.kv.commands.commands import encode_put
 from tests.api.client import Connection, request_bytes
 from tests.api.node import LIMITS, LoopThread, RestNode
+from tests.kv.encoded import encode_put
 
 
 def prepare(node: RestNode) -> None:
@@ -85,6 +85,30 @@ def test_no_answer_overtakes_another(node: RestNode, held: Held) -> None:
         held.let_go(0)
         assert [client.reply().body for _ in range(3)] == [b"hello\r\n", b"", b""]
         assert client.reply().status == 200
+
+
+@pytest.mark.parametrize(
+    ("ahead", "statuses"),
+    [
+        (request_bytes("GET", "/livez", [("X-Note", "x" * 1000)]) * 50, [200] * 50),
+        (request_bytes("GET", "/livez", [(f"X-{number}", "x" * 1000) for number in range(50)]), [200]),
+        (request_bytes("PUT", "/nowhere", body=bytes(50_000)), [404]),
+    ],
+    ids=["requests", "headers", "body"],
+)
+def test_little_is_read_ahead_of_a_request_that_waits(
+    node: RestNode, held: Held, ahead: bytes, statuses: list[int]
+) -> None:
+    with Connection(node) as client:
+        client.send(request_bytes("GET", "/v1/kv/text"))
+        held.wait_for(1)
+        client.send(ahead[:-1])
+        node.wait(lambda: not node.connections[0].transport.is_reading())
+        client.send(ahead[-1:])
+        held.let_go(0)
+        assert client.reply().body == b"hello\r\n"
+        assert [client.reply().status for _ in statuses] == statuses
+        assert client.request("GET", "/livez").status == 200
 
 
 def test_several_at_once_are_answered_in_order(node: RestNode, client: Connection) -> None:

@@ -7,6 +7,7 @@ what aiohttp has no option for:
 - Idle connections can be closed, and unread responses are counted (``connection_limits.py``).
 - A client that closes its side of the connection still gets its responses.
 - The headers of a request are limited in total size and in time.
+- Only a limited number of bytes is read ahead of the current request.
 - Invalid HTTP is answered with a problem document, as all other errors are.
 """
 
@@ -35,6 +36,7 @@ MAX_HEAD_BYTES = 131_072  # of all headers
 MAX_LINE_BYTES = 32_768  # a key of 8 KiB may take 24 KiB percent-encoded
 
 _HTTP_2 = b"PRI * HTTP/2.0"  # how its connections begin
+_MAX_AHEAD_BYTES = 32_768  # of pipelined requests. When more have arrived, nothing is read until their turn
 _LINGER_S = 10.0  # how long to read a body that isn't wanted: closed at once, the client would see a reset
 _NEVER_S = 1e8
 _RETRY_S = 1.0  # after an idle connection could not be closed
@@ -76,6 +78,7 @@ class Connection(asyncio.Protocol):
         self.has_ended = False  # no more requests will come
         self.has_sent_nothing = True
         self.is_watcher = False
+        self.is_websocket = False
         self.lacks_certificate = False  # although this node requires one
         self.queued_bytes = 0
         self.unread_bytes = 0
@@ -89,6 +92,8 @@ class Connection(asyncio.Protocol):
         self._requests = 0  # that have begun
         self._body: StreamReader | None = None  # of the last one
         self._head_bytes = 0  # that have arrived of the next one
+        self._ahead_bytes = 0  # that have arrived behind requests in progress
+        self._has_paused = False  # because of these
         self._answered_s: float | None = self._loop.time()  # None: a request is in progress
         self._is_leaving = False  # it is closed in a moment, unless a request begins
         self._idle_timer: asyncio.TimerHandle | None = None
@@ -101,8 +106,9 @@ class Connection(asyncio.Protocol):
         self.transport = cast(asyncio.Transport, transport)
         self.client = address_of(transport)
         if (own := transport.get_extra_info("socket")) is not None:
-            with suppress(OSError):  # the client is gone already
-                own.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+            with suppress(OSError):  # the client is gone already, or it is a Unix socket
+                own.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)  # also for gRPC
+                own.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         self._clients.opened(self, transport)
         self._idle_timer = self._loop.call_later(self._clients.keep_alive_s, self._check_idle)
 
@@ -110,12 +116,12 @@ class Connection(asyncio.Protocol):
         if self._protocol is None:
             self._choose_protocol(data)
             return
-        if self._answered_s is not None and not self._is_within_body:
-            before, self._head_bytes = self._head_bytes, self._head_bytes + len(data)
-            if before <= MAX_HEAD_BYTES < self._head_bytes:
-                error = BadRequest(f"the headers are too long: at most {MAX_HEAD_BYTES} bytes in all")
-                self._unless_a_request_begins(lambda: self.close(error))
+        is_for_next_request = not (self._is_within_body or self.is_websocket)
         self._protocol.data_received(data)
+        if is_for_next_request and self._answered_s is None:
+            self._count_ahead(len(data))
+        elif is_for_next_request:
+            self._count_head(len(data))
 
     def eof_received(self) -> bool:
         """The client sends nothing more, but may still read (as ``nc`` does): answer its requests first.
@@ -205,6 +211,8 @@ class Connection(asyncio.Protocol):
             if self._is_leaving:
                 self._is_leaving = False
                 self._clients.opened(self, transport)
+            if self._is_within_body:
+                self._read_on()
             return await handler(http, self)
         except ConnectionError as error:
             error.__traceback__ = None  # aiohttp keeps the error, so the request would stay in a cycle
@@ -214,6 +222,29 @@ class Connection(asyncio.Protocol):
             self._answered_s = self._loop.time()
             if self.has_ended:
                 self._unless_a_request_begins(self.close)
+            elif self._has_paused:
+                self._unless_a_request_begins(self._read_on)
+
+    def _count_head(self, size_bytes: int) -> None:
+        before, self._head_bytes = self._head_bytes, self._head_bytes + size_bytes
+        if before <= MAX_HEAD_BYTES < self._head_bytes:
+            error = BadRequest(f"the headers are too long: at most {MAX_HEAD_BYTES} bytes in all")
+            self._unless_a_request_begins(lambda: self.close(error))
+
+    def _count_ahead(self, size_bytes: int) -> None:
+        """While a request waits, aiohttp would collect megabytes of the next one's headers, and its release
+        3.13 any number of requests.
+        """
+        self._ahead_bytes += size_bytes
+        if self._ahead_bytes > _MAX_AHEAD_BYTES and self.transport and self.transport.is_reading():
+            self._has_paused = True
+            self.transport.pause_reading()
+
+    def _read_on(self) -> None:
+        """All requests that were read ahead have begun."""
+        if self._has_paused and self.transport is not None:
+            self.transport.resume_reading()
+        self._ahead_bytes, self._has_paused = 0, False
 
     @property
     def _is_within_body(self) -> bool:

@@ -49,7 +49,8 @@ class Exchange:
 
     def ask_for_body(self) -> None:
         """Tell a client that waits for permission to send its body. Raises ``ConnectionError``."""
-        if self.http.headers.get("Expect", "").lower() == "100-continue":
+        http = self.http
+        if http.headers.get("Expect", "").lower() == "100-continue" and http.version >= HttpVersion11:
             self.connection.open_transport().write(b"HTTP/1.1 100 Continue\r\n\r\n")
 
     def hold(self, size_bytes: int, user: str = NO_USER) -> None:

@@ -188,7 +188,7 @@ class _SocketCall(_HttpCall):
         if not self._socket.can_prepare(self._http):
             return _plain(400)
         await self._exchange.begin(self._socket)
-        self.connection.is_watcher = True
+        self.connection.is_watcher = self.connection.is_websocket = True
         await self._run()
         with suppress(ConnectionError):
             if self._error is not None:
