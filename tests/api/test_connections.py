@@ -112,12 +112,21 @@ def test_http_1_0_closes_after_the_answer(client: Connection) -> None:
     assert client.is_closed()
 
 
-@pytest.mark.parametrize("upgrade", ["h2c", "websocket", "tcp", "TLS/1.0"])
+@pytest.mark.parametrize("upgrade", ["h2c", "tcp", "TLS/1.0"])
 def test_no_protocol_is_switched(client: Connection, upgrade: str) -> None:
     """As ``curl --http2`` asks for it."""
     headers = [("Connection", "Upgrade, HTTP2-Settings"), ("Upgrade", upgrade), ("HTTP2-Settings", "AAM")]
     assert client.request("PUT", "/v1/kv/a", headers, b"value").status == 201
     assert client.request("GET", "/v1/kv/a").body == b"value"
+
+
+def test_the_body_of_a_websocket_handshake_is_not_another_request(node: RestNode, client: Connection) -> None:
+    headers = [("Connection", "Upgrade"), ("Upgrade", "websocket")]
+    assert client.request("GET", "/livez", headers).status == 200
+    reply = client.request("PUT", "/v1/kv/a", headers, request_bytes("PUT", "/v1/kv/evil", body=b"v"))
+    assert (reply.status, reply.json["outcome"]) == (400, "not_applied")
+    assert client.is_closed()
+    assert node.store.revision == 0
 
 
 def test_many_connections(node: RestNode) -> None:

@@ -11,7 +11,7 @@ ROOT = Path(__file__).parents[2]
 # In a process of its own: logging is set up once in a process, and for good.
 TALK = """
 import logging, sys, threading
-from raftkv import logs
+from raftkv.base import logs
 
 logger = logs.get_logger("raftkv.before")
 logs.configure(sys.argv[1], "n1", console=sys.argv[2] == "console")

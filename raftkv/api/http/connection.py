@@ -22,7 +22,7 @@ from contextvars import ContextVar, copy_context
 from http import HTTPStatus
 from typing import Any, cast
 
-from aiohttp import StreamReader, web
+from aiohttp import HttpVersion11, StreamReader, web
 
 from raftkv.api.http.connection_limits import Clients
 from raftkv.base.logs import get_logger
@@ -208,6 +208,9 @@ class Connection(asyncio.Protocol):
             transport = self.open_transport()  # else its client may have been told that it wasn't executed
             if self.has_ended and self._is_within_body:
                 raise ConnectionResetError("the request is incomplete")
+            if (invalid := _missed_by_parser(http)) is not None:
+                self.close(invalid)
+                return web.Response()  # it isn't sent
             if self._is_leaving:
                 self._is_leaving = False
                 self._clients.opened(self, transport)
@@ -359,6 +362,20 @@ class _ErrorReports(logging.LoggerAdapter[logging.Logger]):
             _current.get().close(_invalid(getattr(error, "message", "")))
         elif level >= logging.WARNING and not isinstance(error, ConnectionError | web.RequestPayloadError):
             logger.error("Connection failed", error=repr(error or msg))
+
+
+def _missed_by_parser(http: web.BaseRequest) -> RaftkvError | None:
+    """The error for an invalid request that aiohttp 3.13 accepts. It would mistake the body of a WebSocket
+    handshake for the next request.
+    """
+    headers = http.headers
+    if "Host" not in headers and http.version >= HttpVersion11:
+        return _invalid("the header Host is missing")
+    if any(each.lower() == "websocket" for each in headers.getall("Upgrade", ())) and (
+        "Transfer-Encoding" in headers or headers.get("Content-Length", "").strip("0")
+    ):
+        return _invalid("a request with Upgrade: websocket must not have a body")
+    return None
 
 
 def _invalid(reason: str) -> RaftkvError:
