@@ -28,7 +28,7 @@ from raftkv.api.http.budget import SMALL_BYTES
 from raftkv.api.http.client_certificates import certificate_required, is_probe
 from raftkv.api.http.connection import Connection
 from raftkv.api.http.exchange import Exchange
-from raftkv.api.http.forwarding import Forwarding
+from raftkv.api.http.forwarding import OF_THE_HOME_CLUSTER, Forwarding
 from raftkv.api.http.logins import STATE_TIMEOUT_S, count
 from raftkv.api.http.parameters import REDIRECT
 from raftkv.api.http.request import Context, Request, timeout_before_login_s
@@ -277,11 +277,22 @@ class Dispatcher:
         require_share(self._in_progress, user, most, "requests in progress (--max-connections)")
         with self._in_progress.holding(user):
             sharding = self._database.sharding
+            if sharding.shards is None and route.group.tag not in _OF_THE_CLUSTER:
+                await self._rule_out_missed_join(request, route)
             if sharding.shards is None or sharding.shards.is_member:
                 return await self._forwarding.handle(request, route)
             if not (route.group.tag in _OF_THE_CLUSTER or route.confirms_groups):
                 sharding.require_member()
             return await route.handler(request)
+
+    async def _rule_out_missed_join(self, request: Request, route: Route) -> None:
+        """Catch up before this node acts as the whole store. Its group may have joined one in a part of the
+        log that it hasn't applied yet. It would then delete a token only in its own copy of the accounts.
+        """
+        if route.group.tag in OF_THE_HOME_CLUSTER:
+            await self._database.accounts.catch_up(request.deadline)
+        elif route.method != "GET":  # a read checks its keys after it has caught up
+            await self._database.accounts.settle(request.deadline)
 
     def _redirected(self, http: web.BaseRequest, leader: NodeId | None) -> web.Response:
         """307 to the leader's advertised URL. Raises ``NoQuorum`` if no leader is known."""

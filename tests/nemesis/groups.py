@@ -241,9 +241,12 @@ class Groups:
                 except (aiohttp.ClientError, TimeoutError):
                     return False
                 body = reply.body
-                if reply.status != 200 or without in [group["name"] for group in body["groups"]]:
+                if reply.status != 200 or any(each["moves_to"] or each["wanted"] for each in body["shards"]):
                     return False
-                if any(shard["moves_to"] or shard["wanted"] for shard in body["shards"]):
+                if without in [group["name"] for group in body["groups"]]:
+                    if any(each["group"] == without and each["refusal"] for each in body["shards"]):
+                        # A fault has filled the target's disks. An operator then repeats the command.
+                        await self._request("DELETE", f"/v1/groups/{without}")
                     return False
             return True
 

@@ -52,7 +52,7 @@ from raftkv.kv.store.fair_share import FairShares
 from raftkv.kv.store.ring import shard_of
 
 _NAMES = (KEY, LOCK_NAME, ELECTION_NAME, SERVICE_NAME)
-_HOME = frozenset({"accounts", "groups"})  # what the home cluster manages, by tag
+OF_THE_HOME_CLUSTER = frozenset({"accounts", "groups"})  # the tags of routes for what it manages
 _FIRST_PAUSE_S, _MAX_PAUSE_S = 0.005, 0.08
 _LEAVE_S = 60.0  # to remove a place from a queue that is moving
 # The headers that handlers read, in addition to those that their route declares.
@@ -147,7 +147,7 @@ class Forwarding:
             return False
         if LEASE_ID in request.signature.in_path:  # the home cluster has those that are older than the shards
             return shards.shard_of_lease(request[LEASE_ID]) is None
-        return route.group.tag in _HOME
+        return route.group.tag in OF_THE_HOME_CLUSTER
 
     def _here(self, request: Request, route: Route) -> Awaitable[web.StreamResponse]:
         """What the handler returns. Raises ``ShardMoved`` at once if the path tells the shard. Other handlers
