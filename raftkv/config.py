@@ -86,7 +86,7 @@ class Config:
     """Address for the other nodes. Never expose it to clients: peers are trusted."""
 
     cluster: Mapping[NodeId, Address] = field(default_factory=dict)
-    """Ids and peer addresses of all founding members, the same on every node. They create the cluster
+    """Ids and peer addresses of all initial members, the same on every node. They create the cluster
     together. Afterwards, the members are in the log, and this is only used to find them."""
 
     advertise: str = ""

@@ -16,7 +16,7 @@ metadata:
   name: raftkv-peers
   labels: {app: raftkv}
 spec:
-  # Gives each pod a name, such as raftkv-0.raftkv-peers. A new cluster is created by all its founding members together, so
+  # Gives each pod a name, such as raftkv-0.raftkv-peers. A new cluster is created by all its initial members together, so
   # they must find each other before they are ready.
   clusterIP: None
   publishNotReadyAddresses: true

@@ -23,7 +23,7 @@ from raftkv.kv.machine.custom_machine import Guest, GuestResult, HostMachine
 from raftkv.kv.machine.machine import KvMachine
 from raftkv.server.bootstrap import joining, start
 from raftkv.server.bootstrap.discovery import http_discovery, waiting_status
-from raftkv.server.bootstrap.initial_members import Founders
+from raftkv.server.bootstrap.initial_members import Bootstrap
 from raftkv.server.os_environment import RealEnvironment
 from raftkv.server.runtime import NodeRuntime
 from raftkv.server.secrets import Secrets
@@ -77,7 +77,7 @@ class Node:
         self._config = config
         self._guest = machine
         self._process: NodeRuntime | None = None
-        self._founders: Founders | None = None  # while the cluster isn't created yet
+        self._bootstrap: Bootstrap | None = None  # while the cluster isn't created yet
         self._serves = asyncio.Event()
         self._running: asyncio.Task[None] | None = None
 
@@ -112,8 +112,8 @@ class Node:
         Raises:
             RuntimeError: The node isn't started.
         """
-        if self._process is None and self._founders is not None:
-            return waiting_status(self._config, self._founders)
+        if self._process is None and self._bootstrap is not None:
+            return waiting_status(self._config, self._bootstrap)
         return self._started.service.status()
 
     def client(self, **options: Any) -> AsyncClient:
@@ -205,7 +205,7 @@ class Node:
                 async with asyncio.timeout_at(deadline):
                     await self._serves.wait()
             except TimeoutError:
-                detail = "the cluster isn't created yet: start all founding members"
+                detail = "the cluster isn't created yet: start all initial members"
                 raise NoQuorum(detail, retry_after_ms=1000) from None
         return self._started.database
 
@@ -213,8 +213,8 @@ class Node:
 
     @property
     def _is_waiting(self) -> bool:
-        """Whether it is waiting for other founding members to create the cluster."""
-        return self._founders is not None and not self._serves.is_set()
+        """Whether it is waiting for other initial members to create the cluster."""
+        return self._bootstrap is not None and not self._serves.is_set()
 
     @property
     def _started(self) -> NodeRuntime:
@@ -243,8 +243,8 @@ class Node:
             raise StartError("the node stopped before it served", EXIT_CONFIG)
 
     async def _run(self, opened: asyncio.Future[None]) -> None:
-        def on_waiting(founders: Founders) -> None:
-            self._founders = founders
+        def on_waiting(bootstrap: Bootstrap) -> None:
+            self._bootstrap = bootstrap
             opened.set_result(None)
 
         def on_open() -> None:

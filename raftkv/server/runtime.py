@@ -23,7 +23,7 @@ from raftkv.replica.replica import Replica
 from raftkv.replica.waiting import ReplicaLimits
 from raftkv.server.background import BackgroundTasks
 from raftkv.server.bootstrap import start
-from raftkv.server.bootstrap.rules import Founder, admission, decode_answer, encode_answer
+from raftkv.server.bootstrap.rules import InitialMember, admission, decode_answer, encode_answer
 from raftkv.server.driver import Driver
 from raftkv.server.environment import Environment, FrontEnd, Intervals, NodeCore, Peers
 from raftkv.server.monitors.disk_space import DiskSpace, OwnSpace, majority_free_bytes
@@ -366,9 +366,9 @@ class NodeRuntime:
             self._hub.beat()  # watches and waiting requests check whether their keys are still here
 
     def _on_question(self, question: bytes) -> bytes | None:
-        """Answer a founding member that doesn't belong to a cluster yet."""
+        """Answer an initial member that doesn't belong to a cluster yet."""
         asked, node = decode_answer(question), self._replica.node
-        if not isinstance(asked, Founder) or not node.membership.members:
+        if not isinstance(asked, InitialMember) or not node.membership.members:
             return None
         answer = admission(
             asked,

@@ -19,7 +19,7 @@ from raftkv.errors import RaftkvError
 from raftkv.kv.commands.interface import Applied
 from raftkv.kv.machine.machine import KvMachine
 from raftkv.kv.machine.owners import Table
-from raftkv.kv.machine.restore import founding_chunks
+from raftkv.kv.machine.restore import initial_chunks
 from raftkv.kv.store.ring import SHARDS
 from raftkv.replica.waiting import ReplicaLimits
 from raftkv.sim.checks.reference import Reference
@@ -120,7 +120,7 @@ class SimGroup(Simulation):
         self.name = name
         self.site = 0  # its machines: see ``Clusters.place``
         self._network = clusters.network
-        self._chunks = [] if backup is None else list(founding_chunks(backup.chunks, number * _REVISIONS))
+        self._chunks = [] if backup is None else list(initial_chunks(backup.chunks, number * _REVISIONS))
         self.machine = KvMachine()
         self.prepare(self.machine)
         self._sharding = Sharding(self.machine)

@@ -16,7 +16,7 @@ from structlog.typing import EventDict
 
 from raftkv.base.logs import redirected
 from raftkv.server.background import TASK_FAILED
-from raftkv.sim.faults.swarm import DISK_REPLACEMENTS, FOUNDER_FAULT, GRAY_FAULTS, MEMBER_CHANGE, TRIALS
+from raftkv.sim.faults.swarm import BOOTSTRAP_FAULT, DISK_REPLACEMENTS, GRAY_FAULTS, MEMBER_CHANGE, TRIALS
 from raftkv.sim.world.internals import running_loop
 from raftkv.sim.world.loop import VirtualLoop
 from raftkv.sim.world.plan import FAULTS
@@ -38,7 +38,10 @@ LOGGED = frozenset(
 )
 
 PROBES = (
-    *(f"fault {kind}" for kind in (*FAULTS, *GRAY_FAULTS, *DISK_REPLACEMENTS, FOUNDER_FAULT, MEMBER_CHANGE)),
+    *(
+        f"fault {kind}"
+        for kind in (*FAULTS, *GRAY_FAULTS, *DISK_REPLACEMENTS, BOOTSTRAP_FAULT, MEMBER_CHANGE)
+    ),
     *("fault compact", "fault stale_leader"),
     *(f"trial {kind}" for kind in TRIALS),
     *sorted(LOGGED),
@@ -62,8 +65,8 @@ PROBES = (
     "duplicate batch dropped",
     "fault after an election or commit",
     "fault during a snapshot",
-    "founder ended before it joined",
-    "founder lost its disk",
+    "initial member ended before it joined",
+    "initial member lost its disk",
     "frame cut off",
     "frame duplicated",
     "frame encoded",

@@ -41,7 +41,7 @@ from raftkv.sim.world.world import World
 MAX_FAULTY_EVENTS = 15_000  # many short runs find more than few long ones
 MAX_EVENTS = 2_000_000  # more than any run needs that makes progress
 RECOVERY_TIMEOUTS = 30  # in longest election timeouts
-CREATION_TIMEOUT_MS = 30_000.0  # once all founding members run: an answer may take seconds
+BOOTSTRAP_TIMEOUT_MS = 30_000.0  # once all initial members run: an answer may take seconds
 POLL_MS = 5.0
 
 
@@ -104,7 +104,7 @@ class Simulation:
             on_ended=self._server_ended,
             on_log_created=lambda: self.faults.replacements.on_log_created(),  # noqa: PLW0108 - not created yet
             on_snapshot_step=lambda name, is_sent: self.faults.disks.on_snapshot_step(servers[name], is_sent),
-            may_be_rejected=lambda name: self.faults.replacements.may_reject_founder(servers[name]),
+            may_be_rejected=lambda name: self.faults.replacements.may_reject_initial_member(servers[name]),
         )
         self.clients = SimClients(context, servers)
         servers.update({name: SimServer(name, context, self, servers, disks[name]) for name in names})
@@ -175,7 +175,7 @@ class Simulation:
         if not self._is_created():
             self.network.heal_all()
             self.heal(servers)
-            self.until(CREATION_TIMEOUT_MS, self._is_created, servers)
+            self.until(BOOTSTRAP_TIMEOUT_MS, self._is_created, servers)
         undamaged = [server for server in servers if not server.is_damaged]
         if not self.plan.spares and not self.plan.replaces_members:
             core = random.sample(undamaged, random.randint(majority(self.plan.size), len(undamaged)))

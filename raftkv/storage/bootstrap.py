@@ -62,10 +62,10 @@ _NO_CLUSTER = "0" * 16
 
 @dataclass(frozen=True, slots=True)
 class NewCluster:
-    """The initial state of a new cluster, which is the same on all founding members."""
+    """The initial state of a new cluster, which is the same on all initial members."""
 
     cluster_id: str
-    contacts: Mapping[NodeId, str]  # the founding members' peer addresses
+    contacts: Mapping[NodeId, str]  # the initial members' peer addresses
     entries: tuple[tuple[EntryKind, bytes], ...] = ()
     """The first entries of the log, after any starting data; empty if the other members will send them."""
     min_revision: int = 0  # that the starting data is raised to
@@ -129,7 +129,7 @@ def write_starting_data(
     chunks: Iterable[bytes],
     min_revision: int = 0,
 ) -> NodeIdentity:
-    """Write the starting data of a founding member to ``directory``, which must be empty and locked: the
+    """Write the starting data of an initial member to ``directory``, which must be empty and locked: the
     snapshot ``chunks``, which end at ``last``, of a cluster that had ``cluster_ids``. Everything is durable
     on return. Raises ``StartError`` (73, 74) if the disk fails, and any error of ``chunks``.
     """

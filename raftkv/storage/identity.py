@@ -31,7 +31,7 @@ _ID = re.compile(r"[0-9a-f]{16}")
 
 @dataclass(frozen=True, slots=True)
 class StartingData:
-    """The data that ``raftkv restore`` left for a new cluster. It must be equal on all founding members."""
+    """The data that ``raftkv restore`` left for a new cluster. It must be equal on all initial members."""
 
     checksum: str  # SHA-256 of the data, hexadecimal
     last: SnapshotMeta  # the last entry that it covers

@@ -11,7 +11,7 @@ from raftkv.consensus.types import NodeId
 from raftkv.transport.wire.snapshot_stream import SnapshotOffer
 
 OnQuestion = Callable[[bytes], bytes | None]
-"""Answers a request from a founding member (``server/bootstrap/rules.py``). None: not now. Raises ValueError.
+"""Answers a request from an initial member (``server/bootstrap/rules.py``). None: not now. Raises ValueError.
 """
 
 

@@ -26,7 +26,7 @@ from raftkv.transport.tls.reloading import Certificates
 
 logger = get_logger(__name__)
 
-FOUNDER_PATH = "/raft/v1/founder"
+BOOTSTRAP_PATH = "/raft/v1/bootstrap"
 MAX_QUESTION_BYTES = 256 << 10
 MAX_UNIDENTIFIED = 64
 _KEEPALIVE_S = 5.0
@@ -95,7 +95,7 @@ class PeerPort:
             middlewares=[_reject_users, _reject_others], client_max_size=MAX_QUESTION_BYTES
         )
         self.router = self._app.router
-        self.router.add_post(FOUNDER_PATH, self._answer)
+        self.router.add_post(BOOTSTRAP_PATH, self._answer)
         self._runner: web.AppRunner | None = None
         self._acceptor: TcpAcceptor | None = None
         self._unidentified: dict[asyncio.Transport, None] = {}  # oldest first
@@ -169,7 +169,7 @@ async def ask(
     """The answer of the node at ``address``. Raises OSError, ``aiohttp.ClientError`` or ValueError."""
     async with (
         asyncio.timeout(timeout_s),
-        session.post(**target(address, FOUNDER_PATH, certificates), data=question) as response,
+        session.post(**target(address, BOOTSTRAP_PATH, certificates), data=question) as response,
     ):
         if response.status != 200:
             raise ValueError(f"answered HTTP {response.status}")

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from raftkv.kv.machine.restore import founding_chunks
+from raftkv.kv.machine.restore import initial_chunks
 from tests.api.client import Connection
 from tests.api.node import LoopThread, RestNode
 
@@ -22,7 +22,7 @@ def _restored(node: RestNode, loop_thread: LoopThread, client: Connection) -> No
     async def restore() -> None:
         machine = node.service.machine
         restoring = machine.restorer()
-        for chunk in list(founding_chunks(machine.export(), machine.store.revision + BUMP)):
+        for chunk in list(initial_chunks(machine.export(), machine.store.revision + BUMP)):
             restoring.feed(chunk)
         restoring.finish()
         node.service.hub.look()

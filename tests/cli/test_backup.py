@@ -209,7 +209,7 @@ def restore(
 
 
 def started(directory: Path, node: str = "n1") -> start.Start:
-    """What a server would start with, if this were its cluster's only founder; the log is closed."""
+    """What a server would start with, if this were its cluster's only initial member; the log is closed."""
     nowhere, files = Address("127.0.0.1", 1), OsFiles()
     config = Config(NodeId(node), directory, nowhere, nowhere, {NodeId(node): nowhere})
     identity = asyncio.run(joining.enter(config, files, http_discovery(config)))
@@ -218,7 +218,7 @@ def started(directory: Path, node: str = "n1") -> start.Start:
     return begin
 
 
-def test_every_founding_member_starts_with_the_backup(file: Path, tmp_path: Path) -> None:
+def test_every_initial_member_starts_with_the_backup(file: Path, tmp_path: Path) -> None:
     checksums = set()
     for node in ("n1", "n2", "n3"):
         result = restore(file, tmp_path / node, "--output", "json", node=node)
@@ -246,7 +246,7 @@ def test_it_says_what_it_made(file: Path, tmp_path: Path) -> None:
 
 
 def test_checksums_differ_with_the_file_and_the_options(file: Path, tmp_path: Path) -> None:
-    """Founders compare them before they create the new cluster."""
+    """Initial members compare them before they create the new cluster."""
     other = tmp_path / "other.snap"
     other.write_bytes(content(sample(KEYS - 1)))
     variants: list[tuple[Path, list[Any]]] = [(file, []), (other, []), (file, ["--bump-revision", 1])]
@@ -338,7 +338,7 @@ def test_a_dry_run_writes_nothing(file: Path, tmp_path: Path) -> None:
     assert not (tmp_path / "n1").exists()
 
 
-def test_a_node_that_is_none_of_the_founders(file: Path, tmp_path: Path) -> None:
+def test_a_node_that_is_none_of_the_initial_members(file: Path, tmp_path: Path) -> None:
     result = restore(file, tmp_path / "n4", node="n4")
     assert result.exit_code == 1
     assert "not --id n4" in result.output

@@ -11,7 +11,7 @@ from raftkv import Client
 from raftkv.cli.options import connect
 from raftkv.errors import NoQuorum, RaftkvError, RevisionCompacted
 from raftkv.kv.machine.machine import KvMachine
-from raftkv.kv.machine.restore import founding_chunks
+from raftkv.kv.machine.restore import initial_chunks
 from tests.api.node import FakeService, LoopThread, RestNode
 
 RESTORED = "2" * 16
@@ -41,7 +41,7 @@ def restore(node: RestNode, *, bump: int) -> None:
     """It starts again, in a cluster that a backup of its own was restored to."""
     restored = KvMachine()
     restoring = restored.restorer()
-    for chunk in founding_chunks(node.service.machine.export(), node.service.machine.store.revision + bump):
+    for chunk in initial_chunks(node.service.machine.export(), node.service.machine.store.revision + bump):
         restoring.feed(chunk)
     restoring.finish()
     node.restart(FakeService(restored, cluster_id=RESTORED, previous_cluster_ids=("old",)))

@@ -11,7 +11,7 @@ import pytest
 
 from raftkv.server.embedding import Node
 from tests.cli.test_backup import content, run
-from tests.kv.test_founding import advanced
+from tests.kv.test_restore import advanced
 from tests.logs import capture_logs
 
 KEYS = 1_000  # without the one that has a lease

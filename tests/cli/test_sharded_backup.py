@@ -16,7 +16,7 @@ from raftkv import Client
 from raftkv.cli.backup import download
 from raftkv.cli.backup.parts import source_of
 from raftkv.errors import CrossShard
-from raftkv.kv.machine.restore import founding_chunks
+from raftkv.kv.machine.restore import initial_chunks
 from raftkv.kv.machine.shards import Holding, Stage
 from raftkv.storage.segment import FileOwner
 from raftkv.storage.snapshot import SnapshotEncoder
@@ -253,7 +253,7 @@ def test_a_group_that_waits_for_its_confirmation_covers_nothing(groups: Groups, 
     """The home cluster lists a restored group before it tells it which shards it still owns."""
     service = groups.other.service
     encoder = SnapshotEncoder(FileOwner(cluster_id=service.cluster_id, node_id=OWNER.node_id), BACKED_UP)
-    pieces = [encoder.begin(b""), *map(encoder.chunk, founding_chunks(service.machine.export(), 10**6))]
+    pieces = [encoder.begin(b""), *map(encoder.chunk, initial_chunks(service.machine.export(), 10**6))]
     path = archive(tmp_path, g1=snapshot_of(groups.home), g2=b"".join([*pieces, encoder.end()]))
     result = run("snapshot", "verify", path)
     assert (result.exit_code, "group g2 wasn't confirmed" in result.output) == (1, True)

@@ -41,8 +41,10 @@ def test_a_line_a_node_dead_ones_too() -> None:
         assert [row[1] for row in rows[3:]] == ["unreachable"] * 3
 
 
-def test_who_waits_for_founders_or_is_rejected_says_so() -> None:
-    waits = Stub("n2", status={"node": "n2", "role": "founder", "waiting_for": {"n3": "connection refused"}})
+def test_who_waits_for_initial_members_or_is_rejected_says_so() -> None:
+    waits = Stub(
+        "n2", status={"node": "n2", "role": "bootstrapping", "waiting_for": {"n3": "connection refused"}}
+    )
     rejected = report("n4", "follower", 3, None) | {"rejected_by": {"n1": "older copy"}}
     with running(leader(), waits, Stub("n4", status=rejected)) as nodes:
         result = run(endpoints=",".join(node.url for node in nodes))
@@ -53,8 +55,10 @@ def test_who_waits_for_founders_or_is_rejected_says_so() -> None:
         assert len(result.stdout.splitlines()) == 4
 
 
-def test_founders_that_wait_are_not_taken_for_a_lost_majority() -> None:
-    waits = Stub("n1", status={"node": "n1", "role": "founder", "waiting_for": {"n3": "connection refused"}})
+def test_initial_members_that_wait_are_not_taken_for_a_lost_majority() -> None:
+    waits = Stub(
+        "n1", status={"node": "n1", "role": "bootstrapping", "waiting_for": {"n3": "connection refused"}}
+    )
     with running(waits, Stub("n2", status=report("n2", "follower", 3, None))) as (one, two):
         result = run(endpoints=f"{one.url},{dead_url()}")
         assert result.exit_code == 4

@@ -39,9 +39,9 @@ Disks = Mapping[NodeId, Sequence[Entry]]
 class Checks:
     """The memory of a cluster's history that the checks need; one for each cluster."""
 
-    def __init__(self, founding: Membership) -> None:
-        self.membership = founding  # the latest one that is committed
-        self.halves: tuple[tuple[NodeId, ...], ...] = founding.halves  # who had to have the last committed
+    def __init__(self, initial: Membership) -> None:
+        self.membership = initial  # the latest one that is committed
+        self.halves: tuple[tuple[NodeId, ...], ...] = initial.halves  # who had to have the last committed
         self.leaders: dict[Term, NodeId] = {}
         self.committed: list[Entry] = []  # what any node ever called committed, from index 1
         self.commit_terms: list[Term] = []  # and the term of that node then

@@ -33,7 +33,7 @@ def after_a_timeout(directory: str, *voters: NodeId) -> ConsensusNode:
     return node
 
 
-def test_the_successor_of_a_founder_does_not_lead_alone() -> None:
+def test_the_successor_of_an_initial_member_does_not_lead_alone() -> None:
     """It would, while it catches up, and overwrite what the others have committed since."""
     assert isinstance(after_a_timeout("old", ME).role, Leader)
     assert isinstance(after_a_timeout("new", ME).role, Follower)

@@ -39,7 +39,7 @@ def test_what_speaks_against_a_start(claimed: Run, earlier: dict[int, str], why:
     assert bool(found) == bool(why)
 
 
-def test_a_founder_of_which_no_start_is_registered_may_come_with_any() -> None:
+def test_an_initial_member_of_which_no_start_is_registered_may_come_with_any() -> None:
     assert run_conflict(Run("disk", 0, ""), Run("disk", 3, "c"), {1: "a"}) == ""
     assert run_conflict(Run("disk", 0, ""), Run("other", 3, "c")) != ""
 

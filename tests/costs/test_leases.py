@@ -9,7 +9,7 @@ from raftkv.kv.commands import etcd, steps
 from raftkv.kv.commands.commands import Etcd, encode
 from raftkv.kv.commands.results import EtcdResult
 from raftkv.kv.machine.copying import read_rest
-from raftkv.kv.machine.restore import founding_chunks
+from raftkv.kv.machine.restore import initial_chunks
 from raftkv.kv.store.ring import SHARDS, shard_of
 from tests.kv.driven import Driven
 from tests.kv.encoded import (
@@ -56,7 +56,7 @@ def test_a_backup_of_an_import_gives_each_lease_its_ttl() -> None:
     driven = Driven()
     driven.time_ms += 10 * TTL_MS
     _importing(driven)
-    chunks = founding_chunks(chunks_of(driven.machine), driven.machine.store.revision + 1)
+    chunks = initial_chunks(chunks_of(driven.machine), driven.machine.store.revision + 1)
     assert restored(chunks).due_ms == driven.time_ms + TTL_MS
 
 

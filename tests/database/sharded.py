@@ -12,7 +12,7 @@ from raftkv.database.types import GroupApi
 from raftkv.errors import NoQuorum, ShardMoved
 from raftkv.kv.machine.machine import KvMachine
 from raftkv.kv.machine.owners import GroupIdentity, Table
-from raftkv.kv.machine.restore import founding_chunks
+from raftkv.kv.machine.restore import initial_chunks
 from tests.api.node import FakeService
 
 _MAX_ROUNDS = 2_000
@@ -82,7 +82,7 @@ class ShardedStore:
         """Start a new cluster from a backup."""
         machine, self._restores = KvMachine(), self._restores + 1
         restoring = machine.restorer()
-        for chunk in founding_chunks(backup.chunks, self._restores * 1_000_000):
+        for chunk in initial_chunks(backup.chunks, self._restores * 1_000_000):
             restoring.feed(chunk)
         restoring.finish()
         cluster_id = f"restored cluster {self._restores}"

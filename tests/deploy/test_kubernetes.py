@@ -26,7 +26,7 @@ case $1 in
 esac
 """
 PEERS = "raftkv-peers.default.svc:9000"
-FOUNDERS = ",".join(f"raftkv-{n}=raftkv-{n}.{PEERS}" for n in range(3))
+INITIAL_MEMBERS = ",".join(f"raftkv-{n}=raftkv-{n}.{PEERS}" for n in range(3))
 
 
 def documents() -> dict[str, dict[str, Any]]:
@@ -71,8 +71,8 @@ def test_parts_refer_to_each_other() -> None:
 @pytest.mark.parametrize(
     ("pod", "more", "started"),
     [
-        ("raftkv-1", {}, f"serve cluster={FOUNDERS} join="),
-        ("raftkv-1", {"CLUSTER_IS_READY": "1"}, f"serve cluster={FOUNDERS} join=https://raftkv:8000"),
+        ("raftkv-1", {}, f"serve cluster={INITIAL_MEMBERS} join="),
+        ("raftkv-1", {"CLUSTER_IS_READY": "1"}, f"serve cluster={INITIAL_MEMBERS} join=https://raftkv:8000"),
         ("raftkv-3", {}, "serve cluster= join=https://raftkv:8000"),
     ],
     ids=["a new cluster", "a pod that lost its disk", "a further pod"],
@@ -94,5 +94,5 @@ def test_raftkv_understands_the_environment(monkeypatch: pytest.MonkeyPatch) -> 
     result = CliRunner().invoke(main, ["serve"], env=env)
     assert result.exit_code == 0, result.output
     assert (given["node_id"], given["data_dir"]) == ("raftkv-1", Path("/data/raftkv"))
-    assert given["cluster"] == FOUNDERS
+    assert given["cluster"] == INITIAL_MEMBERS
     assert given["advertise_peer"] == f"raftkv-1.{PEERS}"

@@ -11,7 +11,7 @@ from raftkv.kv.commands.commands import BatchId, encode
 from raftkv.kv.commands.etcd import ANY_IMPORT
 from raftkv.kv.commands.results import Malformed, Reason, Rejected
 from raftkv.kv.machine.machine import KvMachine
-from raftkv.kv.machine.restore import founding_chunks
+from raftkv.kv.machine.restore import initial_chunks
 from raftkv.kv.store import history
 from raftkv.kv.store.lease import MAX_CHOSEN_ID
 from raftkv.kv.store.row import pack_row
@@ -128,7 +128,7 @@ def test_an_imported_history_may_be_longer_for_a_while(monkeypatch: pytest.Monke
         lengths.append(len(driven.machine.store.history))
     assert (lengths[15], max(lengths) < 230, lengths[-1] < 30) == (216, True, True)
     founded = KvMachine().restorer()
-    for chunk in founding_chunks(chunks_of(driven.machine), driven.machine.store.revision + 10):
+    for chunk in initial_chunks(chunks_of(driven.machine), driven.machine.store.revision + 10):
         founded.feed(chunk)
     assert not founded.finish().etcd.values()
 

@@ -15,7 +15,7 @@ from raftkv.kv.commands.idempotency_numbers import client_token
 from raftkv.kv.commands.results import BatchResult, Malformed, Rejected
 from raftkv.kv.machine import txn
 from raftkv.kv.machine.machine import KvMachine
-from raftkv.kv.machine.restore import founding_chunks
+from raftkv.kv.machine.restore import initial_chunks
 from raftkv.kv.store.fair_share import NO_USER, FairShares
 from tests.kv.driven import Driven, chunks_of, restored
 from tests.kv.encoded import (
@@ -73,7 +73,7 @@ def taken(driven: Driven, user: str, way: str) -> int:
 
 def founded(machine: KvMachine) -> KvMachine:
     restoring = KvMachine().restorer()
-    for chunk in founding_chunks(chunks_of(machine), 10**6):
+    for chunk in initial_chunks(chunks_of(machine), 10**6):
         restoring.feed(chunk)
     return restoring.finish()
 

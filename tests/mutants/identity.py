@@ -11,9 +11,9 @@ from raftkv.consensus.log import Log
 from raftkv.consensus.roles import Leader
 from raftkv.consensus.types import Index, Membership
 from raftkv.server import runtime as runtime_module
-from raftkv.server.bootstrap import initial_members as founders_module
-from raftkv.server.bootstrap.initial_members import Founders
-from raftkv.server.bootstrap.rules import Founder
+from raftkv.server.bootstrap import initial_members
+from raftkv.server.bootstrap.initial_members import Bootstrap
+from raftkv.server.bootstrap.rules import InitialMember
 from raftkv.server.monitors import eviction as rejection_module
 from raftkv.server.monitors import members as members_module
 from raftkv.server.monitors.eviction import RejectionMonitor
@@ -25,7 +25,12 @@ Patch = tuple[Any, str, Any]
 
 
 def _everybody_let_in(
-    founder: Founder, memberships: Sequence[Membership], cluster_id: str, *, log: Log, **_: object
+    initial_member: InitialMember,
+    memberships: Sequence[Membership],
+    cluster_id: str,
+    *,
+    log: Log,
+    **_: object,
 ) -> NewCluster:
     """A member doesn't look whose directory it is, nor whether it was started before."""
     first = () if log.boundary.index else log.slice(Index(1), 1 << 15)
@@ -40,16 +45,16 @@ def _no_contradiction() -> tuple[Patch, ...]:
 
 
 def _told_ones_call_themselves_empty() -> Patch:
-    original = Founders.answer
+    original = Bootstrap.answer
 
-    def answer(self: Founders, question: bytes) -> bytes | None:
+    def answer(self: Bootstrap, question: bytes) -> bytes | None:
         told, self._told = self._told, None
         try:
             return original(self, question)
         finally:
             self._told = told or self._told
 
-    return Founders, "answer", answer
+    return Bootstrap, "answer", answer
 
 
 def _progress_kept() -> Patch:
@@ -66,12 +71,14 @@ def _progress_kept() -> Patch:
 
 
 ALL: dict[str, tuple[Patch, ...]] = {
-    "a cluster created without all its founders": ((founders_module, "missing", lambda own, answers: {}),),
-    "a founder takes a beginning without its directory": (
-        (founders_module, "lists", lambda beginning, founder: True),
+    "a cluster created without all its initial members": (
+        (initial_members, "missing", lambda own, answers: {}),
     ),
-    "told founders call themselves empty": (_told_ones_call_themselves_empty(),),
-    "every founder is let in later": ((runtime_module, "admission", _everybody_let_in),),
+    "an initial member takes a beginning without its directory": (
+        (initial_members, "lists", lambda beginning, initial_member: True),
+    ),
+    "told initial members call themselves empty": (_told_ones_call_themselves_empty(),),
+    "every initial member is let in later": ((runtime_module, "admission", _everybody_let_in),),
     "starts of members are not compared": _no_contradiction(),
     "acknowledgements of members are forgotten": ((RejectionMonitor, "acknowledged", lambda self, node: 0),),
     "one peer's rejection ends a node": ((rejection_module, "majority", lambda voters: 1),),

@@ -13,7 +13,7 @@ from raftkv.database.consistency import Consistency
 from raftkv.errors import NoSuccessor, RevisionCompacted, TooCostly, TooManyKeys
 from raftkv.kv.commands import idempotency_keys as token_module
 from raftkv.kv.commands.cost import MAX_LEASE_KEYS
-from raftkv.kv.machine.restore import founding_chunks
+from raftkv.kv.machine.restore import initial_chunks
 from raftkv.server.environment import Intervals
 from raftkv.sim.node.bootstrap import DIRECTORY
 from raftkv.sim.node.server import SimServer
@@ -153,7 +153,7 @@ def _back_up(cluster: ScriptedCluster) -> Callable[[SimServer], None]:
     leader = cluster.leader
     assert leader.node is not None
     last = leader.node.replica.node.log.meta_at(leader.node.replica.last_applied)
-    chunks = list(founding_chunks(leader.machine.export(), leader.machine.store.revision + 1_000))
+    chunks = list(initial_chunks(leader.machine.export(), leader.machine.store.revision + 1_000))
     write = partial(write_starting_data, last=last, cluster_ids=(leader.node.service.cluster_id,))
 
     def restore(server: SimServer) -> None:
@@ -168,7 +168,7 @@ def _back_up(cluster: ScriptedCluster) -> Callable[[SimServer], None]:
 
 @scenario()
 def restore_of_different_backups(cluster: ScriptedCluster) -> None:
-    """The founders must wait, and say why, until all have the same backup."""
+    """The initial members must wait, and say why, until all have the same backup."""
     cluster.put(cluster.leader, b"older")
     restore_older = _back_up(cluster)
     cluster.put(cluster.leader, b"newer")
@@ -180,8 +180,8 @@ def restore_of_different_backups(cluster: ScriptedCluster) -> None:
     for _ in range(500):
         cluster.wait(10)
         assert not any(each.is_open for each in cluster.nodes), "a cluster is created from different backups"
-    assert odd.founders is not None
-    assert all("restored data differs" in reason for reason in odd.founders.waiting_for.values())
+    assert odd.bootstrap is not None
+    assert all("restored data differs" in reason for reason in odd.bootstrap.waiting_for.values())
     restore_newer(odd)
     cluster.start()
     cluster.put(odd, b"restored")

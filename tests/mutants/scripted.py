@@ -17,8 +17,8 @@ from raftkv.database import database as database_module
 from raftkv.kv.commands.idempotency_keys import KEPT_MS, Objection, Tokens
 from raftkv.kv.commands.stored_result import StoredResult
 from raftkv.kv.machine.txn import OpenTxn
-from raftkv.server.bootstrap import initial_members as founders_module
-from raftkv.server.bootstrap.rules import Founder, missing
+from raftkv.server.bootstrap import initial_members
+from raftkv.server.bootstrap.rules import InitialMember, missing
 from raftkv.server.snapshots.retention import Retention
 from raftkv.transport import hello as hello_module
 from raftkv.transport import peers as peers_module
@@ -61,7 +61,7 @@ def _oldest_evicted() -> Patch:
     return Tokens, "look_up", look_up
 
 
-def _any_checksum(own: Founder, answers: Mapping[NodeId, Founder | str]) -> dict[NodeId, str]:
+def _any_checksum(own: InitialMember, answers: Mapping[NodeId, InitialMember | str]) -> dict[NodeId, str]:
     same = {
         node: answer if isinstance(answer, str) else replace(answer, checksum=own.checksum)
         for node, answer in answers.items()
@@ -108,8 +108,8 @@ ALL = (
         scenario=scenarios.too_many_keys_of_a_lease,
     ),
     Mutant(
-        "founders don't compare their restored data",
-        ((founders_module, "missing", _any_checksum),),
+        "initial members don't compare their restored data",
+        ((initial_members, "missing", _any_checksum),),
         scenario=scenarios.restore_of_different_backups,
     ),
     Mutant(

@@ -131,7 +131,7 @@ async def test_before_the_cluster_is_created(tmp_path: Path) -> None:
         node.client(learn=False) as known,
         http_client(node.url, has_certificate=False) as stranger,
     ):
-        assert (await known.status())["role"] == "founder"
+        assert (await known.status())["role"] == "bootstrapping"
         assert await status_of(stranger, "GET", "/v1/status") == 401
         assert await status_of(stranger, "GET", "/livez") == 200
         async with stranger.get("/readyz") as response:

@@ -200,7 +200,9 @@ ANYWHERE = Address("0.0.0.0", 9001)
 
 
 def test_where_others_find_this_node() -> None:
-    """Where it is told to say; where the founders' list has it; where it listens, unless that is anywhere."""
+    """Where it is told to say; where the initial members' list has it; where it listens, unless that is
+    anywhere.
+    """
     told = Address("n1.example", 7000)
     assert config(advertise_peer=told).peer_address == "n1.example:7000"
     assert config(peer_listen=ANYWHERE).peer_address == "127.0.0.1:9001"

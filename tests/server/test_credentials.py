@@ -127,7 +127,7 @@ async def test_a_cluster_that_is_not_created_yet(tmp_path: Path, token_file: Pat
             with pytest.raises(Unauthenticated, match="only the root token is valid"):
                 await stranger.status()
         async with node.client(learn=False) as admin:
-            assert (await admin.status())["role"] == "founder"
+            assert (await admin.status())["role"] == "bootstrapping"
         async with aiohttp.ClientSession() as browser, browser.get(f"{node.url}/readyz") as answer:
             assert await answer.json() == {"status": "waiting for members", "node": "n1"}
         # A user of the group that was at this address before must go on to another node.

@@ -76,7 +76,7 @@ async def member(*answers: Any) -> AsyncIterator[tuple[str, list[str]]]:
         await runner.cleanup()
 
 
-async def test_a_lone_founder_creates_its_cluster_once(tmp_path: Path) -> None:
+async def test_a_lone_initial_member_creates_its_cluster_once(tmp_path: Path) -> None:
     lone = parse_cluster("n1=127.0.0.1:9001")
     identity = await enter(config(tmp_path, cluster=lone))
     assert len(identity.cluster_id) == 16
@@ -92,12 +92,14 @@ async def test_a_lone_founder_creates_its_cluster_once(tmp_path: Path) -> None:
     assert refused.value.exit_code == 78
 
 
-async def test_founders_create_a_cluster_over_their_ports_and_say_what_they_wait_for(tmp_path: Path) -> None:
+async def test_initial_members_create_a_cluster_over_their_ports_and_say_what_they_wait_for(
+    tmp_path: Path,
+) -> None:
     ports = free_ports(4)
     cluster = parse_cluster(f"n1=127.0.0.1:{ports[0]},n2=127.0.0.1:{ports[1]}")
     files, waiting = OsFiles(), asyncio.Event()
 
-    def founder(node: str, number: int) -> asyncio.Task[NodeIdentity]:
+    def initial_member(node: str, number: int) -> asyncio.Task[NodeIdentity]:
         directory = tmp_path / node
         directory.mkdir()
         own = config(
@@ -109,7 +111,7 @@ async def test_founders_create_a_cluster_over_their_ports_and_say_what_they_wait
         )
         return asyncio.create_task(joining.enter(own, files, http_discovery(own), lambda _: waiting.set()))
 
-    first = founder("n1", 0)
+    first = initial_member("n1", 0)
     await waiting.wait()
     url = f"http://127.0.0.1:{ports[2]}"
     async with aiohttp.ClientSession() as session:
@@ -125,7 +127,7 @@ async def test_founders_create_a_cluster_over_their_ports_and_say_what_they_wait
             assert (answer.status, problem["outcome"]) == (503, "not_applied")
             assert "waiting for n2" in problem["detail"]
     async with asyncio.timeout(DEADLINE_S):
-        one, two = await asyncio.gather(first, founder("n2", 1))
+        one, two = await asyncio.gather(first, initial_member("n2", 1))
     assert one.cluster_id == two.cluster_id != ""
 
 

@@ -10,11 +10,11 @@ import pytest
 from raftkv.consensus.types import Entry, EntryKind, Index, Term
 from raftkv.sim import play
 from raftkv.sim.faults.swarm import (
+    BOOTSTRAP_FAULT,
     DISK_REPLACEMENTS,
-    FOUNDER_FAULT,
     draw,
+    with_bootstrap,
     with_disk_replacements,
-    with_founding,
 )
 from raftkv.sim.run import Simulation
 from raftkv.sim.world.durable import DurableState
@@ -33,16 +33,16 @@ def test_some_seeds_replace_disks_where_a_majority_can_be_left() -> None:
 def test_the_others_are_as_they_were_drawn() -> None:
     plans = [draw(Random(seed)) for seed in range(50)]
     assert sum(with_disk_replacements(plan, Random(seed)) is plan for seed, plan in enumerate(plans)) > 25
-    assert sum(with_founding(plan, Random(seed)) is plan for seed, plan in enumerate(plans)) > 25
+    assert sum(with_bootstrap(plan, Random(seed)) is plan for seed, plan in enumerate(plans)) > 25
 
 
 @pytest.mark.deep
-def test_founders_create_their_cluster_under_faults() -> None:
+def test_initial_members_create_their_cluster_under_faults() -> None:
     """... and it serves them: each run ends with that."""
-    seeds = [seed for seed in range(200) if FOUNDER_FAULT in dict(Simulation(seed).plan.faults)][:6]
+    seeds = [seed for seed in range(200) if BOOTSTRAP_FAULT in dict(Simulation(seed).plan.faults)][:6]
     reports = [play(seed) for seed in seeds]
     assert [report.failure for report in reports] == [None] * 6
-    assert sum(report.probes["founder ended before it joined"] for report in reports) > 5
+    assert sum(report.probes["initial member ended before it joined"] for report in reports) > 5
 
 
 def test_another_disk_has_what_the_backup_had_and_nothing_else() -> None:

@@ -25,7 +25,7 @@ QUICK = {
     "transfer to an unreachable member begins": 0,
     "new idempotency keys evict old ones": 0,
     "a lease may have any number of keys": 0,
-    "founders don't compare their restored data": 0,
+    "initial members don't compare their restored data": 0,
     "a second process on a copy is accepted": 0,
     "revisions from before a restore are accepted": 0,
 }
@@ -71,7 +71,7 @@ IN_DEPTH = {
     "a token is applied each time": 3,
     "a resumed watch tells of a revision again": 0,
     "the past lacks what was deleted": 2,
-    "every founder is let in later": 3,
+    "every initial member is let in later": 3,
     "starts of members are not compared": 16,
     "a learner votes before its start is registered": 2,
     "disk counted for a log that was replaced": 29,

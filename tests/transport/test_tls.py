@@ -17,7 +17,7 @@ import uvloop
 from raftkv.consensus.messages import Propose
 from raftkv.testing.certificates import Issued
 from raftkv.transport.hello import BULK_PATH, LINK_PATH
-from raftkv.transport.port import FOUNDER_PATH
+from raftkv.transport.port import BOOTSTRAP_PATH
 from raftkv.transport.snapshot_transfer import SNAPSHOT_PATH
 from raftkv.transport.socket import new_session, target
 from raftkv.transport.tls.listener import MAX_HANDSHAKES, TlsListener
@@ -58,13 +58,13 @@ async def test_messages_arrive_in_order() -> None:
         assert two.rounds == list(range(3000))
 
 
-@pytest.mark.parametrize("path", [LINK_PATH, BULK_PATH, SNAPSHOT_PATH, FOUNDER_PATH, "/"])
+@pytest.mark.parametrize("path", [LINK_PATH, BULK_PATH, SNAPSHOT_PATH, BOOTSTRAP_PATH, "/"])
 async def test_a_user_is_rejected_at_the_peer_port(log_lines: Lines, path: str) -> None:
     """Although the same CA signs its certificate."""
     one = Node("n1", {"n2": NOWHERE}, certificates=certificates())
     tls = certificates().current.outgoing
     tls.load_cert_chain(user_files().certificate, user_files().key)
-    method = "POST" if path in (SNAPSHOT_PATH, FOUNDER_PATH) else "GET"
+    method = "POST" if path in (SNAPSHOT_PATH, BOOTSTRAP_PATH) else "GET"
     async with running(one), aiohttp.ClientSession() as session:
         response = await session.request(method, f"https://{one.address}{path}", ssl=tls)
         assert response.status == 403

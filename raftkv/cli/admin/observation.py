@@ -52,7 +52,7 @@ class NodeView:
 
     @property
     def obstacles(self) -> tuple[str, ...]:
-        """Why it isn't a working member: founding members that it waits for, and members that reject it."""
+        """Why it isn't a working member: initial members that it waits for, and members that reject it."""
         return tuple(
             f"{self.name} {what} {node}: {reason}"
             for field, what in (("waiting_for", "is waiting for"), ("rejected_by", "is rejected by"))

@@ -65,8 +65,8 @@ def status(watch: bool, discover: bool, client: Client, output: str) -> None:
         raise Failure("no node returned its status. Start the cluster, or check --endpoints")
     if leader_of(observer.views) is None and leader_elsewhere(observer.views) is None:
         why = "a majority of the nodes is unreachable, or an election is in progress. Start any stopped nodes"
-        if all(view.role == "founder" for view in observer.views if view.report is not None):
-            why = "the cluster isn't created yet. All founding members must run and reach each other"
+        if all(view.role == "bootstrapping" for view in observer.views if view.report is not None):
+            why = "the cluster isn't created yet. All initial members must run and reach each other"
         raise Failure(f"no leader: {why}", ExitCode.NO_QUORUM)
 
 

@@ -25,7 +25,7 @@ ROLE_STYLES = {
     "follower": "blue",
     "candidate": "bold yellow",
     "pre-candidate": "yellow",
-    "founder": "yellow",
+    "bootstrapping": "yellow",
     "unreachable": "bold red",
 }
 EVENT_STYLES = {

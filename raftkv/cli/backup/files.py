@@ -16,7 +16,7 @@ from raftkv.cli.output import Failure
 from raftkv.cli.progress import bar
 from raftkv.config import Address, Config, parse_cluster
 from raftkv.consensus.types import NodeId
-from raftkv.kv.machine.restore import founding_chunks, unused_revision
+from raftkv.kv.machine.restore import initial_chunks, unused_revision
 from raftkv.kv.store.row import MAX_REVISION
 from raftkv.storage.backup import BackupSummary, backup_chunks
 from raftkv.storage.bootstrap import begin_log, check_empty, write_starting_data
@@ -30,7 +30,7 @@ if TYPE_CHECKING:
 _EXACT_BELOW = 1 << 53  # for JSON readers that only have floats
 
 
-def founder_config(node_id: str, data_dir: Path, cluster: str) -> Config:
+def bootstrap_config(node_id: str, data_dir: Path, cluster: str) -> Config:
     """From ``--id``, ``--data-dir`` and ``--cluster``. Raises ``StartError``."""
     nowhere = Address("127.0.0.1", 1)  # not used here
     return Config(NodeId(node_id), data_dir, nowhere, nowhere, parse_cluster(cluster))
@@ -65,7 +65,7 @@ def prepare_from_backup(
     with. Raises ``StartError``.
 
     NB: a first ``revision`` that was taken ``by_clock`` differs from member to member, so it isn't part of
-    that data. The founders agree on one when they create the cluster.
+    that data. The initial members agree on one when they create the cluster.
     """
     files = OsFiles()
     with bar("bytes written", summary.size_bytes, output) as advance, locked(config.data_dir):
@@ -82,7 +82,7 @@ def prepare_from_backup(
             config.node_id,
             last=summary.meta,
             cluster_ids=summary.cluster_ids,
-            chunks=founding_chunks(chunks(), 0 if by_clock else revision),
+            chunks=initial_chunks(chunks(), 0 if by_clock else revision),
             min_revision=revision if by_clock else 0,
         )
     assert identity.starting_data is not None
@@ -93,15 +93,15 @@ def create_from(config: Config, survivor: Survivor, revision: int) -> str:
     """Fill the data directory with what ``survivor`` has, and create the cluster there, at ``revision``.
     Returns its id. Raises ``StartError``.
     """
-    from raftkv.server.bootstrap.rules import make_beginning, own_founder  # noqa: PLC0415 - needs an extra
+    from raftkv.server.bootstrap.rules import make_beginning, own_initial_member  # noqa: PLC0415 - needs an extra
 
     files, directory, previous = OsFiles(), config.data_dir, survivor.cluster_ids
-    cluster_id, chunks = random_id(files), founding_chunks(survivor.machine.export(), revision)
+    cluster_id, chunks = random_id(files), initial_chunks(survivor.machine.export(), revision)
     with locked(directory):
         check_empty(files, directory)
         identity = write_starting_data(
             files, directory, config.node_id, last=survivor.last, cluster_ids=previous, chunks=chunks
         )
-        beginning = make_beginning([own_founder(config, identity)], cluster_id, previous)
+        beginning = make_beginning([own_initial_member(config, identity)], cluster_id, previous)
         begin_log(files, directory, identity, beginning)
     return cluster_id

@@ -70,7 +70,7 @@ def recover(
             revision = files.first_revision(survivor.machine.store.revision, bump_revision)
             if not survivor.last.index:
                 raise Failure(f"{data_dir}: the log of this node is empty, so there is nothing to recover")
-            config = files.founder_config(node_id, new_data_dir, cluster)
+            config = files.bootstrap_config(node_id, new_data_dir, cluster)
             cluster_id = files.create_from(config, survivor, revision) if force_new_cluster else None
     last, shards = survivor.last, survivor.machine.shards
     warning = WARNING.format(node=survivor.owner.node_id, index=last.index, term=last.term)

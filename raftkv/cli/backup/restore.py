@@ -1,4 +1,4 @@
-"""``raftkv restore``: create a founding member's data directory from a backup; and ``raftkv snapshot``."""
+"""``raftkv restore``: create an initial member's data directory from a backup; and ``raftkv snapshot``."""
 
 from __future__ import annotations
 
@@ -71,7 +71,7 @@ def restore(
     from raftkv.storage.disk import OsFiles  # noqa: PLC0415
 
     with start_errors_reported(), backup_parts.opened(file) as opened:
-        config = files.founder_config(node_id, data_dir, cluster)
+        config = files.bootstrap_config(node_id, data_dir, cluster)
         if data_dir.is_dir():
             check_empty(OsFiles(), data_dir)
         part = backup_parts.part_of(file, opened, group)

@@ -47,7 +47,7 @@ def ms(value: str | float) -> float:
     "--cluster",
     default="",
     show_default=False,
-    help="Ids and peer addresses of all founding members, this node included: n1=HOST:PORT,n2=HOST:PORT,...",
+    help="Ids and peer addresses of all initial members, this node included: n1=HOST:PORT,n2=HOST:PORT,...",
 )
 @click.option(
     "--join",

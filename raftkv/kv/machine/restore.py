@@ -35,7 +35,7 @@ def unused_revision(known: int, now_s: float) -> int:
     return by_clock if by_clock > known else known + _BUMP_WITHOUT_CLOCK
 
 
-def founding_chunks(chunks: Iterable[bytes], min_revision: int) -> Iterator[bytes]:
+def initial_chunks(chunks: Iterable[bytes], min_revision: int) -> Iterator[bytes]:
     """Convert the chunks of a state machine into the first chunks of a new cluster, whose revision is raised
     to ``min_revision``. Raises ValueError if that is too large or the first chunk is invalid. The other
     chunks aren't checked here (``snapshot.SnapshotChecker`` does that).

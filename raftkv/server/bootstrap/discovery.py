@@ -1,4 +1,4 @@
-"""How a node that doesn't belong to a cluster yet talks to others: it asks them, and answers other founding
+"""How a node that doesn't belong to a cluster yet talks to others: it asks them, and answers other initial
 members. Here over HTTP; the simulator has its own.
 """
 
@@ -21,30 +21,32 @@ from raftkv.api.http.response import problem
 from raftkv.base.tls_contexts import new_context
 from raftkv.config import Config
 from raftkv.errors import BadRequest, NoQuorum, Unauthenticated
-from raftkv.server.bootstrap.initial_members import Founders
+from raftkv.server.bootstrap.initial_members import Bootstrap
 from raftkv.server.os_environment import client_acceptor, listen
 from raftkv.server.secrets import Secrets
 from raftkv.transport.port import PeerPort, ask
 from raftkv.transport.socket import failure_of, new_session
 
 _CLUSTER_TIMEOUT_S = 5.0
-_FOUNDER_TIMEOUT_S = 2.0
+_BOOTSTRAP_TIMEOUT_S = 2.0
 _GOODBYE_S = 0.5
 _MAX_ANSWER_BYTES = 1 << 20
 _TLS_ADVICE = "If the cluster uses TLS, set --tls-cert, --tls-key and --tls-ca, and https:// in --join"
 
 
 class Discovery(Protocol):
-    async def ask_founder(self, address: str, question: bytes) -> bytes:
-        """See ``founders.Ask``."""
+    async def ask_initial_member(self, address: str, question: bytes) -> bytes:
+        """See ``initial_members.Ask``."""
         ...
 
     async def ask_cluster(self, url: str) -> bytes:
         """A member's response to ``GET /v1/cluster``. Raises OSError or ValueError if there is none."""
         ...
 
-    def open_to(self, founders: Founders) -> AbstractAsyncContextManager[None]:
-        """Within the block, answer founders and clients. Raises ``StartError`` (73) if a port is in use."""
+    def open_to(self, bootstrap: Bootstrap) -> AbstractAsyncContextManager[None]:
+        """Within the block, answer initial members and clients. Raises ``StartError`` (73) if a port is in
+        use.
+        """
         ...
 
 
@@ -67,9 +69,9 @@ class _HttpDiscovery:
         self._certificates = secrets.certificates
         self._session = session
 
-    async def ask_founder(self, address: str, question: bytes) -> bytes:
+    async def ask_initial_member(self, address: str, question: bytes) -> bytes:
         with _as_os_errors():
-            return await ask(self._session, address, question, _FOUNDER_TIMEOUT_S, self._certificates)
+            return await ask(self._session, address, question, _BOOTSTRAP_TIMEOUT_S, self._certificates)
 
     async def ask_cluster(self, url: str) -> bytes:
         timeout = aiohttp.ClientTimeout(_CLUSTER_TIMEOUT_S)
@@ -93,9 +95,9 @@ class _HttpDiscovery:
                 return await answer.content.read(_MAX_ANSWER_BYTES)
 
     @asynccontextmanager
-    async def open_to(self, founders: Founders) -> AsyncIterator[None]:
-        port = PeerPort(founders.answer, self._certificates)
-        server = web.Server(_WaitingApi(self._config, self._secrets, founders).answer, access_log=None)
+    async def open_to(self, bootstrap: Bootstrap) -> AsyncIterator[None]:
+        port = PeerPort(bootstrap.answer, self._certificates)
+        server = web.Server(_WaitingApi(self._config, self._secrets, bootstrap).answer, access_log=None)
         clients = client_acceptor(server, self._certificates)
         address = self._config.peer_listen
         await port.open(address.host, address.port, shutdown_timeout_s=_GOODBYE_S)
@@ -122,10 +124,10 @@ def _as_os_errors(certificate_advice: str = "") -> Iterator[None]:
 class _WaitingApi:
     """Answers at the client port until the node starts."""
 
-    def __init__(self, config: Config, secrets: Secrets, founders: Founders) -> None:
+    def __init__(self, config: Config, secrets: Secrets, bootstrap: Bootstrap) -> None:
         self._config = config
         self._secrets = secrets
-        self._founders = founders
+        self._bootstrap = bootstrap
 
     async def answer(self, request: web.BaseRequest) -> web.StreamResponse:
         path = request.rel_url.raw_path
@@ -137,7 +139,7 @@ class _WaitingApi:
         if path == "/readyz":
             is_root = is_admitted and self._is_root(request)  # others needn't know the members' addresses
             details = (
-                waiting_status(self._config, self._founders) if is_root else {"node": self._config.node_id}
+                waiting_status(self._config, self._bootstrap) if is_root else {"node": self._config.node_id}
             )
             return _json({"status": "waiting for members", **details}, 503)
         if request.method != "OPTIONS" and not self._is_root(request):
@@ -147,8 +149,8 @@ class _WaitingApi:
             # NB: this node can't know whether they are wrong, and a 401 would end the client's retries.
             return problem(NoQuorum(detail, retry_after_ms=1000))
         if path == "/v1/status":
-            return _json(waiting_status(self._config, self._founders))
-        missing = ", ".join(self._founders.waiting_for) or "the others"
+            return _json(waiting_status(self._config, self._bootstrap))
+        missing = ", ".join(self._bootstrap.waiting_for) or "the others"
         detail = f"The cluster isn't created yet: this node is waiting for {missing}. Start all its members"
         return problem(NoQuorum(detail, retry_after_ms=1000))
 
@@ -159,18 +161,18 @@ class _WaitingApi:
         return not tokens or any(compare_digest(given, f"Bearer {token}".encode()) for token in tokens)
 
 
-def waiting_status(config: Config, founders: Founders) -> dict[str, Any]:
+def waiting_status(config: Config, bootstrap: Bootstrap) -> dict[str, Any]:
     """The response to ``GET /v1/status``, with the fields that are known."""
     return {
         "node": config.node_id,
-        "role": "founder",
+        "role": "bootstrapping",
         "term": 0,
         "leader": None,
         "version": __version__,
         "cluster_id": "",
         "previous_cluster_ids": [],
         "url": config.client_url,
-        "waiting_for": dict(founders.waiting_for),
+        "waiting_for": dict(bootstrap.waiting_for),
     }
 
 

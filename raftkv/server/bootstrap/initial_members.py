@@ -1,5 +1,5 @@
-"""A founding member's part in creating the cluster: it asks the others, answers them, and starts with them.
-The rules are in ``creation.py``.
+"""An initial member's part in creating the cluster: it asks the others, answers them, and starts with them.
+The rules are in ``rules.py``.
 """
 
 from __future__ import annotations
@@ -15,8 +15,8 @@ from raftkv.consensus.types import NodeId
 from raftkv.errors import StartError, one_line
 from raftkv.kv.machine.restore import unused_revision
 from raftkv.server.bootstrap.rules import (
-    Founder,
-    FounderRejected,
+    BootstrapRejected,
+    InitialMember,
     advice,
     creator_of,
     decode_answer,
@@ -24,7 +24,7 @@ from raftkv.server.bootstrap.rules import (
     lists,
     make_beginning,
     missing,
-    own_founder,
+    own_initial_member,
 )
 from raftkv.storage.bootstrap import NewCluster
 from raftkv.storage.identity import NodeIdentity
@@ -33,14 +33,14 @@ from raftkv.storage.segment import EXIT_DAMAGED
 logger = get_logger(__name__)
 
 Ask = Callable[[str, bytes], Awaitable[bytes]]
-"""Sends a question to the founder at an address, and returns its answer. Raises OSError (including
+"""Sends a question to the initial member at an address, and returns its answer. Raises OSError (including
 TimeoutError) or ValueError if there is none within seconds.
 """
 
 MIN_PAUSE_S, MAX_PAUSE_S = 0.05, 1.0
 
 
-class Founders:
+class Bootstrap:
     def __init__(
         self,
         config: Config,
@@ -53,7 +53,7 @@ class Founders:
         """``begin`` makes this node's log begin, durably, and returns its identity in the new cluster.
         ``new_id`` draws an id.
         """
-        self._own = own_founder(config, identity)
+        self._own = own_initial_member(config, identity)
         self._addresses = {node: str(at) for node, at in config.cluster.items() if node != config.node_id}
         data = identity.starting_data
         self._former_ids = data.cluster_ids if data else ()  # of the clusters that the data comes from
@@ -61,13 +61,13 @@ class Founders:
         self._ask = ask
         self._begin = begin
         self._new_id = new_id
-        self._heard: dict[NodeId, Founder] = {}  # the last question from each founder
-        self._present: list[Founder] = []  # those that answered the last round of questions
+        self._heard: dict[NodeId, InitialMember] = {}  # the last question from each initial member
+        self._present: list[InitialMember] = []  # those that answered the last round of questions
         self._woken = asyncio.Event()
         self._told: NewCluster | None = None  # the new cluster, once this node knows it
         self._asking: asyncio.Future[NewCluster | None] | None = None
         self.waiting_for: dict[NodeId, str] = dict.fromkeys(self._addresses, "not asked yet")
-        """For each founder that delays the creation of the cluster, the reason."""
+        """For each initial member that delays the creation of the cluster, the reason."""
 
     async def run(self) -> NodeIdentity:
         """Return this node's identity when the cluster is created, and its log exists. Raises ``StartError``
@@ -89,7 +89,8 @@ class Founders:
             pause_s = min(2 * pause_s, MAX_PAUSE_S)
 
     def answer(self, question: bytes) -> bytes | None:
-        """The answer to another founder; None: it must ask again. Raises ValueError for an invalid question.
+        """The answer to another initial member; None: it must ask again. Raises ValueError for an invalid
+        question.
 
         NB: once this node was told how the cluster begins, it must not call itself empty. A creator that has
         lost its disk meanwhile would create a second cluster.
@@ -102,7 +103,11 @@ class Founders:
             self._woken.set()
             if self._asking is not None:
                 self._asking.cancel()
-        elif isinstance(asked, Founder) and asked.node in self._addresses and heard.get(asked.node) != asked:
+        elif (
+            isinstance(asked, InitialMember)
+            and asked.node in self._addresses
+            and heard.get(asked.node) != asked
+        ):
             heard[asked.node] = asked
             self._woken.set()
         return encode_answer(self._own)
@@ -116,7 +121,7 @@ class Founders:
         return lists(beginning, self._own) and (creator is None or lists(beginning, creator))
 
     async def _next_beginning(self) -> NewCluster | None:
-        """Ask all others. Return early if another founder reports the new cluster by itself."""
+        """Ask all others. Return early if another initial member reports the new cluster by itself."""
         if self._told is not None:
             return self._told
         self._asking = asyncio.ensure_future(self._ask_all())
@@ -130,27 +135,29 @@ class Founders:
     async def _ask_all(self) -> NewCluster | None:
         question = encode_answer(self._own)
         answers = await asyncio.gather(*(self._ask_one(node, question) for node in self._addresses))
-        heard: dict[NodeId, Founder | str] = {}
+        heard: dict[NodeId, InitialMember | str] = {}
         for node, answer in zip(self._addresses, answers, strict=True):
-            if isinstance(answer, FounderRejected):
+            if isinstance(answer, BootstrapRejected):
                 raise StartError(advice(answer, self._own, self._former_ids), EXIT_DAMAGED)
             if isinstance(answer, NewCluster):
                 if node != creator_of(self._own) or self._may_take(answer):
                     self._told = answer
                     return answer
                 heard[node] = "it has another data directory now"
-            elif isinstance(answer, Founder) and answer.node != node:
+            elif isinstance(answer, InitialMember) and answer.node != node:
                 heard[node] = f"{self._addresses[node]} is another node"
             else:
                 heard[node] = answer
-        self._present = [answer for answer in heard.values() if isinstance(answer, Founder)]
+        self._present = [answer for answer in heard.values() if isinstance(answer, InitialMember)]
         waiting_for = missing(self._own, heard)
         if waiting_for != self.waiting_for and waiting_for:
             logger.info("Waiting for other members to create the cluster", waiting_for=waiting_for)
         self.waiting_for = waiting_for
         return None
 
-    async def _ask_one(self, node: NodeId, question: bytes) -> Founder | NewCluster | FounderRejected | str:
+    async def _ask_one(
+        self, node: NodeId, question: bytes
+    ) -> InitialMember | NewCluster | BootstrapRejected | str:
         """The answer of ``node``, or why there is none."""
         try:
             return decode_answer(await self._ask(self._addresses[node], question))
@@ -161,11 +168,13 @@ class Founders:
         min_revision = self._min_revision
         if min_revision:  # NB: since this directory was restored, another restored cluster may have run
             min_revision = max(min_revision, unused_revision(0, time.time()))
-        founders = [self._own, *self._present]
-        beginning = make_beginning(founders, self._new_id(), self._former_ids, min_revision)
+        initial_members = [self._own, *self._present]
+        beginning = make_beginning(initial_members, self._new_id(), self._former_ids, min_revision)
         identity = await self._begin(beginning)
-        # The cluster exists now. A founder that doesn't receive this will ask any member.
-        logger.info("Cluster created", cluster_id=beginning.cluster_id, members=list(self._own.founders))
+        # The cluster exists now. An initial member that doesn't receive this will ask any member.
+        logger.info(
+            "Cluster created", cluster_id=beginning.cluster_id, members=list(self._own.initial_members)
+        )
         told = encode_answer(beginning)
         await asyncio.gather(*(self._ask_one(node, told) for node in self._addresses))
         return identity

@@ -1,5 +1,5 @@
 """How a starting node finds its cluster: the data directory names it, or the node creates it together with
-the other founding members in ``--cluster``, or it asks the members in ``--join``.
+the other initial members in ``--cluster``, or it asks the members in ``--join``.
 
 This happens once. Afterwards, the cluster is in the data directory, and the members are in the log.
 """
@@ -18,9 +18,9 @@ from raftkv.base.logs import get_logger
 from raftkv.config import Address, Config
 from raftkv.consensus.types import NodeId
 from raftkv.errors import StartError, one_line
-from raftkv.kv.machine.restore import founding_chunks
+from raftkv.kv.machine.restore import initial_chunks
 from raftkv.server.bootstrap.discovery import Discovery
-from raftkv.server.bootstrap.initial_members import Founders
+from raftkv.server.bootstrap.initial_members import Bootstrap
 from raftkv.storage.bootstrap import NewCluster, begin_log, has_empty_log, open_identity
 from raftkv.storage.files import Files
 from raftkv.storage.identity import NodeIdentity, random_id, write_identity
@@ -37,10 +37,10 @@ async def enter(
     config: Config,
     files: Files,
     discovery: AbstractAsyncContextManager[Discovery],
-    on_waiting: Callable[[Founders], None] = lambda founders: None,
+    on_waiting: Callable[[Bootstrap], None] = lambda bootstrap: None,
 ) -> NodeIdentity:
     """Return the identity of the data directory (locked by the caller) once it belongs to a cluster.
-    ``on_waiting`` is called when the node waits for other founding members. Raises ``StartError``.
+    ``on_waiting`` is called when the node waits for other initial members. Raises ``StartError``.
     """
     identity = open_identity(files, config.data_dir, config.node_id)
     if identity.cluster_id and not (config.join and has_empty_log(files, config.data_dir, identity)):
@@ -76,24 +76,24 @@ async def _found(
     files: Files,
     identity: NodeIdentity,
     others: Discovery,
-    on_waiting: Callable[[Founders], None],
+    on_waiting: Callable[[Bootstrap], None],
 ) -> NodeIdentity:
-    """Create the cluster of ``config.cluster`` with the other founders."""
+    """Create the cluster of ``config.cluster`` with the other initial members."""
 
     async def begin(beginning: NewCluster) -> NodeIdentity:
         def raised(chunks: Iterable[bytes]) -> Iterable[bytes]:
-            return founding_chunks(chunks, beginning.min_revision) if beginning.min_revision else chunks
+            return initial_chunks(chunks, beginning.min_revision) if beginning.min_revision else chunks
 
         return await to_its_end(lambda: begin_log(files, config.data_dir, identity, beginning, raised))
 
-    founders = Founders(
-        config, identity, ask=others.ask_founder, begin=begin, new_id=lambda: random_id(files)
+    bootstrap = Bootstrap(
+        config, identity, ask=others.ask_initial_member, begin=begin, new_id=lambda: random_id(files)
     )
     if len(config.cluster) == 1:
-        return await founders.run()
-    async with others.open_to(founders):
-        on_waiting(founders)
-        return await founders.run()
+        return await bootstrap.run()
+    async with others.open_to(bootstrap):
+        on_waiting(bootstrap)
+        return await bootstrap.run()
 
 
 async def to_its_end(work: Callable[[], _Result]) -> _Result:

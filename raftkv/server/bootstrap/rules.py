@@ -1,19 +1,19 @@
-"""The rules by which founding members create a cluster. No I/O.
+"""The rules by which initial members create a cluster. No I/O.
 
-The founders are the nodes in ``--cluster``. The first of them by id is the *creator*. When all founders have
-told it that they are empty, or restored from the same data, it draws the cluster's id and creates the first
-log entries: the members with their data directories, and the feature level. It also sets the first revision
-of restored data, which depends on its clock.
+The initial members are the nodes in ``--cluster``. The first of them by id is the *creator*. When all initial
+members have told it that they are empty, or restored from the same data, it draws the cluster's id and
+creates the first log entries: the members with their data directories, and the feature level. It also sets
+the first revision of restored data, which depends on its clock.
 
 Why the same data directories never form two clusters:
 
 - The creator has the first entries on its own disk before it sends them, and a directory belongs to one
   cluster for ever.
-- A founder only accepts first entries that list its own directory. A creator that lost its disk has another
-  directory, and whoever accepted its first attempt isn't empty any more.
+- An initial member only accepts first entries that list its own directory. A creator that lost its disk has
+  another directory, and whoever accepted its first attempt isn't empty any more.
 
-A founder that comes late asks the same, and any member answers: with the first entries if its directory is
-listed and was never started in the cluster, else with why it is rejected.
+An initial member that comes late asks the same, and any member answers: with the first entries if its
+directory is listed and was never started in the cluster, else with why it is rejected.
 """
 
 from __future__ import annotations
@@ -45,61 +45,61 @@ _MAX_TEXT = 2048
 
 
 @dataclass(frozen=True, slots=True)
-class Founder:
-    """A founding member that doesn't belong to a cluster yet, as it describes itself."""
+class InitialMember:
+    """An initial member that doesn't belong to a cluster yet, as it describes itself."""
 
     node: NodeId
     directory: str  # the random id of its data directory
     address: str  # its peer address
-    founders: tuple[NodeId, ...]  # the ids in its --cluster, sorted
+    initial_members: tuple[NodeId, ...]  # the ids in its --cluster, sorted
     checksum: str  # of the data that it was restored from; "" if it is empty
     level: int  # the highest feature level that it supports
 
 
 @dataclass(frozen=True, slots=True)
-class FounderRejected:
-    """The cluster exists already, and doesn't accept the founder as it is."""
+class BootstrapRejected:
+    """The cluster exists already, and doesn't accept the initial member as it is."""
 
     cluster_id: str
     reason: str
     client_url: str  # of the member that answered
-    is_member: bool  # whether the founder's id belongs to a member that has joined
+    is_member: bool  # whether the initial member's id belongs to a member that has joined
 
 
-Answer = Founder | NewCluster | FounderRejected
+Answer = InitialMember | NewCluster | BootstrapRejected
 
 
-# -- founders among themselves -----------------------------------------------------------------------------
+# -- initial members among themselves --------------------------------------------------------------------
 
 
-def own_founder(config: Config, identity: NodeIdentity) -> Founder:
-    """The description of this node for the other founders."""
+def own_initial_member(config: Config, identity: NodeIdentity) -> InitialMember:
+    """The description of this node for the other initial members."""
     data = identity.starting_data
-    return Founder(
+    return InitialMember(
         node=config.node_id,
         directory=identity.directory,
         address=config.peer_address,
-        founders=tuple(sorted(config.cluster)),
+        initial_members=tuple(sorted(config.cluster)),
         checksum="" if data is None else data.checksum,
         level=FEATURE_LEVEL,
     )
 
 
-def creator_of(founder: Founder) -> NodeId:
-    return founder.founders[0]
+def creator_of(initial_member: InitialMember) -> NodeId:
+    return initial_member.initial_members[0]
 
 
-def missing(own: Founder, answers: Mapping[NodeId, Founder | str]) -> dict[NodeId, str]:
-    """For each founder that delays the creation, the reason. ``answers``: of the others, or why there is
-    none.
+def missing(own: InitialMember, answers: Mapping[NodeId, InitialMember | str]) -> dict[NodeId, str]:
+    """For each initial member that delays the creation, the reason. ``answers``: of the others, or why there
+    is none.
     """
     reasons: dict[NodeId, str] = {}
-    for node in own.founders:
+    for node in own.initial_members:
         answer = own if node == own.node else answers.get(node, "not asked yet")
         if isinstance(answer, str):
             reasons[node] = answer
-        elif answer.founders != own.founders:
-            theirs = ", ".join(answer.founders)
+        elif answer.initial_members != own.initial_members:
+            theirs = ", ".join(answer.initial_members)
             reasons[node] = f"its --cluster lists other members ({theirs}): use the same list on all nodes"
         elif answer.checksum != own.checksum:
             reasons[node] = (
@@ -110,82 +110,93 @@ def missing(own: Founder, answers: Mapping[NodeId, Founder | str]) -> dict[NodeI
 
 
 def make_beginning(
-    founders: Sequence[Founder], cluster_id: str, former_ids: Sequence[str], min_revision: int = 0
+    initial_members: Sequence[InitialMember],
+    cluster_id: str,
+    former_ids: Sequence[str],
+    min_revision: int = 0,
 ) -> NewCluster:
-    """``founders``: all of them. ``former_ids``: of the clusters that their starting data comes from."""
-    addresses = {str(each.node): each.address for each in founders}
+    """``initial_members``: all of them. ``former_ids``: of the clusters that their starting data comes
+    from.
+    """
+    addresses = {str(each.node): each.address for each in initial_members}
     plain = Membership.of(*addresses, addresses=addresses)
     membership = Membership(
         plain.voters,
         addresses=plain.addresses,
-        runs=tuple(sorted((each.node, Run(each.directory, 0, "")) for each in founders)),
+        runs=tuple(sorted((each.node, Run(each.directory, 0, "")) for each in initial_members)),
         cluster_ids=(cluster_id, *former_ids)[:MAX_CLUSTER_IDS],
     )
     entries = [(EntryKind.CONFIG, encode_membership(membership))]
-    level = min(each.level for each in founders)
+    level = min(each.level for each in initial_members)
     # NB: a batch of the creator's directory before its first start: no other will be taken for it.
-    name = BatchId(min(founders, key=lambda each: each.node).directory, 0, 1, 1)
+    name = BatchId(min(initial_members, key=lambda each: each.node).directory, 0, 1, 1)
     entries.append((EntryKind.BATCH, encode_batch(name, [encode(Level(level))])))
     return NewCluster(cluster_id, dict(plain.addresses), tuple(entries), min_revision)
 
 
-def lists(beginning: NewCluster, founder: Founder) -> bool:
-    """Whether ``founder`` may take ``beginning``: it names its directory, or leaves that to the members."""
+def lists(beginning: NewCluster, initial_member: InitialMember) -> bool:
+    """Whether ``initial_member`` may take ``beginning``: it names its directory, or leaves that to the
+    members.
+    """
     if not beginning.entries:
         return True
-    run = decode_membership(beginning.entries[0][1]).run(founder.node)
-    return run is not None and run.directory == founder.directory
+    run = decode_membership(beginning.entries[0][1]).run(initial_member.node)
+    return run is not None and run.directory == initial_member.directory
 
 
-# -- a member, asked by a founder --------------------------------------------------------------------------
+# -- a member, asked by an initial member ----------------------------------------------------------------
 
 
 def admission(
-    founder: Founder,
+    initial_member: InitialMember,
     memberships: Sequence[Membership],
     cluster_id: str,
     *,
     client_url: str,
     has_started: bool,
     log: Log,
-) -> NewCluster | FounderRejected | None:
+) -> NewCluster | BootstrapRejected | None:
     """What a member answers. ``memberships``: those that may be the committed one, the latest last.
-    ``has_started``: whether it has met the founder's directory in this cluster.
+    ``has_started``: whether it has met the initial member's directory in this cluster.
 
-    None: the founder must ask again. It stops when it is rejected, so a membership that may still be undone
-    isn't enough for that.
+    None: the initial member must ask again. It stops when it is rejected, so a membership that may still be
+    undone isn't enough for that.
     """
     membership = memberships[-1]
-    found = _obstacle(founder, membership, has_started=has_started)
+    found = _obstacle(initial_member, membership, has_started=has_started)
     if found is not None:
-        if any(_obstacle(founder, each, has_started=has_started) is None for each in memberships):
+        if any(_obstacle(initial_member, each, has_started=has_started) is None for each in memberships):
             return None
         reason, is_member = found
-        return FounderRejected(cluster_id, reason, client_url, is_member=is_member)
+        return BootstrapRejected(cluster_id, reason, client_url, is_member=is_member)
     entries: tuple[tuple[EntryKind, bytes], ...] = ()
-    if not log.boundary.index and not founder.checksum:
+    if not log.boundary.index and not initial_member.checksum:
         first = log.slice(Index(1), _MAX_TEXT * 16)
         entries = tuple((each.kind, each.data) for each in first if each.term == first[0].term)
     return NewCluster(cluster_id, dict(membership.addresses), entries)
 
 
-def _obstacle(founder: Founder, membership: Membership, *, has_started: bool) -> tuple[str, bool] | None:
-    """Why a founder can't join, and whether its id is a member's."""
-    node, known = founder.node, membership.run(founder.node)
+def _obstacle(
+    initial_member: InitialMember, membership: Membership, *, has_started: bool
+) -> tuple[str, bool] | None:
+    """Why an initial member can't join, and whether its id is a member's."""
+    node, known = initial_member.node, membership.run(initial_member.node)
     if node not in membership.members:
         return f"{node} is not a member of it", False
-    if known is None:  # started with --cluster, it would wait for founders that don't answer any more
+    if known is None:  # started with --cluster, it would wait for initial members that don't answer any more
         return f"{node} was added to it later", False
-    if known.directory != founder.directory:
+    if known.directory != initial_member.directory:
         return f"another data directory is registered for {node}", True
     if known.number or has_started:
         return f"{node} has started in it before, and its data directory is empty or an older copy now", True
     return None
 
 
-def advice(rejected: FounderRejected, founder: Founder, former_ids: Sequence[str] = ()) -> str:
-    """What the operator of a rejected founder must do. ``former_ids``: the clusters its data comes from."""
-    node, url, address = founder.node, rejected.client_url, founder.address
+def advice(rejected: BootstrapRejected, initial_member: InitialMember, former_ids: Sequence[str] = ()) -> str:
+    """What the operator of a rejected initial member must do. ``former_ids``: the clusters its data comes
+    from.
+    """
+    node, url, address = initial_member.node, rejected.client_url, initial_member.address
     if rejected.cluster_id in former_ids:
         return (
             f"This node was restored from a backup of cluster {rejected.cluster_id}, which is still running "
@@ -193,7 +204,7 @@ def advice(rejected: FounderRejected, founder: Founder, former_ids: Sequence[str
         )
     text = f"Cluster {rejected.cluster_id} exists already, and {rejected.reason}. "
     if rejected.is_member:
-        new = f"{node}-{founder.directory[:4]}"
+        new = f"{node}-{initial_member.directory[:4]}"
         text += (
             f"If {node} has run before, start it with its former --data-dir. "
             f"If the data of {node} is lost, replace the member: start this node with --id {new} and "
@@ -212,9 +223,9 @@ def advice(rejected: FounderRejected, founder: Founder, former_ids: Sequence[str
 
 
 _KINDS: dict[type, str] = {
-    Founder: "founder",
+    InitialMember: "initial_member",
     NewCluster: "beginning",
-    FounderRejected: "rejected",
+    BootstrapRejected: "rejected",
 }  # never change
 
 
@@ -232,8 +243,8 @@ def decode_answer(data: bytes) -> Answer:
     document = orjson.loads(data)
     try:
         kind = document.pop("kind")
-        if kind == "founder":
-            return _founder(**document)
+        if kind == "initial_member":
+            return _initial_member(**document)
         if kind == "rejected":
             return _rejected(**document)
         if kind == "beginning":
@@ -243,18 +254,18 @@ def decode_answer(data: bytes) -> Answer:
     raise ValueError("this is not an answer from a raftkv node")
 
 
-def _founder(
-    *, node: str, directory: str, address: str, founders: list[str], checksum: str, level: int
-) -> Founder:
-    known = tuple(_name(each) for each in founders)
+def _initial_member(
+    *, node: str, directory: str, address: str, initial_members: list[str], checksum: str, level: int
+) -> InitialMember:
+    known = tuple(_name(each) for each in initial_members)
     if type(level) is not int or not known or list(known) != sorted(set(known)) or node not in known:
-        raise ValueError("a founder names all founders, sorted, and its level")
+        raise ValueError("an initial member names all initial members, sorted, and its level")
     text = _text(checksum)
-    return Founder(_name(node), _name(directory), _address(address), known, text, level)
+    return InitialMember(_name(node), _name(directory), _address(address), known, text, level)
 
 
-def _rejected(*, cluster_id: str, reason: str, client_url: str, is_member: bool) -> FounderRejected:
-    return FounderRejected(_name(cluster_id), _text(reason), _text(client_url), bool(is_member))
+def _rejected(*, cluster_id: str, reason: str, client_url: str, is_member: bool) -> BootstrapRejected:
+    return BootstrapRejected(_name(cluster_id), _text(reason), _text(client_url), bool(is_member))
 
 
 def _beginning(

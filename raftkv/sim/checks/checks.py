@@ -45,19 +45,19 @@ PROMISES = messages.AppendEntriesReply | messages.RequestVote | messages.Request
 
 class Checks:
     def __init__(
-        self, world: World, disks: Mapping[NodeId, DurableState], committed: list[Entry], founding: Membership
+        self, world: World, disks: Mapping[NodeId, DurableState], committed: list[Entry], initial: Membership
     ) -> None:
         """``committed`` is extended by each entry that any node commits, from index 1."""
         self._world = world
         self._disks = disks
-        self._founding = founding
+        self._initial = founding
         self.forced: set[NodeId] = set()  # promoted by force
         self.on_election: Callable[[NodeId], None] = lambda leader: None
         self.on_commit: Callable[[NodeId], None] = lambda node: None  # the first node that commits an entry
         self.committed = committed
         self.batches: list[int] = [0]  # by index: the number of batches up to there
         self._commit_terms: list[Term] = []  # by index - 1: the term of the node that committed it first
-        self._halves = founding.halves  # each needs a majority with all committed entries
+        self._halves = initial.halves  # each needs a majority with all committed entries
         self._leaders: dict[Term, NodeId] = {}
         self._entries: dict[tuple[int, int], tuple[Entry, int]] = {}  # (index, term) -> (entry, term before)
         self._paxos = PaxosChecks(world, self._entries)
@@ -79,7 +79,7 @@ class Checks:
         """The last committed one."""
         configs = (entry for entry in reversed(self.committed) if entry.kind is EntryKind.CONFIG)
         last = next(configs, None)
-        return self._founding if last is None else decode_membership(last.data)
+        return self._initial if last is None else decode_membership(last.data)
 
     def forget_votes(self, name: NodeId) -> None:
         """``name`` was removed. If it is added again, it is another node."""

@@ -35,7 +35,9 @@ class DiskReplacements:
         self._network = injector.network
         self.operator = operator
         self._created_ms: float | None = None
-        self._emptied_ms: dict[NodeId, float] = {}  # when founders lost their disks before the creation
+        self._emptied_ms: dict[
+            NodeId, float
+        ] = {}  # when initial members lost their disks before the creation
 
     def lost_disk(self) -> None:
         server = self._injector.pick()
@@ -45,10 +47,12 @@ class DiskReplacements:
         self._lose_disk(server)
 
     def _lose_disk(self, server: SimServer) -> None:
-        self._world.probes["founder lost its disk"] += server.durable.is_blank
-        is_founder = not self._cluster_exists()
+        self._world.probes["initial member lost its disk"] += server.durable.is_blank
+        is_initial_member = not self._cluster_exists()
         self._replace(server, None, "an empty disk", is_foreign=True)
-        if is_founder:  # it counts as a new node, unless the cluster is being created: see ``on_log_created``
+        if (
+            is_initial_member
+        ):  # it counts as a new node, unless the cluster is being created: see ``on_log_created``
             server.is_replaced = server.is_foreign = False
             self._emptied_ms[server.name] = self._world.now_ms
 
@@ -94,22 +98,22 @@ class DiskReplacements:
             self._injector.request_transfer(each, replaced.name)
         self._injector.after(self._plan.timing.election_timeout_max_ms, partial(self._injector.heal, cut))
 
-    def _running_founders(self) -> list[SimServer]:
-        """Founding members that haven't joined yet; none if all that are left have lost their disks."""
+    def _running_initial_members(self) -> list[SimServer]:
+        """Initial members that haven't joined yet; none if all that are left have lost their disks."""
         waiting = [server for server in self._injector.servers if server.durable.is_blank]
         is_over = all(server.is_replaced for server in waiting)
         return [] if is_over else [server for server in waiting if server.is_up]
 
-    def fail_founder(self) -> None:
-        """Cut the power of a founding member, or replace its disk."""
-        server = self._injector.choose(self._running_founders())
+    def fail_initial_member(self) -> None:
+        """Cut the power of an initial member, or replace its disk."""
+        server = self._injector.choose(self._running_initial_members())
         if self._injector.random.random() < 0.5 and self._may_lose_disk(server):
             self._lose_disk(server)
         else:
             server.power_cut(self._injector.random.choice(list(Tear)))
 
     def on_log_created(self) -> None:
-        """Called when a founding member begins its log. Sometimes another one loses its disk at that moment,
+        """Called when an initial member begins its log. Sometimes another one loses its disk at that moment,
         while the others still rely on its earlier answers.
         """
         if not self._plan.latest_start_ms:
@@ -117,18 +121,18 @@ class DiskReplacements:
         if self._created_ms is None:
             self._created_ms = self._world.now_ms
         if self._injector.random.random() < 0.5:
-            self._injector.after(0.0, self._lose_founder_briefly)
+            self._injector.after(0.0, self._lose_initial_member_briefly)
 
-    def _lose_founder_briefly(self) -> None:
-        if founders := [each for each in self._running_founders() if self._may_lose_disk(each)]:
+    def _lose_initial_member_briefly(self) -> None:
+        if initial_members := [each for each in self._running_initial_members() if self._may_lose_disk(each)]:
             server = self._injector.random.choice(
-                (founders[0], self._injector.random.choice(founders))
+                (initial_members[0], self._injector.random.choice(initial_members))
             )  # often the creator
             self._lose_disk(server)
             self._injector.restart(server)
 
-    def may_reject_founder(self, server: SimServer) -> bool:
-        """Whether a founding member was asked before it lost its disk, or removed before it joined."""
+    def may_reject_initial_member(self, server: SimServer) -> bool:
+        """Whether an initial member was asked before it lost its disk, or removed before it joined."""
         if not self._plan.latest_start_ms:
             return False
         configs = [entry for entry in server.durable.committed if entry.kind is EntryKind.CONFIG]
@@ -143,7 +147,7 @@ class DiskReplacements:
         return True
 
     def _recently_emptied(self) -> list[SimServer]:
-        """Founding members that may have answered the creator's last question with their former disks."""
+        """Initial members that may have answered the creator's last question with their former disks."""
         asked_ms = (self._created_ms or self._world.now_ms) - TIMEOUT_S * 1000
         waiting = [
             server for server in self._injector.servers if server.durable.is_blank and not server.is_replaced

@@ -22,7 +22,7 @@ SIZES = (1, 2, 3, 3, 3, 3, 4, 5, 5, 5, 6, 7)
 # Kinds of faults besides ``plan.FAULTS``.
 GRAY_FAULTS = ("hung_disk", "limit_bandwidth")
 DISK_REPLACEMENTS = ("lost_disk", "restore_old_disk")
-FOUNDER_FAULT = "fail_founder"
+BOOTSTRAP_FAULT = "fail_initial_member"
 MEMBER_CHANGE = "change_members"
 
 TRIALS = (*GRAY_FAULTS, "disk_full")  # see ``trials.py``
@@ -43,7 +43,7 @@ def draw_plan(seed: int, random: Random, consensus: str = "raft") -> Plan:
     plan = with_spares(draw(random), Random(f"members of {seed}"))
     plan = with_stale_leaders(plan, Random(f"traps of {seed}"))
     plan = with_disk_replacements(plan, Random(f"disks of {seed}"))
-    plan = with_founding(plan, Random(f"founders of {seed}"))
+    plan = with_bootstrap(plan, Random(f"initial members of {seed}"))
     plan = with_gray_failures(plan, Random(f"gray failures of {seed}"))
     pace_ms = Random(f"pace of {seed}").choice((0.0, 5.0, 5.0, plan.timing.heartbeat_ms))
     plan = replace(plan, timing=replace(plan.timing, pace_ms=pace_ms))
@@ -194,12 +194,12 @@ def with_disk_replacements(plan: Plan, random: Random) -> Plan:
     return replace(plan, faults=faults, replaces_members=replaces_members)
 
 
-def with_founding(plan: Plan, random: Random) -> Plan:
-    """The founding members create the cluster while faults occur."""
+def with_bootstrap(plan: Plan, random: Random) -> Plan:
+    """The initial members create the cluster while faults occur."""
     if random.random() >= 0.2:
         return plan
-    founder_faults = (FOUNDER_FAULT, random.choice((0.5, 3.0, 10.0)))
-    return replace(plan, latest_start_ms=random.uniform(1, 1000), faults=(*plan.faults, founder_faults))
+    bootstrap_faults = (BOOTSTRAP_FAULT, random.choice((0.5, 3.0, 10.0)))
+    return replace(plan, latest_start_ms=random.uniform(1, 1000), faults=(*plan.faults, bootstrap_faults))
 
 
 def with_gray_failures(plan: Plan, random: Random) -> Plan:

@@ -1,5 +1,5 @@
 """The configuration of the simulated nodes, and the creation of their cluster. In most runs, it exists from
-the start. In some, the founding members create it (``server/bootstrap/initial_members.py``) while faults
+the start. In some, the initial members create it (``server/bootstrap/initial_members.py``) while faults
 occur.
 """
 
@@ -12,7 +12,7 @@ from pathlib import Path
 from raftkv.config import Address, Config
 from raftkv.consensus.types import Entry, HardState, Index, NodeId, Term
 from raftkv.kv.commands.features import FEATURE_LEVEL
-from raftkv.server.bootstrap.rules import Founder, make_beginning
+from raftkv.server.bootstrap.rules import InitialMember, make_beginning
 from raftkv.sim.world.durable import DurableState
 from raftkv.sim.world.files import SimFiles
 from raftkv.sim.world.plan import Plan
@@ -25,19 +25,21 @@ _NEVER_BYTES = 1 << 50
 
 
 def config_of(plan: Plan, name: NodeId, host: str, consensus: str, *, joins: bool = False) -> Config:
-    """``host``: for clients. ``joins``: the node starts as a new member, even if it was a founding member.
+    """``host``: for clients. ``joins``: the node starts as a new member, even if it was an initial member.
 
     NB: some sizes are smaller than the configuration allows, so that short runs reach them.
     """
-    founders = {each: Address(each, 1) for each in plan.membership.voters}
-    is_founder = name in founders and not joins
+    initial_members = {each: Address(each, 1) for each in plan.membership.voters}
+    is_initial_member = name in initial_members and not joins
     config = Config(
         name,
         DIRECTORY,
         Address(host, 2),
         Address(name, 1),
-        founders if is_founder else {},
-        join=() if is_founder else tuple(f"http://{each}:2" for each in founders if each != name),
+        initial_members if is_initial_member else {},
+        join=()
+        if is_initial_member
+        else tuple(f"http://{each}:2" for each in initial_members if each != name),
         snapshot_bytes=plan.snapshots.log_bytes or _NEVER_BYTES,
         snapshot_margin_bytes=plan.snapshots.margin * _ENTRY_BYTES,
         history_changes=plan.features.keep,
@@ -50,12 +52,14 @@ def config_of(plan: Plan, name: NodeId, host: str, consensus: str, *, joins: boo
 
 
 def create(plan: Plan, disks: Mapping[NodeId, tuple[SimFiles, DurableState]]) -> None:
-    """Create the cluster on the disks of its founding members. The other disks get its contacts."""
+    """Create the cluster on the disks of its initial members. The other disks get its contacts."""
     identities = {name: open_identity(files, DIRECTORY, name) for name, (files, _) in disks.items()}
     voters = plan.membership.voters
     directories = [(name, identities[name].directory) for name in voters]
-    founders = [Founder(name, own, f"{name}:1", voters, "", FEATURE_LEVEL) for name, own in directories]
-    beginning = make_beginning(founders, plan.cluster_id, plan.former_ids)
+    initial_members = [
+        InitialMember(name, own, f"{name}:1", voters, "", FEATURE_LEVEL) for name, own in directories
+    ]
+    beginning = make_beginning(initial_members, plan.cluster_id, plan.former_ids)
     for name, (files, durable) in disks.items():
         own = beginning if name in voters else replace(beginning, entries=())
         begin_log(files, DIRECTORY, identities[name], own)

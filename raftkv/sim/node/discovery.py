@@ -11,7 +11,7 @@ from typing import Protocol
 import orjson
 
 from raftkv.consensus.types import NodeId
-from raftkv.server.bootstrap.initial_members import Founders
+from raftkv.server.bootstrap.initial_members import Bootstrap
 from raftkv.sim.node.checked_node import CheckedNode
 from raftkv.sim.node.host import Host
 from raftkv.sim.node.peers import Reply, SimPeers, request
@@ -23,7 +23,7 @@ class Discoverable(Host, Protocol):
     """A server, as nodes see it that look for their cluster."""
 
     is_up: bool
-    founders: Founders | None
+    bootstrap: Bootstrap | None
     peers: SimPeers | None
     node: CheckedNode | None
 
@@ -36,15 +36,15 @@ class SimDiscovery:
         self._server = server
 
     @asynccontextmanager
-    async def open_to(self, founders: Founders) -> AsyncIterator[None]:
-        """Let other founding members ask ``founders``."""
-        self._server.founders = founders
+    async def open_to(self, bootstrap: Bootstrap) -> AsyncIterator[None]:
+        """Let other initial members ask ``initial_members``."""
+        self._server.bootstrap = bootstrap
         try:
             yield
         finally:
-            self._server.founders = None
+            self._server.bootstrap = None
 
-    async def ask_founder(self, address: str, question: bytes) -> bytes:
+    async def ask_initial_member(self, address: str, question: bytes) -> bytes:
         return await self._ask(address, lambda asked: _answer(asked, question))
 
     async def ask_cluster(self, url: str) -> bytes:
@@ -68,9 +68,9 @@ class SimDiscovery:
 
 
 def _answer(asked: Discoverable, question: bytes) -> bytes | None:
-    """Answer a founding member at the peer port."""
-    if asked.founders is not None:
-        return asked.founders.answer(question)
+    """Answer an initial member at the peer port."""
+    if asked.bootstrap is not None:
+        return asked.bootstrap.answer(question)
     return None if asked.peers is None else asked.peers.events.on_question(question)
 
 

@@ -26,7 +26,7 @@ from raftkv.kv.commands.operations import Put
 from raftkv.kv.commands.results import Postponed
 from raftkv.kv.machine.machine import KvMachine
 from raftkv.replica.replica import Replica
-from raftkv.server.bootstrap.initial_members import Founders
+from raftkv.server.bootstrap.initial_members import Bootstrap
 from raftkv.server.bootstrap.joining import enter
 from raftkv.server.bootstrap.start import Start, read
 from raftkv.server.environment import FrontEnd
@@ -102,7 +102,7 @@ class SimServer:
         self.consensus: ConsensusNode | None = None  # of ``node``
         self.disk: SimDisk | None = None
         self.peers: SimPeers | None = None
-        self.founders: Founders | None = None  # while the cluster is created
+        self.bootstrap: Bootstrap | None = None  # while the cluster is created
         self.is_replaced = False  # its disk, by an empty one or an older copy
         self.is_foreign = False  # its disk: all members can detect it, and must reject it
         self.joins = False  # it starts as a new member
@@ -229,11 +229,11 @@ class SimServer:
 
     def _end(self, how: str, tear: Tear | None) -> None:
         self.context.world.tell(self.name, how, "down")
-        self.context.world.probes["founder ended before it joined"] += self.durable.is_blank
+        self.context.world.probes["initial member ended before it joined"] += self.durable.is_blank
         self.is_up = self.is_open = False
         self.loop.kill()
         self.fsyncs.clear()
-        self.node = self.consensus = self.peers = self.founders = None
+        self.node = self.consensus = self.peers = self.bootstrap = None
         if tear is None:
             self.files.kill()
         else:

@@ -117,7 +117,7 @@ class Plan:
 
     @property
     def names(self) -> tuple[NodeId, ...]:
-        """All servers, sorted: the founding members, then the spares."""
+        """All servers, sorted: the initial members, then the spares."""
         return tuple(NodeId(f"n{number}") for number in range(1, self.size + self.spares + 1))
 
     @property

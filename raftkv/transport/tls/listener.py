@@ -103,7 +103,7 @@ class TlsListener:
     def lost(self, connection: TlsConnection, *, within: bool) -> None:
         self._forget(connection)
         remote = _remote(connection)
-        if within and self._log.is_due(remote, "aborted"):  # not a warning: founding members do it, too
+        if within and self._log.is_due(remote, "aborted"):  # not a warning: initial members do it, too
             logger.info(
                 "A client aborted its TLS handshake: it was cancelled, or doesn't trust our CA", remote=remote
             )

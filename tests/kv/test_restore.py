@@ -8,7 +8,7 @@ from raftkv.kv.commands.commands import BatchId
 from raftkv.kv.commands.features import FEATURE_LEVEL
 from raftkv.kv.commands.results import PutResult
 from raftkv.kv.machine.machine import KvMachine
-from raftkv.kv.machine.restore import founding_chunks, unused_revision
+from raftkv.kv.machine.restore import initial_chunks, unused_revision
 from raftkv.kv.store.row import MAX_REVISION
 from tests.kv.dump import seen
 from tests.kv.encoded import encode_delete, encode_grant, encode_level, encode_once, encode_put
@@ -33,7 +33,7 @@ def advanced() -> KvMachine:
 
 def test_a_new_cluster_has_the_keys_and_none_of_the_sessions() -> None:
     machine = sample()
-    founded = restored(founding_chunks(iter(chunks_of(machine)), machine.store.revision + 1_000))
+    founded = restored(initial_chunks(iter(chunks_of(machine)), machine.store.revision + 1_000))
     assert seen(founded)[1] == seen(machine)[1]
     assert founded.store.revision == machine.store.revision + 1_000
     assert len(founded.sessions) == 0
@@ -45,14 +45,14 @@ def test_a_new_cluster_has_the_keys_and_none_of_the_sessions() -> None:
 
 def test_the_rows_are_as_they_were() -> None:
     machine = filled(3_000)
-    assert list(founding_chunks([b"", *chunks_of(machine)], 0))[1:] == chunks_of(machine)[1:]
+    assert list(initial_chunks([b"", *chunks_of(machine)], 0))[1:] == chunks_of(machine)[1:]
 
 
 def test_what_the_old_cluster_granted_and_wrote_is_never_taken_for_something_else() -> None:
     """Clients of the old cluster remember revisions and leases from after the backup."""
     old = advanced()
     begins_at = old.store.revision + 1_000
-    founded = restored(founding_chunks(chunks_of(old), begins_at))
+    founded = restored(initial_chunks(chunks_of(old), begins_at))
     assert founded.store.restored_revision == founded.store.revision == begins_at
     history = founded.store.history
     assert history is not None
@@ -66,14 +66,14 @@ def test_what_the_old_cluster_granted_and_wrote_is_never_taken_for_something_els
 
 
 def test_it_can_be_restored_again() -> None:
-    once = restored(founding_chunks(chunks_of(advanced()), 5_000))
+    once = restored(initial_chunks(chunks_of(advanced()), 5_000))
     once.apply(0, once.encode_batch(BatchId("n1", 1, 1, 1), [encode_put(b"k", b"v")]))
-    twice = restored(founding_chunks(chunks_of(once), once.store.revision + 1_000))
+    twice = restored(initial_chunks(chunks_of(once), once.store.revision + 1_000))
     assert twice.store.restored_revision == once.store.revision + 1_000
 
 
 def test_a_machine_of_the_first_level_begins_at_the_newest() -> None:
-    founded = restored(founding_chunks(chunks_of(filled(10)), filled(10).store.revision + 5))
+    founded = restored(initial_chunks(chunks_of(filled(10)), filled(10).store.revision + 5))
     assert founded.level == FEATURE_LEVEL
     assert founded.store.restored_revision == founded.store.revision == filled(10).store.revision + 5
 
@@ -81,14 +81,14 @@ def test_a_machine_of_the_first_level_begins_at_the_newest() -> None:
 def test_a_revision_has_its_bound() -> None:
     chunks = chunks_of(filled(10))
     revision = filled(10).store.revision
-    assert restored(founding_chunks(chunks, MAX_REVISION)).store.revision == MAX_REVISION
-    assert restored(founding_chunks(chunks, revision - 1)).store.revision == revision, "it is never lowered"
+    assert restored(initial_chunks(chunks, MAX_REVISION)).store.revision == MAX_REVISION
+    assert restored(initial_chunks(chunks, revision - 1)).store.revision == revision, "it is never lowered"
     with pytest.raises(ValueError, match="can't be raised"):
-        list(founding_chunks(chunks, MAX_REVISION + 1))
+        list(initial_chunks(chunks, MAX_REVISION + 1))
     with pytest.raises(ValueError, match="version"):
-        list(founding_chunks(newer(chunks), 0))
+        list(initial_chunks(newer(chunks), 0))
     with pytest.raises(ValueError, match="can't be decoded"):
-        list(founding_chunks([], 0))
+        list(initial_chunks([], 0))
 
 
 def test_an_unused_revision() -> None:
@@ -96,4 +96,4 @@ def test_an_unused_revision() -> None:
     first = unused_revision(7, in_2027_s)
     assert unused_revision(7, in_2027_s + 60) == unused_revision(first, in_2027_s + 60) == first + 60_000_000
     assert unused_revision(first, 0.0) == first + 1_000_000_000, "the clock is wrong"
-    assert restored(founding_chunks(chunks_of(filled(10)), first)).store.restored_revision == first
+    assert restored(initial_chunks(chunks_of(filled(10)), first)).store.restored_revision == first

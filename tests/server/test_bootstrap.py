@@ -1,5 +1,6 @@
-"""How founders create a cluster, in virtual time: with real directories and logs on simulated disks, and
-messages that are delivered directly. Whatever restarts or loses its disk, there is never a second cluster.
+"""How initial members create a cluster, in virtual time: with real directories and logs on simulated disks,
+and messages that are delivered directly. Whatever restarts or loses its disk, there is never a second
+cluster.
 """
 
 from __future__ import annotations
@@ -19,9 +20,9 @@ from raftkv.consensus.types import Entry, EntryKind, Index, NodeId, Run
 from raftkv.errors import StartError
 from raftkv.kv.commands.features import FEATURE_LEVEL
 from raftkv.kv.machine.machine import KvMachine
-from raftkv.server.bootstrap.initial_members import Founders
+from raftkv.server.bootstrap.initial_members import Bootstrap
 from raftkv.server.bootstrap.rules import (
-    Founder,
+    InitialMember,
     admission,
     decode_answer,
     encode_answer,
@@ -33,7 +34,7 @@ from raftkv.storage.start import open_storage
 from tests.scale import scaled
 from tests.server.virtual_time import advance, in_virtual_time
 from tests.storage.samples import DIRECTORY, G0
-from tests.storage.test_founding import META, machine
+from tests.storage.test_bootstrap import META, machine
 
 NAMES = ("n1", "n2", "n3")
 
@@ -46,16 +47,18 @@ async def travel() -> None:
 
 
 class Machine:
-    """One founder: its disk, and its process while it runs."""
+    """One initial member: its disk, and its process while it runs."""
 
-    def __init__(self, name: str, network: dict[str, Machine], founders: tuple[str, ...] = NAMES) -> None:
+    def __init__(
+        self, name: str, network: dict[str, Machine], initial_members: tuple[str, ...] = NAMES
+    ) -> None:
         self.name = NodeId(name)
         self.network = network
         network[f"{name}:1"] = self
-        cluster = {NodeId(each): Address(each, 1) for each in founders}
+        cluster = {NodeId(each): Address(each, 1) for each in initial_members}
         self.config = Config(self.name, DIRECTORY, Address("h", 1), Address("h", 2), cluster)
         self.seed = Random(name)
-        self.founders: Founders | None = None
+        self.bootstrap: Bootstrap | None = None
         self.task: asyncio.Task[NodeIdentity] | None = None
         self.begins: Callable[[], None] = lambda: None  # called before its log begins
         self.lose_disk()
@@ -77,20 +80,20 @@ class Machine:
             self.begins()
             return begin_log(self.files, DIRECTORY, identity, beginning)
 
-        self.founders = Founders(
+        self.bootstrap = Bootstrap(
             self.config,
             identity,
             ask=self.ask,
             begin=begin,
             new_id=lambda: random_id(self.files),
         )
-        self.task = asyncio.create_task(self.founders.run())
+        self.task = asyncio.create_task(self.bootstrap.run())
 
     async def stop(self) -> None:
         if self.task is not None:
             self.task.cancel()
             await asyncio.gather(self.task, return_exceptions=True)
-        self.founders = self.task = None
+        self.bootstrap = self.task = None
 
     async def ask(self, address: str, question: bytes) -> bytes:
         await travel()
@@ -102,10 +105,10 @@ class Machine:
 
     def answer(self, question: bytes) -> bytes | None:
         if self.task is not None and not self.task.done():
-            assert self.founders is not None
-            return self.founders.answer(question)
+            assert self.bootstrap is not None
+            return self.bootstrap.answer(question)
         asked, identity = decode_answer(question), self.identity
-        if not identity.cluster_id or self.task is None or not isinstance(asked, Founder):
+        if not identity.cluster_id or self.task is None or not isinstance(asked, InitialMember):
             return None
         log = Log(self.log)  # as a member that runs
         members = decode_membership(log.slice(Index(1), 1 << 20)[0].data)
@@ -142,14 +145,14 @@ def check_one_cluster(*all_machines: Machine) -> None:
 
 
 @in_virtual_time
-async def test_a_cluster_is_created_once_all_founders_have_answered() -> None:
+async def test_a_cluster_is_created_once_all_initial_members_have_answered() -> None:
     n1, n2, n3 = machines()
     n1.start()
     n2.start()
     await advance(60_000)
     for each in (n1, n2):
-        assert each.founders is not None
-        assert each.founders.waiting_for == {"n3": "nobody listens there"}
+        assert each.bootstrap is not None
+        assert each.bootstrap.waiting_for == {"n3": "nobody listens there"}
         assert not each.identity.cluster_id
     n3.start()
     await advance(20)  # it isn't waited for the next regular question
@@ -177,7 +180,7 @@ async def test_a_cluster_of_one_begins_at_once_at_the_newest_level() -> None:
 
 @in_virtual_time
 @pytest.mark.parametrize("seed", range(scaled(24)))
-async def test_founders_that_restart_or_lose_disks_never_create_two_clusters(seed: int) -> None:
+async def test_initial_members_that_restart_or_lose_disks_never_create_two_clusters(seed: int) -> None:
     random = Random(seed)
     all_machines = machines()
     lost: list[str] = []  # disks that were lost after a cluster had been created
@@ -212,7 +215,7 @@ async def test_founders_that_restart_or_lose_disks_never_create_two_clusters(see
 
 
 @in_virtual_time
-async def test_a_founder_that_crashed_before_it_was_told_is_let_in_later() -> None:
+async def test_an_initial_member_that_crashed_before_it_was_told_is_let_in_later() -> None:
     n1, n2, n3 = machines()
     for each in (n1, n2, n3):
         each.start()
@@ -233,7 +236,7 @@ async def test_a_founder_that_crashed_before_it_was_told_is_let_in_later() -> No
 
 
 @in_virtual_time
-async def test_a_founder_that_is_stopped_when_it_hears_of_the_cluster_stops() -> None:
+async def test_an_initial_member_that_is_stopped_when_it_hears_of_the_cluster_stops() -> None:
     n1, n2, n3 = machines()
     answer, stopped = n2.answer, []
 
@@ -257,7 +260,7 @@ async def test_a_founder_that_is_stopped_when_it_hears_of_the_cluster_stops() ->
 
 
 @in_virtual_time
-async def test_a_founder_whose_disk_was_lost_is_told_what_to_do() -> None:
+async def test_an_initial_member_whose_disk_was_lost_is_told_what_to_do() -> None:
     n1, n2, n3 = machines()
     for each in (n1, n2, n3):
         each.start()
@@ -273,7 +276,7 @@ async def test_a_founder_whose_disk_was_lost_is_told_what_to_do() -> None:
 
 
 @in_virtual_time
-async def test_restored_founders_must_have_the_same_data() -> None:
+async def test_restored_initial_members_must_have_the_same_data() -> None:
     n1, n2, n3 = all_machines = machines()
 
     def restore(each: Machine, keys: int) -> None:
@@ -287,9 +290,9 @@ async def test_restored_founders_must_have_the_same_data() -> None:
     for each in all_machines:
         each.start()
     await advance(5_000)
-    assert n1.founders is not None
-    assert sorted(n1.founders.waiting_for) == ["n2", "n3"], "another backup, and none"
-    assert "restored data differs" in n1.founders.waiting_for[n2.name]
+    assert n1.bootstrap is not None
+    assert sorted(n1.bootstrap.waiting_for) == ["n2", "n3"], "another backup, and none"
+    assert "restored data differs" in n1.bootstrap.waiting_for[n2.name]
     for each in (n2, n3):
         await each.stop()
         each.lose_disk()
@@ -302,7 +305,7 @@ async def test_restored_founders_must_have_the_same_data() -> None:
 
 
 @in_virtual_time
-async def test_founders_with_other_lists_don_t_create_a_cluster() -> None:
+async def test_initial_members_with_other_lists_don_t_create_a_cluster() -> None:
     network: dict[str, Machine] = {}
     n1, n2 = Machine("n1", network, ("n1", "n2")), Machine("n2", network, ("n1", "n2", "n3"))
     n3 = Machine("n3", network)
@@ -310,16 +313,22 @@ async def test_founders_with_other_lists_don_t_create_a_cluster() -> None:
         each.start()
     await advance(5_000)
     assert [each.identity.cluster_id for each in (n1, n2, n3)] == ["", "", ""]
-    assert n1.founders is not None
-    assert "lists other members (n1, n2, n3)" in n1.founders.waiting_for[n2.name]
+    assert n1.bootstrap is not None
+    assert "lists other members (n1, n2, n3)" in n1.bootstrap.waiting_for[n2.name]
     for each in (n1, n2, n3):
         await each.stop()
 
 
 @pytest.mark.parametrize("name", ["directory", "address"])
 def test_a_list_of_letters_is_no_text(name: str) -> None:
-    founder = {"node": "n1", "directory": "d", "address": "a:1", "founders": ["n1"], "checksum": ""}
-    answer = {"kind": "founder", "level": FEATURE_LEVEL, **founder}
-    assert isinstance(decode_answer(json.dumps(answer).encode()), Founder)
+    initial_member = {
+        "node": "n1",
+        "directory": "d",
+        "address": "a:1",
+        "initial members": ["n1"],
+        "checksum": "",
+    }
+    answer = {"kind": "initial_member", "level": FEATURE_LEVEL, **initial_member}
+    assert isinstance(decode_answer(json.dumps(answer).encode()), InitialMember)
     with pytest.raises(ValueError, match="text"):
         decode_answer(json.dumps({**answer, name: ["a"]}).encode())

@@ -75,7 +75,7 @@ def test_an_id_is_drawn_for_each_directory_and_kept() -> None:
     assert len(ids) == 20
 
 
-def test_the_log_begins_alike_for_all_founders() -> None:
+def test_the_log_begins_alike_for_all_initial_members() -> None:
     files = new_files()
     begin_log(files, DIRECTORY, open_identity(files, DIRECTORY, N1), BEGINNING)
     files.crash(Tear.LOST)
