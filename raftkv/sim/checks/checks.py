@@ -50,7 +50,7 @@ class Checks:
         """``committed`` is extended by each entry that any node commits, from index 1."""
         self._world = world
         self._disks = disks
-        self._initial = founding
+        self._initial = initial
         self.forced: set[NodeId] = set()  # promoted by force
         self.on_election: Callable[[NodeId], None] = lambda leader: None
         self.on_commit: Callable[[NodeId], None] = lambda node: None  # the first node that commits an entry

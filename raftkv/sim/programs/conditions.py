@@ -111,7 +111,7 @@ def _returns_values(code: CodeType) -> bool:
     for before, instruction in pairwise(dis.get_instructions(code)):
         if instruction.opname == "RETURN_CONST" and instruction.argval is not None:
             return True
-        is_none = (before.opname, before.argval) == ("LOAD_CONST", None)
+        is_none = before.opname in ("LOAD_CONST", "LOAD_COMMON_CONSTANT") and before.argval is None
         if instruction.opname == "RETURN_VALUE" and not is_none:
             return True
     return False
