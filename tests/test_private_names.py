@@ -1,0 +1,102 @@
+"""raftkv uses no private name of another package, except in the simulator's ``internals.py``.
+
+A private attribute must be defined by raftkv, and by no foreign base class of the class that uses it.
+"""
+
+from __future__ import annotations
+
+import ast
+import inspect
+import pkgutil
+from collections.abc import Iterator
+from contextlib import suppress
+from functools import cache
+from pathlib import Path
+
+import pytest
+
+import raftkv
+
+PACKAGE = Path(raftkv.__file__).parent
+EXEMPT = PACKAGE / "sim/world/internals.py"
+DOCUMENTED = {"_asdict", "_exit", "_fields", "_getframe", "_make", "_replace", "_thread"}  # by Python
+
+
+def is_private(name: str) -> bool:
+    return name.startswith("_") and not name.endswith("__") and name not in DOCUMENTED
+
+
+def defined(tree: ast.AST) -> set[str]:
+    """The names of its functions, classes and variables, and of the attributes that it sets on ``self``."""
+    names = set()
+    for node in ast.walk(tree):
+        match node:
+            case ast.FunctionDef(name) | ast.AsyncFunctionDef(name) | ast.ClassDef(name):
+                names.add(name)
+            case ast.Name(name, ast.Store()) | ast.Attribute(ast.Name("self"), name, ast.Store()):
+                names.add(name)
+            case ast.keyword(str(name)):
+                names.add(name)
+    return names
+
+
+@cache
+def names_of(base: type) -> set[str]:
+    with suppress(OSError, TypeError, SyntaxError):  # it has no source of its own
+        return {*vars(base), *defined(ast.parse(inspect.getsource(base)))}
+    return set(vars(base))
+
+
+def inherited(node: ast.ClassDef, imported: dict[str, str]) -> set[str]:
+    """The names of its base classes from other packages."""
+    names = set()
+    for base in node.bases:
+        first, dot, rest = ast.unparse(base).partition("[")[0].partition(".")
+        if first in imported:
+            found = pkgutil.resolve_name(imported[first] + dot + rest)
+            for each in getattr(found, "__mro__", ()):
+                names |= names_of(each)
+    return names
+
+
+def foreign_names(tree: ast.Module, own: set[str]) -> Iterator[str]:
+    imported = {}
+    for node in ast.walk(tree):
+        if isinstance(node, ast.Import | ast.ImportFrom):
+            for alias in node.names:
+                path = f"{node.module}.{alias.name}" if isinstance(node, ast.ImportFrom) else alias.name
+                if not path.startswith("raftkv"):
+                    imported[alias.asname or alias.name] = path
+                    yield from filter(is_private, path.split("."))
+    for node in ast.walk(tree):
+        match node:
+            case ast.Attribute(owner, name) | ast.Call(
+                ast.Name("getattr" | "setattr" | "hasattr" | "delattr"), [owner, ast.Constant(str(name)), *_]
+            ):
+                if is_private(name) and (name not in own or ast.unparse(owner).partition(".")[0] in imported):
+                    yield name
+            case ast.ClassDef():
+                used = {each.attr for each in ast.walk(node) if isinstance(each, ast.Attribute)}
+                yield from filter(is_private, (used | defined(node)) & inherited(node, imported))
+
+
+def test_the_package_uses_no_private_names_of_others() -> None:
+    trees = {path: ast.parse(path.read_bytes()) for path in PACKAGE.rglob("*.py") if path != EXEMPT}
+    own = set().union(*map(defined, trees.values()))
+    assert {f"{path}: {name}" for path, tree in trees.items() for name in foreign_names(tree, own)} == set()
+
+
+@pytest.mark.parametrize(
+    "source",
+    [
+        "from asyncio.events import _get_running_loop",
+        "import aiohttp._websocket.reader",
+        "import asyncio\nasyncio.tasks._loop",
+        "transport._sslobj",
+        "getattr(transport, '_sslobj', None)",
+        "import asyncio\nclass Mine(asyncio.Handle):\n def stop(self): self._loop = None",
+        "from asyncio import Queue\nclass Mine(Queue[int]):\n def _put(self, item): pass",
+    ],
+)
+def test_a_planted_private_name_is_found(source: str) -> None:
+    assert list(foreign_names(ast.parse(source), own={"_loop", "_put"}))
