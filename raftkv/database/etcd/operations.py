@@ -35,8 +35,8 @@ from raftkv.kv.commands.etcd import (
 from raftkv.kv.commands.results import EtcdResult, LeaseResult, TxnResult
 from raftkv.kv.machine.etcd.execution import SHARDED
 from raftkv.kv.machine.etcd.ranges import Pair, Selection
-from raftkv.kv.machine.etcd.state import Phase
 from raftkv.kv.machine.etcd.txn import Branch, Chosen, OpenEtcdTxn
+from raftkv.kv.machine.etcd_state import Phase
 from raftkv.kv.machine.machine import KvMachine
 from raftkv.kv.machine.txn import TxnFailed
 from raftkv.kv.store.history import Change

@@ -65,7 +65,7 @@ from raftkv.kv.commands.results import (
 )
 from raftkv.kv.machine import moves
 from raftkv.kv.machine.etcd import execution, importing
-from raftkv.kv.machine.etcd.state import Import
+from raftkv.kv.machine.etcd_state import Import
 from raftkv.kv.machine.idempotency import execute_once
 from raftkv.kv.machine.shards import Shards
 from raftkv.kv.machine.snapshot import Export, Restore

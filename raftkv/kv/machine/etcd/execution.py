@@ -19,8 +19,8 @@ from raftkv.kv.commands.etcd import (
 )
 from raftkv.kv.commands.results import Done, Reason, Rejected, Result
 from raftkv.kv.machine.etcd import importing
-from raftkv.kv.machine.etcd.state import MAX_ALARMS, MAX_LOGINS, Login
 from raftkv.kv.machine.etcd.txn import OpenEtcdTxn
+from raftkv.kv.machine.etcd_state import MAX_ALARMS, MAX_LOGINS, Login
 from raftkv.kv.machine.state import State
 from raftkv.kv.machine.txn import malformed
 

@@ -23,7 +23,7 @@ from raftkv.kv.commands.etcd import (
     ImportLeases,
 )
 from raftkv.kv.commands.results import EtcdResult, Reason, Rejected, Result
-from raftkv.kv.machine.etcd.state import Import, Phase
+from raftkv.kv.machine.etcd_state import Import, Phase
 from raftkv.kv.machine.state import State
 from raftkv.kv.machine.txn import TxnFailed, malformed
 from raftkv.kv.store.history import Allowance, History
