@@ -200,7 +200,7 @@ async def run(options: argparse.Namespace) -> int:
     directory = make_directory(options.directory)
     try:
         old = Path(shutil.which(options.before) or build_revision(options.before, directory))
-        programs = {
+        programs: dict[str, tuple[str, ...]] = {
             "old": (str(old),),
             "new": (str(Path(sys.executable).with_name("raftkv")),),
         }
