@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 from pathlib import Path
+from typing import get_args
 
 import msgpack
 import pytest
@@ -25,7 +26,8 @@ from raftkv.consensus.types import (
     Write,
 )
 from raftkv.kv.commands import steps
-from raftkv.kv.commands.commands import BatchId, encode_batch
+from raftkv.kv.commands.commands import BatchId, Command, encode_batch
+from raftkv.kv.commands.idempotency_numbers import client_token
 from raftkv.kv.commands.operations import Compare, Condition, ConditionKind, Relation, Target
 from raftkv.storage.disk import OsFiles
 from raftkv.storage.start import open_storage
@@ -34,6 +36,7 @@ from tests.kv.encoded import (
     encode_as_user,
     encode_batch_of,
     encode_compact,
+    encode_custom,
     encode_delete,
     encode_delete_range,
     encode_get,
@@ -43,6 +46,7 @@ from tests.kv.encoded import (
     encode_level,
     encode_once,
     encode_put,
+    encode_range,
     encode_revoke,
     encode_step,
     encode_tick,
@@ -126,8 +130,8 @@ def test_dump_for_machines_is_exact(directory: Path) -> None:
     assert batch["from"] == "n2.3.5"
     assert len(batch["commands"]) == 6
     assert batch["commands"][:2] == [
-        {"op": "put", "key": "a\nb", "value": "hello", "condition": "absent", "revisions": []},
-        {"op": "delete", "key_base64": "/w==", "condition": "revision_in", "revisions": [7]},
+        {"op": "put", "key": "a\nb", "value": "hello", "condition": {"kind": "absent", "revisions": []}},
+        {"op": "delete", "key_base64": "/w==", "condition": {"kind": "revision_in", "revisions": [7]}},
     ]
     (unreadable,) = [record for record in records if record.get("index") == 3]
     assert (unreadable["commands"], unreadable["data_bytes"]) == (None, 1)
@@ -141,6 +145,8 @@ def test_every_command_is_shown() -> None:
         encode_put(b"a", b"xyz", lease=7): "put a (3 B) lease=7",
         encode_level(2): "level level=2",
         encode_tick(): "tick",
+        encode_custom(b"x"): "custom",
+        encode_range(b"a", b"b", 5): "get range a to b limit=5",
         encode_delete_range(b"a/", b"a0", 100): "delete range a/ to a0 limit=100",
         encode_increment(b"n", 5): "increment n by=5",
         txn: "txn if 1 comparison then [put b (1 B); get c]",
@@ -149,24 +155,25 @@ def test_every_command_is_shown() -> None:
         ),
         encode_once("token", b"f", encode_delete(b"a")): "once: delete a",
         encode_as_user("shop", encode_delete(b"a")): "as shop: delete a",
+        encode_once(client_token("0" * 32, 2, 1), b"f", encode_get(b"a")): "once: get a",
+        encode_delete(b"a"): "delete a",
+        encode_get(b"a"): "get a",
         encode_grant(5000): "grant ttl_ms=5000",
         encode_keep_alive(7): "keep alive lease=7",
         encode_revoke(7): "revoke lease=7",
         encode_compact(9): "compact revision=9",
-        encode_step("home", steps.Freeze, 17, 3): "shards step=5 shard=17 epoch=3",
+        encode_step("home", steps.Freeze, 17, 3): "shards freeze shard=17 epoch=3",
         msgpack.packb(
             [18, [4, [], [[1, b"a", b"x", 7, False]], []]]
         ): "etcd txn if 0 comparisons then [etcd put a lease=7]",
-        msgpack.packb([99, b"a"]): "unknown [99, b'a']",
+        msgpack.packb([99, b"a"]): "unknown 9263c40161",
     }
     name, shown = log_commands.batch(encode_batch(BatchId("n1", 1, 2, 1), list(commands)))
     assert name == "n1.1.2"
     assert shown is not None
     assert [log_commands.in_words([command]) for command in shown] == list(commands.values())
-    assert shown[5]["compares"] == [{"key": "a", "target": "version", "relation": "equal", "operand": 3}]
-    assert {command["op"] for command in shown} >= {opcode.name.lower() for opcode in Opcode} - {
-        "delete", "get", "range", "once_for_client",
-    }  # fmt: skip
+    assert shown[7]["compares"] == [{"key": "a", "target": "version", "relation": "equal", "operand": 3}]
+    assert {command[1] for command in commands} >= {kind.__struct_config__.tag for kind in get_args(Command)}
 
 
 def test_verify_a_sound_log(directory: Path) -> None:

@@ -5,11 +5,32 @@ from __future__ import annotations
 from random import Random
 from typing import Any
 
+import msgpack
 import pytest
 
-from raftkv.kv.commands.commands import BatchId, encode
-from raftkv.kv.commands.etcd import ANY_IMPORT
-from raftkv.kv.commands.results import Malformed, Reason, Rejected
+from raftkv.kv.commands.commands import BatchId, Etcd, encode
+from raftkv.kv.commands.etcd import (
+    ANY_IMPORT,
+    BeginImport,
+    CompactImport,
+    EtcdAlarm,
+    EtcdCommand,
+    EtcdDelete,
+    EtcdGrant,
+    EtcdImport,
+    EtcdPut,
+    EtcdRange,
+    EtcdTxn,
+    FinishImport,
+    FollowImport,
+    ImportChanges,
+    ImportLeases,
+    ImportPart,
+    Order,
+    SortBy,
+)
+from raftkv.kv.commands.operations import Compare, Relation, Target
+from raftkv.kv.commands.results import Reason, Rejected
 from raftkv.kv.machine.machine import KvMachine
 from raftkv.kv.machine.restore import initial_chunks
 from raftkv.kv.store import history
@@ -29,12 +50,16 @@ from tests.kv.encoded import (
 ODD = [None, True, -1, 0, 1, 2, 1 << 63, -(1 << 63), 1.0, "a", b"", b"a", b"a" * 40, [], [[]], {}]
 
 
-def part(driven: Driven, *content: Any) -> list[Any]:
-    return [EtcdStep.IMPORT, 5, driven.machine.etcd.last_import.number + 1, *content]
+def encoded(command: EtcdCommand) -> bytes:
+    return encode(Etcd(command))
 
 
-def change(revision: int, key: bytes, lease: int = 0) -> list[Any]:
-    return [revision, key, pack_row(b"v", revision, revision, 1, None, lease)]
+def part(driven: Driven, content: ImportPart) -> EtcdImport:
+    return EtcdImport(5, driven.machine.etcd.last_import.number + 1, content)
+
+
+def change(revision: int, key: bytes, lease: int = 0) -> tuple[int, bytes, bytes]:
+    return revision, key, pack_row(b"v", revision, revision, 1, None, lease)
 
 
 def damaged(random: Random, value: Any) -> Any:
@@ -48,66 +73,62 @@ def damaged(random: Random, value: Any) -> Any:
 def test_any_command_leaves_a_state_that_can_be_restored(seed: int) -> None:
     """... and a node that was restored continues like the others."""
     random, driven = Random(seed), Driven()
-    driven.do(encode(part(driven, Part.BEGIN)))
+    driven.do(encoded(part(driven, BeginImport())))
     for _ in range(150):
         key, lease, now = (
             random.choice([b"a", b"b"]),
             random.choice([0, -3, 1 << 62]),
             driven.machine.store.revision,
         )
-        put, delete = [EtcdStep.PUT, key, b"v", lease, True], [EtcdStep.DELETE, key, None, True, 0]
-        query = [EtcdStep.RANGE, *Query(b"a", None, 1, now - 1, 2, 3)]
+        put, delete = EtcdPut(key, b"v", lease, with_previous=True), EtcdDelete(key, None, with_previous=True)
+        query = EtcdRange(b"a", None, 1, now - 1, Order.DESCEND, SortBy.MOD)
         parts = [
-            [Part.CHANGES, [*change(now + 1, key, lease), now + 1, b"b", None]],
-            [Part.LEASES, [lease, 500]],
+            ImportChanges([change(now + 1, key, lease), (now + 1, b"b", None)]),
+            ImportLeases([(lease, 500)]),
         ] * 3
-        parts += [[Part.COMPACT, now - 1], [Part.BEGIN], [Part.FOLLOW], [Part.FINISH]]
-        operations = [put, delete, [EtcdStep.TXN, [[key, None, 2, 1, 0]], [delete, put, query], [query]]]
+        parts += [CompactImport(now - 1), BeginImport(), FollowImport(), FinishImport()]
+        is_absent = Compare(key, Target.VERSION, Relation.EQUAL, 0)
+        operations = [put, delete, EtcdTxn([is_absent], [delete, put, query], [query])]
         operations += [
-            [EtcdStep.GRANT, lease, 500],
-            [EtcdStep.ALARM, 1, 1, True],
-            *[part(driven, *random.choice(parts))] * 5,
+            EtcdGrant(lease, 500),
+            EtcdAlarm(1, 1, is_raised=True),
+            *[part(driven, random.choice(parts))] * 5,
         ]
         copy, driven.time_ms = restored(driven.machine), driven.time_ms + 20
-        result = driven.do(encode(damaged(random, random.choice(operations))))
+        command = msgpack.unpackb(encoded(random.choice(operations)))
+        result = driven.do(msgpack.packb(damaged(random, command)))
         assert copy.apply(*driven.log[-1]).results == [result]
         assert chunks_of(copy) == chunks_of(driven.machine)
 
 
-def test_older_members_must_understand_it() -> None:
-    driven = Driven()
-    driven.machine.level = 4
-    assert isinstance(driven.do(encode([EtcdStep.START])), Malformed)
-
-
 def test_automatic_lease_ids_skip_those_of_etcd() -> None:
     driven = Driven()
-    driven.do(encode([EtcdStep.GRANT, MAX_CHOSEN_ID + 1, 500]))
+    driven.do(encoded(EtcdGrant(MAX_CHOSEN_ID + 1, 500)))
     driven.do(encode_grant(500, MAX_CHOSEN_ID))
     assert driven.do(encode_grant(500)).lease == MAX_CHOSEN_ID + 2
 
 
 def test_an_import_excludes_writes_of_the_same_batch() -> None:
     driven = Driven()
-    commands = [encode(part(driven, Part.BEGIN)), encode_put(b"k", b"")]
+    commands = [encoded(part(driven, BeginImport())), encode_put(b"k", b"")]
     applied = driven.machine.apply(0, driven.machine.encode_batch(BatchId("n2", 1, 1, 1), commands))
     assert applied.results[1].reason == Reason.IMPORTING
     assert isinstance(
-        driven.do(encode([EtcdStep.IMPORT, ANY_IMPORT, 1, Part.FINISH])), Rejected
+        driven.do(encoded(EtcdImport(ANY_IMPORT, 1, FinishImport()))), Rejected
     )  # it is incomplete
 
 
 def test_parts_are_applied_once_and_leases_wait() -> None:
     driven = Driven()
     for content in (
-        [Part.BEGIN],
-        [Part.LEASES, [-3, 2000]],
-        [Part.CHANGES, change(2, b"a", -3)],
-        [Part.FOLLOW],
-        [Part.FINISH],
+        BeginImport(),
+        ImportLeases([(-3, 2000)]),
+        ImportChanges([change(2, b"a", -3)]),
+        FollowImport(),
+        FinishImport(),
     ):
         driven.time_ms += 10_000
-        command = encode(part(driven, *content))
+        command = encoded(part(driven, content))
         assert driven.do(command) == driven.do(command)
     assert len(driven.machine.store.history) == 1
     for later_ms, keys in ((1999, 1), (1, 0)):
@@ -119,9 +140,9 @@ def test_parts_are_applied_once_and_leases_wait() -> None:
 def test_an_imported_history_may_be_longer_for_a_while(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(history, "MAX_CHANGES", 20)
     monkeypatch.setattr(history, "BLOCK_BYTES", 500)
-    driven, changes = Driven(), [each for at in range(2, 202) for each in change(at, b"k")]
-    for content in ([Part.BEGIN], [Part.CHANGES, changes], [Part.FOLLOW], [Part.FINISH]):
-        driven.do(encode(part(driven, *content)))
+    driven, changes = Driven(), [change(at, b"k") for at in range(2, 202)]
+    for content in (BeginImport(), ImportChanges(changes), FollowImport(), FinishImport()):
+        driven.do(encoded(part(driven, content)))
     driven.machine, lengths = restored(driven.machine), []
     for _ in range(300):
         driven.do(encode_put(b"k", b""))
@@ -135,11 +156,11 @@ def test_an_imported_history_may_be_longer_for_a_while(monkeypatch: pytest.Monke
 
 def test_watchers_learn_that_a_revision_came_in_parts() -> None:
     driven = Driven()
-    driven.do(encode(part(driven, Part.BEGIN)))
+    driven.do(encoded(part(driven, BeginImport())))
     watcher = Hub(driven.machine.store, lambda wake: wake()).watch_range(b"a", None, None, lambda: None)
-    driven.do(encode(part(driven, Part.CHANGES, change(2, b"a") + change(3, b"b"))))
+    driven.do(encoded(part(driven, ImportChanges([change(2, b"a"), change(3, b"b")]))))
     assert [len(watcher.pull(until).changes) for until in (2, 2, 3)] == [1, 0, 1]
-    driven.do(encode(part(driven, Part.CHANGES, change(3, b"c"))))
+    driven.do(encoded(part(driven, ImportChanges([change(3, b"c")]))))
     with pytest.raises(history.Compacted):
         watcher.pull()
 
@@ -150,9 +171,9 @@ def test_a_range_counts_with_the_changes_of_its_transaction_or_at_its_revision()
         driven.do(encode_put(key, b""))
     then = driven.machine.store.revision
     driven.do(encode_put(b"gone again", b""))
-    driven.do(encode([EtcdStep.DELETE, b"g", b"h", False, 0]))
-    ranges = [[EtcdStep.RANGE, *Query(b"a", b"z", revision=revision)] for revision in (0, then)]
-    done = driven.do(encode([EtcdStep.TXN, [], [[EtcdStep.DELETE, b"a", b"c", False, 0], *ranges], []]))
+    driven.do(encoded(EtcdDelete(b"g", b"h")))
+    ranges = [EtcdRange(b"a", b"z", revision=revision) for revision in (0, then)]
+    done = driven.do(encoded(EtcdTxn([], [EtcdDelete(b"a", b"c"), *ranges], [])))
     assert [each.count for each in done.results] == [2, 1, 3]
 
 
@@ -166,13 +187,13 @@ def test_the_documented_numbers_of_keys_are_deleted_at_once(
     driven = Driven()
     for number in range(keys):
         driven.do(encode_put(b"session/%05d" % number, b"", ttl_ms=ttl_ms))
-    assert driven.do(encode([EtcdStep.DELETE, b"s", b"t", with_previous, 0])).count == keys
+    assert driven.do(encoded(EtcdDelete(b"s", b"t", with_previous))).count == keys
 
 
 def test_only_accounts_change_during_an_import_and_take_no_revision() -> None:
     driven, user, counter = Driven(), b"\0auth/user/ada", b"\0auth/changes"
-    driven.do(encode(part(driven, Part.BEGIN)))
-    driven.do(encode(part(driven, Part.CHANGES, change(2, b"a"))))
+    driven.do(encoded(part(driven, BeginImport())))
+    driven.do(encoded(part(driven, ImportChanges([change(2, b"a")]))))
     lagging, noted = restored(driven.machine), []
     hub = Hub(lagging.store, lambda work: None)
     hub.note(counter, lambda: noted.append(lagging.store.get(user)))
