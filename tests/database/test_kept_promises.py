@@ -222,7 +222,7 @@ async def test_a_list_has_no_rows_that_are_still_being_copied() -> None:
     row = pack_row(b"", 1, 1, 1, None)
     await service.propose(encode_step(store.table.author, steps.Prepare, OTHER, 9))
     await service.propose(
-        encode_step(store.table.author, steps.Import, OTHER, 9, 1, 1, [b"{%d}" % TAG, row], [], [], [])
+        encode_step(store.table.author, steps.Import, OTHER, 9, 1, 1, [(b"{%d}" % TAG, row)], [], [], [])
     )
     assert service.database.sharding.layout != layout, "a list that has begun is read again"
     assert await service.database.view(FIRST_KEY, None, partial=True).count() == 2_000
@@ -277,7 +277,7 @@ async def test_a_shard_can_move_after_moves_that_the_home_cluster_has_forgotten(
     backup = store.backup(HOME)
     forgotten = store.table.owners[SHARD].epoch + 3
     await store.admins["g3"].own.call(
-        "steps", store.table.author, [(steps.Refuse, SHARD, forgotten)], deadline=store.deadline
+        "steps", store.table.author, [encode(steps.Refuse(SHARD, forgotten))], deadline=store.deadline
     )
     store.restore(HOME, backup)
     await store.admins[HOME].confirm(store.deadline, replace=True)
@@ -292,7 +292,7 @@ async def test_what_an_unfinished_copy_has_left_is_removed() -> None:
     own = store.admins["g2"].own
     row = store.services[HOME].machine.store.row(KEY)
     revision = store.services[HOME].machine.store.revision
-    sent = [steps.Prepare(SHARD, 2), steps.Import(SHARD, 2, 1, revision, [KEY, row], [], [], [])]
+    sent = [steps.Prepare(SHARD, 2), steps.Import(SHARD, 2, 1, revision, [(KEY, row)], [], [], [])]
     assert await own.call("steps", store.table.author, list(map(encode, sent)), deadline=store.deadline) == [
         "",
         "",
@@ -314,7 +314,7 @@ async def test_a_retry_is_recognized_if_only_a_part_of_a_lot_moves() -> None:
         await store.admins[HOME].move(shard, "g2", store.deadline)
 
     async def refuse_first(*_: Any) -> None:
-        refusal = (steps.Refuse, first, 2)
+        refusal = encode(steps.Refuse(first, 2))
         await store.admins["g2"].own.call("steps", store.table.author, [refusal], deadline=store.deadline)
 
     before_each(store, HOME, "freeze", refuse_first)

@@ -12,6 +12,7 @@ import pytest
 from raftkv.database.sharding.shard_admin import HOME
 from raftkv.errors import ChangeRefused, CrossShard, RaftkvError, ShardMoved
 from raftkv.kv.commands import steps
+from raftkv.kv.commands.commands import encode
 from raftkv.kv.machine.owners import Group
 from raftkv.kv.store.claims import LOCK, Queue
 from raftkv.kv.store.ring import shard_of
@@ -185,7 +186,7 @@ async def test_a_group_may_be_asked_to_join_again() -> None:
     """... because the response was lost."""
     own = ShardedStore().admins["g2"].own
     for group, answer in (("g2", ""), ("g2", ""), ("g3", "this is group g2 already")):
-        step = (steps.Join, group, "store", "group", 0, 0)
+        step = encode(steps.Join(group, "store", "group", 0, 0))
         assert await own.call("steps", "home", [step], deadline=asyncio.get_running_loop().time() + 60) == [
             answer
         ]

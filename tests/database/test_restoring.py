@@ -10,6 +10,7 @@ import pytest
 from raftkv.database.sharding.shard_admin import HOME
 from raftkv.errors import ChangeRefused, NotInStore, RaftkvError, ShardMoved
 from raftkv.kv.commands import steps
+from raftkv.kv.commands.commands import encode
 from raftkv.kv.machine.shards import GroupStatus, Stage
 from raftkv.kv.store.ring import SHARDS, shard_of
 from raftkv.kv.store.row import FIRST_KEY
@@ -390,7 +391,7 @@ async def test_a_step_of_the_old_home_cluster_is_rejected_in_the_log() -> None:
     old, g2 = store.table.author, store.admins["g2"].own
     store.restore(HOME, store.backup(HOME))
     await store.admins[HOME].confirm(store.deadline, replace=True)
-    (why,) = await g2.call("steps", old, [(steps.Freeze, shard_of(b"g2"), 9)], deadline=store.deadline)
+    (why,) = await g2.call("steps", old, [encode(steps.Freeze(shard_of(b"g2"), 9))], deadline=store.deadline)
     assert "no member of a store with that home cluster" in why
     assert store.owners(shard_of(b"g2")) == ["g2"]
 

@@ -159,7 +159,7 @@ def test_a_user_is_named_once_and_first() -> None:
     driven, inner = Driven(), encode_as_user("ada", COUNT)
     assert isinstance(do(driven, "bob", inner), Malformed)
     assert isinstance(driven.do(encode_once("key", b"", inner)), Malformed)
-    assert isinstance(driven.do(encode_batch_of([inner])).results[0], Malformed)
+    assert isinstance(driven.do(encode_batch_of([inner])), Malformed)
 
 
 @given(st.integers(2, 1000), st.integers(0, 5000))

@@ -8,10 +8,10 @@ import msgpack
 import pytest
 
 from raftkv.kv.commands.commands import BatchId
-from raftkv.kv.commands.results import Malformed, PutResult
+from raftkv.kv.commands.results import CustomResult, Malformed, PutResult
 from raftkv.kv.machine.custom_machine import Guest, HostMachine
 from raftkv.kv.machine.machine import KvMachine
-from tests.kv.encoded import encode_batch_of, encode_custom, encode_level, encode_once, encode_put
+from tests.kv.encoded import encode_batch_of, encode_custom, encode_once, encode_put
 
 
 class Words:
@@ -64,9 +64,9 @@ def copy(source: HostMachine, guest: Guest) -> HostMachine:
 def test_commands_of_both_kinds_are_applied_in_one_order() -> None:
     words = Words()
     host = Host(words)
-    assert host.do(encode_custom(b"one"), time_ms=7) == 1
+    assert host.do(encode_custom(b"one"), time_ms=7) == CustomResult(1)
     assert host.do(encode_put(b"k", b"v")) == PutResult(1, 1)
-    assert host.do(encode_custom(b"two"), time_ms=3) == 2
+    assert host.do(encode_custom(b"two"), time_ms=3) == CustomResult(2)
     assert words.words == ["one", "two"]
     assert words.times_ms == [7, 7]  # time never goes back
 
@@ -82,13 +82,12 @@ def test_a_refusal_is_the_answer_and_changes_nothing() -> None:
 def test_under_an_idempotency_key_a_command_is_applied_once() -> None:
     words = Words()
     host = Host(words)
-    host.do(encode_level(2))
     once = encode_once("token", b"fingerprint", encode_custom(b"one"))
-    assert (host.do(once), host.do(once)) == (1, 1)
+    assert host.do(once) == host.do(once) == CustomResult(1)
     refused = encode_once("another", b"fingerprint", encode_custom(b"one"))
     assert host.do(refused) == host.do(refused) == Malformed("'one' is there already")
     batch = host.do(encode_batch_of([encode_custom(b"two"), encode_put(b"k", b"v")]))
-    assert getattr(batch, "results", None) == (2, PutResult(1, 1))
+    assert getattr(batch, "results", None) == (CustomResult(2), PutResult(1, 1))
 
 
 @pytest.mark.parametrize("result", [[b"one"], 1.5, 1 << 63])

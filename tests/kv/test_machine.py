@@ -14,7 +14,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from raftkv.kv.commands import steps
-from raftkv.kv.commands.commands import BATCH_VERSION, BatchId
+from raftkv.kv.commands.commands import BATCH_VERSION, BatchId, encode_batch
 from raftkv.kv.commands.cost import MAX_WORK
 from raftkv.kv.commands.interface import Applied
 from raftkv.kv.commands.results import Malformed, PutResult
@@ -94,7 +94,7 @@ def test_random_batches(value: Any) -> None:
 @pytest.mark.slow
 @given(st.lists(COMMANDS, max_size=3), st.binary(max_size=3))
 def test_random_commands(commands: list[Any], junk: bytes) -> None:
-    data = msgpack.packb([BATCH_VERSION, "n1", 1, 2, 1, MAX_WORK, commands])
+    data = msgpack.packb([BATCH_VERSION, "n1", 1, 2, 1, MAX_WORK, [msgpack.packb(each) for each in commands]])
     check_agreement(data)
     check_agreement(data + junk)
 
@@ -121,7 +121,8 @@ def test_a_malformed_command_changes_nothing_and_spoils_no_other(commands: list[
 BROKEN: list[Any] = [
     [],
     [1],
-    [1, b"k", b"v", None],
+    [1, b"k"],
+    [1, b"k", b"v", None, None, 0, 0, 0],
     [1, b"k", b"v", None, None, None],
     [1, 7, b"v", None, None],
     [1, "k", b"v", None, None],
@@ -134,7 +135,7 @@ BROKEN: list[Any] = [
     [0, b"k", b"v", None, None],
     [-1, b"k", None],
     [2**64 - 1, b"k", None],
-    [2, b"k"],
+    [2],
     [2, b"k", b"v", None, None],
     [2, None, None],
     [3, b"k", None],
@@ -149,7 +150,6 @@ BROKEN: list[Any] = [
             0,
             b"",
             [],
-            [2],
             [1, None],
             [1, {}],
             [2, 1],
@@ -195,16 +195,39 @@ def test_numbers_of_any_size_are_revisions_that_no_key_has() -> None:
         assert refused.mod_revision == 1
 
 
+def as_batch(command: bytes) -> bytes:
+    return encode_batch(BatchId("n1", 1, 2, 1), [command])
+
+
+BEFORE_COMMANDS = encode_batch(BatchId("n1", 1, 2, 1), [])[:-1]
+
+
+def test_fields_at_the_end_may_be_left_out() -> None:
+    """So a later release can add a field with a default, and still read the logs of this one."""
+    assert apply(started(), 2, msgpack.packb([1, b"k", b"v"])) == [PutResult(2, 2)]
+
+
+@pytest.mark.parametrize("txn", [b"\x94\x09", b"\x94\x04"], ids=["own", "etcd"])
+def test_transactions_of_any_depth_are_rejected(txn: bytes) -> None:
+    for depth in (40, 500, 5_000, 100_000):
+        nested = (txn + b"\x90\x90\x91") * depth + txn + b"\x90\x90\x90"
+        (result,) = apply(started(), 2, nested if txn == b"\x94\x09" else b"\x92\x12" + nested)
+        assert isinstance(result, Malformed)
+        assert "nested" in result.reason
+
+
 def test_deep_nesting_is_no_batch() -> None:
     for depth in (500, 5_000, 100_000):
         check_agreement(b"\x91" * depth + b"\xc0")
-        check_agreement(b"\x96\x01\xa2n1\x01\x02\x01" + b"\x91" * depth + b"\xc0")
+        check_agreement(BEFORE_COMMANDS + b"\x91" * depth + b"\xc0")
+        check_agreement(as_batch(b"\x91" * depth + b"\xc0"))
 
 
 def test_lengths_that_promise_what_is_not_there_take_no_memory() -> None:
     for head in (b"\xdd", b"\xdf", b"\xc6", b"\xdb", b"\xc9"):
         check_agreement(head + b"\xff\xff\xff\xff")
-        check_agreement(b"\x96\x01\xa2n1\x01\x02\x01" + head + b"\xff\xff\xff\xff")
+        check_agreement(BEFORE_COMMANDS + head + b"\xff\xff\xff\xff")
+        check_agreement(as_batch(b"\x92\x0a" + head + b"\xff\xff\xff\xff"))
 
 
 def test_a_batch_that_comes_again_is_named_but_not_applied() -> None:

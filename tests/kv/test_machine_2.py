@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from raftkv.kv.commands.commands import BatchId
+from raftkv.kv.commands.features import FEATURE_LEVEL
 from raftkv.kv.commands.results import (
     CompactResult,
     DeleteResult,
@@ -194,14 +194,10 @@ def test_the_machine_does_what_the_model_does(seed: int, monkeypatch: pytest.Mon
     assert alone.checksum == driven.machine.checksum
 
 
-def test_before_level_2_nothing_of_it_is_understood() -> None:
-    machine = KvMachine()
-    commands = [encode_grant(1000), encode_txn([], [], []), encode_put(b"k", b"", ttl_ms=500)]
-    applied = machine.apply(0, machine.encode_batch(BatchId("n1", 1, 1, 1), [*commands, encode_level(9)]))
-    assert applied is not None
-    assert all(isinstance(result, Malformed) for result in applied.results or [])
-    assert machine.store.history is None
-    assert chunks_of(machine)[0][1] == 1  # version 1, which older nodes read
+def test_a_level_that_this_release_lacks_is_not_entered() -> None:
+    driven = Driven()
+    assert isinstance(driven.do(encode_level(FEATURE_LEVEL + 1)), Malformed)
+    assert driven.machine.level == FEATURE_LEVEL
 
 
 def test_a_lease_never_gets_the_id_of_another() -> None:

@@ -27,7 +27,7 @@ from tests.scale import scaled
 KEYS = (b"a", b"b", b"c", b"d")
 
 
-def draw(random: Random) -> bytes:
+def draw(random: Random, *, with_invalid: bool) -> bytes:
     key, value = random.choice(KEYS), random.randbytes(random.choice([0, 20, 200]))
     others = [
         encode_put(key, value, "text/plain"),
@@ -35,9 +35,9 @@ def draw(random: Random) -> bytes:
         encode_put(key, value, ttl_ms=60_000),
         encode_delete(key),
         encode_increment(key, 1),
-        bytes(msgpack.packb([True, key, value, None, None])),
-        bytes(msgpack.packb([1, "text", value, None, None])),
     ]
+    if with_invalid:
+        others += [msgpack.packb([True, key, value]), msgpack.packb([1, "text", value])]
     return encode_put(key, value) if random.random() < 0.7 else random.choice(others)
 
 
@@ -53,8 +53,9 @@ def test_together_or_one_by_one(seed: int, monkeypatch: pytest.MonkeyPatch) -> N
     monkeypatch.setattr(history, "MAX_CHANGES", random.choice([10, 100_000]))
     together, alone = Driven(), Driven()
     for _ in range(40):
-        commands = [draw(random) for _ in range(random.randint(1, 12))]
-        if random.random() < 0.5:
+        is_one_request = random.random() < 0.5
+        commands = [draw(random, with_invalid=not is_one_request) for _ in range(random.randint(1, 12))]
+        if is_one_request:
             result = together.do(encode_batch_of(commands))
             assert isinstance(result, BatchResult)
             found = list(result.results)
@@ -75,11 +76,9 @@ def test_together_or_one_by_one(seed: int, monkeypatch: pytest.MonkeyPatch) -> N
 def test_what_stands_in_a_batch_must_be_a_command() -> None:
     driven = Driven()
     strange = [None, [], [[1]], [{}], [1.0, b"k", b"v", None, None], [True, b"k", b"v", None, None], b"put"]
-    data = msgpack.packb([10, [*strange, [10, []], [3, 2], [1, b"k", b"v", None, None]]])
-    *refused, done = driven.do(data).results
-    assert all(isinstance(each, Malformed) for each in refused)
-    assert [each.reason for each in refused[-2:]] == ["unknown command in a batch"] * 2
-    assert done == PutResult(1, 1)
+    for member in [*strange, [10, []], [3, 1]]:
+        assert isinstance(driven.do(msgpack.packb([10, [[1, b"k", b"v"], member]])), Malformed)
+    assert driven.do(msgpack.packb([10, [[1, b"k", b"v"]]])).results == (PutResult(1, 1),)
 
 
 def test_many_are_encoded_as_each_would_be() -> None:

@@ -12,7 +12,7 @@ from raftkv.kv.machine.restore import initial_chunks, unused_revision
 from raftkv.kv.store.row import MAX_REVISION
 from tests.kv.dump import seen
 from tests.kv.encoded import encode_delete, encode_grant, encode_level, encode_once, encode_put
-from tests.kv.test_snapshot import chunks_of, filled, restored
+from tests.kv.test_snapshot import chunks_of, filled, key_chunks, restored
 from tests.kv.test_snapshot_checker import newer, sample
 
 
@@ -45,7 +45,7 @@ def test_a_new_cluster_has_the_keys_and_none_of_the_sessions() -> None:
 
 def test_the_rows_are_as_they_were() -> None:
     machine = filled(3_000)
-    assert list(initial_chunks([b"", *chunks_of(machine)], 0))[1:] == chunks_of(machine)[1:]
+    assert list(initial_chunks([b"", *chunks_of(machine)], 0))[1:] == key_chunks(machine)
 
 
 def test_what_the_old_cluster_granted_and_wrote_is_never_taken_for_something_else() -> None:

@@ -6,6 +6,7 @@ import random
 from collections.abc import Iterable
 from typing import Any
 
+import msgpack
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
@@ -46,6 +47,11 @@ def apply(machine: KvMachine, batches: Iterable[Batch]) -> list[Any]:
 
 def chunks_of(machine: KvMachine) -> list[bytes]:
     return [chunk for chunk in machine.export() if chunk]
+
+
+def key_chunks(machine: KvMachine) -> list[bytes]:
+    """The last chunks, which have the keys. Only they begin with bytes."""
+    return [chunk for chunk in chunks_of(machine) if isinstance(msgpack.unpackb(chunk)[0], bytes)]
 
 
 def restored(chunks: Iterable[bytes]) -> KvMachine:
@@ -153,7 +159,7 @@ def test_each_step_looks_at_few_rows_however_many_came_later(
         return row_module.mod_revision_of(row)
 
     monkeypatch.setattr(store_snapshot, "mod_revision_of", mod_revision_of)
-    chunks = [next(export)]
+    chunks = [next(export) for _ in before[:-1]]
     for _ in range(5):
         assert next(export) == b""
         assert len(looked_at) == store_snapshot.MAX_STEP_ROWS
@@ -167,7 +173,7 @@ def test_where_chunks_end_does_not_depend_on_what_came_later() -> None:
     for number in range(900):
         machine.store.put(b"%c%06d" % (b"a" if number < 300 else b"z", number), bytes(100), None)
     before = chunks_of(machine)
-    assert len(before) == 3
+    assert len(key_chunks(machine)) == 2
     export = machine.export()
     for number in range(2 * store_snapshot.MAX_STEP_ROWS):
         machine.store.put(b"m%06d" % number, b"", None)
@@ -175,13 +181,14 @@ def test_where_chunks_end_does_not_depend_on_what_came_later() -> None:
 
 
 def test_chunks_are_about_64_kib() -> None:
-    _, *full, last = chunks_of(filled(6_000))
+    *full, last = key_chunks(filled(6_000))
+    assert full
     assert all(64 << 10 <= len(chunk) <= 70 << 10 for chunk in full)
     assert len(last) <= 70 << 10
     small = KvMachine()
     for number in range(2_500):
         small.store.put(b"%d" % number, b"", None)
-    assert len(chunks_of(small)) == 1 + 3
+    assert len(key_chunks(small)) == 3
 
 
 def test_an_export_keeps_only_what_changes_and_is_not_read_yet() -> None:

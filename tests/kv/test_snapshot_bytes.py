@@ -20,9 +20,13 @@ from tests.kv.encoded import encode_delete, encode_put
 from tests.scale import examples
 
 GOLDEN = [
-    "94 01 03 02 02",
+    "9e 03 03 02 02 01 00 00 ce7b4c1874 01 00 00 03 00 00",
     "94 a26e31 02 03 c410 0400000000000000 0700000000000000",
     "94 a26e32 01 01 c400",
+    "9d 00"
+    " 01 c40161 c41d 0100000000000000 0100000000000000 0100000000000000 00000000 78 c0"
+    " 02 c40161 c41d 0100000000000000 0200000000000000 0200000000000000 00000000 79 c2"
+    " 03 c40162 c427 0300000000000000 0300000000000000 0100000000000000 0b000000 746578742f706c61696e 7a c0",
     "94"
     " c40161 c41d 0100000000000000 0200000000000000 0200000000000000 00000000 79"
     " c40162 c427 0300000000000000 0300000000000000 0100000000000000 0b000000 746578742f706c61696e 7a",
@@ -48,7 +52,12 @@ def test_golden_bytes() -> None:
     assert [chunk.hex() for chunk in sample().export()] == [bytes.fromhex(line).hex() for line in GOLDEN]
 
 
-HEAD = [1, 3, 2, 1]
+def head(revision: int, keys: int, sessions: int) -> list[int]:
+    """Of a machine without leases, idempotency keys and history."""
+    return [3, revision, keys, sessions, 1, 0, revision, 0, 1, 0, 0, 0, 0, 0]
+
+
+HEAD = head(3, 2, 1)
 SESSION = ["n1", 2, 3, pack("<QQ", 4, 7)]
 ROWS = [b"a", row(1, 2, 2), b"b", row(3, 3, 1, 11, b"text/plainz")]
 
@@ -63,7 +72,7 @@ def feed(*chunks: Any) -> KvMachine:
 def test_what_the_broken_ones_are_made_of_is_sound() -> None:
     assert len(feed(HEAD, SESSION, ROWS).store) == 2
     assert len(feed(HEAD, SESSION, ROWS[:2], ROWS[2:]).store) == 2
-    assert len(feed([1, 0, 0, 0]).store) == 0
+    assert len(feed(head(0, 0, 0)).store) == 0
 
 
 BROKEN: dict[str, tuple[list[Any], str]] = {
@@ -82,15 +91,15 @@ BROKEN: dict[str, tuple[list[Any], str]] = {
         rf"version {VERSION + 1} \(this release reads {VERSION}\)",
     ),
     "a later version with a longer head": ([[7, *range(40)]], "version 7"),
-    "a head of other types": ([[1, 3, "2", 1]], "numbers"),
-    "a head with True": ([[True, 3, 2, 1]], "numbers"),
+    "a head of other types": ([[*HEAD[:-1], "0"]], "numbers"),
+    "a head with True": ([[*HEAD[:-1], True]], "numbers"),
     "an empty head": ([[]], "numbers"),
-    "a short head": ([[1, 3, 2]], "3 numbers"),
-    "more keys than revisions": ([[1, 1, 2, 0]], "invalid numbers"),
-    "fewer than no keys": ([[1, 1, -1, 0]], "invalid numbers"),
-    "fewer than no sessions": ([[1, 1, 0, -1]], "invalid numbers"),
-    "a revision with no room behind it": ([[1, 2**63, 2, 1]], "invalid numbers"),
-    "restored at a revision to come": ([[VERSION, 3, 0, 0, 2, 0, 3, 0, 1, 0, 0, 0, 4, 0]], "invalid numbers"),
+    "a short head": ([HEAD[:3]], "3 numbers"),
+    "an earlier version": ([[1, 3, 2, 1]], "version 1"),
+    "fewer than no keys": ([head(1, -1, 0)], "invalid numbers"),
+    "fewer than no sessions": ([head(1, 0, -1)], "invalid numbers"),
+    "a revision with no room behind it": ([head(2**63, 2, 1)], "invalid numbers"),
+    "restored at a revision to come": ([[VERSION, 3, 0, 0, 1, 0, 3, 0, 1, 0, 0, 0, 4, 0]], "invalid numbers"),
     "a session that is rows": ([HEAD, ROWS], "not a session"),
     "a session without applied": ([HEAD, SESSION[:3]], "not a session"),
     "a session's bytes cut": ([HEAD, ["n1", 2, 3, b"1234567"]], "not a session"),
@@ -101,8 +110,8 @@ BROKEN: dict[str, tuple[list[Any], str]] = {
     "applied below the mark": ([HEAD, ["n1", 2, 5, pack("<QQ", 4, 7)]], "below its lowest"),
     "applied out of order": ([HEAD, ["n1", 2, 3, pack("<QQ", 7, 4)]], "order"),
     "applied twice": ([HEAD, ["n1", 2, 3, pack("<QQ", 4, 4)]], "order"),
-    "sessions out of order": ([[1, 3, 2, 2], ["n2", 1, 1, b""], ["n1", 1, 1, b""]], "order"),
-    "a session twice": ([[1, 3, 2, 2], ["n1", 1, 1, b""], ["n1", 1, 1, b""]], "order"),
+    "sessions out of order": ([head(3, 2, 2), ["n2", 1, 1, b""], ["n1", 1, 1, b""]], "order"),
+    "a session twice": ([head(3, 2, 2), ["n1", 1, 1, b""], ["n1", 1, 1, b""]], "order"),
     "rows that are none": ([HEAD, SESSION, []], "has no rows"),
     "a key without a row": ([HEAD, SESSION, ROWS[:3]], "incomplete"),
     "a key that is text": ([HEAD, SESSION, ["a", row()]], "is not bytes"),
@@ -132,7 +141,7 @@ def test_an_unknown_version_is_no_damage() -> None:
     with pytest.raises(UnknownVersion):
         feed([VERSION + 1, 3, 2, 1])
     with pytest.raises(ValueError, match="numbers") as damage:
-        feed([1, 3, 2])
+        feed(HEAD[:3])
     assert not isinstance(damage.value, UnknownVersion)
 
 
@@ -146,7 +155,7 @@ def test_after_an_error_and_after_the_end_there_is_no_way_on() -> None:
     finished.finish()
     machine.store.put(b"later", b"", None)
     calls: list[Callable[[], object]] = [
-        lambda: spoilt.feed(msgpack.packb([1, 0, 0, 0])),
+        lambda: spoilt.feed(msgpack.packb(head(0, 0, 0))),
         spoilt.finish,
         lambda: finished.feed(msgpack.packb([b"c", row()])),
         finished.finish,
@@ -162,7 +171,7 @@ VALUES: st.SearchStrategy[Any] = st.recursive(
     lambda inner: st.lists(inner, max_size=5),
     max_leaves=6,
 )
-HEADS = st.tuples(st.just(1), st.integers(0, 9), st.integers(0, 3), st.integers(0, 2)).map(list)
+HEADS = st.builds(head, st.integers(0, 9), st.integers(0, 3), st.integers(0, 2))
 SESSIONS = st.tuples(st.sampled_from(["n1", "n2"]) | VALUES, VALUES, VALUES, st.binary(max_size=17)).map(list)
 NUMBERS = st.integers(0, 9)
 RAW_ROWS = st.builds(row, NUMBERS, NUMBERS, NUMBERS, st.integers(0, 4), st.binary(max_size=4)) | VALUES
@@ -174,10 +183,10 @@ CHUNKS = st.one_of(st.binary(max_size=40), (VALUES | SESSIONS | ROW_CHUNKS).map(
 
 @pytest.mark.deep
 @examples(300)
-@given(head=HEADS, chunks=st.lists(CHUNKS, max_size=4))
-def test_whatever_is_fed_is_refused_or_makes_a_sound_machine(head: list[int], chunks: list[bytes]) -> None:
+@given(first=HEADS, chunks=st.lists(CHUNKS, max_size=4))
+def test_whatever_is_fed_is_refused_or_makes_a_sound_machine(first: list[int], chunks: list[bytes]) -> None:
     try:
-        machine = feed(msgpack.packb(head), *chunks)
+        machine = feed(msgpack.packb(first), *chunks)
     except ValueError:
         return
     assert chunks_of(feed(*machine.export())) == chunks_of(machine)

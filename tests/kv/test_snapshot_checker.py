@@ -53,7 +53,7 @@ def newer(chunks: list[bytes]) -> list[bytes]:
         (lambda chunks: chunks[:-1], ValueError, "keys were found"),
         (lambda chunks: chunks[:2], ValueError, "only 1 of 2 sessions"),
         (lambda chunks: [*chunks, chunks[-1]], ValueError, "more than 3001 keys"),
-        (lambda chunks: [*chunks[:3], chunks[4], chunks[3], *chunks[5:]], ValueError, "out of order"),
+        (lambda chunks: [*chunks[:-2], chunks[-1], chunks[-2]], ValueError, "keys are out of order"),
         (newer, UnknownVersion, f"version {VERSION + 1}"),
     ],
 )

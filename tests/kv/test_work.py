@@ -7,7 +7,6 @@ import pytest
 from raftkv.kv.commands import etcd
 from raftkv.kv.commands.commands import BatchId, Etcd, encode
 from raftkv.kv.commands.cost import MAX_DELETED, MAX_LEASE_BYTES, MAX_LEASE_KEYS, MAX_WORK, OPERATION, RANGE
-from raftkv.kv.commands.features import FEATURES
 from raftkv.kv.commands.operations import Compare, Relation, Target
 from raftkv.kv.commands.results import (
     BatchResult,
@@ -17,7 +16,6 @@ from raftkv.kv.commands.results import (
     PutResult,
     Reason,
     Rejected,
-    RevokeResult,
     TxnResult,
 )
 from raftkv.kv.machine.machine import KvMachine
@@ -31,7 +29,6 @@ from tests.kv.encoded import (
     encode_grant,
     encode_increment,
     encode_keep_alive,
-    encode_level,
     encode_once,
     encode_put,
     encode_puts,
@@ -283,28 +280,21 @@ def test_the_limit_comes_with_the_batch(large: Costed) -> None:
     assert [type(each[0]) for each in results if each] == [TxnResult, Rejected]
 
 
-def test_the_costs_are_those_of_the_feature_level() -> None:
-    """A release with other costs has applied the same entries, and may still be running."""
+def test_the_costs_of_writes_stay_what_they_are() -> None:
+    """Another release applies the same entries: other costs need a new feature level."""
     driven = Costed()
-    driven.machine.level, driven.machine.work_limit = FEATURES["costs of writes"] - 1, 12_500
     driven.do(encode_grant(1_000, 7))
-    for start in range(0, 4_000, 1_000):
-        puts = [encode_put(b"%1100d" % n, bytes(2_048), lease=7) for n in range(start, start + 1_000)]
-        assert isinstance(driven.do(encode_txn([], puts, [])), TxnResult)
-        assert driven.work == 10_008
-    driven.do(encode_level(FEATURES["costs of writes"]))
-    assert driven.is_too_costly(encode_txn([], puts[:500], []), 12_500)
-    assert driven.do(encode_revoke(7)) == RevokeResult(4_000, driven.machine.store.revision)
+    puts = [encode_put(b"%d" % number, bytes(2_048), lease=7) for number in range(500)]
+    assert isinstance(driven.do(encode_txn([], puts[:200], [])), TxnResult)
+    assert driven.work == 6_008
+    assert driven.is_too_costly(encode_txn([], puts, []))
 
 
-def test_deleted_keys_cost_more_from_level_7_on() -> None:
+def test_the_costs_of_deletions_stay_what_they_are() -> None:
     driven = Costed()
-    driven.machine.level = FEATURES["costs of deletions"] - 1
-    fill(driven, 4_000)
-    assert driven.do(encode_delete_range(b"k", b"k002000")).deleted == 2_000
-    driven.do(encode_level(FEATURES["costs of deletions"]))
+    fill(driven, 2_000)
     assert driven.is_too_costly(encode_delete_range(b"k", b"l"))
-    assert driven.do(encode_delete_range(b"k", b"k003300")).deleted == 1_300
+    assert driven.do(encode_delete_range(b"k", b"k001300")).deleted == 1_300
 
 
 def test_keys_with_leases_shorten_a_page() -> None:
@@ -317,13 +307,13 @@ def test_keys_with_leases_shorten_a_page() -> None:
     assert len(driven.machine.leases) == 1_100 - 1_059
 
 
-def test_the_text_of_a_stored_result_is_that_of_the_feature_level() -> None:
+def test_the_text_of_a_stored_result_stays_what_it_is() -> None:
     """Its size counts towards the limit of idempotency keys, also on nodes of the release before."""
     driven = Costed()
-    driven.machine.level = FEATURES["costs of deletions"] - 1
     assert driven.do(encode_txn([], [encode_get(b"a")] * 1_001, [])).detail == (
-        "the operation needs more work than the limit of 8000 steps: about 333 small puts, or 2616 keys in "
-        "ranges. It was not applied. Split it, use a batch if it needn't be atomic, or start the nodes with "
+        "the operation needs more work than the limit of 8000 steps: about 333 small puts, or reading 2616 "
+        "keys in ranges, or deleting 1300 short keys (550 with leases or TTLs); more can be deleted in "
+        "pages. It was not applied. Split it, use a batch if it needn't be atomic, or start the nodes with "
         "a larger --work-budget"
     )
 
