@@ -24,7 +24,7 @@ from tests.kv.encoded import encode_compact
 from tests.replica.harness import Cluster, Server
 from tests.scale import scaled, spread
 
-SEEDS = scaled(2)
+SEEDS = max(2, scaled(2))  # faults come at random, and a single run may have none
 HEARTBEAT_MS = Timing().heartbeat_ms
 
 

@@ -35,17 +35,16 @@ batches = st.builds(
     NUMBERS,
     NUMBERS,
     st.sampled_from([MAX_WORK, 3]) | NUMBERS,
-    st.lists(COMMANDS, max_size=3),
+    st.lists(COMMANDS.map(msgpack.packb), max_size=3),
 )
 datas = batches | mutated(batches) | VALUES.map(msgpack.packb) | st.binary(max_size=20)
 
 
-def batch(*commands: list[Any]) -> bytes:
+def batch(*commands: bytes) -> bytes:
     return bytes(msgpack.packb([BATCH_VERSION, "n1", 1, 2, 1, MAX_WORK, commands]))
 
 
 DEEP = b"\x91" * 900 + b"\xc0"
-ONE_COMMAND = batch()[:-1] + b"\x91"
 ODD_CONDITIONS = [[2, [b"x"]], [2, "text"], [2, {"a": 1}], [4, [msgpack.ExtType(1, b"")]], {1: [], 2: []}]
 
 
@@ -97,10 +96,8 @@ def run(*arguments: object) -> Result:
 
 
 @given(st.lists(datas, min_size=1, max_size=6))
-@example(
-    [msgpack.packb([BATCH_VERSION, "n1", 1, 2, 1, MAX_WORK, [[2, b"k", odd]]]) for odd in ODD_CONDITIONS]
-)
-@example([ONE_COMMAND + DEEP, ONE_COMMAND + b"\x93\x02\xc4\x01k" + DEEP])
+@example([batch(msgpack.packb([2, b"k", odd])) for odd in ODD_CONDITIONS])
+@example([batch()[:-1] + DEEP, batch(DEEP), batch(b"\x93\x02\xc4\x01k" + DEEP)])
 @examples(15)
 def test_a_log_of_any_entries_is_shown(tmp_path: Path, datas: list[bytes]) -> None:
     directory = a_log(tmp_path, datas)

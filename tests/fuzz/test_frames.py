@@ -76,7 +76,7 @@ def test_mutated_frames(frame: bytes) -> None:
         assert decode_hello(encode_hello(hello)) == hello
         no = check_hello(hello, identity("n1"), (NodeId("n2"),))
         assert no is None or len(no.message) <= 123
-    status = read(frame)
+    status = read(decode_frame, frame)
     if isinstance(status, dict):
         # NB: not the values: a NaN differs from itself.
         assert list(decode_frame(encode_status(status))) == list(status)

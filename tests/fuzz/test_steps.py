@@ -31,7 +31,7 @@ WRONG = (*NUMBERS, True, None, b"", b"k", "", "a", [], [1], [KEY, b"row"], [KEY,
 def step_of(rng: Random, changed_at: int) -> list[Any]:
     """Usually one that is possible, and often with a wrong value."""
     epoch, piece = rng.randrange(1, 4), rng.randrange(1, 3)
-    leases, results = [LEASE, 1_000, 500, False], ["once", 9, b"f" * 17, b"r"]
+    leases, results = [[LEASE, 1_000, 500, False]], [["once", 9, b"f" * 17, b"r"]]
     step: list[Any] = rng.choice(
         [
             [steps.Begin, "g1", []],
@@ -40,7 +40,7 @@ def step_of(rng: Random, changed_at: int) -> list[Any]:
             [steps.Follow, "another store", "home", 9],
             [steps.Leave, changed_at],
             [steps.Confirm, changed_at, [1] * SHARDS, b"\x04" * SHARDS],
-            [steps.Import, SHARD, epoch, piece, 5, [KEY, ROW], leases, results, CLIENT],
+            [steps.Import, SHARD, epoch, piece, 5, [[KEY, ROW]], leases, results, [list(CLIENT)]],
             [steps.Import, SHARD, epoch, piece, 5, None, leases, [], []],
             [steps.Activate, SHARD, epoch, piece, 9, rng.choice([0, 10**9]), 400 * SHARDS],
             [steps.Sweep, SHARD, epoch, rng.choice([[], [KEY]])],
@@ -54,11 +54,10 @@ def step_of(rng: Random, changed_at: int) -> list[Any]:
     if rng.random() < 0.01:
         return [steps.Fence]
     if rng.random() < 0.5:
-        at = rng.randrange(1, len(step))
-        if isinstance(step[at], list) and step[at] and rng.random() < 0.7:
-            step[at][rng.randrange(len(step[at]))] = rng.choice(WRONG)
-        else:
-            step[at] = rng.choice(WRONG)
+        values, at = step, rng.randrange(1, len(step))
+        while isinstance(values[at], list) and values[at] and rng.random() < 0.8:
+            values, at = values[at], rng.randrange(len(values[at]))
+        values[at] = rng.choice(WRONG)
     return step
 
 

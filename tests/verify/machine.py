@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from raftkv.kv.commands import commands, results
+from raftkv.kv.commands import operations, results
 from raftkv.kv.commands.commands import BatchId
 from raftkv.kv.machine.machine import KvMachine
 from raftkv.kv.store.store import Item as StoreItem
@@ -22,6 +22,7 @@ from raftkv.verify.history import (
     Result,
     Written,
 )
+from tests.kv.encoded import encode_delete, encode_put
 
 
 class Machine:
@@ -33,9 +34,9 @@ class Machine:
         store = self._machine.store
         match action:
             case Put(key, value, condition):
-                return self._write(commands.encode_put(key, value, None, _condition(condition)))
+                return self._write(encode_put(key, value, None, _condition(condition)))
             case Delete(key, condition):
-                return self._write(commands.encode_delete(key, _condition(condition)))
+                return self._write(encode_delete(key, _condition(condition)))
             case Get(key):
                 item = store.get(key)
                 return Read(None if item is None else _item(item), store.revision)
@@ -65,7 +66,7 @@ def _item(item: StoreItem) -> Item:
     return Item(item.value, item.create_revision, item.mod_revision, item.version)
 
 
-def _condition(condition: Condition | None) -> commands.Condition | None:
+def _condition(condition: Condition | None) -> operations.Condition | None:
     if condition is None:
         return None
-    return commands.Condition(commands.ConditionKind[condition.kind.name], condition.revisions)
+    return operations.Condition(operations.ConditionKind[condition.kind.name], condition.revisions)
