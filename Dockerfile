@@ -6,14 +6,17 @@
 
 FROM python:3.13-slim AS build
 WORKDIR /src
-# The environment has no pip of its own (the image's pip installs into it): 10 MB less to ship and to patch.
+ENV VIRTUAL_ENV=/opt/raftkv UV_COMPILE_BYTECODE=1 UV_NO_CACHE=1 UV_SYSTEM_CERTS=1
+# The environment has neither pip nor uv: less to ship and to patch.
 RUN python -m venv --without-pip /opt/raftkv
-# Rebuilt only when a version changes.
-COPY deploy/requirements.txt ./
-RUN pip --python /opt/raftkv/bin/python install --no-cache-dir --require-hashes -r requirements.txt
-COPY pyproject.toml README.md LICENSE ./
+# Rebuilt only when these two files change. The lock file also has the version and the hashes of uv.
+COPY pyproject.toml requirements.lock ./
+RUN sed -n '/^uv==/,/[^\\]$/p' requirements.lock >uv.txt \
+ && pip install --no-cache-dir --requirement uv.txt \
+ && uv pip install --require-hashes --constraints requirements.lock --requirements pyproject.toml --extra etcd
+COPY README.md LICENSE ./
 COPY raftkv ./raftkv
-RUN pip --python /opt/raftkv/bin/python install --no-cache-dir --no-deps .
+RUN uv pip install --no-deps .
 
 FROM python:3.13-slim
 # A fixed id, so that a bind-mounted data directory can be given to it: chown 10001:10001 DIR.

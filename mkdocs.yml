@@ -1,7 +1,8 @@
 # The documentation as a site. It needs no network, neither to build it nor to read it.
+# ./scripts/test installs MkDocs in .venv.
 #
-#   uv run --group docs mkdocs serve             # preview at http://127.0.0.1:8000
-#   uv run --group docs mkdocs build --strict    # write it to site/, and fail on broken links
+#   .venv/bin/mkdocs serve             # preview at http://127.0.0.1:8000
+#   .venv/bin/mkdocs build --strict    # write it to site/, and fail on broken links
 
 site_name: raftkv
 site_description: A replicated, durable, linearizable key-value store in Python

@@ -3,14 +3,16 @@
 #   ensure_venv [dev]          afterwards, $venv_bin is the environment's bin directory
 #   run_python ARGUMENTS...    runs the environment's Python
 #
-# VENV_DIR: the environment (default: .venv). PYTHON: the interpreter (default: the first suitable one). It installs again
-# only if pyproject.toml, a .proto file or the checkout's path has changed. The installation is editable. Must work with bash 3.2 (macOS).
+# VENV_DIR: the environment (default: .venv). PYTHON: the interpreter (default: the first suitable one). The installation is
+# editable, and has the versions of requirements.lock. It is repeated only if that file, pyproject.toml or the checkout's
+# path has changed. Must work with bash 3.2 (macOS).
 
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
 venv_dir=${VENV_DIR:-.venv}
 venv_bin=$venv_dir/bin
 unset PYTHONDONTWRITEBYTECODE # else tests and libraries are compiled in every process
+[ -z "${PIP_INDEX_URL:-}" ] || export UV_DEFAULT_INDEX=${UV_DEFAULT_INDEX:-$PIP_INDEX_URL} # uv ignores the settings of pip
 
 say() { printf '%s\n' "$*" >&2; }
 die() { say "$(basename "$0"): $*"; exit 1; }
@@ -51,7 +53,7 @@ find_python() {
 }
 
 # Identifies what the environment was made from.
-venv_stamp() { printf '%s\n%s\n' "$PWD" "$1"; cat pyproject.toml raftkv/etcd/formats/proto/*.proto; }
+venv_stamp() { printf '%s\n%s\n' "$PWD" "$1"; cksum pyproject.toml requirements.lock; }
 
 ensure_venv() {
   make_venv "$@"
@@ -64,13 +66,9 @@ run_python() {
   exec "$venv_bin/python" "$@"
 }
 
-make_venv() {
-  local extra=${1:-etcd,cert} python stamp=$venv_dir/raftkv-installed
-  # An environment with the development tools is also fine without "dev".
-  [ -x "$venv_bin/raftkv" ] && [ -f "$stamp" ] && {
-    [ "$(cat "$stamp")" = "$(venv_stamp dev)" ] && return 0
-    [ "$(cat "$stamp")" = "$(venv_stamp "$extra")" ] && return 0
-  }
+# Creates the environment if there is none, and installs the locked version of uv there.
+ensure_uv() {
+  local python
   if ! "$venv_bin/python" -m pip --version >/dev/null 2>&1; then
     if [ -e "$venv_dir" ] && [ ! -f "$venv_dir/pyvenv.cfg" ] && [ -n "$(ls -A "$venv_dir")" ]; then
       die "$venv_dir is not a virtual environment. Move it, or set VENV_DIR"
@@ -80,11 +78,24 @@ make_venv() {
     # --clear: an interrupted run may have left an incomplete environment.
     "$python" -m venv --clear "$venv_dir" || die "Can't create $venv_dir. Is the disk full, or the directory read-only?"
   fi
+  sed -n '/^uv==/,/[^\\]$/p' requirements.lock |
+    "$venv_bin/python" -m pip install -qq --disable-pip-version-check --requirement /dev/stdin ||
+    die "pip can't install uv, see above. Without direct access to PyPI, set PIP_INDEX_URL."
+}
+
+make_venv() {
+  local kind=${1:-node} stamp=$venv_dir/raftkv-installed
+  # An environment with the development tools is also fine without "dev".
+  [ -x "$venv_bin/raftkv" ] && [ -f "$stamp" ] && {
+    [ "$(cat "$stamp")" = "$(venv_stamp dev)" ] && return 0
+    [ "$(cat "$stamp")" = "$(venv_stamp "$kind")" ] && return 0
+  }
+  ensure_uv
   say "Installing raftkv in $venv_dir. This may take a minute."
   rm -f "$stamp"
-  local compile=--compile
-  [ "$extra" != dev ] || compile=--no-compile # most modules of these tools are never imported
-  "$venv_bin/python" -m pip install -qq --disable-pip-version-check "$compile" --editable ".[$extra]" ||
-    die "pip can't install raftkv, see above. Without direct access to PyPI, set PIP_INDEX_URL."
-  venv_stamp "$extra" >"$stamp"
+  local wanted=(--editable ".[etcd,cert]" --compile-bytecode)
+  [ "$kind" != dev ] || wanted=(--editable ".[dev]" --group docs) # most modules of these tools are never imported
+  "$venv_bin/uv" pip install --quiet --python "$venv_bin/python" --constraints requirements.lock "${wanted[@]}" ||
+    die "uv can't install raftkv, see above. If you have changed its dependencies, run ./scripts/lock."
+  venv_stamp "$kind" >"$stamp"
 }

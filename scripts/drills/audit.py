@@ -1,4 +1,4 @@
-"""Look up known vulnerabilities of the packages in the container image, with pip-audit.
+"""Look up known vulnerabilities of the pinned requirements on standard input, with pip-audit.
 
 Exit codes: 0 none are known, 1 some are, 3 the database couldn't be asked about all packages.
 """
@@ -12,7 +12,6 @@ import tempfile
 from pathlib import Path
 from typing import Any
 
-REQUIREMENTS = Path(__file__).parents[2] / "deploy" / "requirements.txt"
 UNCHECKED = 3
 DEADLINE_S = 120.0
 
@@ -36,8 +35,9 @@ def report(packages: list[dict[str, Any]]) -> int:
 def main() -> int:
     options = ("--require-hashes", "--disable-pip", "--progress-spinner=off", "--format=json")
     with tempfile.TemporaryDirectory(prefix="raftkv-audit-") as directory:
-        found = Path(directory, "found.json")
-        command = [sys.executable, "-m", "pip_audit", *options, "-r", str(REQUIREMENTS), "-o", str(found)]
+        wanted, found = Path(directory, "requirements.txt"), Path(directory, "found.json")
+        wanted.write_text(sys.stdin.read())
+        command = [sys.executable, "-m", "pip_audit", *options, "-r", str(wanted), "-o", str(found)]
         try:
             done = subprocess.run(command, capture_output=True, text=True, timeout=DEADLINE_S, check=False)
             message = done.stderr.strip()

@@ -42,7 +42,7 @@ def goal_table(limit: str, goals: Iterable[tuple[str, str, str, bool]]) -> str:
 def require_matplotlib() -> None:
     """Raises DrillError if it isn't installed."""
     if importlib.util.find_spec("matplotlib") is None:
-        raise DrillError("--write needs matplotlib: pip install 'matplotlib>=3.8'")
+        raise DrillError("--write needs matplotlib: uv pip install -c requirements.lock matplotlib")
 
 
 def pyplot() -> Any:
