@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from base64 import b64encode
-from typing import Any
+from typing import Any, assert_never
 
 from raftkv import errors
 from raftkv.errors import BadRequest, ConditionFailed, RaftkvError
@@ -47,6 +47,8 @@ def rejection(result: ConditionNotMet | Rejected | Malformed) -> RaftkvError:
             error = BadRequest(f"The command was rejected: {result.reason}")
         case Rejected():
             error = _REASONS[result.reason](result.detail, extra={"revision": result.revision})
+        case _:
+            assert_never(result)
     error.result = result
     return error
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from bisect import bisect_left
 from collections.abc import Awaitable, Iterable, Sequence
 from itertools import starmap
-from typing import Any
+from typing import Any, assert_never
 
 from raftkv.api.http.parameters import parse_key
 from raftkv.database import Consistency
@@ -226,14 +226,21 @@ async def _written(branch: Sequence[EtcdOperation], pace: TimeSlice) -> tuple[se
     """
     parts: list[tuple[set[bytes], list[Span]]] = []
     for operation in branch:
-        if isinstance(operation, EtcdTxn):
-            then, otherwise = await _written(operation.then, pace), await _written(operation.otherwise, pace)
-            await pace.step()
-            parts.append((then[0] | otherwise[0], then[1] + otherwise[1]))
-        elif isinstance(operation, EtcdPut):
-            parts.append(({operation.key}, []))
-        elif isinstance(operation, EtcdDelete):
-            parts.append((set(), [(operation.start, operation.end)]))
+        match operation:
+            case EtcdPut():
+                parts.append(({operation.key}, []))
+            case EtcdDelete():
+                parts.append((set(), [(operation.start, operation.end)]))
+            case EtcdRange():
+                pass
+            case EtcdTxn():
+                then, otherwise = [
+                    await _written(each, pace) for each in (operation.then, operation.otherwise)
+                ]
+                await pace.step()
+                parts.append((then[0] | otherwise[0], then[1] + otherwise[1]))
+            case _:
+                assert_never(operation)
     if len(parts) == 1:
         return parts[0]
     puts = sorted(key for keys, _ in parts for key in keys)
@@ -273,11 +280,15 @@ async def _response(call: EtcdCall, operation: EtcdOperation, result: Any, heade
     if not is_held:
         call.count(1 + len(result.items), sum([len(item.value) for _, item in result.items]))
     kvs = await _key_values(result.items)
-    if isinstance(operation, EtcdPut):
-        return {"header": header, "prev_kv": next(iter(kvs), None)}
-    if isinstance(operation, EtcdDelete):
-        return {"header": header, "deleted": result.count, "prev_kvs": kvs}
-    return {"header": header, "kvs": kvs, "more": result.more, "count": result.count}
+    match operation:
+        case EtcdPut():
+            return {"header": header, "prev_kv": next(iter(kvs), None)}
+        case EtcdDelete():
+            return {"header": header, "deleted": result.count, "prev_kvs": kvs}
+        case EtcdRange():
+            return {"header": header, "kvs": kvs, "more": result.more, "count": result.count}
+        case _:
+            assert_never(operation)
 
 
 async def _key_values(items: Pairs) -> Iterable[Fields]:

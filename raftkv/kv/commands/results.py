@@ -171,16 +171,14 @@ class CustomResult(_Result, frozen=True, tag=17):
     value: Any
 
 
+OperationResult = PutResult | DeleteResult | GetResult | RangeResult | IncrementResult | TxnResult
+"""The result of an ``Operation`` that has succeeded."""
+
 Result = (
-    PutResult
-    | DeleteResult
+    OperationResult
     | ConditionNotMet
     | Malformed
     | Rejected
-    | GetResult
-    | RangeResult
-    | IncrementResult
-    | TxnResult
     | BatchResult
     | LeaseResult
     | RevokeResult

@@ -45,11 +45,11 @@ from raftkv.kv.commands.results import (
     IncrementResult,
     LeaseResult,
     Malformed,
+    OperationResult,
     PutResult,
     RangeResult,
     Reason,
     Rejected,
-    Result,
     TxnResult,
 )
 from raftkv.kv.store.claims import shard_of_row
@@ -159,7 +159,7 @@ class OpenTxn:
 
     # -- operations ----------------------------------------------------------------------------------------
 
-    def execute(self, operation: Operation) -> Result:
+    def execute(self, operation: Operation) -> OperationResult:
         self._work.spend(operation.cost)
         match operation:
             case Put():
