@@ -5,7 +5,7 @@ from __future__ import annotations
 from datetime import timedelta
 from typing import Any
 
-import orjson
+import msgspec
 import pytest
 from click.testing import CliRunner
 from structlog.testing import capture_logs
@@ -70,7 +70,7 @@ def test_every_interface_accepts_them() -> None:
             arguments = ["lease", "grant", text, "--endpoints", url, "--timeout", "5", "--output", "json"]
             with capture_logs():  # else they were in the output
                 done = CliRunner().invoke(main, arguments)
-            assert orjson.loads(done.stdout)["ttl_ms"] == 30_000, done.output
+            assert msgspec.json.decode(done.stdout)["ttl_ms"] == 30_000, done.output
         with Connection(node) as connection:
             for ttl_json in (b"30", b'"30s"', b'"30"'):
                 reply = connection.request("POST", "/v1/leases?timeout=5", body=b'{"ttl": %s}' % ttl_json)

@@ -6,7 +6,7 @@ import asyncio
 from functools import cache
 from time import perf_counter
 
-import orjson
+import msgspec
 from aiohttp import web
 
 from raftkv.api.admin import (
@@ -68,7 +68,7 @@ async def get_description(request: Request) -> web.Response:
 def _encoded_document() -> bytes:
     from raftkv.api.http.openapi import document  # noqa: PLC0415 - rarely requested
 
-    return orjson.dumps(document(ROUTES)) + b"\n"
+    return msgspec.json.encode(document(ROUTES)) + b"\n"
 
 
 _MODULES = (

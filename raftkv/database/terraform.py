@@ -13,7 +13,7 @@ from io import BytesIO
 from secrets import token_hex
 from urllib.parse import quote
 
-import orjson
+import msgspec
 
 from raftkv.database.interface import Database
 from raftkv.database.large_requests import next_slice
@@ -142,16 +142,16 @@ class TerraformState:
 def is_lock(data: bytes) -> bool:
     """Whether it is what a client sends to lock or unlock. No state has this field."""
     try:
-        found = orjson.loads(data)
-    except ValueError:
+        found = msgspec.json.decode(data)
+    except (ValueError, RecursionError):
         return False
     return isinstance(found, dict) and "ID" in found
 
 
 def _id_in(info: bytes) -> str | None:
     try:
-        found = orjson.loads(info)["ID"]
-    except (ValueError, TypeError, KeyError):
+        found = msgspec.json.decode(info)["ID"]
+    except (ValueError, TypeError, KeyError, RecursionError):
         return None
     return found if found and isinstance(found, str) else None
 

@@ -10,6 +10,7 @@ from math import inf
 from raftkv.database.auth.accounts import TOKEN, _digest, _put
 from raftkv.database.auth.passwords import _scrypt
 from raftkv.database.auth.permissions import Action, Permission
+from raftkv.kv.commands.commands import encode
 from tests.api.node import RestNode
 from tests.kv.encoded import encode_txn
 
@@ -66,7 +67,7 @@ async def _create(node: RestNode) -> Accounts:
     token, expired = await accounts.create_token("admin", ttl_s=None, description="", deadline=inf)
     fields = token._replace(expires_s=int(time.time()) - 1)._asdict()
     del fields["id"]
-    await node.service.propose(encode_txn([], [_put(TOKEN, token.id, fields)], []))
+    await node.service.propose(encode_txn([], [encode(_put(TOKEN, token.id, fields))], []))
     other = tokens["reader"].rpartition("~")[2]
     return Accounts(
         {name: bearer(token) for name, token in tokens.items()},

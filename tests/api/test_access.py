@@ -11,7 +11,7 @@ from dataclasses import replace
 from typing import Any, NamedTuple
 
 import msgpack
-import orjson
+import msgspec
 import pytest
 
 from raftkv.api.app import ROUTES
@@ -137,7 +137,7 @@ def send(node: RestNode, route: str, headers: Headers, *, method: str = "", leas
     row = ROWS[route]
     path = row.path or route.partition(" ")[2].replace("{key}", "k").replace("{name}", "k")
     path = path.replace("{id}", "n2" if "members" in path else str(lease)).replace("{lease}", str(lease))
-    body = orjson.dumps(row.body) if isinstance(row.body, dict) else row.body
+    body = msgspec.json.encode(row.body) if isinstance(row.body, dict) else row.body
     method = method or route.partition(" ")[0]
     with Connection(node) as client:
         client.send(request_bytes(method, path, headers, body))

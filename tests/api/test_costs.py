@@ -7,7 +7,7 @@ from dataclasses import replace
 from math import inf
 from typing import Any
 
-import orjson
+import msgspec
 import pytest
 
 from raftkv.errors import NoQuorum
@@ -37,7 +37,7 @@ def full(node: RestNode, loop_thread: LoopThread) -> RestNode:
 
 def post(client: Connection, path: str, document: dict[str, Any], key: str | None = None) -> Reply:
     headers = [] if key is None else [("Idempotency-Key", key)]
-    return client.request("POST", path, headers, orjson.dumps(document))
+    return client.request("POST", path, headers, msgspec.json.encode(document))
 
 
 ALL = {"key": "jobs/", "end": "jobs0", "target": "version", "op": ">", "value": 0}

@@ -8,25 +8,26 @@ from unittest import mock
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
+from msgspec import UNSET
 
-from raftkv.api.http.formats import IN_JSON, IN_MSGPACK, Fields, Form, bytes_of
+from raftkv.api.http.documents import Document, bytes_of
+from raftkv.api.http.formats import IN_JSON, IN_MSGPACK, Form, with_text
 
-_NAMES = st.sampled_from(["key", "value", 'a"b'])
+
+class Tree(Document):
+    key: Any = UNSET
+    value: Any = UNSET
+
+
 _LEAVES = st.none() | st.integers(0, 9) | st.text(max_size=5)
-_DOCUMENTS = st.recursive(
-    _LEAVES, lambda inner: st.lists(inner) | st.dictionaries(_NAMES, inner | st.binary(max_size=3))
-)
 
 
-def _with(fields: Fields, value: Any) -> Any:
-    if type(value) is list:
-        return [_with(fields, each) for each in value]
-    if type(value) is not dict:
-        return value
-    converted: dict[str, Any] = {}
-    for name, each in value.items():
-        converted |= fields(name, each) if type(each) is bytes else {name: _with(fields, each)}
-    return converted
+def _trees(inner: st.SearchStrategy[Any]) -> st.SearchStrategy[Tree]:
+    fields = inner | st.binary(max_size=3) | st.just(UNSET)
+    return st.builds(Tree, fields, fields)
+
+
+_DOCUMENTS = _trees(st.recursive(_LEAVES, lambda inner: st.lists(inner) | _trees(inner)))
 
 
 @pytest.mark.deep
@@ -34,7 +35,7 @@ def _with(fields: Fields, value: Any) -> Any:
 @given(_DOCUMENTS)
 def test_pieces(form: Form, document: Any) -> None:
     with mock.patch("raftkv.api.http.formats._PIECE_BYTES", 2):
-        assert b"".join(form.pieces(document)) == form.dump(_with(form.fields, document))
+        assert b"".join(form.pieces(document)) == form.dump(document)
 
 
 @pytest.mark.parametrize(
@@ -48,5 +49,8 @@ def test_pieces(form: Form, document: Any) -> None:
     ids=["short zeros", "a quarter", "a fifth", "white space"],
 )
 def test_what_is_text(data: bytes, name: str) -> None:
-    fields = IN_JSON.fields("value", data)
-    assert (list(fields), bytes_of(fields, "value")) == ([name], data)
+    fields = with_text(Tree(value=data))
+    assert (
+        list(fields),
+        bytes_of("value", fields.get("value", UNSET), fields.get("value_base64", UNSET)),
+    ) == ([name], data)

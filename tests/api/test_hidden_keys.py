@@ -7,7 +7,7 @@ from math import inf
 from typing import Any
 from urllib.parse import quote, urlencode
 
-import orjson
+import msgspec
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
@@ -108,7 +108,9 @@ def headers(node: RestNode) -> Headers:
 def test_other_keys_stay_hidden(node: RestNode, headers: Headers, request: Sent) -> None:
     method, path, document = request
     with Connection(node) as client:
-        reply = client.request(method, path, headers, None if document is None else orjson.dumps(document))
+        reply = client.request(
+            method, path, headers, None if document is None else msgspec.json.encode(document)
+        )
     assert b"secret" not in reply.body
     assert reply.status < 500
     for key in HIDDEN:

@@ -254,7 +254,7 @@ def test_a_node_that_was_away_learns_of_tokens_first(
 
     secured.service.barrier = catch_up  # type: ignore[method-assign]
     assert status() == 401
-    assert status(bearer(ROOT_TOKEN)) == 200
+    assert client.request("GET", "/v1/status", bearer(ROOT_TOKEN)).status == 200
     assert not created, "these don't depend on users"
     assert status(user) == 401
     assert status(bearer(created[0])) == 200

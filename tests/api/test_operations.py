@@ -1,16 +1,21 @@
-"""A batch that consists of puts has a faster encoder, whose result is the same."""
+"""Which operations a batch may have."""
 
 from __future__ import annotations
 
+import json
 from dataclasses import replace
 from typing import Any
 
 import pytest
+from multidict import CIMultiDict
 
-from raftkv.api.rest.operations import Encoder
-from raftkv.errors import RaftkvError
+from raftkv.api.http.formats import parse_document
+from raftkv.api.http.limits import ApiLimits
+from raftkv.api.rest.operations import Parser
+from raftkv.api.rest.txn import Batch
+from raftkv.database.batches import BatchPart
+from raftkv.errors import BadRequest, TooLarge
 from tests.api.node import LIMITS
-from tests.kv.encoded import encode_batch_of
 
 SMALL = replace(LIMITS, max_key_bytes=4, max_value_bytes=6)
 
@@ -19,24 +24,13 @@ def put(key: Any, value: Any, **more: Any) -> dict[str, Any]:
     return {"put": {"key": key, "value": value} | more}
 
 
-@pytest.mark.parametrize(
-    "documents",
-    [
-        [],
-        [put("a", "1")],
-        [put("a", "1"), put("a", ""), put("ключ"[:2], "знач"[:3])],
-        [put("a", "1"), put(b"b", b"\xff")],
-        [put("a", "1"), put("a", "1", content_type="text/plain")],
-        [put("a", "1"), {"put": {"key_base64": "YQ==", "value": "1"}}],
-        [put("a", "1"), {"op": "put", "key": "a", "value": "1"}],
-        [put("a", "1"), {"delete": {"key": "a"}}],
-    ],
-)
-def test_what_can_be_done(documents: list[dict[str, Any]]) -> None:
-    whole, single = Encoder(SMALL), Encoder(SMALL)
-    expected = encode_batch_of([single.operation(each) for each in documents])
-    assert list(whole.batch(documents)) == [(expected, len(documents))]
-    assert whole.adds_bytes == single.adds_bytes
+def parse(*documents: dict[str, Any], limits: ApiLimits = SMALL) -> list[BatchPart]:
+    body = parse_document(CIMultiDict(), json.dumps({"ops": documents}).encode(), Batch)
+    return list(Parser(limits).batch(body.ops))
+
+
+def test_keys_and_values_may_be_as_long_as_their_limits() -> None:
+    assert len(parse(put("1234", "123456"), put("кл", "зна"), put("a", ""))) == 1
 
 
 @pytest.mark.parametrize(
@@ -56,14 +50,11 @@ def test_what_can_be_done(documents: list[dict[str, Any]]) -> None:
         {"put": ["key", "value"]},
     ],
 )
-def test_what_cannot(document: dict[str, Any]) -> None:
-    with pytest.raises(RaftkvError) as alone:
-        Encoder(SMALL).operation(document)
-    with pytest.raises(RaftkvError) as among_others:
-        list(Encoder(SMALL).batch([put("a", "1"), document]))
-    assert (type(among_others.value), among_others.value.detail) == (type(alone.value), alone.value.detail)
+def test_an_invalid_operation_is_refused(document: dict[str, Any]) -> None:
+    with pytest.raises((BadRequest, TooLarge)):
+        parse(put("a", "1"), document)
 
 
-def test_more_than_may_be() -> None:
-    with pytest.raises(RaftkvError, match="can have 2 operations"):
-        list(Encoder(replace(SMALL, max_batch_operations=2)).batch([put("a", "1")] * 3))
+def test_too_many_operations_are_refused() -> None:
+    with pytest.raises(TooLarge, match="can have 2 operations"):
+        parse(*[put("a", "1")] * 3, limits=replace(SMALL, max_batch_operations=2))

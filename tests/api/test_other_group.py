@@ -327,7 +327,7 @@ def test_a_list_has_no_keys_that_arrive_while_it_is_read(
     keys, service = ["{k}1", "{k}2", "~"], groups.other.service
     batch(groups, groups.home, *({"put": {"key": key, "value": ""}} for key in keys))
     shard, home = shard_of(b"~"), groups.home.service.cluster_id
-    rows = [b"{~}deleted", pack_row(b"", 1, 1, 1, None)]
+    rows = [(b"{~}deleted", pack_row(b"", 1, 1, 1, None))]
     unsent = [(steps.Prepare, shard, 9), (steps.Import, shard, 9, 1, 1, rows, [], [], [])]
 
     async def copy() -> None:
@@ -384,7 +384,7 @@ def test_the_results_of_a_batch_are_the_same_through_another_group(groups: Group
     operations = [
         {"get": {"key": KEY}},
         {"get": {"key": "{k}absent"}},
-        {"op": "get", "prefix": "{k}", "keys_only": True},
+        {"get": {"prefix": "{k}", "keys_only": True}},
         {"increment": {"key": KEY}},
         {"txn": {"then": [{"get": {"key": KEY}}, {"delete": {"key": "{k}absent"}}]}},
         {"txn": {}},

@@ -10,7 +10,6 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from raftkv.api.http.formats import bytes_of
 from tests.api.client import Connection, quote
 from tests.api.node import LoopThread, RestNode
 from tests.scale import examples
@@ -132,7 +131,7 @@ def test_a_hundred_items_unless_asked_otherwise(node: RestNode, client: Connecti
     assert len(client.request("GET", "/v1/kv?limit=1000").json["items"]) == 101
 
 
-def test_keys_that_come_and_go_during_a_walk_disturb_no_other(node: RestNode, client: Connection) -> None:
+def test_all_pages_are_of_the_revision_of_the_first(node: RestNode, client: Connection) -> None:
     for key in (b"b", b"d", b"f", b"h"):
         node.store.put(key, b"", None)
     first = client.request("GET", "/v1/kv?limit=2").json
@@ -140,7 +139,7 @@ def test_keys_that_come_and_go_during_a_walk_disturb_no_other(node: RestNode, cl
         node.store.put(key, b"", None)
     node.store.delete(b"d")
     second = client.request("GET", f"/v1/kv?limit=9&cursor={first['cursor']}").json
-    assert [item["key"] for item in first["items"] + second["items"]] == ["b", "d", "e", "f", "h"]
+    assert [item["key"] for item in first["items"] + second["items"]] == ["b", "d", "f", "h"]
 
 
 @pytest.mark.parametrize("reverse", ["false", "true"])
@@ -225,4 +224,8 @@ def test_a_large_page_with_prefixes_and_binary_values(client: Connection) -> Non
     assert client.request("PUT", "/v1/kv/a/b", body=b"").status == 201
     page = client.request("GET", "/v1/kv?delimiter=/&limit=1000").json
     assert page["prefixes"] == ["a/"]
-    assert [bytes_of(item, "value") for item in page["items"]] == values
+    found = [
+        item["value"].encode() if "value" in item else b64decode(item["value_base64"])
+        for item in page["items"]
+    ]
+    assert found == values

@@ -11,7 +11,9 @@ import pytest
 from raftkv.database.fingerprint import fingerprint_of
 from raftkv.database.locks import QueueRequest
 from raftkv.kv.commands import idempotency_keys, idempotency_numbers
+from raftkv.kv.commands.commands import Batch
 from raftkv.kv.commands.idempotency_numbers import client_token
+from raftkv.kv.commands.operations import Increment
 from raftkv.kv.machine import txn
 from raftkv.kv.store.claims import LOCK, Places, Queue
 from tests.api.accounts import ROOT_TOKEN, create_accounts
@@ -81,7 +83,7 @@ def test_a_retry_completes_a_batch_that_was_applied_in_part(groups: Groups, key:
     """The target has applied a part, or gets one that the source has applied."""
     whole = encode_batch_of([encode_increment(each.encode(), 1) for each in (KEY, "0")])
     part = groups.home.service.database.transact(
-        encode_batch_of([encode_increment(done.encode(), 1)]),
+        Batch([Increment(done.encode(), 1)]),
         deadline=float("inf"),
         adds_bytes=0,
         idempotency_key=key,

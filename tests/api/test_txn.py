@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 from base64 import b64encode
 from dataclasses import replace
 from typing import Any
@@ -10,7 +11,6 @@ from typing import Any
 import msgpack
 import pytest
 
-from raftkv.errors import UpgradeUnfinished
 from tests.api.client import Connection, Reply
 from tests.api.node import LIMITS, LoopThread, RestNode
 
@@ -30,7 +30,7 @@ def test_a_transaction_is_one_revision_and_tells_of_every_operation(client: Conn
         client,
         then=[
             {"put": {"key": "a", "value": "1", "content_type": "text/plain"}},
-            {"op": "put", "key_base64": "/w==", "value_base64": "/g=="},
+            {"put": {"key_base64": "/w==", "value_base64": "/g=="}},
             {"increment": {"key": "n", "by": 5}},
             {"increment": {"key": "n"}},
             {"get": {"key": "a"}},
@@ -174,7 +174,7 @@ for _ in range(9):
         {"then": [{"put": {"key": "k", "value": "", "ttl": "5s", "lease": 1}}]},
         {"then": [{"put": {"key": "k", "value": "", "lease": 0}}]},
         {"then": [{"put": {"key": "k", "value": ""}, "get": {"key": "k"}}]},
-        {"then": [{"op": "putt", "key": "k", "value": ""}]},
+        {"then": [{"putt": {"key": "k", "value": ""}}]},
         {"then": [{"get": {}}]},
         {"then": [{"get": {"key": "k", "limit": 1}}]},
         {"then": [{"get": {"prefix": "k", "start": "a"}}]},
@@ -280,28 +280,8 @@ def test_items_that_are_asked_for_have_a_bound_in_all(client: Connection) -> Non
     assert post(client, "/v1/batch", {"ops": ranges * 3}).status == 413
 
 
-def test_a_cluster_that_does_not_understand_it_yet(node: RestNode, client: Connection) -> None:
-    async def require(feature: str, timeout_ms: float) -> None:
-        raise UpgradeUnfinished(f"{feature} can't be used yet", retry_after_ms=1000)
-
-    node.service.require = require  # type: ignore[method-assign]
-    asked = [
-        post(client, "/v1/txn", {"then": [PUT]}),
-        post(client, "/v1/batch", {"ops": [PUT]}),
-        post(client, "/v1/compact", {"revision": 0}),
-        client.request("DELETE", "/v1/kv?prefix="),
-        client.request("PUT", "/v1/kv/a?ttl=5s", body=b""),
-        client.request("PUT", "/v1/kv/a", [("Idempotency-Key", "t")], b""),
-        client.request("DELETE", "/v1/kv/a", [("Idempotency-Key", "t")]),
-    ]
-    for reply in asked:
-        assert (reply.status, reply.json["code"]) == (503, "upgrade_unfinished")
-    assert node.service.commands == []
-    assert client.request("PUT", "/v1/kv/a", body=b"").status == 201
-
-
 def test_an_empty_body_is_answered_with_the_fields(client: Connection) -> None:
     for path, field in (("/v1/txn", "then"), ("/v1/batch", "ops"), ("/v1/locks/x", "ttl")):
         answer = client.request("POST", path)
         assert answer.status == 400
-        assert field in answer.json["detail"].partition("Its fields: ")[2].split(", ")
+        assert field in re.split("[ ,;]+", answer.json["detail"].partition("Required fields: ")[2])

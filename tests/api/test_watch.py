@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from raftkv.api.http.formats import envelope
+from raftkv.api.http.documents import Envelope
 from raftkv.kv.store.history import History
 from raftkv.kv.store.row import Item
 from tests.api.client import Connection, Headers
@@ -325,7 +325,7 @@ def test_a_mistake_cuts_it_off(
     """Where nothing more can be said: never an end that looks like a good one."""
     stream = watch("?key=a")
     stream.event()
-    monkeypatch.setattr("raftkv.api.rest.watch.envelope", None)
+    monkeypatch.setattr("raftkv.api.rest.watch.Envelope", None)
     transact(node, loop_thread, "a")
     with pytest.raises((ConnectionResetError, ValueError)):
         stream.chunk()
@@ -378,12 +378,13 @@ def test_an_event_is_encoded_once_for_all_watchers(
 ) -> None:
     """For each form and each option; and what waits for several who don't read counts once."""
     made: list[bytes] = []
+    envelope_of = Envelope.of
 
-    def counted(key: bytes, item: Item) -> dict[str, Any]:
+    def counted(key: bytes, item: Item) -> Envelope:
         made.append(key)
-        return envelope(key, item)
+        return envelope_of(key, item)
 
-    monkeypatch.setattr("raftkv.api.rest.watch.envelope", counted)
+    monkeypatch.setattr(Envelope, "of", counted)
     streams = [watch("?key=a") for _ in range(5)] + [watch("?prefix=&prev=true") for _ in range(5)]
     for stream in streams:
         stream.event()

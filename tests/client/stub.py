@@ -9,7 +9,7 @@ from dataclasses import dataclass, field
 from types import TracebackType
 from typing import Any, Self
 
-import orjson
+import msgspec
 from aiohttp import web
 
 from tests.server.virtual_time import advance
@@ -101,7 +101,9 @@ class Stub:
         if request.path == "/v1/cluster" or (request.path == "/v1/shards" and self.lists_shards):
             self.asked.append(request.path)
             members = {"members": [{"url": url} for url in self.members], "leader_url": self.leader or None}
-            return web.Response(body=orjson.dumps(members if request.path == "/v1/cluster" else self.shards))
+            return web.Response(
+                body=msgspec.json.encode(members if request.path == "/v1/cluster" else self.shards)
+            )
         if request.headers.get("Raftkv-Cluster", self.cluster) != self.cluster:
             refusal = {"cluster_id": self.cluster, "previous_cluster_ids": self.previous}
             return self._response(problem(421, "wrong_cluster", **refusal))
@@ -127,7 +129,7 @@ class Stub:
         headers = {"Content-Type": answer.content_type, **answer.headers}
         if self.cluster:
             headers["Raftkv-Cluster"] = self.cluster
-        return web.Response(body=orjson.dumps(answer.document), status=answer.status, headers=headers)
+        return web.Response(body=msgspec.json.encode(answer.document), status=answer.status, headers=headers)
 
 
 async def _slowly(request: web.BaseRequest, slow: Slow) -> web.StreamResponse:
@@ -135,7 +137,7 @@ async def _slowly(request: web.BaseRequest, slow: Slow) -> web.StreamResponse:
     response = web.StreamResponse(
         status=slow.answer.status, headers={"Content-Type": slow.answer.content_type}
     )
-    body = orjson.dumps(slow.answer.document)
+    body = msgspec.json.encode(slow.answer.document)
     with suppress(ConnectionError):
         await response.prepare(request)
         for piece in range(10):

@@ -6,7 +6,7 @@ import asyncio
 from typing import Any
 from unittest.mock import ANY
 
-import orjson
+import msgspec
 import pytest
 
 from raftkv import AsyncClient, BadRequest, Event, RevisionCompacted, Unreachable
@@ -19,7 +19,7 @@ def sent(event_id: str | None, revision: int, key: str, kind: str = "put", **mor
     if kind == "put":
         data |= {"value": "v", "create_revision": 1, "mod_revision": revision, "version": 1}
     head = "" if event_id is None else f"id: {event_id}\n"
-    return f"{head}event: {kind}\ndata: {orjson.dumps(data).decode()}\n\n"
+    return f"{head}event: {kind}\ndata: {msgspec.json.encode(data).decode()}\n\n"
 
 
 def progress(revision: int) -> str:

@@ -9,13 +9,13 @@ import sys
 from collections.abc import Iterable
 
 from raftkv.cli import main
-from raftkv.kv.store.store import Put, Store
+from raftkv.kv.store.store import Store, Write
 
 
 def corrupt(corrupted_key: bytes) -> None:
     original = Store.put_all
 
-    def put_all(self: Store, puts: Iterable[Put]) -> list[int]:
+    def put_all(self: Store, puts: Iterable[Write]) -> list[int]:
         return original(
             self,
             [

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass, replace
 from typing import Any, NamedTuple
 
-import orjson
+import msgspec
 
 from raftkv.database.locks import MAX_INSTANCES
 from raftkv.kv.commands.commands import BatchId
@@ -105,7 +105,7 @@ def fill(machine: KvMachine, sizes: Sizes) -> None:
     for start in range(0, MAX_LEASE_KEYS, 100):
         keys = [Queue(LOCK, b"many/%d" % number).key(b"1") for number in range(start, start + 100)]
         do(encode_txn([], [encode_put(key, b"", lease=_LEASE_OF_LOCKS) for key in keys], []))
-    instance = orjson.dumps({"address": "a", "meta": [[]] * 140})
+    instance = msgspec.json.encode({"address": "a", "meta": [[]] * 140})
     for prefix, count, value in (
         (b"ttl/", sizes.leases, b""),
         (Queue(LOCK, b"long").prefix, sizes.waiters, b""),
@@ -207,7 +207,7 @@ def _transactions(sizes: Sizes) -> Iterator[Costly]:
         return _post(f"txn of {name}", "/v1/txn", then=then)
 
     compare = {"key": "k/", "end": "k0", "target": "version", "op": ">", "value": 0}
-    yield Costly("txn of compares", "POST", "/v1/txn", orjson.dumps({"if": [compare] * 60}), 413)
+    yield Costly("txn of compares", "POST", "/v1/txn", msgspec.json.encode({"if": [compare] * 60}), 413)
     yield txn("reads", [{"get": {"prefix": "k/", "limit": 1_000}}] * (LIMITS.max_read_items // 1_000))
     yield txn("large reads", [{"get": {"prefix": "big/", "limit": 7}}])
 
@@ -273,7 +273,7 @@ def at_the_end() -> Iterator[Costly]:
 
 
 def _post(name: str, path: str, **document: Any) -> Costly:
-    return Costly(name, "POST", path, orjson.dumps(document))
+    return Costly(name, "POST", path, msgspec.json.encode(document))
 
 
 def _prefix(prefix: bytes) -> dict[str, Any]:

@@ -12,7 +12,7 @@ from collections.abc import Iterator
 from contextlib import closing
 from typing import Any
 
-import orjson
+import msgspec
 import pytest
 
 from raftkv.kv.commands.features import FEATURE_LEVEL
@@ -36,7 +36,7 @@ class Most:
     def __init__(self) -> None:
         self.calls = self.json_bytes = 0
         self._now = self._json_bytes = 0
-        self._dumps = orjson.dumps
+        self._dumps = msgspec.json.encode
         self._run = asyncio.Handle._run
 
     def install(self, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -56,7 +56,7 @@ class Most:
             return encoded
 
         monkeypatch.setattr(asyncio.Handle, "_run", counted)
-        monkeypatch.setattr(orjson, "dumps", dumps)
+        monkeypatch.setattr(msgspec.json, "encode", dumps)
 
     def _count(self, frame: Any, event: str, arg: Any) -> None:
         self._now += event in ("call", "c_call")

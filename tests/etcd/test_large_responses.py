@@ -7,7 +7,7 @@ from typing import Any
 from unittest.mock import Mock
 
 import aiohttp
-import orjson
+import msgspec
 import pytest
 
 from raftkv.database.etcd import operations
@@ -67,7 +67,7 @@ async def test_a_revision_with_large_previous_values_is_one_message(
                 while len(chunks) < 3:
                     data, is_end = await response.content.readchunk()
                     chunks[-1:] = [chunks[-1] + data, *[b""] * is_end]
-                message = orjson.loads(chunks[1])
+                message = msgspec.json.decode(chunks[1])
     assert [b64decode(each["prev_kv"]["value"]) for each in message["result"]["events"]] == values
 
 

@@ -125,7 +125,7 @@ def second_process_on_a_copy(cluster: ScriptedCluster) -> None:
     """A copy is started at the address of a paused member. It must exit, and the member must continue."""
     member, name = cluster.follower, cluster.follower.name
     member.kill()
-    copy = SimServer(name, cluster, DurableState([]))
+    copy = SimServer(name, member.context, member.setup, member.servers, DurableState([]))
     copy.files.replace(member.files.copy())
     cluster.start()
     cluster.wait(1_000)  # the start is registered

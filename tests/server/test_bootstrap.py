@@ -325,7 +325,7 @@ def test_a_list_of_letters_is_no_text(name: str) -> None:
         "node": "n1",
         "directory": "d",
         "address": "a:1",
-        "initial members": ["n1"],
+        "initial_members": ["n1"],
         "checksum": "",
     }
     answer = {"kind": "initial_member", "level": FEATURE_LEVEL, **initial_member}

@@ -10,14 +10,16 @@ import pytest
 
 from raftkv.consensus.types import Membership, NodeId
 from raftkv.errors import NoQuorum
+from raftkv.kv.commands.commands import Compact, Level, Tick
 from raftkv.kv.commands.features import FEATURE_LEVEL
 from raftkv.replica.interfaces import PeerView
 from raftkv.server.environment import Intervals
 from raftkv.server.monitors.housekeeping import Housekeeping
 from tests.database.table import Table
-from tests.kv.encoded import encode_compact, encode_level, encode_put, encode_tick
+from tests.kv.encoded import encode_compact, encode_put, encode_tick
 from tests.server.virtual_time import advance, in_virtual_time
 
+NEXT_LEVEL = FEATURE_LEVEL + 1
 CONFIG = SimpleNamespace(history_changes=10, history_ms=1000)
 
 
@@ -35,27 +37,32 @@ def housekeeping(table: Table, *peers: PeerView, leads: bool = True) -> Housekee
     return Housekeeping(core)
 
 
-@pytest.mark.parametrize(("level", "raised"), [(FEATURE_LEVEL, True), (1, False), (None, False)])
+@pytest.fixture
+def next_release(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("raftkv.server.monitors.housekeeping.FEATURE_LEVEL", NEXT_LEVEL)
+
+
+@pytest.mark.usefixtures("next_release")
+@pytest.mark.parametrize(("level", "raised"), [(NEXT_LEVEL, True), (FEATURE_LEVEL, False), (None, False)])
 def test_the_level_rises_when_all_members_understand_it(level: int | None, raised: bool) -> None:
     @in_virtual_time
     async def run() -> None:
         table = Table()
-        table.machine.level = 1
         status = None if level is None else {"supported_level": level}
         peer = PeerView(NodeId("n2"), "a:1", True, None, status, 1.0)
         command = housekeeping(table, peer)._next_command()
-        assert command == (encode_level(FEATURE_LEVEL) if raised else None)
+        assert command == (Level(NEXT_LEVEL) if raised else None)
 
     run()
 
 
+@pytest.mark.usefixtures("next_release")
 @in_virtual_time
 async def test_leases_expire_during_an_upgrade() -> None:
     table = Table()
-    table.machine.level = FEATURE_LEVEL - 1
     table.grant(1000)
     await advance(1001)
-    assert housekeeping(table)._next_command() == encode_tick()
+    assert housekeeping(table)._next_command() == Tick()
 
 
 @in_virtual_time
@@ -120,7 +127,7 @@ def test_while_there_are_leases_the_log_is_told_the_time(ttl_ms: int | None, due
         await advance(due_ms - 1)
         assert housekeeping(table)._next_command() is None
         await advance(1)
-        assert housekeeping(table)._next_command() == encode_tick()
+        assert housekeeping(table)._next_command() == Tick()
 
     run()
 
@@ -142,7 +149,7 @@ def test_the_past_goes_where_disks_are_full_but_not_for_a_restart(
             assert looks._next_command() is None
             await advance(1)
             looks.note_disk_space(is_short=True)
-        assert looks._next_command() == encode_compact(1)
+        assert looks._next_command() == Compact(1)
         looks.note_disk_space(is_short=False)
         assert looks._next_command() is None
         looks.note_disk_space(is_short=True)

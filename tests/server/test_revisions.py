@@ -11,6 +11,7 @@ from raftkv import Node
 from raftkv.database.consistency import Consistency
 from raftkv.errors import NotReached, Outcome, ShardMoved, ShuttingDown, TooManyRequests
 from raftkv.kv.commands import steps
+from raftkv.kv.commands.commands import encode
 from raftkv.kv.store.ring import shard_of
 from raftkv.server.revisions import RevisionWaiters
 from tests.server.test_embedding import configs
@@ -108,9 +109,9 @@ async def test_a_read_stops_waiting_when_its_shard_leaves(tmp_path: Path) -> Non
     (config,) = configs(tmp_path, 1)
     async with Node(config) as node:
         database, own = node.database, node.database.shard_admin.own
-        await own.call("steps", "home", [(steps.Begin, "g1", [])], deadline=after(60_000))
+        await own.call("steps", "home", [encode(steps.Begin("g1", []))], deadline=after(60_000))
         fresh = Consistency("stale", min_revision=1_000)
         reading = asyncio.create_task(database.get(b"k", deadline=after(20_000), consistency=fresh))
-        await own.call("steps", "home", [(steps.Freeze, shard_of(b"k"), 2)], deadline=after(60_000))
+        await own.call("steps", "home", [encode(steps.Freeze(shard_of(b"k"), 2))], deadline=after(60_000))
         with pytest.raises(ShardMoved):
             await reading

@@ -11,8 +11,9 @@ import pytest
 from raftkv.consensus.types import NO_SNAPSHOT, Index
 from raftkv.errors import SnapshotFailed
 from raftkv.server.snapshots.throttle import Throttle, TokenBucket
+from tests.kv.encoded import encode_compact
 from tests.server.lone import Reluctant, lone, until
-from tests.server.virtual_time import in_virtual_time
+from tests.server.virtual_time import after, in_virtual_time
 
 
 async def test_a_restart_begins_with_the_snapshot_and_applies_what_follows(tmp_path: Path) -> None:
@@ -35,7 +36,10 @@ async def test_one_is_taken_each_time_the_log_has_grown_by_the_bound(tmp_path: P
     files = Reluctant()
     async with lone(tmp_path, files, snapshot_bytes=15_000) as node:
         for number in range(1, 4):
-            await node.fill(1, 100)
+            for key in range(1, 101):  # without history, or larger snapshots would be further apart
+                await node.fill(key, key)
+                if not key % 10:
+                    await node.driver.propose(encode_compact(node.machine.store.revision), after(5_000))
             await until(lambda: not node.snapshots.status()["taking"])
             assert len(files.begun) == number
             assert len(node.names()) == min(number, 2)

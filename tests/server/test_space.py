@@ -14,7 +14,7 @@ from raftkv.errors import SnapshotFailed
 from raftkv.replica.interfaces import PeerView
 from raftkv.server.monitors.disk_space import DiskSpace, OwnSpace, majority_free_bytes
 from raftkv.storage.files import Space
-from tests.kv.encoded import encode_delete
+from tests.kv.encoded import encode_compact, encode_delete
 from tests.server.lone import Lone, Reluctant, lone
 from tests.server.virtual_time import after
 
@@ -99,6 +99,7 @@ async def test_a_node_that_is_short_of_space_keeps_as_little_as_it_can(tmp_path:
         assert len(files.begun) == begun, "nothing would be freed by another snapshot"
         for number in range(1, 401):
             await node.driver.propose(encode_delete(b"key%05d" % number), after(5_000))
+        await node.driver.propose(encode_compact(node.machine.store.revision), after(5_000))
         await look(space)
         assert len(files.begun) == begun + 1
         assert node.snapshots.newest.size_bytes < 10_000
@@ -119,6 +120,7 @@ async def test_a_snapshot_that_found_no_room_is_tried_again_when_it_would_be_sma
         await node.fill(1, 400, value_bytes=1_000)
         for number in range(1, 201):
             await node.driver.propose(encode_delete(b"key%05d" % number), after(5_000))
+        await node.driver.propose(encode_compact(node.machine.store.revision), after(5_000))
         files.free_bytes, files.is_full = 0, True
         await look(space)
         assert len(files.begun) == 1
@@ -126,6 +128,7 @@ async def test_a_snapshot_that_found_no_room_is_tried_again_when_it_would_be_sma
         assert len(files.begun) == 1
         for number in range(201, 301):
             await node.driver.propose(encode_delete(b"key%05d" % number), after(5_000))
+        await node.driver.propose(encode_compact(node.machine.store.revision), after(5_000))
         files.is_full = False
         await look(space)
         assert len(files.begun) == 2

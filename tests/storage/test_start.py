@@ -171,7 +171,7 @@ def test_a_newer_version_s_snapshot_is_not_passed_over() -> None:
     files = node(4, 2, 3)
     path = newest(files)
     data = bytearray(files.read(path))
-    data[8] = 2
+    data[8] += 1
     data[508:512] = google_crc32c.value(bytes(data[:508])).to_bytes(4, "little")
     files.put(path, bytes(data))
     assert refusal(files).exit_code == 78

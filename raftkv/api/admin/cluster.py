@@ -4,96 +4,134 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Mapping
-from typing import Any
+from typing import Annotated, Any, Literal, TypeVar
 
 from aiohttp.web import Response
+from msgspec import UNSET, Struct, UnsetType
 
+from raftkv.api.http.documents import Document, Natural, Positive, described
 from raftkv.api.http.parameters import CLUSTER_ERRORS, TIMEOUT, flag
 from raftkv.api.http.request import Request
 from raftkv.api.http.response import json_response
 from raftkv.api.http.routes import Routes, fields, json_only
-from raftkv.api.http.schema import FLAG, array, component, number, or_null, record, text
 from raftkv.consensus.types import NodeId
 from raftkv.errors import NoQuorum, NoSuccessor, ShuttingDown, TooManyRequests
 
 routes = Routes("nodes")
 
 _READY_TIMEOUT_S = 1.0
-# What members report about themselves. None if it is missing or has another type.
-_REPORTED = {
-    "version": str,
-    "protocol": int,
-    "supported_level": int,
-    "role": str,
-    "term": int,
-    "commit_index": int,
-    "last_applied": int,
-    "last_index": int,
-    "revision": int,
-}
 _VERBOSE = flag("verbose", "Include the individual checks")
-_OBJECT = {"type": "object"}
-_STATUS = record(
-    {
-        **dict.fromkeys(("node", "version", "role", "cluster_id", "url", "peer_address"), text()),
-        **dict.fromkeys(("leader", "leader_url", "alarm"), or_null(text())),
-        **dict.fromkeys(("previous_cluster_ids", "members", "voters", "learners", "outgoing"), array(text())),
-        **dict.fromkeys(("term", "commit_index", "last_applied", "last_index", "revision", "keys"), number()),
-        **dict.fromkeys(("log", "snapshot", "disk"), _OBJECT),
-        "log_stuck": FLAG,
-        "consensus": text(enum=["raft", "paxos"]),
-        "staleness_ms": or_null(number()),
-        "certificate_expires_s": or_null({"type": "number"}),
-        "client_cert_auth": FLAG,
-        "uptime_s": {"type": "number"},
-        "links": {"type": "object", "additionalProperties": record({"connected": FLAG})},
-    },
-    is_open=True,
-)
-_MEMBER = record(
-    {
-        "node": text(),
-        **dict.fromkeys(("url", "peer_address"), or_null(text())),
-        **{name: or_null(text() if kind is str else number()) for name, kind in _REPORTED.items()},
-        "lag": or_null(number()),
-        **dict.fromkeys(("connected", "votes"), FLAG),
-    },
-    {"reported_ms_ago": or_null(number())},
-)
-_CLUSTER = record(
-    {
-        **dict.fromkeys(("cluster_id", "node"), text()),
-        **dict.fromkeys(("leader", "leader_url"), or_null(text())),
-        **dict.fromkeys(("term", "connected", "failures_tolerated"), number()),
-        "quorum": number(1),
-        **dict.fromkeys(("joint", "has_quorum"), FLAG),
-        "members": array(_MEMBER),
-    }
-)
-_CHECKS = record(
-    {"quorum": FLAG, "leader": or_null(text()), "links": {"type": "object", "additionalProperties": FLAG}}
-)
-_READINESS = component(
-    "Readiness",
-    record(
-        {
-            "status": text(enum=["ready", "stopping", "no quorum", "log stuck", "not in store"]),
-            "node": text(),
-        },
-        {"checks": _CHECKS},
-    ),
-)
+
+T = TypeVar("T")
 
 
-@routes.add("GET /v1/status", returns=json_only("The state", component("Status", _STATUS)), shows_state=True)
+class Link(Document):
+    connected: bool
+
+
+class Status(Struct):
+    """A node's state. It has more fields than these."""
+
+    node: str
+    version: str
+    role: str
+    cluster_id: str
+    url: str
+    peer_address: str
+    leader: str | None
+    leader_url: str | None
+    alarm: str | None
+    previous_cluster_ids: list[str]
+    members: list[str]
+    voters: list[str]
+    learners: list[str]
+    outgoing: list[str]
+    term: Natural
+    commit_index: Natural
+    last_applied: Natural
+    last_index: Natural
+    revision: Natural
+    keys: Natural
+    log: dict[str, Any]
+    snapshot: dict[str, Any]
+    disk: dict[str, Any]
+    log_stuck: bool
+    consensus: Literal["raft", "paxos"]
+    staleness_ms: Natural | None
+    certificate_expires_s: float | None
+    client_cert_auth: bool
+    uptime_s: float
+    links: dict[str, Link]
+
+
+class MemberState(Document):
+    """A member, and what it has reported about itself. What it hasn't reported is `null`."""
+
+    node: str
+    url: str | None
+    peer_address: str | None
+    connected: bool
+    version: str | None
+    protocol: Natural | None
+    supported_level: Natural | None
+    role: str | None
+    term: Natural | None
+    commit_index: Natural | None
+    last_applied: Natural | None
+    last_index: Natural | None
+    revision: Natural | None
+    lag: Natural | None
+    votes: bool
+    reported_ms_ago: Natural | UnsetType | None = UNSET
+
+
+class Cluster(Document):
+    cluster_id: str
+    node: str
+    leader: str | None
+    leader_url: str | None
+    term: Natural
+    members: list[MemberState]
+    quorum: Positive
+    connected: Natural
+    joint: bool
+    failures_tolerated: Natural
+    has_quorum: bool
+
+
+class Transfer(Document):
+    id: str | None = None
+
+
+class Transferred(Document):
+    leader: str
+    term: Natural
+
+
+class Liveness(Document):
+    status: Literal["ok"]
+    node: str
+
+
+class Checks(Document):
+    quorum: bool
+    leader: str | None
+    links: dict[str, bool]
+
+
+class Readiness(Document):
+    status: Annotated[str, described(enum=["ready", "stopping", "no quorum", "log stuck", "not in store"])]
+    node: str
+    checks: Checks | UnsetType = UNSET
+
+
+@routes.add("GET /v1/status", returns=json_only("The state", Status), shows_state=True)
 async def get_status(request: Request) -> Response:
     """Show this node's state."""
     return json_response(request.database.service.status())
 
 
-@routes.add(
-    "GET /v1/cluster", returns=json_only("The cluster", component("Cluster", _CLUSTER)), shows_state=True
-)
+@routes.add("GET /v1/cluster", returns=json_only("The cluster", Cluster), shows_state=True)
 async def get_cluster(request: Request) -> Response:
     """Show all members as this node sees them.
 
@@ -105,83 +143,87 @@ async def get_cluster(request: Request) -> Response:
     peers = service.peers()
     voters = own.get("voters", [own["node"], *(peer.node for peer in peers)])
     majorities = [nodes for nodes in (voters, own.get("outgoing")) if nodes]  # two during a joint change
-    members: list[dict[str, Any]] = []
+    members: list[MemberState] = []
     if own["node"] in own.get("members", voters):  # otherwise it isn't added yet, or was removed
-        members.append(
-            {
-                "node": own["node"],
-                "url": own["url"],
-                "peer_address": own["peer_address"],
-                "connected": True,
-                **_reported(own),
-            }
-        )
+        members.append(_member(own["node"], own["url"], own["peer_address"], own, connected=True))
     for peer in peers:
-        members.append(
-            {
-                "node": peer.node,
-                "url": peer.client_url,
-                "peer_address": peer.address,
-                "connected": peer.connected,
-                **_reported(peer.status or {}),
-                **({} if peer.connected else {"role": None}),
-                "reported_ms_ago": None if peer.status_age_ms is None else round(peer.status_age_ms),
-            }
+        member = _member(
+            peer.node, peer.client_url, peer.address, peer.status or {}, connected=peer.connected
         )
-    commit_index = max([own["commit_index"], *(member["commit_index"] or 0 for member in members)])
+        member.reported_ms_ago = None if peer.status_age_ms is None else round(peer.status_age_ms)
+        members.append(member)
+    commit_index = max([own["commit_index"], *(member.commit_index or 0 for member in members)])
     for member in members:
-        applied = member["last_applied"]
-        member["lag"] = None if applied is None else max(0, commit_index - applied)
-        member["votes"] = any(member["node"] in nodes for nodes in majorities)
-    members.sort(key=lambda member: str(member["node"]))
-    connected = {member["node"] for member in members if member["connected"]}
+        member.lag = None if member.last_applied is None else max(0, commit_index - member.last_applied)
+        member.votes = any(member.node in nodes for nodes in majorities)
+    members.sort(key=lambda member: member.node)
+    connected = {member.node for member in members if member.connected}
     spare = min(
         (len(connected.intersection(nodes)) - (len(nodes) // 2 + 1) for nodes in majorities), default=-1
     )
     return json_response(
-        {
-            "cluster_id": own["cluster_id"],
-            "node": own["node"],
-            "leader": own["leader"],
-            "leader_url": own["leader_url"],
-            "term": own["term"],
-            "members": members,
-            "quorum": len(voters) // 2 + 1,
-            "connected": len(connected),
-            "joint": len(majorities) > 1,
-            "failures_tolerated": max(0, spare),
-            "has_quorum": spare >= 0,
-        }
+        Cluster(
+            cluster_id=own["cluster_id"],
+            node=own["node"],
+            leader=own["leader"],
+            leader_url=own["leader_url"],
+            term=own["term"],
+            members=members,
+            quorum=len(voters) // 2 + 1,
+            connected=len(connected),
+            joint=len(majorities) > 1,
+            failures_tolerated=max(0, spare),
+            has_quorum=spare >= 0,
+        )
     )
 
 
-def _reported(status: Mapping[str, Any]) -> dict[str, Any]:
-    return {
-        name: value if type(value := status.get(name)) is kind else None for name, kind in _REPORTED.items()
-    }
+def _member(
+    node: str, url: str | None, peer_address: str | None, status: Mapping[str, Any], *, connected: bool
+) -> MemberState:
+    """Without ``lag`` and ``votes``, which depend on the others."""
+
+    def reported(name: str, kind: type[T]) -> T | None:
+        return value if type(value := status.get(name)) is kind else None
+
+    return MemberState(
+        node,
+        url,
+        peer_address,
+        connected,
+        version=reported("version", str),
+        protocol=reported("protocol", int),
+        supported_level=reported("supported_level", int),
+        role=reported("role", str) if connected else None,
+        term=reported("term", int),
+        commit_index=reported("commit_index", int),
+        last_applied=reported("last_applied", int),
+        last_index=reported("last_index", int),
+        revision=reported("revision", int),
+        lag=None,
+        votes=False,
+    )
 
 
 @routes.add(
     "POST /v1/cluster/leader",
     TIMEOUT,
-    body=fields(component("Transfer", record(optional={"id": or_null(text())})), required=False),
-    returns=json_only(
-        "The new leader", component("Transferred", record({"leader": text(), "term": number()}))
-    ),
+    body=fields(Transfer, required=False),
+    returns=json_only("The new leader", Transferred),
     errors=(NoSuccessor, *CLUSTER_ERRORS),
 )
 async def transfer_leadership(request: Request) -> Response:
     """Transfer leadership to a node, or to the best follower."""
-    target = (await request.document()).get("id")
+    target = (await request.document(Transfer)).id
     leader, term = await request.database.service.transfer(
         None if target is None else NodeId(target), request.deadline
     )
-    return json_response({"leader": leader, "term": term})
+    return json_response(Transferred(leader, term))
 
 
 @routes.add(
     "GET /livez",
-    returns=json_only("It is", component("Liveness", record({"status": {"const": "ok"}, "node": text()}))),
+    returns=json_only("It is", Liveness),
     ignores_query=True,
     is_open=True,
 )
@@ -191,13 +233,13 @@ async def get_liveness(request: Request) -> Response:
     Query parameters are ignored.
     """
     # NB: doesn't depend on a quorum, or an orchestrator would kill nodes that are only disconnected.
-    return json_response({"status": "ok", "node": request.database.service.node_id})
+    return json_response(Liveness("ok", request.database.service.node_id))
 
 
 @routes.add(
     "GET /readyz",
     _VERBOSE,
-    returns=(json_only("It can", _READINESS), json_only("It can't", _READINESS, 503)),
+    returns=(json_only("It can", Readiness), json_only("It can't", Readiness, 503)),
     errors=(TooManyRequests, ShuttingDown),
     is_open=True,
 )
@@ -218,11 +260,9 @@ async def get_readiness(request: Request) -> Response:
     problems = {"stopping": service.stopping, "no quorum": not has_quorum, "log stuck": service.is_log_stuck}
     problems["not in store"] = request.database.sharding.has_left
     status = next((problem for problem, holds in problems.items() if holds), "ready")
-    body: dict[str, Any] = {"status": status, "node": service.node_id}
+    body = Readiness(status, service.node_id)
     if request[_VERBOSE]:
-        body["checks"] = {
-            "quorum": has_quorum,
-            "leader": service.leader,
-            "links": {peer.node: peer.connected for peer in service.peers()},
-        }
+        body.checks = Checks(
+            has_quorum, service.leader, {peer.node: peer.connected for peer in service.peers()}
+        )
     return json_response(body, 200 if status == "ready" else 503)

@@ -5,15 +5,14 @@ from __future__ import annotations
 import asyncio
 from typing import Any
 
-import orjson
+import msgspec
 from aiohttp.web import Response
 
 from raftkv import dashboard
 from raftkv.api.http.origin_check import member_origins
-from raftkv.api.http.parameters import flag, string
+from raftkv.api.http.parameters import flag, string, text
 from raftkv.api.http.request import Request
 from raftkv.api.http.routes import Returns, Routes, json_only
-from raftkv.api.http.schema import text
 from raftkv.database.auth.permissions import ADMINISTRATOR, KEY_ACTIONS
 from raftkv.database.auth.sessions import Session
 from raftkv.database.rejections import text_or_base64
@@ -100,7 +99,8 @@ async def get_overview(request: Request) -> Response:
     if not request[_ALL_EVENTS]:
         request.exchange.record.is_written = True  # a page's first request is enough
     return Response(
-        headers={"Content-Type": "application/json", "Cache-Control": "no-store"}, body=orjson.dumps(overview)
+        headers={"Content-Type": "application/json", "Cache-Control": "no-store"},
+        body=msgspec.json.encode(overview),
     )
 
 

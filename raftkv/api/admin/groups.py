@@ -4,14 +4,17 @@ does that, whichever node is asked.
 
 from __future__ import annotations
 
+import msgspec
 from aiohttp.web import Response
 
-from raftkv.api.admin.shards import TABLE, TABLE_FIELDS, table_fields
-from raftkv.api.http.parameters import TIMEOUT, WRITE_ERRORS, Errors, flag, integer, string
+from raftkv.api.admin.shards import ShardNumber, Shards
+from raftkv.api.http.documents import (
+    Document,
+)
+from raftkv.api.http.parameters import TIMEOUT, WRITE_ERRORS, Errors, flag, integer, string, text
 from raftkv.api.http.request import Request
 from raftkv.api.http.response import json_response
 from raftkv.api.http.routes import Routes, fields, json_only
-from raftkv.api.http.schema import FLAG, array, component, number, record, text
 from raftkv.errors import BadRequest, ChangeRefused, NotFound
 from raftkv.kv.machine.owners import Table
 from raftkv.kv.store.ring import SHARDS
@@ -20,16 +23,33 @@ routes = Routes("groups")
 
 _NAME = string("name", "The group's name", text(), location="path", component="GroupName")
 _SHARD = integer("shard", 0, SHARDS - 1, 0, "The shard", location="path", component="Shard")
-_URLS = array(text())
 _DRY_RUN = flag("dry_run", "Only return the table with the moves")
 _ERRORS: Errors = (NotFound, ChangeRefused, *WRITE_ERRORS)
-_CHANGED = json_only("The table after the change", TABLE)
+_CHANGED = json_only("The table after the change", Shards)
+
+
+class NewGroup(Document):
+    name: str
+    urls: list[str]
+
+
+class Destination(Document):
+    to: str
+
+
+class Confirmation(Document):
+    replace: bool = False
+    groups: dict[str, list[str]] = msgspec.field(default_factory=dict)
+
+
+class Confirmed(Shards):
+    incomplete_shards: list[ShardNumber]
 
 
 @routes.add(
     "POST /v1/groups",
     TIMEOUT,
-    body=fields(component("NewGroup", record({"name": text(), "urls": _URLS}))),
+    body=fields(NewGroup),
     returns=_CHANGED,
     errors=(ChangeRefused, *WRITE_ERRORS),
 )
@@ -38,10 +58,8 @@ async def add_group(request: Request) -> Response:
 
     It gets keys when you rebalance.
     """
-    body = await request.document()
-    return _changed(
-        await request.database.shard_admin.add(body["name"], _urls(body["urls"]), request.deadline)
-    )
+    body = await request.document(NewGroup)
+    return _changed(await request.database.shard_admin.add(body.name, _urls(body.urls), request.deadline))
 
 
 @routes.add("DELETE /v1/groups/{name}", _NAME, TIMEOUT, returns=_CHANGED, errors=_ERRORS)
@@ -64,13 +82,13 @@ async def rebalance(request: Request) -> Response:
     "PUT /v1/moves/{shard}",
     _SHARD,
     TIMEOUT,
-    body=fields(component("Destination", record({"to": text()}))),
+    body=fields(Destination),
     returns=_CHANGED,
     errors=(NotFound, *WRITE_ERRORS),
 )
 async def move_shard(request: Request) -> Response:
     """Move a shard to another group."""
-    to = (await request.document())["to"]
+    to = (await request.document(Destination)).to
     return _changed(await request.database.shard_admin.move(request[_SHARD], to, request.deadline))
 
 
@@ -83,17 +101,8 @@ async def abort_move(request: Request) -> Response:
 @routes.add(
     "POST /v1/shards/confirm",
     TIMEOUT,
-    body=fields(
-        component(
-            "Confirmation",
-            record(optional={"replace": FLAG, "groups": {"type": "object", "additionalProperties": _URLS}}),
-        ),
-        required=False,
-    ),
-    returns=json_only(
-        "The table after the change",
-        component("Confirmed", record({**TABLE_FIELDS, "incomplete_shards": array(number(0, SHARDS - 1))})),
-    ),
+    body=fields(Confirmation, required=False),
+    returns=json_only("The table after the change", Confirmed),
     errors=_ERRORS,
     confirms_groups=True,
 )
@@ -106,23 +115,21 @@ async def confirm_groups(request: Request) -> Response:
 
     `incomplete_shards` lack keys, as they were in another group when the backup was made.
     """
-    admin, body = request.database.shard_admin, await request.document()
-    named = body.get("groups", {})
-    if not isinstance(named, dict):
-        raise BadRequest('groups must be an object, such as {"g2": ["http://10.0.0.4:8001"]}')
-    addresses = {str(name): _urls(urls) for name, urls in named.items()}
-    done = await admin.confirm(request.deadline, replace=body.get("replace", False), addresses=addresses)
-    return json_response({**table_fields(done.table), "incomplete_shards": done.incomplete})
+    admin, body = request.database.shard_admin, await request.document(Confirmation)
+    addresses = {name: _urls(urls) for name, urls in body.groups.items()}
+    done = await admin.confirm(request.deadline, replace=body.replace, addresses=addresses)
+    table = msgspec.structs.asdict(Shards.of(done.table))
+    return json_response(Confirmed(**table, incomplete_shards=list(done.incomplete)))
 
 
-def _urls(given: object) -> list[str]:
+def _urls(given: list[str]) -> list[str]:
     """Of a group's nodes. Raises ``BadRequest``."""
-    if not isinstance(given, list) or not given:
+    if not given:
         raise BadRequest("name at least one node of the group, in a list of URLs")
-    if not all(isinstance(url, str) and url.startswith(("http://", "https://")) for url in given):
+    if not all(url.startswith(("http://", "https://")) for url in given):
         raise BadRequest("the URL of a node begins with http:// or https://")
     return given
 
 
 def _changed(table: Table) -> Response:
-    return json_response(table_fields(table))
+    return json_response(Shards.of(table))

@@ -4,11 +4,14 @@ from __future__ import annotations
 
 from aiohttp.web import Response
 
+from raftkv.api.http.documents import (
+    Document,
+    Natural,
+)
 from raftkv.api.http.formats import MSGPACK
 from raftkv.api.http.parameters import TIMEOUT, WRITE_ERRORS
 from raftkv.api.http.request import Body, Request
 from raftkv.api.http.routes import Routes, structured
-from raftkv.api.http.schema import FLAG, number, record
 from raftkv.errors import BadRequest, DiskFull, QuotaExceeded, TooCostly
 from raftkv.kv.commands.commands import decode_import
 from raftkv.kv.commands.etcd import ImportChanges, ImportLeases
@@ -18,11 +21,16 @@ routes = Routes("nodes", are_large=True)
 _OVERHEAD_BYTES = 1 << 10  # a part may have the largest value that etcd accepts
 
 
+class Imported(Document):
+    revision: Natural
+    more: bool
+
+
 @routes.add(
     "POST /v1/import",
     TIMEOUT,
     body=Body({MSGPACK: {}}),
-    returns=structured("Applied. `more`: send it again", record({"revision": number(), "more": FLAG})),
+    returns=structured("Applied. `more`: send it again", Imported),
     errors=(*WRITE_ERRORS, DiskFull, QuotaExceeded, TooCostly),
 )
 async def import_part(request: Request) -> Response:
@@ -41,4 +49,4 @@ async def import_part(request: Request) -> Response:
         raise BadRequest(f"the body isn't a part of an import: {error}") from None
     adds_bytes = len(body) if isinstance(command.part, ImportLeases | ImportChanges) else 0
     done = await etcd.import_part(command, adds_bytes, request.deadline)
-    return request.respond({"revision": done.revision, "more": done.more})
+    return request.respond(Imported(done.revision, done.more))

@@ -2,13 +2,20 @@
 
 from __future__ import annotations
 
-from aiohttp.web import Response
+from typing import Annotated, Literal
 
+from aiohttp.web import Response
+from msgspec import UNSET, Meta, UnsetType
+
+from raftkv.api.http.documents import (
+    Document,
+    Natural,
+    NodeName,
+)
 from raftkv.api.http.parameters import CLUSTER_ERRORS, NODE_ID, TIMEOUT, Errors, flag, node_id
 from raftkv.api.http.request import Request
 from raftkv.api.http.response import json_response
 from raftkv.api.http.routes import Routes, fields, json_only
-from raftkv.api.http.schema import FLAG, NODE_FIELD, array, component, number, or_null, record, text
 from raftkv.config import Address
 from raftkv.consensus.types import AddLearner, Change, Move, Promote, Remove
 from raftkv.errors import BadRequest, ChangeRefused, StartError
@@ -16,35 +23,48 @@ from raftkv.errors import BadRequest, ChangeRefused, StartError
 routes = Routes("members")
 
 _FORCE = flag("force", "Proceed even if too few working voters remain")
-_ADDRESS = text(examples=["10.0.0.4:9001"])
-_MEMBER = record(
-    {
-        "id": text(),
-        "address": text(),
-        "role": text(enum=["leader", "voter", "learner", "leaving"]),
-        "match_index": or_null(number()),
-        "lag": or_null(number()),
-        "healthy": FLAG,
-    },
-    {"promote": FLAG, "replaces": or_null(text()), "rejected": text()},
-)
-_MEMBERS = component(
-    "Members",
-    record(
-        {
-            "members": array(_MEMBER),
-            "leader": or_null(text()),
-            "joint": FLAG,
-            "index": number(),
-            "committed": FLAG,
-        }
-    ),
-)
-_CHANGED = json_only("The members after the change", _MEMBERS)
+_Address = Annotated[str, Meta(examples=["10.0.0.4:9001"])]
+
+
+class NewMember(Document):
+    id: NodeName
+    address: _Address
+    promote: bool = True
+    replaces: NodeName | None = None
+    force: bool = False
+
+
+class NewAddress(Document):
+    address: _Address
+
+
+class Member(Document):
+    id: str
+    address: str
+    role: Literal["leader", "voter", "learner", "leaving"]
+    match_index: Natural | None
+    lag: Natural | None
+    healthy: bool
+    promote: bool | UnsetType = UNSET
+    replaces: str | UnsetType | None = UNSET
+    rejected: str | UnsetType = UNSET
+
+
+class Members(Document):
+    """The configuration in the log's entry `index`."""
+
+    members: list[Member]
+    leader: str | None
+    joint: bool
+    index: Natural
+    committed: bool
+
+
+_CHANGED = json_only("The members after the change", Members)
 _ERRORS: Errors = (ChangeRefused, *CLUSTER_ERRORS)
 
 
-@routes.add("GET /v1/cluster/members", TIMEOUT, returns=json_only("The members", _MEMBERS), shows_state=True)
+@routes.add("GET /v1/cluster/members", TIMEOUT, returns=json_only("The members", Members), shows_state=True)
 async def list_members(request: Request) -> Response:
     """List the members."""
     return json_response(request.database.service.members())
@@ -53,42 +73,29 @@ async def list_members(request: Request) -> Response:
 @routes.add(
     "POST /v1/cluster/members",
     TIMEOUT,
-    body=fields(
-        component(
-            "NewMember",
-            record(
-                {"id": NODE_FIELD, "address": _ADDRESS},
-                {"promote": FLAG, "replaces": or_null(NODE_FIELD), "force": FLAG},
-            ),
-        )
-    ),
+    body=fields(NewMember),
     returns=_CHANGED,
     errors=_ERRORS,
 )
 async def add_member(request: Request) -> Response:
     """Add a member. It votes once it has caught up."""
-    body = await request.document()
-    replaces = body.get("replaces")
-    change = AddLearner(
-        node_id(body["id"]),
-        peer_address(body["address"]),
-        body.get("promote", True),
-        None if replaces is None else node_id(replaces),
-    )
-    return await _change(request, change, force=body.get("force", False))
+    body = await request.document(NewMember)
+    replaces = None if body.replaces is None else node_id(body.replaces)
+    change = AddLearner(node_id(body.id), peer_address(body.address), body.promote, replaces)
+    return await _change(request, change, force=body.force)
 
 
 @routes.add(
     "PUT /v1/cluster/members/{id}",
     NODE_ID,
     TIMEOUT,
-    body=fields(component("NewAddress", record({"address": _ADDRESS}))),
+    body=fields(NewAddress),
     returns=_CHANGED,
     errors=_ERRORS,
 )
 async def move_member(request: Request) -> Response:
     """Change a member's peer address."""
-    address = peer_address((await request.document())["address"])
+    address = peer_address((await request.document(NewAddress)).address)
     return await _change(request, Move(request[NODE_ID], address), force=False)
 
 

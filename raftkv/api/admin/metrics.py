@@ -20,9 +20,9 @@ from prometheus_client.exposition import CONTENT_TYPE_PLAIN_0_0_4
 from prometheus_client.registry import Collector
 
 from raftkv import __version__
+from raftkv.api.http.parameters import text
 from raftkv.api.http.request import Request
 from raftkv.api.http.routes import Returns, Routes
-from raftkv.api.http.schema import text
 from raftkv.base.metrics import Histogram, NodeHistograms
 from raftkv.database import Database
 from raftkv.database.sharding.shard_load import Load

@@ -4,17 +4,18 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter
-from typing import Any
+from typing import Annotated
 
 import msgpack
 from aiohttp.web import Response
+from msgspec import UNSET, Meta, UnsetType
 
+from raftkv.api.http.documents import Document, Natural
 from raftkv.api.http.formats import MSGPACK
 from raftkv.api.http.parameters import TIMEOUT, flag
 from raftkv.api.http.request import Body, Request
 from raftkv.api.http.response import json_response
 from raftkv.api.http.routes import Returns, Routes, json_only
-from raftkv.api.http.schema import FLAG, array, component, number, or_null, record, text
 from raftkv.database.sharding.groups import unpack_call
 from raftkv.database.sharding.shard_admin import HOME
 from raftkv.database.sharding.shard_load import NO_LOAD, Load, total
@@ -26,76 +27,67 @@ routes = Routes("shards", are_large=True)
 
 _MAX_CALL_BYTES = 64 << 20  # all accounts, or all idempotency keys of 64 shards, need some megabytes
 _LOAD_S = 3.0  # for all nodes to tell their load
-_GROUP = record(
-    {
-        "name": text(),
-        "id": text(),
-        "cluster_id": text(),
-        "urls": array(text()),
-        "shards": number(),
-        "leaves": FLAG,
-    }
-)
-_SHARD = record(
-    {
-        "shard": number(0, 255),
-        "group": text(),
-        "epoch": number(),
-        "moves_to": or_null(text()),
-        "wanted": or_null(text()),
-        "refusal": or_null(text()),
-    },
-    {"requests": number(), "keys": number(), "bytes": number()},
-)
 _LOAD = flag("load", "Also return how many requests, keys and bytes each shard has")
-TABLE_FIELDS = {
-    "store_id": text(),
-    "home": text(),
-    "version": number(),
-    "first_lease": number(),
-    "groups": array(_GROUP),
-    "shards": array(_SHARD),
-}
-TABLE = component("Shards", record(TABLE_FIELDS))
+ShardNumber = Annotated[int, Meta(ge=0, lt=SHARDS)]
 
 
-def table_fields(table: Table) -> dict[str, Any]:
-    owned = Counter(owner.group for owner in table.owners)
-    return {
-        "store_id": table.store_id,
-        "home": table.home,
-        "version": table.version,
-        "first_lease": table.first_lease,  # from there on, a lease's id modulo 256 is its shard
-        "groups": [
-            {
-                "name": name,
-                "id": group.id,
-                "cluster_id": group.cluster_id,
-                "urls": list(group.urls),
-                "shards": owned[name],
-                "leaves": group.leaves,
-            }
+class GroupState(Document):
+    name: str
+    id: str
+    cluster_id: str
+    urls: list[str]
+    shards: Natural
+    leaves: bool
+
+
+class ShardState(Document):
+    shard: ShardNumber
+    group: str
+    epoch: Natural
+    moves_to: str | None
+    wanted: str | None
+    refusal: str | None
+    requests: Natural | UnsetType = UNSET
+    keys: Natural | UnsetType = UNSET
+    bytes: Natural | UnsetType = UNSET
+
+
+class Shards(Document):
+    """The groups and the shards' owners. From `first_lease` on, a lease's id modulo 256 is its shard."""
+
+    store_id: str
+    home: str
+    version: Natural
+    first_lease: Natural
+    groups: list[GroupState]
+    shards: list[ShardState]
+
+    @staticmethod
+    def of(table: Table) -> Shards:
+        owned = Counter(owner.group for owner in table.owners)
+        groups = [
+            GroupState(name, group.id, group.cluster_id, list(group.urls), owned[name], group.leaves)
             for name, group in table.groups.items()
-        ],
-        "shards": [
-            {
-                "shard": shard,
-                "group": owner.group,
-                "epoch": owner.epoch,
-                "moves_to": owner.target or None,
-                "wanted": owner.wanted if owner.wanted != owner.group and owner.wanted else None,
-                "refusal": owner.refusal or None,
-            }
+        ]
+        shards = [
+            ShardState(
+                shard,
+                owner.group,
+                owner.epoch,
+                moves_to=owner.target or None,
+                wanted=owner.wanted if owner.wanted != owner.group and owner.wanted else None,
+                refusal=owner.refusal or None,
+            )
             for shard, owner in enumerate(table.owners)
-        ],
-    }
+        ]
+        return Shards(table.store_id, table.home, table.version, table.first_lease, groups, shards)
 
 
 @routes.add(
     "GET /v1/shards",
     _LOAD,
     TIMEOUT,
-    returns=json_only("The groups, and the owner of each shard", TABLE),
+    returns=json_only("The groups, and the owner of each shard", Shards),
     shows_state=True,
 )
 async def get_shards(request: Request) -> Response:
@@ -114,12 +106,12 @@ async def get_shards(request: Request) -> Response:
         url = service.client_url(service.node_id)
         group = Group(service.cluster_id, service.cluster_id, (url,) if url else ())
         table = Table(HOME, {HOME: group}, [Owner(HOME)] * SHARDS, service.cluster_id)
-    fields = table_fields(table)
+    shown = Shards.of(table)
     if request[_LOAD] and request.database.sharding.shards is not None:
         loads = await (request.database.shard_load() if request.is_forwarded else _load(request, table))
-        for shard, load in zip(fields["shards"], loads, strict=True):
-            shard.update(load._asdict())
-    return json_response(fields)
+        for shard, load in zip(shown.shards, loads, strict=True):
+            shard.requests, shard.keys, shard.bytes = load.requests, load.keys, load.bytes
+    return json_response(shown)
 
 
 async def _load(request: Request, table: Table) -> list[Load]:

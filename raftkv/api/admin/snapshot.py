@@ -13,11 +13,14 @@ from contextlib import closing
 
 from aiohttp import web
 
+from raftkv.api.http.documents import (
+    Document,
+    Natural,
+)
 from raftkv.api.http.parameters import READ, TIMEOUT
 from raftkv.api.http.request import Request, timeout_s
 from raftkv.api.http.response import common_headers, json_response
 from raftkv.api.http.routes import STORE_HEADERS, Returns, Routes, json_only
-from raftkv.api.http.schema import component, number, record
 from raftkv.base.cluster_id import SNAPSHOT_GROUP
 from raftkv.base.logs import get_logger
 from raftkv.database.node_interface import Backup
@@ -30,16 +33,17 @@ routes = Routes("nodes", are_large=True)
 _CONTENT_TYPE = "application/vnd.raftkv.snapshot"
 
 
+class SnapshotTaken(Document):
+    index: Natural
+    term: Natural
+    time_ms: Natural
+    bytes: Natural
+
+
 @routes.add(
     "POST /v1/snapshot",
     TIMEOUT,
-    returns=json_only(
-        "Written",
-        component(
-            "SnapshotTaken",
-            record({"index": number(), "term": number(), "time_ms": number(), "bytes": number()}),
-        ),
-    ),
+    returns=json_only("Written", SnapshotTaken),
     errors=(SnapshotFailed, TimedOut),
 )
 async def take_snapshot(request: Request) -> web.Response:

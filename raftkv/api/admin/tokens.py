@@ -2,62 +2,64 @@
 
 from __future__ import annotations
 
-from typing import Any
+from typing import Annotated
 
 from aiohttp.web import Response
+from msgspec import UNSET, Meta, UnsetType
 
-from raftkv.api.admin.users import ACCOUNT_DELETED, NAME_FIELD, UNCONFIRMED, account_name, changed, deleted
+from raftkv.api.admin.users import AccountChange, AccountDeleted, AccountName, account_name, changed, deleted
+from raftkv.api.http.documents import Document, Natural, Ttl
 from raftkv.api.http.parameters import READ, TIMEOUT, WRITE_ERRORS, ttl_ms
 from raftkv.api.http.request import Request
 from raftkv.api.http.routes import Routes, fields, structured
-from raftkv.api.http.schema import TTL_FIELD, array, component, number, or_null, record, text
-from raftkv.database.auth.account_rows import TOKEN_ID, Token
+from raftkv.database.auth import account_rows
+from raftkv.database.auth.account_rows import TOKEN_ID
 from raftkv.database.large_requests import TimeSlice
-from raftkv.errors import BadRequest, NotFound
+from raftkv.errors import NotFound
 
 routes = Routes("accounts")
 
 _MAX_DESCRIPTION_CHARS = 200
 _TOKEN_ID = account_name("id", "TokenId", "The token's id", TOKEN_ID, "is like shop~5f0c1a2b3c4d")
-_TOKEN_FIELDS = {
-    "id": text(),
-    "user": text(),
-    "description": text(),
-    "created_s": number(),
-    "expires_s": or_null(number()),
-}
-_TOKEN = component("Token", record(_TOKEN_FIELDS))
 
 
-@routes.add(
-    "GET /v1/tokens",
-    *READ,
-    returns=structured("The tokens", component("Tokens", record({"tokens": array(_TOKEN)}))),
-)
+class NewToken(Document):
+    user: AccountName
+    ttl: Ttl | UnsetType = UNSET
+    description: Annotated[str, Meta(max_length=_MAX_DESCRIPTION_CHARS)] = ""
+
+
+class Token(AccountChange):
+    """Times are in seconds since 1970."""
+
+    id: str
+    user: str
+    description: str
+    created_s: Natural
+    expires_s: Natural | None
+
+
+class TokenCreated(Token):
+    token: str
+
+
+class Tokens(Document):
+    tokens: list[Token]
+
+
+@routes.add("GET /v1/tokens", *READ, returns=structured("The tokens", Tokens))
 async def list_tokens(request: Request) -> Response:
     """List the tokens, without their secrets."""
     await request.refresh()
-    tokens = await TimeSlice().collect(map(_token_fields, request.database.accounts.tokens()))
-    return request.respond({"tokens": tokens})
+    tokens = await TimeSlice().collect(Token(*_shown(each)) for each in request.database.accounts.tokens())
+    return request.respond(Tokens(tokens))
 
 
 @routes.add(
     "POST /v1/tokens",
     TIMEOUT,
-    body=fields(
-        component(
-            "NewToken",
-            record(
-                {"user": NAME_FIELD},
-                {"ttl": TTL_FIELD, "description": text(maxLength=_MAX_DESCRIPTION_CHARS)},
-            ),
-        )
-    ),
-    returns=structured(
-        "Created. `token` is shown only now",
-        component("TokenCreated", record({**_TOKEN_FIELDS, "token": text()}, UNCONFIRMED)),
-        status=201,
-    ),
+    body=fields(NewToken),
+    returns=structured("Created. `token` is shown only now", TokenCreated, status=201),
     errors=(*WRITE_ERRORS, NotFound),
 )
 async def create_token(request: Request) -> Response:
@@ -65,24 +67,21 @@ async def create_token(request: Request) -> Response:
 
     `ttl`: how long it is valid. Default: until it is deleted.
     """
-    accounts, body = request.database.accounts, await request.document()
-    description = body.get("description", "")
-    if len(description) > _MAX_DESCRIPTION_CHARS:
-        raise BadRequest(f"a description has at most {_MAX_DESCRIPTION_CHARS} characters")
-    token, secret = await accounts.create_token(
-        body["user"],
-        ttl_s=ttl_ms(body["ttl"]) / 1000 if "ttl" in body else None,
-        description=description,
+    body = await request.document(NewToken)
+    token, secret = await request.database.accounts.create_token(
+        body.user,
+        ttl_s=None if body.ttl is UNSET else ttl_ms(body.ttl) / 1000,
+        description=body.description,
         deadline=request.deadline,
     )
-    return await changed(request, {**_token_fields(token), "token": secret}, status=201)
+    return await changed(request, TokenCreated(*_shown(token), secret), status=201)
 
 
 @routes.add(
     "DELETE /v1/tokens/{id}",
     _TOKEN_ID,
     TIMEOUT,
-    returns=structured("1, or 0 if it didn't exist", ACCOUNT_DELETED),
+    returns=structured("1, or 0 if it didn't exist", AccountDeleted),
     errors=WRITE_ERRORS,
 )
 async def delete_token(request: Request) -> Response:
@@ -91,11 +90,6 @@ async def delete_token(request: Request) -> Response:
     return await deleted(request, await accounts.delete_token(request[_TOKEN_ID], deadline=request.deadline))
 
 
-def _token_fields(token: Token) -> dict[str, Any]:
-    return {
-        "id": token.id,
-        "user": token.user,
-        "description": token.description,
-        "created_s": token.created_s,
-        "expires_s": token.expires_s or None,
-    }
+def _shown(token: account_rows.Token) -> tuple[str, str, str, int, int | None]:
+    """The fields of a ``Token``."""
+    return token.id, token.user, token.description, token.created_s, token.expires_s or None

@@ -6,27 +6,20 @@ from __future__ import annotations
 
 import asyncio
 import re
-from typing import Any
+from typing import Annotated
 
+import msgspec
 from aiohttp.web import Response
+from msgspec import UNSET, Meta, UnsetType
 
+from raftkv.api.http.documents import Document, Natural, described
 from raftkv.api.http.limits import ApiLimits
-from raftkv.api.http.parameters import READ, TIMEOUT, WRITE_ERRORS, Parameter, decoded
+from raftkv.api.http.parameters import READ, TIMEOUT, WRITE_ERRORS, Parameter, decoded, text
 from raftkv.api.http.request import Request
 from raftkv.api.http.routes import Routes, fields, structured
-from raftkv.api.http.schema import (
-    FLAG,
-    array,
-    check_fields,
-    component,
-    number,
-    or_null,
-    record,
-    text,
-)
-from raftkv.database.auth.account_rows import NAME, User
+from raftkv.database.auth import account_rows
+from raftkv.database.auth.account_rows import NAME
 from raftkv.database.auth.passwords import MAX_CHARS, hashed
-from raftkv.database.auth.usage import UserLimits
 from raftkv.database.large_requests import TimeSlice
 from raftkv.errors import BadRequest, NotFound, TimedOut
 
@@ -53,37 +46,74 @@ def account_name(
     return Parameter(name, of, text(pattern=f"^{pattern}$"), parse, "", "path", component=component)
 
 
-NAME_FIELD = text(pattern=f"^{NAME}$")
 _USER_NAME = account_name("name", "UserName", "The user's name")
-_PASSWORD = text(minLength=_MIN_PASSWORD_CHARS, maxLength=MAX_CHARS)
-_LIMITS = component("UserLimits", record(optional=dict.fromkeys(UserLimits._fields, number(0, _MAX_LIMIT))))
-UNCONFIRMED = {
-    "unconfirmed_groups": array(text())
-    | {"description": "After a change in a sharded store: the groups that may not have applied it yet"}
-}
-ACCOUNT_DELETED = component(
-    "AccountDeleted", record({"deleted": number(), "revision": number()}, UNCONFIRMED)
-)
-_USER = component(
-    "User",
-    record({"name": text(), "roles": array(text()), "has_password": FLAG, "limits": _LIMITS}, UNCONFIRMED),
-)
+AccountName = Annotated[str, described(pattern=f"^{NAME}$")]
+_Password = Annotated[str, described(minLength=_MIN_PASSWORD_CHARS, maxLength=MAX_CHARS)]
+_Limit = Annotated[int, Meta(ge=0, le=_MAX_LIMIT)] | UnsetType
 
 
-@routes.add(
-    "GET /v1/users",
-    *READ,
-    returns=structured("The users", component("Users", record({"users": array(_USER)}))),
-)
+class AccountChange(Document, kw_only=True):
+    """What the response to a change of the accounts has."""
+
+    unconfirmed_groups: (
+        Annotated[
+            list[str],
+            Meta(
+                description="After a change in a sharded store: the groups that may not have applied it yet"
+            ),
+        ]
+        | UnsetType
+    ) = UNSET
+
+
+class AccountDeleted(AccountChange):
+    deleted: Natural
+    revision: Natural
+
+
+class UserLimits(Document):
+    """For each node; 0: unlimited."""
+
+    requests_per_s: _Limit = UNSET
+    connections: _Limit = UNSET
+    watches: _Limit = UNSET
+
+
+class NewUser(Document):
+    roles: list[AccountName] | UnsetType = UNSET
+    password: _Password | UnsetType | None = UNSET
+    limits: UserLimits = msgspec.field(default_factory=UserLimits)
+
+
+class User(AccountChange):
+    name: str
+    roles: list[str]
+    has_password: bool
+    limits: UserLimits
+
+
+class Users(Document):
+    users: list[User]
+
+
+class CredentialsRule(Document):
+    required: bool
+
+
+class Credentials(AccountChange):
+    required: bool
+
+
+@routes.add("GET /v1/users", *READ, returns=structured("The users", Users))
 async def list_users(request: Request) -> Response:
     """List the users."""
     await request.refresh()
-    users = await TimeSlice().collect(map(_user_fields, request.database.accounts.users()))
-    return request.respond({"users": users})
+    users = await TimeSlice().collect(map(_user, request.database.accounts.users()))
+    return request.respond(Users(users))
 
 
 @routes.add(
-    "GET /v1/users/{name}", _USER_NAME, *READ, returns=structured("The user", _USER), errors=(NotFound,)
+    "GET /v1/users/{name}", _USER_NAME, *READ, returns=structured("The user", User), errors=(NotFound,)
 )
 async def get_user(request: Request) -> Response:
     """Show a user."""
@@ -91,20 +121,15 @@ async def get_user(request: Request) -> Response:
     user = request.database.accounts.user(request[_USER_NAME])
     if user is None:
         raise NotFound(f"there is no user {request[_USER_NAME]!r}")
-    return request.respond(_user_fields(user))
+    return request.respond(_user(user))
 
 
 @routes.add(
     "PUT /v1/users/{name}",
     _USER_NAME,
     TIMEOUT,
-    body=fields(
-        component(
-            "NewUser",
-            record(optional={"roles": array(NAME_FIELD), "password": or_null(_PASSWORD), "limits": _LIMITS}),
-        )
-    ),
-    returns=(structured("Replaced", _USER), structured("Created", _USER, status=201)),
+    body=fields(NewUser),
+    returns=(structured("Replaced", User), structured("Created", User, status=201)),
     errors=(*WRITE_ERRORS, NotFound),
 )
 async def put_user(request: Request) -> Response:
@@ -114,35 +139,30 @@ async def put_user(request: Request) -> Response:
     `limits` are for each node; 0: unlimited.
     """
     accounts, name = request.database.accounts, request[_USER_NAME]
-    body = await request.document()
-    roles, password = body.get("roles"), body.get("password", "")
-    if "roles" in body and not (isinstance(roles, list) and all(isinstance(each, str) for each in roles)):
-        raise BadRequest("roles must be a list of names")
+    body = await request.document(NewUser)
+    roles, password = None if body.roles is UNSET else body.roles, body.password
     stored: str | None = None
     if password is None:
         stored = ""
-    elif "password" in body:
+    elif password is not UNSET:
         if not _MIN_PASSWORD_CHARS <= len(password) <= MAX_CHARS:
             raise BadRequest(f"a password has {_MIN_PASSWORD_CHARS} to {MAX_CHARS} characters")
         stored = await asyncio.to_thread(hashed, password)
         if asyncio.get_running_loop().time() >= request.deadline:
             raise TimedOut("hashing the password took longer than the request's timeout: allow more time")
-    limits = body.get("limits", {})
-    if not isinstance(limits, dict):
-        raise BadRequest("limits must be an object")
-    check_fields(limits, _LIMITS)
+    limits = msgspec.to_builtins(body.limits)
     is_new = await accounts.put_user(
         name, roles=roles, password=stored, limits=limits, deadline=request.deadline
     )
-    user = accounts.user(name) or User(name)  # NB: it may be deleted by now
-    return await changed(request, _user_fields(user), status=201 if is_new else 200)
+    user = accounts.user(name) or account_rows.User(name)  # NB: it may be deleted by now
+    return await changed(request, _user(user), status=201 if is_new else 200)
 
 
 @routes.add(
     "DELETE /v1/users/{name}",
     _USER_NAME,
     TIMEOUT,
-    returns=structured("1, or 0 if it didn't exist", ACCOUNT_DELETED),
+    returns=structured("1, or 0 if it didn't exist", AccountDeleted),
     errors=WRITE_ERRORS,
 )
 async def delete_user(request: Request) -> Response:
@@ -151,23 +171,15 @@ async def delete_user(request: Request) -> Response:
     return await deleted(request, await accounts.delete_user(request[_USER_NAME], deadline=request.deadline))
 
 
-def _user_fields(user: User) -> dict[str, Any]:
-    return {
-        "name": user.name,
-        "roles": list(user.roles),
-        "has_password": bool(user.password),
-        "limits": user.limits._asdict(),
-    }
+def _user(user: account_rows.User) -> User:
+    return User(user.name, list(user.roles), bool(user.password), UserLimits(*user.limits))
 
 
 @routes.add(
     "PUT /v1/credentials",
     TIMEOUT,
-    body=fields(component("CredentialsRule", record({"required": FLAG}))),
-    returns=structured(
-        "Whether this node requires them now",
-        component("Credentials", record({"required": FLAG}, UNCONFIRMED)),
-    ),
+    body=fields(CredentialsRule),
+    returns=structured("Whether this node requires them now", Credentials),
     errors=WRITE_ERRORS,
 )
 async def require_credentials(request: Request) -> Response:
@@ -175,7 +187,7 @@ async def require_credentials(request: Request) -> Response:
 
     Nodes with a root token always require them.
     """
-    accounts, required = request.database.accounts, (await request.document())["required"]
+    accounts, required = request.database.accounts, (await request.document(CredentialsRule)).required
     await request.database.service.barrier(request.deadline)
     if required and not any(accounts.access(user.name).is_admin for user in accounts.users()):
         raise BadRequest(
@@ -184,17 +196,17 @@ async def require_credentials(request: Request) -> Response:
     if required and request.database.sharding.shards is not None:
         request.database.shard_admin.require_node_credentials()
     await accounts.require_everywhere(request.deadline, required=required)
-    return await changed(request, {"required": accounts.required})
+    return await changed(request, Credentials(accounts.required))
 
 
-async def changed(request: Request, document: dict[str, Any], status: int = 200) -> Response:
+async def changed(request: Request, document: AccountChange, status: int = 200) -> Response:
     """The response to a change of the accounts, once the other groups that can be reached have applied it."""
     database = request.database
     if database.sharding.is_home and (names := await database.shard_admin.copy_accounts(request.deadline)):
-        document = {**document, "unconfirmed_groups": names}
+        document.unconfirmed_groups = names
     return request.respond(document, status=status)
 
 
 async def deleted(request: Request, existed: bool) -> Response:
     """The response to a deletion."""
-    return await changed(request, {"deleted": int(existed), "revision": request.database.revision})
+    return await changed(request, AccountDeleted(int(existed), request.database.revision))

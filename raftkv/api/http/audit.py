@@ -20,7 +20,7 @@ from itertools import islice
 from pathlib import Path
 from typing import Any
 
-import orjson
+import msgspec
 
 from raftkv.base.logs import get_logger
 from raftkv.database import Database
@@ -101,7 +101,7 @@ class AuditLog:
             needs = (need for command in record.commands for need in needs_of(command))
             fields["operations"] = [_text(each) for each in islice(needs, _MAX_OPERATIONS)]
             fields["more_operations"] = sum(1 for _ in needs)
-        self._add(orjson.dumps(fields) + b"\n")
+        self._add(msgspec.json.encode(fields) + b"\n")
 
     def _admits_stranger(self) -> bool:
         now_s = time.monotonic()
@@ -126,7 +126,7 @@ class AuditLog:
                     await self._closing.wait()
             lines, self._lines, self._waiting_bytes = self._lines, [], 0
             lost, self._lost = self._lost, 0
-            end = orjson.dumps({"node": self._node, "lost_records": lost}) + b"\n" if lost else b""
+            end = msgspec.json.encode({"node": self._node, "lost_records": lost}) + b"\n" if lost else b""
             try:
                 await asyncio.to_thread(_append, self._path, b"".join(lines) + end)
             except OSError as error:

@@ -6,9 +6,12 @@ Streams that send the same event share its bytes, down to the sockets.
 from __future__ import annotations
 
 from collections.abc import Callable, Hashable
-from typing import Any, Generic, TypeVar
+from typing import Generic, TypeVar
 
-import orjson
+import msgspec
+
+from raftkv.api.http.documents import Document
+from raftkv.api.http.formats import with_text
 
 NDJSON = "application/x-ndjson"
 SSE = "text/event-stream"
@@ -24,7 +27,7 @@ class StreamEvent:
 
     __slots__ = ("_line", "_text", "data", "id", "name", "readers")
 
-    def __init__(self, name: str, id: str | None, data: dict[str, Any]) -> None:
+    def __init__(self, name: str, id: str | None, data: Document) -> None:
         self.name = name
         self.id = id
         self.data = data
@@ -38,11 +41,11 @@ class StreamEvent:
         if media_type == NDJSON:
             if not self._line:
                 head = {"event": self.name} | ({} if self.id is None else {"id": self.id})
-                self._line = orjson.dumps({**head, **self.data}) + b"\n"
+                self._line = msgspec.json.encode(head | with_text(self.data)) + b"\n"
             return self._line
         if not self._text:
             begin = f"event: {self.name}\n" if self.id is None else f"id: {self.id}\nevent: {self.name}\n"
-            self._text = b"%sdata: %s\n\n" % (begin.encode(), orjson.dumps(self.data))
+            self._text = b"%sdata: %s\n\n" % (begin.encode(), msgspec.json.encode(with_text(self.data)))
         return self._text
 
 

@@ -2,29 +2,27 @@
 
 from __future__ import annotations
 
-import base64
-import binascii
-from collections.abc import Callable, Iterable, Iterator, Mapping
+import re
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
-from typing import Any
+from functools import cache
+from typing import Any, TypeVar, get_args, get_type_hints
 
-import msgpack
-import orjson
+import msgspec
+from msgspec import UNSET, Struct
 from multidict import MultiMapping
 
 from raftkv.api.http.accept import accept_of, best_of
 from raftkv.api.http.origin_check import is_of_page
-from raftkv.database.large_requests import LARGE_BYTES
 from raftkv.database.rejections import text_or_base64
 from raftkv.errors import BadRequest, UnsupportedMediaType
-from raftkv.kv.store.row import Item
 
 JSON = "application/json"
 MSGPACK = "application/msgpack"
 _PIECE_BYTES, _PIECE_PARTS = 32 << 10, 500  # about a millisecond of either
+_MAX_REASON_CHARS = 300
 
-Fields = Callable[[str, bytes], dict[str, Any]]
-"""Returns the fields that represent the bytes ``name`` in a document."""
+D = TypeVar("D", bound=Struct)
 
 
 @dataclass(frozen=True, slots=True)
@@ -32,23 +30,39 @@ class Form:
     """The format of a response."""
 
     content_type: str
-    fields: Fields
-    dump: Callable[[Any], bytes]
-    # ``dump`` in small pieces, for a large document. Fields may be bytes, also for JSON.
-    pieces: Callable[[Any], Iterable[bytes]]
+    dump: Callable[[Struct], bytes]
+    pieces: Callable[[Struct], Iterable[bytes]]  # ``dump`` in small pieces, for a large document
     variant: str  # in an entity tag, after the revision
 
-    def fields_for(self, size_bytes: int) -> Fields:
-        """For a document with keys and values of this size. If it is large, ``pieces`` converts them."""
-        return self.fields if size_bytes <= LARGE_BYTES else IN_MSGPACK.fields
+
+def with_text(value: Any) -> Any:
+    """A document for JSON: each field of bytes is text, or ``name_base64``. It doesn't look into dicts."""
+    if type(value) is list:
+        return [with_text(each) for each in value]
+    if not isinstance(value, Struct) or not _may_have_bytes(value.__class__):
+        return value
+    fields: dict[str, Any] = {}
+    for name, each in msgspec.structs.asdict(value).items():
+        if type(each) is bytes:
+            fields |= text_or_base64(name, each)
+        elif each is not UNSET:
+            fields[name] = with_text(each)
+    return fields
 
 
-def _dump_json(document: Any) -> bytes:
-    return orjson.dumps(document, option=orjson.OPT_APPEND_NEWLINE)
+@cache
+def _may_have_bytes(kind: Any) -> bool:
+    if isinstance(kind, type) and issubclass(kind, Struct):
+        return any(map(_may_have_bytes, get_type_hints(kind).values()))
+    return kind in (bytes, list, Any) or any(map(_may_have_bytes, get_args(kind)))
 
 
-def _json_pieces(document: Any) -> Iterator[bytes]:
-    """NB: a MiB of characters that must be escaped takes 10 to 20 ms (orjson 3.13)."""
+def _dump_json(document: Struct) -> bytes:
+    return msgspec.json.encode(with_text(document)) + b"\n"
+
+
+def _json_pieces(document: Struct) -> Iterator[bytes]:
+    """NB: a MiB of characters that must be escaped takes several milliseconds."""
     piece = bytearray()
     for count, part in enumerate(_json_parts(document), 1):
         piece += part
@@ -59,63 +73,43 @@ def _json_pieces(document: Any) -> Iterator[bytes]:
 
 
 def _json_parts(value: Any) -> Iterator[bytes]:
-    if type(value) is dict and bytes in map(type, value.values()):
-        fields, value = value, {}
-        for name, each in fields.items():
-            value |= text_or_base64(name, each) if type(each) is bytes else {name: each}
     if type(value) is list and value:
         for at, each in enumerate(value):
             yield b"," if at else b"["
             yield from _json_parts(each)
         yield b"]"
-    elif type(value) is dict and any(map(_has_parts, value.values())):
-        for at, (name, each) in enumerate(value.items()):
-            yield b"%b%b:" % (b"," if at else b"{", orjson.dumps(name))
-            yield from _json_parts(each)
-        yield b"}"
-    elif type(value) is str and _has_parts(value):
+    elif type(value) is str and len(value) > _PIECE_BYTES:
         yield b'"'
         for start in range(0, len(value), _PIECE_BYTES):
-            yield orjson.dumps(value[start : start + _PIECE_BYTES])[1:-1]
+            yield msgspec.json.encode(value[start : start + _PIECE_BYTES])[1:-1]
         yield b'"'
+    elif isinstance(value, Struct) and any(map(_has_parts, msgspec.structs.astuple(value))):
+        for at, (name, each) in enumerate(_fields_of(value)):
+            yield b'%b"%b":' % (b"," if at else b"{", name.encode())
+            yield from _json_parts(each)
+        yield b"}"
     else:
-        yield orjson.dumps(value)
+        yield msgspec.json.encode(with_text(value))
+
+
+def _fields_of(document: Struct) -> Iterator[tuple[str, Any]]:
+    for name, each in msgspec.structs.asdict(document).items():
+        if type(each) is bytes:
+            yield from text_or_base64(name, each).items()
+        elif each is not UNSET:
+            yield name, each
 
 
 def _has_parts(value: Any) -> bool:
-    return len(value) > _PIECE_BYTES if type(value) is str else type(value) in (list, dict)
+    return len(value) > _PIECE_BYTES if type(value) is bytes else isinstance(value, list | Struct)
 
 
-def _dump_msgpack(document: Any) -> bytes:
-    return bytes(msgpack.packb(document))
+def _msgpack_pieces(document: Struct) -> list[bytes]:
+    return [msgspec.msgpack.encode(document)]  # it only copies
 
 
-def _msgpack_pieces(document: Any) -> list[bytes]:
-    return [_dump_msgpack(document)]  # it only copies
-
-
-IN_JSON = Form(JSON, text_or_base64, _dump_json, _json_pieces, "-json")
-IN_MSGPACK = Form(MSGPACK, lambda name, data: {name: data}, _dump_msgpack, _msgpack_pieces, "-msgpack")
-
-
-def envelope(key: bytes, item: Item, fields: Fields = text_or_base64) -> dict[str, Any]:
-    """A key with its value and revisions, as a document."""
-    return {
-        **fields("key", key),
-        **fields("value", item.value),
-        "create_revision": item.create_revision,
-        "mod_revision": item.mod_revision,
-        "version": item.version,
-        "lease": item.lease or None,
-        "content_type": item.content_type,
-    }
-
-
-def item_in(document: Mapping[str, Any]) -> Item:
-    """The item in an ``envelope`` of msgpack. Of a key without its value, an empty one."""
-    get = document.get
-    revisions = get("create_revision", 0), get("mod_revision", 0), get("version", 0)
-    return Item(get("value", b""), *revisions, get("content_type"), get("lease") or 0)
+IN_JSON = Form(JSON, _dump_json, _json_pieces, "-json")
+IN_MSGPACK = Form(MSGPACK, msgspec.msgpack.encode, _msgpack_pieces, "-msgpack")
 
 
 def form_of(headers: MultiMapping[str]) -> Form:
@@ -142,35 +136,35 @@ def check_document_type(headers: MultiMapping[str]) -> None:
         )
 
 
-def parse_document(headers: MultiMapping[str], body: bytes) -> dict[str, Any]:
-    """A body that is an object. Raises ``BadRequest``."""
-    kind = "msgpack" if media_type(headers) == MSGPACK else "JSON"
+def parse_document(headers: MultiMapping[str], body: bytes, kind: type[D]) -> D:
+    """A request's body. Raises ``BadRequest``, which names the invalid field."""
+    is_msgpack = media_type(headers) == MSGPACK
     try:
-        document = msgpack.unpackb(body) if kind == "msgpack" else orjson.loads(body)
-    except (ValueError, msgpack.UnpackException, RecursionError) as error:
-        reason = " ".join(str(error).split())[:200]
-        raise BadRequest(f"the body isn't {kind}: {reason}") from None
-    if not isinstance(document, dict) or not all(isinstance(name, str) for name in document):
-        raise BadRequest("the body must be an object")
-    return document
+        return msgspec.msgpack.decode(body, type=kind) if is_msgpack else msgspec.json.decode(body, type=kind)
+    except msgspec.ValidationError as error:
+        reason = str(error)[:_MAX_REASON_CHARS]
+        # NB: the reason ends with a path like `$.ops[3].put`. If it doesn't, the hint is for the whole body.
+        for name in re.findall(r"\.(\w+)", reason.partition(" - at `$")[2]):
+            kind = _document_in(kind, name) or kind
+        raise BadRequest(f"the body is invalid: {reason}. {field_names(kind)}") from None
+    except (msgspec.DecodeError, UnicodeDecodeError) as error:
+        reason = str(error)[:_MAX_REASON_CHARS]
+    except RecursionError:
+        reason = "it is nested too deeply"
+    raise BadRequest(f"the body isn't {'msgpack' if is_msgpack else 'JSON'}: {reason}")
 
 
-def bytes_of(document: Mapping[str, Any], name: str) -> bytes | None:
-    """A field of bytes: ``name`` (text, or bytes in msgpack) or ``name_base64``; None: it has neither."""
-    encoded = document.get(f"{name}_base64")
-    if encoded is None:
-        value = document.get(name)
-        if isinstance(value, str):
-            try:
-                return value.encode()
-            except UnicodeEncodeError:
-                raise BadRequest(f"{name} isn't valid text; give {name}_base64") from None
-        if value is None or isinstance(value, bytes):
-            return value
-        raise BadRequest(f"{name} must be text; send bytes that aren't UTF-8 as {name}_base64")
-    if name in document:
-        raise BadRequest(f"give {name} or {name}_base64, not both")
-    try:
-        return base64.b64decode(encoded, validate=True)
-    except (binascii.Error, ValueError, TypeError):
-        raise BadRequest(f"{name}_base64 isn't base64") from None
+def _document_in(kind: type[Struct], name: str) -> Any:
+    """The class of the documents in a field; None if it has none."""
+    types = [each.type for each in msgspec.structs.fields(kind) if each.encode_name == name]
+    while types and not (isinstance(types[0], type) and issubclass(types[0], Struct)):
+        types[:1] = get_args(types[0])
+    return types[0] if types else None
+
+
+def field_names(kind: type[Struct]) -> str:
+    """The fields of a document, for an error message."""
+    fields = msgspec.structs.fields(kind)
+    required = ", ".join(each.encode_name for each in fields if each.required)
+    optional = ", ".join(each.encode_name for each in fields if not each.required)
+    return f"Required fields: {required or 'none'}; optional: {optional or 'none'}"

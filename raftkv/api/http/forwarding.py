@@ -19,8 +19,7 @@ from contextlib import closing, contextmanager, nullcontext, suppress
 from http import HTTPStatus
 from typing import Any
 
-import msgpack
-import orjson
+import msgspec
 from aiohttp import web
 
 from raftkv.api.http.budget import SMALL_BYTES
@@ -121,7 +120,7 @@ class Forwarding:
         ``body``: instead of the request's. ``headers``: additional ones. ``urls``: ask only these of its
         nodes. Raises ``RaftkvError``.
         """
-        sent = await _forwarded(request, b"" if body is None else bytes(msgpack.packb(body)))
+        sent = await _forwarded(request, b"" if body is None else msgspec.msgpack.encode(body))
         sent = sent._replace(
             method=_declared_method(request),
             headers={**sent.headers, **headers, "Accept": MSGPACK, "Content-Type": MSGPACK},
@@ -131,8 +130,8 @@ class Forwarding:
             raise answer.error
         data = await answer.read(request.deadline)
         await pause_if_large(len(data))
-        is_msgpack = answer.headers.get("content-type") == MSGPACK
-        return msgpack.unpackb(data) if is_msgpack else orjson.loads(data), answer.headers
+        form = msgspec.msgpack if answer.headers.get("content-type") == MSGPACK else msgspec.json
+        return form.decode(data), answer.headers
 
     def drain(self) -> None:
         """End the requests that wait in other groups: their clients must continue at another node."""

@@ -10,13 +10,17 @@ import inspect
 import re
 from collections import defaultdict
 from collections.abc import Iterable, Set
-from typing import Any
+from enum import Enum
+from typing import Any, get_args, get_type_hints
+
+import msgspec
+from msgspec import Meta, Struct
 
 from raftkv import __version__, errors
-from raftkv.api.http.parameters import CONSISTENCY, REDIRECT, Parameter
-from raftkv.api.http.response import PROBLEM_JSON
+from raftkv.api.http.documents import BASE64, LEASE_SCHEMA, REFERENCE, Document, Schema, has_bytes, reference
+from raftkv.api.http.parameters import CONSISTENCY, REDIRECT, Parameter, number, text
+from raftkv.api.http.response import PROBLEM_JSON, Problem
 from raftkv.api.http.routes import Returns, Route
-from raftkv.api.http.schema import COMPONENTS, LEASE_FIELD, Schema, number, ref, text
 from raftkv.database.consistency import LEVELS
 from raftkv.errors import RaftkvError
 
@@ -57,7 +61,7 @@ _HEADERS: dict[str, tuple[Schema, str]] = {
     "Raftkv-Create-Revision": (number(1), "The revision at which the key was created"),
     "Raftkv-Mod-Revision": (number(1), "The revision at which the key was last changed"),
     "Raftkv-Version": (number(1), "How often the key was written since its creation"),
-    "Raftkv-Lease": (LEASE_FIELD, "The lease that the key is attached to"),
+    "Raftkv-Lease": (LEASE_SCHEMA, "The lease that the key is attached to"),
     "Raftkv-Keys": (number(), "The number of keys in the snapshot"),
     "Raftkv-Snapshot-Group": (text(), "In a sharded store: the only group that the snapshot contains"),
     "ETag": (
@@ -86,6 +90,7 @@ _SCHEMES = {
     "password": {"type": "http", "scheme": "basic"},
     "certificate": {"type": "mutualTLS"},
 }
+_BYTES = msgspec.json.schema(bytes)
 _REDIRECTED = Returns("Redirect to the leader", {}, ("Location", "Raftkv-Node", "Raftkv-Leader"), status=307)
 
 
@@ -106,6 +111,8 @@ class _Document:
             paths[route.path][extension + route.method.lower()] = operation
             if route.method == "GET":
                 paths[route.path]["head"] = operation | {"operationId": f"{operation['operationId']}Head"}
+        schemas = _Schemas()
+        paths, responses = schemas.resolve(paths), schemas.resolve(self._responses)
         return {
             "openapi": "3.1.0",
             "info": {
@@ -120,9 +127,9 @@ class _Document:
             "security": [{name: []} for name in _SCHEMES],
             "components": {
                 "securitySchemes": _SCHEMES,
-                "schemas": dict(sorted(COMPONENTS.items())),
+                "schemas": dict(sorted(schemas.by_name.items())),
                 "parameters": dict(sorted(self._parameters.items())),
-                "responses": dict(sorted(self._responses.items())),
+                "responses": dict(sorted(responses.items())),
                 "headers": {
                     name: {"description": description, "schema": schema}
                     for name, (schema, description) in _HEADERS.items()
@@ -190,9 +197,63 @@ class _Document:
         self._responses[name] = {
             "description": "; ".join(f"{error.title} (`{code}`)" for code, error in by_code.items()),
             "headers": _headers(header),
-            "content": {PROBLEM_JSON: {"schema": {"allOf": [ref("Problem"), only]}}},
+            "content": {PROBLEM_JSON: {"schema": {"allOf": [Problem, only]}}},
         }
         return name
+
+
+class _Schemas:
+    """The schemas of documents, named after their classes."""
+
+    def __init__(self) -> None:
+        self.by_name: dict[str, Schema] = {}
+        self._classes: dict[str, type] = {}
+
+    def resolve(self, part: Any) -> Any:
+        """A part of the OpenAPI document, with references in the place of classes."""
+        if isinstance(part, dict):
+            return {name: self.resolve(each) for name, each in part.items()}
+        if isinstance(part, list):
+            return [self.resolve(each) for each in part]
+        if isinstance(part, type):
+            self._add(part)
+            return reference(part)
+        return part
+
+    def _add(self, kind: Any) -> None:
+        """Add all documents and enums that are in a type."""
+        for argument in (kind.extra or {}).get("choices", ()) if isinstance(kind, Meta) else get_args(kind):
+            self._add(argument)
+        if not (isinstance(kind, type) and issubclass(kind, Struct | Enum)):
+            return
+        name = kind.__name__
+        if name in self._classes:
+            if self._classes[name] is not kind:
+                raise ValueError(f"two schemas are called {name}")
+            return
+        self._classes[name] = kind
+        _, schemas = msgspec.json.schema_components([kind], ref_template=REFERENCE)
+        if issubclass(kind, Enum):
+            self.by_name[name] = schemas[name]
+            return
+        rules = kind.rules if issubclass(kind, Document) else {}
+        self.by_name[name] = _with_base64(schemas[name]) | rules
+        for hint in get_type_hints(kind, include_extras=True).values():
+            self._add(hint)
+
+
+def _with_base64(schema: Schema) -> Schema:
+    """A document's schema, in which bytes are in ``name`` or ``name_base64``, and never in both."""
+    fields, required, rules = dict(schema["properties"]), list(schema["required"]), list[Schema]()
+    for name, field in schema["properties"].items():
+        if field == _BYTES:
+            fields |= {name: text(), f"{name}_base64": BASE64}
+            if name in required:
+                required.remove(name)
+                rules.append(has_bytes(name))
+        if f"{name}_base64" in fields:
+            rules.append({"not": {"required": [name, f"{name}_base64"]}})
+    return schema | {"properties": fields, "required": required} | ({"allOf": rules} if rules else {})
 
 
 def _success(returns: Returns, more_headers: tuple[str, ...] = ()) -> dict[str, Any]:

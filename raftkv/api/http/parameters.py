@@ -10,8 +10,8 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any, Generic, Literal, TypeVar
 
+from raftkv.api.http.documents import KEY_SCHEMA, LEASE_SCHEMA, NODE_SCHEMA, Schema
 from raftkv.api.http.limits import ApiLimits
-from raftkv.api.http.schema import KEY_FIELD, LEASE_FIELD, NODE_FIELD, Schema, number, text
 from raftkv.base.durations import PATTERN, milliseconds
 from raftkv.consensus.types import NodeId
 from raftkv.database.consistency import LEVELS
@@ -69,6 +69,14 @@ class Parameter(Generic[T]):
     component: str = ""
 
 
+def number(low: int = 0, high: int = MAX_ID) -> Schema:
+    return {"type": "integer", "minimum": low, "maximum": high}
+
+
+def text(**more: Any) -> Schema:
+    return {"type": "string", **more}
+
+
 def flag(name: str, description: str) -> Parameter[bool]:
     def parse(data: bytes, _: ApiLimits) -> bool:
         value = _FLAGS.get(decoded(data))
@@ -112,7 +120,7 @@ def lease_id(name: str, default: T, description: str, **options: Any) -> Paramet
             raise BadRequest(f"{name} must be the id of a lease, got 0")
         return lease
 
-    return Parameter(name, description, LEASE_FIELD, parse, default, **options)
+    return Parameter(name, description, LEASE_SCHEMA, parse, default, **options)
 
 
 def duration(
@@ -203,7 +211,7 @@ def _name(name: str, of: str, component: str) -> Parameter[bytes]:
 KEY = Parameter(
     "key",
     "The key. Any bytes, percent-encoded except `/`. It can't begin with a NUL byte",
-    KEY_FIELD,
+    KEY_SCHEMA,
     parse_key,
     b"",
     "path",
@@ -219,7 +227,7 @@ INSTANCE_ID = _name("id", "The instance's id", "InstanceId")
 NODE_ID = Parameter(
     "id",
     "The node",
-    NODE_FIELD,
+    NODE_SCHEMA,
     lambda data, _: node_id(decoded(data)),
     NodeId(""),
     "path",

@@ -15,12 +15,14 @@ from urllib.parse import quote, unquote_to_bytes
 
 from aiohttp import web
 from aiohttp.web import Response
+from msgspec import Struct
 from multidict import MultiMapping
 
 from raftkv.api.http.audit import AuditLog
+from raftkv.api.http.documents import Document, Schema
 from raftkv.api.http.events import SharedEvents, StreamEvent
 from raftkv.api.http.exchange import Exchange
-from raftkv.api.http.formats import JSON, Form, check_document_type, form_of, parse_document
+from raftkv.api.http.formats import JSON, Form, check_document_type, field_names, form_of, parse_document
 from raftkv.api.http.limits import ApiLimits
 from raftkv.api.http.parameters import (
     CONSISTENCY,
@@ -33,7 +35,6 @@ from raftkv.api.http.parameters import (
     Parameter,
 )
 from raftkv.api.http.response import Headers, common_headers
-from raftkv.api.http.schema import Schema, check_fields, field_names
 from raftkv.base.cluster_id import FORWARDED, REQUEST_ID
 from raftkv.database import Consistency, Database, Freshness
 from raftkv.database.large_requests import LARGE_BYTES, TimeSlice
@@ -48,6 +49,7 @@ from raftkv.errors import (
 from raftkv.kv.commands.commands import UserCommand
 
 T = TypeVar("T")
+D = TypeVar("D", bound=Document)
 
 MAX_DOCUMENT_BYTES = 4096  # of most routes
 _BAD_PERCENT = re.compile(rb"%(?![0-9A-Fa-f]{2})")
@@ -59,7 +61,7 @@ _NODE_SHARE = 0.95  # of the timeout: the response must arrive before the client
 class Body:
     """What a request's body may be. ``content``: schemas by media type."""
 
-    content: Mapping[str, Schema]
+    content: Mapping[str, Schema | type[Struct]]
     required: bool = True
 
 
@@ -281,25 +283,23 @@ class Request:
 
     # -- the body ------------------------------------------------------------------------------------------
 
-    async def document(self, max_bytes: int = MAX_DOCUMENT_BYTES) -> dict[str, Any]:
-        """The body: an object with the declared fields. {} if there is none, and none is required.
+    async def document(self, kind: type[D], max_bytes: int = MAX_DOCUMENT_BYTES) -> D:
+        """The body, which is of the declared ``kind``. An empty one if there is none, and none is required.
 
         Raises ``UnsupportedMediaType``, and as ``body``.
         """
         declared = self.signature.body
         assert declared is not None
+        assert declared.content[JSON] is kind
         if self.http.body_exists:
             check_encoding(self.headers)
             check_document_type(self.headers)
         body = await self.body(max_bytes, "the body")
         if not declared.required and not body.strip():
-            return {}
+            return kind()
         if not body:
-            names = field_names(declared.content[JSON])
-            raise BadRequest(f"the body is empty, but must be a JSON object. Its fields: {names}")
-        document = parse_document(self.headers, body)
-        check_fields(document, declared.content[JSON])
-        return document
+            raise BadRequest(f"the body is empty, but must be a JSON object. {field_names(kind)}")
+        return parse_document(self.headers, body, kind)
 
     async def body(self, max_bytes: int, name: str, option: str = "") -> bytes:
         """Raises ``TooLarge``, ``RequestTimeout`` if it doesn't arrive before the deadline, ``BadRequest`` if
@@ -369,13 +369,11 @@ class Request:
             self._form = form_of(self.headers)
         return self._form
 
-    def respond(self, document: dict[str, Any], revision: int | None = None, status: int = 200) -> Response:
+    def respond(self, document: Document, revision: int | None = None, status: int = 200) -> Response:
         """``revision``: the store's at a write. Default: the current one."""
         return Response(headers=self._headers_at(revision), body=self.form.dump(document), status=status)
 
-    async def respond_large(
-        self, document: dict[str, Any], revision: int, size_bytes: int
-    ) -> web.StreamResponse:
+    async def respond_large(self, document: Document, revision: int, size_bytes: int) -> web.StreamResponse:
         """As ``respond``, with keys and values of ``size_bytes``. Others run while it is encoded."""
         if size_bytes <= LARGE_BYTES:
             return self.respond(document, revision)

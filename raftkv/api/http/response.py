@@ -2,17 +2,18 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from http import HTTPStatus
-from typing import Any
+from typing import Annotated, Any
 
-import orjson
+import msgspec
 from aiohttp.web import Response
+from msgspec import UNSET, Struct, UnsetType
 
-from raftkv.api.http.schema import ERROR_CODE, LEASE_FIELD, component, number, or_null, record, text
+from raftkv.api.http.documents import Document, ErrorCode, LeaseId, Natural, described
 from raftkv.base.cluster_id import MOVED
 from raftkv.database import Freshness, NodeInterface
 from raftkv.errors import KeyNotFound, Outcome, RaftkvError, ShardMoved
-from raftkv.kv.commands.results import PutResult
 from raftkv.kv.store.row import Item
 
 KEY_PATH = "/v1/kv/"
@@ -47,16 +48,6 @@ def common_headers(
 
 
 # -- keys and values ---------------------------------------------------------------------------------------
-
-
-def put_response(service: NodeInterface, key: dict[str, Any], result: PutResult) -> Response:
-    """``key``: the field of the body that shows it."""
-    revision, version, lease = result.revision, result.version, result.lease
-    body = {**key, "revision": revision, "version": version, "created": version == 1}
-    if lease:
-        body["lease"] = lease
-    headers = common_headers(service, revision, "application/json") | {"ETag": f'"{revision}"'}
-    return Response(headers=headers, body=orjson.dumps(body) + b"\n", status=201 if version == 1 else 200)
 
 
 def no_such_key(service: NodeInterface, revision: int, freshness: Freshness) -> KeyNotFound:
@@ -101,51 +92,48 @@ def content_headers(content_type: str | None) -> Headers:
     }
 
 
-def json_response(body: Any, status: int = 200) -> Response:
+def json_response(body: Document | Mapping[str, Any], status: int = 200) -> Response:
     """Indented, for people."""
     headers = {"Content-Type": "application/json", "Cache-Control": "no-cache"}
     return Response(
-        headers=headers, body=orjson.dumps(body, option=orjson.OPT_INDENT_2) + b"\n", status=status
+        headers=headers, body=msgspec.json.format(msgspec.json.encode(body)) + b"\n", status=status
     )
 
 
 # -- errors ------------------------------------------------------------------------------------------------
 
-component(
-    "Problem",
-    record(
-        {
-            "type": text(pattern="^urn:raftkv:error:"),
-            "title": text(),
-            "status": {"type": "integer"},
-            "detail": text(),
-            "code": ERROR_CODE,
-            "outcome": text(enum=[outcome.value for outcome in Outcome]),
-        },
-        {
-            "leader": text(),
-            "retry_after_ms": number(),
-            "revision": number(),
-            "mod_revision": number(),
-            "oldest": number(),
-            "holder": or_null(
-                record(
-                    {"lease": LEASE_FIELD, "fencing_token": number()},
-                    {"value": text(), "value_base64": text()},
-                )
-            ),
-            "allow": text(),
-            "staleness_ms": number(),
-            "size_bytes": number(),
-            "quota_bytes": number(),
-        },
-        is_open=True,
-    ),
-)
+
+class Holder(Document):
+    """Who holds a lock or leads, or waits to."""
+
+    lease: LeaseId
+    fencing_token: Natural
+    value: bytes
+
+
+class Problem(Struct):
+    """An error (RFC 9457). Which of the optional fields it has depends on its `code`."""
+
+    type: Annotated[str, described(pattern="^urn:raftkv:error:")]
+    title: str
+    status: int
+    detail: str
+    code: ErrorCode
+    outcome: Annotated[str, described(enum=list(Outcome))]
+    leader: str | UnsetType = UNSET
+    retry_after_ms: Natural | UnsetType = UNSET
+    revision: Natural | UnsetType = UNSET
+    mod_revision: Natural | UnsetType = UNSET
+    oldest: Natural | UnsetType = UNSET
+    holder: Holder | UnsetType | None = UNSET
+    allow: str | UnsetType = UNSET
+    staleness_ms: Natural | UnsetType = UNSET
+    size_bytes: Natural | UnsetType = UNSET
+    quota_bytes: Natural | UnsetType = UNSET
 
 
 def problem(error: RaftkvError) -> Response:
-    """The response for ``error`` (RFC 9457)."""
+    """The response for ``error``: a ``Problem``, with the error's ``extra`` fields."""
     body: dict[str, object] = {
         "type": f"urn:raftkv:error:{error.code}",
         "title": error.title,
@@ -168,4 +156,4 @@ def problem(error: RaftkvError) -> Response:
         headers[MOVED] = "true"
     if allow := error.extra.get("allow"):
         headers["Allow"] = str(allow)
-    return Response(headers=headers, body=orjson.dumps(body) + b"\n", status=error.status)
+    return Response(headers=headers, body=msgspec.json.encode(body) + b"\n", status=error.status)

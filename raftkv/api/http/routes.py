@@ -2,7 +2,7 @@
 
     routes = Routes("leases")
 
-    @routes.add("DELETE /v1/leases/{id}", LEASE_ID, *WRITE, returns=structured("Revoked", DELETED))
+    @routes.add("DELETE /v1/leases/{id}", LEASE_ID, *WRITE, returns=structured("Revoked", Deleted))
     async def revoke_lease(request: Request) -> Response:
         \"""Revoke a lease, and delete its keys.\"""
         ... request[LEASE_ID] ...
@@ -19,12 +19,13 @@ from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
 from aiohttp import web
+from msgspec import Struct
 
+from raftkv.api.http.documents import Document, Schema
 from raftkv.api.http.formats import JSON, MSGPACK
 from raftkv.api.http.parameters import REDIRECT, Errors, Parameter
 from raftkv.api.http.request import Body, Request, Signature
 from raftkv.api.http.response import KEY_PATH, KEY_ROUTE
-from raftkv.api.http.schema import Schema
 
 Handler = Callable[[Request], Awaitable[web.StreamResponse]]
 
@@ -36,22 +37,22 @@ class Returns:
     """A successful response. ``content``: schemas by media type. ``headers``: in addition to those of all."""
 
     description: str
-    content: Mapping[str, Schema]
+    content: Mapping[str, Schema | type[Struct]]
     headers: tuple[str, ...] = ()
     status: int = 200
 
 
-def structured(description: str, schema: Schema, status: int = 200) -> Returns:
+def structured(description: str, schema: type[Document], status: int = 200) -> Returns:
     """A document about the store, as JSON or msgpack. See ``Request.respond``."""
     return Returns(description, {JSON: schema, MSGPACK: schema}, STORE_HEADERS, status)
 
 
-def json_only(description: str, schema: Schema, status: int = 200) -> Returns:
+def json_only(description: str, schema: Schema | type[Struct], status: int = 200) -> Returns:
     """A document about the node or its cluster. See ``response.json_response``."""
     return Returns(description, {JSON: schema}, (), status)
 
 
-def fields(schema: Schema, *, required: bool = True) -> Body:
+def fields(schema: type[Document], *, required: bool = True) -> Body:
     """An object, as JSON or msgpack. See ``Request.document``."""
     return Body({JSON: schema, MSGPACK: schema}, required)
 

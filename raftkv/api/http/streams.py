@@ -12,17 +12,18 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Iterable, Sequence
-from typing import Any, NamedTuple, Protocol
+from typing import NamedTuple, Protocol
 
 from aiohttp import web
+from msgspec import UNSET, UnsetType
 
 from raftkv.api.http.accept import accept_of, best_of
+from raftkv.api.http.documents import Document, Natural, Schema
 from raftkv.api.http.events import NDJSON, SSE, StreamEvent
 from raftkv.api.http.exchange import JOINED_BYTES
 from raftkv.api.http.request import Request
 from raftkv.api.http.response import common_headers
 from raftkv.api.http.routes import STORE_HEADERS, Returns
-from raftkv.api.http.schema import Schema, component, number, record, text
 from raftkv.base.logs import get_logger
 from raftkv.database.large_requests import LARGE_BYTES, next_slice
 from raftkv.database.watching import Compacted, Watch
@@ -32,6 +33,20 @@ logger = get_logger(__name__)
 
 _EVENTS_AT_ONCE = 200
 _MOVED = "these keys have moved to another group of nodes: watch again"
+
+
+class Progress(Document):
+    """All events up to `revision` were sent. `end`: why the node ends the stream."""
+
+    revision: Natural
+    end: str | UnsetType = UNSET
+
+
+class CompactedEvent(Document):
+    """The next changes are no longer kept. `oldest` is the first revision that can be watched."""
+
+    oldest: Natural
+    end: str
 
 
 class TakenEvents(NamedTuple):
@@ -73,7 +88,7 @@ class States:
 
     id = None  # it can't be resumed, only started again
 
-    def __init__(self, request: Request, watch: Watch, name: str, read: Callable[[], dict[str, Any]]) -> None:
+    def __init__(self, request: Request, watch: Watch, name: str, read: Callable[[], Document]) -> None:
         self.watch = watch
         self._events = request.context.events
         self.revision = watch.position
@@ -138,8 +153,7 @@ class _Sender:
             await self._run(source)
         except (PermissionDenied, Unauthenticated, ShardMoved, CrossShard) as error:  # since the stream began
             why = _MOVED if isinstance(error, ShardMoved) else error.detail
-            end = {"revision": source.revision, "end": why}
-            await self._write([StreamEvent("progress", source.id, end)])
+            await self._write([StreamEvent("progress", source.id, Progress(source.revision, why))])
 
     async def _run(self, source: StreamSource) -> None:
         watch = source.watch
@@ -149,19 +163,18 @@ class _Sender:
                 taken = source.take()
             except Compacted as error:
                 end = "the next changes are compacted: read the current state, then watch again"
-                await self._write([StreamEvent("compacted", None, {"oldest": error.oldest + 1, "end": end})])
+                await self._write([StreamEvent("compacted", None, CompactedEvent(error.oldest + 1, end))])
                 return
             why = self._why_it_ends(watch, more=taken.more)  # NB: the shard may move during the write
             has_sent = await self._write_all(taken.events)
-            progress = {"revision": source.revision}
             if why is not None:
-                await self._write([StreamEvent("progress", source.id, {**progress, "end": why})])
+                await self._write([StreamEvent("progress", source.id, Progress(source.revision, why))])
                 return
             if taken.more:
                 await asyncio.sleep(0)
                 continue
             if watch.has_beaten() and not has_sent:
-                await self._write([StreamEvent("progress", source.id, progress)])
+                await self._write([StreamEvent("progress", source.id, Progress(source.revision))])
             await watch.wait()
 
     def _why_it_ends(self, watch: Watch, *, more: bool) -> str | None:
@@ -217,22 +230,21 @@ class _Sender:
 
 # -- in the OpenAPI document -------------------------------------------------------------------------------
 
-PROGRESS = record({"revision": number()}, {"end": text()})
 
-
-def event(names: list[str], data: Schema, *, has_id: bool = False) -> Schema:
+def event(name: str, data: type[Document], *, has_id: bool = False) -> Schema:
     """An event of ``text/event-stream``. In ``application/x-ndjson``, a line is its data with ``event`` and
     ``id`` added.
     """
-    held: Schema = {"type": "string", "contentMediaType": "application/json", "contentSchema": data}
-    required: Schema = {"event": text(enum=names), "data": held}
-    return record(required | ({"id": text(pattern="^[0-9]+(\\.[0-9]+)?$")} if has_id else {}))
+    held = {"type": "string", "contentMediaType": "application/json", "contentSchema": data}
+    fields: Schema = {"event": {"type": "string", "enum": [name]}, "data": held}
+    if has_id:
+        fields["id"] = {"type": "string", "pattern": "^[0-9]+(\\.[0-9]+)?$"}
+    return {"type": "object", "properties": fields, "required": list(fields), "additionalProperties": False}
 
 
-def states(name: str, event_name: str, data: Schema) -> dict[str, Schema]:
-    """The content of a response with ``States``. ``name``: of the schema."""
-    schema = component(name, {"anyOf": [event([event_name], data), event(["progress"], PROGRESS)]})
-    return {SSE: schema, NDJSON: {}}
+def states(name: str, data: type[Document]) -> dict[str, Schema]:
+    """The content of a response with ``States``. ``name``: of its events."""
+    return {SSE: {"anyOf": [event(name, data), event("progress", Progress)]}, NDJSON: {}}
 
 
 def streamed(description: str, content: dict[str, Schema]) -> Returns:

@@ -9,11 +9,14 @@ from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from typing import Any
 
-from raftkv.api.http.formats import item_in
+import msgspec
+
+from raftkv.api.http.documents import item_in
 from raftkv.api.http.forwarding import Attempts
 from raftkv.api.http.parameters import IDEMPOTENCY_KEY
 from raftkv.api.http.request import Request
-from raftkv.api.rest.operations import Encoder
+from raftkv.api.rest import txn_results
+from raftkv.api.rest.operations import OneOperation, Parser
 from raftkv.base.cluster_id import WHOLE_BATCH
 from raftkv.database.batches import PART_OPERATIONS, BatchKey, BatchPart, HeadStart, apply_in_shards
 from raftkv.database.fingerprint import fingerprint_of
@@ -31,7 +34,7 @@ _MOVING = "shards are moving, and some are served by no group at the moment"
 class ShardedBatch:
     """``operations``: as requested; they are valid."""
 
-    def __init__(self, request: Request, operations: Sequence[Mapping[str, Any]]) -> None:
+    def __init__(self, request: Request, operations: Sequence[OneOperation]) -> None:
         self._request = request
         self._sharding = request.database.sharding
         self._operations = operations
@@ -122,13 +125,13 @@ class ShardedBatch:
     async def _apply_here(self) -> None:
         request, shards, pace = self._request, self._sharding.shards, TimeSlice()
         assert shards is not None
-        encoder, parts = Encoder(request.limits), {}
+        parser, parts = Parser(request.limits), {}
         for shard in [shard for shard in self._pending if shards.serving[shard]]:
             parts[shard] = await pace.collect(
-                encoder.batch([self._operations[at] for at in self._pending[shard]])
+                parser.batch([self._operations[at] for at in self._pending[shard]])
             )
         found, revision = await apply_in_shards(
-            request.database, parts, adds_bytes=encoder.adds_bytes, deadline=request.deadline, key=self._key
+            request.database, parts, adds_bytes=parser.adds_bytes, deadline=request.deadline, key=self._key
         )
         applied = {
             at: result
@@ -191,5 +194,7 @@ def _result_in(outcome: Any) -> Any:
             return RangeResult(tuple((each["key"], item_in(each)) for each in items), more, 0)
         case {"txn": {"succeeded": succeeded, "results": results}}:
             return TxnResult(succeeded, results and tuple(map(_result_in, results)), 0)
+        case None:
+            return None
         case _:
-            return outcome
+            return msgspec.convert(outcome, txn_results.Outcome)

@@ -4,9 +4,8 @@ from __future__ import annotations
 
 import re
 
-from raftkv.api.http.parameters import MAX_REVISION, flag, header, integer
+from raftkv.api.http.parameters import MAX_REVISION, flag, header, integer, text
 from raftkv.api.http.request import Request
-from raftkv.api.http.schema import text
 from raftkv.errors import BadRequest, ConditionFailed
 from raftkv.kv.commands.operations import Condition, ConditionKind
 

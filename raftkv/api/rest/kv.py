@@ -5,10 +5,19 @@ from __future__ import annotations
 import asyncio
 
 from aiohttp.web import Response
+from msgspec import UNSET, UnsetType
 from multidict import MultiMapping
 
 from raftkv.api.http.accept import accept_of, favourites
-from raftkv.api.http.formats import IN_JSON, IN_MSGPACK, JSON, MSGPACK, Form, envelope
+from raftkv.api.http.documents import (
+    Deleted,
+    Document,
+    Envelope,
+    LeaseId,
+    Natural,
+    Positive,
+)
+from raftkv.api.http.formats import IN_JSON, IN_MSGPACK, JSON, MSGPACK, Form
 from raftkv.api.http.parameters import (
     KEY,
     LEASE,
@@ -23,11 +32,10 @@ from raftkv.api.http.parameters import (
     integer,
 )
 from raftkv.api.http.request import Body, Request, check_encoding
-from raftkv.api.http.response import common_headers, content_headers, item_headers, no_such_key, put_response
+from raftkv.api.http.response import common_headers, content_headers, item_headers, no_such_key
 from raftkv.api.http.routes import STORE_HEADERS, Returns, Routes, structured
-from raftkv.api.http.schema import DELETED, ENVELOPE, FLAG, KEY_FIELD, LEASE_FIELD, component, number, record
 from raftkv.api.rest.conditions import READ_CONDITIONS, WRITE_CONDITIONS, read_condition, write_condition
-from raftkv.database.rejections import condition_failed, text_or_base64
+from raftkv.database.rejections import condition_failed
 from raftkv.errors import BadRequest, DiskFull, KeyNotFound, QuotaExceeded, UpgradeUnfinished
 from raftkv.kv.commands.operations import ConditionKind
 
@@ -36,20 +44,22 @@ routes = Routes("keys", are_large=True)
 _CURL_TYPE = "application/x-www-form-urlencoded"  # curl sends it by default: it means nothing
 _TEXT = "text/plain; charset=utf-8"
 _OCTETS = "application/octet-stream"
-_ENVELOPE_OR_VALUE = {"anyOf": [ENVELOPE, {"description": "the raw value, if it was stored with this type"}]}
-_PUT = component(
-    "Put",
-    record(
-        {"revision": number(), "version": number(1), "created": FLAG},
-        {"lease": LEASE_FIELD},
-        data={"key": KEY_FIELD},
-    ),
-)
+_ENVELOPE_OR_VALUE = {"anyOf": [Envelope, {"description": "the raw value, if it was stored with this type"}]}
 _FORMAT = choice("format", ("raw", "json"), None, "`json`: return the value with its revisions")
 _WAIT = duration("wait", 0, None, "Wait for a change after `since`. Without a change in this time: 304")
 _SINCE = integer(
     "since", 0, MAX_REVISION, None, "With `wait`: the last revision you know. Default: the current one"
 )
+
+
+class Put(Document):
+    """A value was stored."""
+
+    key: bytes
+    revision: Natural
+    version: Positive
+    created: bool
+    lease: LeaseId | UnsetType = UNSET
 
 
 @routes.add(
@@ -61,8 +71,8 @@ _SINCE = integer(
     LEASE,
     body=Body({_OCTETS: {}, "*/*": {}}, required=False),
     returns=(
-        Returns("The value was replaced", {JSON: _PUT}, (*STORE_HEADERS, "ETag")),
-        Returns("The key was created", {JSON: _PUT}, (*STORE_HEADERS, "ETag"), status=201),
+        Returns("The value was replaced", {JSON: Put}, (*STORE_HEADERS, "ETag")),
+        Returns("The key was created", {JSON: Put}, (*STORE_HEADERS, "ETag"), status=201),
     ),
     errors=(QuotaExceeded, DiskFull),
 )
@@ -86,7 +96,9 @@ async def put_key(request: Request) -> Response:
         ttl_ms=request[TTL] or 0,
         **request.write_options,
     )
-    return put_response(request.database.service, text_or_base64("key", request[KEY]), result)
+    put = Put(request[KEY], result.revision, result.version, result.version == 1, result.lease or UNSET)
+    headers = common_headers(request.database.service, put.revision, JSON) | {"ETag": f'"{put.revision}"'}
+    return Response(headers=headers, body=IN_JSON.dump(put), status=201 if put.created else 200)
 
 
 @routes.add(
@@ -94,14 +106,14 @@ async def put_key(request: Request) -> Response:
     KEY,
     *WRITE,
     *WRITE_CONDITIONS,
-    returns=structured("1, or 0 if the key didn't exist", DELETED),
+    returns=structured("1, or 0 if the key didn't exist", Deleted),
 )
 async def delete_key(request: Request) -> Response:
     """Delete a key."""
     condition = write_condition(request)
     await request.body(request.limits.max_value_bytes, "the body")
     result = await request.database.delete(request[KEY], if_revision=condition, **request.write_options)
-    return request.respond({"deleted": result.deleted, "revision": result.revision}, result.revision)
+    return request.respond(Deleted(result.deleted, result.revision), result.revision)
 
 
 @routes.add(
@@ -154,7 +166,7 @@ async def get_key(request: Request) -> Response:
         return Response(headers=headers, status=304)
     if form is not None:
         headers["Content-Type"] = form.content_type
-        return Response(headers=headers, body=form.dump(envelope(key, item, form.fields)))
+        return Response(headers=headers, body=form.dump(Envelope.of(key, item)))
     content_type = item.content_type or (_TEXT if variant and _is_text(item.value) else None)
     return Response(headers=headers | content_headers(content_type), body=item.value)
 

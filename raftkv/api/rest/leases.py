@@ -2,12 +2,24 @@
 
 from __future__ import annotations
 
-from operator import itemgetter
-from typing import Any
+from operator import attrgetter
+from typing import Annotated, Any
 
 from aiohttp.web import Response, StreamResponse
+from msgspec import UNSET, Meta
 
-from raftkv.api.http.formats import bytes_of
+from raftkv.api.http.documents import (
+    Base64,
+    Deleted,
+    Document,
+    Empty,
+    KeyOnly,
+    LeaseId,
+    Natural,
+    Ttl,
+    bytes_of,
+    described,
+)
 from raftkv.api.http.parameters import (
     LEASE_ID,
     READ,
@@ -19,21 +31,8 @@ from raftkv.api.http.parameters import (
 )
 from raftkv.api.http.request import Request
 from raftkv.api.http.routes import Routes, fields, structured
-from raftkv.api.http.schema import (
-    DELETED,
-    FLAG,
-    LEASE_FIELD,
-    NAME_FIELD,
-    TTL_FIELD,
-    array,
-    component,
-    number,
-    or_null,
-    record,
-)
 from raftkv.api.rest.parts import read_parts
 from raftkv.database.large_requests import TimeSlice, pause_if_large
-from raftkv.database.types import LeaseState
 from raftkv.errors import LeaseExists, NoSuchLease, TooManyLeases
 from raftkv.kv.store.lease import MAX_CHOSEN_ID, MAX_ID, MIN_ID
 
@@ -42,7 +41,50 @@ routes = Routes("leases")
 _MAX_PAGE = 1_000
 _LIMIT = integer("limit", 1, _MAX_PAGE, _MAX_PAGE, "The maximum number of leases", component="LeasesLimit")
 _AFTER = integer("after", MIN_ID, MAX_ID, MIN_ID, "Start after this lease")
-_STATE = {"lease": LEASE_FIELD, "ttl_ms": number(), "remaining_ms": number(), "exact": FLAG}
+
+
+class Lease(Document):
+    """A lease. Unless `exact`, the remaining time is as of the leader's last heartbeat."""
+
+    lease: LeaseId
+    ttl_ms: Natural
+    remaining_ms: Natural
+    exact: bool
+
+
+class LeaseWithKeys(Lease):
+    """A lease, and the keys that are attached to it."""
+
+    keys: list[KeyOnly]
+
+
+class Leases(Document):
+    """A page of leases. Send `after` to get the next one; `null`: this is the last."""
+
+    leases: list[Lease]
+    after: LeaseId | None
+
+
+class Grant(Document):
+    """A new lease. `id`: by default, the store chooses one."""
+
+    ttl: Ttl
+    id: Annotated[int, Meta(ge=1, le=MAX_CHOSEN_ID)] | None = None
+    key: Annotated[Any, described(type="string", minLength=1)] = UNSET
+    key_base64: Base64 = UNSET
+
+
+class KeptAlive(Document):
+    """The lease lasts for `ttl_ms` from now."""
+
+    lease: LeaseId
+    ttl_ms: Natural
+
+
+class Granted(KeptAlive):
+    """The new lease."""
+
+    revision: Natural
 
 
 @routes.add(
@@ -50,43 +92,31 @@ _STATE = {"lease": LEASE_FIELD, "ttl_ms": number(), "remaining_ms": number(), "e
     _LIMIT,
     _AFTER,
     *READ,
-    returns=structured(
-        "A page of leases. Send `after` to get the next one; `null`: this is the last",
-        component("Leases", record({"leases": array(record(_STATE)), "after": or_null(LEASE_FIELD)})),
-    ),
+    returns=structured("A page of leases", Leases),
 )
 async def list_leases(request: Request) -> Response:
     """List leases."""
     limit = request[_LIMIT]
 
-    async def read() -> tuple[list[dict[str, Any]], bool]:
+    async def read() -> tuple[list[Lease], bool]:
         found = request.database.leases(request[_AFTER], limit + 1)
-        return [_fields(each) for each in found[:limit]], len(found) > limit
+        return [Lease(*each) for each in found[:limit]], len(found) > limit
 
-    parts = await read_parts(request, read, lambda page: (page["leases"], page["after"] is not None))
-    found = sorted((each for leases, _ in parts for each in leases), key=itemgetter("lease"))
+    def decode(page: dict[str, Any]) -> tuple[list[Lease], bool]:
+        names = Lease.__struct_fields__
+        return [Lease(*(each[name] for name in names)) for each in page["leases"]], page["after"] is not None
+
+    parts = await read_parts(request, read, decode)
+    found = sorted((each for leases, _ in parts for each in leases), key=attrgetter("lease"))
     more, found = len(found) > limit or any(more for _, more in parts), found[:limit]
-    return request.respond({"leases": found, "after": found[-1]["lease"] if more else None})
+    return request.respond(Leases(found, found[-1].lease if more else None))
 
 
 @routes.add(
     "POST /v1/leases",
     *WRITE,
-    body=fields(
-        component(
-            "Grant",
-            record(
-                {"ttl": TTL_FIELD},
-                {"id": or_null(number(1, MAX_CHOSEN_ID))},
-                optional_data={"key": NAME_FIELD},
-            ),
-        )
-    ),
-    returns=structured(
-        "Granted",
-        component("Granted", record({"lease": LEASE_FIELD, "ttl_ms": number(), "revision": number()})),
-        status=201,
-    ),
+    body=fields(Grant),
+    returns=structured("Granted", Granted, status=201),
     errors=(LeaseExists, TooManyLeases),
 )
 async def grant_lease(request: Request) -> Response:
@@ -94,22 +124,19 @@ async def grant_lease(request: Request) -> Response:
 
     In a sharded store, `key` is one of the keys that it is for: the others must have the same tag.
     """
-    body = await request.document()
+    body = await request.document(Grant)
+    key = bytes_of("key", body.key, body.key_base64)
     result = await request.database.grant_lease(
-        ttl_ms(body["ttl"]), lease=body.get("id") or 0, key=bytes_of(body, "key"), **request.write_options
+        ttl_ms(body.ttl), lease=body.id or 0, key=key, **request.write_options
     )
-    granted = {"lease": result.lease, "ttl_ms": result.ttl_ms, "revision": request.database.revision}
-    return request.respond(granted, status=201)
+    return request.respond(Granted(result.lease, result.ttl_ms, request.database.revision), status=201)
 
 
 @routes.add(
     "GET /v1/leases/{id}",
     LEASE_ID,
     *READ,
-    returns=structured(
-        "The lease",
-        component("LeaseState", record({**_STATE, "keys": array(record(data={"key": NAME_FIELD}))})),
-    ),
+    returns=structured("The lease", LeaseWithKeys),
 )
 async def get_lease(request: Request) -> StreamResponse:
     """Show a lease's remaining time and its keys."""
@@ -120,35 +147,30 @@ async def get_lease(request: Request) -> StreamResponse:
         raise NoSuchLease(f"there is no lease {lease}; it may have expired or been revoked")
     leased = database.leased_keys(lease)
     await pause_if_large(size_bytes := sum(map(len, leased)))
-    keys = await TimeSlice().collect(request.form.fields("key", key) for key in leased)
-    return await request.respond_large({**_fields(state), "keys": keys}, database.revision, size_bytes)
+    keys = await TimeSlice().collect(map(KeyOnly, leased))
+    return await request.respond_large(LeaseWithKeys(*state, keys), database.revision, size_bytes)
 
 
 @routes.add(
-    "DELETE /v1/leases/{id}", LEASE_ID, *WRITE, returns=structured("The number of deleted keys", DELETED)
+    "DELETE /v1/leases/{id}", LEASE_ID, *WRITE, returns=structured("The number of deleted keys", Deleted)
 )
 async def revoke_lease(request: Request) -> Response:
     """Revoke a lease, and delete its keys."""
     result = await request.database.revoke_lease(request[LEASE_ID], **request.write_options)
-    return request.respond({"deleted": result.deleted, "revision": result.revision})
+    return request.respond(Deleted(result.deleted, result.revision))
 
 
 @routes.add(
     "POST /v1/leases/{id}/keepalive",
     LEASE_ID,
     TIMEOUT,
-    body=fields(record(), required=False),
-    returns=structured("Renewed", component("KeptAlive", record({"lease": LEASE_FIELD, "ttl_ms": number()}))),
+    body=fields(Empty, required=False),
+    returns=structured("Renewed", KeptAlive),
     errors=WRITE_ERRORS,
     is_repeatable=True,
 )
 async def keep_lease_alive(request: Request) -> Response:
     """Renew a lease."""
-    await request.document()
+    await request.document(Empty)
     result = await request.database.renew_lease(request[LEASE_ID], deadline=request.deadline)
-    return request.respond({"lease": request[LEASE_ID], "ttl_ms": result.ttl_ms})
-
-
-def _fields(state: LeaseState) -> dict[str, Any]:
-    lease, duration_ms, remaining_ms, is_exact = state
-    return {"lease": lease, "ttl_ms": duration_ms, "remaining_ms": remaining_ms, "exact": is_exact}
+    return request.respond(KeptAlive(request[LEASE_ID], result.ttl_ms))

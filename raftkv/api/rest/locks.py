@@ -7,11 +7,12 @@ from __future__ import annotations
 from collections.abc import Sequence
 from itertools import islice
 from operator import attrgetter, itemgetter
-from typing import Any
+from typing import Any, ClassVar
 
 from aiohttp import web
+from msgspec import UNSET, UnsetType
 
-from raftkv.api.http.formats import Fields, bytes_of
+from raftkv.api.http.documents import Base64, Data, Deleted, Document, LeaseId, Natural, Schema, Ttl, bytes_of
 from raftkv.api.http.parameters import (
     ELECTION_NAME,
     IDEMPOTENCY_KEY,
@@ -28,25 +29,11 @@ from raftkv.api.http.parameters import (
     ttl_ms,
 )
 from raftkv.api.http.request import Request
+from raftkv.api.http.response import Holder
 from raftkv.api.http.routes import Routes, fields, structured
-from raftkv.api.http.schema import (
-    DELETED,
-    FLAG,
-    LEASE_FIELD,
-    NAME_FIELD,
-    TTL_FIELD,
-    Schema,
-    array,
-    component,
-    number,
-    or_null,
-    record,
-    text,
-)
 from raftkv.api.http.streams import States, open_watch, states, stream, streamed
 from raftkv.api.rest.parts import read_parts
 from raftkv.database import QueueRequest, prefix_end
-from raftkv.database.rejections import text_or_base64
 from raftkv.errors import BadRequest, LockHeld, NoSuchLease, NotHolder, TooManyLeases
 from raftkv.kv.store.claims import ELECTION, LOCK, Place, Queue
 
@@ -86,56 +73,113 @@ _ONLY: Parameter[bytes | None] = Parameter(
     component="OnlyName",
 )
 _MAX_PLACES = 1_000
-_TOKEN = attrgetter("token")
-_Queues = tuple[dict[bytes, list[Place]], bool]  # places by name, and whether there are more
+_TOKEN = attrgetter("fencing_token")
+_Queues = tuple[dict[bytes, list[Holder]], bool]  # by name, and whether there are more
 
-LEASE_OR_TTL: Schema = {"oneOf": [{"required": ["lease"]}, {"required": ["ttl"]}]}
-_FIELDS = record(optional={"ttl": TTL_FIELD, "lease": LEASE_FIELD}, optional_data={"value": text()})
-_CANDIDATE = fields(component("Candidate", _FIELDS | LEASE_OR_TTL))
-_HOLDER_FIELDS = {"lease": LEASE_FIELD, "fencing_token": number()}
-_HOLDER = component("Holder", record(_HOLDER_FIELDS, data={"value": text()}))
-_PLACE = component(
-    "Place", record(_HOLDER_FIELDS, data={"name": NAME_FIELD, "value": text(), "key": NAME_FIELD})
-)
-_ACQUIRED = structured(
-    "Acquired. Renew the lease to keep it. Later holders have larger fencing tokens", _PLACE
-)
+
+class Leased(Document, kw_only=True):
+    """What lasts as long as an existing `lease`, or a new one of this `ttl`."""
+
+    rules: ClassVar[Schema] = {"oneOf": [{"required": ["lease"]}, {"required": ["ttl"]}]}
+
+    ttl: Ttl | UnsetType = UNSET
+    lease: LeaseId | UnsetType = UNSET
+
+    def lease_or_ttl(self) -> tuple[int, int]:
+        """(lease, 0) or (0, TTL in ms). Raises ``BadRequest``."""
+        if (self.lease is UNSET) == (self.ttl is UNSET):
+            raise BadRequest('give either "ttl", like "10s", or "lease", the id of an existing lease')
+        if self.lease == 0:
+            raise BadRequest("lease can't be 0")
+        return (0, ttl_ms(self.ttl)) if self.lease is UNSET else (self.lease, 0)
+
+
+class Candidate(Leased, kw_only=True):
+    """Who wants a lock, or to lead. Others can read its `value`."""
+
+    value: Data = UNSET
+    value_base64: Base64 = UNSET
+
+
+class Proclamation(Document):
+    """The leader's new value."""
+
+    value: Data = UNSET
+    value_base64: Base64 = UNSET
+
+
+class Held(Document):
+    """A lock or leadership, for its holder. `key` exists as long as it is held."""
+
+    name: bytes
+    lease: LeaseId
+    fencing_token: Natural
+    value: bytes
+    key: bytes
+
+
+class Lock(Document):
+    name: bytes
+    holder: Holder | None
+    waiters: Natural
+    revision: Natural
+
+
+class Leadership(Document):
+    name: bytes
+    leader: Holder | None
+
+
+class Election(Leadership):
+    waiters: Natural
+    revision: Natural
+
+
+class NamedQueue(Document):
+    """The holder, and then those who wait, in order."""
+
+    name: bytes
+    queue: list[Holder]
+
+
+class Locks(Document):
+    locks: list[NamedQueue]
+    more: bool
+    revision: Natural
+
+
+class Elections(Document):
+    elections: list[NamedQueue]
+    more: bool
+    revision: Natural
+
+
+_ACQUIRED = structured("Acquired. Renew the lease to keep it. Later holders have larger fencing tokens", Held)
 _ERRORS = (LockHeld, NoSuchLease, TooManyLeases)
-_RELEASED = structured("1, or 0 if it wasn't held", DELETED)
-
-
-def _queue_schema(holder: str) -> Schema:
-    return record(
-        {holder: or_null(_HOLDER), "waiters": number(), "revision": number()}, data={"name": NAME_FIELD}
-    )
-
-
-def _queues_schema(plural: str) -> Schema:
-    each = record({"queue": array(_HOLDER)}, data={"name": NAME_FIELD})
-    return record({plural: array(each), "more": FLAG, "revision": number()})
+_RELEASED = structured("1, or 0 if it wasn't held", Deleted)
 
 
 # -- locks ---------------------------------------------------------------------------------------------------
 
 
-@routes.add("GET /v1/locks", _ONLY, *READ, returns=structured("The locks", _queues_schema("locks")))
+@routes.add("GET /v1/locks", _ONLY, *READ, returns=structured("The locks", Locks))
 async def list_locks(request: Request) -> web.Response:
     """List the locks that are held, each with its holder and its waiters in order.
 
     `more`: there are too many for one response. Ask for the others by `name`.
     """
-    return await _list_queues(request, LOCK, "locks")
+    return request.respond(Locks(*await _list_queues(request, LOCK, "locks")))
 
 
 @routes.add(
     "GET /v1/locks/{name}",
     LOCK_NAME,
     *READ,
-    returns=structured("The holder", component("Lock", _queue_schema("holder"))),
+    returns=structured("The holder", Lock),
 )
 async def get_lock(request: Request) -> web.Response:
     """Show the current holder, and how many wait."""
-    return await _show_queue(request, Queue(LOCK, request[LOCK_NAME]), "holder")
+    return await _show_queue(request, Queue(LOCK, request[LOCK_NAME]), Lock)
 
 
 @routes.add(
@@ -144,7 +188,7 @@ async def get_lock(request: Request) -> web.Response:
     _WAIT,
     _KEEP_PLACE,
     *WRITE,
-    body=_CANDIDATE,
+    body=fields(Candidate),
     returns=_ACQUIRED,
     errors=_ERRORS,
 )
@@ -162,23 +206,21 @@ async def release_lock(request: Request) -> web.Response:
 # -- elections -----------------------------------------------------------------------------------------------
 
 
-@election_routes.add(
-    "GET /v1/elections", _ONLY, *READ, returns=structured("The elections", _queues_schema("elections"))
-)
+@election_routes.add("GET /v1/elections", _ONLY, *READ, returns=structured("The elections", Elections))
 async def list_elections(request: Request) -> web.Response:
     """List the elections, each with its leader and the other candidates in order."""
-    return await _list_queues(request, ELECTION, "elections")
+    return request.respond(Elections(*await _list_queues(request, ELECTION, "elections")))
 
 
 @election_routes.add(
     "GET /v1/elections/{name}",
     ELECTION_NAME,
     *READ,
-    returns=structured("The leader", component("Election", _queue_schema("leader"))),
+    returns=structured("The leader", Election),
 )
 async def get_election(request: Request) -> web.Response:
     """Show the current leader, and how many wait."""
-    return await _show_queue(request, Queue(ELECTION, request[ELECTION_NAME]), "leader")
+    return await _show_queue(request, Queue(ELECTION, request[ELECTION_NAME]), Election)
 
 
 @election_routes.add(
@@ -187,7 +229,7 @@ async def get_election(request: Request) -> web.Response:
     _WAIT,
     _KEEP_PLACE,
     *WRITE,
-    body=_CANDIDATE,
+    body=fields(Candidate),
     returns=_ACQUIRED,
     errors=_ERRORS,
 )
@@ -201,8 +243,8 @@ async def campaign(request: Request) -> web.Response:
     ELECTION_NAME,
     _HOLDER_LEASE,
     *WRITE,
-    body=fields(component("Proclamation", record(optional_data={"value": text()})), required=False),
-    returns=structured("Changed", _PLACE),
+    body=fields(Proclamation, required=False),
+    returns=structured("Changed", Held),
     errors=(NotHolder,),
 )
 async def proclaim(request: Request) -> web.Response:
@@ -214,7 +256,8 @@ async def proclaim(request: Request) -> web.Response:
     if lease is None:
         raise BadRequest("give ?lease=, the leader's lease")
     queue = Queue(ELECTION, request[ELECTION_NAME])
-    value = bytes_of(await request.document(), "value") or b""
+    body = await request.document(Proclamation)
+    value = bytes_of("value", body.value, body.value_base64) or b""
     place = await request.database.queues.proclaim(queue, lease, value, **request.write_options)
     return _respond_with_place(request, queue, place)
 
@@ -229,20 +272,16 @@ async def resign(request: Request) -> web.Response:
     "GET /v1/elections/{name}/observe",
     ELECTION_NAME,
     *READ,
-    returns=streamed(
-        "A stream of events",
-        states("LeaderEvent", "leader", record({"leader": or_null(_HOLDER)}, data={"name": NAME_FIELD})),
-    ),
+    returns=streamed("A stream of events", states("leader", Leadership)),
 )
 async def observe(request: Request) -> web.StreamResponse:
     """Watch the leader and its value."""
     await request.refresh()
     queue = Queue(ELECTION, request[ELECTION_NAME])
 
-    def leader() -> dict[str, Any]:
+    def leader() -> Leadership:
         first = request.database.queues.places(queue).first
-        held = _holder_fields(first, text_or_base64) if first else None
-        return {**text_or_base64("name", queue.name), "leader": held}
+        return Leadership(queue.name, _holder(first) if first else None)
 
     with open_watch(request, queue.prefix, queue.end) as watch:
         return await stream(request, States(request, watch, "leader", leader))
@@ -251,35 +290,29 @@ async def observe(request: Request) -> web.StreamResponse:
 # -- both ----------------------------------------------------------------------------------------------------
 
 
-async def _show_queue(request: Request, queue: Queue, holder: str) -> web.Response:
-    """``holder``: the name of the field that shows the first place."""
+async def _show_queue(request: Request, queue: Queue, kind: type[Lock | Election]) -> web.Response:
     await request.refresh()
-    places, form = request.database.queues.places(queue), request.form
-    return request.respond(
-        {
-            **form.fields("name", queue.name),
-            holder: _holder_fields(first, form.fields) if (first := places.first) else None,
-            "waiters": max(0, len(places) - 1),
-            "revision": request.database.revision,
-        }
-    )
+    places = request.database.queues.places(queue)
+    holder = _holder(first) if (first := places.first) else None
+    return request.respond(kind(queue.name, holder, max(0, len(places) - 1), request.database.revision))
 
 
-async def _list_queues(request: Request, kind: bytes, plural: str) -> web.Response:
-    database, fields = request.database, request.form.fields
+async def _list_queues(request: Request, kind: bytes, plural: str) -> tuple[list[NamedQueue], bool, int]:
+    """The queues, whether there are more, and the revision. ``plural``: their field in a response."""
+    database = request.database
 
     async def read() -> _Queues:
         page = await database.view(kind, prefix_end(kind), partial=True).page(_MAX_PLACES)
-        queues: dict[bytes, list[Place]] = {}
+        queues: dict[bytes, list[Holder]] = {}
         for key, item in page.items:
-            place = Place(key, item.lease, item.create_revision, item.mod_revision, item.value)
-            queues.setdefault(key[len(kind) :].partition(b"\0")[0], []).append(place)
+            holder = Holder(item.lease, item.create_revision, item.value)
+            queues.setdefault(key[len(kind) :].partition(b"\0")[0], []).append(holder)
         if page.rest is not None and queues:
             queues.popitem()  # its holder may be on the next page
         return queues, page.rest is not None
 
     def decode(part: dict[str, Any]) -> _Queues:
-        return {each["name"]: list(map(_place_in, each["queue"])) for each in part[plural]}, part["more"]
+        return {each["name"]: list(map(_holder_in, each["queue"])) for each in part[plural]}, part["more"]
 
     if (only := request[_ONLY]) is None:
         queues, more = _first_queues(await read_parts(request, read, decode))
@@ -287,21 +320,19 @@ async def _list_queues(request: Request, kind: bytes, plural: str) -> web.Respon
         queue = Queue(kind, only)
         database.sharding.require_range(queue.prefix, queue.end)
         await request.refresh()
-        queued = database.queues.places(queue)
-        queues, more = {only: list(islice(queued, _MAX_PLACES))} if queued else {}, len(queued) > _MAX_PLACES
-    listed = [
-        {
-            **fields("name", name),
-            "queue": [_holder_fields(each, fields) for each in sorted(places, key=_TOKEN)],
-        }
-        for name, places in queues.items()
-    ]
-    return request.respond({plural: listed, "more": more, "revision": database.revision})
+        places = database.queues.places(queue)
+        queues = {only: list(map(_holder, islice(places, _MAX_PLACES)))} if places else {}
+        more = len(places) > _MAX_PLACES
+    return (
+        [NamedQueue(name, sorted(each, key=_TOKEN)) for name, each in queues.items()],
+        more,
+        database.revision,
+    )
 
 
 def _first_queues(parts: Sequence[_Queues]) -> _Queues:
     """As many of all groups' queues as one response may have, by name."""
-    found: dict[bytes, list[Place]] = {}
+    found: dict[bytes, list[Holder]] = {}
     count = 0
     for name, places in sorted((each for queues, _ in parts for each in queues.items()), key=itemgetter(0)):
         if (count := count + len(places)) > _MAX_PLACES:
@@ -310,15 +341,19 @@ def _first_queues(parts: Sequence[_Queues]) -> _Queues:
     return found, any(more for _, more in parts)
 
 
-def _place_in(holder: dict[str, Any]) -> Place:
-    """As much of a place as ``_holder_fields`` shows."""
-    return Place(b"", holder["lease"], holder["fencing_token"], 0, holder["value"])
+def _holder(place: Place) -> Holder:
+    return Holder(place.lease, place.token, place.value)
+
+
+def _holder_in(fields: dict[str, Any]) -> Holder:
+    """Of another group's response."""
+    return Holder(fields["lease"], fields["fencing_token"], fields["value"])
 
 
 async def _acquire(request: Request, queue: Queue) -> web.Response:
-    body = await request.document()
-    lease, lasts_ms = lease_or_ttl(body)
-    value = bytes_of(body, "value") or b""
+    body = await request.document(Candidate)
+    lease, lasts_ms = body.lease_or_ttl()
+    value = bytes_of("value", body.value, body.value_base64) or b""
     if request[_KEEP_PLACE] and not (lease and request[_WAIT]):
         raise BadRequest('keep_place requires wait, and a "lease" that the client renews')
     candidate = QueueRequest(
@@ -337,22 +372,8 @@ async def _release(request: Request, queue: Queue) -> web.Response:
     result = await request.database.queues.release(
         queue, lease=lease or 0, token=token or 0, if_revision=request[_UNCHANGED], **request.write_options
     )
-    return request.respond({"deleted": result.deleted, "revision": result.revision})
+    return request.respond(Deleted(result.deleted, result.revision))
 
 
 def _respond_with_place(request: Request, queue: Queue, place: Place) -> web.Response:
-    fields = request.form.fields
-    return request.respond(
-        {**fields("name", queue.name), **_holder_fields(place, fields), **fields("key", place.key)}
-    )
-
-
-def _holder_fields(place: Place, fields: Fields) -> dict[str, Any]:
-    return {"lease": place.lease, "fencing_token": place.token, **fields("value", place.value)}
-
-
-def lease_or_ttl(body: dict[str, Any]) -> tuple[int, int]:
-    """(lease, 0) or (0, TTL in ms)."""
-    if ("lease" in body) == ("ttl" in body):
-        raise BadRequest('give either "ttl", like "10s", or "lease", the id of an existing lease')
-    return (0, ttl_ms(body["ttl"])) if "ttl" in body else (body["lease"], 0)
+    return request.respond(Held(queue.name, place.lease, place.token, place.value, place.key))

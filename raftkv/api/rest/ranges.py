@@ -4,11 +4,23 @@ from __future__ import annotations
 
 import base64
 import binascii
-from typing import Any, NamedTuple
+from typing import Annotated, Any, NamedTuple
 
 from aiohttp.web import Response, StreamResponse
+from msgspec import UNSET, UnsetType
 
-from raftkv.api.http.formats import Fields, envelope, item_in
+from raftkv.api.http.documents import (
+    BASE64,
+    Deleted,
+    Document,
+    Listed,
+    Natural,
+    any_of,
+    described,
+    item_in,
+    listed,
+)
+from raftkv.api.http.formats import IN_JSON, Form
 from raftkv.api.http.limits import ApiLimits
 from raftkv.api.http.parameters import (
     PREFIX,
@@ -20,24 +32,14 @@ from raftkv.api.http.parameters import (
     flag,
     integer,
     raw,
+    text,
 )
 from raftkv.api.http.request import Request
 from raftkv.api.http.routes import Routes, structured
-from raftkv.api.http.schema import (
-    ENVELOPE,
-    FLAG,
-    KEY_ONLY,
-    array,
-    component,
-    number,
-    or_null,
-    record,
-    ref,
-    text,
-)
-from raftkv.api.rest.operations import key_range
+from raftkv.api.rest.key_ranges import key_range
 from raftkv.api.rest.parts import read_parts
 from raftkv.database.listing import Listing, merged
+from raftkv.database.rejections import text_or_base64
 from raftkv.errors import BadRequest, TooLarge
 from raftkv.kv.commands.cost import MAX_DELETED
 
@@ -52,7 +54,7 @@ class Cursor(NamedTuple):
 
     bound: bytes  # the next page's start, or its end in reverse order
     reverse: bool
-    revision: int  # 0: the current one, if no history is kept yet
+    revision: int  # 0: the current one, as the keys are in several groups
 
     def encode(self) -> str:
         kind = b"R" if self.reverse else b"F"
@@ -102,13 +104,28 @@ _DELETED_LIMIT = integer(
     "The maximum number of keys to delete. Repeat the request while `more` is true",
     component="DeletedLimit",
 )
-_PAGE = component(
-    "Page",
-    record(
-        {"items": array({"anyOf": [ENVELOPE, KEY_ONLY]}), "cursor": or_null(text()), "revision": number()},
-        {"count": number(), "prefixes": array({"anyOf": [text(), record({"prefix_base64": ref("Base64")})]})},
-    ),
-)
+
+
+class EncodedPrefix(Document):
+    """In JSON, a prefix that isn't UTF-8."""
+
+    prefix_base64: Annotated[str, described(**BASE64)]
+
+
+class Page(Document):
+    """Keys in order. `cursor` leads to the next page; `null`: this is the last."""
+
+    items: list[Listed]
+    cursor: str | None
+    revision: Natural
+    prefixes: list[Annotated[Any, any_of(text(), EncodedPrefix)]] | UnsetType = UNSET
+    count: Natural | UnsetType = UNSET
+
+
+class DeletedPage(Deleted):
+    """How many keys were deleted. `more`, with a `limit`: there are others."""
+
+    more: bool | UnsetType = UNSET
 
 
 @routes.add(
@@ -122,7 +139,7 @@ _PAGE = component(
     _COUNT,
     REVISION,
     *READ,
-    returns=structured("A page", _PAGE),
+    returns=structured("A page", Page),
 )
 async def list_keys(request: Request) -> StreamResponse:
     """List keys in order. All pages show the same revision.
@@ -168,21 +185,16 @@ async def list_keys(request: Request) -> StreamResponse:
         await request.refresh()
         whole = await read()
     found = whole.found
-    fields = request.form.fields_for(found.size_bytes)
     next_cursor: str | None = None
     if found.rest is not None:
         next_cursor = Cursor(found.rest, reverse, whole.revision if whole.is_kept else 0).encode()
-    page: dict[str, Any] = {
-        "items": [
-            fields("key", key) if keys_only else envelope(key, item, fields) for key, item in found.items
-        ],
-        "cursor": next_cursor,
-        "revision": whole.revision,
-    }
+    page = Page(
+        [listed(key, item, keys_only=keys_only) for key, item in found.items], next_cursor, whole.revision
+    )
     if request[_DELIMITER] is not None:
-        page["prefixes"] = [_prefix(folder, request.form.fields) for folder in found.folders]
+        page.prefixes = [_prefix(folder, request.form) for folder in found.folders]
     if request[_COUNT]:
-        page["count"] = whole.keys
+        page.count = whole.keys
     return await request.respond_large(page, request.database.revision, found.size_bytes)
 
 
@@ -191,10 +203,7 @@ async def list_keys(request: Request) -> StreamResponse:
     *RANGE,
     _DELETED_LIMIT,
     *WRITE,
-    returns=structured(
-        "The number of deleted keys",
-        component("DeletedPage", record({"deleted": number(), "revision": number()}, {"more": FLAG})),
-    ),
+    returns=structured("The number of deleted keys", DeletedPage),
     errors=(TooLarge,),
 )
 async def delete_keys(request: Request) -> Response:
@@ -208,9 +217,7 @@ async def delete_keys(request: Request) -> Response:
     result = await request.database.delete_range(
         start, end, limit=request[_DELETED_LIMIT] or 0, **request.write_options
     )
-    deleted: dict[str, Any] = {"deleted": result.deleted, "revision": result.revision}
-    if request[_DELETED_LIMIT]:
-        deleted["more"] = result.more
+    deleted = DeletedPage(result.deleted, result.revision, result.more if request[_DELETED_LIMIT] else UNSET)
     return request.respond(deleted, result.revision)
 
 
@@ -229,7 +236,7 @@ def _within(cursor: Cursor, start: bytes, end: bytes | None) -> bytes:
     return max(start, cursor.bound)
 
 
-def _prefix(folder: bytes, fields: Fields) -> Any:
+def _prefix(folder: bytes, form: Form) -> Any:
     """Text or bytes; in JSON, what isn't UTF-8 is ``{"prefix_base64": ...}``."""
-    document = fields("prefix", folder)
+    document = text_or_base64("prefix", folder) if form is IN_JSON else {"prefix": folder}
     return document.get("prefix", document)

@@ -2,75 +2,88 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+import math
 from dataclasses import replace
 from heapq import merge
-from typing import Any
+from typing import Annotated, Any
 
-import orjson
+import msgspec
 from aiohttp import web
+from msgspec import Meta, Struct
 
-from raftkv.api.http.formats import IN_JSON
+from raftkv.api.http.documents import Deleted, Document, LeaseId, Natural, described
+from raftkv.api.http.formats import IN_JSON, Form
 from raftkv.api.http.parameters import INSTANCE_ID, READ, SERVICE_NAME, WRITE, flag, parse_name
 from raftkv.api.http.request import Request
 from raftkv.api.http.routes import Routes, fields, structured
-from raftkv.api.http.schema import (
-    DELETED,
-    LEASE_FIELD,
-    NAME_FIELD,
-    TTL_FIELD,
-    array,
-    component,
-    number,
-    record,
-    text,
-)
 from raftkv.api.http.streams import States, open_watch, states, stream
-from raftkv.api.rest.locks import LEASE_OR_TTL, lease_or_ttl
+from raftkv.api.rest.locks import Leased
 from raftkv.api.rest.parts import read_parts
 from raftkv.database import prefix_end
 from raftkv.database.large_requests import TimeSlice
-from raftkv.database.rejections import text_or_base64
 from raftkv.errors import BadRequest, DiskFull, NoSuchLease, QuotaExceeded, TooCostly, TooManyLeases
 from raftkv.kv.store.claims import SERVICE, Place, Queue
 
 routes = Routes("services")
 
 _WATCH = flag("watch", "Return a stream of the instances, now and after each change")
-_REGISTRATION = record(
-    {"id": text(minLength=1, pattern="^[^\\x00]+$"), "address": text(minLength=1)},
-    {"meta": {}, "ttl": TTL_FIELD, "lease": LEASE_FIELD},
-)
-_INSTANCES = array(
-    record(
-        {
-            "id": NAME_FIELD,
-            "address": NAME_FIELD,
-            "meta": {},
-            "lease": LEASE_FIELD,
-            "create_revision": number(),
-        }
-    )
-)
-_LISTED = structured(
-    "The running instances, or with `watch=true` a stream of events",
-    component(
-        "Instances", record({"instances": _INSTANCES, "revision": number()}, data={"name": NAME_FIELD})
-    ),
-)
-_EVENTS = states("InstancesEvent", "instances", record({"instances": _INSTANCES}, data={"name": NAME_FIELD}))
+_MAX_META_DEPTH = 100
+_Json = Annotated[Any, described(description="Any JSON value")]
 
 
-@routes.add(
-    "GET /v1/services",
-    *READ,
-    returns=structured(
-        "The services",
-        component(
-            "Services", record({"services": array(record(data={"name": NAME_FIELD})), "revision": number()})
-        ),
-    ),
-)
+class Registration(Leased, kw_only=True):
+    """An instance of a service."""
+
+    id: Annotated[str, described(minLength=1, pattern="^[^\\x00]+$")]
+    address: Annotated[str, Meta(min_length=1)]
+    meta: _Json = None
+
+
+class Registered(Document):
+    name: bytes
+    id: str
+    lease: LeaseId
+    revision: Natural
+
+
+class Instance(Document):
+    id: str
+    address: str
+    meta: _Json
+    lease: LeaseId
+    create_revision: Natural
+
+
+class InstancesEvent(Document):
+    name: bytes
+    instances: list[Instance]
+
+
+class Instances(InstancesEvent):
+    revision: Natural
+
+
+class Service(Document):
+    name: bytes
+
+
+class Services(Document):
+    services: list[Service]
+    revision: Natural
+
+
+class _Stored(Struct):
+    """The value of an instance's key, in JSON."""
+
+    address: str
+    meta: msgspec.Raw
+
+
+_LISTED = structured("The running instances, or with `watch=true` a stream of events", Instances)
+_EVENTS = states("instances", InstancesEvent)
+
+
+@routes.add("GET /v1/services", *READ, returns=structured("The services", Services))
 async def list_services(request: Request) -> web.Response:
     """List services that have instances."""
 
@@ -82,8 +95,8 @@ async def list_services(request: Request) -> web.Response:
 
     parts = await read_parts(request, read, lambda part: ([each["name"] for each in part["services"]], 0))
     found, revision = merge(*(names for names, _ in parts)), parts[0][1]
-    names = await TimeSlice().collect(request.form.fields("name", name) for name in found)
-    return request.respond({"services": names, "revision": revision}, revision)
+    names = await TimeSlice().collect(map(Service, found))
+    return request.respond(Services(names, revision), revision)
 
 
 @routes.add(
@@ -96,20 +109,16 @@ async def list_services(request: Request) -> web.Response:
 async def list_instances(request: Request) -> web.StreamResponse:
     """List the instances of a service."""
     await request.refresh()
-    queue, form = Queue(SERVICE, request[SERVICE_NAME]), request.form
+    queue = Queue(SERVICE, request[SERVICE_NAME])
 
-    def instances() -> dict[str, Any]:
+    def instances() -> InstancesEvent:
         places = request.database.queues.places(queue)
-        found = [_instance_fields(queue, place, orjson.Fragment) for place in places]  # it needn't be parsed
-        return {**text_or_base64("name", queue.name), "instances": found}
+        return InstancesEvent(queue.name, [_instance(queue, place, IN_JSON) for place in places])
 
     if not request[_WATCH]:
         places, revision = list(request.database.queues.places(queue)), request.database.revision
-        read = orjson.Fragment if form is IN_JSON else orjson.loads
-        found = await TimeSlice().collect(_instance_fields(queue, place, read) for place in places)
-        return request.respond(
-            {**form.fields("name", queue.name), "instances": found, "revision": revision}, revision
-        )
+        found = await TimeSlice().collect(_instance(queue, place, request.form) for place in places)
+        return request.respond(Instances(queue.name, found, revision), revision)
     with open_watch(request, queue.prefix, queue.end) as watch:
         return await stream(request, States(request, watch, "instances", instances))
 
@@ -118,34 +127,26 @@ async def list_instances(request: Request) -> web.StreamResponse:
     "POST /v1/services/{name}",
     SERVICE_NAME,
     *WRITE,
-    body=fields(component("Registration", _REGISTRATION | LEASE_OR_TTL)),
-    returns=structured(
-        "Registered",
-        component(
-            "Registered",
-            record({"id": text(), "lease": LEASE_FIELD, "revision": number()}, data={"name": NAME_FIELD}),
-        ),
-        status=201,
-    ),
+    body=fields(Registration),
+    returns=structured("Registered", Registered, status=201),
     errors=(QuotaExceeded, DiskFull, NoSuchLease, TooManyLeases, TooCostly),
 )
 async def register_instance(request: Request) -> web.Response:
     """Register an instance, or replace the one with the same id."""
-    body = await request.document()
-    lease, ttl_ms = lease_or_ttl(body)
-    if not body["address"]:
-        raise BadRequest("address is empty")
+    body = await request.document(Registration)
+    lease, ttl_ms = body.lease_or_ttl()
+    if not _is_json(body.meta):
+        raise BadRequest(
+            "meta can't be encoded as JSON: it may have text, numbers of 64 bits, true, false and null, "
+            f"in up to {_MAX_META_DEPTH} levels of lists and objects"
+        )
     queue = Queue(SERVICE, request[SERVICE_NAME])
-    try:
-        value = orjson.dumps({"address": body["address"], "meta": body.get("meta")})
-    except orjson.JSONEncodeError as error:  # msgpack has more types
-        raise BadRequest(f"meta can't be encoded as JSON: {error}") from None
-    key = queue.key(parse_name(body["id"].encode(), request.limits))
+    key = queue.key(parse_name(body.id.encode(), request.limits))
+    value = msgspec.json.encode(_Stored(body.address, msgspec.Raw(msgspec.json.encode(body.meta))))
     request.database.queues.require_room(queue, key, value)
     result = await request.database.put(key, value, lease=lease, ttl_ms=ttl_ms, **request.write_options)
-    registered = {"id": body["id"], "lease": result.lease, "revision": result.revision}
     return request.respond(
-        {**request.form.fields("name", queue.name), **registered}, result.revision, status=201
+        Registered(queue.name, body.id, result.lease, result.revision), result.revision, status=201
     )
 
 
@@ -154,23 +155,32 @@ async def register_instance(request: Request) -> web.Response:
     SERVICE_NAME,
     INSTANCE_ID,
     *WRITE,
-    returns=structured("1, or 0 if it didn't exist", DELETED),
+    returns=structured("1, or 0 if it didn't exist", Deleted),
 )
 async def deregister_instance(request: Request) -> web.Response:
     """Remove an instance."""
     result = await request.database.delete(
         Queue(SERVICE, request[SERVICE_NAME]).key(request[INSTANCE_ID]), **request.write_options
     )
-    return request.respond({"deleted": result.deleted, "revision": result.revision}, result.revision)
+    return request.respond(Deleted(result.deleted, result.revision), result.revision)
 
 
-def _instance_fields(queue: Queue, place: Place, read: Callable[[bytes], Any]) -> dict[str, Any]:
-    """``read``: makes a field of JSON."""
-    address, _, meta = place.value[len(b'{"address":') : -1].partition(b',"meta":')  # strings escape quotes
-    return {
-        "id": place.key[len(queue.prefix) :].decode(),
-        "address": read(address),
-        "meta": read(meta),
-        "lease": place.lease,
-        "create_revision": place.token,
-    }
+def _instance(queue: Queue, place: Place, form: Form) -> Instance:
+    stored = msgspec.json.decode(place.value, type=_Stored)
+    meta = stored.meta if form is IN_JSON else msgspec.json.decode(stored.meta)
+    return Instance(place.key[len(queue.prefix) :].decode(), stored.address, meta, place.lease, place.token)
+
+
+def _is_json(value: object, depth: int = 0) -> bool:
+    """Whether both JSON and msgpack can return ``value`` as it is. Each has values that the other lacks."""
+    match value:
+        case dict():
+            return all(type(name) is str for name in value) and _is_json(list(value.values()), depth)
+        case list():
+            return depth < _MAX_META_DEPTH and all(_is_json(each, depth + 1) for each in value)
+        case int():
+            return -(2**63) <= value < 2**64
+        case float():
+            return math.isfinite(value)
+        case _:
+            return value is None or type(value) is str

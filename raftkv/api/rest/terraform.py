@@ -16,12 +16,14 @@ from hashlib import md5
 
 from aiohttp.web import Response
 
+from raftkv.api.http.documents import (
+    Schema,
+)
 from raftkv.api.http.formats import JSON
-from raftkv.api.http.parameters import STATE_NAME, TIMEOUT, WRITE_ERRORS, string
+from raftkv.api.http.parameters import STATE_NAME, TIMEOUT, WRITE_ERRORS, string, text
 from raftkv.api.http.request import Body, Request, check_encoding
 from raftkv.api.http.response import content_headers
 from raftkv.api.http.routes import Returns, Routes
-from raftkv.api.http.schema import Schema, text
 from raftkv.database.terraform import Locked, TerraformState, is_lock
 from raftkv.errors import BadRequest, DiskFull, NotFound, NotHolder, QuotaExceeded
 

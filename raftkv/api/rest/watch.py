@@ -11,30 +11,30 @@ import re
 from collections.abc import Iterator, Sequence
 from functools import partial
 from itertools import groupby
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
+import msgspec
 from aiohttp import web
+from msgspec import UNSET, UnsetType
 
+from raftkv.api.http.documents import KEY_SCHEMA, Document, Envelope, LeaseId, Natural, Positive
 from raftkv.api.http.events import NDJSON, SSE, StreamEvent
-from raftkv.api.http.formats import envelope
 from raftkv.api.http.limits import ApiLimits
-from raftkv.api.http.parameters import MAX_REVISION, RANGE, READ, Parameter, decoded, flag, integer, parse_key
-from raftkv.api.http.request import Request
-from raftkv.api.http.routes import Routes
-from raftkv.api.http.schema import (
-    ENVELOPE,
-    ITEM_FIELDS,
-    KEY_FIELD,
-    NAME_FIELD,
-    component,
-    number,
-    or_null,
-    record,
+from raftkv.api.http.parameters import (
+    MAX_REVISION,
+    RANGE,
+    READ,
+    Parameter,
+    decoded,
+    flag,
+    integer,
+    parse_key,
     text,
 )
-from raftkv.api.http.streams import PROGRESS, TakenEvents, event, open_watch, stream, streamed
-from raftkv.api.rest.operations import key_range
-from raftkv.database.rejections import text_or_base64
+from raftkv.api.http.request import Request
+from raftkv.api.http.routes import Routes
+from raftkv.api.http.streams import CompactedEvent, Progress, TakenEvents, event, open_watch, stream, streamed
+from raftkv.api.rest.key_ranges import key_range
 from raftkv.database.watching import Change, Compacted, Watch
 from raftkv.errors import BadRequest, RevisionCompacted, TooLarge, UpgradeUnfinished
 from raftkv.kv.store.row import item_of
@@ -63,7 +63,7 @@ class Point(NamedTuple):
 
 
 _KEY: Parameter[bytes | None] = Parameter(
-    "key", "Watch a single key", KEY_FIELD, parse_key, None, errors=(TooLarge,), component="WatchedKey"
+    "key", "Watch a single key", KEY_SCHEMA, parse_key, None, errors=(TooLarge,), component="WatchedKey"
 )
 _FROM = integer(
     "from", 1, MAX_REVISION, None, "Start with the changes of this revision. Default: new changes"
@@ -77,25 +77,38 @@ _LAST_EVENT_ID: Parameter[Point | None] = Parameter(
     None,
     "header",
 )
-_PUT_FIELDS = {"revision": number(), **ITEM_FIELDS}
-_PREV_FIELD = {"prev": or_null(ENVELOPE)}
-_EVENT = component(
-    "WatchEvent",
-    {
-        "anyOf": [
-            event(
-                ["put"],
-                record(_PUT_FIELDS, _PREV_FIELD, data={"key": NAME_FIELD, "value": text()}),
-                has_id=True,
-            ),
-            event(
-                ["delete"], record({"revision": number()}, _PREV_FIELD, data={"key": NAME_FIELD}), has_id=True
-            ),
-            event(["progress"], PROGRESS, has_id=True),
-            event(["compacted"], record({"oldest": number(), "end": text()})),
-        ]
-    },
-)
+
+
+class PutEvent(Document):
+    """A key was written. `prev`, if it was asked for: what the key had before."""
+
+    revision: Natural
+    key: bytes
+    value: bytes
+    create_revision: Natural
+    mod_revision: Natural
+    version: Positive
+    lease: LeaseId | None
+    content_type: str | None
+    prev: Envelope | UnsetType | None = UNSET
+
+
+class DeleteEvent(Document):
+    """A key was deleted. `prev`, if it was asked for: what the key had before."""
+
+    revision: Natural
+    key: bytes
+    prev: Envelope | UnsetType | None = UNSET
+
+
+_EVENT = {
+    "anyOf": [
+        event("put", PutEvent, has_id=True),
+        event("delete", DeleteEvent, has_id=True),
+        event("progress", Progress, has_id=True),
+        event("compacted", CompactedEvent),
+    ]
+}
 
 
 @routes.add(
@@ -160,7 +173,7 @@ class Changes:
         return self._point.revision
 
     def begin(self) -> list[StreamEvent]:
-        return [StreamEvent("progress", self._point.id, {"revision": self._point.revision})]
+        return [StreamEvent("progress", self._point.id, Progress(self._point.revision))]
 
     def take(self) -> TakenEvents:
         came_at = self._sharding.came_at(self.watch.start, self.watch.end)
@@ -192,11 +205,11 @@ class Changes:
 
 def _event(event_id: str, change: Change, *, with_prev: bool) -> StreamEvent:
     revision, key, old, new = change
-    data: dict[str, Any] = {"revision": revision}
+    data: PutEvent | DeleteEvent
     if new is None:
-        data |= text_or_base64("key", key)
+        data = DeleteEvent(revision, key)
     else:
-        data |= envelope(key, item_of(new))
+        data = PutEvent(revision, *msgspec.structs.astuple(Envelope.of(key, item_of(new))))
     if with_prev:
-        data["prev"] = None if old is None else envelope(key, item_of(old))
+        data.prev = None if old is None else Envelope.of(key, item_of(old))
     return StreamEvent("delete" if new is None else "put", event_id, data)

@@ -11,7 +11,7 @@ import re
 from contextlib import suppress
 from http import HTTPStatus
 
-import orjson
+import msgspec
 from aiohttp import WSMsgType, web
 
 from raftkv.api.extension import ClientPort
@@ -69,7 +69,7 @@ class Gateway:
     async def _probe(self, http: web.BaseRequest) -> web.Response:
         if http.path == "/version":
             return web.Response(
-                headers=_JSON, body=orjson.dumps({"etcdserver": VERSION, "etcdcluster": VERSION})
+                headers=_JSON, body=msgspec.json.encode({"etcdserver": VERSION, "etcdcluster": VERSION})
             )
         reason, context = "", self.server.context
         try:
@@ -81,7 +81,7 @@ class Gateway:
         for _, kind in context.database.etcd.alarms:
             if ALARMS[kind] not in http.query.getall("exclude", ()):
                 reason = f"ALARM {ALARMS[kind]}"
-        body = orjson.dumps({"health": "false" if reason else "true", "reason": reason})
+        body = msgspec.json.encode({"health": "false" if reason else "true", "reason": reason})
         return (
             web.Response(headers=_JSON, body=body + b"\n", status=503)
             if reason
@@ -214,7 +214,7 @@ class _SocketCall(_HttpCall):
 def _failure(error: Status) -> web.Response:
     # NB: after UNAVAILABLE, clients repeat a write on another node.
     number = Code.UNKNOWN if error.outcome is Outcome.UNKNOWN else error.number
-    body = orjson.dumps({"error": error.detail, "code": number, "message": error.detail})
+    body = msgspec.json.encode({"error": error.detail, "code": number, "message": error.detail})
     response = web.Response(headers=_JSON, body=body, status=error.status)
     if error.number == Code.UNAVAILABLE:
         response.force_close()
@@ -224,7 +224,7 @@ def _failure(error: Status) -> web.Response:
 def _last_message(error: Status) -> bytes:
     """With the fields of etcd 3.5, and ``code`` as in 3.6."""
     fields = {"grpc_code": error.number, "http_code": error.status, "message": error.detail}
-    return orjson.dumps(
+    return msgspec.json.encode(
         {"error": fields | {"http_status": HTTPStatus(error.status).phrase, "code": error.number}}
     )
 

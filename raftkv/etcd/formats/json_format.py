@@ -14,7 +14,7 @@ from collections.abc import Callable, Iterator
 from functools import cache, partial
 from typing import Any
 
-import orjson
+import msgspec
 from google.protobuf.descriptor import FieldDescriptor as Field
 
 from raftkv.etcd.formats.messages import Descriptor, Fields, Message, class_of, is_nested, joined, slices
@@ -56,7 +56,7 @@ class Json:
             raise ValueError("etcdserver: request is too large")
         try:
             try:
-                return self.read(kind, orjson.loads(data))
+                return self.read(kind, msgspec.json.decode(data))
             except ValueError:  # the slower reader knows where a value ends, and how a number was written
                 return self.read(kind, _first_value(data.decode("utf-8", "replace").strip() or "{}"))
         except RecursionError:
@@ -67,7 +67,7 @@ class Json:
         return class_of(kind)(**_read_message(kind, document))
 
     def encode(self, kind: Descriptor, fields: Fields) -> bytes:
-        return orjson.dumps(_write_message(kind, fields))
+        return msgspec.json.encode(_write_message(kind, fields))
 
     def pieces(self, kind: Descriptor, fields: Fields) -> Iterator[bytes]:
         yield b"{"
@@ -81,9 +81,9 @@ class Json:
                     yield from self.pieces(field.message_type, each)
             elif field.is_repeated:
                 for index, part in enumerate(slices(value)):
-                    yield b"," * bool(index) + orjson.dumps(write(part))[1:-1]
+                    yield b"," * bool(index) + msgspec.json.encode(write(part))[1:-1]
             else:
-                yield orjson.dumps(write(value))
+                yield msgspec.json.encode(write(value))
             yield b"]" * field.is_repeated
         yield b"}"
 

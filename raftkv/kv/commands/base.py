@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import Iterator
 from enum import Enum
 from functools import cache
@@ -44,7 +43,7 @@ class Record(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, g
     @property
     def op(self) -> str:
         """The name of its class, such as ``delete_range``."""
-        return re.sub(r"(?<=.)(?=[A-Z])", "_", type(self).__name__).lower()
+        return "".join(f"_{each.lower()}" if each.isupper() else each for each in type(self).__name__)[1:]
 
     def describe(self) -> dict[str, Any]:
         """Its name as ``op``, and its fields, for ``raftkv wal dump``. Fields that are None or have their

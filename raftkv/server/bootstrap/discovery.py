@@ -12,7 +12,7 @@ from hmac import compare_digest
 from typing import Any, Protocol
 
 import aiohttp
-import orjson
+import msgspec
 from aiohttp import web
 
 from raftkv import __version__
@@ -178,5 +178,5 @@ def waiting_status(config: Config, bootstrap: Bootstrap) -> dict[str, Any]:
 
 def _json(document: dict[str, Any], status: int = 200) -> web.Response:
     return web.Response(
-        headers={"Content-Type": "application/json"}, body=orjson.dumps(document), status=status
+        headers={"Content-Type": "application/json"}, body=msgspec.json.encode(document), status=status
     )

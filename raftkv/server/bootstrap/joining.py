@@ -12,7 +12,7 @@ from contextlib import AbstractAsyncContextManager
 from dataclasses import replace
 from typing import TypeVar
 
-import orjson
+import msgspec
 
 from raftkv.base.logs import get_logger
 from raftkv.config import Address, Config
@@ -126,15 +126,14 @@ async def _ask_each(
 
 def read_cluster(raw: bytes) -> tuple[str, dict[NodeId, str]]:
     """Decode a response to ``GET /v1/cluster``. Raises ValueError."""
-
-    document = orjson.loads(raw)
     try:
+        document = msgspec.json.decode(raw)
         cluster_id, members = document["cluster_id"], document["members"]
         found: Mapping[NodeId, str] = {NodeId(each["node"]): each["peer_address"] for each in members}
         FileOwner(cluster_id, NodeId("any"))
         for node, address in found.items():
             Address.parse(address, f"the address of {node}")
-    except (KeyError, TypeError, AttributeError, StartError) as error:
+    except (KeyError, TypeError, AttributeError, RecursionError, StartError) as error:
         raise ValueError(f"the response is not from a raftkv node: {error!r}") from None
     if not found:
         raise ValueError("it knows no members; it may be waiting to be added itself")

@@ -23,7 +23,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass
 from typing import Any
 
-import orjson
+import msgspec
 
 from raftkv.config import Config
 from raftkv.consensus.log import Log
@@ -235,13 +235,13 @@ def encode_answer(answer: Answer) -> bytes:
         document["entries"] = [[int(kind), b64encode(data).decode()] for kind, data in answer.entries]
         if not answer.min_revision:
             del document["min_revision"]  # earlier releases reject it
-    return orjson.dumps(document)
+    return msgspec.json.encode(document)
 
 
 def decode_answer(data: bytes) -> Answer:
     """Raises ValueError for what ``encode_answer`` doesn't write."""
-    document = orjson.loads(data)
     try:
+        document = msgspec.json.decode(data)
         kind = document.pop("kind")
         if kind == "initial_member":
             return _initial_member(**document)
@@ -249,7 +249,7 @@ def decode_answer(data: bytes) -> Answer:
             return _rejected(**document)
         if kind == "beginning":
             return _beginning(**document)
-    except (TypeError, KeyError, AttributeError) as error:
+    except (TypeError, KeyError, AttributeError, RecursionError) as error:
         raise ValueError(f"this is not an answer from a raftkv node: {error!r}") from None
     raise ValueError("this is not an answer from a raftkv node")
 

@@ -8,7 +8,7 @@ from collections.abc import AsyncIterator, Callable, Mapping
 from contextlib import asynccontextmanager
 from typing import Protocol
 
-import orjson
+import msgspec
 
 from raftkv.consensus.types import NodeId
 from raftkv.server.bootstrap.initial_members import Bootstrap
@@ -80,4 +80,4 @@ def _describe_cluster(asked: Discoverable) -> bytes | None:
         return None
     addresses = asked.node.replica.node.membership.addresses
     members = [{"node": node, "peer_address": address} for node, address in addresses]
-    return orjson.dumps({"cluster_id": asked.node.service.cluster_id, "members": members})
+    return msgspec.json.encode({"cluster_id": asked.node.service.cluster_id, "members": members})

@@ -1,0 +1,147 @@
+"""Documents: the bodies of requests and responses. Each is a ``msgspec.Struct``, which checks a request or
+builds a response, and is also its schema in ``/openapi.json``. This module has what several routes use.
+
+In JSON, bytes are text in ``name``, or base64 in ``name_base64`` if they aren't UTF-8. In msgpack, they are
+bytes in ``name``. A response just has a field of type ``bytes``, and ``formats`` does the rest. A request
+declares both fields, as ``Data`` and ``Base64``, and ``bytes_of`` reads them.
+"""
+
+from __future__ import annotations
+
+import base64
+import binascii
+from typing import Annotated, Any, ClassVar
+
+from msgspec import UNSET, Meta, Struct, UnsetType
+
+from raftkv import errors
+from raftkv.base.durations import PATTERN
+from raftkv.errors import BadRequest, RaftkvError
+from raftkv.kv.store.lease import MAX_ID, MIN_ID, MIN_TTL_MS
+from raftkv.kv.store.row import Item
+
+Schema = dict[str, Any]
+"""A JSON schema. A ``Document`` class may stand for a part of it."""
+
+
+class Document(Struct, forbid_unknown_fields=True, gc=False):
+    """An object with exactly these fields. Those that are ``UNSET`` are left out."""
+
+    rules: ClassVar[Schema] = {}
+    """For its schema: what the handler requires of several fields together."""
+
+
+def described(**schema: Any) -> Meta:
+    """Adds to a field's schema what its type can't say. Unlike other ``Meta``, it isn't checked."""
+    return Meta(extra_json_schema=schema)
+
+
+def any_of(*choices: type[Document] | Schema) -> Meta:
+    """Describes a field of type ``Any``. NB: msgspec has no unions of documents without a tag."""
+    schemas = [each if isinstance(each, dict) else reference(each) for each in choices]
+    return Meta(extra_json_schema={"anyOf": schemas}, extra={"choices": choices})
+
+
+def reference(kind: type[Struct]) -> Schema:
+    """To a document's schema in ``/openapi.json``."""
+    return {"$ref": REFERENCE.format(name=kind.__name__)}
+
+
+def has_bytes(name: str) -> Schema:
+    """The rule that a request has ``name`` or ``name_base64``."""
+    return {"anyOf": [{"required": [name]}, {"required": [f"{name}_base64"]}]}
+
+
+REFERENCE = "#/components/schemas/{name}"
+BASE64: Schema = {
+    "type": "string",
+    "contentEncoding": "base64",
+    "pattern": "^(?:[A-Za-z0-9+/]{4})*(?:[A-Za-z0-9+/]{2}==|[A-Za-z0-9+/]{3}=)?$",
+}
+KEY_SCHEMA: Schema = {"type": "string", "minLength": 1, "pattern": "^[^\\x00]"}
+NODE_SCHEMA: Schema = {"type": "string", "pattern": "^[A-Za-z0-9._-]{1,64}$"}
+LEASE_SCHEMA: Schema = {"type": "integer", "minimum": MIN_ID, "maximum": MAX_ID, "not": {"const": 0}}
+_ERROR_CODES = {
+    kind.code for kind in vars(errors).values() if isinstance(kind, type) and issubclass(kind, RaftkvError)
+}
+
+Data = Annotated[Any, described(type="string")]
+KeyData = Annotated[Any, described(**KEY_SCHEMA)]
+Base64 = Annotated[str, described(**BASE64)] | UnsetType
+Natural = Annotated[int, Meta(ge=0, le=MAX_ID)]
+Positive = Annotated[int, Meta(ge=1, le=MAX_ID)]
+LeaseId = Annotated[int, Meta(ge=MIN_ID, le=MAX_ID, extra_json_schema=LEASE_SCHEMA)]
+NodeName = Annotated[str, described(**NODE_SCHEMA)]
+ErrorCode = Annotated[str, described(enum=sorted(_ERROR_CODES))]
+Ttl = (
+    Annotated[str, described(pattern=f"^{PATTERN}$", examples=["30s"])]
+    | Annotated[float, described(minimum=MIN_TTL_MS / 1000, description="Seconds", examples=[30])]
+)
+
+
+def bytes_of(name: str, value: object, encoded: str | UnsetType) -> bytes | None:
+    """The bytes in the fields ``name`` (``value``) and ``name_base64`` (``encoded``) of a request; None if it
+    has neither. Raises ``BadRequest``.
+    """
+    if encoded is UNSET:
+        if type(value) is str:
+            return value.encode()
+        if type(value) is bytes:
+            return value
+        if value is UNSET:
+            return None
+        raise BadRequest(f"{name} must be text; send bytes that aren't UTF-8 as {name}_base64")
+    if value is not UNSET:
+        raise BadRequest(f"give {name} or {name}_base64, not both")
+    try:
+        return base64.b64decode(encoded, validate=True)
+    except (binascii.Error, ValueError):
+        raise BadRequest(f"{name}_base64 isn't base64") from None
+
+
+class Empty(Document):
+    """No fields."""
+
+
+class KeyOnly(Document):
+    """A key without its value."""
+
+    key: bytes
+
+
+class Envelope(Document):
+    """A key with its value and revisions."""
+
+    key: bytes
+    value: bytes
+    create_revision: Natural
+    mod_revision: Natural
+    version: Positive
+    lease: LeaseId | None
+    content_type: str | None
+
+    @staticmethod
+    def of(key: bytes, item: Item) -> Envelope:
+        value, created, modified, version, content_type, lease = item
+        return Envelope(key, value, created, modified, version, lease or None, content_type)
+
+
+Listed = Annotated[Any, any_of(Envelope, KeyOnly)]
+
+
+def listed(key: bytes, item: Item, *, keys_only: bool) -> Envelope | KeyOnly:
+    return KeyOnly(key) if keys_only else Envelope.of(key, item)
+
+
+def item_in(fields: dict[str, Any]) -> Item:
+    """The item in what another group has ``listed``. Of a key without its value, an empty one."""
+    get = fields.get
+    revisions = get("create_revision", 0), get("mod_revision", 0), get("version", 0)
+    return Item(get("value", b""), *revisions, get("content_type"), get("lease") or 0)
+
+
+class Deleted(Document):
+    """How many were deleted."""
+
+    deleted: Natural
+    revision: Natural

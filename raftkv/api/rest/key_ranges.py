@@ -1,0 +1,68 @@
+"""How requests select keys: one ``key``, those with a ``prefix``, or those from ``start`` to ``end``."""
+
+from __future__ import annotations
+
+from msgspec import UNSET
+
+from raftkv.api.http.documents import Base64, Data, Document, KeyData, bytes_of, has_bytes
+from raftkv.database import prefix_end
+from raftkv.errors import BadRequest
+from raftkv.kv.store.row import FIRST_KEY
+
+
+class OneKey(Document, kw_only=True):
+    """The fields that name a key."""
+
+    key: KeyData = UNSET
+    key_base64: Base64 = UNSET
+
+    @property
+    def given_key(self) -> bytes | None:
+        """None: there is none. Raises ``BadRequest``."""
+        return bytes_of("key", self.key, self.key_base64)
+
+
+class Keys(OneKey, kw_only=True):
+    """One `key`, the keys with a `prefix`, or those from `start` to before `end`."""
+
+    prefix: Data = UNSET
+    prefix_base64: Base64 = UNSET
+    start: Data = UNSET
+    start_base64: Base64 = UNSET
+    end: Data = UNSET
+    end_base64: Base64 = UNSET
+
+    @property
+    def selection(self) -> bytes | tuple[bytes, bytes | None]:
+        """The key, or the ``key_range``. Raises ``BadRequest``."""
+        prefix = bytes_of("prefix", self.prefix, self.prefix_base64)
+        start, end = (
+            bytes_of("start", self.start, self.start_base64),
+            bytes_of("end", self.end, self.end_base64),
+        )
+        if (key := self.given_key) is None:
+            return key_range(prefix, start, end)
+        if (prefix, start, end) != (None, None, None):
+            raise BadRequest("give one of key, prefix, or start and end")
+        return key
+
+
+SELECTIONS = [has_bytes("key"), has_bytes("prefix"), {"anyOf": [has_bytes("start"), has_bytes("end")]}]
+"""Exactly one of these rules holds for ``Keys``."""
+
+
+def key_range(prefix: bytes | None, start: bytes | None, end: bytes | None) -> tuple[bytes, bytes | None]:
+    """The first key of a range, and the first one after it (None: no end), without reserved keys. Requires
+    ``prefix``, ``start`` or ``end``.
+    """
+    if prefix is None and start is None and end is None:
+        raise BadRequest("missing key range: specify prefix (empty for all keys), or start and end")
+    if end == b"":
+        raise BadRequest("end is empty, and no key is before it: leave it out to select all from start on")
+    if prefix is not None:
+        if start is not None or end is not None:
+            raise BadRequest("give either prefix, or start and end")
+        if prefix.startswith(b"\0"):
+            raise BadRequest("a key can't begin with a NUL byte")
+        return max(FIRST_KEY, prefix), prefix_end(prefix)
+    return max(FIRST_KEY, start or b""), end
