@@ -15,14 +15,13 @@ from raftkv.database.large_requests import (
     LARGE_BYTES,
     let_others_run,
     pause_if_large,
-    read_bytes,
     within_read_limit,
 )
 from raftkv.errors import Outcome, RaftkvError, ShardMoved
 from raftkv.kv.commands.commands import Batch, encode
 from raftkv.kv.commands.cost import MAX_READ_BYTES
 from raftkv.kv.commands.idempotency_numbers import client_token, parse_token
-from raftkv.kv.commands.results import BatchResult, Reason, Rejected
+from raftkv.kv.commands.results import BatchResult, Reason, Rejected, read_bytes
 
 PART_OPERATIONS = 200
 _HEAD_START_S = 0.5

@@ -9,7 +9,7 @@ from time import perf_counter
 from typing import Any, TypeVar
 
 from raftkv.kv.commands.cost import MAX_READ_BYTES
-from raftkv.kv.commands.results import BatchResult, GetResult, RangeResult, Reason, Rejected, TxnResult
+from raftkv.kv.commands.results import DeleteResult, PutResult, Reason, Rejected, TxnResult, read_bytes
 
 LARGE_BYTES = 256 << 10
 _S_PER_BYTE = 0.004 / (1 << 20)  # about as long as a step takes, on the leader and then on the followers
@@ -103,28 +103,13 @@ async def pause_if_large(size_bytes: int) -> None:
         await asyncio.sleep(size_bytes * _S_PER_BYTE)
 
 
-def read_bytes(result: object) -> int:
-    """The size of the keys and values that an operation has read."""
-    if type(result) is GetResult:
-        return 0 if result.item is None else len(result.item.value)
-    if type(result) is RangeResult:
-        return sum(len(key) + len(item.value) for key, item in result.items)
-    if isinstance(result, (TxnResult, BatchResult)) and result.results and _has_reads(result.results):
-        return sum(map(read_bytes, result.results))
-    return 0
-
-
-def _has_reads(results: Sequence[Any]) -> bool:
-    return not {GetResult, RangeResult, TxnResult, BatchResult}.isdisjoint(map(type, results))
-
-
 def within_read_limit(results: Sequence[Any], read_before: int = 0) -> tuple[list[Any] | None, int]:
     """The results of all parts of a batch, with errors for reads beyond the limit of one request; and the
     bytes that the others have read. None: a transaction is beyond it, and an error would deny its writes.
     ``read_before``: bytes, by other parts of the request.
     """
     kept, total_bytes = list(results), 0
-    if not _has_reads(results):
+    if {PutResult, DeleteResult}.issuperset(map(type, results)):  # as in most large batches
         return kept, 0
     detail = f"more than {MAX_READ_BYTES} bytes would be read at once"
     for index, size_bytes in enumerate(map(read_bytes, results)):

@@ -8,7 +8,7 @@ from typing import Any, assert_never
 from raftkv import errors
 from raftkv.errors import BadRequest, ConditionFailed, RaftkvError
 from raftkv.kv.commands.operations import Condition, ConditionKind
-from raftkv.kv.commands.results import ConditionNotMet, Malformed, Reason, Rejected
+from raftkv.kv.commands.results import ConditionNotMet, Failure, Malformed, Reason, Rejected
 
 _SURELY_TEXT_BYTES = 64 << 10  # if they are UTF-8
 _CONTROL = bytes(range(32)).translate(None, b"\t\n\r")
@@ -38,7 +38,7 @@ _REASONS: dict[Reason, type[RaftkvError]] = {
 }
 
 
-def rejection(result: ConditionNotMet | Rejected | Malformed) -> RaftkvError:
+def rejection(result: Failure) -> RaftkvError:
     """The error that ``result`` stands for."""
     match result:
         case ConditionNotMet():

@@ -13,7 +13,7 @@ from raftkv.api.rest.batches import ShardedBatch
 from raftkv.api.rest.operations import OneOperation, Parser, Transaction
 from raftkv.api.rest.txn_results import Outcome, branch, name_keys, outcomes
 from raftkv.database.batches import BatchPart, apply_batch
-from raftkv.database.large_requests import let_others_run, pause_if_large, read_bytes, within_read_limit
+from raftkv.database.large_requests import let_others_run, pause_if_large, within_read_limit
 from raftkv.errors import (
     DiskFull,
     FutureRevision,
@@ -25,6 +25,7 @@ from raftkv.errors import (
     RevisionCompacted,
     TooManyLeases,
 )
+from raftkv.kv.commands.results import read_bytes
 
 routes = Routes("transactions", are_large=True)
 

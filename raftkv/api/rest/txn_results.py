@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
-from typing import Annotated, Any
+from typing import Annotated, Any, assert_never
 
 from msgspec import UNSET, UnsetType
 
@@ -24,9 +24,11 @@ from raftkv.errors import NotANumber, NumberTooLarge, RaftkvError
 from raftkv.kv.commands.results import (
     ConditionNotMet,
     DeleteResult,
+    Failure,
     GetResult,
     IncrementResult,
     Malformed,
+    OperationResult,
     PutResult,
     RangeResult,
     Rejected,
@@ -101,30 +103,36 @@ def outcomes(
     return [_outcome(each, result, revision) for each, result in zip(operations, results, strict=True)]
 
 
-def _outcome(operation: OneOperation, result: object, revision: int | None) -> Outcome:
-    match result, operation:
-        case PutResult(applied_at, version, lease), _:
+def _outcome(
+    operation: OneOperation, result: OperationResult | Failure | Outcome, revision: int | None
+) -> Outcome:
+    match result:
+        case PutResult(applied_at, version, lease):
             at = applied_at if revision is None else revision
             return Outcome(put=Written(at, version, version == 1, lease or UNSET))
-        case Outcome() as of_another_group, _:
-            return of_another_group
-        case GetResult(item=item), OneOperation(get=GetFields(given_key=bytes(key))):
+        case Outcome():  # of another group
+            return result
+        case GetResult(item=item):
+            assert isinstance(operation.get, GetFields)
+            key = operation.get.given_key or b""
             return Outcome(get=FoundItem(None if item is None else Envelope.of(key, item)))
-        case RangeResult(items=items, more=more), OneOperation(get=GetFields(keys_only=keys_only)):
-            found = [listed(key, item, keys_only=keys_only is True) for key, item in items]
+        case RangeResult(items=items, more=more):
+            assert isinstance(operation.get, GetFields)
+            found = [listed(key, item, keys_only=operation.get.keys_only is True) for key, item in items]
             return Outcome(get=FoundItems(found, more))
-        case DeleteResult(deleted=deleted), _:
+        case DeleteResult(deleted=deleted):
             return Outcome(delete=DeletedKeys(deleted))
-        case IncrementResult(value=value, version=version), _:
+        case IncrementResult(value=value, version=version):
             return Outcome(increment=Incremented(value, version))
-        case TxnResult() as ran, OneOperation(txn=Transaction() as requested):
-            return Outcome(txn=branch(requested, ran, revision))
-        case (ConditionNotMet() | Malformed() | Rejected()) as failure, _:
-            error = rejection(failure)
+        case TxnResult():
+            assert isinstance(operation.txn, Transaction)
+            return Outcome(txn=branch(operation.txn, result, revision))
+        case ConditionNotMet() | Malformed() | Rejected():
+            error = rejection(result)
             name_keys(error, operation.fields)
             return Outcome(error=Failed(error.code, error.detail))
         case _:
-            raise TypeError(f"not the result of this operation: {result!r}")
+            assert_never(result)
 
 
 def name_keys(error: RaftkvError, requested: Fields) -> None:

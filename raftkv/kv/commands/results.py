@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from collections.abc import Collection
 from enum import StrEnum
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, assert_never
 
 from msgspec import DecodeError, Struct
 from msgspec.msgpack import Decoder, Encoder
@@ -174,11 +174,12 @@ class CustomResult(_Result, frozen=True, tag=17):
 OperationResult = PutResult | DeleteResult | GetResult | RangeResult | IncrementResult | TxnResult
 """The result of an ``Operation`` that has succeeded."""
 
+Failure = ConditionNotMet | Malformed | Rejected
+"""The result of a command that has changed nothing."""
+
 Result = (
     OperationResult
-    | ConditionNotMet
-    | Malformed
-    | Rejected
+    | Failure
     | BatchResult
     | LeaseResult
     | RevokeResult
@@ -188,6 +189,25 @@ Result = (
     | EtcdResult
     | CustomResult
 )
+_WithReads = OperationResult | BatchResult  # NB: creating a union takes longer than testing against it
+
+
+def read_bytes(result: object) -> int:
+    """The size of the keys and values that an operation or a batch has read; 0 for anything else."""
+    if not isinstance(result, _WithReads):
+        return 0
+    match result:
+        case PutResult() | DeleteResult() | IncrementResult():
+            return 0
+        case GetResult():
+            return 0 if result.item is None else len(result.item.value)
+        case RangeResult():
+            return sum(len(key) + len(item.value) for key, item in result.items)
+        case TxnResult() | BatchResult():
+            return sum([read_bytes(each) for each in result.results or () if type(each) is not PutResult])
+        case _:
+            assert_never(result)
+
 
 _encode = Encoder().encode
 _results: Decoder[Result] = Decoder(Result)
