@@ -160,6 +160,8 @@ def sleeps(source: Source) -> Iterator[str]:
     """Calls of anything named sleep, but ``sleep(0)``, which only lets others run."""
     if source.path.startswith("tests/programs/"):  # simulated programs, in virtual time
         return
+    if source.path.startswith(("tests/benchmarks/", "tests/e2e/")) and "/test_" not in source.path:
+        return  # they run load for a given time, and pytest doesn't collect them
     within: dict[int, str] = {}
     for node in source.nodes:  # outer functions come first: the innermost name stays
         if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef):
@@ -216,6 +218,7 @@ BROKEN: list[tuple[Rule, str, str]] = [
     (sleeps, "tests/test_x.py", "import time as t\nt.sleep(0.1)"),
     (sleeps, "tests/test_x.py", "async def f():\n    await asyncio.sleep(0.0)"),
     (sleeps, "tests/test_x.py", "from asyncio import sleep\nsleep(n)"),
+    (sleeps, "tests/benchmarks/test_x.py", "time.sleep(1)"),
 ]
 
 # ... and what none of them may complain of.

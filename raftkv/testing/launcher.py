@@ -1,4 +1,4 @@
-"""Start, signal and stop the processes of nodes on this machine. ``raftkv local``, the fixtures, the drills
+"""Start, signal and stop the processes of nodes on this machine. ``raftkv local``, fixtures, benchmarks
 and raftkv's own tests all start nodes here.
 
 Rules:

@@ -1,6 +1,6 @@
 """Without the extra "server", commands that run nodes say how to install it, and the others work.
 
-``scripts/packages`` tests the same with real installations.
+``scripts/e2e packages`` tests the same with real installations.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """Read at every consistency level while the leader of three nodes is partitioned, on both sides.
 
-``scripts/partition-demo`` prints the results, and ``test_consistency.py`` checks them.
+``scripts/e2e partition-demo`` prints the results, and ``test_consistency.py`` checks them.
 """
 
 from __future__ import annotations

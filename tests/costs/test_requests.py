@@ -1,7 +1,7 @@
 """No request keeps a node's loop for long, whatever the store holds.
 
 Counted in function calls, so that it doesn't depend on the machine: each row that is walked over is one at
-least. ``scripts/costly-requests`` measures the same requests in ms, with a million keys.
+least. ``scripts/bench costly-requests`` measures the same requests in ms, with a million keys.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Chromium, and the playground's process: for these tests and for ``scripts/dashboard``."""
+"""Chromium, and the playground's process: for these tests and for ``scripts/bench dashboard``."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""States of Terraform. ``scripts/etcd-programs`` tries them with OpenTofu itself."""
+"""States of Terraform. ``scripts/e2e etcd-programs`` tries them with OpenTofu itself."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""``scripts/nemesis``: run rounds with random faults, and print a report."""
+"""``scripts/e2e nemesis``: run rounds with random faults, and print a report."""
 
 from __future__ import annotations
 
@@ -193,7 +193,7 @@ def window_of(kinds: Sequence[Kind]) -> Window:
 
 def parse_arguments(arguments: Sequence[str] | None) -> argparse.Namespace:
     parser = argparse.ArgumentParser(
-        prog="nemesis",
+        prog="e2e nemesis",
         description="Inject failures into clusters of real processes, and check all responses.",
         epilog="Exit code 0: no violations. 1: violations; data, logs and histories are kept.",
     )

@@ -1,6 +1,6 @@
 """A simulator that can't fail is worth nothing: with a safeguard taken out it does.
 
-The suite tries those that few seeds catch, most of them only in depth; ``scripts/mutants`` tries all.
+The suite tries those that few seeds catch, most of them only in depth; ``scripts/test --mutants`` tries all.
 """
 
 from __future__ import annotations

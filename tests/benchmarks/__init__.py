@@ -1,0 +1,1 @@
+"""The benchmarks that ``scripts/bench`` runs, and unit tests of their calculations."""
