@@ -12,7 +12,7 @@ from raftkv.base.platforms import require_unix
 from raftkv.errors import NotInstalled
 
 require_unix("A raftkv node")
-if find_spec("aiohttp") is None:
+if find_spec("structlog") is None:
     raise NotInstalled("This needs raftkv's server, which isn't installed. Run: pip install 'raftkv[server]'")
 if google_crc32c.implementation != "c":  # in Python it is only fast enough for backups
     raise NotInstalled(

@@ -256,8 +256,8 @@ def _serve(options: dict[str, Any], end_if_told: Callable[[], None]) -> None:
             advertise_peer=Address.parse(advertised, "--advertise-peer") if advertised else None,
         )
         config = Config(**options)
+        from raftkv.server import process  # noqa: I001, PLC0415 - first, because it says what isn't installed
         from raftkv.base import logs  # noqa: PLC0415
-        from raftkv.server import process  # noqa: PLC0415
 
         is_console = config.log_format == "console" or (config.log_format == "auto" and sys.stderr.isatty())
         logs.configure(config.log_level, config.node_id, console=is_console)
