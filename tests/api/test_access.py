@@ -15,6 +15,8 @@ import msgspec
 import pytest
 
 from raftkv.api.app import ROUTES
+from raftkv.kv.commands.commands import encode
+from raftkv.kv.commands.etcd import EtcdImport, FinishImport
 from tests.api import test_cluster, test_metrics
 from tests.api.accounts import ROLES, ROOT_TOKEN, Accounts, create_accounts
 from tests.api.client import Connection, Headers, Reply, request_bytes
@@ -75,7 +77,7 @@ ROWS: Mapping[str, Row] = {
     "LOCK /v1/terraform/{name}": Row("everywhere", "/v1/terraform/locked", {"ID": "1"}),
     "UNLOCK /v1/terraform/{name}": Row("everywhere"),
     # -- the cluster. For etcd's API, see tests/etcd/test_access.py
-    "POST /v1/import": Row("", body=msgpack.packb([1, 1, 6]), status=409),
+    "POST /v1/import": Row("", body=encode(EtcdImport(1, 1, FinishImport())), status=409),
     "GET /livez": Row("open"),
     "GET /readyz": Row("open"),
     "GET /ui": Row("open"),

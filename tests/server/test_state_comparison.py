@@ -15,7 +15,7 @@ from raftkv.kv.machine.machine import KvMachine
 from raftkv.kv.store import history
 from raftkv.replica.interfaces import PeerView
 from raftkv.server.monitors.state_comparison import EXIT_DIVERGED, StateComparison
-from tests.kv.encoded import encode_level, encode_put
+from tests.kv.encoded import encode_put
 
 N1, N2, N3 = NodeId("n1"), NodeId("n2"), NodeId("n3")
 
@@ -31,7 +31,6 @@ class Compared:
         core: Any = SimpleNamespace(replica=SimpleNamespace(node=node), machine=self.machine)
         self.comparing = StateComparison(core, self.stops.append)
         self.seq = 0
-        self.apply(encode_level(2))
 
     def apply(self, *commands: bytes) -> None:
         self.seq += 1

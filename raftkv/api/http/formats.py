@@ -21,6 +21,7 @@ JSON = "application/json"
 MSGPACK = "application/msgpack"
 _PIECE_BYTES, _PIECE_PARTS = 32 << 10, 500  # about a millisecond of either
 _MAX_REASON_CHARS = 300
+_SCALARS = frozenset({int, str, bool, type(None)})
 
 D = TypeVar("D", bound=Struct)
 
@@ -46,7 +47,7 @@ def with_text(value: Any) -> Any:
         if type(each) is bytes:
             fields |= text_or_base64(name, each)
         elif each is not UNSET:
-            fields[name] = with_text(each)
+            fields[name] = each if type(each) in _SCALARS else with_text(each)
     return fields
 
 

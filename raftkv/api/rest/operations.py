@@ -134,7 +134,7 @@ class Parser:
 
     def __init__(self, limits: ApiLimits) -> None:
         self._limits = limits
-        self._operations = 0
+        self.operations = 0  # and conditions, also nested ones
         self._txn_until: int | None = None  # within a transaction: the number of its last allowed operation
         self._items = 0
         self.adds_bytes = 0  # of keys and values that it may store
@@ -188,7 +188,7 @@ class Parser:
         if depth == MAX_DEPTH:
             raise BadRequest(f"transactions are nested deeper than {MAX_DEPTH}")
         if not depth:
-            self._txn_until = self._operations + self._limits.max_txn_operations
+            self._txn_until = self.operations + self._limits.max_txn_operations
         compares, deletes = [self._compare(each) for each in document.compares], len(self.deletes)
         then = [self._operation(each, depth) for each in document.then]
         deletes = deletes if compares else len(self.deletes)
@@ -243,13 +243,13 @@ class Parser:
         return parse_key(key, self._limits)
 
     def _count(self) -> None:
-        self._operations += 1
-        if self._txn_until is not None and self._operations > self._txn_until:
+        self.operations += 1
+        if self._txn_until is not None and self.operations > self._txn_until:
             raise TooLarge(
                 f"a transaction can have {self._limits.max_txn_operations} conditions and operations, and "
                 f"fewer if they write. Nothing was changed. {cost.ADVICE}"
             )
-        if self._operations > (most := self._limits.max_batch_operations):
+        if self.operations > (most := self._limits.max_batch_operations):
             raise TooLarge(f"a batch can have {most} operations. Nothing was changed. Split it")
 
 

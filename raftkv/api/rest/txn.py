@@ -99,7 +99,10 @@ async def transact(request: Request) -> StreamResponse:
     await pause_if_large(size_bytes)
     ran = branch(document, result)
     return await _respond(
-        request, TransactionOutcome(result.revision, ran.succeeded, ran.results), size_bytes
+        request,
+        TransactionOutcome(result.revision, ran.succeeded, ran.results),
+        size_bytes,
+        parser.operations,
     )
 
 
@@ -142,15 +145,15 @@ async def batch(request: Request) -> StreamResponse:
             some = slice(start, start + _OUTCOMES_AT_ONCE)
             outcome.results += outcomes(operations[some], kept[some])
         await pause_if_large(size_bytes)
-    return await _respond(request, outcome, size_bytes)
+    return await _respond(request, outcome, size_bytes, parser.operations)
 
 
 async def _respond(
-    request: Request, outcome: TransactionOutcome | BatchOutcome, size_bytes: int
+    request: Request, outcome: TransactionOutcome | BatchOutcome, size_bytes: int, operations: int
 ) -> StreamResponse:
     if outcome.results is None:
         outcome.detail = _NOT_KEPT.format(outcome.revision)
-    size_bytes += _OUTCOME_BYTES * len(outcome.results or ())
+    size_bytes += _OUTCOME_BYTES * operations
     return await request.respond_large(outcome, outcome.revision, size_bytes)
 
 
