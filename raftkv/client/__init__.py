@@ -1,13 +1,12 @@
-"""The Python clients: ``AsyncClient``, and ``Client``, which is the same without asyncio. The command line is
-built on the same modules.
+"""The Python clients: ``AsyncClient`` on aiohttp, and the blocking ``Client`` on urllib3.
 
-- ``requests`` builds requests, ``results`` reads responses, ``encoding`` has the formats of both.
-- ``retries`` chooses the node for each request, and retries. ``streams`` does the same for endless responses.
-- ``caller`` sends the requests, over ``connections``: a small HTTP client. ``http1`` has its formats.
-- ``blocking_caller`` sends them without asyncio, for the command line.
-- ``kv``, ``leases``, ``locks``, ``services``, ``watching``, ``view`` and ``cluster`` are the methods of
-  ``AsyncClient``.
-- ``sync`` and ``blocking`` make them blocking, on an event loop in a background thread (``loop_thread``).
+Both run the same coroutines, which do no I/O themselves:
 
-Must not know the server.
+- ``requests`` builds requests, ``results`` reads responses, and ``encoding`` has the formats of both.
+- ``runtime`` lets coroutines wait and work in the background: on an event loop, or with threads.
+- ``http`` chooses the node for each request, retries, and sends it through a transport.
+- ``calls`` and ``recipes`` have the methods of ``AsyncClient``.
+- ``sync``, ``blocking`` and ``namespaces`` have their blocking versions, which ``runner`` runs.
+
+This package must not know the server. ``Client`` must import neither asyncio nor aiohttp.
 """

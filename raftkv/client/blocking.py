@@ -6,9 +6,8 @@ raise an error and change nothing.
 
 from __future__ import annotations
 
-import asyncio
-import concurrent.futures
-from collections.abc import AsyncIterator, Coroutine, Iterator, Mapping
+import os
+from collections.abc import AsyncGenerator, AsyncIterator, Coroutine, Iterator, Mapping
 from types import TracebackType
 from typing import Any, Generic, Self, TypeVar
 
@@ -16,10 +15,12 @@ from raftkv.base.durations import Duration, limit
 from raftkv.client.calls import kv, leases, watching
 from raftkv.client.encoding import Data, Key
 from raftkv.client.errors import LeaseLost, LockLost
-from raftkv.client.loop_thread import LoopThread, Stepper
 from raftkv.client.operations import Compare, TxnParts
 from raftkv.client.recipes import locks, partitions, services, view
 from raftkv.client.results import Event, Holder, Item, PartitionChange, TxnResult
+from raftkv.client.runner import Runner, next_of
+from raftkv.client.runtime.interface import Runtime, Task, wait_for
+from raftkv.client.runtime.threads import CLOSED_MEANWHILE
 
 T = TypeVar("T")
 A = TypeVar("A")
@@ -32,17 +33,17 @@ class _Begun:
 
     _error: type[Exception] = RuntimeError
 
-    def __init__(self, thread: LoopThread) -> None:
-        self._thread = thread
+    def __init__(self, runner: Runner) -> None:
+        self._runner = runner
         self._process = 0  # in which it was started; 0: not started
 
     @property
     def _is_parents(self) -> bool:
-        return self._process not in (0, self._thread.process)
+        return self._process not in (0, os.getpid())
 
     def _begin(self) -> None:
         self._check()
-        self._process = self._thread.process
+        self._process = os.getpid()
 
     def _check(self) -> None:
         if self._is_parents:
@@ -58,14 +59,14 @@ class Steps(_Begun, Iterator[T]):
     If the wait for an item is interrupted, for example by Ctrl-C, the next call continues that wait.
     """
 
-    def __init__(self, thread: LoopThread, inner: AsyncIterator[T]) -> None:
-        super().__init__(thread)
-        self._stepper = Stepper(inner)
-        self._step: concurrent.futures.Future[T] | None = None
+    def __init__(self, runner: Runner, inner: AsyncIterator[T]) -> None:
+        super().__init__(runner)
+        self._items = inner
+        self._step: Task[T] | None = None  # in another thread: an interruption would end the iterator
 
     def __next__(self) -> T:
         try:
-            return self._next(None)
+            return self._take()
         except StopAsyncIteration:
             raise StopIteration from None
 
@@ -83,30 +84,32 @@ class Steps(_Begun, Iterator[T]):
             RaftkvError: The iteration has failed, as it would in a ``for`` loop.
         """
         try:
-            return self._next(timeout)
+            return self._take() if self._wait(timeout).done() else None
         except StopAsyncIteration:
             raise RuntimeError("this has ended: it was closed, or has raised an error before") from None
-        except concurrent.futures.TimeoutError:
-            if self._step is None:  # the iterator itself has raised it
-                raise
-            return None
 
-    def _next(self, timeout: Duration | None) -> T:
+    def _wait(self, timeout: Duration | None) -> Task[T]:
         self._begin()
-        step = self._step = self._step or self._thread.begin(self._stepper.take())
-        concurrent.futures.wait((step,), limit(timeout))
-        if not step.done():
-            raise concurrent.futures.TimeoutError
-        self._step = None
-        return self._thread.result(step)
+        runtime = self._runner.runtime
+        step = self._step = self._step or runtime.spawn(next_of(self._items))
+        self._runner.run(wait_for(runtime, step, limit(timeout)))
+        return step
+
+    def _take(self) -> T:
+        step, self._step = self._wait(None), None
+        if step.cancelled():
+            raise RuntimeError(CLOSED_MEANWHILE if self._runner.runtime.is_closed else "this was closed")
+        return step.result()
 
     def close(self) -> None:
         """End the iteration, and close its connection if it has one."""
         if self._is_parents:
             return
-        self._step = None
-        if self._process:
-            self._thread.run(self._stepper.end())
+        step, self._step = self._step, None
+        if step is not None:
+            self._runner.run(self._runner.runtime.stop(step))
+        if self._process and isinstance(self._items, AsyncGenerator):
+            self._runner.run(self._items.aclose())
 
     def __enter__(self) -> Self:
         return self
@@ -124,14 +127,14 @@ class Watch(Steps[Event]):
     leave the block or call ``close``.
     """
 
-    def __init__(self, thread: LoopThread, inner: watching.AsyncWatch) -> None:
-        super().__init__(thread, aiter(inner))
+    def __init__(self, runner: Runner, inner: watching.AsyncWatch) -> None:
+        super().__init__(runner, aiter(inner))
         self._watch = inner
 
     def __enter__(self) -> Self:
         self._begin()
         if self._step is None:
-            self._thread.run(self._watch.start())
+            self._runner.run(self._watch.start())
         return self
 
     @property
@@ -149,20 +152,20 @@ class Watch(Steps[Event]):
             An endless iterator that has a tuple with the changes of each revision. An empty tuple means that
             the watch has reached its ``revision``, and the first one comes at once.
         """
-        return Steps(self._thread, self._watch.together())
+        return Steps(self._runner, self._watch.together())
 
     def close(self) -> None:
         """End the watch, and close its connection."""
         super().close()
         if not self._is_parents:
-            self._thread.run(self._watch.aclose())
+            self._runner.run(self._watch.aclose())
 
 
 class _Entered(_Begun, Generic[A]):
     """A blocking context manager for an object with ``start`` and ``stop``."""
 
-    def __init__(self, thread: LoopThread, inner: A) -> None:
-        super().__init__(thread)
+    def __init__(self, runner: Runner, inner: A) -> None:
+        super().__init__(runner)
         self._made = inner
 
     @property
@@ -174,7 +177,7 @@ class _Entered(_Begun, Generic[A]):
     def __enter__(self) -> Self:
         self._begin()
         inner: Any = self._inner
-        self._thread.run(inner.__aenter__())
+        self._runner.run(inner.__aenter__())
         return self
 
     def __exit__(
@@ -183,12 +186,12 @@ class _Entered(_Begun, Generic[A]):
         if self._is_parents and (error is not None or self._error is RuntimeError):
             return  # the parent process ends it
         inner: Any = self._inner
-        self._thread.run(inner.__aexit__(kind, error, trace))
+        self._runner.run(inner.__aexit__(kind, error, trace))
 
 
-async def _happens(event: Coroutine[Any, Any, None], timeout: Duration | None) -> bool:
+async def _happens(runtime: Runtime, event: Coroutine[Any, Any, None], timeout: Duration | None) -> bool:
     try:
-        async with asyncio.timeout(limit(timeout)):
+        async with runtime.timeout(limit(timeout)):
             await event
     except TimeoutError:
         return False
@@ -219,7 +222,8 @@ class _Renewed(_Entered[K]):
         Returns:
             True if it is lost or given up, and False if it is still held after that time.
         """
-        return self._is_parents or self._thread.run(_happens(self._inner.wait_lost(), timeout))
+        runner = self._runner
+        return self._is_parents or runner.run(_happens(runner.runtime, self._inner.wait_lost(), timeout))
 
 
 class KeptLease(_Renewed[leases.AsyncKeptLease]):
@@ -262,7 +266,7 @@ class KeptLease(_Renewed[leases.AsyncKeptLease]):
             RaftkvError: The lease wasn't granted, for one of the reasons that the client's ``grant`` lists.
         """
         self._begin()
-        self._thread.run(self._inner.start())
+        self._runner.run(self._inner.start())
 
     def end(self, timeout: Duration) -> None:
         """Stop the renewals and revoke the lease, and report if that fails.
@@ -273,7 +277,7 @@ class KeptLease(_Renewed[leases.AsyncKeptLease]):
         Raises:
             RaftkvError: The lease may not be revoked. In that case, it ends after its TTL.
         """
-        self._thread.run(self._inner.end(timeout))
+        self._runner.run(self._inner.end(timeout))
 
 
 class _Held(_Renewed[H]):
@@ -325,11 +329,11 @@ class _Held(_Renewed[H]):
             RaftkvError: The cluster was unavailable until the timeout, or it rejected the request.
         """
         self._begin()
-        return self._thread.run(self._inner.acquire())
+        return self._runner.run(self._inner.acquire())
 
     def release(self) -> None:
         """Release it, so that the next client gets it. If no node responds, that happens after the TTL."""
-        self._thread.run(self._inner.release())
+        self._runner.run(self._inner.release())
 
 
 class Lock(_Held[locks.AsyncLock]):
@@ -355,7 +359,7 @@ class Leadership(_Held[locks.AsyncLeadership]):
             RaftkvError: The call failed for another reason. Its ``outcome`` says whether it may have been
                 applied.
         """
-        self._thread.run(self._inner.proclaim(value))
+        self._runner.run(self._inner.proclaim(value))
 
 
 class Registration(_Entered[services.AsyncRegistration]):
@@ -464,7 +468,7 @@ class Partitions(_Entered[partitions.AsyncPartitions]):
         """
         # NB: not ``Steps``, whose ``poll`` would let partitions move during the loop's body.
         while True:
-            yield self._thread.run(self._inner.round(pause))
+            yield self._runner.run(self._inner.round(pause))
 
     def changed(self, timeout: Duration | None = None) -> PartitionChange | None:
         """Take one step of ``changes``: give up what the last step has lost, and wait for the next change.
@@ -481,7 +485,7 @@ class Partitions(_Entered[partitions.AsyncPartitions]):
             BadRequest: Other workers use another number of partitions.
             RaftkvError: A request failed for a reason that won't go away, such as a missing permission.
         """
-        return self._thread.run(self._inner.changed(timeout))
+        return self._runner.run(self._inner.changed(timeout))
 
 
 class View(_Entered[view.AsyncView], Mapping[str, Item]):
@@ -532,7 +536,7 @@ class View(_Entered[view.AsyncView], Mapping[str, Item]):
             RuntimeError: The view is closed.
             RaftkvError: The view has ended with this error, for example because a permission was removed.
         """
-        self._thread.run(self._inner.wait_for(revision, timeout))
+        self._runner.run(self._inner.wait_for(revision, timeout))
 
     def changed(self, timeout: Duration | None = None) -> int:
         """Wait until the view moves on to another revision.
@@ -548,7 +552,7 @@ class View(_Entered[view.AsyncView], Mapping[str, Item]):
             RuntimeError: The view is closed.
             RaftkvError: The view has ended with this error.
         """
-        return self._thread.run(self._inner.changed(timeout))
+        return self._runner.run(self._inner.changed(timeout))
 
     def changes(self) -> Steps[dict[str, Item]]:
         """Iterate over the states of the view. The iteration is endless.
@@ -561,15 +565,15 @@ class View(_Entered[view.AsyncView], Mapping[str, Item]):
             RuntimeError: The view is closed.
             RaftkvError: The view has ended with this error.
         """
-        return Steps(self._thread, self._inner.changes())
+        return Steps(self._runner, self._inner.changes())
 
 
 class TxnBuilder(TxnParts):
     """A transaction that is being built. Get one from ``Client.txn``."""
 
-    def __init__(self, thread: LoopThread, inner: kv.AsyncTxnBuilder) -> None:
+    def __init__(self, runner: Runner, inner: kv.AsyncTxnBuilder) -> None:
         super().__init__()
-        self._thread = thread
+        self._runner = runner
         self._calls = inner.calls
 
     def commit(self, *, idempotency_key: str | None = None, timeout: Duration | None = None) -> TxnResult:
@@ -586,6 +590,6 @@ class TxnBuilder(TxnParts):
         Raises:
             RaftkvError: The transaction failed, for one of the reasons that the client's ``commit`` lists.
         """
-        return self._thread.run(
+        return self._runner.run(
             self._calls.commit(self.txn, idempotency_key=idempotency_key, timeout=timeout)
         )

@@ -24,10 +24,12 @@ from raftkv.client.http.caller import Caller
 from raftkv.client.http.credentials import Credentials
 from raftkv.client.http.endpoints import DEFAULT_ENDPOINTS, Endpoints
 from raftkv.client.http.tls import File, TlsSettings
+from raftkv.client.http.transport import Transport
 from raftkv.client.recipes.locks import LockCalls
 from raftkv.client.recipes.partitions import PartitionCalls
 from raftkv.client.recipes.services import ServiceCalls
 from raftkv.client.recipes.view import AsyncView
+from raftkv.client.runtime.interface import Runtime
 
 DEFAULT_TIMEOUT_S = 10.0
 ENDPOINTS_VARIABLE = "RAFTKV_ENDPOINTS"
@@ -153,6 +155,7 @@ class AsyncClient(
         if endpoints is None:
             endpoints = os.environ.get(ENDPOINTS_VARIABLE) or DEFAULT_ENDPOINTS
         caller = Caller(
+            *self._io(),
             Endpoints(endpoints),
             timeout,
             learn=learn,
@@ -165,6 +168,13 @@ class AsyncClient(
         self.locks, self.elections = AsyncLocks(caller), AsyncElections(caller)
         self.nodes, self.shards = AsyncNodes(caller), AsyncShards(caller)
         self.snapshots, self.imports = AsyncSnapshots(caller), AsyncImports(caller)
+
+    def _io(self) -> tuple[Runtime, Transport]:
+        """They are imported here, because ``Client`` must start without asyncio and aiohttp."""
+        from raftkv.client.http.loop_transport import LoopTransport  # noqa: PLC0415
+        from raftkv.client.runtime.event_loop import EventLoopRuntime  # noqa: PLC0415
+
+        return EventLoopRuntime(), LoopTransport()
 
     def view(self, prefix: Key) -> AsyncView:
         """Prepare a local copy of the keys under a prefix. Use the result as a context manager.

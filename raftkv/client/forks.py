@@ -1,6 +1,6 @@
 """Clients in forked processes: ``os.fork``, multiprocessing, gunicorn --preload, Celery.
 
-A fork copies a client, but not its thread, and both processes share its sockets. So the child process
+A fork copies a client, but not its threads, and both processes share its sockets. So the child process
 disconnects its copies first, and opens new connections when it needs them. The parent process isn't affected.
 """
 

@@ -13,7 +13,7 @@ from raftkv.client.calls.imports import AsyncImports
 from raftkv.client.calls.nodes import AsyncNodes
 from raftkv.client.calls.queues import AsyncElections, AsyncLocks
 from raftkv.client.calls.shards import AsyncShards
-from raftkv.client.loop_thread import LoopThread
+from raftkv.client.runner import Runner
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -22,8 +22,8 @@ A_co = TypeVar("A_co", covariant=True)
 
 
 class _Blocking(Generic[A_co]):
-    def __init__(self, thread: LoopThread, inner: A_co) -> None:
-        self._thread = thread
+    def __init__(self, runner: Runner, inner: A_co) -> None:
+        self._runner = runner
         self._inner = inner
 
 
@@ -32,7 +32,7 @@ def _call(
 ) -> Callable[Concatenate[_Blocking[A], P], T]:
     @functools.wraps(method)
     def call(self: _Blocking[A], /, *args: P.args, **kwargs: P.kwargs) -> T:
-        return self._thread.run(method(self._inner, *args, **kwargs))
+        return self._runner.run(method(self._inner, *args, **kwargs))
 
     return call
 
@@ -119,8 +119,8 @@ class SnapshotDownload(_Blocking[AsyncSnapshotDownload]):
         keys: The number of keys that the node has announced, or None.
     """
 
-    def __init__(self, thread: LoopThread, inner: AsyncSnapshotDownload) -> None:
-        super().__init__(thread, inner)
+    def __init__(self, runner: Runner, inner: AsyncSnapshotDownload) -> None:
+        super().__init__(runner, inner)
         self.endpoint, self.cluster_id = inner.endpoint, inner.cluster_id
         self.group, self.keys = inner.group, inner.keys
 
@@ -147,5 +147,5 @@ class Snapshots(_Blocking[AsyncSnapshots]):
             NoQuorum: The cluster had no leader in time.
             TooManyRequests: All nodes are busy with other backups.
         """
-        begun = self._thread.run(self._inner.download(consistency=consistency, timeout=timeout))
-        return SnapshotDownload(self._thread, begun)
+        begun = self._runner.run(self._inner.download(consistency=consistency, timeout=timeout))
+        return SnapshotDownload(self._runner, begun)

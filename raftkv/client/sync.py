@@ -1,13 +1,13 @@
 """``Client``: ``AsyncClient`` for programs without asyncio, and for notebooks, whose event loop is in use.
 
-Each client runs an ``AsyncClient`` on an event loop in a background thread, and its methods wait for it. So
-threads can share a client, and leases are renewed while the program computes.
+It runs the coroutines of ``AsyncClient`` in the caller's thread, without an event loop: their waits block,
+and they send with urllib3. Only background work, such as the renewal of a lease, has a thread of its own.
 """
 
 from __future__ import annotations
 
 import functools
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable, Coroutine, Sequence
 from types import TracebackType
 from typing import Any, Concatenate, ParamSpec, Self, TypeVar
 
@@ -25,9 +25,11 @@ from raftkv.client.blocking import (
 )
 from raftkv.client.client import AsyncClient, Described
 from raftkv.client.http.tls import File
-from raftkv.client.loop_thread import LoopThread
+from raftkv.client.http.transport import Transport
 from raftkv.client.namespaces import Elections, Imports, Locks, Nodes, Roles, Shards, Snapshots, Tokens, Users
-from raftkv.client.results import Holder, Instance, Item, Listing
+from raftkv.client.results import Holder, Instance, Listing
+from raftkv.client.runner import Runner
+from raftkv.client.runtime.interface import Runtime
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -42,21 +44,34 @@ def _call(
 
     @functools.wraps(method)
     def call(self: Client, /, *args: P.args, **kwargs: P.kwargs) -> T:
-        return self._thread.run(method(self._client, *args, **kwargs))
+        return self._runner.run(method(self._client, *args, **kwargs))
 
     return call
 
 
 def _made(
-    method: Callable[Concatenate[AsyncClient, P], A], face: Callable[[LoopThread, A], Face]
+    method: Callable[Concatenate[AsyncClient, P], A], face: Callable[[Runner, A], Face]
 ) -> Callable[Concatenate[Client, P], Face]:
     """A version of ``method`` whose result is converted to its blocking type."""
 
     @functools.wraps(method)
     def make(self: Client, /, *args: P.args, **kwargs: P.kwargs) -> Face:
-        return face(self._thread, method(self._client, *args, **kwargs))
+        return face(self._runner, method(self._client, *args, **kwargs))
 
     return make
+
+
+class _OnThreads(AsyncClient):
+    """An ``AsyncClient`` whose coroutines block instead of suspending."""
+
+    def __init__(
+        self, runtime: Runtime, transport: Transport, endpoints: str | Sequence[str] | None, **settings: Any
+    ) -> None:
+        self._given_io = runtime, transport
+        super().__init__(endpoints, **settings)
+
+    def _io(self) -> tuple[Runtime, Transport]:
+        return self._given_io
 
 
 class Client(Described):
@@ -129,18 +144,19 @@ class Client(Described):
         given: dict[str, Any] = {"ca": ca, "cert": cert, "key": key}
         given |= {"token": token, "user": user, "password": password}
         given |= {} if timeout is None else {"timeout": timeout}
-        self._client = AsyncClient(endpoints, **given, idempotent=idempotent, learn=learn)
+        runner = self._runner = Runner()
+        given |= {"idempotent": idempotent, "learn": learn}
+        self._client = _OnThreads(runner.runtime, runner.transport, endpoints, **given)
         self._caller = self._client._caller
-        thread = self._thread = LoopThread(self._client.close)
-        self.users = Users(thread, self._client.users)
-        self.roles = Roles(thread, self._client.roles)
-        self.tokens = Tokens(thread, self._client.tokens)
-        self.locks = Locks(thread, self._client.locks)
-        self.elections = Elections(thread, self._client.elections)
-        self.nodes = Nodes(thread, self._client.nodes)
-        self.shards = Shards(thread, self._client.shards)
-        self.snapshots = Snapshots(thread, self._client.snapshots)
-        self.imports = Imports(thread, self._client.imports)
+        self.users = Users(runner, self._client.users)
+        self.roles = Roles(runner, self._client.roles)
+        self.tokens = Tokens(runner, self._client.tokens)
+        self.locks = Locks(runner, self._client.locks)
+        self.elections = Elections(runner, self._client.elections)
+        self.nodes = Nodes(runner, self._client.nodes)
+        self.shards = Shards(runner, self._client.shards)
+        self.snapshots = Snapshots(runner, self._client.snapshots)
+        self.imports = Imports(runner, self._client.imports)
 
     get = _call(AsyncClient.get)
     read = _call(AsyncClient.read)
@@ -150,7 +166,7 @@ class Client(Described):
     delete_range = _call(AsyncClient.delete_range)
     delete_prefix = _call(AsyncClient.delete_prefix)
     page = _call(AsyncClient.page)
-    scan = _made(AsyncClient.scan, Steps[Item])
+    scan = _made(AsyncClient.scan, Runner.iterate)
     increment = _call(AsyncClient.increment)
     txn = _made(AsyncClient.txn, TxnBuilder)
     commit = _call(AsyncClient.commit)
@@ -188,11 +204,11 @@ class Client(Described):
     remove_member = _call(AsyncClient.remove_member)
     move_member = _call(AsyncClient.move_member)
     take_snapshot = _call(AsyncClient.take_snapshot)
-    backup = _made(AsyncClient.backup, Steps[bytes])
+    backup = _made(AsyncClient.backup, Runner.iterate)
 
     def close(self) -> None:
         """Close the client's connections, and end pending calls of other threads. This may be repeated."""
-        self._thread.close()
+        self._runner.close()
 
     def __enter__(self) -> Self:
         return self

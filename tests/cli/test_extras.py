@@ -11,7 +11,7 @@ import sys
 
 import pytest
 
-SERVER_PACKAGES = ("aiohttp", "multidict", "prometheus_client", "structlog", "uvloop")
+SERVER_PACKAGES = ("prometheus_client", "structlog", "uvloop")
 # The import system takes None for "not installed".
 RUN = f"""
 import json, sys

@@ -12,7 +12,7 @@ from typing import Any, Self
 import msgspec
 from aiohttp import web
 
-from tests.server.virtual_time import advance
+from tests.server.virtual_time import advance, settle
 
 DEADLINE_S = 10.0
 
@@ -155,6 +155,7 @@ async def _streamed(
     await response.write(text.encode())
     if not ends:
         await asyncio.Event().wait()
+    await settle()  # when a connection breaks, aiohttp drops what its client hasn't read yet
     assert request.transport is not None
     request.transport.close()
     return response

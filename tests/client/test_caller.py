@@ -13,9 +13,9 @@ from raftkv import AsyncClient, Client, Outcome, RaftkvError, Unreachable
 from raftkv.client.errors import BadAnswer
 from raftkv.client.http.attempts import Attempt
 from raftkv.client.http.caller import Caller
-from raftkv.client.http.endpoints import Endpoints
-from raftkv.client.http.http1 import NotSent
+from raftkv.client.http.exchanges import Exchanges
 from raftkv.client.http.streams import follow
+from raftkv.client.http.transport import NotSent
 from raftkv.client.requests import Request
 from raftkv.errors import ConditionFailed, NoQuorum
 from tests.client.stub import HANGS, LOST, Answer, Stub, problem, until
@@ -276,8 +276,8 @@ async def test_a_timeout_is_above_zero() -> None:
 
 
 async def test_wrong_endpoints_are_reported_soon_and_all_of_them() -> None:
-    endpoints = Endpoints([NOBODY, "http://127.0.0.1:2", "http://no-such-host.invalid:8001"])
-    caller = Caller(endpoints, 60.0, learn=True, idempotent=True)
+    endpoints = [NOBODY, "http://127.0.0.1:2", "http://no-such-host.invalid:8001"]
+    caller = AsyncClient(endpoints, timeout=60.0)._caller
     began_s = asyncio.get_running_loop().time()
     for ask in (caller.call(Request("GET", "/v1/kv/k")), anext(follow(caller, "/v1/watch"))):
         with pytest.raises(Unreachable) as caught:
@@ -326,12 +326,12 @@ async def test_a_node_gives_up_a_backup_before_its_client_does() -> None:
 async def test_a_last_attempt_without_time_does_not_hide_the_reason(monkeypatch: pytest.MonkeyPatch) -> None:
     reasons = []
 
-    async def reject(self: Caller, request: Request, endpoint: str, timeout_s: float, _: Attempt) -> NoReturn:
+    async def reject(_: Exchanges, request: Request, url: str, timeout_s: float, __: Attempt) -> NoReturn:
         await advance(1000 * min(timeout_s, 0.5))
         reasons.append("certificate rejected" if timeout_s > 0.5 else "no connection in time")
         raise NotSent(reasons[-1])
 
-    monkeypatch.setattr(Caller, "_send", reject)
+    monkeypatch.setattr(Exchanges, "exchange", reject)
     async with AsyncClient(NOBODY, timeout=2, learn=False) as client:
         with pytest.raises(Unreachable, match="certificate rejected"):
             await client.get("k")

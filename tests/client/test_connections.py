@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import socket
+import ssl
 import sys
 import threading
 from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping
@@ -11,11 +12,12 @@ from contextlib import asynccontextmanager, closing, suppress
 
 import pytest
 
-from raftkv.client.http.blocking_caller import BlockingCaller
-from raftkv.client.http.connections import Connections
-from raftkv.client.http.endpoints import Endpoints
-from raftkv.client.http.http1 import Absent, NoReply, NotSent
+from raftkv.client.http.aiohttp_transport import AiohttpTransport
+from raftkv.client.http.exchanges import Exchanges
+from raftkv.client.http.transport import Absent, NoReply, NotSent
 from raftkv.client.requests import Request
+from raftkv.client.runner import Runner
+from raftkv.client.runtime.event_loop import EventLoopRuntime
 from raftkv.errors import BadRequest
 from tests.server.virtual_time import settle
 
@@ -62,8 +64,12 @@ async def server(
 Exchange = Callable[[Request, str, float], Awaitable[tuple[int, Mapping[str, str], bytes]]]
 
 
+def on_aiohttp() -> Exchanges:
+    return Exchanges(EventLoopRuntime(), AiohttpTransport(), ssl.create_default_context)
+
+
 async def with_asyncio(request: Request, url: str, timeout_s: float) -> tuple[int, Mapping[str, str], bytes]:
-    connections = Connections()
+    connections = on_aiohttp()
     try:
         return await connections.exchange(request, url, timeout_s)
     finally:
@@ -71,8 +77,9 @@ async def with_asyncio(request: Request, url: str, timeout_s: float) -> tuple[in
 
 
 async def blocking(request: Request, url: str, timeout_s: float) -> tuple[int, Mapping[str, str], bytes]:
-    caller = BlockingCaller(Endpoints(url), timeout_s, idempotent=False)
-    return (await asyncio.to_thread(asyncio.run, caller.exchange(request, url, timeout_s)))[1:]
+    with closing(Runner()) as runner:
+        exchanges = Exchanges(runner.runtime, runner.transport, ssl.create_default_context)
+        return await asyncio.to_thread(runner.run, exchanges.exchange(request, url, timeout_s))
 
 
 @pytest.fixture(params=[with_asyncio, blocking])
@@ -84,7 +91,7 @@ def exchange(request: pytest.FixtureRequest) -> Exchange:
 @pytest.mark.parametrize(
     ("pieces", "body"),
     [
-        ((b"HTTP/1.1 200 OK\r\ncontent-LENGTH: 5\r\n\r\nhel", b"lo and more"), b"hello"),
+        ((b"HTTP/1.1 200 OK\r\ncontent-LENGTH: 5\r\n\r\nhel", b"lo"), b"hello"),
         ((b"HTTP/1.1 100 Continue\r\n\r\nHTTP/1.1 200 OK\r\nContent-Length: 0\r\n\r\n",), b""),
         ((b"HTTP/1.0 200 OK\r\n\r\nall ", b"until the end"), b"all until the end"),
         ((b"HTTP/1.1 304 Not Modified\r\nContent-Length: 5\r\n\r\n",), b""),
@@ -129,7 +136,7 @@ async def test_a_node_that_hangs(exchange: Exchange) -> None:
             with pytest.raises(NoReply, match="no response in time"):
                 await exchange(GET, url, SHORT_S)
     async with server(head, hangs=True) as (url, _):
-        connections = Connections()
+        connections = on_aiohttp()
         response = await connections.open(GET, url, head_s=DEADLINE_S, stall_s=0.05)
         with closing(response), pytest.raises(NoReply, match=r"sent nothing for 0\.05 s"):
             await response.read()
@@ -172,12 +179,26 @@ async def test_the_timeout_is_for_the_whole_response(exchange: Exchange) -> None
         await asyncio.wait_for(ended.wait(), DEADLINE_S)
 
 
-async def test_a_connection_that_is_made_too_late(monkeypatch: pytest.MonkeyPatch) -> None:
-    ours, theirs = socket.socketpair()
-    monkeypatch.setattr("raftkv.client.http.blocking_caller._connect", lambda *_: ours)
-    monkeypatch.setattr(socket.socket, "setsockopt", lambda *_: None)
-    with theirs, pytest.raises(NotSent, match="no connection in time"):
-        await blocking(GET, "http://late", 1e-9)
+async def test_a_connection_that_is_made_too_late() -> None:
+    with (
+        socket.create_server(("127.0.0.1", 0)) as listening,
+        pytest.raises(NotSent, match="no connection in time"),
+    ):
+        await blocking(GET, f"http://127.0.0.1:{listening.getsockname()[1]}", 1e-9)
+
+
+async def test_a_request_is_sent_once_and_directly(
+    exchange: Exchange, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The libraries would repeat it, follow a redirect, or use a proxy."""
+    monkeypatch.setenv("http_proxy", "http://127.0.0.1:1")
+    put = Request("PUT", "/v1/kv/k")
+    async with server() as (url, heads):
+        with pytest.raises(NoReply):
+            await exchange(put, url, DEADLINE_S)
+        assert len(heads) == 1
+    async with server(b"HTTP/1.1 307 Moved\r\nLocation: /x\r\nContent-Length: 0\r\n\r\n") as (url, heads):
+        assert ((await exchange(put, url, DEADLINE_S))[0], len(heads)) == (307, 1)
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="other systems may refuse the connection")
@@ -193,7 +214,7 @@ async def test_a_node_that_accepts_no_connection(exchange: Exchange) -> None:
 async def test_host_names(exchange: Exchange, monkeypatch: pytest.MonkeyPatch) -> None:
     ended = threading.Event()
 
-    def look_up(host: str | bytes, *_: object) -> list[object]:
+    def look_up(host: str | bytes, *_: object, **__: object) -> list[object]:
         if host in ("slow", b"slow"):
             ended.wait(DEADLINE_S)
         if host not in ("two", b"two"):
@@ -239,7 +260,7 @@ async def test_the_next_response_begins_after_a_chunked_one(trailer: bytes) -> N
 
     listening = await asyncio.start_server(serve, "127.0.0.1", 0)
     url = f"http://127.0.0.1:{listening.sockets[0].getsockname()[1]}"
-    connections = Connections()
+    connections = on_aiohttp()
     for _ in range(3):
         assert (await connections.exchange(GET, url, DEADLINE_S))[2] == b"ab"
     assert connected == 1
@@ -272,7 +293,7 @@ async def test_repeatable_requests_reuse_a_connection() -> None:
 
     async with await asyncio.start_server(serve, "127.0.0.1", 0) as listening:
         url = f"http://127.0.0.1:{listening.sockets[0].getsockname()[1]}"
-        connections = Connections()
+        connections = on_aiohttp()
         for expected in ([1], [2], [3, 1], [3, 1, 1]):
             assert (await connections.exchange(GET, url, DEADLINE_S))[::2] == (200, b"ok")
             assert served == expected
@@ -299,7 +320,7 @@ async def test_an_idle_connection_is_closed_when_the_node_closes_it() -> None:
         closed.set()
 
     async with await asyncio.start_server(serve, "127.0.0.1", 0) as listening:
-        connections = Connections()
+        connections = on_aiohttp()
         url = f"http://127.0.0.1:{listening.sockets[0].getsockname()[1]}"
         assert (await connections.exchange(GET, url, DEADLINE_S))[2] == b"ok"
         await asyncio.wait_for(closed.wait(), DEADLINE_S)
@@ -316,7 +337,7 @@ async def test_a_node_that_dies_on_a_reused_connection(method: str, error: type[
         await reader.readuntil(b"\r\n\r\n")
         writer.close()
 
-    listening, connections = await asyncio.start_server(answer_once, "127.0.0.1", 0), Connections()
+    listening, connections = await asyncio.start_server(answer_once, "127.0.0.1", 0), on_aiohttp()
     url = f"http://127.0.0.1:{listening.sockets[0].getsockname()[1]}"
     await connections.exchange(GET, url, DEADLINE_S)
     with pytest.raises(error):

@@ -20,7 +20,7 @@ LEASE = FIRST_LEASE + shard_of(KEY.encode())
 NOBODY = "http://127.0.0.1:1"  # nobody listens there
 ITEM = {"key": KEY, "value": "v", "create_revision": 1, "mod_revision": 1, "version": 1, "created": False}
 OTHERS = {"revision": 1, "items": [], "lease": 1, "ttl_ms": 1, "leases": [], "succeeded": True, "results": []}
-FOUND = Answer({**ITEM, **OTHERS})
+FOUND = Answer({**ITEM, **OTHERS, "waiters": 0})
 FORWARDED = Answer(FOUND.document, headers={"Raftkv-Forwarded": "the other group"})
 
 

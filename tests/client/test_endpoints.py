@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from raftkv.client.http.endpoints import Endpoints
-from raftkv.client.http.http1 import NotSent
+from raftkv.client.http.transport import NotSent
 
 
 def test_endpoints_are_urls_or_hosts_with_ports() -> None:

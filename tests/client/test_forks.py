@@ -1,4 +1,4 @@
-"""A client that was created before a fork, in the child and in the parent."""
+"""Clients in other processes: before and after a fork, without asyncio, and under gevent."""
 
 from __future__ import annotations
 
@@ -53,9 +53,9 @@ def url() -> Iterator[str]:
     thread.close()
 
 
-def run(url: str, program: str) -> None:
+def run(url: str, program: str, beginning: str = BEGINNING) -> None:
     """It must end by itself, with nothing to say."""
-    command = [sys.executable, "-W", "ignore::DeprecationWarning", "-c", BEGINNING + dedent(program), url]
+    command = [sys.executable, "-W", "ignore::DeprecationWarning", "-c", beginning + dedent(program), url]
     done = subprocess.run(command, capture_output=True, text=True, timeout=DEADLINE_S, check=False)
     assert (done.returncode, done.stdout, done.stderr) == (0, "", ""), done.stderr
 
@@ -281,3 +281,28 @@ def test_a_client_that_nobody_has_any_more_ends_its_thread(url: str) -> None:
         raftkv.Client(URL).lock("not released").acquire()  # and the program ends
         """,
     )
+
+
+def test_a_client_needs_neither_asyncio_nor_aiohttp(url: str) -> None:
+    program = """
+        import sys, raftkv
+        with raftkv.Client(sys.argv[1]) as client, client.lock("l"), client.view("v/") as view:
+            view.wait_for(client.put("v/k", "1").revision)
+        assert not {"asyncio", "aiohttp"} & set(sys.modules)
+        """
+    run(url, program, beginning="")
+
+
+def test_under_gevent_a_lease_is_renewed_while_the_program_computes(url: str) -> None:
+    program = """
+        from gevent import monkey; monkey.patch_all()
+        import sys, raftkv
+
+        with raftkv.Client(sys.argv[1]) as one, raftkv.Client(sys.argv[1]) as two:
+            with one.kept_lease(3) as lease:
+                granted_until = lease.valid_until
+                while lease.valid_until == granted_until:
+                    pass  # no other greenlet can run
+                assert two.lease(lease.id).lease == lease.id
+        """
+    run(url, program, beginning="")

@@ -148,6 +148,7 @@ class SlowCalls(LeaseCalls):
     """Of a cluster that gets each request at once, and whose answers are on their way for ``slow_s``."""
 
     def __init__(self, slow_s: float) -> None:
+        super().__init__(AsyncClient()._caller)
         self.slow_s = slow_s
 
     @property

@@ -8,10 +8,8 @@ from contextlib import AsyncExitStack, asynccontextmanager
 
 import pytest
 
-from raftkv import AsyncClient, Get, Outcome, Put, RaftkvError, ResultsNotKept, Unreachable
+from raftkv import AsyncClient, Client, Get, Outcome, Put, RaftkvError, ResultsNotKept, Unreachable
 from raftkv.client import requests
-from raftkv.client.http.blocking_caller import BlockingCaller
-from raftkv.client.http.endpoints import Endpoints
 from tests.client.stub import HANGS, Answer, Slow, Step, Stub, problem, until
 from tests.server.virtual_time import in_connected_time
 
@@ -176,7 +174,8 @@ async def test_the_command_line_keeps_waiting_for_results_too(monkeypatch: pytes
             writer.close()
 
         async with await asyncio.start_server(answer_last, "127.0.0.1", 0) as first:
-            endpoints = Endpoints([f"127.0.0.1:{first.sockets[0].getsockname()[1]}", second.url])
-            caller = BlockingCaller(endpoints, 60, idempotent=False)
+            endpoints = [f"127.0.0.1:{first.sockets[0].getsockname()[1]}", second.url]
             request = requests.operations("/v1/batch", b"{}", idempotency_key="mine")
-            assert (await asyncio.to_thread(caller.call_and_wait, request)).json() == {"results": []}
+            with Client(endpoints, timeout=60, learn=False) as client:
+                reply = await asyncio.to_thread(client._runner.run, client._caller.call(request))
+            assert reply.json() == {"results": []}

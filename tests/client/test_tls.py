@@ -16,9 +16,8 @@ from click.testing import CliRunner
 import raftkv
 from raftkv.base.certificate_names import common_name
 from raftkv.cli import main
-from raftkv.client.http.connections import Connections
-from raftkv.client.http.http1 import Absent
-from raftkv.client.http.tls import TlsSettings, why_no_tls
+from raftkv.client.http.tls import why_no_tls
+from raftkv.client.http.transport import Absent
 from raftkv.client.requests import Request
 from tests.api.node import LoopThread, RestNode
 from tests.certificates import ca, certificates, node_files, user_files
@@ -135,10 +134,9 @@ def test_an_untrusted_ca_is_not_taken_for_a_stopped_cluster(node: RestNode) -> N
 
 async def test_a_rejected_certificate_is_not_tried_until_the_timeout(node: RestNode) -> None:
     other = ca("another").issue_user("mallory")
-    connections = Connections(TlsSettings(str(OWN_CA), str(other.certificate), str(other.key)))
-    with pytest.raises(Absent, match="rejects this client's certificate"):
-        await connections.exchange(Request("GET", "/livez"), url(node), 30)
-    await connections.close()
+    async with raftkv.AsyncClient(url(node), ca=OWN_CA, cert=other.certificate, key=other.key) as client:
+        with pytest.raises(Absent, match="rejects this client's certificate"):
+            await client._caller.exchange(Request("GET", "/livez"), url(node), 30)
 
 
 def test_the_port_for_nodes_is_recognized(loop_thread: LoopThread, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -124,6 +124,6 @@ def test_real_things_fail_the_test_even_if_the_error_is_caught(
         run()
 
 
-def test_compiled_code_is_not_the_users() -> None:
+def test_the_code_of_raftkv_is_not_the_users() -> None:
     assert is_users(__file__)
-    assert not is_users("raftkv/consensus/votes.py")  # as in its tracebacks
+    assert not is_users(is_users.__code__.co_filename)

@@ -386,7 +386,7 @@ async def test_a_client_changes_its_certificate_once_the_node_accepts_it(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Although its connection is never idle for long."""
-    monkeypatch.setattr("raftkv.client.http.connections._LOOK_S", 0)
+    monkeypatch.setattr("raftkv.client.http.exchanges._REJECTED_S", 0)
     ca, new_ca = Minimal("ca"), Minimal("new ca")
     own, user = Minimal("node", ca), install(tmp_path / "u", [Minimal("old", ca)], [ca])
     (config,) = with_tls(tmp_path, install(tmp_path / "node", [own], [ca]))

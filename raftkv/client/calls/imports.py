@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from raftkv.base.durations import Duration
 from raftkv.client.errors import Unreachable
 from raftkv.client.http.caller import Calls
-from raftkv.client.http.http1 import NoReply, NotSent
+from raftkv.client.http.transport import NoReply, NotSent
 from raftkv.client.requests import Request
 from raftkv.client.results import Result, read
 from raftkv.errors import BadRequest

@@ -6,7 +6,6 @@ All methods accept a ``timeout``, which replaces the client's, and raise ``raftk
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import AsyncIterator, Callable, Iterable
 from typing import Unpack
 
@@ -105,16 +104,16 @@ class KvCalls(Calls):
             RevisionCompacted: ``since`` is from before the cluster was restored or recovered.
             RaftkvError: The cluster was unavailable until the timeout, or it rejected the request.
         """
-        loop = asyncio.get_running_loop()
-        deadline = loop.time() + seconds(wait)
+        runtime = self._caller.runtime
+        deadline = runtime.time() + seconds(wait)
         while True:
             # Without a revision, a change between two attempts would be missed. So first only ask for that.
-            wait_s = 0.0 if since is None else max(0.0, deadline - loop.time())
+            wait_s = 0.0 if since is None else max(0.0, deadline - runtime.time())
             request = requests.get(key, query_of(since=since))._replace(wait_s=wait_s, polls=True)
             reply = await self._caller.call(request._replace(absent_ok=True), timeout)
             if reply.status != 304:
                 return _found(reply)
-            if loop.time() >= deadline:
+            if runtime.time() >= deadline:
                 return None
             since = max(since or 0, read_result(reply.headers, None).revision)
 

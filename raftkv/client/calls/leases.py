@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import time
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
@@ -15,7 +14,8 @@ from raftkv.client.errors import LeaseLost, Unreachable
 from raftkv.client.http.caller import Calls
 from raftkv.client.requests import Request, json_request, query_of
 from raftkv.client.results import DeleteResult, LeaseInfo, read, read_lease
-from raftkv.client.tasks import Background, is_ours
+from raftkv.client.runtime.background import Background
+from raftkv.client.runtime.interface import Signal
 from raftkv.errors import NoSuchLease, RaftkvError
 
 _RENEWALS = 3  # in the life of a lease
@@ -162,13 +162,15 @@ class AsyncKeptLease(Background):
     def __init__(
         self, calls: LeaseCalls, ttl: Duration, key: Key | None = None, *, survives_outages: bool = False
     ) -> None:
+        super().__init__(calls._caller.runtime)
         self._calls = calls
         self._key = key
         self._survives_outages = survives_outages
         self.ttl_s = seconds(ttl)
         self._lease: int | None = None
         self._valid_until = 0.0
-        self._lost = asyncio.Event()
+        self._has_ended = False
+        self._changed = Signal(self._runtime)
         self._why_lost = ""
 
     @property
@@ -186,7 +188,7 @@ class AsyncKeptLease(Background):
     @property
     def valid_until(self) -> float:
         """Until when the lease certainly lives, in seconds of ``time.monotonic()``, or ``-inf`` if lost."""
-        if self._lease is None or self._lost.is_set():
+        if self._lease is None or self._has_ended:
             return float("-inf")
         return float("inf") if self._survives_outages else self._valid_until
 
@@ -206,10 +208,10 @@ class AsyncKeptLease(Background):
 
     async def wait_lost(self) -> None:
         """Wait until the lease is lost or revoked."""
-        if self._task is None or is_ours(self._task):
-            await self._lost.wait()
+        if self._task is None or self._runtime.owns(self._task):
+            await self._changed.until(lambda: self._has_ended)
         else:  # the loop that renewed it has ended
-            await asyncio.sleep(max(0.0, self._valid_until - time.monotonic()))
+            await self._runtime.sleep(max(0.0, self._valid_until - time.monotonic()))
 
     async def start(self) -> None:
         """Get the lease and start to renew it, as the beginning of its block does.
@@ -217,12 +219,12 @@ class AsyncKeptLease(Background):
         Raises:
             RaftkvError: The lease wasn't granted, for one of the reasons that the client's ``grant`` lists.
         """
-        self._lost = asyncio.Event()
+        self._has_ended = False
         sent = time.monotonic()
         granted = await self._calls.grant(self.ttl_s, key=self._key)
         self._lease, self.ttl_s = granted.lease, granted.ttl_s
         self._valid_until = sent + self.ttl_s
-        self._task = asyncio.create_task(self._keep(granted.lease))
+        self._task = self._runtime.spawn(self._keep(granted.lease))
 
     async def stop(self) -> None:
         """Stop the renewals, and revoke the lease. If no node responds, it ends after its TTL."""
@@ -239,20 +241,24 @@ class AsyncKeptLease(Background):
             RaftkvError: The lease may not be revoked. In that case, it ends after its TTL.
         """
         await super().stop()
-        if self._lease is not None and not self._lost.is_set():
-            self._lost.set()
+        if self._lease is not None and not self._has_ended:
+            self._note_end()
             with suppress(NoSuchLease):  # an earlier attempt may have ended it
                 await self._calls.revoke(self._lease, timeout=timeout)
 
+    def _note_end(self) -> None:
+        self._has_ended = True
+        self._changed.notify()
+
     def _lose(self, reason: str) -> None:
         self._why_lost = f"{reason} (noticed at {datetime.fromtimestamp(time.time(), UTC):%F %T} UTC)"
-        self._lost.set()
+        self._note_end()
 
     async def _keep(self, lease: int) -> None:
         pause_s, cluster = self.ttl_s / _RENEWALS, self._calls.cluster_id
         while True:
             left_s = self._valid_until - time.monotonic()
-            await asyncio.sleep(pause_s if self._survives_outages else max(0.0, min(pause_s, left_s)))
+            await self._runtime.sleep(pause_s if self._survives_outages else max(0.0, min(pause_s, left_s)))
             sent = time.monotonic()
             left_s = self.ttl_s if self._survives_outages else self._valid_until - sent
             try:
@@ -294,5 +300,5 @@ async def starting(lease: AsyncKeptLease) -> AsyncIterator[None]:
     try:
         yield
     except BaseException:
-        await asyncio.shield(lease.stop())
+        await lease._runtime.clean_up(lease.stop())
         raise

@@ -10,8 +10,8 @@ from raftkv.client.encoding import json_object
 from raftkv.client.errors import read_error
 from raftkv.client.http.caller import Calls
 from raftkv.client.http.endpoints import Endpoints, parse_endpoint
-from raftkv.client.http.http1 import NoReply, NotSent, TlsFailed
 from raftkv.client.http.retries import above_zero
+from raftkv.client.http.transport import NoReply, NotSent, TlsFailed
 from raftkv.client.requests import Request
 from raftkv.client.results import Document
 from raftkv.errors import RaftkvError

@@ -1,11 +1,12 @@
-"""The attempts of one call, and their time limits. ``retries`` has the rules. Must not import asyncio."""
+"""The attempts of one call, and their time limits. ``retries`` has the rules."""
 
 from __future__ import annotations
 
 from collections.abc import Callable, Coroutine
-from typing import Any, Protocol, TypeVar
+from typing import Any, Generic, TypeVar
 
 from raftkv.client.requests import Request
+from raftkv.client.runtime.interface import Runtime, Signal, Task
 
 T = TypeVar("T")
 
@@ -52,20 +53,42 @@ class Attempt:  # NB: not a dataclass: importing that module would slow down eve
         return self.limit_s if self.request.repeatable else self.share_s
 
 
-class Running(Protocol[T]):
+class Running(Generic[T]):
     """The attempts of a call that haven't ended. They run concurrently."""
 
-    def __len__(self) -> int: ...
+    def __init__(self, runtime: Runtime, discard: Callable[[T], None]) -> None:
+        """``discard`` gets the results of abandoned attempts."""
+        self._runtime = runtime
+        self._discard = discard
+        self._tasks: dict[Task[T], Attempt] = {}
+        self._ended = Signal(runtime)
 
-    def start(self, attempt: Attempt, work: Coroutine[Any, Any, T]) -> None: ...
+    def __len__(self) -> int:
+        return len(self._tasks)
+
+    def start(self, attempt: Attempt, work: Coroutine[Any, Any, T]) -> None:
+        task = self._runtime.spawn(work)
+        self._tasks[task] = attempt
+        task.add_done_callback(self._ended.notify)
 
     async def next(self, timeout_s: float) -> tuple[Attempt, T] | None:
         """An attempt that has ended, and its result; None after ``timeout_s``. Raises what it has raised."""
-        ...
+        await self._ended.until(self._first_ended, timeout_s)
+        task = self._first_ended()
+        return None if task is None else (self._tasks.pop(task), task.result())
 
     def abandon(self) -> None:
         """The call is over."""
-        ...
+        for task in self._tasks:
+            if self._runtime.cancel(task):
+                task.add_done_callback(self._discard_result)
+
+    def _first_ended(self) -> Task[T] | None:
+        return next((each for each in self._tasks if each.done()), None)
+
+    def _discard_result(self, task: Task[T]) -> None:
+        if not task.cancelled() and task.exception() is None:
+            self._discard(task.result())
 
 
 def plan(

@@ -1,29 +1,38 @@
-"""Sends requests to the cluster with asyncio, by the rules in ``retries``."""
+"""Sends the requests of a client to its cluster, by the rules in ``retries``.
+
+This is the core that ``Client``, ``AsyncClient`` and simulated programs share. It does no I/O itself: it
+waits through a ``Runtime``, and sends through a ``Transport``.
+"""
 
 from __future__ import annotations
 
-import asyncio
-from collections.abc import AsyncGenerator, Callable, Coroutine, Mapping
+from collections.abc import AsyncGenerator, Callable, Coroutine
 from contextlib import closing
-from typing import Any, Generic, NamedTuple, TypeVar
+from math import inf
+from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
 
-from raftkv.base.cluster_id import HEADER
+from raftkv.base.cluster_id import FORWARDED, HEADER, KnownCluster
 from raftkv.base.durations import Duration
-from raftkv.client.errors import Unreachable, read_error
-from raftkv.client.http.attempts import Attempt, Running
-from raftkv.client.http.connections import Connections, Response
+from raftkv.client.errors import MAYBE_DONE, Unreachable, read_error
+from raftkv.client.http.attempts import Attempt
 from raftkv.client.http.credentials import Credentials
 from raftkv.client.http.discovery import EndpointDiscovery
 from raftkv.client.http.endpoints import Endpoints
-from raftkv.client.http.http1 import NoReply, NotSent
-from raftkv.client.http.retries import BaseCaller, above_zero
-from raftkv.client.http.tls import TlsSettings
+from raftkv.client.http.exchanges import Exchanges
+from raftkv.client.http.retries import Call, above_zero
+from raftkv.client.http.tls import Tls, TlsSettings
+from raftkv.client.http.transport import NoReply, NotSent, Response, Transport
 from raftkv.client.requests import Query, Reply, Request
-from raftkv.errors import (
-    RaftkvError,
-)
+from raftkv.client.runtime.interface import Runtime
+from raftkv.errors import Outcome, RaftkvError, WrongCluster
+
+if TYPE_CHECKING:
+    from raftkv.client.http.idempotency import WriteKeys
 
 T = TypeVar("T")
+
+IDEMPOTENCY_KEY = "Idempotency-Key"
+_HEADER, _FORWARDED = HEADER.lower(), FORWARDED.lower()
 
 
 class Download(NamedTuple):
@@ -34,70 +43,107 @@ class Download(NamedTuple):
     first: bytes
 
 
-class Caller(BaseCaller):
-    """For one event loop at a time. Close it."""
-
-    discovery: EndpointDiscovery
+class Caller:
+    """Close it."""
 
     def __init__(
         self,
+        runtime: Runtime,
+        transport: Transport,
         endpoints: Endpoints,
         timeout: Duration,
         *,
         learn: bool,
         idempotent: bool,
-        tls: TlsSettings | None = None,
-        credentials: Credentials | None = None,
-        connections: Connections | None = None,
+        tls: TlsSettings,
+        credentials: Credentials,
     ) -> None:
-        """``tls`` and ``credentials``: None: as in the environment. ``connections``: None: its own."""
-        super().__init__(endpoints, timeout, idempotent=idempotent, credentials=credentials)
-        self.tls = tls or TlsSettings.of()
-        self.discovery = EndpointDiscovery(endpoints, self.exchange, is_on=learn)
-        self._connections = connections
-        self._closed = False
+        self.runtime = runtime
+        self.endpoints = endpoints
+        self.timeout_s = above_zero(timeout)
+        self.tls = tls
+        self.credentials = credentials
+        self.cluster = KnownCluster()
+        self.discovery = EndpointDiscovery(runtime, endpoints, self.exchange, is_on=learn)
+        self._exchanges = Exchanges(runtime, transport, Tls(tls).context)
+        self._keys = _write_keys() if idempotent else None
 
     async def close(self) -> None:
-        self._closed = True
-        connections, self._connections = self._connections, None
-        if connections is None:
-            return
-        if connections.loop is not asyncio.get_running_loop():
-            connections.abandon()
-            return
         await self.discovery.close()
-        await connections.close()
+        await self._exchanges.close()
 
-    def _time(self) -> float:
-        return asyncio.get_running_loop().time()
+    @property
+    def idempotent(self) -> bool:
+        """Whether writes get an idempotency key of the client's own."""
+        return self._keys is not None
 
-    def _running(self, discard: Callable[[T], None]) -> Running[T]:
-        return _Tasks(discard)
+    async def call(self, request: Request, timeout: Duration | None = None) -> Reply:
+        """The first successful response (2xx, 304; 404 if the request allows it). Raises ``RaftkvError``."""
+        timeout_s = self.timeout_s if timeout is None else above_zero(timeout)
+        if request.is_write and request.key is None and self._keys is not None:
+            with self._keys.one() as key:
+                keyed = request._replace(key=key)
+                return await self.first_success(keyed, timeout_s, self._try, retry_s=self._keys.max_retry_s)
+        if request.is_write and request.key is None:
+            request = request._replace(repeatable=False)
+        return await self.first_success(request, timeout_s, self._try)
 
-    async def _send(
-        self, request: Request, endpoint: str, timeout_s: float, attempt: Attempt | None
-    ) -> tuple[int, Mapping[str, str], bytes]:
-        return await self._connected().exchange(request, endpoint, timeout_s, attempt)
-
-    def _connected(self) -> Connections:
-        """The connections of the event loop that runs now. The previous loop has ended, or belongs to another
-        process.
+    async def first_success(
+        self,
+        request: Request,
+        timeout_s: float,
+        send: Callable[[Attempt], Coroutine[Any, Any, T | RaftkvError]],
+        *,
+        retry_s: float = inf,
+        discard: Callable[[T], None] = lambda result: None,
+    ) -> T:
+        """The first result of ``send`` that isn't an error. ``retry_s``: how long after the first attempt it
+        may be repeated if its outcome is unknown. ``discard`` gets the results that come too late, perhaps
+        twice.
         """
-        before = self._connections
-        if before is not None and before.loop is asyncio.get_running_loop():
-            return before
-        if self._closed:
-            raise RuntimeError("this client is closed")
-        if before is not None:
-            if before.loop is not None and before.loop.is_running():
-                raise RuntimeError(
-                    "this AsyncClient is in use on another event loop: make one for each, or use a "
-                    "raftkv.Client, which all threads may share"
-                )
-            before.abandon()
-        self.discovery.restart()
-        self._connections = Connections(self.tls)
-        return self._connections
+        result = await Call(self, request, send, timeout_s=timeout_s, retry_s=retry_s, discard=discard).run()
+        self.discovery.begin()
+        return result
+
+    async def _try(self, attempt: Attempt) -> Reply | RaftkvError:
+        request, endpoint, asked_for = attempt.request, attempt.endpoint, self.cluster.id
+        try:
+            reply = await self.exchange(request, endpoint, attempt.limit_s, attempt)
+        except NotSent as error:
+            return Unreachable(f"{endpoint}: {error}")
+        except NoReply as error:
+            maybe = "" if request.method == "GET" else f". {MAYBE_DONE}"
+            return Unreachable(f"{endpoint}: {error}{maybe}", outcome=Outcome.UNKNOWN)
+        if not asked_for and reply.status < 500 and not self.cluster.hear(reply.headers.get(_HEADER, "")):
+            outcome = Outcome.NOT_APPLIED if request.method == "GET" else Outcome.UNKNOWN
+            return WrongCluster(
+                f"{endpoint} belongs to another cluster than the first node that answered", outcome=outcome
+            )
+        if reply.status < 300 or reply.status == 304 or (reply.status == 404 and request.absent_ok):
+            return reply
+        return read_error(reply)
+
+    async def exchange(
+        self, request: Request, endpoint: str, timeout_s: float, attempt: Attempt | None = None
+    ) -> Reply:
+        """The response of one node, whatever the status. Raises ``NotSent`` or ``NoReply``."""
+        try:
+            status, headers, body = await self._exchanges.exchange(
+                self._addressed(request), endpoint, timeout_s, attempt
+            )
+        except (NotSent, NoReply) as error:
+            self.endpoints.failed(endpoint, error)
+            raise
+        self.endpoints.answered(endpoint)
+        if _FORWARDED in headers:
+            self.discovery.note_forwarded()
+        return Reply(endpoint, status, headers, body)
+
+    def _addressed(self, request: Request) -> Request:
+        cluster = {HEADER: self.cluster.id} if self.cluster.id else {}
+        once = {} if request.key is None else {IDEMPOTENCY_KEY: request.key}
+        headers = {**self.credentials.headers(), **request.headers, **once, **cluster}
+        return request._replace(headers=headers)
 
     # -- endless and large responses -------------------------------------------------------------------------
 
@@ -108,7 +154,7 @@ class Caller(BaseCaller):
         Raises ``RaftkvError``, also when the body is read.
         """
         try:
-            response = await self._connected().open(
+            response = await self._exchanges.open(
                 self._addressed(request), endpoint, head_s=head_s, stall_s=stall_s
             )
         except (NotSent, NoReply) as error:
@@ -118,7 +164,7 @@ class Caller(BaseCaller):
         if response.status >= 300:
             with closing(response):
                 raise read_error(Reply(endpoint, response.status, response.headers, await response.read()))
-        self.cluster.hear(response.headers.get(HEADER.lower(), ""))
+        self.cluster.hear(response.headers.get(_HEADER, ""))
         return response
 
     async def _pieces(self, endpoint: str, response: Response) -> AsyncGenerator[bytes]:
@@ -155,37 +201,10 @@ class Caller(BaseCaller):
         return await self.first_success(request, timeout_s, begin, discard=lambda late: late.response.close())
 
 
-class _Tasks(Generic[T]):
-    """``attempts.Running``, with a task for each attempt."""
+def _write_keys() -> WriteKeys:
+    from raftkv.client.http.idempotency import WriteKeys  # noqa: PLC0415 - the command line doesn't need it
 
-    def __init__(self, discard: Callable[[T], None]) -> None:
-        self._discard = discard
-        self._tasks: dict[asyncio.Task[T], Attempt] = {}
-
-    def __len__(self) -> int:
-        return len(self._tasks)
-
-    def start(self, attempt: Attempt, work: Coroutine[Any, Any, T]) -> None:
-        self._tasks[asyncio.create_task(work)] = attempt
-
-    async def next(self, timeout_s: float) -> tuple[Attempt, T] | None:
-        if self._tasks:
-            limit_s = None if timeout_s == float("inf") else timeout_s
-            await asyncio.wait(self._tasks, timeout=limit_s, return_when=asyncio.FIRST_COMPLETED)
-        else:
-            await asyncio.sleep(timeout_s)
-        task = next((each for each in self._tasks if each.done()), None)
-        return None if task is None else (self._tasks.pop(task), task.result())
-
-    def abandon(self) -> None:
-        for task in self._tasks:
-            if not task.get_loop().is_closed():
-                task.cancel()
-                task.add_done_callback(self._ended)
-
-    def _ended(self, task: asyncio.Task[T]) -> None:
-        if not task.cancelled() and task.exception() is None:
-            self._discard(task.result())
+    return WriteKeys()
 
 
 class Calls:

@@ -54,10 +54,12 @@ class Credentials:
 
     def headers(self) -> Mapping[str, str]:
         """For each request. Raises ``BadRequest`` if the file can't be read."""
-        if self._source is not None and (tokens := self._source()) != self._tokens:
-            self._former, self._tokens = self._tokens, tokens
-            self._headers = _bearer(tokens[0])
-        return self._headers
+        if self._source is None:
+            return self._headers
+        tokens, known = self._source(), self._tokens
+        if tokens != known:
+            self._former, self._tokens = known, tokens
+        return _bearer(tokens[0]) if tokens else {}
 
     def alternatives(self) -> Iterator[Mapping[str, str]]:
         """The headers to try after a request was rejected while the tokens are being replaced. The node may

@@ -10,15 +10,14 @@ forwarded again, so the client reads the table again. An outdated table costs so
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from typing import Any, NamedTuple, TypeVar
 from urllib.parse import unquote_to_bytes
 
 from raftkv.client.http.endpoints import Endpoints
-from raftkv.client.http.http1 import NoReply, NotSent
-from raftkv.client.http.retries import GivenEndpoints
+from raftkv.client.http.transport import NoReply, NotSent
 from raftkv.client.requests import Reply, Request
+from raftkv.client.runtime.interface import Runtime, Task, wait_for
 from raftkv.errors import RaftkvError
 from raftkv.kv.store.ring import shard_of, tag_of
 
@@ -37,11 +36,10 @@ class _Shards(NamedTuple):
     first_lease: int
 
 
-class EndpointDiscovery(GivenEndpoints):
-    """For one event loop at a time."""
-
+class EndpointDiscovery:
     def __init__(
         self,
+        runtime: Runtime,
         endpoints: Endpoints,
         exchange: Callable[[Request, str, float], Awaitable[Reply]],
         *,
@@ -50,10 +48,11 @@ class EndpointDiscovery(GivenEndpoints):
         """``endpoints``: those given. ``exchange``: sends a request to one of them, with a time limit.
         ``is_on``: False: learn nothing.
         """
-        super().__init__(endpoints)
+        self._runtime = runtime
+        self._endpoints = endpoints
         self.is_on = is_on
         self._exchange = exchange
-        self._learning: asyncio.Task[None] | None = None
+        self._learning: Task[None] | None = None
         self._is_closed = False
         self._is_sharded = False
         self._shards: _Shards | None = None
@@ -67,49 +66,56 @@ class EndpointDiscovery(GivenEndpoints):
 
     def begin(self) -> None:
         """Learn the members, unless that has begun before."""
-        if self._learning is None and self.is_on and not self._is_closed:
-            self._learning = asyncio.create_task(self._learn())
+        learning = self._learning
+        if learning is not None and not self._runtime.owns(learning):
+            learning, self._read_s = None, float("-inf")
+        if learning is None and self.is_on and not self._is_closed:
+            self._learning = self._runtime.spawn(self._learn())
 
     def refresh(self) -> None:
         """Learn the members again, because a node has failed."""
-        if self._learning is not None and self._learning.done():
+        if (learning := self._learning) is not None and learning.done():
             self._learning = None
         self.begin()
 
     def note_forwarded(self) -> None:
         """The node that was asked is of another group than the one that has the key."""
         self._is_sharded = True
-        if asyncio.get_running_loop().time() >= self._read_s + _PAUSE_S:
+        if self._runtime.time() >= self._read_s + _PAUSE_S:
             self.refresh()
-
-    def restart(self) -> None:
-        """Another event loop runs now."""
-        self._learning, self._read_s = None, float("-inf")
 
     async def close(self) -> None:
         self._is_closed = True
         if self._learning is not None:
-            self._learning.cancel()
-            await asyncio.gather(self._learning, return_exceptions=True)
+            await self._runtime.stop(self._learning)
 
     async def _learn(self) -> None:
         known = self._endpoints
         known.learn(await self._ask(known.all, "/v1/cluster", _members) or ())
         if not self._is_sharded:
             return
-        self._read_s = asyncio.get_running_loop().time()
+        self._read_s = self._runtime.time()
         table = await self._ask(known.all, "/v1/shards", _Table.read)
         if table is None:
             return
         # NB: this client may not be able to reach a group's nodes. Then others forward its requests.
-        reached = await asyncio.gather(
-            *(self._ask(urls, "/v1/cluster", _members) for urls in table.groups.values())
-        )
+        reached = await self._members_of(table.groups.values())
         groups = {
             name: known.starting_with(members) if members else known
             for name, members in zip(table.groups, reached, strict=True)
         }
         self._shards = _Shards([groups[name] for name in table.owners], table.first_lease)
+
+    async def _members_of(self, groups: Iterable[Sequence[str]]) -> list[list[str] | None]:
+        """Ask all groups at the same time."""
+        tasks = [self._runtime.spawn(self._ask(urls, "/v1/cluster", _members)) for urls in groups]
+        try:
+            for task in tasks:
+                await wait_for(self._runtime, task)
+        finally:
+            for task in tasks:
+                self._runtime.cancel(task)
+        return [task.result() for task in tasks]
 
     async def _ask(self, endpoints: Iterable[str], path: str, read: Callable[[Any], T]) -> T | None:
         """What ``read`` finds in the response of the first node that has one."""

@@ -6,7 +6,7 @@ from collections.abc import Iterable, Sequence
 from copy import copy
 from urllib.parse import urlsplit
 
-from raftkv.client.http.http1 import Absent, NoReply, NotSent, TlsFailed
+from raftkv.client.http.transport import Absent, NoReply, NotSent, TlsFailed
 
 DEFAULT_ENDPOINTS = "http://127.0.0.1:8001,http://127.0.0.1:8002,http://127.0.0.1:8003"
 
@@ -27,7 +27,10 @@ def parse_endpoint(text: str) -> str:
 
 
 class Endpoints:
-    """Those given, followed by those learned from the cluster. One is used until it fails."""
+    """Those given, followed by those learned from the cluster. One is used until it fails.
+
+    Threads may share it. At worst, a race makes them try an endpoint twice, or skip one.
+    """
 
     def __init__(self, given: str | Sequence[str]) -> None:
         if not isinstance(given, Iterable):
@@ -37,16 +40,12 @@ class Endpoints:
         if not self.given:
             raise ValueError("a client needs at least one endpoint: http://host:port")
         self.all = self.given
-        self._current = 0
+        self.current = self.all[0]
         self._has_answered = False  # whether any of them ever has
         self._failures: dict[str, tuple[str, type[Exception]]] = {}  # the reason, and its kind
 
     def __len__(self) -> int:
         return len(self.all)
-
-    @property
-    def current(self) -> str:
-        return self.all[self._current]
 
     def answered(self, endpoint: str) -> None:
         self._has_answered = True
@@ -57,15 +56,17 @@ class Endpoints:
 
     def leave(self, endpoint: str) -> None:
         """Use the next one, unless another task has moved on already."""
+        known = self.all
         if self.current == endpoint:
-            self._current = (self._current + 1) % len(self.all)
+            self.current = known[(known.index(endpoint) + 1) % len(known) if endpoint in known else 0]
 
     @property
     def are_wrong(self) -> bool:
         """Nothing listens at any of them, and no node has ever answered: they can't be right, or the cluster
         isn't started.
         """
-        absent = [endpoint for endpoint, (_, kind) in self._failures.items() if issubclass(kind, Absent)]
+        failures = self._failures.copy()
+        absent = [endpoint for endpoint, (_, kind) in failures.items() if issubclass(kind, Absent)]
         return not self._has_answered and set(absent).issuperset(self.all)
 
     @property
@@ -75,8 +76,8 @@ class Endpoints:
         """
         by_failure: dict[tuple[str, type[Exception]], list[str]] = {}
         for endpoint in self.all:
-            if endpoint in self._failures:
-                by_failure.setdefault(self._failures[endpoint], []).append(endpoint)
+            if failure := self._failures.get(endpoint):
+                by_failure.setdefault(failure, []).append(endpoint)
         found = [(", ".join(failed), reason, kind) for (reason, kind), failed in by_failure.items()]
         tls = "; ".join(f"{urls}: {reason}" for urls, reason, kind in found if kind is TlsFailed)
         others = "; ".join(f"{urls} ({reason})" for urls, reason, kind in found if kind is not TlsFailed)
@@ -88,14 +89,15 @@ class Endpoints:
         """``members``: the URLs of the current members. The given endpoints stay, because a node may only be
         reachable by another name than the one it advertises.
         """
-        current = self.current
         self.all = tuple(dict.fromkeys([*self.given, *self._usable(members)]))
-        self._current = self.all.index(current) if current in self.all else 0
+        if self.current not in self.all:
+            self.current = self.all[0]
 
     def starting_with(self, members: Iterable[str]) -> Endpoints:
         """``members``, followed by these. What is known of failures is shared."""
         found = copy(self)
-        found.all, found._current = tuple(dict.fromkeys([*self._usable(members), *self.all])), 0
+        found.all = tuple(dict.fromkeys([*self._usable(members), *self.all]))
+        found.current = found.all[0]
         return found
 
     def _usable(self, members: Iterable[str]) -> Iterable[str]:

@@ -7,6 +7,7 @@ next key does that (see ``kv/commands/idempotency_numbers.py``).
 from __future__ import annotations
 
 import secrets
+import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 
@@ -23,12 +24,13 @@ def _draw_id() -> str:
 
 
 class WriteKeys:
-    """Numbers the writes of one client."""
+    """Numbers the writes of one client. Threads may share it."""
 
     def __init__(self, draw_id: Callable[[], str] = _draw_id) -> None:
         """``draw_id`` returns 32 random hexadecimal digits, different for each client and process."""
         self.max_retry_s = MAX_RETRY_S
         self._draw_id = draw_id
+        self._lock = threading.RLock()  # a signal handler may write, too
         self._begin()
         notify_after_fork(self)
 
@@ -39,21 +41,25 @@ class WriteKeys:
 
     def after_fork(self) -> None:
         """The child process needs a new id: the parent continues with its own numbers."""
+        self._lock = threading.RLock()  # another thread may have held the old one
         self._begin()
 
     @contextmanager
     def one(self) -> Iterator[str]:
         """A key for one write, which is never sent again after the block."""
-        if self._next - self._low >= MAX_SPAN:  # one hangs, and thousands have overtaken it
-            self._begin()
-        client, number = self._client, self._next
-        self._next += 1
-        self._open[number] = None
+        with self._lock:
+            if self._next - self._low >= MAX_SPAN:  # one hangs, and thousands have overtaken it
+                self._begin()
+            client, number = self._client, self._next
+            self._next += 1
+            self._open[number] = None
+            key = client_token(client, number, self._low)
         try:
-            yield client_token(client, number, self._low)
+            yield key
         finally:
-            if client == self._client:
-                del self._open[number]
+            with self._lock:
+                if client == self._client:
+                    del self._open[number]
 
     @property
     def _low(self) -> int:

@@ -1,5 +1,4 @@
-"""Chooses the node for a request, retries, and decides which error is raised. ``caller`` adds the I/O with
-asyncio, and ``blocking_caller`` without. Must not import asyncio.
+"""Chooses the node for a request, retries, and decides which error is raised. It does no I/O itself.
 
 Rules:
 
@@ -21,19 +20,20 @@ Rules:
 
 from __future__ import annotations
 
-from abc import ABC, abstractmethod
-from collections.abc import Callable, Coroutine, Mapping
+from collections.abc import Callable, Coroutine
+from contextlib import suppress
 from math import inf
-from typing import TYPE_CHECKING, Any, Generic, TypeVar
+from typing import Any, Generic, Protocol, TypeVar
 
-from raftkv.base.cluster_id import FORWARDED, HEADER, REFUSED, KnownCluster
+from raftkv.base.cluster_id import REFUSED, KnownCluster
 from raftkv.base.durations import Duration, seconds
-from raftkv.client.errors import MAYBE_DONE, Unreachable, other_cluster, read_error
+from raftkv.client.errors import Unreachable, other_cluster
 from raftkv.client.http.attempts import LEAST_SHARE_S, Attempt, Running, plan
 from raftkv.client.http.credentials import Credentials
+from raftkv.client.http.discovery import EndpointDiscovery
 from raftkv.client.http.endpoints import Endpoints
-from raftkv.client.http.http1 import NoReply, NotSent
 from raftkv.client.requests import Reply, Request
+from raftkv.client.runtime.interface import Runtime, Signal, Task, Timer, cut_short, wait_for
 from raftkv.errors import (
     CrossShard,
     NoSuccessor,
@@ -46,13 +46,7 @@ from raftkv.errors import (
     WrongCluster,
 )
 
-if TYPE_CHECKING:
-    from raftkv.client.http.idempotency import WriteKeys
-
 T = TypeVar("T")
-
-IDEMPOTENCY_KEY = "Idempotency-Key"
-_HEADER, _FORWARDED = HEADER.lower(), FORWARDED.lower()
 
 _LAST_WRITE_S = 0.25  # a write needs this much time for another attempt, or a tenth of a short timeout
 _PAUSES_S = (0.05, 0.1, 0.2, 0.4)  # after each round of all nodes; the last from then on
@@ -61,146 +55,35 @@ _ELSEWHERE = frozenset({REFUSED, 408, 429, 502, 503, 504})  # another node, or t
 _EVERYWHERE = (TooManyKeys, TooManyLeases, TooManyLogins, NoSuccessor)  # not with these, though
 
 
-class GivenEndpoints:
-    """The base of ``EndpointDiscovery``: it learns nothing."""
+class CallContext(Protocol):
+    """What all calls of a client share."""
 
-    def __init__(self, endpoints: Endpoints) -> None:
-        self._endpoints = endpoints
-
-    def endpoints_for(self, request: Request) -> Endpoints:
-        return self._endpoints
-
-    def begin(self) -> None:
-        """A node has answered."""
-
-    def refresh(self) -> None:
-        """A node has failed."""
-
-    def note_forwarded(self) -> None:
-        """A node has forwarded a request to another group."""
+    runtime: Runtime
+    endpoints: Endpoints
+    discovery: EndpointDiscovery
+    credentials: Credentials
+    cluster: KnownCluster
 
 
-class BaseCaller(ABC):
+class Call(Generic[T]):
+    """One call, from its first attempt to its result. For the arguments, see ``Caller.first_success``."""
+
     def __init__(
         self,
-        endpoints: Endpoints,
-        timeout: Duration,
-        *,
-        idempotent: bool,
-        credentials: Credentials | None = None,
-    ) -> None:
-        """``credentials``: None: as in the environment."""
-        self.credentials = credentials or Credentials()
-        self.endpoints = endpoints
-        self.timeout_s = above_zero(timeout)
-        self.discovery = GivenEndpoints(endpoints)
-        self.cluster = KnownCluster()
-        self._keys = _write_keys() if idempotent else None
-
-    @property
-    def idempotent(self) -> bool:
-        """Whether writes get an idempotency key of the client's own."""
-        return self._keys is not None
-
-    async def call(self, request: Request, timeout: Duration | None = None) -> Reply:
-        """The first successful response (2xx, 304; 404 if the request allows it). Raises ``RaftkvError``."""
-        timeout_s = self.timeout_s if timeout is None else above_zero(timeout)
-        if request.is_write and request.key is None and self._keys is not None:
-            with self._keys.one() as key:
-                keyed = request._replace(key=key)
-                return await self.first_success(keyed, timeout_s, self._try, retry_s=self._keys.max_retry_s)
-        if request.is_write and request.key is None:
-            request = request._replace(repeatable=False)
-        return await self.first_success(request, timeout_s, self._try)
-
-    async def first_success(
-        self,
+        caller: CallContext,
         request: Request,
-        timeout_s: float,
         send: Callable[[Attempt], Coroutine[Any, Any, T | RaftkvError]],
         *,
-        retry_s: float = inf,
-        discard: Callable[[T], None] = lambda result: None,
-    ) -> T:
-        """The first result of ``send`` that isn't an error. ``retry_s``: how long after the first attempt it
-        may be repeated if its outcome is unknown. ``discard`` gets the results that come too late.
-        """
-        running: Running[T | RaftkvError] = self._running(
-            lambda result: None if isinstance(result, RaftkvError) else discard(result)
-        )
-        try:
-            result = await _Call(self, request, running, timeout_s, retry_s).run(send)
-        finally:
-            running.abandon()
-        self.discovery.begin()
-        return result
-
-    async def _try(self, attempt: Attempt) -> Reply | RaftkvError:
-        request, endpoint, asked_for = attempt.request, attempt.endpoint, self.cluster.id
-        try:
-            reply = await self.exchange(request, endpoint, attempt.limit_s, attempt)
-        except NotSent as error:
-            return Unreachable(f"{endpoint}: {error}")
-        except NoReply as error:
-            maybe = "" if request.method == "GET" else f". {MAYBE_DONE}"
-            return Unreachable(f"{endpoint}: {error}{maybe}", outcome=Outcome.UNKNOWN)
-        if not asked_for and reply.status < 500 and not self.cluster.hear(reply.headers.get(_HEADER, "")):
-            outcome = Outcome.NOT_APPLIED if request.method == "GET" else Outcome.UNKNOWN
-            return WrongCluster(
-                f"{endpoint} belongs to another cluster than the first node that answered", outcome=outcome
-            )
-        if reply.status < 300 or reply.status == 304 or (reply.status == 404 and request.absent_ok):
-            return reply
-        return read_error(reply)
-
-    async def exchange(
-        self, request: Request, endpoint: str, timeout_s: float, attempt: Attempt | None = None
-    ) -> Reply:
-        """The response of one node, whatever the status. Raises ``NotSent`` or ``NoReply``."""
-        try:
-            status, headers, body = await self._send(self._addressed(request), endpoint, timeout_s, attempt)
-        except (NotSent, NoReply) as error:
-            self.endpoints.failed(endpoint, error)
-            raise
-        self.endpoints.answered(endpoint)
-        if _FORWARDED in headers:
-            self.discovery.note_forwarded()
-        return Reply(endpoint, status, headers, body)
-
-    def _addressed(self, request: Request) -> Request:
-        cluster = {HEADER: self.cluster.id} if self.cluster.id else {}
-        once = {} if request.key is None else {IDEMPOTENCY_KEY: request.key}
-        headers = {**self.credentials.headers(), **request.headers, **once, **cluster}
-        return request._replace(headers=headers)
-
-    @abstractmethod
-    def _time(self) -> float:
-        """Monotonic, in seconds."""
-
-    @abstractmethod
-    def _running(self, discard: Callable[[T], None]) -> Running[T]:
-        """For a new call. ``discard`` gets the results of abandoned attempts."""
-
-    @abstractmethod
-    async def _send(
-        self, request: Request, endpoint: str, timeout_s: float, attempt: Attempt | None
-    ) -> tuple[int, Mapping[str, str], bytes]:
-        """Status, headers and body of the response. Raises ``NotSent`` or ``NoReply``."""
-
-
-class _Call(Generic[T]):
-    """One call, from its first attempt to its result."""
-
-    def __init__(
-        self,
-        caller: BaseCaller,
-        request: Request,
-        running: Running[T | RaftkvError],
         timeout_s: float,
         retry_s: float,
+        discard: Callable[[T], None],
     ) -> None:
-        self._caller, self._request, self._running, self._timeout_s = caller, request, running, timeout_s
-        self._time = caller._time
+        self._caller, self._request, self._send, self._timeout_s = caller, request, send, timeout_s
+        self._discard: Callable[[T | RaftkvError], None] = lambda result: (
+            None if isinstance(result, RaftkvError) else discard(result)
+        )
+        self._running: Running[T | RaftkvError] = Running(caller.runtime, self._discard)
+        self._time = caller.runtime.time
         self._next_at = now = self._time()  # when the next attempt starts; inf: none is planned
         self._waits_until = now + request.wait_s
         self._deadline = self._waits_until + timeout_s
@@ -215,21 +98,82 @@ class _Call(Generic[T]):
         self._failures = ""
         self._other_tokens = caller.credentials.alternatives()
 
-    async def run(self, send: Callable[[Attempt], Coroutine[Any, Any, T | RaftkvError]]) -> T:
-        while self._running or self._next_at < inf:
-            if self._time() >= self._next_at:
-                attempt = self._begin()
-                self._running.start(attempt, send(attempt))
-            latest = self._latest if self._request.repeatable else None
-            ended = await self._running.next((latest.overdue_at if latest else self._next_at) - self._time())
-            if ended is None:
-                if latest is not None and self._time() >= latest.overdue_at:
-                    self._move_on(latest, None)
-            elif isinstance(result := ended[1], RaftkvError):
-                self._failed(ended[0], result)
-            else:
-                return await self._most_complete(result)
-        raise self._unknown or self._answered or Unreachable(self._failures)
+    async def run(self) -> T:
+        """Raises ``RaftkvError``."""
+        runtime = self._caller.runtime
+        while runtime.has_threads and self._next_at < inf:
+            if (pause_s := self._next_at - self._time()) > 0:
+                await runtime.sleep(pause_s)
+            attempt = self._begin()
+            result = await (self._send_here(attempt) if self._request.repeatable else self._send(attempt))
+            if not isinstance(result, RaftkvError):
+                return result
+            self._failed(attempt, result)
+        return await self._race()
+
+    async def _race(self) -> T:
+        """The rest of the call, with a task for each attempt."""
+        try:
+            while self._running or self._next_at < inf:
+                if self._time() >= self._next_at:
+                    attempt = self._begin()
+                    self._running.start(attempt, self._send(attempt))
+                latest = self._latest if self._request.repeatable else None
+                until = latest.overdue_at if latest else self._next_at
+                ended = await self._running.next(until - self._time())
+                if ended is None:
+                    if latest is not None and self._time() >= latest.overdue_at:
+                        self._move_on(latest, None)
+                elif isinstance(result := ended[1], RaftkvError):
+                    self._failed(ended[0], result)
+                else:
+                    return await self._most_complete(result)
+            raise self._unknown or self._answered or Unreachable(self._failures)
+        finally:
+            self._running.abandon()
+
+    async def _send_here(self, attempt: Attempt) -> T | RaftkvError:
+        """Make the attempt in the caller's thread, so that an ordinary call needs no other one.
+
+        If it becomes overdue, another thread continues the call with ``_race``, in which this attempt takes
+        part. Then this returns or raises the result of the whole call.
+        """
+        runtime, results = self._caller.runtime, list[T | RaftkvError]()
+        ended = Signal(runtime)
+        race: Task[T] | None = None
+        timer: Timer
+
+        async def own_result() -> T | RaftkvError:
+            await ended.until(lambda: results)
+            return results[0]
+
+        def race_if_overdue() -> None:
+            nonlocal race, timer
+            if self._time() < attempt.overdue_at:  # a part of the response has arrived
+                timer = runtime.call_at(attempt.overdue_at, race_if_overdue)
+                return
+            self._running.start(attempt, own_result())
+            race = runtime.spawn(self._race())
+            race.add_done_callback(lambda _: cut_short(until_decided))
+
+        try:
+            with suppress(TimeoutError):
+                async with runtime.timeout(None) as until_decided:
+                    timer = runtime.call_at(attempt.overdue_at, race_if_overdue)
+                    try:
+                        results.append(await self._send(attempt))
+                    finally:
+                        timer.cancel()
+            if race is None:
+                return results[0]
+            ended.notify()
+            await wait_for(runtime, race)
+            if results and (race.exception() is not None or race.result() is not results[0]):
+                self._discard(results[0])
+            return race.result()
+        finally:
+            if race is not None:
+                runtime.cancel(race)
 
     def _begin(self) -> Attempt:
         request, now = self._request, self._time()
@@ -312,12 +256,6 @@ def above_zero(timeout: Duration) -> float:
     if timeout_s == 0:
         raise ValueError("the timeout must be above zero")
     return timeout_s
-
-
-def _write_keys() -> WriteKeys:
-    from raftkv.client.http.idempotency import WriteKeys  # noqa: PLC0415 - the command line doesn't need it
-
-    return WriteKeys()
 
 
 def _is_of_one_attempt(error: RaftkvError) -> bool:

@@ -8,7 +8,6 @@ that was delivered. So there are no duplicates, and no partial revisions.
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Mapping
 from contextlib import aclosing, closing
 from dataclasses import dataclass
@@ -19,7 +18,7 @@ from raftkv.client.encoding import json_object
 from raftkv.client.errors import BadAnswer, Unreachable, error_from
 from raftkv.client.http.attempts import Attempt
 from raftkv.client.http.caller import Caller
-from raftkv.client.http.connections import Response
+from raftkv.client.http.transport import Response
 from raftkv.client.requests import Query, Request
 from raftkv.errors import RaftkvError
 
@@ -133,7 +132,7 @@ async def follow(
         endpoints = caller.discovery.endpoints_for(request)
         endpoints.leave(endpoint)
         caller.discovery.refresh()
-        await asyncio.sleep(_PAUSES_S[min(breaks // len(endpoints), len(_PAUSES_S) - 1)])
+        await caller.runtime.sleep(_PAUSES_S[min(breaks // len(endpoints), len(_PAUSES_S) - 1)])
         breaks += 1
 
 

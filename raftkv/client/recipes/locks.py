@@ -8,7 +8,6 @@ has seen. The token grows with every new holder.
 
 from __future__ import annotations
 
-import asyncio
 import os
 import socket
 from collections.abc import AsyncGenerator
@@ -25,6 +24,7 @@ from raftkv.client.http.streams import StreamOptions, follow
 from raftkv.client.operations import Compare, CreateRevision
 from raftkv.client.requests import Request, json_request, query_of
 from raftkv.client.results import Holder, LockInfo, read, read_holder
+from raftkv.client.runtime.interface import Signal, Task
 from raftkv.errors import LockHeld
 
 
@@ -140,7 +140,7 @@ class Held:
             self._key, self._token = read_field(granted, "key"), int(granted["fencing_token"])
         except BaseException:
             self._kept = None
-            await asyncio.shield(kept.stop())
+            await self._caller.runtime.clean_up(kept.stop())
             raise
         return self._token
 
@@ -173,17 +173,17 @@ async def acquired(
 
     NB: the lease keeps its place in the queue, also after an error. To give up, revoke or release it.
     """
-    loop = asyncio.get_running_loop()
-    deadline = float("inf") if wait_s is None else loop.time() + wait_s
+    runtime = caller.runtime
+    deadline = float("inf") if wait_s is None else runtime.time() + wait_s
     # NB: without an idempotency key: a repeated request finds the place of its lease.
     request = json_request("POST", path, {"lease": lease, **(field("value", value) if value else {})})
     if wait_s != 0:
         request = request._replace(query=query_of(keep_place=True), polls=True)
     while True:
         try:
-            return (await caller.call(request._replace(wait_s=max(0.0, deadline - loop.time())))).json()
+            return (await caller.call(request._replace(wait_s=max(0.0, deadline - runtime.time())))).json()
         except LockHeld:
-            if loop.time() >= deadline:
+            if runtime.time() >= deadline:
                 raise
 
 
@@ -191,17 +191,21 @@ async def acquired_while_kept(
     caller: Caller, path: str, kept: AsyncKeptLease, wait_s: float | None, value: bytes, *, what: object
 ) -> dict[str, Any]:
     """As ``acquired``, but raises ``LockLost`` as soon as the lease is lost. ``what``: names the lock."""
-    waiting = asyncio.create_task(acquired(caller, path, kept.id, wait_s, value))
-    losing = asyncio.create_task(kept.wait_lost())
+    runtime, ended = caller.runtime, Signal(caller.runtime)
+    waiting = runtime.spawn(acquired(caller, path, kept.id, wait_s, value))
+    tasks: tuple[Task[object], ...] = (waiting, runtime.spawn(kept.wait_lost()))
     try:
-        await asyncio.wait({waiting, losing}, return_when=asyncio.FIRST_COMPLETED)
+        for task in tasks:
+            task.add_done_callback(ended.notify)
+        await ended.until(lambda: any(task.done() for task in tasks))
         if not waiting.done() or (kept.lost and not waiting.exception()):  # the response may be old
             raise LockLost(f"the place in the queue for {what} was lost: {kept.why_lost}")
         return waiting.result()
     finally:
-        for task in (waiting, losing):
-            task.cancel()
-        await asyncio.gather(waiting, losing, return_exceptions=True)
+        for task in tasks:
+            runtime.cancel(task)
+        for task in tasks:
+            await runtime.stop(task)
 
 
 def proclamation(path: str, lease: int, value: bytes) -> Request:

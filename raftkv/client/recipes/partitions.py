@@ -17,7 +17,6 @@ For the keys, see ``partition_table``.
 
 from __future__ import annotations
 
-import asyncio
 import json
 import time
 from collections.abc import AsyncGenerator
@@ -44,7 +43,7 @@ from raftkv.client.recipes.locks import this_process
 from raftkv.client.recipes.partition_table import PartitionTable, prefix_of
 from raftkv.client.recipes.view import TEMPORARY_STATUS, AsyncView
 from raftkv.client.results import Holder, Item, PartitionChange, TxnResult
-from raftkv.client.tasks import Background
+from raftkv.client.runtime.background import Background
 from raftkv.errors import BadRequest, ConditionFailed, NoSuchLease, RaftkvError
 from raftkv.kv.store.ring import shard_of, spread
 
@@ -117,6 +116,7 @@ class AsyncPartitions(Background):
     ) -> None:
         if not 1 <= count <= MAX_PARTITIONS:
             raise ValueError(f"the number of partitions must be from 1 to {MAX_PARTITIONS}, got {count}")
+        super().__init__(caller.runtime)
         self.name = name
         self.count = count
         self._caller = caller
@@ -124,7 +124,7 @@ class AsyncPartitions(Background):
         self._ttl = ttl
         self._value = this_process() if value is None else data_bytes(value)
         self._view = AsyncView(caller, prefix_of(name))
-        self._table = PartitionTable(name, self._view)
+        self._table = PartitionTable(name, {})  # for one step: another thread may change the view
         self._kept: AsyncKeptLease | None = None
         self._owned: dict[int, int] = {}
         self._ending: frozenset[int] = frozenset()  # owned until the next step
@@ -154,7 +154,7 @@ class AsyncPartitions(Background):
         Returns:
             The owner and its value, or None while the partition has no owner.
         """
-        return self._table.owner(self.partition_of(key))
+        return PartitionTable(self.name, self._view).owner(self.partition_of(key))
 
     def held(self, partition: int) -> Compare:
         """Create the condition that this process still owns a partition, which the cluster checks.
@@ -247,7 +247,7 @@ class AsyncPartitions(Background):
             except RaftkvError as error:
                 if error.status < TEMPORARY_STATUS and not isinstance(error, NoSuchLease):
                     raise
-                await asyncio.sleep(max(0.0, min(_PAUSE_S, deadline - time.monotonic())))
+                await self._runtime.sleep(max(0.0, min(_PAUSE_S, deadline - time.monotonic())))
             else:
                 if change is not None:
                     return change
@@ -266,7 +266,7 @@ class AsyncPartitions(Background):
         try:
             await self._view.start()
         except BaseException:
-            await asyncio.shield(self.stop())
+            await self._runtime.clean_up(self.stop())
             raise
 
     async def stop(self) -> None:
@@ -308,6 +308,7 @@ class AsyncPartitions(Background):
     async def _step(self) -> PartitionChange | None:
         """The next change to tell. None: it depends on others."""
         while True:
+            self._table = PartitionTable(self.name, self._view.copy())
             me, left_s = self._me, self._safe_until - time.monotonic()
             change = self._difference(me if left_s > 0 else None)
             if change is not None:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import secrets
 from collections.abc import AsyncGenerator, Mapping
 from contextlib import aclosing
@@ -15,7 +14,7 @@ from raftkv.client.http.caller import Caller, Calls
 from raftkv.client.http.streams import StreamOptions, follow
 from raftkv.client.requests import Request, json_request
 from raftkv.client.results import DeleteResult, Document, Instance, Listing, read
-from raftkv.client.tasks import Background
+from raftkv.client.runtime.background import Background
 from raftkv.errors import RaftkvError
 
 _PATH = "/v1/services"
@@ -185,6 +184,7 @@ class AsyncRegistration(Background):
         ttl: Duration,
         meta: dict[str, Any],
     ) -> None:
+        super().__init__(caller.runtime)
         self.service = service
         self.address = address
         self.id = id
@@ -196,7 +196,8 @@ class AsyncRegistration(Background):
     @property
     def listed(self) -> bool:
         """Whether it is registered, as far as this process can know."""
-        return self._kept is not None and not self._kept.lost
+        kept = self._kept
+        return kept is not None and not kept.lost
 
     async def start(self) -> None:
         """Register the instance and keep it registered, as the beginning of its block does.
@@ -206,7 +207,7 @@ class AsyncRegistration(Background):
             RaftkvError: The cluster was unavailable until the timeout, or it rejected the request.
         """
         await self._register()
-        self._task = asyncio.create_task(self._stay())
+        self._task = self._runtime.spawn(self._stay())
 
     async def stop(self) -> None:
         """Remove the instance. If no node responds, it is removed after its TTL."""
@@ -230,4 +231,4 @@ class AsyncRegistration(Background):
                     await self._kept.stop()
                     await self._register()
                 except RaftkvError:
-                    await asyncio.sleep(_PAUSE_S)
+                    await self._runtime.sleep(_PAUSE_S)

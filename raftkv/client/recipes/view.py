@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-import asyncio
-from collections.abc import AsyncGenerator, Iterator, Mapping
+import threading
+from collections.abc import AsyncGenerator, Callable, Iterator, Mapping
+from functools import partial
 
 from raftkv.base.durations import Duration, limit
 from raftkv.client.calls.kv import KvCalls
@@ -11,7 +12,8 @@ from raftkv.client.calls.watching import AsyncWatch, WatchCalls
 from raftkv.client.encoding import Key, key_text
 from raftkv.client.http.caller import Caller
 from raftkv.client.results import Item
-from raftkv.client.tasks import Background, is_ours
+from raftkv.client.runtime.background import Background
+from raftkv.client.runtime.interface import Signal
 from raftkv.errors import RaftkvError, RevisionCompacted
 
 _PAUSE_S = 0.2
@@ -32,12 +34,14 @@ class AsyncView(Background, Mapping[str, Item]):
     """
 
     def __init__(self, caller: Caller, prefix: Key) -> None:
+        super().__init__(caller.runtime)
         self._prefix = prefix
         self._caller = caller
         self._items: dict[str, Item] = {}
         self.revision = 0
         self._changes = 0  # number of changes so far
-        self._moved = asyncio.Event()  # set and replaced each time the revision grows
+        self._moved = Signal(self._runtime)
+        self._lock = threading.Lock()  # so that another thread never copies half of a revision
 
     def __getitem__(self, key: Key) -> Item:
         return self._items[key if isinstance(key, str) else key_text(key)]
@@ -73,9 +77,7 @@ class AsyncView(Background, Mapping[str, Item]):
             RuntimeError: The view is closed.
             RaftkvError: The view has ended with this error, for example because a permission was removed.
         """
-        async with asyncio.timeout(limit(timeout)):
-            while self.revision < revision:
-                await self._until_moved()
+        await self._until(lambda: self.revision >= revision, timeout)
 
     async def changed(self, timeout: Duration | None = None) -> int:
         """Wait until the view moves on to another revision.
@@ -92,9 +94,7 @@ class AsyncView(Background, Mapping[str, Item]):
             RaftkvError: The view has ended with this error.
         """
         seen = self.revision
-        async with asyncio.timeout(limit(timeout)):
-            while self.revision == seen:
-                await self._until_moved()
+        await self._until(lambda: self.revision != seen, timeout)
         return self.revision
 
     async def changes(self) -> AsyncGenerator[dict[str, Item]]:
@@ -108,29 +108,34 @@ class AsyncView(Background, Mapping[str, Item]):
             RuntimeError: The view is closed.
             RaftkvError: The view has ended with this error.
         """
-        seen = -1
         while True:
-            if self._changes == seen:
-                await self._until_moved()
-            else:
-                seen = self._changes
-                yield self._items.copy()
+            with self._lock:
+                seen, items = self._changes, self._items.copy()
+            yield items
+            await self._until(partial(self._has_changed, seen), None)
 
-    async def _until_moved(self) -> None:
-        following = self._task
+    def copy(self) -> dict[str, Item]:
+        """Return all items as a new dict of one revision."""
+        with self._lock:
+            return self._items.copy()
+
+    def _has_changed(self, seen: int) -> bool:
+        return self._changes != seen
+
+    async def _until(self, condition: Callable[[], bool], timeout: Duration | None) -> None:
+        timeout_s, following = limit(timeout), self._task
+        if condition():
+            return
         if following is None:
             raise RuntimeError("this view is closed")
-        if not is_ours(following):
+        if not self._runtime.owns(following):
             raise RuntimeError("this view's event loop has ended: start it again")
-        moving = asyncio.create_task(self._moved.wait())
-        try:
-            await asyncio.wait({moving, following}, return_when=asyncio.FIRST_COMPLETED)
-            if following.cancelled():
-                raise RuntimeError("this view is closed")
-            if following.done():
-                following.result()
-        finally:
-            moving.cancel()
+        if not await self._moved.until(lambda: condition() or following.done(), timeout_s):
+            raise TimeoutError
+        if following.cancelled():
+            raise RuntimeError("this view is closed")
+        if following.done():
+            following.result()
 
     async def start(self) -> None:
         """Read all keys and start to follow them, as the beginning of its block does.
@@ -138,9 +143,9 @@ class AsyncView(Background, Mapping[str, Item]):
         Raises:
             RaftkvError: The cluster was unavailable until the timeout, or it rejected the request.
         """
-        self._moved = asyncio.Event()
         await self._load()
-        self._task = asyncio.create_task(self._follow())
+        self._task = self._runtime.spawn(self._follow())
+        self._task.add_done_callback(self._moved.notify)
 
     async def _load(self) -> None:
         items: dict[str, Item] = {}
@@ -157,8 +162,9 @@ class AsyncView(Background, Mapping[str, Item]):
             cursor, revision = page.cursor, page.revision
             if cursor is None:
                 break
-        self._items = items
-        self._changes += 1
+        with self._lock:
+            self._items = items
+            self._changes += 1
         self._move(revision)
 
     async def _follow(self) -> None:
@@ -179,20 +185,19 @@ class AsyncView(Background, Mapping[str, Item]):
             except RaftkvError as error:
                 if error.status < TEMPORARY_STATUS:
                     raise
-                await asyncio.sleep(_PAUSE_S)
+                await self._runtime.sleep(_PAUSE_S)
 
     async def _apply(self, watch: AsyncWatch) -> None:
         async for events in watch.together():
-            for event in events:
-                if event.item is None:  # deleted
-                    self._items.pop(event.key, None)
-                else:
-                    self._items[event.key] = event.item
-            self._changes += bool(events)
+            with self._lock:
+                for event in events:
+                    if event.item is None:  # deleted
+                        self._items.pop(event.key, None)
+                    else:
+                        self._items[event.key] = event.item
+                self._changes += bool(events)
             self._move(watch.revision)
 
     def _move(self, revision: int) -> None:
-        if revision != self.revision:  # NB: a restored cluster may go on from a smaller one
-            self.revision = revision
-            self._moved.set()
-            self._moved = asyncio.Event()
+        self.revision = revision  # NB: a restored cluster may go on from a smaller one
+        self._moved.notify()

@@ -9,6 +9,7 @@ from typing import Any, NoReturn, Protocol
 from raftkv.errors import RaftkvError
 from raftkv.sim.programs.conditions import Conditions
 from raftkv.sim.programs.sockets import Sockets
+from raftkv.sim.programs.transport import SimulatedTransport
 from raftkv.sim.world.internals import unretrieved_error
 from raftkv.sim.world.loop import VirtualLoop
 from raftkv.sim.world.world import World
@@ -141,6 +142,10 @@ class ProgramLoop(HostLoop):
             advice = f"{USE_A_FAKE}. For raftkv, use the process's client, or AsyncClient() without endpoints"
             self.refuse(f"A connection to {host}:{port}", advice)
         return await self.run.sockets.connect(self, host, protocol_factory())
+
+    def client_transport(self) -> SimulatedTransport:
+        """For each ``AsyncClient`` on this loop: see ``loop_transport.OwnNetwork``."""
+        return SimulatedTransport()
 
     def add_signal_handler(self, *args: Any) -> None:  # type: ignore[override]
         """It only gets signals that can't be handled."""

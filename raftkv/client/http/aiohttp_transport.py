@@ -1,0 +1,149 @@
+"""Sends requests with aiohttp."""
+
+from __future__ import annotations
+
+import io
+import socket
+import ssl
+import weakref
+from collections.abc import AsyncGenerator
+from functools import partial
+from types import SimpleNamespace
+from typing import Any
+
+import aiohttp
+from yarl import URL
+
+from raftkv.client.forks import disconnect, notify_after_fork
+from raftkv.client.http.transport import (
+    CUT_SHORT,
+    MAX_IDLE_S,
+    NOT_HTTP,
+    NoReply,
+    Progress,
+    Response,
+    broken,
+    not_connected,
+    target_of,
+)
+from raftkv.client.requests import Request
+
+_NO_DEFAULTS = ("Accept", "Accept-Encoding", "Content-Type", "User-Agent")  # nodes store a Content-Type
+_LARGE_BYTES = 1 << 20  # aiohttp wants larger bodies as files, to send them in pieces
+
+_Sessions = dict[bool, aiohttp.ClientSession]  # by whether they reuse connections
+_of_parent: list[object] = []  # after a fork: only the parent process may close them
+
+
+class AiohttpTransport:
+    """A ``transport.Transport`` for one event loop. If it isn't closed, it closes itself when that loop
+    ends, or when it is garbage-collected.
+    """
+
+    def __init__(self) -> None:
+        self._sessions: _Sessions = {}
+        self._sockets: weakref.WeakSet[socket.socket] = weakref.WeakSet()
+        self._closer: AsyncGenerator[None] | None = None
+        notify_after_fork(self)
+
+    async def send(
+        self, request: Request, endpoint: str, tls: ssl.SSLContext | None, progress: Progress
+    ) -> Response:
+        session = self._sessions.get(request.repeatable) or await self._open(reuses=request.repeatable)
+        body = request.body
+        try:
+            response = await session.request(
+                request.method,
+                URL(f"{URL(endpoint).origin()}{target_of(request)}", encoded=True),
+                headers=request.headers,
+                data=io.BytesIO(body) if body is not None and len(body) > _LARGE_BYTES else body,
+                allow_redirects=False,
+                ssl=tls or True,
+                trace_request_ctx={"progress": progress},
+            )
+        except _Failed as failed:
+            error = failed.error
+            if not progress.is_connected:
+                raise not_connected(error) from error
+            if isinstance(error, aiohttp.ClientResponseError):
+                raise NoReply(NOT_HTTP) from error
+            raise broken(error) from error
+        headers = {name.lower(): value for name, value in response.headers.items()}
+        # NB: aiohttp has taken the connection back by then, if the response was complete.
+        return Response(response.status, headers, _pieces(response), response.close)
+
+    async def close(self) -> None:
+        if self._closer is not None:
+            await self._closer.aclose()
+
+    def after_fork(self) -> None:
+        disconnect(each.fileno() for each in self._sockets)
+        _of_parent.append(self)
+
+    async def _open(self, *, reuses: bool) -> aiohttp.ClientSession:
+        if not self._sessions:
+            self._closer = _close_at_end(self._sessions)
+            await anext(self._closer)
+            # Hold it from outside: in a garbage cycle, the sessions would complain before it closes them.
+            weakref.finalize(self, id, self._closer).atexit = False
+        idle: dict[str, Any] = {"keepalive_timeout": MAX_IDLE_S} if reuses else {"force_close": True}
+        connector = aiohttp.TCPConnector(
+            limit=0, use_dns_cache=False, socket_factory=partial(_new_socket, self._sockets), **idle
+        )
+        tracing = aiohttp.TraceConfig()
+        tracing.on_connection_create_end.append(partial(_note_connection, is_reused=False))
+        tracing.on_connection_reuseconn.append(partial(_note_connection, is_reused=True))
+        session = self._sessions[reuses] = aiohttp.ClientSession(
+            connector=connector,
+            timeout=aiohttp.ClientTimeout(),
+            cookie_jar=aiohttp.DummyCookieJar(),
+            skip_auto_headers=_NO_DEFAULTS,
+            auto_decompress=False,
+            middlewares=(_send_once,),
+            trace_configs=[tracing],
+        )
+        return session
+
+
+class _Failed(Exception):
+    def __init__(self, error: Exception) -> None:
+        self.error = error
+
+
+async def _send_once(
+    request: aiohttp.ClientRequest, send: aiohttp.ClientHandlerType
+) -> aiohttp.ClientResponse:
+    """aiohttp repeats a PUT or DELETE whose connection breaks, unless it doesn't recognize the error."""
+    try:
+        return await send(request)
+    except (aiohttp.ClientError, OSError) as error:
+        raise _Failed(error) from None
+
+
+async def _note_connection(_: object, trace: SimpleNamespace, __: object, *, is_reused: bool) -> None:
+    progress: Progress = trace.trace_request_ctx["progress"]
+    progress.is_connected, progress.is_reused = True, is_reused
+
+
+def _new_socket(known: weakref.WeakSet[socket.socket], address: aiohttp.AddrInfoType) -> socket.socket:
+    made = socket.socket(*address[:3])
+    known.add(made)
+    return made
+
+
+async def _pieces(response: aiohttp.ClientResponse) -> AsyncGenerator[bytes]:
+    """If the connection breaks, aiohttp drops what wasn't read yet. A stream then gets it again."""
+    try:
+        while piece := await response.content.readany():
+            yield piece
+    except (aiohttp.ClientError, aiohttp.http.HttpProcessingError, OSError) as error:
+        raise NoReply(CUT_SHORT) from error
+
+
+async def _close_at_end(sessions: _Sessions) -> AsyncGenerator[None]:
+    """A generator, because asyncio closes those when they are dropped, and after the last task of a loop."""
+    try:
+        yield
+    finally:
+        while sessions:
+            await sessions.popitem()[1].close()

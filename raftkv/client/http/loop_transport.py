@@ -1,0 +1,55 @@
+"""The transport of ``AsyncClient``: one for each event loop that the client is used on, in turn."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import ssl
+from typing import Protocol, runtime_checkable
+
+from raftkv.client.http.aiohttp_transport import AiohttpTransport
+from raftkv.client.http.transport import Progress, Response, Transport
+from raftkv.client.requests import Request
+
+
+@runtime_checkable
+class OwnNetwork(Protocol):
+    """An event loop without real sockets, such as the simulator's."""
+
+    def client_transport(self) -> Transport: ...
+
+
+class LoopTransport:
+    """A ``transport.Transport``."""
+
+    def __init__(self) -> None:
+        self._loop: asyncio.AbstractEventLoop | None = None
+        self._process = 0
+        self._transport: Transport | None = None
+
+    async def send(
+        self, request: Request, endpoint: str, tls: ssl.SSLContext | None, progress: Progress
+    ) -> Response:
+        loop = asyncio.get_running_loop()
+        if self._transport is None or loop is not self._loop:
+            if self._loop not in (None, loop) and self._is_in_use():
+                raise RuntimeError(
+                    "this AsyncClient is in use on another event loop: make one for each, or use a "
+                    "raftkv.Client, which all threads may share"
+                )
+            self._loop, self._process, self._transport = loop, os.getpid(), _transport_of(loop)
+        return await self._transport.send(request, endpoint, tls, progress)
+
+    async def close(self) -> None:
+        transport, self._transport = self._transport, None
+        if transport is not None and self._loop is asyncio.get_running_loop():
+            await transport.close()
+
+    def _is_in_use(self) -> bool:
+        return self._loop is not None and self._loop.is_running() and self._process == os.getpid()
+
+
+def _transport_of(loop: asyncio.AbstractEventLoop) -> Transport:
+    if isinstance(loop, OwnNetwork):
+        return loop.client_transport()
+    return AiohttpTransport()

@@ -1,0 +1,137 @@
+"""What the client needs of an HTTP library, and the ways in which an exchange with a node can fail.
+
+A transport sends a request once: it never repeats it, follows no redirect, and leaves its path as it is. It
+ignores ``HTTP_PROXY`` and the like. It has no time limits of its own, because ``exchanges`` interrupts it.
+"""
+
+from __future__ import annotations
+
+import errno
+import re
+import socket
+import ssl
+from collections.abc import AsyncGenerator, Callable, Mapping
+from typing import NamedTuple, Protocol
+from urllib.parse import quote, urlencode
+
+from raftkv.client.http.tls import why_no_tls
+from raftkv.client.requests import Request
+
+MAX_IDLE_S = 15.0  # nodes close idle connections later than that
+CLOSED = "the connection was closed without a response"
+CUT_SHORT = "the connection was closed in the middle of the response"
+NOT_HTTP = "the response is not HTTP"
+
+_REJECTED_CERTIFICATE = frozenset(
+    {
+        "TLSV1_ALERT_UNKNOWN_CA",
+        "TLSV1_ALERT_DECRYPT_ERROR",  # its CA has the name of one that the node trusts
+        "SSLV3_ALERT_BAD_CERTIFICATE",
+        "SSLV3_ALERT_UNSUPPORTED_CERTIFICATE",
+        "SSLV3_ALERT_CERTIFICATE_EXPIRED",
+        "SSLV3_ALERT_CERTIFICATE_UNKNOWN",
+    }
+)
+_REQUIRED_CERTIFICATE = "TLSV13_ALERT_CERTIFICATE_REQUIRED"  # which only peer ports send
+_DOT_SEGMENT = re.compile(r"(?<=/)\.\.?(?=/|$)")
+
+
+class NotSent(Exception):
+    """The node was not reached, so it certainly didn't execute the request. The message is the reason."""
+
+
+class Absent(NotSent):
+    """The endpoint is wrong: nothing listens there, the host name is unknown, or TLS can't be set up."""
+
+
+class TlsFailed(Absent):
+    """A node is there, but TLS can't be set up with it."""
+
+
+class CertificateRejected(TlsFailed):
+    """The node doesn't accept this client's certificate."""
+
+
+class NoReply(Exception):
+    """The node may have executed the request, but sent no complete response. The message is the reason."""
+
+
+class Closed(NoReply):
+    """The connection was closed without a response."""
+
+
+class Response(NamedTuple):
+    """Close it. ``headers`` have lower-case names. ``pieces``: the body as it arrives; raises ``NoReply``."""
+
+    status: int
+    headers: Mapping[str, str]
+    pieces: AsyncGenerator[bytes]
+    close: Callable[[], None]
+
+    async def read(self) -> bytes:
+        """The rest of the body. Raises ``NoReply``."""
+        return b"".join([piece async for piece in self.pieces])
+
+
+class Progress:
+    """How far a transport has come with a request. It sets both before it sends the first byte."""
+
+    is_connected = False
+    is_reused = False  # the connection has carried a request before
+
+
+class Transport(Protocol):
+    async def send(
+        self, request: Request, endpoint: str, tls: ssl.SSLContext | None, progress: Progress
+    ) -> Response:
+        """The response, as soon as its head arrives. Raises ``NotSent`` or ``NoReply``.
+
+        A node may close an idle connection at any time. So only ``repeatable`` requests reuse one.
+        """
+
+    async def close(self) -> None:
+        """Close all connections."""
+
+
+def target_of(request: Request) -> str:
+    """Path and query, percent-encoded. So are "." and "..", which proxies and libraries would resolve."""
+    path = _DOT_SEGMENT.sub(lambda dots: "%2E" * len(dots[0]), request.path)
+    return f"{path}?{urlencode(request.query, quote_via=quote, safe='')}" if request.query else path
+
+
+def not_connected(error: BaseException) -> NotSent:
+    """Why a connection could not be made."""
+    cause = _cause_of(error)
+    if isinstance(cause, ssl.SSLError):
+        if cause.reason == "WRONG_VERSION_NUMBER":
+            return TlsFailed("this node doesn't use TLS: write http:// instead of https://")
+        return TlsFailed(why_no_tls(cause))
+    if isinstance(cause, TimeoutError):
+        return NotSent("no connection in time")
+    if isinstance(cause, socket.gaierror) and cause.errno == socket.EAI_NONAME:
+        return Absent("unknown host name")
+    # NB: if a name has several addresses, their errors may be joined into one text.
+    refusals, errors = str(cause).count(f"[Errno {errno.ECONNREFUSED}]"), str(cause).count("[Errno")
+    if isinstance(cause, ConnectionRefusedError) or 0 < refusals == errors:
+        return Absent("connection refused")
+    return NotSent((getattr(cause, "strerror", None) or str(cause) or type(cause).__name__).lower())
+
+
+def broken(error: BaseException) -> NotSent | NoReply:
+    """Why a connection has ended before the response began. With TLS 1.3, a client learns only then that its
+    certificate is rejected.
+    """
+    cause = _cause_of(error)
+    if isinstance(cause, ssl.SSLError):
+        if cause.reason == _REQUIRED_CERTIFICATE:
+            return TlsFailed("this port is for other nodes: use the one for clients")
+        if cause.reason in _REJECTED_CERTIFICATE:
+            return CertificateRejected(f"the node rejects this client's certificate: {why_no_tls(cause)}")
+    return Closed(CLOSED)
+
+
+def _cause_of(error: BaseException) -> BaseException:
+    """The error of the socket, which a library has wrapped in its own."""
+    while error.__cause__ is not None:
+        error = error.__cause__
+    return error

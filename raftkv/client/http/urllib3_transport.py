@@ -1,0 +1,320 @@
+"""Sends requests with urllib3, in the thread that asks.
+
+urllib3 only limits the time of each single read, and a read can't be interrupted. But a call has one
+deadline, asks another node when its attempt is overdue, and ends when the client is closed. So its
+connections get a socket whose waits go through the runtime's ``Waiter``.
+"""
+
+from __future__ import annotations
+
+import http.client
+import io
+import queue
+import socket
+import ssl
+import time
+from collections.abc import AsyncGenerator, Callable
+from contextlib import suppress
+from contextvars import ContextVar
+from ipaddress import ip_address
+from typing import Any, cast
+from weakref import WeakSet
+
+import urllib3
+from urllib3.connection import HTTPConnection, HTTPSConnection
+from urllib3.exceptions import HTTPError
+from urllib3.util import SKIP_HEADER, parse_url, wait_for_read, wait_for_write
+
+from raftkv.client.forks import disconnect, notify_after_fork
+from raftkv.client.http.transport import (
+    CLOSED,
+    CUT_SHORT,
+    MAX_IDLE_S,
+    NOT_HTTP,
+    Closed,
+    NoReply,
+    NotSent,
+    Progress,
+    Response,
+    broken,
+    not_connected,
+    target_of,
+)
+from raftkv.client.requests import Request
+from raftkv.client.runtime.threads import current_waiter, start_thread
+
+_NO_DEFAULTS = {"Accept-Encoding": SKIP_HEADER, "User-Agent": SKIP_HEADER}
+_PIECE_BYTES = 64 << 10
+_MAX_IDLE_CONNECTIONS = 100  # to each node
+_CHECK_S = 0.05  # how soon a thread that waits for a socket notices that it should stop
+_QUICK_CONNECT_S = 0.5  # a connection that takes longer is made in another thread
+_SLOW_CONNECT_S = 60.0
+_WOULD_BLOCK = (BlockingIOError, ssl.SSLWantReadError, ssl.SSLWantWriteError)
+
+# For the connection that urllib3 chooses: the progress of the request, and the sockets of its transport.
+_sending: ContextVar[tuple[Progress, WeakSet[_Socket]]] = ContextVar("raftkv_sending")
+
+
+class Urllib3Transport:
+    """A ``transport.Transport`` for ``ThreadRuntime``. All threads may share it."""
+
+    def __init__(self) -> None:
+        self._pools: dict[tuple[str, bool], tuple[urllib3.HTTPConnectionPool, ssl.SSLContext | None]] = {}
+        self._sockets: WeakSet[_Socket] = WeakSet()
+        notify_after_fork(self)
+
+    async def send(
+        self, request: Request, endpoint: str, tls: ssl.SSLContext | None, progress: Progress
+    ) -> Response:
+        pool = self._pool(endpoint, tls, reuses=request.repeatable)
+        # NB: http.client encodes headers as Latin-1, and nodes expect UTF-8.
+        headers = _NO_DEFAULTS | {
+            name: text.encode().decode("latin-1") for name, text in request.headers.items()
+        }
+        if not request.repeatable:
+            headers["Connection"] = "close"
+        token = _sending.set((progress, self._sockets))
+        try:
+            response = pool.urlopen(
+                request.method,
+                target_of(request),
+                request.body,
+                headers,
+                retries=False,
+                redirect=False,
+                preload_content=False,
+                decode_content=False,
+            )
+        except HTTPError as error:
+            if not progress.is_connected:
+                raise not_connected(error) from error
+            if any(isinstance(each, http.client.RemoteDisconnected) for each in error.args):
+                raise Closed(CLOSED) from error
+            raise NoReply(NOT_HTTP) from error
+        finally:
+            _sending.reset(token)
+        found = {name.lower(): value for name, value in response.headers.items()}
+        # NB: urllib3 has taken the connection back by then, if the response was complete.
+        return Response(response.status, found, _pieces(response), response.close)
+
+    async def close(self) -> None:
+        self.close_now()
+
+    def close_now(self) -> None:
+        """Close all connections. Call ``ThreadRuntime.close`` first, so that no new ones are made."""
+        self._pools = {}
+        for each in list(self._sockets):
+            each.abort()
+
+    def after_fork(self) -> None:
+        disconnect(each.fileno() for each in self._sockets)
+        self._pools, self._sockets = {}, WeakSet()
+
+    def _pool(self, endpoint: str, tls: ssl.SSLContext | None, *, reuses: bool) -> urllib3.HTTPConnectionPool:
+        """A pool that is replaced closes its connections once no request uses it any more."""
+        known = self._pools.get((endpoint, reuses))
+        if known is not None and known[1] is tls:
+            return known[0]
+        url, kept = parse_url(endpoint), _MAX_IDLE_CONNECTIONS if reuses else 0
+        pool: urllib3.HTTPConnectionPool
+        if tls is None:
+            pool = _HttpPool(str(url.host), url.port, maxsize=kept)
+        else:
+            pool = _HttpsPool(str(url.host), url.port, maxsize=kept, ssl_context=tls)
+        self._pools[endpoint, reuses] = pool, tls
+        return pool
+
+
+async def _pieces(response: urllib3.BaseHTTPResponse) -> AsyncGenerator[bytes]:
+    try:
+        while piece := response.read1(_PIECE_BYTES):
+            yield piece
+    except (HTTPError, NotSent, NoReply) as error:
+        raise NoReply(CUT_SHORT) from error
+
+
+# -- connections ---------------------------------------------------------------------------------------------
+
+
+class _Socket:
+    """What http.client needs of a socket. A request is sent while its response is awaited: so its head and
+    body share a packet, and a node can reject a large body before it has read it.
+    """
+
+    def __init__(self, connected: socket.socket) -> None:
+        connected.setblocking(False)
+        self._socket = connected
+        self._written: list[bytes] = []
+        self._unsent = memoryview(b"")
+        self._users = 1  # the connection, and a response that is being read
+        self._used_s: float | None = None
+
+    @property
+    def is_reusable(self) -> bool:
+        return not self._unsent and (self._used_s is None or time.monotonic() - self._used_s < MAX_IDLE_S)
+
+    def fileno(self) -> int:
+        return self._socket.fileno()
+
+    def settimeout(self, _: object) -> None:
+        """The waiter has the time limits."""
+
+    def sendall(self, data: bytes) -> None:
+        self._written.append(data)
+
+    def makefile(self, _: str) -> io.BufferedReader:
+        """For the response to what was written."""
+        current_waiter.get().check()
+        progress, _sockets = _sending.get()
+        progress.is_connected, progress.is_reused = True, self._used_s is not None
+        self._unsent, self._written = memoryview(b"".join(self._written)), []
+        self._users += 1
+        return io.BufferedReader(_Reader(self))
+
+    def receive_into(self, buffer: Any) -> int:
+        waiter = current_waiter.get()
+        while True:
+            wait_s = min(waiter.check(), _CHECK_S)
+            is_stuck = self._send_some()
+            try:
+                size_bytes = self._socket.recv_into(buffer)
+            except _WOULD_BLOCK:
+                wait = wait_for_write if self._unsent and not is_stuck else wait_for_read
+                with suppress(OSError, ValueError):  # another thread has just closed the client
+                    wait(self._socket, wait_s)
+            except OSError as error:
+                raise broken(error) from error
+            else:
+                self._used_s = time.monotonic()
+                return size_bytes
+
+    def _send_some(self) -> bool:
+        """Returns whether the connection is broken. What has arrived before can still be read."""
+        try:
+            if self._unsent:
+                self._unsent = self._unsent[self._socket.send(self._unsent[:_PIECE_BYTES]) :]
+        except OSError as error:
+            return not isinstance(error, _WOULD_BLOCK)
+        return False
+
+    def close(self) -> None:
+        self._users -= 1
+        if not self._users:
+            self.abort()
+
+    def abort(self) -> None:
+        self._socket.close()
+
+
+class _Reader(io.RawIOBase):
+    def __init__(self, source: _Socket) -> None:
+        super().__init__()
+        self._source = source
+
+    def readable(self) -> bool:
+        return True
+
+    def readinto(self, buffer: Any) -> int:
+        return self._source.receive_into(buffer)
+
+    def close(self) -> None:
+        if not self.closed:
+            super().close()
+            self._source.close()
+
+
+def _connect(connection: HTTPConnection, connect: Callable[[], None]) -> None:
+    """Call ``connect``, urllib3's own, and replace the socket. Raises ``NotSent``.
+
+    Neither connecting nor the lookup of a name can be interrupted. So only a quick try at an address is made
+    in this thread.
+    """
+    connection.timeout = max(0.001, min(current_waiter.get().check(), _QUICK_CONNECT_S))
+    failure = _try(connect) if _needs_no_lookup(connection.host) else NotSent()
+    if type(failure) is NotSent:  # nothing is known to be wrong with the endpoint
+        connection.timeout = _SLOW_CONNECT_S
+        failure = _try_in_thread(connection, connect)
+    if failure is not None:
+        raise failure
+    connection.sock = _Socket(connection.sock)
+    _sending.get()[1].add(connection.sock)
+
+
+def _try(connect: Callable[[], None]) -> NotSent | None:
+    try:
+        connect()
+    except (HTTPError, OSError, http.client.HTTPException, UnicodeError) as error:
+        return not_connected(error)
+    return None
+
+
+def _try_in_thread(connection: HTTPConnection, connect: Callable[[], None]) -> NotSent | None:
+    waiter, results, is_abandoned = current_waiter.get(), list[NotSent | None](), False
+
+    def run() -> None:
+        results.append(_try(connect))
+        waiter.wake()
+        if is_abandoned:
+            connection.close()
+
+    start_thread(run)
+    try:
+        waiter.wait(lambda: bool(results))
+    except BaseException:
+        is_abandoned = True
+        raise
+    return results[0]
+
+
+def _needs_no_lookup(host: str) -> bool:
+    with suppress(ValueError):
+        return bool(ip_address(host.strip("[]")))
+    return host == "localhost"
+
+
+class _HttpConnection(HTTPConnection):
+    def connect(self) -> None:
+        _connect(self, super().connect)
+
+    @property
+    def is_connected(self) -> bool:
+        return super().is_connected and cast(_Socket, self.sock).is_reusable
+
+
+class _HttpsConnection(HTTPSConnection):
+    def connect(self) -> None:
+        _connect(self, super().connect)
+
+    @property
+    def is_connected(self) -> bool:
+        return super().is_connected and cast(_Socket, self.sock).is_reusable
+
+
+class _IdleConnections:
+    """A pool's queue, without the usual lock: after a fork, a thread that no longer exists could hold it."""
+
+    def __init__(self, maxsize: int) -> None:
+        self._maxsize = maxsize
+        self._idle: list[HTTPConnection] = []
+
+    def put(self, connection: HTTPConnection | None, block: bool = False) -> None:
+        if connection is not None and len(self._idle) < self._maxsize:
+            self._idle.append(connection)
+        elif connection is not None:
+            connection.close()
+
+    def get(self, block: bool = False, timeout: float | None = None) -> HTTPConnection:
+        try:
+            return self._idle.pop()
+        except IndexError:
+            raise queue.Empty from None
+
+
+class _HttpPool(urllib3.HTTPConnectionPool):
+    ConnectionCls = _HttpConnection
+    QueueCls = _IdleConnections  # type: ignore[assignment]
+
+
+class _HttpsPool(urllib3.HTTPSConnectionPool):
+    ConnectionCls = _HttpsConnection
+    QueueCls = _IdleConnections  # type: ignore[assignment]

@@ -1,0 +1,48 @@
+"""Runs the coroutines of one blocking client, and ends its threads and connections with it."""
+
+from __future__ import annotations
+
+import weakref
+from collections.abc import AsyncGenerator, AsyncIterator, Generator
+from typing import TypeVar
+
+from raftkv.client.http.urllib3_transport import Urllib3Transport
+from raftkv.client.runtime.threads import ThreadRuntime
+
+T = TypeVar("T")
+
+
+class Runner:
+    """Only the client and the objects that it returns refer to this, and its threads don't. So a client that
+    is no longer used closes itself.
+    """
+
+    def __init__(self) -> None:
+        self.runtime, self.transport = ThreadRuntime(), Urllib3Transport()
+        self.run = self.runtime.run
+        weakref.finalize(self, _close, self.runtime, self.transport).atexit = False
+
+    def iterate(self, items: AsyncIterator[T]) -> Generator[T]:
+        """The items, each taken in the caller's thread."""
+        try:
+            while True:
+                yield self.run(next_of(items))
+        except StopAsyncIteration:
+            return
+        finally:
+            if isinstance(items, AsyncGenerator) and not self.runtime.is_closed:
+                self.run(items.aclose())
+
+    def close(self) -> None:
+        """Interrupt all calls, and wait until the threads have ended. This may be repeated."""
+        _close(self.runtime, self.transport)
+        self.runtime.join()
+
+
+async def next_of(items: AsyncIterator[T]) -> T:
+    return await anext(items)
+
+
+def _close(runtime: ThreadRuntime, transport: Urllib3Transport) -> None:
+    runtime.close()
+    transport.close_now()

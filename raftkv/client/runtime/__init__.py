@@ -1,0 +1,1 @@
+"""Time, waiting and background work: ``interface``, on an ``event_loop`` or with ``threads``."""

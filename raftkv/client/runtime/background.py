@@ -1,0 +1,35 @@
+"""The base of objects that work in the background, such as a lease that is renewed."""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from types import TracebackType
+from typing import Self
+
+from raftkv.client.runtime.interface import Runtime, Task
+
+
+class Background(ABC):
+    """Runs a task between ``start`` and ``stop``, or within an ``async with`` block."""
+
+    def __init__(self, runtime: Runtime) -> None:
+        self._runtime = runtime
+        self._task: Task[None] | None = None
+
+    @abstractmethod
+    async def start(self) -> None: ...
+
+    async def stop(self) -> None:
+        """Cancel the task, and wait until it has ended."""
+        task, self._task = self._task, None
+        if task is not None:
+            await self._runtime.stop(task)
+
+    async def __aenter__(self) -> Self:
+        await self.start()
+        return self
+
+    async def __aexit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        await self.stop()

@@ -1,0 +1,136 @@
+"""What the client's coroutines need besides HTTP: a clock, time limits, and work in the background.
+
+They await nothing else, and don't import asyncio. So the same code runs on an event loop for ``AsyncClient``,
+and in the caller's thread for ``Client``. The small protocols are the parts of asyncio's classes that it
+uses. Times are in seconds.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Coroutine, Iterator
+from contextlib import AbstractAsyncContextManager, contextmanager
+from math import inf
+from typing import Any, Protocol, TypeVar
+
+T = TypeVar("T")
+T_co = TypeVar("T_co", covariant=True)
+
+
+class Task(Protocol[T_co]):
+    def done(self) -> bool: ...
+
+    def cancelled(self) -> bool: ...
+
+    def result(self) -> T_co: ...
+
+    def exception(self) -> BaseException | None: ...
+
+    def add_done_callback(self, callback: Callable[[Any], object], /) -> None: ...
+
+
+class Timeout(Protocol):
+    def expired(self) -> bool: ...
+
+    def reschedule(self, when: float | None) -> None: ...
+
+
+class Timer(Protocol):
+    def cancel(self) -> None: ...
+
+
+class Event(Protocol):
+    def set(self) -> None: ...
+
+    async def wait(self) -> object: ...
+
+
+class Runtime(Protocol):
+    has_threads: bool
+    """Whether each task is a thread, and so worth avoiding."""
+
+    def time(self) -> float:
+        """Monotonic."""
+
+    async def sleep(self, delay_s: float) -> None: ...
+
+    def timeout(self, delay_s: float | None) -> AbstractAsyncContextManager[Timeout]:
+        """A block that raises ``TimeoutError`` if it still waits after ``delay_s``. None: no limit."""
+
+    def call_at(self, when: float, callback: Callable[[], object]) -> Timer:
+        """Call ``callback`` if the current task waits at that time. Cancel it before the task ends."""
+
+    def event(self) -> Event:
+        """For one wait of the current task."""
+
+    def spawn(self, work: Coroutine[Any, Any, T]) -> Task[T]:
+        """Run ``work`` in the background."""
+
+    def owns(self, task: Task[object]) -> bool:
+        """False if it was left behind: by an event loop that has ended, or in the parent of this process."""
+
+    def cancel(self, task: Task[object]) -> bool:
+        """Returns False if its event loop is closed, so that it can't run or call back any more."""
+
+    async def stop(self, task: Task[object]) -> None:
+        """Cancel it, and wait until it has ended."""
+
+    async def clean_up(self, work: Coroutine[Any, Any, None]) -> None:
+        """Run ``work`` while an error is handled. It continues if the caller is interrupted."""
+
+
+def cut_short(timeout: Timeout) -> None:
+    """Let its block raise ``TimeoutError`` now."""
+    if not timeout.expired():
+        timeout.reschedule(-inf)
+
+
+class Signal:
+    """Tells other tasks that some state has changed. Change the state first, and then call ``notify``."""
+
+    def __init__(self, runtime: Runtime) -> None:
+        self._runtime = runtime
+        self._listeners: dict[Callable[[], object], None] = {}
+
+    def notify(self, *_: object) -> None:
+        for listener in self._listeners.copy():
+            listener()
+
+    @contextmanager
+    def calling(self, listener: Callable[[], object]) -> Iterator[None]:
+        """Call ``listener`` after each change within the block, in the task that has made it."""
+        self._listeners[listener] = None
+        try:
+            yield
+        finally:
+            del self._listeners[listener]
+
+    async def until(self, condition: Callable[[], object], timeout_s: float | None = None) -> bool:
+        """Wait until ``condition`` holds. Returns False if it doesn't within ``timeout_s``."""
+        runtime, is_over, timer = self._runtime, False, None
+
+        def expire() -> None:
+            nonlocal is_over
+            is_over = True
+            woken.set()
+
+        if timeout_s is not None and timeout_s < inf:
+            timer = runtime.call_at(runtime.time() + timeout_s, expire)
+        try:
+            while True:
+                woken = runtime.event()
+                with self.calling(woken.set):  # before the check, or another thread's change could be missed
+                    if condition():
+                        return True
+                    if is_over:
+                        return False
+                    await woken.wait()
+        finally:
+            if timer is not None:
+                timer.cancel()
+
+
+async def wait_for(runtime: Runtime, task: Task[object], timeout_s: float | None = None) -> bool:
+    """Whether the task ends within ``timeout_s``."""
+    ended = Signal(runtime)
+    task.add_done_callback(ended.notify)
+    return await ended.until(task.done, timeout_s)

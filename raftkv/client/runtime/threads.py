@@ -1,0 +1,313 @@
+"""The runtime of ``Client``, without an event loop. Its waits block, so coroutines never suspend: ``run``
+takes one to its end in the caller's thread. Each background task has a thread of the operating system.
+
+All waits, also those for sockets, go through ``Waiter.check``. It calls the timers that are due, and
+interrupts work that is cancelled, out of time, or whose client is closed.
+"""
+
+from __future__ import annotations
+
+import os
+import sys
+import threading
+import time
+from collections.abc import Callable, Coroutine
+from contextlib import suppress
+from contextvars import ContextVar, copy_context
+from functools import partial
+from math import inf
+from types import TracebackType
+from typing import Any, Generic, Self, TypeVar, cast
+
+from raftkv.client.forks import notify_after_fork
+from raftkv.client.runtime.interface import Task, wait_for
+
+T = TypeVar("T")
+
+CLOSED_MEANWHILE = "this client was closed in the meantime"
+_LONGEST_WAIT_S = 1.0  # on Windows, Ctrl-C doesn't interrupt the wait for a lock
+_GRACE_S = 1.0  # how long Ctrl-C waits for a cleanup, and ``close`` for a thread
+
+
+class _Interrupted(BaseException):
+    """Like ``asyncio.CancelledError``. ``timeout``: the block that it ends; None: all of the work."""
+
+    def __init__(self, timeout: _Timeout | None = None) -> None:
+        self.timeout = timeout
+
+
+class Waiter:
+    """The waits of one call, or of one background task. Other threads may ``wake`` and ``cancel`` it."""
+
+    def __init__(self) -> None:
+        self.timeouts: list[_Timeout] = []  # the outermost first
+        self.timers: dict[_Timer, None] = {}
+        self.is_closed = False
+        self._is_cancelled = False
+        self._asleep: threading.Lock | None = None
+
+    def check(self) -> float:
+        """Raises an exception if the work must end. Returns how long it may block until the next check."""
+        now = time.monotonic()
+        if self.is_closed or self._is_cancelled:
+            self._is_cancelled = False  # as with asyncio, its cleanup may wait again
+            raise _Interrupted
+        for timer in [each for each in self.timers if each.when <= now]:
+            timer.cancel()
+            timer.callback()
+        for timeout in self.timeouts:
+            if timeout.when <= now:
+                timeout.has_expired = True
+                raise _Interrupted(timeout)
+        times = (*(each.when for each in self.timers), *(each.when for each in self.timeouts))
+        return max(0.0, min((now + _LONGEST_WAIT_S, *times)) - now)
+
+    def wait(self, condition: Callable[[], bool], until: float = inf) -> None:
+        """Block until ``condition`` holds, which is tested after each ``wake``."""
+        while not condition() and (left_s := until - time.monotonic()) > 0:
+            asleep = threading.Lock()
+            asleep.acquire()
+            self._asleep = asleep
+            wait_s = min(left_s, self.check())  # a timer may make the condition true
+            if not condition():
+                asleep.acquire(timeout=wait_s)
+
+    def wake(self, *_: object) -> None:
+        if (asleep := self._asleep) is not None:
+            with suppress(RuntimeError):  # it is awake already
+                asleep.release()
+
+    def cancel(self) -> None:
+        self._is_cancelled = True
+        self.wake()
+
+
+current_waiter: ContextVar[Waiter] = ContextVar("raftkv_waiter")
+
+
+class _Timeout:
+    def __init__(self, delay_s: float | None) -> None:
+        self.when = inf if delay_s is None else time.monotonic() + delay_s
+        self.has_expired = False
+        self._waiter = current_waiter.get()
+
+    def expired(self) -> bool:
+        return self.has_expired
+
+    def reschedule(self, when: float | None) -> None:
+        self.when = inf if when is None else when
+        self._waiter.wake()
+
+    async def __aenter__(self) -> Self:
+        self._waiter.timeouts.append(self)
+        return self
+
+    async def __aexit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        self._waiter.timeouts.remove(self)
+        if isinstance(error, _Interrupted) and error.timeout is self:
+            raise TimeoutError from None
+
+
+class _Timer:
+    def __init__(self, when: float, callback: Callable[[], object]) -> None:
+        self.when, self.callback = when, callback
+        self._timers = current_waiter.get().timers
+        self._timers[self] = None
+
+    def cancel(self) -> None:
+        self._timers.pop(self, None)
+
+
+class _Event:
+    def __init__(self) -> None:
+        self._is_set = False
+        self._waiter = current_waiter.get()
+
+    def set(self) -> None:
+        self._is_set = True
+        self._waiter.wake()
+
+    async def wait(self) -> None:
+        self._waiter.wait(lambda: self._is_set)
+
+
+class _Task(Generic[T]):
+    _result: T
+
+    def __init__(self) -> None:
+        self.waiter = Waiter()
+        self.process = os.getpid()
+        self._is_done = False
+        self._error: BaseException | None = None
+        self._callbacks: list[Callable[[Any], object]] = []
+
+    def run(self, work: Coroutine[Any, Any, T]) -> None:
+        try:
+            self._result = _finish(work, self.waiter)
+        except BaseException as error:
+            self._error = error
+        self._is_done = True
+        self._call_back()
+
+    def done(self) -> bool:
+        return self._is_done
+
+    def cancelled(self) -> bool:
+        return isinstance(self._error, _Interrupted)
+
+    def exception(self) -> BaseException | None:
+        return self._error
+
+    def result(self) -> T:
+        if self._error is not None:
+            raise self._error
+        return self._result
+
+    def add_done_callback(self, callback: Callable[[Any], object], /) -> None:
+        self._callbacks.append(callback)
+        if self._is_done:
+            self._call_back()
+
+    def _call_back(self) -> None:
+        while True:
+            try:
+                callback = self._callbacks.pop(0)  # NB: atomic, so each is called once
+            except IndexError:
+                return
+            callback(self)
+
+
+class ThreadRuntime:
+    """An ``interface.Runtime`` that all threads may share."""
+
+    has_threads = True
+
+    def __init__(self) -> None:
+        self.is_closed = False
+        self._calls: set[Waiter] = set()
+        self._tasks: set[_Task[Any]] = set()
+        notify_after_fork(self)
+
+    def run(self, work: Coroutine[Any, Any, T]) -> T:
+        """The result of ``work``, in this thread. Raises ``RuntimeError`` if the client is closed."""
+        waiter = Waiter()
+        try:
+            self._calls.add(waiter)
+            if self.is_closed:
+                work.close()
+                raise RuntimeError("this client is closed")
+            return _finish(work, waiter)
+        except _Interrupted:
+            raise RuntimeError(CLOSED_MEANWHILE) from None
+        finally:
+            self._calls.discard(waiter)
+
+    def close(self) -> None:
+        """Interrupt all calls and tasks."""
+        self.is_closed = True
+        for waiter in (*self._calls.copy(), *(task.waiter for task in self._tasks.copy())):
+            waiter.is_closed = True
+            waiter.wake()
+
+    def join(self) -> None:
+        """After ``close``: wait until the tasks have ended."""
+        waiter, deadline = Waiter(), time.monotonic() + _GRACE_S
+        for task in self._tasks.copy():
+            task.add_done_callback(waiter.wake)
+            waiter.wait(task.done, deadline)
+
+    def after_fork(self) -> None:
+        self._calls, self._tasks = set(), set()
+
+    def time(self) -> float:
+        return time.monotonic()
+
+    async def sleep(self, delay_s: float) -> None:
+        waiter = current_waiter.get()
+        waiter.check()
+        waiter.wait(lambda: False, time.monotonic() + delay_s)
+
+    def timeout(self, delay_s: float | None) -> _Timeout:
+        return _Timeout(delay_s)
+
+    def call_at(self, when: float, callback: Callable[[], object]) -> _Timer:
+        return _Timer(when, callback)
+
+    def event(self) -> _Event:
+        return _Event()
+
+    def spawn(self, work: Coroutine[Any, Any, T]) -> _Task[T]:
+        task: _Task[T] = _Task()
+        self._tasks.add(task)
+        task.add_done_callback(self._tasks.discard)
+        if self.is_closed:
+            task.waiter.is_closed = True
+        start_thread(partial(copy_context().run, task.run, work))
+        return task
+
+    def owns(self, task: Task[object]) -> bool:
+        return _real(task).process == os.getpid()
+
+    def cancel(self, task: Task[object]) -> bool:
+        _real(task).waiter.cancel()
+        return True
+
+    async def stop(self, task: Task[object]) -> None:
+        if self.owns(task):
+            self.cancel(task)
+            await wait_for(self, task)
+
+    async def clean_up(self, work: Coroutine[Any, Any, None]) -> None:
+        if isinstance(sys.exception(), Exception):
+            await work
+        else:  # such as Ctrl-C, which must not wait for a cluster that is down
+            await wait_for(self, self.spawn(work), _GRACE_S)
+
+
+def _real(task: Task[object]) -> _Task[object]:
+    return cast(_Task[object], task)
+
+
+def _finish(work: Coroutine[Any, Any, T], waiter: Waiter) -> T:
+    token = current_waiter.set(waiter)
+    try:
+        work.send(None)
+    except StopIteration as done:
+        result: T = done.value
+        return result
+    finally:
+        current_waiter.reset(token)
+    raise AssertionError("the code of a blocking client has awaited an event loop")
+
+
+# -- threads -------------------------------------------------------------------------------------------------
+
+_idle_threads: list[Any] = []  # their queues
+if hasattr(os, "register_at_fork"):
+    os.register_at_fork(after_in_child=_idle_threads.clear)
+
+
+def start_thread(run: Callable[[], object]) -> None:
+    """Call ``run`` in a thread of the operating system, which doesn't keep the program from ending.
+
+    gevent turns threads into greenlets, which stand still while the program computes. So its original
+    functions are used. Those threads are kept for reuse: gevent opens files for each, and never closes them.
+    """
+    monkey = sys.modules.get("gevent.monkey")
+    if monkey is None or not monkey.is_module_patched("threading"):
+        threading.Thread(target=run, name="raftkv-client", daemon=True).start()
+        return
+    try:
+        queue = _idle_threads.pop()
+    except IndexError:
+        queue = monkey.get_original("queue", "SimpleQueue")()
+        monkey.get_original("_thread", "start_new_thread")(_serve, (queue,))
+    queue.put(run)
+
+
+def _serve(queue: Any) -> None:
+    while True:
+        queue.get()()
+        _idle_threads.append(queue)

@@ -1,0 +1,141 @@
+"""The transport of simulated clients: as much of HTTP/1.1 as nodes and the simulated proxy use.
+
+It replaces aiohttp's client, which needs real sockets. Everything above it is the code of real clients.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import ssl
+from collections.abc import AsyncGenerator, Mapping
+from urllib.parse import urlsplit
+
+from raftkv.client.http.transport import (
+    CLOSED,
+    CUT_SHORT,
+    MAX_IDLE_S,
+    Closed,
+    NoReply,
+    Progress,
+    Response,
+    not_connected,
+    target_of,
+)
+from raftkv.client.requests import Request
+
+_PIECE_BYTES = 64 << 10
+
+
+class _Connection(asyncio.StreamReader):
+    """Responses are read from it, and requests are written to its ``transport``."""
+
+    transport: asyncio.WriteTransport
+    idle_since_s: float | None = None
+
+    def feed_eof(self) -> None:
+        super().feed_eof()
+        if self.idle_since_s is not None:
+            self.transport.abort()
+
+
+class SimulatedTransport:
+    """A ``transport.Transport`` on the running event loop."""
+
+    def __init__(self) -> None:
+        self._open: list[_Connection] = []
+        self._idle: dict[str, list[_Connection]] = {}  # by endpoint
+
+    async def send(
+        self, request: Request, endpoint: str, tls: ssl.SSLContext | None, progress: Progress
+    ) -> Response:
+        idle = self._take_idle(endpoint) if request.repeatable else None
+        connection = idle or await self._connect(endpoint)
+        progress.is_connected, progress.is_reused = True, idle is not None
+        try:
+            connection.transport.write(_encoded(request, endpoint))
+            status, headers, is_kept = await _head(connection)
+        except BaseException:
+            connection.transport.abort()
+            raise
+        is_complete = is_closed = False
+
+        async def pieces() -> AsyncGenerator[bytes]:
+            nonlocal is_complete
+            async for piece in _body(connection, status, headers):
+                yield piece
+            is_complete = True
+
+        def close() -> None:
+            nonlocal is_closed
+            if is_closed:
+                return
+            is_closed = True
+            if is_complete and is_kept and request.repeatable and not connection.at_eof():
+                connection.idle_since_s = asyncio.get_running_loop().time()
+                self._idle.setdefault(endpoint, []).append(connection)
+            else:
+                connection.transport.abort()
+
+        return Response(status, headers, pieces(), close)
+
+    async def close(self) -> None:
+        for connection in self._open:
+            connection.transport.abort()
+
+    def _take_idle(self, endpoint: str) -> _Connection | None:
+        oldest_s = asyncio.get_running_loop().time() - MAX_IDLE_S
+        while idle := self._idle.get(endpoint):
+            found = idle.pop()
+            since_s, found.idle_since_s = found.idle_since_s, None
+            if since_s is not None and since_s > oldest_s and not found.transport.is_closing():
+                return found
+            found.transport.abort()
+        return None
+
+    async def _connect(self, endpoint: str) -> _Connection:
+        url, connection = urlsplit(endpoint), _Connection()
+        try:
+            connection.transport, _ = await asyncio.get_running_loop().create_connection(
+                lambda: asyncio.StreamReaderProtocol(connection), str(url.hostname), url.port or 80
+            )
+        except OSError as error:
+            raise not_connected(error) from error
+        self._open = [each for each in (*self._open, connection) if not each.transport.is_closing()]
+        return connection
+
+
+def _encoded(request: Request, endpoint: str) -> bytes:
+    body = request.body or b""
+    headers = {"Host": urlsplit(endpoint).netloc, **request.headers, "Content-Length": str(len(body))}
+    if not request.repeatable:
+        headers["Connection"] = "close"
+    lines = "".join(f"{name}: {value}\r\n" for name, value in headers.items())
+    return f"{request.method} {target_of(request)} HTTP/1.1\r\n{lines}\r\n".encode() + body
+
+
+async def _head(connection: _Connection) -> tuple[int, Mapping[str, str], bool]:
+    """The status, the headers, and whether the node keeps the connection open."""
+    try:
+        head = await connection.readuntil(b"\r\n\r\n")
+    except asyncio.IncompleteReadError:
+        raise Closed(CLOSED) from None
+    first, *lines = head.decode().rstrip().split("\r\n")
+    headers = {name.lower(): value.strip() for name, _, value in (line.partition(":") for line in lines)}
+    return int(first.split()[1]), headers, headers.get("connection") != "close"
+
+
+async def _body(connection: _Connection, status: int, headers: Mapping[str, str]) -> AsyncGenerator[bytes]:
+    if status in (204, 304):
+        return
+    try:
+        if headers.get("transfer-encoding") == "chunked":
+            while size_bytes := int(await connection.readuntil(b"\r\n"), 16):
+                yield (await connection.readexactly(size_bytes + 2))[:-2]
+            await connection.readexactly(2)
+        elif "content-length" in headers:
+            yield await connection.readexactly(int(headers["content-length"]))
+        else:
+            while piece := await connection.read(_PIECE_BYTES):
+                yield piece
+    except asyncio.IncompleteReadError:
+        raise NoReply(CUT_SHORT) from None
