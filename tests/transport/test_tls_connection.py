@@ -195,6 +195,18 @@ def test_garbage_is_refused(garbage: bytes, sizes: list[int], looks_like_tls: bo
     assert not server.above.received
 
 
+def test_a_client_that_has_reset_its_connection_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
+    """An error would keep the listener from continuing the handshakes of all other clients."""
+
+    def write_eof() -> None:
+        raise OSError("not connected")  # as asyncio's own loop does
+
+    server = End()
+    monkeypatch.setattr(server.below, "write_eof", write_eof)
+    server.tls.data_received(b"\x16\x03\x01\x00\x04\xff\x00\x00\x00")
+    assert (len(server.errors), server.below.aborted) == (1, True)
+
+
 @examples(30)
 @given(st.integers(0, 10_000), st.integers(1, 255), st.booleans())
 def test_damaged_data_ends_the_connection(place: int, change: int, within_handshake: bool) -> None:

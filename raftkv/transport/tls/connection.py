@@ -126,7 +126,10 @@ class TlsConnection(asyncio.Transport, asyncio.Protocol):
         """NB: the other end closes the connection. If we did, it might see a reset instead of the reason."""
         self._is_refused = True
         self._socket.write(last_words)
-        self._socket.write_eof()
+        try:
+            self._socket.write_eof()
+        except OSError:  # the other end has reset the connection
+            self.abort()
 
     def data_received(self, data: bytes) -> None:
         if self._has_ended or not self._is_open:
