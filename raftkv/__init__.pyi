@@ -28,7 +28,6 @@ from .client.calls.cluster import SnapshotTaken as SnapshotTaken
 from .client.calls.cluster import TransferResult as TransferResult
 from .client.calls.imports import AsyncImports as AsyncImports
 from .client.calls.imports import ImportProgress as ImportProgress
-from .client.calls.kv import AsyncTxnBuilder as AsyncTxnBuilder
 from .client.calls.leases import AsyncKeptLease as AsyncKeptLease
 from .client.calls.nodes import AsyncNodes as AsyncNodes
 from .client.calls.nodes import Probe as Probe
@@ -40,6 +39,7 @@ from .client.calls.shards import Shard as Shard
 from .client.calls.shards import ShardTable as ShardTable
 from .client.calls.watching import AsyncWatch as AsyncWatch
 from .client.client import AsyncClient as AsyncClient
+from .client.client import AsyncTxnBuilder as AsyncTxnBuilder
 from .client.errors import BadAnswer as BadAnswer
 from .client.errors import LeaseLost as LeaseLost
 from .client.errors import LockLost as LockLost

@@ -12,7 +12,8 @@ from types import TracebackType
 from typing import Any, Generic, Self, TypeVar
 
 from raftkv.base.durations import Duration, limit
-from raftkv.client.calls import kv, leases, watching
+from raftkv.client.calls import leases, watching
+from raftkv.client.client import AsyncTxnBuilder
 from raftkv.client.encoding import Data, Key
 from raftkv.client.errors import LeaseLost, LockLost
 from raftkv.client.operations import Compare, TxnParts
@@ -571,7 +572,7 @@ class View(_Entered[view.AsyncView], Mapping[str, Item]):
 class TxnBuilder(TxnParts):
     """A transaction that is being built. Get one from ``Client.txn``."""
 
-    def __init__(self, runner: Runner, inner: kv.AsyncTxnBuilder) -> None:
+    def __init__(self, runner: Runner, inner: AsyncTxnBuilder) -> None:
         super().__init__()
         self._runner = runner
         self._calls = inner.calls

@@ -5,13 +5,9 @@ that only clients have. ``outcome`` says whether the request was applied.
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
-from raftkv.client.encoding import json_object
 from raftkv.errors import Outcome, RaftkvError, WrongCluster
-
-if TYPE_CHECKING:
-    from raftkv.client.requests import Reply
 
 _KNOWN = frozenset({"type", "title", "status", "detail", "code", "outcome", "leader", "retry_after_ms"})
 
@@ -87,12 +83,6 @@ def other_cluster(endpoint: str, known: str, error: RaftkvError) -> RaftkvError:
         "created anew or restored again on purpose, make a new client; otherwise correct the endpoints",
         extra=error.extra,
     )
-
-
-def read_error(reply: Reply) -> RaftkvError:
-    """The error in a response."""
-    document = json_object(reply.body) if "json" in reply.headers.get("content-type", "") else None
-    return error_from(document or {}, reply.status, reply.endpoint)
 
 
 def _classes() -> dict[str, type[RaftkvError]]:

@@ -11,8 +11,8 @@ from typing import Any, NamedTuple, TypedDict
 
 from raftkv.base.durations import Duration
 from raftkv.client.encoding import Key, duration_text, json_object, key_bytes, key_path
-from raftkv.client.errors import BadAnswer
-from raftkv.errors import BadRequest, Outcome
+from raftkv.client.errors import BadAnswer, error_from
+from raftkv.errors import BadRequest, Outcome, RaftkvError
 
 JSON = {"Content-Type": "application/json"}
 DELETED_KEYS = 1_000  # in each request for a large range. Takes each node about 10 ms
@@ -173,3 +173,9 @@ def freshness(
     return query_of(
         revision=revision, consistency=consistency, max_staleness=staleness, min_revision=min_revision
     )
+
+
+def read_error(reply: Reply) -> RaftkvError:
+    """The error in a response."""
+    document = json_object(reply.body) if "json" in reply.headers.get("content-type", "") else None
+    return error_from(document or {}, reply.status, reply.endpoint)

@@ -23,7 +23,7 @@ from raftkv.client.blocking import (
     View,
     Watch,
 )
-from raftkv.client.client import AsyncClient, Described
+from raftkv.client.client import AsyncClient, BaseClient
 from raftkv.client.http.tls import File
 from raftkv.client.http.transport import Transport
 from raftkv.client.namespaces import Elections, Imports, Locks, Nodes, Roles, Shards, Snapshots, Tokens, Users
@@ -74,7 +74,7 @@ class _OnThreads(AsyncClient):
         return self._given_io
 
 
-class Client(Described):
+class Client(BaseClient):
     """A client whose calls block. All threads of a program can share it. For example::
 
         with Client("http://10.0.0.1:8001,http://10.0.0.2:8001") as client:
@@ -147,7 +147,7 @@ class Client(Described):
         runner = self._runner = Runner()
         given |= {"idempotent": idempotent, "learn": learn}
         self._client = _OnThreads(runner.runtime, runner.transport, endpoints, **given)
-        self._caller = self._client._caller
+        super().__init__(self._client._caller)
         self.users = Users(runner, self._client.users)
         self.roles = Roles(runner, self._client.roles)
         self.tokens = Tokens(runner, self._client.tokens)

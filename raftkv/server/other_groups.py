@@ -27,10 +27,10 @@ from typing import Any
 import msgpack
 
 from raftkv.base.cluster_id import FORWARDED, MOVED, NODE_TOKEN, RECEIVER, REFUSED, SENDER
-from raftkv.client.errors import MAYBE_DONE, read_error
+from raftkv.client.errors import MAYBE_DONE
 from raftkv.client.http.credentials import HEADER as AUTHORIZATION
 from raftkv.client.http.credentials import Credentials
-from raftkv.client.requests import Reply
+from raftkv.client.requests import Reply, read_error
 from raftkv.database.sharding.sharding import Answer, Forwarded
 from raftkv.database.types import GroupApi
 from raftkv.errors import (

@@ -10,9 +10,10 @@ import pytest
 
 from raftkv import AsyncClient, LeaseLost, LockHeld, LockLost, Unreachable
 from raftkv.client.calls import leases
-from raftkv.client.calls.leases import AsyncKeptLease, LeaseCalls
+from raftkv.client.calls.leases import AsyncKeptLease
 from raftkv.client.recipes.locks import AsyncLock
 from raftkv.client.results import DeleteResult, LeaseInfo
+from raftkv.client.runtime.event_loop import EventLoopRuntime
 from tests.client.stub import DEADLINE_S, LOST, Answer, Stub, problem
 from tests.server.virtual_time import advance, in_connected_time, in_virtual_time
 
@@ -144,11 +145,10 @@ async def test_who_waits_for_a_lock_and_loses_its_place_is_told() -> None:
                 await client.lock("l", ttl=0.3).acquire()
 
 
-class SlowCalls(LeaseCalls):
+class SlowCalls:
     """Of a cluster that gets each request at once, and whose answers are on their way for ``slow_s``."""
 
     def __init__(self, slow_s: float) -> None:
-        super().__init__(AsyncClient()._caller)
         self.slow_s = slow_s
 
     @property
@@ -158,7 +158,7 @@ class SlowCalls(LeaseCalls):
     async def come_late(self) -> None:
         await asyncio.sleep(self.slow_s)
 
-    async def grant(self, ttl: float, **options: object) -> LeaseInfo:  # type: ignore[override]
+    async def grant(self, ttl: float, **options: object) -> LeaseInfo:
         await self.come_late()
         return LeaseInfo(7, ttl)
 
@@ -178,7 +178,7 @@ class SlowCalls(LeaseCalls):
 async def test_a_lease_is_lost_when_its_time_has_passed_since_a_request_was_sent() -> None:
     """For the cluster may have done it then, however late the answer came."""
     calls = SlowCalls(0.4)
-    lease = AsyncKeptLease(calls, 1.0)
+    lease = AsyncKeptLease(EventLoopRuntime(), calls, 1.0)
     await lease.start()  # at 0.4 s
     calls.slow_s = 60.0
     await advance(590)
@@ -186,7 +186,7 @@ async def test_a_lease_is_lost_when_its_time_has_passed_since_a_request_was_sent
     await advance(20)
     assert lease.lost
     calls.slow_s = 0.2
-    lease = AsyncKeptLease(calls, 1.0)
+    lease = AsyncKeptLease(EventLoopRuntime(), calls, 1.0)
     await lease.start()  # at 0.2 s; renewed at 0.533 s, which is answered at 0.733 s
     await advance(600)
     calls.slow_s = 60.0

@@ -140,7 +140,7 @@ class AsyncUsers(Calls):
         Raises:
             PermissionDenied: The client isn't an administrator.
         """
-        return tuple(map(_user, (await self._look(_USERS, timeout=timeout))["users"]))
+        return tuple(map(_user, (await self._caller.look(_USERS, timeout=timeout))["users"]))
 
     async def get(self, name: str, *, timeout: Duration | None = None) -> User:
         """Read a user.
@@ -155,7 +155,7 @@ class AsyncUsers(Calls):
         Raises:
             NotFound: There is no such user.
         """
-        return _user(await self._look(name_path(_USERS, name), timeout=timeout))
+        return _user(await self._caller.look(name_path(_USERS, name), timeout=timeout))
 
     async def set(
         self,
@@ -190,7 +190,7 @@ class AsyncUsers(Calls):
             body["password"] = None if remove_password else password
         if limits:
             body["limits"] = dict(limits)
-        return _user(await self._json(json_request("PUT", name_path(_USERS, name), body), timeout))
+        return _user(await self._caller.json(json_request("PUT", name_path(_USERS, name), body), timeout))
 
     async def delete(self, name: str, *, timeout: Duration | None = None) -> AccountDeletion:
         """Delete a user and its tokens.
@@ -205,7 +205,9 @@ class AsyncUsers(Calls):
         Raises:
             PermissionDenied: The client isn't an administrator.
         """
-        return read(AccountDeletion, await self._json(Request("DELETE", name_path(_USERS, name)), timeout))
+        return read(
+            AccountDeletion, await self._caller.json(Request("DELETE", name_path(_USERS, name)), timeout)
+        )
 
     async def require_credentials(
         self, required: bool = True, *, timeout: Duration | None = None
@@ -223,7 +225,7 @@ class AsyncUsers(Calls):
             BadRequest: No user is an administrator, so the cluster couldn't be managed any more.
         """
         request = json_request("PUT", "/v1/credentials", {"required": required})
-        return read(CredentialsRule, await self._json(request, timeout))
+        return read(CredentialsRule, await self._caller.json(request, timeout))
 
 
 class AsyncRoles(Calls):
@@ -241,7 +243,7 @@ class AsyncRoles(Calls):
         Raises:
             PermissionDenied: The client isn't an administrator.
         """
-        return tuple(map(_role, (await self._look(_ROLES, timeout=timeout))["roles"]))
+        return tuple(map(_role, (await self._caller.look(_ROLES, timeout=timeout))["roles"]))
 
     async def get(self, name: str, *, timeout: Duration | None = None) -> Role:
         """Read a role.
@@ -256,7 +258,7 @@ class AsyncRoles(Calls):
         Raises:
             NotFound: There is no such role.
         """
-        return _role(await self._look(name_path(_ROLES, name), timeout=timeout))
+        return _role(await self._caller.look(name_path(_ROLES, name), timeout=timeout))
 
     async def set(
         self, name: str, permissions: Iterable[Permission] = (), *, timeout: Duration | None = None
@@ -275,7 +277,7 @@ class AsyncRoles(Calls):
             BadRequest: The name or a permission is invalid. Nothing was changed.
         """
         body = {"permissions": [_permission_fields(each) for each in permissions]}
-        return _role(await self._json(json_request("PUT", name_path(_ROLES, name), body), timeout))
+        return _role(await self._caller.json(json_request("PUT", name_path(_ROLES, name), body), timeout))
 
     async def delete(self, name: str, *, timeout: Duration | None = None) -> AccountDeletion:
         """Delete a role. Its users lose its permissions.
@@ -290,7 +292,9 @@ class AsyncRoles(Calls):
         Raises:
             PermissionDenied: The client isn't an administrator.
         """
-        return read(AccountDeletion, await self._json(Request("DELETE", name_path(_ROLES, name)), timeout))
+        return read(
+            AccountDeletion, await self._caller.json(Request("DELETE", name_path(_ROLES, name)), timeout)
+        )
 
 
 class AsyncTokens(Calls):
@@ -308,7 +312,7 @@ class AsyncTokens(Calls):
         Raises:
             PermissionDenied: The client isn't an administrator.
         """
-        document = await self._look(_TOKENS, timeout=timeout)
+        document = await self._caller.look(_TOKENS, timeout=timeout)
         return tuple(read(AccessToken, each) for each in document["tokens"])
 
     async def create(
@@ -336,7 +340,7 @@ class AsyncTokens(Calls):
         lifetime = {} if ttl is None else {"ttl": duration_text(ttl)}
         body = {"user": user, "description": description, **lifetime}
         request = json_request("POST", _TOKENS, body, repeatable=False)
-        return read(AccessToken, await self._json(request, timeout))
+        return read(AccessToken, await self._caller.json(request, timeout))
 
     async def delete(self, id: str, *, timeout: Duration | None = None) -> AccountDeletion:
         """Delete a token, so that it can't be used any more.
@@ -351,7 +355,9 @@ class AsyncTokens(Calls):
         Raises:
             BadRequest: That isn't the id of a token.
         """
-        return read(AccountDeletion, await self._json(Request("DELETE", name_path(_TOKENS, id)), timeout))
+        return read(
+            AccountDeletion, await self._caller.json(Request("DELETE", name_path(_TOKENS, id)), timeout)
+        )
 
 
 def _user(document: Document) -> User:

@@ -45,7 +45,7 @@ class AsyncImports(Calls):
             Importing: The cluster has keys, or another import is running.
         """
         request = Request("POST", "/v1/import", headers=_MSGPACK, body=part)
-        return read(ImportProgress, await self._json(request, timeout))
+        return read(ImportProgress, await self._caller.json(request, timeout))
 
     async def requires_credentials(self, *, timeout: Duration | None = None) -> bool:
         """Ask whether the cluster requires credentials, as a client of etcd would.
@@ -60,7 +60,7 @@ class AsyncImports(Calls):
             Unreachable: No node responded in time.
         """
         request = Request("POST", "/v3/auth/status", body=b"{}", timed=False)
-        return bool((await self._json(request, timeout)).get("enabled"))
+        return bool((await self._caller.json(request, timeout)).get("enabled"))
 
     async def change_account(self, method: str, body: bytes, *, may_exist: bool = False) -> None:
         """Add a user, role or permission through etcd's API, which also accepts hashed passwords.

@@ -1,4 +1,4 @@
-"""Leases: grant, inspect, and renew them in the background."""
+"""Leases that are renewed in the background."""
 
 from __future__ import annotations
 
@@ -7,145 +7,31 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
 from datetime import UTC, datetime
 from types import TracebackType
+from typing import Protocol
 
 from raftkv.base.durations import Duration, seconds
-from raftkv.client.encoding import Key, duration_text, field, key_bytes
+from raftkv.client.encoding import Key
 from raftkv.client.errors import LeaseLost, Unreachable
-from raftkv.client.http.caller import Calls
-from raftkv.client.requests import Request, json_request, query_of
-from raftkv.client.results import DeleteResult, LeaseInfo, read, read_lease
+from raftkv.client.results import DeleteResult, LeaseInfo
 from raftkv.client.runtime.background import Background
-from raftkv.client.runtime.interface import Signal
+from raftkv.client.runtime.interface import Runtime, Signal
 from raftkv.errors import NoSuchLease, RaftkvError
 
 _RENEWALS = 3  # in the life of a lease
 _LEAST_PAUSE_S = 0.05
 
 
-class LeaseCalls(Calls):
-    async def grant(
-        self, ttl: Duration, *, key: Key | None = None, id: int | None = None, timeout: Duration | None = None
-    ) -> LeaseInfo:
-        """Create a lease. Keys that are attached to it are deleted when it ends.
+class LeaseCalls(Protocol):
+    """What a kept lease needs of its client."""
 
-        You must renew it with ``keep_alive``. To have it renewed for you, use ``kept_lease`` instead.
+    @property
+    def cluster_id(self) -> str: ...
 
-        Args:
-            ttl: How long it lives after each renewal, in seconds. The minimum is 0.1.
-            key: One of the keys that it is for. A sharded store requires this, and all keys of the lease must
-                then have the same ``{tag}``.
-            id: The id of the lease, from 1 to 2**52. None lets the cluster choose it.
-            timeout: The time limit in seconds, for all attempts together. None means the client's.
+    async def grant(self, ttl: Duration, *, key: Key | None = None) -> LeaseInfo: ...
 
-        Returns:
-            The id and the TTL of the lease. Up to 2,000 keys can be attached to it.
+    async def keep_alive(self, lease: int, *, timeout: Duration | None = None) -> LeaseInfo: ...
 
-        Raises:
-            LeaseExists: A lease with this ``id`` exists already.
-            TooManyLeases: The cluster has 200,000 leases, or the user has its share of them.
-            RaftkvError: The call failed for another reason. Its ``outcome`` says whether it may have been
-                applied.
-        """
-        about = None if key is None else key_bytes(key)
-        named = {} if about is None else field("key", about)
-        document = {"ttl": duration_text(ttl)} | ({} if id is None else {"id": id}) | named
-        # NB: without an idempotency key, if the cluster chooses the id: a lost lease ends by itself.
-        request = json_request("POST", "/v1/leases", document, is_write=id is not None, about=about)
-        return read_lease(await self._json(request, timeout))
-
-    async def keep_alive(self, lease: int, *, timeout: Duration | None = None) -> LeaseInfo:
-        """Renew a lease once, so that it lives for its whole TTL again.
-
-        Args:
-            lease: The id of the lease.
-            timeout: The time limit in seconds, for all attempts together. None means the client's.
-
-        Returns:
-            The id and the TTL of the lease.
-
-        Raises:
-            NoSuchLease: The lease has ended, or never existed.
-            RaftkvError: The call failed for another reason. Its ``outcome`` says whether it may have been
-                applied.
-        """
-        request = Request("POST", f"/v1/leases/{lease}/keepalive")
-        return read_lease(await self._json(request, timeout))
-
-    async def revoke(self, lease: int, *, timeout: Duration | None = None) -> DeleteResult:
-        """End a lease now, and delete the keys that are attached to it.
-
-        Args:
-            lease: The id of the lease.
-            timeout: The time limit in seconds, for all attempts together. None means the client's.
-
-        Returns:
-            The number of deleted keys, and the revision of the store afterwards.
-
-        Raises:
-            NoSuchLease: The lease has ended, or never existed.
-            RaftkvError: The call failed for another reason. Its ``outcome`` says whether it may have been
-                applied.
-        """
-        # NB: repeated without an idempotency key, it raises ``NoSuchLease`` where the first attempt ended it.
-        request = Request("DELETE", f"/v1/leases/{lease}", is_write=self._caller.idempotent)
-        return read(DeleteResult, await self._json(request, timeout))
-
-    async def lease(self, lease: int, *, timeout: Duration | None = None) -> LeaseInfo:
-        """Read the state of a lease, without renewing it.
-
-        Args:
-            lease: The id of the lease.
-            timeout: The time limit in seconds, for all attempts together. None means the client's.
-
-        Returns:
-            Its TTL, its remaining time and its keys.
-
-        Raises:
-            NoSuchLease: The lease has ended, or never existed.
-            RaftkvError: The cluster was unavailable until the timeout, or it rejected the request.
-        """
-        return read_lease(await self._look(f"/v1/leases/{lease}", timeout=timeout))
-
-    async def leases(self, *, timeout: Duration | None = None) -> tuple[LeaseInfo, ...]:
-        """List all leases.
-
-        Args:
-            timeout: The time limit for each page of leases, in seconds. None means the client's.
-
-        Returns:
-            The leases without their keys, ordered by id.
-
-        Raises:
-            RaftkvError: The cluster was unavailable until the timeout, or it rejected the request.
-        """
-        found: list[LeaseInfo] = []
-        after: int | None = None
-        while True:
-            document = await self._look("/v1/leases", query_of(after=after), timeout)
-            found += map(read_lease, document["leases"])
-            after = document.get("after")
-            if after is None:
-                return tuple(found)
-
-    def kept_lease(
-        self, ttl: Duration, *, key: Key | None = None, survives_outages: bool = False
-    ) -> AsyncKeptLease:
-        """Prepare a lease that is renewed in the background. Use the result as a context manager.
-
-        The lease is granted when the block begins, and revoked when it ends. If it was lost in between, the
-        end of the block raises ``LeaseLost``.
-
-        Args:
-            ttl: How long the lease outlives this process, in seconds. The minimum is 0.1. It is renewed three
-                times within this time.
-            key: One of the keys that it is for, as in ``grant``. A sharded store requires this.
-            survives_outages: Whether it counts as lost only when the cluster says so, however long no node
-                responds. Don't use this if the lease must exclude other processes.
-
-        Returns:
-            The lease, which isn't granted yet.
-        """
-        return AsyncKeptLease(self, ttl, key, survives_outages=survives_outages)
+    async def revoke(self, lease: int, *, timeout: Duration | None = None) -> DeleteResult: ...
 
 
 class AsyncKeptLease(Background):
@@ -160,9 +46,15 @@ class AsyncKeptLease(Background):
     """
 
     def __init__(
-        self, calls: LeaseCalls, ttl: Duration, key: Key | None = None, *, survives_outages: bool = False
+        self,
+        runtime: Runtime,
+        calls: LeaseCalls,
+        ttl: Duration,
+        key: Key | None = None,
+        *,
+        survives_outages: bool = False,
     ) -> None:
-        super().__init__(calls._caller.runtime)
+        super().__init__(runtime)
         self._calls = calls
         self._key = key
         self._survives_outages = survives_outages

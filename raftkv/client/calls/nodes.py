@@ -7,12 +7,11 @@ from dataclasses import dataclass
 
 from raftkv.base.durations import Duration
 from raftkv.client.encoding import json_object
-from raftkv.client.errors import read_error
 from raftkv.client.http.caller import Calls
 from raftkv.client.http.endpoints import Endpoints, parse_endpoint
 from raftkv.client.http.retries import above_zero
 from raftkv.client.http.transport import NoReply, NotSent, TlsFailed
-from raftkv.client.requests import Request
+from raftkv.client.requests import Request, read_error
 from raftkv.client.results import Document
 from raftkv.errors import RaftkvError
 
@@ -87,7 +86,8 @@ class AsyncNodes(Calls):
         """
         known = Endpoints(self._caller.endpoints.given)
         with suppress(RaftkvError, ValueError, KeyError, TypeError):
-            members = (await self._json(Request("GET", "/v1/cluster", timed=False), timeout))["members"]
+            request = Request("GET", "/v1/cluster", timed=False)
+            members = (await self._caller.json(request, timeout))["members"]
             known.learn([parse_endpoint(member["url"]) for member in members if member["url"]])
         return known.all
 

@@ -5,12 +5,14 @@ Most programs use ``client.lock`` and ``client.campaign`` instead, which do all 
 
 from __future__ import annotations
 
+from typing import Any
+
 from raftkv.base.durations import Duration, limit
-from raftkv.client.encoding import Data, data_bytes, name_path
-from raftkv.client.http.caller import Calls
-from raftkv.client.recipes.locks import acquired, proclamation
-from raftkv.client.requests import Request, query_of
+from raftkv.client.encoding import Data, data_bytes, field, name_path
+from raftkv.client.http.caller import Caller, Calls
+from raftkv.client.requests import Request, json_request, query_of
 from raftkv.client.results import DeleteResult, Holder, LockInfo, read, read_holder, read_place
+from raftkv.errors import LockHeld
 
 
 class AsyncLocks(Calls):
@@ -56,7 +58,7 @@ class AsyncLocks(Calls):
             NoQuorum: The cluster had no leader in time.
         """
         request = Request("DELETE", name_path(self._path, name), query_of(lease=lease), is_write=True)
-        return read(DeleteResult, await self._json(request, timeout))
+        return read(DeleteResult, await self._caller.json(request, timeout))
 
 
 class AsyncElections(AsyncLocks):
@@ -77,7 +79,7 @@ class AsyncElections(AsyncLocks):
         Raises:
             NoQuorum: The cluster had no quorum in time.
         """
-        document = await self._look(name_path(self._path, name), timeout=timeout)
+        document = await self._caller.look(name_path(self._path, name), timeout=timeout)
         return read(LockInfo, document, name=name, holder=read_holder(document.get("leader")))
 
     async def proclaim(
@@ -98,4 +100,31 @@ class AsyncElections(AsyncLocks):
             NotHolder: The lease isn't the leader's. Nothing was changed.
         """
         request = proclamation(name_path(self._path, name), lease, data_bytes(value))
-        return read_place(await self._json(request, timeout))
+        return read_place(await self._caller.json(request, timeout))
+
+
+async def acquired(
+    caller: Caller, path: str, lease: int, wait_s: float | None, value: bytes = b""
+) -> dict[str, Any]:
+    """Wait until ``lease`` holds the lock or leadership at ``path``. Returns its ``fencing_token`` and
+    ``key``. Raises ``LockHeld`` after ``wait_s``, and ``NoSuchLease``.
+
+    NB: the lease keeps its place in the queue, also after an error. To give up, revoke or release it.
+    """
+    runtime = caller.runtime
+    deadline = float("inf") if wait_s is None else runtime.time() + wait_s
+    # NB: without an idempotency key: a repeated request finds the place of its lease.
+    request = json_request("POST", path, {"lease": lease, **(field("value", value) if value else {})})
+    if wait_s != 0:
+        request = request._replace(query=query_of(keep_place=True), polls=True)
+    while True:
+        try:
+            return (await caller.call(request._replace(wait_s=max(0.0, deadline - runtime.time())))).json()
+        except LockHeld:
+            if runtime.time() >= deadline:
+                raise
+
+
+def proclamation(path: str, lease: int, value: bytes) -> Request:
+    """Changes the value of ``lease``, the leader of the election at ``path``."""
+    return json_request("PUT", path, field("value", value), query=query_of(lease=lease), is_write=True)

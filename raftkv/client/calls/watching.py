@@ -7,12 +7,11 @@ from contextlib import aclosing
 from types import TracebackType
 from typing import Any, Self, Unpack
 
-from raftkv.client.encoding import Key, key_bytes, key_text, read_field
-from raftkv.client.http.caller import Caller, Calls
+from raftkv.client.encoding import key_text, read_field
+from raftkv.client.http.caller import Caller
 from raftkv.client.http.streams import EventGroup, ServerEvent, StreamOptions, follow
-from raftkv.client.requests import Query, flag, key_range, query_of
+from raftkv.client.requests import Query, query_of
 from raftkv.client.results import Event, read_item
-from raftkv.errors import BadRequest
 
 PUT, DELETE = "put", "delete"
 
@@ -94,47 +93,6 @@ class AsyncWatch:
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
         await self.aclose()
-
-
-class WatchCalls(Calls):
-    def watch(
-        self,
-        key: Key | None = None,
-        *,
-        prefix: Key | None = None,
-        start: Key | None = None,
-        end: Key | None = None,
-        from_revision: int | None = None,
-        previous: bool = False,
-        **options: Unpack[StreamOptions],
-    ) -> AsyncWatch:
-        """Watch a key or a range of keys. Use the result as a context manager, and iterate over it.
-
-        Each change arrives once and in order, even if nodes fail. The iteration raises ``RevisionCompacted``
-        if changes were compacted before they could be delivered. In that case, read the keys again and start
-        a new watch, or use ``view``, which does this for you.
-
-        Args:
-            key: The one key to watch.
-            prefix: Instead of ``key``, watch the keys that begin with it. "" means all keys.
-            start: Instead of ``key`` or ``prefix``, the first key of a range.
-            end: The key after that range, which is not included. None means up to the last key.
-            from_revision: The first revision whose changes are delivered. By default, nodes keep 50,000
-                changes, for up to an hour. None means the changes after the watch's block has begun.
-            previous: Whether each event also has the key as it was before the change.
-            **options: ``patience`` and ``on_moved``, as described in ``StreamOptions``. By default, it looks
-                for another node for as long as it takes.
-
-        Returns:
-            The watch, which delivers an ``Event`` for each change.
-
-        Raises:
-            BadRequest: Not exactly one of a key, a prefix and a range was given.
-        """
-        if (key is not None) + (prefix is not None) + (start is not None or end is not None) != 1:
-            raise BadRequest("watch a key, a prefix, or from start to end; all keys: prefix=''")
-        keys = key_range(prefix, start, end) if key is None else (("key", key_bytes(key)),)
-        return AsyncWatch(self._caller, (*keys, *query_of(prev=flag(previous))), from_revision, **options)
 
 
 async def _one_by_one(groups: AsyncGenerator[tuple[Event, ...]]) -> AsyncGenerator[Event]:

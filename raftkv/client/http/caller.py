@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
 
 from raftkv.base.cluster_id import FORWARDED, HEADER, KnownCluster
 from raftkv.base.durations import Duration
-from raftkv.client.errors import MAYBE_DONE, Unreachable, read_error
+from raftkv.client.errors import MAYBE_DONE, Unreachable
 from raftkv.client.http.attempts import Attempt
 from raftkv.client.http.credentials import Credentials
 from raftkv.client.http.discovery import EndpointDiscovery
@@ -22,7 +22,7 @@ from raftkv.client.http.exchanges import Exchanges
 from raftkv.client.http.retries import Call, above_zero
 from raftkv.client.http.tls import Tls, TlsSettings
 from raftkv.client.http.transport import NoReply, NotSent, Response, Transport
-from raftkv.client.requests import Query, Reply, Request
+from raftkv.client.requests import Query, Reply, Request, read_error
 from raftkv.client.runtime.interface import Runtime
 from raftkv.errors import Outcome, RaftkvError, WrongCluster
 
@@ -87,6 +87,14 @@ class Caller:
         if request.is_write and request.key is None:
             request = request._replace(repeatable=False)
         return await self.first_success(request, timeout_s, self._try)
+
+    async def json(self, request: Request, timeout: Duration | None = None) -> dict[str, Any]:
+        """Like ``call``, but returns the JSON object in the response."""
+        return (await self.call(request, timeout)).json()
+
+    async def look(self, path: str, query: Query = (), timeout: Duration | None = None) -> dict[str, Any]:
+        """The same for a GET."""
+        return await self.json(Request("GET", path, query), timeout)
 
     async def first_success(
         self,
@@ -208,22 +216,7 @@ def _write_keys() -> WriteKeys:
 
 
 class Calls:
-    """Methods for one topic. All parts of a client share a ``caller``."""
+    """A group of calls, such as ``client.users``. All parts of a client share a ``caller``."""
 
     def __init__(self, caller: Caller) -> None:
         self._caller = caller
-
-    @property
-    def cluster_id(self) -> str:
-        """Id of the cluster; "" before its first response. It changes when the cluster is restored or
-        recovered.
-        """
-        return self._caller.cluster.id
-
-    async def _json(self, request: Request, timeout: Duration | None = None) -> dict[str, Any]:
-        """The JSON object in the response."""
-        return (await self._caller.call(request, timeout)).json()
-
-    async def _look(self, path: str, query: Query = (), timeout: Duration | None = None) -> dict[str, Any]:
-        """The same for a GET."""
-        return await self._json(Request("GET", path, query), timeout)

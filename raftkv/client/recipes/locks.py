@@ -10,22 +10,17 @@ from __future__ import annotations
 
 import os
 import socket
-from collections.abc import AsyncGenerator
-from contextlib import aclosing
 from types import TracebackType
-from typing import Any, Self, Unpack
+from typing import Any, Self
 
 from raftkv.base.durations import Duration, limit
 from raftkv.client.calls.leases import AsyncKeptLease, LeaseCalls
-from raftkv.client.encoding import Data, data_bytes, field, name_path, read_field
+from raftkv.client.calls.queues import acquired, proclamation
+from raftkv.client.encoding import Data, data_bytes, name_path, read_field
 from raftkv.client.errors import LockLost
-from raftkv.client.http.caller import Caller, Calls
-from raftkv.client.http.streams import StreamOptions, follow
+from raftkv.client.http.caller import Caller
 from raftkv.client.operations import Compare, CreateRevision
-from raftkv.client.requests import Request, json_request, query_of
-from raftkv.client.results import Holder, LockInfo, read, read_holder
 from raftkv.client.runtime.interface import Signal, Task
-from raftkv.errors import LockHeld
 
 
 class Held:
@@ -35,10 +30,18 @@ class Held:
     _what: str
 
     def __init__(
-        self, caller: Caller, name: str, *, ttl: Duration, wait: Duration | None, value: Data | None = None
+        self,
+        caller: Caller,
+        calls: LeaseCalls,
+        name: str,
+        *,
+        ttl: Duration,
+        wait: Duration | None,
+        value: Data | None = None,
     ) -> None:
         self.name = name
         self._caller = caller
+        self._calls = calls
         self._ttl = ttl
         self._wait_s = limit(wait)
         self._value = None if value is None else data_bytes(value)
@@ -131,7 +134,7 @@ class Held:
                 f"this object already holds {self} or waits for it: use one object for each task"
             )
         self._why_lost = ""
-        kept = self._kept = AsyncKeptLease(LeaseCalls(self._caller), self._ttl, self.name)
+        kept = self._kept = AsyncKeptLease(self._caller.runtime, self._calls, self._ttl, self.name)
         try:
             await kept.start()
             value = this_process() if self._value is None else self._value
@@ -165,28 +168,6 @@ class Held:
             raise LockLost(f"{self} was lost before its block ended: {self._why_lost}")
 
 
-async def acquired(
-    caller: Caller, path: str, lease: int, wait_s: float | None, value: bytes = b""
-) -> dict[str, Any]:
-    """Wait until ``lease`` holds the lock or leadership at ``path``. Returns its ``fencing_token`` and
-    ``key``. Raises ``LockHeld`` after ``wait_s``, and ``NoSuchLease``.
-
-    NB: the lease keeps its place in the queue, also after an error. To give up, revoke or release it.
-    """
-    runtime = caller.runtime
-    deadline = float("inf") if wait_s is None else runtime.time() + wait_s
-    # NB: without an idempotency key: a repeated request finds the place of its lease.
-    request = json_request("POST", path, {"lease": lease, **(field("value", value) if value else {})})
-    if wait_s != 0:
-        request = request._replace(query=query_of(keep_place=True), polls=True)
-    while True:
-        try:
-            return (await caller.call(request._replace(wait_s=max(0.0, deadline - runtime.time())))).json()
-        except LockHeld:
-            if runtime.time() >= deadline:
-                raise
-
-
 async def acquired_while_kept(
     caller: Caller, path: str, kept: AsyncKeptLease, wait_s: float | None, value: bytes, *, what: object
 ) -> dict[str, Any]:
@@ -206,11 +187,6 @@ async def acquired_while_kept(
             runtime.cancel(task)
         for task in tasks:
             await runtime.stop(task)
-
-
-def proclamation(path: str, lease: int, value: bytes) -> Request:
-    """Changes the value of ``lease``, the leader of the election at ``path``."""
-    return json_request("PUT", path, field("value", value), query=query_of(lease=lease), is_write=True)
 
 
 def this_process() -> bytes:
@@ -247,104 +223,3 @@ class AsyncLeadership(Held):
         """
         self.check()
         await self._caller.call(proclamation(name_path(self._path, self.name), self.lease, data_bytes(value)))
-
-
-class LockCalls(Calls):
-    def lock(
-        self, name: str, *, ttl: Duration = 10.0, wait: Duration | None = None, value: Data | None = None
-    ) -> AsyncLock:
-        """Prepare a distributed lock. Use the result as a context manager, or call its ``acquire``.
-
-        Clients get the lock in the order in which they have asked for it. The beginning of the block raises
-        ``LockHeld`` if ``wait`` runs out, and its end raises ``LockLost`` if the lock was lost in between.
-
-        A process that was paused may believe that it still holds a lock that has expired. To be safe from
-        that, use the lock's ``held`` in transactions, and pass its ``fencing_token`` to other systems.
-
-        Args:
-            name: The name of the lock. It can't be empty or contain a NUL character.
-            ttl: If this process dies, the lock is released after this time, in seconds. The minimum is 0.1.
-                It must be longer than any call into C code that keeps the interpreter lock.
-            wait: How long to wait for the lock, in seconds. 0 means only one try, and None means no limit.
-            value: What other clients see of the holder. None means the process id and the host name.
-
-        Returns:
-            The lock, which isn't acquired yet.
-        """
-        return AsyncLock(self._caller, name, ttl=ttl, wait=wait, value=value)
-
-    async def lock_info(self, name: str, *, timeout: Duration | None = None) -> LockInfo:
-        """Read who holds a lock, without acquiring it.
-
-        Args:
-            name: The name of the lock.
-            timeout: The time limit in seconds, for all attempts together. None means the client's.
-
-        Returns:
-            The holder, which is None if the lock is free, and the number of clients that wait.
-
-        Raises:
-            RaftkvError: The cluster was unavailable until the timeout, or it rejected the request.
-        """
-        document = await self._look(name_path("/v1/locks", name), timeout=timeout)
-        return read(LockInfo, document, name=name, holder=read_holder(document.get("holder")))
-
-    def campaign(
-        self, election: str, value: Data | None = None, *, ttl: Duration = 10.0, wait: Duration | None = None
-    ) -> AsyncLeadership:
-        """Prepare to run in an election. Use the result as a context manager, or call its ``acquire``.
-
-        The block begins when all earlier candidates have resigned or died, and this client resigns at its
-        end. The errors and the pitfalls are those of ``lock``.
-
-        Args:
-            election: The name of the election. It can't be empty or contain a NUL character.
-            value: What other clients see of the leader, such as its address. None means the process id and
-                the host name.
-            ttl: If this process dies, the next candidate takes over after this time, in seconds. The minimum
-                is 0.1.
-            wait: How long to wait for the leadership, in seconds. 0 means only one try, and None means no
-                limit.
-
-        Returns:
-            The leadership, which isn't acquired yet.
-        """
-        return AsyncLeadership(self._caller, election, ttl=ttl, wait=wait, value=value)
-
-    async def leader(self, election: str, *, timeout: Duration | None = None) -> Holder | None:
-        """Read the leader of an election, without taking part in it.
-
-        Args:
-            election: The name of the election.
-            timeout: The time limit in seconds, for all attempts together. None means the client's.
-
-        Returns:
-            The leader and its value, or None if there is no leader.
-
-        Raises:
-            RaftkvError: The cluster was unavailable until the timeout, or it rejected the request.
-        """
-        document = await self._look(name_path("/v1/elections", election), timeout=timeout)
-        return read_holder(document.get("leader"))
-
-    async def observe(self, election: str, **options: Unpack[StreamOptions]) -> AsyncGenerator[Holder | None]:
-        """Follow the leader of an election, without taking part in it. The iteration is endless.
-
-        Args:
-            election: The name of the election.
-            **options: ``patience`` and ``on_moved``, as described in ``StreamOptions``. By default, it looks
-                for another node for as long as it takes.
-
-        Yields:
-            The leader now, and again after each change of the leader or its value. None means that there is
-            no leader. States that last only a moment may be skipped.
-
-        Raises:
-            RaftkvError: No node accepted the request in time, at first or after a broken connection.
-        """
-        path = name_path("/v1/elections", election, "observe")
-        async with aclosing(follow(self._caller, path, has_ids=False, **options)) as groups:
-            async for group in groups:
-                for event in group.events:
-                    if "leader" in event.data:
-                        yield read_holder(event.data["leader"])

@@ -21,13 +21,12 @@ import json
 import time
 from collections.abc import AsyncGenerator
 from contextlib import suppress
+from typing import Protocol
 
 from raftkv.base.durations import Duration, limit
-from raftkv.client.calls.kv import KvCalls
 from raftkv.client.calls.leases import AsyncKeptLease, LeaseCalls, starting
 from raftkv.client.encoding import Data, Key, data_bytes, key_bytes
 from raftkv.client.errors import LeaseLost
-from raftkv.client.http.caller import Caller, Calls
 from raftkv.client.operations import (
     Compare,
     CreateRevision,
@@ -41,9 +40,10 @@ from raftkv.client.operations import (
 )
 from raftkv.client.recipes.locks import this_process
 from raftkv.client.recipes.partition_table import PartitionTable, prefix_of
-from raftkv.client.recipes.view import TEMPORARY_STATUS, AsyncView
-from raftkv.client.results import Holder, Item, PartitionChange, TxnResult
+from raftkv.client.recipes.view import TEMPORARY_STATUS, AsyncView, ViewCalls
+from raftkv.client.results import BatchResult, Holder, Item, PartitionChange, PutResult, TxnResult
 from raftkv.client.runtime.background import Background
+from raftkv.client.runtime.interface import Runtime
 from raftkv.errors import BadRequest, ConditionFailed, NoSuchLease, RaftkvError
 from raftkv.kv.store.ring import shard_of, spread
 
@@ -53,46 +53,17 @@ _TIME_TO_FINISH = 1 / 3  # of the TTL
 _NEVER = float("inf")
 
 
-class PartitionCalls(Calls):
-    def partitions(
-        self, name: str, count: int, *, ttl: Duration = 10.0, value: Data | None = None
-    ) -> AsyncPartitions:
-        """Prepare to share some work with other processes. Use the result as a context manager.
+class PartitionCalls(LeaseCalls, ViewCalls, Protocol):
+    """What partitions need of their client."""
 
-        The work is divided into numbered partitions. Each has at most one owner, and they are spread evenly
-        over the live workers. See docs/guide/partitions.md for examples.
+    @property
+    def timeout_s(self) -> float: ...
 
-        Args:
-            name: The name of the work. It can't be empty or contain braces.
-            count: The number of partitions, from 1 to 1,024. All workers must use the same number.
-            ttl: If this process dies, others get its partitions after this time, in seconds. The minimum is
-                0.1.
-            value: What other clients see of this worker, such as its address. None means the process id and
-                the host name.
+    async def put(self, key: Key, value: Data, *, if_revision: int, timeout: Duration) -> PutResult: ...
 
-        Returns:
-            This worker's share of the work. It joins the others when its block begins.
+    async def commit(self, txn: Txn) -> TxnResult: ...
 
-        Raises:
-            ValueError: The name or the count is invalid.
-        """
-        return AsyncPartitions(self._caller, name, count, ttl=ttl, value=value)
-
-    async def partition_table(self, name: str) -> PartitionTable:
-        """Read the workers and the owners of the partitions, without taking part in the work.
-
-        Args:
-            name: The name of the work.
-
-        Returns:
-            The table as it is now. It isn't updated later.
-
-        Raises:
-            ValueError: The name is empty or contains braces.
-            RaftkvError: The cluster was unavailable until the timeout, or it rejected the request.
-        """
-        items = KvCalls(self._caller).scan(prefix_of(name))
-        return PartitionTable(name, {item.key: item async for item in items})
+    async def batch(self, operations: list[Txn], *, timeout: Duration) -> BatchResult: ...
 
 
 class AsyncPartitions(Background):
@@ -112,18 +83,24 @@ class AsyncPartitions(Background):
     """
 
     def __init__(
-        self, caller: Caller, name: str, count: int, *, ttl: Duration, value: Data | None = None
+        self,
+        runtime: Runtime,
+        calls: PartitionCalls,
+        name: str,
+        count: int,
+        *,
+        ttl: Duration,
+        value: Data | None = None,
     ) -> None:
         if not 1 <= count <= MAX_PARTITIONS:
             raise ValueError(f"the number of partitions must be from 1 to {MAX_PARTITIONS}, got {count}")
-        super().__init__(caller.runtime)
+        super().__init__(runtime)
         self.name = name
         self.count = count
-        self._caller = caller
-        self._kv = KvCalls(caller)
+        self._calls = calls
         self._ttl = ttl
         self._value = this_process() if value is None else data_bytes(value)
-        self._view = AsyncView(caller, prefix_of(name))
+        self._view = AsyncView(runtime, calls, prefix_of(name))
         self._table = PartitionTable(name, {})  # for one step: another thread may change the view
         self._kept: AsyncKeptLease | None = None
         self._owned: dict[int, int] = {}
@@ -319,7 +296,7 @@ class AsyncPartitions(Background):
             if me is None:
                 written = await self._join()
             elif left_s > 0:
-                written = await self._write(me, min(left_s, self._caller.timeout_s))
+                written = await self._write(me, min(left_s, self._calls.timeout_s))
             if written is None:
                 return None
             await self._reached(written)
@@ -345,12 +322,12 @@ class AsyncPartitions(Background):
         if fitting != assigned:
             table = json.dumps([int(worker) for worker in fitting], separators=(",", ":"))
             try:
-                put = await self._kv.put(self._table.key, table, if_revision=revision, timeout=timeout_s)
+                put = await self._calls.put(self._table.key, table, if_revision=revision, timeout=timeout_s)
             except ConditionFailed:
                 return None
             return put.revision
         changes = self._exchange(me, assigned)
-        results = (await self._kv.batch(changes, timeout=timeout_s)).results if changes else ()
+        results = (await self._calls.batch(changes, timeout=timeout_s)).results if changes else ()
         done = [each.revision for each in results if isinstance(each, TxnResult) and each.succeeded]
         return max(done, default=None)
 
@@ -359,12 +336,12 @@ class AsyncPartitions(Background):
         if self._kept is not None:
             await self._kept.stop()
         table, count = self._table, str(self.count)
-        kept = AsyncKeptLease(LeaseCalls(self._caller), self._ttl, table.key)
+        kept = AsyncKeptLease(self._runtime, self._calls, self._ttl, table.key)
         async with starting(kept):
             register = Put(table.worker_key(kept.id), self._value, lease=kept.id)
             as_first = Txn((CreateRevision(*table.worker_range) == 0,), (Put(table.count_key, count),))
             if_equal = Txn((Value(table.count_key) == count,), (register,), (Get(table.count_key),))
-            joined = await self._kv.commit(Txn(then=(as_first, if_equal)))
+            joined = await self._calls.commit(Txn(then=(as_first, if_equal)))
             _, registered = joined.results
             assert isinstance(registered, TxnResult)
             if not registered.succeeded:

@@ -5,19 +5,26 @@ from __future__ import annotations
 import threading
 from collections.abc import AsyncGenerator, Callable, Iterator, Mapping
 from functools import partial
+from typing import Protocol
 
 from raftkv.base.durations import Duration, limit
-from raftkv.client.calls.kv import KvCalls
-from raftkv.client.calls.watching import AsyncWatch, WatchCalls
+from raftkv.client.calls.watching import AsyncWatch
 from raftkv.client.encoding import Key, key_text
-from raftkv.client.http.caller import Caller
-from raftkv.client.results import Item
+from raftkv.client.results import Item, Page
 from raftkv.client.runtime.background import Background
-from raftkv.client.runtime.interface import Signal
+from raftkv.client.runtime.interface import Runtime, Signal
 from raftkv.errors import RaftkvError, RevisionCompacted
 
 _PAUSE_S = 0.2
 TEMPORARY_STATUS = 429  # and above: retry later
+
+
+class ViewCalls(Protocol):
+    """What a view needs of its client."""
+
+    async def page(self, *, prefix: Key, limit: int, cursor: str | None) -> Page: ...
+
+    def watch(self, *, prefix: Key, from_revision: int) -> AsyncWatch: ...
 
 
 class AsyncView(Background, Mapping[str, Item]):
@@ -33,10 +40,10 @@ class AsyncView(Background, Mapping[str, Item]):
         revision: The revision of the store that the view shows.
     """
 
-    def __init__(self, caller: Caller, prefix: Key) -> None:
-        super().__init__(caller.runtime)
+    def __init__(self, runtime: Runtime, calls: ViewCalls, prefix: Key) -> None:
+        super().__init__(runtime)
         self._prefix = prefix
-        self._caller = caller
+        self._calls = calls
         self._items: dict[str, Item] = {}
         self.revision = 0
         self._changes = 0  # number of changes so far
@@ -149,10 +156,10 @@ class AsyncView(Background, Mapping[str, Item]):
 
     async def _load(self) -> None:
         items: dict[str, Item] = {}
-        calls, cursor, revision = KvCalls(self._caller), None, 0
+        cursor, revision = None, 0
         while True:
             try:
-                page = await calls.page(prefix=self._prefix, limit=500, cursor=cursor)
+                page = await self._calls.page(prefix=self._prefix, limit=500, cursor=cursor)
             except RevisionCompacted:
                 if cursor is None:
                     raise
@@ -169,7 +176,7 @@ class AsyncView(Background, Mapping[str, Item]):
 
     async def _follow(self) -> None:
         while True:
-            watch = WatchCalls(self._caller).watch(prefix=self._prefix, from_revision=self.revision + 1)
+            watch = self._calls.watch(prefix=self._prefix, from_revision=self.revision + 1)
             try:
                 async with watch:
                     await self._apply(watch)

@@ -12,11 +12,10 @@ from contextlib import ExitStack, contextmanager
 from functools import cache, wraps
 from typing import Any
 
-from raftkv.client.calls.kv import AsyncTxnBuilder, KvCalls
-from raftkv.client.calls.leases import AsyncKeptLease, LeaseCalls
-from raftkv.client.recipes.locks import Held, LockCalls
+from raftkv.client.calls.leases import AsyncKeptLease
+from raftkv.client.client import AsyncClient, AsyncTxnBuilder
+from raftkv.client.recipes.locks import Held
 from raftkv.client.recipes.partitions import AsyncPartitions
-from raftkv.client.recipes.services import ServiceCalls
 from raftkv.errors import RaftkvError
 from raftkv.sim.programs.formatting import call_text, error_text, result_text, short
 from raftkv.sim.programs.host import ProgramLoop
@@ -27,6 +26,10 @@ from raftkv.sim.world.internals import running_loop
 Method = Callable[..., Any]
 
 _RELEASE_MS = 100.0
+_IGNORED = {  # calls that aren't a single request about the store's data
+    *("close", "partition_table", "status", "cluster", "ready", "transfer", "take_snapshot"),
+    *("members", "add_member", "replace_member", "promote_member", "remove_member", "move_member"),
+}
 _signature = cache(inspect.signature)
 
 
@@ -38,9 +41,9 @@ def observed() -> Iterator[None]:
         (AsyncKeptLease, "start", _keep),
         (AsyncPartitions, "changed", _partitions),
     ]
-    for calls in (KvCalls, AsyncTxnBuilder, LeaseCalls, LockCalls, ServiceCalls):
+    for calls in (AsyncClient, AsyncTxnBuilder):
         methods = [name for name, each in vars(calls).items() if inspect.iscoroutinefunction(each)]
-        observers += [(calls, name, _request) for name in methods if not name.startswith("_")]
+        observers += [(calls, name, _request) for name in methods if name[0] != "_" and name not in _IGNORED]
     with ExitStack() as stack:
         for owner, name, observer in observers:
             patch(stack, owner, name, _wrapped(getattr(owner, name), observer))
