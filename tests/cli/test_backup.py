@@ -319,7 +319,7 @@ def test_a_file_without_all_keys_is_refused(command: str, file: Path, tmp_path: 
     encoder = SnapshotEncoder(OWNER, BACKED_UP)
     head, *_ = sample().export()
     file.write_bytes(b"".join([encoder.begin(b""), encoder.chunk(head), encoder.end()]))
-    refused(file, "only 0 of 3000 keys", command, tmp_path)
+    refused(file, "only 0 of 3000 changes", command, tmp_path)
 
 
 def refused(file: Path, what: str, command: str, tmp_path: Path) -> None:

@@ -27,7 +27,8 @@ ROOT = Path(__file__).resolve().parents[2]
 DEADLINE_S = 120.0
 LOCAL = """
 import sys
-from raftkv.cli import local, main
+from raftkv.cli import main
+from raftkv.cli.node import local
 from raftkv.testing import launcher
 launcher.PROGRAM = (sys.executable, "-m", "tests.cli.stub_serve")
 local.START_S = float(sys.argv.pop(1))

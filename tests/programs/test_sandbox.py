@@ -126,4 +126,4 @@ def test_real_things_fail_the_test_even_if_the_error_is_caught(
 
 def test_the_code_of_raftkv_is_not_the_users() -> None:
     assert is_users(__file__)
-    assert not is_users(is_users.__code__.co_filename)
+    assert not is_users(raftkv.__file__)
