@@ -1,0 +1,83 @@
+"""A short use of raftkv. ``scripts/e2e versions`` runs it with other versions of Python and libraries."""
+
+from __future__ import annotations
+
+import json
+import subprocess
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+from urllib.request import urlopen
+
+import pytest
+
+from raftkv.testing import LocalCluster
+
+pytestmark = pytest.mark.cluster
+
+# At the end of each run, one worker holds the lock, and the others wait for it.
+SIMULATED_TEST = """
+import asyncio
+from raftkv.testing import simulate
+
+@simulate(seeds=5)
+async def test_tokens_increase(sim):
+    tokens = []
+
+    async def worker(client):
+        while True:
+            async with client.lock("report", ttl=10) as lock:
+                await client.put("report", "new")
+                tokens.append(lock.fencing_token)
+                await asyncio.sleep(3)
+
+    for name in ("a", "b", "c"):
+        sim.process(name, worker)
+    sim.eventually(lambda: len(set(tokens)) >= 2)
+"""
+
+
+@pytest.fixture(scope="module")
+def cluster() -> Iterator[LocalCluster]:
+    with LocalCluster(2) as cluster:
+        yield cluster
+
+
+def run(*arguments: str | Path) -> str:
+    """The output of a Python module, which must succeed and print nothing on stderr."""
+    done = subprocess.run([sys.executable, "-m", *arguments], capture_output=True, text=True, check=False)
+    assert (done.returncode, done.stderr) == (0, ""), done.stdout
+    return done.stdout
+
+
+async def test_both_clients(cluster: LocalCluster) -> None:
+    with cluster.client() as client:
+        client.put("hello", "world")
+        assert client.get("hello").text == "world"
+    async with cluster.async_client() as client:
+        assert (await client.get("hello")).text == "world"
+
+
+def test_the_command_line(cluster: LocalCluster) -> None:
+    endpoints = ("--endpoints", cluster.endpoints)
+    run("raftkv", "put", "color", "blue", *endpoints)
+    assert run("raftkv", "get", "color", *endpoints).strip() == "blue"
+    assert "leader" in run("raftkv", "status", *endpoints)
+
+
+def test_metrics_the_openapi_document_and_etcds_gateway(cluster: LocalCluster) -> None:
+    url = cluster.nodes[0].url
+    with urlopen(f"{url}/metrics") as response:
+        assert b"raftkv_" in response.read()
+    with urlopen(f"{url}/openapi.json") as response:
+        assert json.load(response)["paths"]
+    with urlopen(f"{url}/v3/kv/put", b'{"key": "YQ==", "value": "Yg=="}') as response:
+        assert json.load(response)["header"]["revision"]
+
+
+def test_a_passing_simulated_test_prints_no_tracebacks(tmp_path: Path) -> None:
+    file = tmp_path / "test_simulated.py"
+    file.write_text(SIMULATED_TEST)
+    output = run("pytest", "-q", "-W", "error", "-p", "no:schemathesis", "-p", "no:asyncio", file)
+    assert "Traceback" not in output
+    assert "1 passed" in output
