@@ -243,6 +243,11 @@ def test_what_it_puts_and_deletes_has_no_revision_that_another_will_have(client:
     assert answer["revision"] == answer["results"][0]["txn"]["results"][0]["put"]["revision"] == 1
 
 
+def test_null_is_not_taken_for_a_range_without_an_end(client: Connection) -> None:
+    reply = post(client, "/v1/txn", {"then": [{"delete": {"start": "a", "end": None}}]})
+    assert (reply.status, reply.json["detail"]) == (400, "end can't be null: give text, or leave it out")
+
+
 def test_an_end_that_no_key_is_before_is_a_mistake(client: Connection) -> None:
     for document in ({"get": {"start": "a", "end": ""}}, {"delete": {"start": "a", "end_base64": ""}}):
         reply = post(client, "/v1/txn", {"then": [document]})
