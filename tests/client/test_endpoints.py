@@ -21,6 +21,10 @@ def test_endpoints_are_urls_or_hosts_with_ports() -> None:
         (8001, TypeError, "text such as 'http://127.0.0.1:8001', got 8001"),
         ("", ValueError, "at least one endpoint"),
         ("ftp://a", ValueError, "'ftp://a' is not an endpoint"),
+        ("a..b:1", ValueError, "'a..b:1' is not an endpoint: 'a..b' is not a valid host name"),
+        ("a:1,b c:1", ValueError, "'b c' is not a valid host name"),
+        ("a\\b:1", ValueError, "is not a valid host name"),
+        (f"{'a' * 64}:1", ValueError, "is not a valid host name"),
     ],
 )
 def test_other_endpoints_are_rejected(given: Any, error: type[Exception], message: str) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterable, Sequence
 from copy import copy
 from urllib.parse import urlsplit
@@ -9,6 +10,7 @@ from urllib.parse import urlsplit
 from raftkv.client.http.transport import Absent, NoReply, NotSent, TlsFailed
 
 DEFAULT_ENDPOINTS = "http://127.0.0.1:8001,http://127.0.0.1:8002,http://127.0.0.1:8003"
+_HOST = re.compile(r"([\w-]{1,63}(\.|$))+|[0-9a-f.:]*:[0-9a-f.:]*(%[\w.-]+)?")  # a name, IPv4 or IPv6
 
 
 def parse_endpoint(text: str) -> str:
@@ -23,6 +25,8 @@ def parse_endpoint(text: str) -> str:
     extra = parts.path or parts.query or parts.fragment or parts.username
     if parts.scheme not in ("http", "https") or not host or extra:
         raise ValueError(f"{text!r} is not an endpoint: use http://host:port")
+    if _HOST.fullmatch(host) is None:
+        raise ValueError(f"{text!r} is not an endpoint: {host!r} is not a valid host name")
     return url
 
 
