@@ -19,6 +19,7 @@ from raftkv.client.requests import Request
 from raftkv.client.runner import Runner
 from raftkv.client.runtime.event_loop import EventLoopRuntime
 from raftkv.errors import BadRequest
+from tests.certificates import node_files
 from tests.server.virtual_time import settle
 
 GET = Request("GET", "/v1/kv/k", (("prefix", b"\xff/"),), {"X": "y"})
@@ -209,6 +210,47 @@ async def test_a_node_that_accepts_no_connection(exchange: Exchange) -> None:
         with socket.create_connection((host, port)), pytest.raises(NotSent) as caught:
             await exchange(GET, f"http://{host}:{port}", 0.2)
     assert (type(caught.value), str(caught.value)) == (NotSent, "no connection in time")
+
+
+def test_connecting_ends_with_the_call() -> None:
+    """Otherwise, each call to a node that hangs would leave a thread and a socket behind for a long time."""
+    with socket.create_server(("127.0.0.1", 0)) as listening:
+        with pytest.raises(NotSent, match="no connection in time"):
+            asyncio.run(blocking(GET, f"https://127.0.0.1:{listening.getsockname()[1]}", SHORT_S))
+        listening.setblocking(False)
+        with suppress(BlockingIOError):
+            while True:
+                with listening.accept()[0] as accepted:
+                    accepted.settimeout(DEADLINE_S)
+                    while accepted.recv(4096):  # the client's part of the handshake, and then its end
+                        pass
+
+
+async def test_closing_does_not_wait_for_the_node_to_end_tls() -> None:
+    """The event loop may end right afterwards, and then nothing would close the socket."""
+    files, tls = node_files(), ssl.create_default_context(ssl.Purpose.CLIENT_AUTH)
+    tls.load_cert_chain(files.certificate, files.key)
+    exchanges = Exchanges(
+        EventLoopRuntime(), AiohttpTransport(), lambda: ssl.create_default_context(cafile=files.ca)
+    )
+
+    def begin_stream() -> socket.socket:
+        with tls.wrap_socket(listening.accept()[0], server_side=True) as accepted:
+            accepted.recv(4096)
+            accepted.sendall(CHUNKED)
+            return socket.socket(fileno=accepted.detach())
+
+    with socket.create_server(("127.0.0.1", 0)) as listening:
+        url = f"https://127.0.0.1:{listening.getsockname()[1]}"
+        accepted, response = await asyncio.gather(
+            asyncio.to_thread(begin_stream), exchanges.open(GET, url, head_s=DEADLINE_S)
+        )
+    response.close()
+    await exchanges.close()
+    with accepted:
+        accepted.settimeout(DEADLINE_S)
+        while accepted.recv(4096):  # NB: this blocks the event loop
+            pass
 
 
 async def test_host_names(exchange: Exchange, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import asyncio
 import io
 import socket
 import ssl
 import weakref
 from collections.abc import AsyncGenerator
+from contextlib import suppress
 from functools import partial
 from types import SimpleNamespace
 from typing import Any
@@ -30,6 +32,7 @@ from raftkv.client.requests import Request
 
 _NO_DEFAULTS = ("Accept", "Accept-Encoding", "Content-Type", "User-Agent")  # nodes store a Content-Type
 _LARGE_BYTES = 1 << 20  # aiohttp wants larger bodies as files, to send them in pieces
+_CLOSING_PASSES = 20  # of the event loop, to read the rest from a socket that was shut down, and close it
 
 _Sessions = dict[bool, aiohttp.ClientSession]  # by whether they reuse connections
 _of_parent: list[object] = []  # after a fork: only the parent process may close them
@@ -82,7 +85,7 @@ class AiohttpTransport:
 
     async def _open(self, *, reuses: bool) -> aiohttp.ClientSession:
         if not self._sessions:
-            self._closer = _close_at_end(self._sessions)
+            self._closer = _close_at_end(self._sessions, self._sockets)
             await anext(self._closer)
             # Hold it from outside: in a garbage cycle, the sessions would complain before it closes them.
             weakref.finalize(self, id, self._closer).atexit = False
@@ -140,10 +143,18 @@ async def _pieces(response: aiohttp.ClientResponse) -> AsyncGenerator[bytes]:
         raise NoReply(CUT_SHORT) from error
 
 
-async def _close_at_end(sessions: _Sessions) -> AsyncGenerator[None]:
+async def _close_at_end(sessions: _Sessions, sockets: weakref.WeakSet[socket.socket]) -> AsyncGenerator[None]:
     """A generator, because asyncio closes those when they are dropped, and after the last task of a loop."""
     try:
         yield
     finally:
         while sessions:
             await sessions.popitem()[1].close()
+        # A TLS connection that aiohttp has closed earlier waits for the node to confirm that. The event loop
+        # may end before it does.
+        for each in sockets:
+            with suppress(OSError):  # it is closed already
+                each.shutdown(socket.SHUT_RDWR)
+        for _ in range(_CLOSING_PASSES):
+            if any(each.fileno() >= 0 for each in sockets):
+                await asyncio.sleep(0)

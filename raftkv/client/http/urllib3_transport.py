@@ -227,12 +227,13 @@ def _connect(connection: HTTPConnection, connect: Callable[[], None]) -> None:
     """Call ``connect``, urllib3's own, and replace the socket. Raises ``NotSent``.
 
     Neither connecting nor the lookup of a name can be interrupted. So only a quick try at an address is made
-    in this thread.
+    in this thread. The other thread gives up at about the same time as the call.
     """
-    connection.timeout = max(0.001, min(current_waiter.get().check(), _QUICK_CONNECT_S))
+    waiter = current_waiter.get()
+    connection.timeout = max(0.001, min(waiter.check(), _QUICK_CONNECT_S))
     failure = _try(connect) if _needs_no_lookup(connection.host) else NotSent()
     if type(failure) is NotSent:  # nothing is known to be wrong with the endpoint
-        connection.timeout = _SLOW_CONNECT_S
+        connection.timeout = max(0.001, min(waiter.left_s, _SLOW_CONNECT_S))
         failure = _try_in_thread(connection, connect)
     if failure is not None:
         raise failure

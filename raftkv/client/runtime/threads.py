@@ -46,6 +46,11 @@ class Waiter:
         self._is_cancelled = False
         self._asleep: threading.Lock | None = None
 
+    @property
+    def left_s(self) -> float:
+        """The time until the first of its timeouts expires."""
+        return min((each.when for each in self.timeouts), default=inf) - time.monotonic()
+
     def check(self) -> float:
         """Raises an exception if the work must end. Returns how long it may block until the next check."""
         now = time.monotonic()
