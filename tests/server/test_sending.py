@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 import asyncio
+import threading
 from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager
 from dataclasses import replace
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, cast
+
+import pytest
 
 from raftkv.consensus.ready import Ready
 from raftkv.consensus.types import Index, Mark, NodeId, Term
@@ -86,6 +89,25 @@ async def test_the_newest_is_sent_and_the_core_told(tmp_path: Path) -> None:
         assert offer.term == node.replica.node.current_term
         assert chunks == [chunk for chunk in node.chunks() if chunk]
         assert ended == [N2]
+
+
+async def test_a_file_that_is_opened_too_late_is_closed(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    steps, stopped = list[str](), threading.Event()
+
+    def open_slowly(_: object) -> SimpleNamespace:
+        steps.append("open")
+        stopped.wait()
+        return SimpleNamespace(close=lambda: steps.append("close"))
+
+    async with leader(tmp_path) as (node, sender, _, _):
+        monkeypatch.setattr(node.snapshots.files, "open", open_slowly)
+        sender.after_turn(asks(N2))
+        await until(lambda: steps)
+        sender.stop()
+        stopped.set()
+        await until(lambda: steps == ["open", "close"])
 
 
 async def test_several_at_once(tmp_path: Path) -> None:

@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator, Sequence
+from contextlib import ExitStack, closing
 from dataclasses import dataclass
 from typing import Any
 
@@ -150,12 +151,13 @@ class SnapshotSender:
         return await self._snapshots.take()
 
     async def _send(self, peer: NodeId, transfer: _Transfer, term: Term, taken: Taken) -> str:
-        reader = await self._reader.do(lambda: self._snapshots.files.open(taken.meta))
+        files, opened = self._snapshots.files, ExitStack()  # the thread opens it even if this is cancelled
         try:
+            reader = await self._reader.do(lambda: opened.enter_context(closing(files.open(taken.meta))))
             offer = SnapshotOffer(self._replica.node.group, term, taken.meta, reader.extra)
             return await self._core.network.send_snapshot(peer, offer, self._chunks(reader, transfer, term))
         finally:
-            self._reader.later(reader.close)
+            self._reader.later(opened.close)
 
     async def _chunks(
         self, reader: SnapshotReader, transfer: _Transfer, term: Term
