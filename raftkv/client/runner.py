@@ -35,7 +35,10 @@ class Runner:
 
     def close(self) -> None:
         """Interrupt all calls, and wait until the threads have ended. This may be repeated."""
-        _close(self.runtime, self.transport)
+        try:
+            self.runtime.end_calls()
+        finally:
+            _close(self.runtime, self.transport)
         self.runtime.join()
 
 

@@ -207,7 +207,10 @@ class Client(BaseClient):
     backup = _made(AsyncClient.backup, Runner.iterate)
 
     def close(self) -> None:
-        """Close the client's connections, and end pending calls of other threads. This may be repeated."""
+        """Close the client's connections, and end pending calls of other threads. This may be repeated.
+
+        A thread that waits for a lock leaves its queue first. This waits up to 5 seconds for that.
+        """
         self._runner.close()
 
     def __enter__(self) -> Self:

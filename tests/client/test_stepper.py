@@ -1,12 +1,17 @@
-"""A loop over events ends cleanly, even if its thread has stopped waiting for an item."""
+"""The work of a blocking client ends cleanly, even if nobody waits for it any more."""
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import AsyncGenerator
 from contextlib import closing
 
+import pytest
+
+from raftkv import Client
 from raftkv.client.blocking import Steps
 from raftkv.client.runner import Runner
+from tests.client.stub import Answer, Stub, until
 
 
 def test_an_item_that_nobody_waits_for_any_more() -> None:
@@ -25,3 +30,15 @@ def test_an_item_that_nobody_waits_for_any_more() -> None:
             assert next(steps) == 1
             assert steps.poll(0) is None
         assert ended == [True]
+
+
+async def test_closing_a_client_takes_its_waiting_thread_out_of_the_queue() -> None:
+    granted = Answer({"lease": 7, "ttl_ms": 3_600_000, "revision": 1}, 201)
+    async with Stub([granted, "hangs", Answer({"deleted": 1, "revision": 2})]) as node:
+        client = Client(node.url, timeout=3600, learn=False)
+        waiting = asyncio.ensure_future(asyncio.to_thread(client.lock("l", ttl=3600).acquire))
+        await until(lambda: len(node.requests) == 2)
+        await asyncio.to_thread(client.close)
+        with pytest.raises(RuntimeError, match="closed in the meantime"):
+            await waiting
+        assert (node.requests[-1].method, node.requests[-1].path) == ("DELETE", "/v1/leases/7")

@@ -20,13 +20,14 @@ from types import TracebackType
 from typing import Any, Generic, Self, TypeVar, cast
 
 from raftkv.client.forks import notify_after_fork
-from raftkv.client.runtime.interface import Task, wait_for
+from raftkv.client.runtime.interface import Signal, Task, wait_for
 
 T = TypeVar("T")
 
 CLOSED_MEANWHILE = "this client was closed in the meantime"
 _LONGEST_WAIT_S = 1.0  # on Windows, Ctrl-C doesn't interrupt the wait for a lock
 _GRACE_S = 1.0  # how long Ctrl-C waits for a cleanup, and ``close`` for a thread
+_CLEANUP_S = 5.0  # how long closing a client waits for the cleanups of the calls that it interrupts
 
 
 class _Interrupted(BaseException):
@@ -190,7 +191,9 @@ class ThreadRuntime:
     has_threads = True
 
     def __init__(self) -> None:
-        self.is_closed = False
+        self.is_closed = False  # for new calls
+        self._has_ended = False  # also for cleanups and tasks
+        self._call_ended = Signal(self)
         self._calls: set[Waiter] = set()
         self._tasks: set[_Task[Any]] = set()
         notify_after_fork(self)
@@ -208,10 +211,21 @@ class ThreadRuntime:
             raise RuntimeError(CLOSED_MEANWHILE) from None
         finally:
             self._calls.discard(waiter)
+            self._call_ended.notify()
+
+    def end_calls(self) -> None:
+        """Interrupt the calls of other threads, and let them clean up: leave the queue of a lock, say."""
+        was_closed, self.is_closed = self.is_closed, True
+        others, waiter = self._calls - {current_waiter.get(None)}, Waiter()
+        if not was_closed:  # or it would interrupt their cleanups
+            for each in others:
+                each.cancel()
+        with self._call_ended.calling(waiter.wake):
+            waiter.wait(lambda: others.isdisjoint(self._calls), time.monotonic() + _CLEANUP_S)
 
     def close(self) -> None:
-        """Interrupt all calls and tasks."""
-        self.is_closed = True
+        """Interrupt all calls and tasks for good."""
+        self.is_closed = self._has_ended = True
         for waiter in (*self._calls.copy(), *(task.waiter for task in self._tasks.copy())):
             waiter.is_closed = True
             waiter.wake()
@@ -247,7 +261,7 @@ class ThreadRuntime:
         task: _Task[T] = _Task()
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
-        if self.is_closed:
+        if self._has_ended:
             task.waiter.is_closed = True
         start_thread(partial(copy_context().run, task.run, work))
         return task
@@ -265,7 +279,7 @@ class ThreadRuntime:
             await wait_for(self, task)
 
     async def clean_up(self, work: Coroutine[Any, Any, None]) -> None:
-        if isinstance(sys.exception(), Exception):
+        if isinstance(sys.exception(), Exception) or self.is_closed:  # ``end_calls`` limits the time
             await work
         else:  # such as Ctrl-C, which must not wait for a cluster that is down
             await wait_for(self, self.spawn(work), _GRACE_S)
