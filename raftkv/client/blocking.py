@@ -21,7 +21,7 @@ from raftkv.client.recipes import locks, partitions, services, view
 from raftkv.client.results import Event, Holder, Item, PartitionChange, TxnResult
 from raftkv.client.runner import Runner, next_of
 from raftkv.client.runtime.interface import Runtime, Task, wait_for
-from raftkv.client.runtime.threads import CLOSED_MEANWHILE
+from raftkv.client.runtime.threads import CLOSED_MEANWHILE, ThreadTask
 
 T = TypeVar("T")
 A = TypeVar("A")
@@ -63,7 +63,7 @@ class Steps(_Begun, Iterator[T]):
     def __init__(self, runner: Runner, inner: AsyncIterator[T]) -> None:
         super().__init__(runner)
         self._items = inner
-        self._step: Task[T] | None = None  # in another thread: an interruption would end the iterator
+        self._step: ThreadTask[T] | None = None  # in another thread: an interruption would end the iterator
 
     def __next__(self) -> T:
         try:
@@ -92,7 +92,8 @@ class Steps(_Begun, Iterator[T]):
     def _wait(self, timeout: Duration | None) -> Task[T]:
         self._begin()
         runtime = self._runner.runtime
-        step = self._step = self._step or runtime.spawn(next_of(self._items))
+        step = self._step = self._step or ThreadTask(next_of(self._items))
+        runtime.start(step)  # NB: after it is stored, because Ctrl-C may come while its thread starts
         self._runner.run(wait_for(runtime, step, limit(timeout)))
         return step
 
@@ -108,6 +109,7 @@ class Steps(_Begun, Iterator[T]):
             return
         step, self._step = self._step, None
         if step is not None:
+            self._runner.runtime.start(step)
             self._runner.run(self._runner.runtime.stop(step))
         if self._process and isinstance(self._items, AsyncGenerator):
             self._runner.run(self._items.aclose())

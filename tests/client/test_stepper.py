@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncGenerator
+from collections.abc import AsyncGenerator, Callable
 from contextlib import closing
 
 import pytest
@@ -11,6 +11,7 @@ import pytest
 from raftkv import Client
 from raftkv.client.blocking import Steps
 from raftkv.client.runner import Runner
+from raftkv.client.runtime import threads
 from tests.client.stub import Answer, Stub, until
 
 
@@ -30,6 +31,24 @@ def test_an_item_that_nobody_waits_for_any_more() -> None:
             assert next(steps) == 1
             assert steps.poll(0) is None
         assert ended == [True]
+
+
+@pytest.mark.parametrize("has_started", [False, True])
+def test_ctrl_c_while_a_thread_starts_loses_no_item(has_started: bool) -> None:
+    async def items() -> AsyncGenerator[int]:
+        yield 1
+        yield 2
+
+    def interrupted(run: Callable[[], object]) -> None:
+        if has_started:
+            run()
+        raise KeyboardInterrupt
+
+    with closing(Runner()) as runner, Steps(runner, items()) as steps:
+        with pytest.MonkeyPatch.context() as patch, pytest.raises(KeyboardInterrupt):  # noqa: PT012
+            patch.setattr(threads, "start_thread", interrupted)
+            next(steps)
+        assert list(steps) == [1, 2]
 
 
 async def test_closing_a_client_takes_its_waiting_thread_out_of_the_queue() -> None:

@@ -139,17 +139,23 @@ class _Event:
         self._waiter.wait(lambda: self._is_set)
 
 
-class _Task(Generic[T]):
+class ThreadTask(Generic[T]):
     _result: T
 
-    def __init__(self) -> None:
+    def __init__(self, work: Coroutine[Any, Any, T]) -> None:
         self.waiter = Waiter()
+        self.has_thread = False
+        self._work = [work]  # until a thread takes it
         self.process = os.getpid()
         self._is_done = False
         self._error: BaseException | None = None
         self._callbacks: list[Callable[[Any], object]] = []
 
-    def run(self, work: Coroutine[Any, Any, T]) -> None:
+    def run(self) -> None:
+        try:
+            work = self._work.pop()
+        except IndexError:  # ``start`` was interrupted, and repeated
+            return
         try:
             self._result = _finish(work, self.waiter)
         except BaseException as error:
@@ -195,7 +201,7 @@ class ThreadRuntime:
         self._has_ended = False  # also for cleanups and tasks
         self._call_ended = Signal(self)
         self._calls: set[Waiter] = set()
-        self._tasks: set[_Task[Any]] = set()
+        self._tasks: set[ThreadTask[Any]] = set()
         notify_after_fork(self)
 
     def run(self, work: Coroutine[Any, Any, T]) -> T:
@@ -257,14 +263,21 @@ class ThreadRuntime:
     def event(self) -> _Event:
         return _Event()
 
-    def spawn(self, work: Coroutine[Any, Any, T]) -> _Task[T]:
-        task: _Task[T] = _Task()
+    def spawn(self, work: Coroutine[Any, Any, T]) -> ThreadTask[T]:
+        task = ThreadTask(work)
+        self.start(task)
+        return task
+
+    def start(self, task: ThreadTask[Any]) -> None:
+        """This may be repeated: after Ctrl-C, the caller can't know whether the task has got its thread."""
+        if task.has_thread:
+            return
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
         if self._has_ended:
             task.waiter.is_closed = True
-        start_thread(partial(copy_context().run, task.run, work))
-        return task
+        start_thread(partial(copy_context().run, task.run))
+        task.has_thread = True
 
     def owns(self, task: Task[object]) -> bool:
         return _real(task).process == os.getpid()
@@ -285,8 +298,8 @@ class ThreadRuntime:
             await wait_for(self, self.spawn(work), _GRACE_S)
 
 
-def _real(task: Task[object]) -> _Task[object]:
-    return cast(_Task[object], task)
+def _real(task: Task[object]) -> ThreadTask[object]:
+    return cast(ThreadTask[object], task)
 
 
 def _finish(work: Coroutine[Any, Any, T], waiter: Waiter) -> T:
