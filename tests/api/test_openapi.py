@@ -13,6 +13,7 @@ import schemathesis
 from aiohttp.web import Response
 
 from raftkv.api.admin.cluster import get_status
+from raftkv.api.http.documents import BASE64, Document
 from raftkv.api.http.openapi import document
 from raftkv.api.http.parameters import KEY, integer
 from raftkv.api.http.request import Request
@@ -58,6 +59,18 @@ def test_a_declared_parameter_is_parsed_and_described() -> None:
     assert (depth.parse(b"9", LIMITS), depth.default) == (9, 3)
     with pytest.raises(BadRequest, match="depth must be a whole number from 1 to 9, got '10'"):
         depth.parse(b"10", LIMITS)
+
+
+def test_bytes_that_may_be_null_are_described_as_they_are_sent() -> None:
+    class Previous(Document):
+        value: bytes | None
+
+    routes = Routes("keys")
+    routes.add("GET /previous", returns=json_only("It", Previous))(get_status)
+    assert document(routes.all)["components"]["schemas"]["Previous"]["properties"] == {
+        "value": {"type": ["string", "null"]},
+        "value_base64": BASE64,
+    }
 
 
 def test_two_parameters_must_not_have_the_same_name_in_the_document() -> None:

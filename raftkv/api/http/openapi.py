@@ -90,7 +90,7 @@ _SCHEMES = {
     "password": {"type": "http", "scheme": "basic"},
     "certificate": {"type": "mutualTLS"},
 }
-_BYTES = msgspec.json.schema(bytes)
+_BYTES, _BYTES_OR_NULL = msgspec.json.schema(bytes), msgspec.json.schema(bytes | None)
 _REDIRECTED = Returns("Redirect to the leader", {}, ("Location", "Raftkv-Node", "Raftkv-Leader"), status=307)
 
 
@@ -246,8 +246,9 @@ def _with_base64(schema: Schema) -> Schema:
     """A document's schema, in which bytes are in ``name`` or ``name_base64``, and never in both."""
     fields, required, rules = dict(schema["properties"]), list(schema["required"]), list[Schema]()
     for name, field in schema["properties"].items():
-        if field == _BYTES:
-            fields |= {name: text(), f"{name}_base64": BASE64}
+        if field in (_BYTES, _BYTES_OR_NULL):
+            as_text = text() if field == _BYTES else {"type": ["string", "null"]}
+            fields |= {name: as_text, f"{name}_base64": BASE64}
             if name in required:
                 required.remove(name)
                 rules.append(has_bytes(name))
