@@ -172,8 +172,11 @@ def test_every_command_is_shown() -> None:
     assert name == "n1.1.2"
     assert shown is not None
     assert [log_commands.in_words([command]) for command in shown] == list(commands.values())
-    assert shown[7]["compares"] == [{"key": "a", "target": "version", "relation": "equal", "operand": 3}]
-    assert {command[1] for command in commands} >= {kind.__struct_config__.tag for kind in get_args(Command)}
+    compares = shown[list(commands).index(txn)]["compares"]
+    assert compares == [{"key": "a", "target": "version", "relation": "equal", "operand": 3}]
+    tags = {command[1] for command in commands}
+    missing = [kind.__name__ for kind in get_args(Command) if kind.__struct_config__.tag not in tags]
+    assert not missing, "add an example of each to `commands`, with what `raftkv wal dump` shows for it"
 
 
 def test_verify_a_sound_log(directory: Path) -> None:

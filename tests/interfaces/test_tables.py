@@ -10,7 +10,7 @@ import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from string import Template
-from typing import Any
+from typing import Any, get_args
 
 import msgpack
 import pytest
@@ -19,6 +19,7 @@ from click.testing import CliRunner
 import raftkv
 from raftkv import Client, RaftkvError
 from raftkv.cli import main
+from raftkv.client.operations import Operation
 from raftkv.testing import LocalCluster
 from raftkv.testing.cluster import is_ready
 from raftkv.testing.launcher import NodeProcess
@@ -52,7 +53,7 @@ class Bench:
         self._directory = directory
         self._files = itertools.count(1)
         self.names: dict[str, Any] = {
-            **{name: getattr(raftkv, name) for name in ("Delete", "Get", "Increment", "Put", "Txn", "Value")},
+            **{kind.__name__: kind for kind in (*get_args(Operation), raftkv.Value)},
             **{"client": client, "msgpack": msgpack, "raised": raised, "first": first},
             **{"saved": self.saved, "fresh": self.fresh, "everywhere": self.everywhere},
             **{"other_than": self.other_than, "other_url": self.other_url, "at": self.at},

@@ -199,12 +199,7 @@ class Parser:
         return Txn(compares, then, otherwise)
 
     def _put(self, fields: PutFields) -> Put:
-        key, value = self._key(fields), bytes_of("value", fields.value, fields.value_base64)
-        if value is None:
-            raise BadRequest("a put needs a value, or value_base64")
-        if len(value) > self._limits.max_value_bytes:
-            limit = self._limits.max_value_bytes
-            raise TooLarge(f"a value has {len(value)} bytes; at most {limit} are allowed (--max-value-bytes)")
+        key, value = self._key(fields), self._value(fields.value, fields.value_base64)
         self.adds_bytes += len(key) + len(value)
         if fields.content_type is not None:
             check_content_type(fields.content_type)
@@ -241,6 +236,13 @@ class Parser:
         if (key := fields.given_key) is None:
             raise BadRequest("a key is missing: give key, or key_base64")
         return parse_key(key, self._limits)
+
+    def _value(self, given: Data, encoded: Base64) -> bytes:
+        if (value := bytes_of("value", given, encoded)) is None:
+            raise BadRequest("a value is missing: give value, or value_base64")
+        if len(value) > (limit := self._limits.max_value_bytes):
+            raise TooLarge(f"a value has {len(value)} bytes; at most {limit} are allowed (--max-value-bytes)")
+        return value
 
     def _count(self) -> None:
         self.operations += 1
