@@ -18,15 +18,19 @@ Patch = tuple[Any, str, Any]
 
 
 def _done_in_part() -> Patch:
-    original = OpenTxn.execute
+    original, depth = OpenTxn.execute, 0
 
-    def execute(self: OpenTxn, command: Any, depth: int = 0) -> Result:
+    def execute(self: OpenTxn, command: Any) -> Result:
+        nonlocal depth
+        depth += 1
         try:
-            return original(self, command, depth)
+            return original(self, command)
         except BudgetExceeded:
-            if depth == 0:
+            if depth == 1:
                 self.commit()
             raise
+        finally:
+            depth -= 1
 
     return OpenTxn, "execute", execute
 
@@ -41,7 +45,7 @@ def _own_limit() -> Patch:
     return KvMachine, "_pass_time", pass_time
 
 
-def _never_postponed(self: KvMachine, command: list[Any]) -> Result:
+def _never_postponed(self: KvMachine, command: Any) -> Result:
     return self._execute_other(command, Work(self._limit))
 
 

@@ -1,4 +1,4 @@
-"""Mutants of the machine's second level, and of cluster time, for ``table.py``."""
+"""Mutants of the state machine, and of cluster time, for ``table.py``."""
 
 from __future__ import annotations
 
@@ -8,6 +8,7 @@ from typing import Any
 
 from raftkv.consensus.log import Log
 from raftkv.consensus.roles import Leader
+from raftkv.kv.commands.commands import Tick
 from raftkv.kv.commands.idempotency_keys import Tokens
 from raftkv.kv.commands.idempotency_numbers import ClientToken
 from raftkv.kv.commands.interface import Applied
@@ -96,8 +97,8 @@ def _only_says_so(self: Leases, lease: int, time_ms: int) -> Lease | None:
 def _nobody_lets_time_pass() -> Patch:
     original = Housekeeping._next_command
 
-    def next_command(self: Housekeeping) -> bytes | None:
-        return None if self._machine.level > 1 else original(self)
+    def next_command(self: Housekeeping) -> object:
+        return None if isinstance(command := original(self), Tick) else command
 
     return Housekeeping, "_next_command", next_command
 
@@ -122,15 +123,11 @@ def _leases_stay(self: OpenTxn) -> None:
     pass
 
 
-def _always_execute(
-    self: KvMachine, token: Token, fingerprint: bytes, command: list[Any], execute: Execute
-) -> Any:
+def _always_execute(self: KvMachine, token: Token, fingerprint: bytes, command: Any, execute: Execute) -> Any:
     return execute(command)
 
 
-def _same_for_all(
-    self: KvMachine, token: Token, fingerprint: bytes, command: list[Any], execute: Execute
-) -> Any:
+def _same_for_all(self: KvMachine, token: Token, fingerprint: bytes, command: Any, execute: Execute) -> Any:
     """Whoever comes with a known token gets what it gave, whatever it was for."""
     known = self.tokens.get(token) if isinstance(token, str) else self.client_tokens.get(token)
     if known is not None:
@@ -171,7 +168,7 @@ def _pages_all_the_same() -> Patch:
 
 
 def _get_now(self: Store, key: bytes, revision: int) -> Item | None:
-    self._past.check(revision)
+    self.history.check(revision)
     row = self.row(key)
     return None if row is None else item_of(row)
 
@@ -182,7 +179,7 @@ def _deleted_not_seen() -> Patch:
 
     def catch_up(self: RangeReader) -> bool:
         is_done = original(self)
-        self._former.remove_all(list(self._store._past._deleted))
+        self._former.remove_all(list(self._store.history._deleted))
         return is_done
 
     return RangeReader, "catch_up", catch_up

@@ -13,6 +13,7 @@ from raftkv.database.consistency import Consistency
 from raftkv.errors import NoSuccessor, RevisionCompacted, TooCostly, TooManyKeys
 from raftkv.kv.commands import idempotency_keys as token_module
 from raftkv.kv.commands.cost import MAX_LEASE_KEYS
+from raftkv.kv.commands.operations import Put, Txn
 from raftkv.kv.machine.restore import initial_chunks
 from raftkv.server.environment import Intervals
 from raftkv.sim.node.bootstrap import DIRECTORY
@@ -20,7 +21,6 @@ from raftkv.sim.node.server import SimServer
 from raftkv.sim.world.durable import DurableState
 from raftkv.sim.world.files import SimFiles
 from raftkv.storage.bootstrap import write_starting_data
-from tests.kv.encoded import encode_put, encode_txn
 from tests.mutants.cluster import PLAN, ScriptedCluster, scenario
 
 MINUTE_MS = 60_000
@@ -110,7 +110,7 @@ def too_many_keys_of_a_lease(cluster: ScriptedCluster) -> None:
     lease = cluster.call(leader, lambda db, deadline: db.grant_lease(MINUTE_MS, deadline=deadline)).lease
 
     def attach(keys: range) -> None:
-        command = encode_txn((), [encode_put(b"%d" % key, b"", lease=lease) for key in keys], ())
+        command = Txn((), [Put(b"%d" % key, b"", lease=lease) for key in keys], ())
         cluster.call(leader, lambda db, deadline: db.transact(command, deadline=deadline, adds_bytes=0))
 
     with suppress(TooCostly):

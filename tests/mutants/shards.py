@@ -49,10 +49,10 @@ def _tokens_left_behind() -> Patch:
 def _revision_not_raised() -> Patch:
     original = moves_module.execute
 
-    def execute(state: State, home: str, step: Any, arguments: Any) -> Result:
+    def execute(state: State, home: str, step: Any) -> Result:
         before = state.store.revision
-        result = original(state, home, step, arguments)
-        if step in (steps.Import, steps.Activate) and state.store.revision > before + 1:
+        result = original(state, home, step)
+        if isinstance(step, steps.Import | steps.Activate) and state.store.revision > before + 1:
             state.store.revision = before + 1
         return result
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterable
 
 import pytest
@@ -89,7 +90,7 @@ def test_the_command_shows_the_seed_and_the_faults_that_are_enough() -> None:
         done = CliRunner().invoke(main, seed)
         assert done.exit_code == 1
         assert f"failing seeds: {first - 1}" in done.stderr
-        assert " → " in done.stdout
+        assert re.search(r"^ *\d+\.\d{3} n\d", done.stdout, re.MULTILINE)
         line = next(line for line in done.stdout.splitlines() if "--only" in line)
         numbers = line.partition("--only '")[2].rstrip("'")
         assert len(numbers.split(",")) < faults
