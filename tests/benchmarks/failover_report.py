@@ -21,7 +21,7 @@ from tests.benchmarks.failover_metrics import (
 from tests.benchmarks.faults import FAULTS
 from tests.benchmarks.tools.document import BENCHMARKS, environment, goal_table, pyplot, write_section
 
-PLOT = BENCHMARKS.with_name("failover.png")
+PLOT = BENCHMARKS.parents[1] / "images" / "failover.png"
 _HEAD = (
     "| event | store | rounds | next acknowledged write, ms: median | worst "
     "| longest gap, ms: median | worst | before the event, ms: a write | gap "
@@ -67,7 +67,8 @@ def write_document(results: Rounds, versions: Mapping[str, str], options: argpar
         f"{stores}; {options.rate:g} writes per second, {options.rounds} rounds of each event"
     )
     write_section(
-        "scripts/bench failover", [intro, goals_table(results), table(results), f"![]({PLOT.name})\n"]
+        "scripts/bench failover",
+        [intro, goals_table(results), table(results), f"![](../images/{PLOT.name})\n"],
     )
 
 

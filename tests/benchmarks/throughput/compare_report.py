@@ -9,7 +9,7 @@ from tests.benchmarks.throughput.cases import CONNECTIONS, GOALS, SMALL, Case, R
 from tests.benchmarks.tools.document import BENCHMARKS, environment, goal_table, pyplot, write_section
 from tests.benchmarks.tools.stores import STAGES
 
-PLOT = BENCHMARKS.with_name("benchmarks.png")
+PLOT = BENCHMARKS.parents[1] / "images" / "benchmarks.png"
 _COLUMNS = {
     "etcd": "etcd gateway",
     "grpc": "etcd gRPC",
@@ -85,7 +85,7 @@ def write_document(
         baselines_text(results),
         goals_table(results),
         tables(results, cases),
-        f"![]({PLOT.name})\n",
+        f"![](../images/{PLOT.name})\n",
     ]
     write_section("scripts/bench", parts)
 
