@@ -19,6 +19,7 @@ from datetime import UTC, datetime
 from pathlib import Path
 from time import monotonic
 from typing import Any
+from zoneinfo import ZoneInfo
 
 import pytest
 
@@ -50,6 +51,13 @@ class Stamp:
 async def test_clocks_in_defaults_are_virtual(sim: Sim) -> None:
     stamp = Stamp()
     assert (stamp.unix_s, stamp.date, stamp.clock()) == (time.time(), datetime.now(), time.monotonic())
+
+
+@once
+async def test_time_zones_can_be_loaded(sim: Sim) -> None:
+    tokyo = ZoneInfo.no_cache("Asia/Tokyo")
+    assert datetime.now(tokyo) == datetime.now(UTC)
+    assert datetime.now(tokyo).isoformat().endswith("+09:00")
 
 
 def test_random_numbers_depend_on_the_seed_only() -> None:

@@ -18,6 +18,7 @@ import sysconfig
 import threading
 import time
 import traceback
+import zoneinfo
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from functools import cache, partialmethod, update_wrapper
@@ -239,8 +240,17 @@ def _audit(event: str, arguments: tuple[Any, ...]) -> None:
     loop = running_loop()
     if not isinstance(loop, ProgramLoop) or arguments[:1] == (":memory:",) or _is_tool():
         return
+    if event == "open" and _reads_time_zone(*arguments[:2]):
+        return
     shown = repr(arguments[_IO_EVENTS[event]]) if arguments else ""
     loop.refuse(f"Real I/O by {event}({shown})", USE_A_FAKE)
+
+
+def _reads_time_zone(path: object, mode: object) -> bool:
+    """Time zones are constant data, like modules. ``ZoneInfo`` opens them in C, unseen by ``_is_tool``."""
+    if mode != "r" or not isinstance(path, str):
+        return False
+    return any(Path(os.path.normpath(path)).is_relative_to(folder) for folder in zoneinfo.TZPATH)
 
 
 def _is_tool() -> bool:
