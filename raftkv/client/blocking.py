@@ -1,12 +1,14 @@
 """Blocking versions of what ``AsyncClient`` returns: iterators, locks, views.
 
 An object that was started before a fork belongs to the parent process. In the child process, its methods
-raise an error and change nothing.
+raise an error and change nothing. Only a view starts again there.
 """
 
 from __future__ import annotations
 
+import inspect
 import os
+import weakref
 from collections.abc import AsyncGenerator, AsyncIterator, Coroutine, Iterator, Mapping
 from types import TracebackType
 from typing import Any, Generic, Self, TypeVar
@@ -22,10 +24,12 @@ from raftkv.client.results import Event, Holder, Item, PartitionChange, TxnResul
 from raftkv.client.runner import Runner, next_of
 from raftkv.client.runtime.interface import Runtime, Task, wait_for
 from raftkv.client.runtime.threads import CLOSED_MEANWHILE, ThreadTask
+from raftkv.errors import RaftkvError
 
 T = TypeVar("T")
 A = TypeVar("A")
 H = TypeVar("H", bound=locks.Held)
+F = TypeVar("F", bound=view.OnChange)
 K = TypeVar("K", bound=locks.Held | leases.AsyncKeptLease)
 
 
@@ -491,7 +495,7 @@ class Partitions(_Entered[partitions.AsyncPartitions]):
         return self._runner.run(self._inner.changed(timeout))
 
 
-class View(_Entered[view.AsyncView], Mapping[str, Item]):
+class View(Mapping[str, Item]):
     """A copy of the keys under a prefix, which is kept up to date. Get one from the client's ``view``.
 
     It is an unordered mapping of keys to items. Reading it needs no request, and works in any thread. It may
@@ -499,7 +503,95 @@ class View(_Entered[view.AsyncView], Mapping[str, Item]):
 
     It reads all keys again if changes were compacted while it was disconnected, and if the cluster was
     restored or recovered.
+
+    It starts with its ``with`` block, or else when it is first used, so it can be a global variable. It
+    starts again in a forked process. The first use waits for the cluster, and can fail as ``start`` does.
     """
+
+    def __init__(self, runner: Runner, inner: view.AsyncView) -> None:
+        self._runner = runner
+        self._made = inner
+        self._must_start = True
+        self._is_closed = False
+        _views[id(self)] = self
+        weakref.finalize(self, inner._cancel).atexit = False
+
+    @property
+    def _inner(self) -> view.AsyncView:
+        if self._must_start:
+            self.start()
+        return self._made
+
+    def start(self) -> None:
+        """Read all keys and start to follow them, as the beginning of its block does. This may be repeated.
+
+        Raises:
+            RaftkvError: The cluster rejected the request. Or it was unavailable until the timeout, and there
+                is no usable cache file.
+        """
+        self._runner.run(self._made.start())
+        self._must_start = self._is_closed = False
+
+    def close(self) -> None:
+        """Stop following the keys, as the end of its block does. The view keeps its last state."""
+        self._must_start, self._is_closed = False, True
+        _with_callbacks.pop(id(self), None)
+        if not self._runner.runtime.is_closed:
+            self._runner.run(self._made.stop())
+
+    def __enter__(self) -> Self:
+        self.start()
+        return self
+
+    def __exit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        self.close()
+
+    def _after_fork(self) -> None:
+        self._made._after_fork()
+        self._must_start = not self._is_closed and not self._runner.runtime.is_closed
+        if self._must_start and self._made._callbacks:  # this process may never read it
+            self._runner.runtime.spawn(self._made.start())
+
+    @property
+    def is_current(self) -> bool:
+        """Whether the view receives changes now. If not, it shows the last state that it knows.
+
+        A broken connection is noticed at once, and a silent one after 30 seconds. A view that can't start
+        isn't current.
+        """
+        try:
+            return self._inner.is_current
+        except RaftkvError:
+            return False
+
+    def on_change(self, callback: F) -> F:
+        """Call a function with the state of the view: at once, and again after each change.
+
+        The calls are made in a thread of their own, one at a time, until the view or its client is closed. If
+        changes arrive faster than the function returns, it only gets the latest state. Its exceptions are
+        logged. In a forked process, the calls begin anew.
+
+        Args:
+            callback: A function that gets a new dict with all items of one revision.
+
+        Returns:
+            ``callback``, so that this can be a decorator.
+
+        Raises:
+            TypeError: It is a coroutine function, which needs the view of an ``AsyncClient``.
+            RaftkvError: The view couldn't start.
+        """
+        if inspect.iscoroutinefunction(callback):
+            raise TypeError("a blocking view can't call a coroutine function: use the view of an AsyncClient")
+        self._inner.on_change(callback)
+        _with_callbacks[id(self)] = self
+        return callback
+
+    def copy(self) -> dict[str, Item]:
+        """Return all items as a new dict of one revision."""
+        return self._inner.copy()
 
     def __getitem__(self, key: Key) -> Item:
         return self._inner[key]
@@ -568,7 +660,25 @@ class View(_Entered[view.AsyncView], Mapping[str, Item]):
             RuntimeError: The view is closed.
             RaftkvError: The view has ended with this error.
         """
-        return Steps(self._runner, self._inner.changes())
+        steps = Steps(self._runner, self._inner.changes())
+        weakref.finalize(steps, id, self).atexit = False  # keeps the view alive
+        return steps
+
+
+# By their ids, because mappings have no hash. A view that is dropped stops, unless it has callbacks.
+_views: weakref.WeakValueDictionary[int, View] = weakref.WeakValueDictionary()
+_with_callbacks: dict[int, View] = {}
+
+
+def _restart_views() -> None:
+    for each in list(_views.values()):
+        each._after_fork()
+
+
+if hasattr(
+    os, "register_at_fork"
+):  # NB: after the modules above, so their threads and sockets are reset first
+    os.register_at_fork(after_in_child=_restart_views)
 
 
 class TxnBuilder(TxnParts):

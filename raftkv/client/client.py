@@ -765,18 +765,21 @@ class AsyncClient(BaseClient):
         keys = key_range(prefix, start, end) if key is None else (("key", key_bytes(key)),)
         return AsyncWatch(self._caller, (*keys, *query_of(prev=flag(previous))), from_revision, **options)
 
-    def view(self, prefix: Key) -> AsyncView:
-        """Prepare a local copy of the keys under a prefix. Use the result as a context manager.
+    def view(self, prefix: Key, *, cache: str | os.PathLike[str] | None = None) -> AsyncView:
+        """Prepare a local copy of the keys under a prefix.
 
-        The beginning of the block reads all those keys into memory, and a watch then keeps them up to date.
+        When it starts, it reads all those keys into memory, and a watch then keeps them up to date. It starts
+        with its block, or with its ``start``. A view of the blocking client also starts with its first use.
 
         Args:
             prefix: The prefix, as text or bytes. "" means all keys.
+            cache: A file in an existing directory, from which the view starts if the cluster is unavailable
+                until the timeout. It is replaced after each change, and only its owner can read it.
 
         Returns:
-            A mapping of keys to items, which is empty until its block begins.
+            A mapping of keys to items.
         """
-        return AsyncView(self._caller.runtime, self, prefix)
+        return AsyncView(self._caller.runtime, self, prefix, cache)
 
     # -- leases ----------------------------------------------------------------------------------------------
 

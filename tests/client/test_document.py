@@ -17,11 +17,14 @@ DOCUMENT = Path(__file__).parents[2] / "docs" / "guide" / "clients.md"
 ENDPOINTS = "http://127.0.0.1:8001,http://127.0.0.1:8002"
 
 
-def test_the_examples_run(raftkv_cluster: LocalCluster, raftkv_client: Client) -> None:
+def test_the_examples_run(
+    raftkv_cluster: LocalCluster, raftkv_client: Client, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.chdir(tmp_path)
     namespace: dict[str, Any] = {}
     text = DOCUMENT.read_text().replace(ENDPOINTS, raftkv_cluster.endpoints)
     blocks = re.findall(r"```python\n(.*?)```", text, re.DOTALL)
-    assert len(blocks) == 10
+    assert len(blocks) == 11
     for number, block in enumerate(blocks, 1):
         exec(compile(block, f"docs/guide/clients.md, example {number}", "exec"), namespace)
     namespace["test_my_program_survives_the_leader"](raftkv_cluster, raftkv_client)

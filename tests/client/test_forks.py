@@ -158,13 +158,12 @@ def test_what_the_parent_has_begun_is_the_parents(url: str) -> None:
         lock = client.lock("l", ttl=30)
         lock.acquire()
         lease = client.kept_lease(30).__enter__()
-        view = client.view("").__enter__()
         watch = client.watch(prefix="")
         watch.poll(0.01)
         registration = client.register("s", "here:1", ttl=30).__enter__()
 
         def leave():
-            with view, watch, registration:
+            with watch, registration:
                 pass
 
         assert in_child(lambda: (lock.lost, lease.lost, registration.listed)) == "(True, True, False)"
@@ -175,20 +174,17 @@ def test_what_the_parent_has_begun_is_the_parents(url: str) -> None:
             (lambda: lock.fencing_token, "LockLost"),
             (lambda: lock.__exit__(None, None, None), "LockLost"),
             (lease.check, "LeaseLost"),
-            (lambda: view["k"], "RuntimeError"),
-            (lambda: len(view), "RuntimeError"),
             (lambda: next(watch), "RuntimeError"),
         ]:
             said = in_child(work)
             assert said.startswith(f"{kind}: this "), said
             assert f"belongs to process {os.getpid()}, the parent of this one" in said, said
         assert in_child(lambda: lock.__exit__(None, ZeroDivisionError(), None)) == "None"
-        for end in (watch.close, lambda: view.__exit__(None, None, None)):
-            assert in_child(end) == "None"
+        assert in_child(watch.close) == "None"
 
         def forget():
             face = weakref.ref(lock)
-            for name in ("lock", "lease", "view", "watch", "registration", "client"):
+            for name in ("lock", "lease", "watch", "registration", "client"):
                 del globals()[name]
             gc.collect()
             return face() is None
@@ -204,6 +200,40 @@ def test_what_the_parent_has_begun_is_the_parents(url: str) -> None:
         assert next(watch).key == "k"
         assert client.lock_info("l").holder.fencing_token == lock.fencing_token
         lock.release()
+        """,
+    )
+
+
+def test_a_view_starts_again_in_the_child(url: str) -> None:
+    run(
+        url,
+        """
+        import queue
+        client = raftkv.Client(URL)
+        used, unused, seen = client.view("fork/"), client.view("fork/"), queue.SimpleQueue()
+        client.view("fork/").on_change(lambda items: seen.put((os.getpid(), len(items))))
+        assert len(used) == 0
+
+        def work():
+            client.put("fork/a", "1")
+            assert len(used) == len(unused) == 1
+            used.wait_for(client.put("fork/b", "2").revision)
+            while seen.get() != (os.getpid(), 2):
+                pass
+            used.close()
+            return sorted(used)
+
+        assert in_child(work) == "['fork/a', 'fork/b']"
+        used.wait_for(client.put("fork/c", "3").revision)
+
+        def during_an_outage():
+            async def fail(**_):
+                raise raftkv.NoQuorum("down")
+
+            client._client.page = fail
+            return len(used), used.is_current
+
+        assert in_child(during_an_outage) == "(3, False)"
         """,
     )
 

@@ -131,7 +131,9 @@ class AsyncPartitions(Background):
         Returns:
             The owner and its value, or None while the partition has no owner.
         """
-        return PartitionTable(self.name, self._view).owner(self.partition_of(key))
+        return PartitionTable(self.name, self._view if self._view.revision else {}).owner(
+            self.partition_of(key)
+        )
 
     def held(self, partition: int) -> Compare:
         """Create the condition that this process still owns a partition, which the cluster checks.

@@ -2,18 +2,26 @@
 
 from __future__ import annotations
 
+import inspect
+import os
 import threading
 from collections.abc import AsyncGenerator, Callable, Iterator, Mapping
+from contextlib import aclosing, suppress
 from functools import partial
-from typing import Protocol
+from typing import Protocol, TypeVar
 
 from raftkv.base.durations import Duration, limit
 from raftkv.client.calls.watching import AsyncWatch
 from raftkv.client.encoding import Key, key_text
-from raftkv.client.results import Item, Page
+from raftkv.client.logs import logger
+from raftkv.client.recipes.view_cache import ViewCache, ViewState
+from raftkv.client.results import Event, Item, Page
 from raftkv.client.runtime.background import Background
-from raftkv.client.runtime.interface import Runtime, Signal
+from raftkv.client.runtime.interface import Runtime, Signal, Task
 from raftkv.errors import RaftkvError, RevisionCompacted
+
+OnChange = Callable[[dict[str, Item]], object]
+F = TypeVar("F", bound=OnChange)
 
 _PAUSE_S = 0.2
 TEMPORARY_STATUS = 429  # and above: retry later
@@ -24,7 +32,7 @@ class ViewCalls(Protocol):
 
     async def page(self, *, prefix: Key, limit: int, cursor: str | None) -> Page: ...
 
-    def watch(self, *, prefix: Key, from_revision: int) -> AsyncWatch: ...
+    def watch(self, *, prefix: Key, from_revision: int, on_moved: Callable[[str], None]) -> AsyncWatch: ...
 
 
 class AsyncView(Background, Mapping[str, Item]):
@@ -36,19 +44,48 @@ class AsyncView(Background, Mapping[str, Item]):
     It reads all keys again if changes were compacted while it was disconnected, and if the cluster was
     restored or recovered.
 
+    Start it with ``async with``, or with ``start``. Before that, reading it raises ``RuntimeError``.
+
     Attributes:
         revision: The revision of the store that the view shows.
     """
 
-    def __init__(self, runtime: Runtime, calls: ViewCalls, prefix: Key) -> None:
+    def __init__(
+        self, runtime: Runtime, calls: ViewCalls, prefix: Key, cache: str | os.PathLike[str] | None = None
+    ) -> None:
         super().__init__(runtime)
         self._prefix = prefix
         self._calls = calls
-        self._items: dict[str, Item] = {}
+        self._cache = None if cache is None else ViewCache(cache, prefix)
+        self._loaded: dict[str, Item] | None = None
+        self._applying: tuple[Event, ...] = ()  # a fork may come in the middle
+        self._is_inherited = False  # the items are those of the parent process
+        self._is_connected = False
+        self._callbacks: list[OnChange] = []
+        self._calling: list[Task[None]] = []  # one for each callback
         self.revision = 0
         self._changes = 0  # number of changes so far
         self._moved = Signal(self._runtime)
         self._lock = threading.Lock()  # so that another thread never copies half of a revision
+
+    @property
+    def _items(self) -> dict[str, Item]:
+        if self._loaded is None:
+            raise RuntimeError("this view was not started: enter its block, or call its start()")
+        return self._loaded
+
+    @property
+    def _is_following(self) -> bool:
+        task = self._task
+        return task is not None and not task.done()
+
+    @property
+    def is_current(self) -> bool:
+        """Whether the view receives changes now. If not, it shows the last state that it knows.
+
+        A broken connection is noticed at once, and a silent one after 30 seconds.
+        """
+        return self._is_connected and self._is_following
 
     def __getitem__(self, key: Key) -> Item:
         return self._items[key if isinstance(key, str) else key_text(key)]
@@ -121,6 +158,34 @@ class AsyncView(Background, Mapping[str, Item]):
             yield items
             await self._until(partial(self._has_changed, seen), None)
 
+    def on_change(self, callback: F) -> F:
+        """Call a function with the state of the view: once it has started, and again after each change.
+
+        The calls are made in a task of their own, one at a time, until the view is stopped. If changes arrive
+        faster than the function returns, it only gets the latest state. Its exceptions are logged.
+
+        Args:
+            callback: A function or coroutine function. It gets a new dict with all items of one revision.
+
+        Returns:
+            ``callback``, so that this can be a decorator.
+        """
+        with self._lock:
+            self._callbacks.append(callback)
+            if self._is_following:
+                self._calling.append(self._runtime.spawn(self._call(callback)))
+        return callback
+
+    async def _call(self, callback: OnChange) -> None:
+        with suppress(RuntimeError, RaftkvError):  # the view has ended
+            async with aclosing(self.changes()) as states:
+                async for items in states:
+                    try:
+                        if inspect.isawaitable(result := callback(items)):
+                            await result
+                    except Exception:
+                        logger.exception("A callback of the view %r has failed", self._prefix)
+
     def copy(self) -> dict[str, Item]:
         """Return all items as a new dict of one revision."""
         with self._lock:
@@ -145,18 +210,66 @@ class AsyncView(Background, Mapping[str, Item]):
             following.result()
 
     async def start(self) -> None:
-        """Read all keys and start to follow them, as the beginning of its block does.
+        """Read all keys and start to follow them, as the beginning of its block does. This may be repeated.
 
         Raises:
-            RaftkvError: The cluster was unavailable until the timeout, or it rejected the request.
+            RaftkvError: The cluster rejected the request. Or it was unavailable until the timeout, and there
+                is no usable cache file.
         """
-        await self._load()
-        self._task = self._runtime.spawn(self._follow())
-        self._task.add_done_callback(self._moved.notify)
+        if self._runs_here():
+            return
+        state, is_fresh = await self._first_state()
+        with self._lock:
+            if self._runs_here():  # another task or thread was faster
+                return
+            self._show(state)
+            self._is_connected, self._is_inherited = is_fresh, False
+            self._cancel()
+            self._task = self._runtime.spawn(self._follow(is_fresh))
+            self._task.add_done_callback(self._moved.notify)
+            self._calling = [self._runtime.spawn(self._call(each)) for each in self._callbacks]
 
-    async def _load(self) -> None:
+    async def stop(self) -> None:
+        """Stop following the keys. The view keeps its last state."""
+        await super().stop()
+        self._cancel()
+
+    def _cancel(self) -> None:
+        """End its tasks without waiting for them: the caller may be one of the callbacks."""
+        for task in (self._task, *self._calling):
+            if task is not None:
+                self._runtime.cancel(task)
+
+    def _runs_here(self) -> bool:
+        task = self._task
+        return task is not None and not task.done() and self._runtime.owns(task)
+
+    def _after_fork(self) -> None:
+        """Forget the threads of the parent process, which may have been in the middle of a revision."""
+        self._lock, self._task, self._calling = threading.Lock(), None, []
+        self._is_inherited = self._loaded is not None
+        self._change(self._applying)
+
+    async def _first_state(self) -> tuple[ViewState, bool]:
+        """And whether it is from the cluster."""
+        try:
+            return await self._read(), True
+        except RaftkvError as error:
+            if error.status < TEMPORARY_STATUS:
+                raise
+            state = ViewState(self.copy(), self.revision) if self._is_inherited else None
+            if state is None and self._cache is not None:
+                state = await self._runtime.call_blocking(self._cache.read)
+            if state is None:
+                raise
+            logger.warning(
+                "The view %r starts with the old keys of revision %d: %s", self._prefix, state.revision, error
+            )
+            return state, False
+
+    async def _read(self) -> ViewState:
         items: dict[str, Item] = {}
-        cursor, revision = None, 0
+        cursor = None
         while True:
             try:
                 page = await self._calls.page(prefix=self._prefix, limit=500, cursor=cursor)
@@ -166,45 +279,73 @@ class AsyncView(Background, Mapping[str, Item]):
                 items, cursor = {}, None  # the revision of the first page was compacted in the meantime
                 continue
             items.update((item.key, item) for item in page.items)
-            cursor, revision = page.cursor, page.revision
+            cursor = page.cursor
             if cursor is None:
-                break
-        with self._lock:
-            self._items = items
-            self._changes += 1
-        self._move(revision)
+                await self._save(items, page.revision)
+                return ViewState(items, page.revision)
 
-    async def _follow(self) -> None:
-        while True:
-            watch = self._calls.watch(prefix=self._prefix, from_revision=self.revision + 1)
-            try:
-                async with watch:
-                    await self._apply(watch)
-            except RaftkvError as error:
-                if not isinstance(error, RevisionCompacted) and error.status < TEMPORARY_STATUS:
-                    raise
-            await self._load_anew()
+    async def _save(self, items: dict[str, Item], revision: int) -> None:
+        if self._cache is not None:
+            await self._runtime.call_blocking(partial(self._cache.write, items.copy(), revision))
+
+    def _show(self, state: ViewState) -> None:
+        """Needs the lock."""
+        self._changes += state.items != self._loaded
+        self._loaded, self.revision = state  # NB: a restored cluster may go on from a smaller revision
+
+    async def _follow(self, is_fresh: bool) -> None:
+        try:
+            if is_fresh:  # NB: an old revision may be of another cluster
+                await self._watch()
+            while True:
+                await self._load_anew()
+                await self._watch()
+        except RaftkvError as error:
+            logger.error("The view %r has ended, and keeps its last state: %s", self._prefix, error)
+            raise
 
     async def _load_anew(self) -> None:
         while True:
             try:
-                return await self._load()
+                state = await self._read()
+                break
             except RaftkvError as error:
                 if error.status < TEMPORARY_STATUS:
                     raise
                 await self._runtime.sleep(_PAUSE_S)
-
-    async def _apply(self, watch: AsyncWatch) -> None:
-        async for events in watch.together():
-            with self._lock:
-                for event in events:
-                    if event.item is None:  # deleted
-                        self._items.pop(event.key, None)
-                    else:
-                        self._items[event.key] = event.item
-                self._changes += bool(events)
-            self._move(watch.revision)
-
-    def _move(self, revision: int) -> None:
-        self.revision = revision  # NB: a restored cluster may go on from a smaller one
+        with self._lock:
+            self._show(state)
+        self._is_connected = True
         self._moved.notify()
+
+    async def _watch(self) -> None:
+        """Returns when all keys must be read again."""
+        watch = self._calls.watch(
+            prefix=self._prefix, from_revision=self.revision + 1, on_moved=self._note_disconnected
+        )
+        try:
+            async with watch:
+                async for events in watch.together():
+                    if events:
+                        with self._lock:
+                            self._change(events)
+                        await self._save(self._items, watch.revision)
+                    self._is_connected, self.revision = True, watch.revision
+                    self._moved.notify()
+        except RaftkvError as error:
+            if not isinstance(error, RevisionCompacted) and error.status < TEMPORARY_STATUS:
+                raise
+        self._note_disconnected()
+
+    def _note_disconnected(self, reason: str = "") -> None:
+        self._is_connected = False
+
+    def _change(self, events: tuple[Event, ...]) -> None:
+        self._applying = events
+        for event in events:
+            if event.item is None:  # deleted
+                self._items.pop(event.key, None)
+            else:
+                self._items[event.key] = event.item
+        self._applying = ()
+        self._changes += bool(events)

@@ -36,6 +36,9 @@ class EventLoopRuntime:
     def spawn(self, work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
         return asyncio.create_task(work)
 
+    async def call_blocking(self, function: Callable[[], T]) -> T:
+        return await asyncio.to_thread(function)
+
     def owns(self, task: Task[object]) -> bool:
         return _real(task).get_loop() is asyncio.get_running_loop()
 

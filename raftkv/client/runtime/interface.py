@@ -65,6 +65,9 @@ class Runtime(Protocol):
     def spawn(self, work: Coroutine[Any, Any, T]) -> Task[T]:
         """Run ``work`` in the background."""
 
+    async def call_blocking(self, function: Callable[[], T]) -> T:
+        """Call a function that may block, such as one that writes a file, without holding up other tasks."""
+
     def owns(self, task: Task[object]) -> bool:
         """False if it was left behind: by an event loop that has ended, or in the parent of this process."""
 

@@ -279,6 +279,9 @@ class ThreadRuntime:
         start_thread(partial(copy_context().run, task.run))
         task.has_thread = True
 
+    async def call_blocking(self, function: Callable[[], T]) -> T:
+        return function()
+
     def owns(self, task: Task[object]) -> bool:
         return _real(task).process == os.getpid()
 

@@ -1,0 +1,73 @@
+"""The file from which a view starts while the cluster is unavailable."""
+
+from __future__ import annotations
+
+import base64
+import json
+import os
+import tempfile
+from collections.abc import Mapping
+from dataclasses import asdict
+from pathlib import Path
+from typing import NamedTuple
+
+from raftkv.client.encoding import Key, key_bytes, key_text
+from raftkv.client.logs import logger
+from raftkv.client.results import Item
+
+_FORMAT = 1
+
+
+class ViewState(NamedTuple):
+    items: dict[str, Item]
+    revision: int
+
+
+class ViewCache:
+    """Processes may share the file. Its failures are logged, because a view works without it."""
+
+    def __init__(self, path: str | os.PathLike[str], prefix: Key) -> None:
+        self._path = Path(path).absolute()
+        self._prefix = key_text(key_bytes(prefix))
+        self._is_failing = False
+
+    def read(self) -> ViewState | None:
+        """None: there is no usable file."""
+        try:
+            document = json.loads(self._path.read_bytes())
+            if (document["format"], document["prefix"]) != (_FORMAT, self._prefix):
+                raise ValueError("it is of another prefix, or of another release")
+            items = [Item(**each | {"value": base64.b64decode(each["value"])}) for each in document["items"]]
+            return ViewState({item.key: item for item in items}, int(document["revision"]))
+        except (OSError, ValueError, KeyError, TypeError) as error:
+            logger.warning(
+                "The cache file %s of the view %r can't be used: %s", self._path, self._prefix, error
+            )
+            return None
+
+    def write(self, items: Mapping[str, Item], revision: int) -> None:
+        listed = [asdict(item) | {"value": base64.b64encode(item.value).decode()} for item in items.values()]
+        document = {"format": _FORMAT, "prefix": self._prefix, "revision": revision, "items": listed}
+        try:
+            _replace(self._path, json.dumps(document).encode())
+        except OSError as error:
+            if not self._is_failing:
+                logger.warning("The cache file %s can't be written: %s", self._path, error)
+            self._is_failing = True
+        else:
+            self._is_failing = False
+
+
+def _replace(path: Path, content: bytes) -> None:
+    """Atomically, even if the machine crashes. Only the owner can read the new file."""
+    descriptor, name = tempfile.mkstemp(prefix=f".{path.name}.", dir=path.parent)
+    try:
+        with os.fdopen(descriptor, "wb", buffering=0) as file:  # NB: a fork would copy a buffer
+            rest = memoryview(content)
+            while rest:
+                rest = rest[file.write(rest) :]
+            os.fsync(descriptor)
+        Path(name).replace(path)
+    except BaseException:
+        Path(name).unlink(missing_ok=True)
+        raise
