@@ -45,6 +45,7 @@ from .client.errors import LeaseLost as LeaseLost
 from .client.errors import LockLost as LockLost
 from .client.errors import ResultsNotKept as ResultsNotKept
 from .client.errors import Unreachable as Unreachable
+from .client.http.availability import ConnectionState as ConnectionState
 from .client.http.streams import StreamOptions as StreamOptions
 from .client.namespaces import Elections as Elections
 from .client.namespaces import Imports as Imports

@@ -6,6 +6,7 @@ The methods for everyday use are all here. ``calls`` has the groups of calls for
 
 from __future__ import annotations
 
+import inspect
 import os
 import secrets
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterable, Mapping, Sequence
@@ -45,6 +46,7 @@ from raftkv.client.encoding import (
     read_field,
 )
 from raftkv.client.errors import BadAnswer
+from raftkv.client.http.availability import ConnectionState
 from raftkv.client.http.caller import Caller
 from raftkv.client.http.credentials import Credentials
 from raftkv.client.http.endpoints import DEFAULT_ENDPOINTS, Endpoints
@@ -121,6 +123,33 @@ class BaseClient:
     def timeout_s(self) -> float:
         """The time limit of each call, in seconds."""
         return self._caller.timeout_s
+
+    @property
+    def state(self) -> ConnectionState:
+        """Whether the cluster answers, according to the latest calls, including those in the background."""
+        return self._caller.availability.state
+
+    def on_state_change(
+        self, listener: Callable[[ConnectionState], object]
+    ) -> Callable[[ConnectionState], object]:
+        """Call a function whenever ``state`` changes.
+
+        It is called in the thread or task that has noticed the change, which may be the one that renews a
+        lease. So it must return quickly. Its exceptions are logged.
+
+        Args:
+            listener: A function that gets the new state.
+
+        Returns:
+            ``listener``, so that this can be a decorator.
+
+        Raises:
+            TypeError: It is a coroutine function.
+        """
+        if inspect.iscoroutinefunction(listener):
+            raise TypeError("a listener can't be a coroutine function: let it create a task instead")
+        self._caller.availability.listeners.append(listener)
+        return listener
 
     def with_endpoints(self, endpoints: str | Sequence[str]) -> Self:
         """Create a client with the same settings and credentials for other nodes, even of another cluster.

@@ -12,6 +12,7 @@ from typing import Protocol
 from raftkv.base.durations import Duration, seconds
 from raftkv.client.encoding import Key
 from raftkv.client.errors import LeaseLost, Unreachable
+from raftkv.client.logs import logger
 from raftkv.client.results import DeleteResult, LeaseInfo
 from raftkv.client.runtime.background import Background
 from raftkv.client.runtime.interface import Runtime, Signal
@@ -144,6 +145,8 @@ class AsyncKeptLease(Background):
 
     def _lose(self, reason: str) -> None:
         self._why_lost = f"{reason} (noticed at {datetime.fromtimestamp(time.time(), UTC):%F %T} UTC)"
+        purpose = "" if self._key is None else f" for {self._key!r}"
+        logger.warning("Lease %d%s is lost, and so is all that it holds: %s", self.id, purpose, reason)
         self._note_end()
 
     async def _keep(self, lease: int) -> None:

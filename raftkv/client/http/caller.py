@@ -15,6 +15,7 @@ from raftkv.base.cluster_id import FORWARDED, HEADER, KnownCluster
 from raftkv.base.durations import Duration
 from raftkv.client.errors import MAYBE_DONE, Unreachable
 from raftkv.client.http.attempts import Attempt
+from raftkv.client.http.availability import Availability
 from raftkv.client.http.credentials import Credentials
 from raftkv.client.http.discovery import EndpointDiscovery
 from raftkv.client.http.endpoints import Endpoints
@@ -64,6 +65,7 @@ class Caller:
         self.tls = tls
         self.credentials = credentials
         self.cluster = KnownCluster()
+        self.availability = Availability()
         self.discovery = EndpointDiscovery(runtime, endpoints, self.exchange, is_on=learn)
         self._exchanges = Exchanges(runtime, transport, Tls(tls).context)
         self._keys = _write_keys() if idempotent else None

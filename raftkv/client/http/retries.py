@@ -13,6 +13,7 @@ Rules:
   timeout. A node waits only for seconds: the caller repeats a request whose response is "not yet".
 - A write isn't sent again just before the timeout: a late response would make its outcome unknown.
 - An error's outcome is ``unknown`` if any node may have received the write.
+- The cluster counts as unavailable once a call has failed at every node for a second, or has given up.
 - Clusters are never mixed. A node of another cluster rejects the request (``known_cluster``), and the next
   node is tried. After a restore, a pending write is retried at the restored cluster, which has the
   idempotency keys of all writes that it contains.
@@ -27,18 +28,23 @@ from typing import Any, Generic, Protocol, TypeVar
 
 from raftkv.base.cluster_id import REFUSED, KnownCluster
 from raftkv.base.durations import Duration, seconds
-from raftkv.client.errors import Unreachable, other_cluster
+from raftkv.client.errors import BadAnswer, Unreachable, other_cluster
 from raftkv.client.http.attempts import LEAST_SHARE_S, Attempt, Running, plan
+from raftkv.client.http.availability import Availability
 from raftkv.client.http.credentials import Credentials
 from raftkv.client.http.discovery import EndpointDiscovery
 from raftkv.client.http.endpoints import Endpoints
+from raftkv.client.logs import logger
 from raftkv.client.requests import Reply, Request
 from raftkv.client.runtime.interface import Runtime, Signal, Task, Timer, cut_short, wait_for
 from raftkv.errors import (
     CrossShard,
+    NoQuorum,
     NoSuccessor,
     Outcome,
     RaftkvError,
+    ShuttingDown,
+    TimedOut,
     TooManyKeys,
     TooManyLeases,
     TooManyLogins,
@@ -53,6 +59,8 @@ _PAUSES_S = (0.05, 0.1, 0.2, 0.4)  # after each round of all nodes; the last fro
 _WRONG_ROUNDS = 4  # of all endpoints, after which they count as wrong if nothing listens at any of them
 _ELSEWHERE = frozenset({REFUSED, 408, 429, 502, 503, 504})  # another node, or the same one later, may succeed
 _EVERYWHERE = (TooManyKeys, TooManyLeases, TooManyLogins, NoSuccessor)  # not with these, though
+_UNAVAILABLE = (Unreachable, NoQuorum, TimedOut, ShuttingDown, WrongCluster)
+_OUTAGE_S = 1.0  # most elections are shorter
 
 
 class CallContext(Protocol):
@@ -63,6 +71,7 @@ class CallContext(Protocol):
     discovery: EndpointDiscovery
     credentials: Credentials
     cluster: KnownCluster
+    availability: Availability
 
 
 class Call(Generic[T]):
@@ -96,10 +105,28 @@ class Call(Generic[T]):
         self._unknown: RaftkvError | None = None
         self._answered: RaftkvError | None = None  # more useful than that the last node is unreachable
         self._failures = ""
+        self._failing: tuple[float, int] | None = None  # since when, and the client's answers until then
         self._other_tokens = caller.credentials.alternatives()
 
     async def run(self) -> T:
         """Raises ``RaftkvError``."""
+        availability = self._caller.availability
+        try:
+            result = await self._attempts()
+        except RaftkvError as error:
+            if _is_unavailable(error):
+                availability.failed(error.detail, self._note_failing()[1])
+            else:
+                availability.answered()
+            raise
+        availability.answered()
+        return result
+
+    def _note_failing(self) -> tuple[float, int]:
+        self._failing = self._failing or (self._time(), self._caller.availability.answers)
+        return self._failing
+
+    async def _attempts(self) -> T:
         runtime = self._caller.runtime
         while runtime.has_threads and self._next_at < inf:
             if (pause_s := self._next_at - self._time()) > 0:
@@ -229,26 +256,37 @@ class Call(Generic[T]):
         if self._tried < len(self._endpoints) or attempt.share_s > LEAST_SHARE_S or not self._failures:
             self._failures = self._endpoints.failures  # else it may just have had no time
         if attempt is self._latest:
-            self._move_on(attempt, error.retry_after_ms)
+            self._move_on(attempt, error)
 
     @property
     def _may_be_applied(self) -> bool:
         return self._unknown is not None or (self._request.method != "GET" and len(self._running) > 0)
 
-    def _move_on(self, attempt: Attempt, retry_after_ms: int | None) -> None:
+    def _move_on(self, attempt: Attempt, error: RaftkvError | None) -> None:
         """The latest attempt has failed, or is overdue. Plan the next one, if there is time for it."""
         request, endpoints, self._latest = self._request, self._endpoints, None
         if self._may_be_applied and self._time() >= self._repeatable_until:
             return
         endpoints.leave(attempt.endpoint)
         self._tried += 1
+        self._report(attempt, error)
         self._caller.discovery.refresh()
-        next_at = self._time() + _pause_s(retry_after_ms, self._tried, len(endpoints))
+        next_at = self._time() + _pause_s(
+            None if error is None else error.retry_after_ms, self._tried, len(endpoints)
+        )
         is_unapplied_write = request.method != "GET" and self._unknown is None
         needed_s = min(_LAST_WRITE_S, self._timeout_s / 10) if is_unapplied_write else 0.0
         is_hopeless = self._tried >= _WRONG_ROUNDS * len(endpoints) and endpoints.are_wrong
         if next_at + needed_s < self._deadline and (request.waits_for_start or not is_hopeless):
             self._next_at = next_at
+
+    def _report(self, attempt: Attempt, error: RaftkvError | None) -> None:
+        reason = f"{attempt.endpoint} is silent" if error is None else error.detail
+        logger.debug("A %s request has failed at %s: %s", self._request.method, attempt.endpoint, reason)
+        if error is None or _is_unavailable(error):
+            since, answers = self._note_failing()
+            if self._tried >= len(self._endpoints) and self._time() >= since + _OUTAGE_S:
+                self._caller.availability.failed(reason, answers)
 
 
 def above_zero(timeout: Duration) -> float:
@@ -256,6 +294,11 @@ def above_zero(timeout: Duration) -> float:
     if timeout_s == 0:
         raise ValueError("the timeout must be above zero")
     return timeout_s
+
+
+def _is_unavailable(error: RaftkvError) -> bool:
+    """Whether the cluster has not answered the request. The error of a proxy has no class of its own."""
+    return isinstance(error, _UNAVAILABLE) or error.code == BadAnswer.code
 
 
 def _is_of_one_attempt(error: RaftkvError) -> bool:

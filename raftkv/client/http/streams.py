@@ -19,6 +19,7 @@ from raftkv.client.errors import BadAnswer, Unreachable, error_from
 from raftkv.client.http.attempts import Attempt
 from raftkv.client.http.caller import Caller
 from raftkv.client.http.transport import Response
+from raftkv.client.logs import logger
 from raftkv.client.requests import Query, Request
 from raftkv.errors import RaftkvError
 
@@ -127,6 +128,7 @@ async def follow(
                             yield group
         except Unreachable as error:
             reason = error.detail
+        logger.debug("A stream leaves %s: %s", endpoint, reason)
         on_moved(reason)
         request = request._replace(wait_s=max(0.0, patience_s - caller.timeout_s))
         endpoints = caller.discovery.endpoints_for(request)

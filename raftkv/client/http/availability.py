@@ -1,0 +1,72 @@
+"""Whether a client reaches its cluster. It only learns this from its calls, and sends nothing to find out."""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Callable
+from enum import StrEnum
+
+from raftkv.client.forks import notify_after_fork
+from raftkv.client.logs import logger
+
+
+class ConnectionState(StrEnum):
+    """What a client knows about its cluster, from its latest calls.
+
+    Attributes:
+        UNKNOWN: No call has succeeded or failed yet.
+        CONNECTED: The cluster answers.
+        DISCONNECTED: No node responds, or the cluster has no quorum. The client keeps trying.
+    """
+
+    UNKNOWN = "unknown"
+    CONNECTED = "connected"
+    DISCONNECTED = "disconnected"
+
+
+class Availability:
+    """Logs each change of the state, and tells the listeners. Threads may share it."""
+
+    def __init__(self) -> None:
+        self.state = self._told = ConnectionState.UNKNOWN
+        self.answers = 0
+        self.listeners: list[Callable[[ConnectionState], object]] = []
+        self._reason = ""
+        self._telling = threading.Lock()  # nobody waits for it, so a listener may use the client
+        notify_after_fork(self)
+
+    def after_fork(self) -> None:
+        self._telling = threading.Lock()
+
+    def answered(self) -> None:
+        self.answers += 1
+        self._change(ConnectionState.CONNECTED)
+
+    def failed(self, reason: str, answers: int) -> None:
+        """``answers``: their number when the call began to fail. If others have succeeded since, only a part
+        of the store is unavailable, or only this request is too slow.
+        """
+        if answers == self.answers:
+            self._reason = reason
+            self._change(ConnectionState.DISCONNECTED)
+
+    def _change(self, state: ConnectionState) -> None:
+        self.state, telling = state, self._telling
+        while self._told != self.state and telling.acquire(blocking=False):
+            try:
+                former, self._told = self._told, self.state
+                if former != self._told:
+                    self._tell(former, self._told)
+            finally:
+                telling.release()
+
+    def _tell(self, former: ConnectionState, state: ConnectionState) -> None:
+        if state == ConnectionState.DISCONNECTED:
+            logger.warning("The cluster is unavailable: %s", self._reason)
+        elif former == ConnectionState.DISCONNECTED:
+            logger.info("The cluster is available again")
+        for listener in self.listeners.copy():
+            try:
+                listener(state)
+            except Exception:
+                logger.exception("A listener for the connection's state has failed")
