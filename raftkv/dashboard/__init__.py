@@ -31,8 +31,11 @@ def origins_of(urls: Iterable[str | None]) -> set[str]:
     return found
 
 
-def page(origins: Iterable[str], script: str = "dashboard.js") -> File:
-    """``origins``: that it may send requests to, besides its own. ``script``: the first module."""
+def page(path: str, origins: Iterable[str], script: str = "dashboard.js") -> File:
+    """``path``: of the request. ``origins``: that it may send requests to, besides its own. ``script``: the
+    first module.
+    """
+    files = "./" if path == "/ui/" else "./ui/"  # relative, because a proxy may have removed a prefix
     # NB: not script-src 'self'. Any client can store a script as a value, which has the same origin.
     nonce = token_urlsafe(16)
     policy = (
@@ -41,7 +44,8 @@ def page(origins: Iterable[str], script: str = "dashboard.js") -> File:
         "frame-ancestors 'none'"
     )
     headers = {"Content-Type": "text/html; charset=utf-8", "Content-Security-Policy": policy}
-    return _HEADERS | headers, _files()["index.html"].decode().format(nonce=nonce, script=script).encode()
+    html = _files()["index.html"].decode().format(nonce=nonce, files=files, script=script)
+    return _HEADERS | headers, html.encode()
 
 
 def file(name: str) -> File | None:

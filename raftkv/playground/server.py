@@ -96,7 +96,7 @@ class _Server:
 
     async def _page(self, request: web.Request) -> web.Response:
         nodes = dashboard.origins_of(f"http://{HOST}:{port}" for port in self._settings.node_ports)
-        headers, body = dashboard.page(nodes, "playground.js")
+        headers, body = dashboard.page(request.path, nodes, "playground.js")
         return web.Response(headers=headers, body=body)
 
     async def _file(self, request: web.Request) -> web.Response:

@@ -243,7 +243,7 @@ async def test_a_closed_client_says_so() -> None:
         await client.get("k")
 
 
-@pytest.mark.parametrize("text", ["", "ftp://x", "http://x/path", "http://", "http://x:port"])
+@pytest.mark.parametrize("text", ["", "ftp://x", "http://x/v1", "http://", "http://x:port"])
 def test_what_is_no_endpoint_is_refused(text: str) -> None:
     with pytest.raises(ValueError, match="endpoint"):
         AsyncClient(text)

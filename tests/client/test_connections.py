@@ -191,7 +191,7 @@ async def test_a_connection_that_is_made_too_late() -> None:
 async def test_a_request_is_sent_once_and_directly(
     exchange: Exchange, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The libraries would repeat it, follow a redirect, or use a proxy."""
+    """The libraries would repeat it, follow a redirect, or use a proxy for this machine."""
     monkeypatch.setenv("http_proxy", "http://127.0.0.1:1")
     put = Request("PUT", "/v1/kv/k")
     async with server() as (url, heads):

@@ -13,6 +13,7 @@ from raftkv.client.http.transport import NotSent
 def test_endpoints_are_urls_or_hosts_with_ports() -> None:
     given = Endpoints("http://a:1/, b:2,").given
     assert given == Endpoints(["http://a:1", "b:2"]).given == ("http://a:1", "http://b:2")
+    assert Endpoints("a/my kv/,https://b/x/%20").given == ("http://a/my%20kv", "https://b/x/%20")
 
 
 @pytest.mark.parametrize(
@@ -20,6 +21,9 @@ def test_endpoints_are_urls_or_hosts_with_ports() -> None:
     [
         (8001, TypeError, "text such as 'http://127.0.0.1:8001', got 8001"),
         ("", ValueError, "at least one endpoint"),
+        ("http://a:1/v1/", ValueError, "leave out /v1"),
+        ("http://a:1/kv?x", ValueError, "is not an endpoint"),
+        ("http://", ValueError, "is not an endpoint"),
         ("ftp://a", ValueError, "'ftp://a' is not an endpoint"),
         ("a..b:1", ValueError, "'a..b:1' is not an endpoint: 'a..b' is not a valid host name"),
         ("a:1,b c:1", ValueError, "'b c' is not a valid host name"),

@@ -40,6 +40,29 @@ def press(page: Page, name: str) -> None:
     raise AssertionError(f"Tab doesn't reach {name}")
 
 
+@pytest.mark.parametrize("path", ["ui", "ui/"])
+def test_the_page_works_under_a_prefix(page: Page, tmp_path: Path, path: str) -> None:
+    prefix, outside = "http://localhost:8999/tools/kv/", []
+
+    def forward(route: Route) -> None:
+        if (url := route.request.url).startswith(prefix):
+            inner = f"{cluster.nodes[0].url}/{url.removeprefix(prefix)}"
+            response = route.fetch(url=inner, headers=route.request.headers | {"host": "localhost:8999"})
+            assert response.ok, response.text()
+            route.fulfill(response=response)
+        else:
+            outside.append(url)
+            route.abort()
+
+    with LocalCluster(nodes=1, directory=tmp_path) as cluster, cluster.client() as client:
+        client.put("behind-the-proxy", "v")
+        page.route("**/*", forward)
+        page.goto(f"{prefix}{path}#keys")
+        see(page, "behind-the-proxy")
+        page.unroute_all(behavior="ignoreErrors")
+    assert not outside
+
+
 def test_the_page_outlives_its_node(page: Page, cluster: LocalCluster, check_access: Check) -> None:
     old = cluster.leader()
     second, last = (node for node in cluster.nodes if node is not old)

@@ -34,7 +34,7 @@ async def get_dashboard(request: Request) -> Response:
 
     The page has no data. If the cluster requires credentials, it asks for them.
     """
-    return _page(request)
+    return _page(request, "/ui")
 
 
 @routes.add(
@@ -48,15 +48,15 @@ async def get_dashboard(request: Request) -> Response:
 async def get_dashboard_file(request: Request) -> Response:
     """Download a script or style sheet of the dashboard."""
     if not request[_FILE]:
-        return _page(request)
+        return _page(request, "/ui/")
     if (found := dashboard.file(request[_FILE])) is None:
         raise NotFound("there is no such file; the dashboard is at /ui")
     headers, body = found
     return Response(headers=headers, body=body)
 
 
-def _page(request: Request) -> Response:
-    headers, body = dashboard.page(member_origins(request.database.service))
+def _page(request: Request, path: str) -> Response:
+    headers, body = dashboard.page(path, member_origins(request.database.service))
     return Response(headers=headers, body=body)
 
 

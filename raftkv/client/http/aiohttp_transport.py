@@ -17,6 +17,7 @@ import aiohttp
 from yarl import URL
 
 from raftkv.client.forks import disconnect, notify_after_fork
+from raftkv.client.http.proxies import Proxy, not_connected_by, proxy_for
 from raftkv.client.http.transport import (
     CUT_SHORT,
     MAX_IDLE_S,
@@ -25,7 +26,6 @@ from raftkv.client.http.transport import (
     Progress,
     Response,
     broken,
-    not_connected,
     target_of,
 )
 from raftkv.client.requests import Request
@@ -46,6 +46,7 @@ class AiohttpTransport:
     def __init__(self) -> None:
         self._sessions: _Sessions = {}
         self._sockets: weakref.WeakSet[socket.socket] = weakref.WeakSet()
+        self._proxies: dict[str, Proxy | None] = {}  # by endpoint
         self._closer: AsyncGenerator[None] | None = None
         notify_after_fork(self)
 
@@ -53,21 +54,25 @@ class AiohttpTransport:
         self, request: Request, endpoint: str, tls: ssl.SSLContext | None, progress: Progress
     ) -> Response:
         session = self._sessions.get(request.repeatable) or await self._open(reuses=request.repeatable)
-        body = request.body
+        if endpoint not in self._proxies:
+            self._proxies[endpoint] = proxy_for(endpoint)
+        body, proxy = request.body, self._proxies[endpoint]
         try:
             response = await session.request(
                 request.method,
                 URL(f"{URL(endpoint).origin()}{target_of(request)}", encoded=True),
-                headers=request.headers,
+                headers=request.headers if proxy is None or tls else {**request.headers, **proxy.headers},
+                proxy=None if proxy is None else proxy.url,
+                proxy_headers=proxy.headers if proxy and tls else None,
                 data=io.BytesIO(body) if body is not None and len(body) > _LARGE_BYTES else body,
                 allow_redirects=False,
                 ssl=tls or True,
                 trace_request_ctx={"progress": progress},
             )
-        except _Failed as failed:
+        except RequestFailed as failed:
             error = failed.error
             if not progress.is_connected:
-                raise not_connected(error) from error
+                raise not_connected_by(proxy, error) from error
             if isinstance(error, aiohttp.ClientResponseError):
                 raise NoReply(NOT_HTTP) from error
             raise broken(error) from error
@@ -108,8 +113,11 @@ class AiohttpTransport:
         return session
 
 
-class _Failed(Exception):
+class RequestFailed(Exception):
+    """Tracing tools see this one, so it says what the real error is."""
+
     def __init__(self, error: Exception) -> None:
+        super().__init__(f"{type(error).__name__}: {error}")
         self.error = error
 
 
@@ -120,7 +128,7 @@ async def _send_once(
     try:
         return await send(request)
     except (aiohttp.ClientError, OSError) as error:
-        raise _Failed(error) from None
+        raise RequestFailed(error) from None
 
 
 async def _note_connection(_: object, trace: SimpleNamespace, __: object, *, is_reused: bool) -> None:

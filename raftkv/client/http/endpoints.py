@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from collections.abc import Iterable, Sequence
 from copy import copy
-from urllib.parse import urlsplit
+from urllib.parse import quote, urlsplit
 
 from raftkv.client.http.transport import Absent, NoReply, NotSent, TlsFailed
 
@@ -14,20 +14,28 @@ _HOST = re.compile(r"([\w-]{1,63}(\.|$))+|[0-9a-f.:]*:[0-9a-f.:]*(%[\w.-]+)?")  
 
 
 def parse_endpoint(text: str) -> str:
-    """``http://host:port``; ``http://`` may be missing in ``text``. Raises ``ValueError``."""
-    url = text.strip().removesuffix("/")
-    url = url if "://" in url else f"http://{url}"
+    """``http://host:port[/path]``; ``http://`` may be missing in ``text``. Raises ``ValueError``."""
+    url = text.strip()
+    url = (url if "://" in url else f"http://{url}").rstrip("/")
     try:
         parts = urlsplit(url)
         host, _ = parts.hostname, parts.port  # NB: either may raise
     except ValueError as error:
         raise ValueError(f"{text!r} is not an endpoint: {error}") from None
-    extra = parts.path or parts.query or parts.fragment or parts.username
+    extra = "?" in url or "#" in url or parts.username
     if parts.scheme not in ("http", "https") or not host or extra:
         raise ValueError(f"{text!r} is not an endpoint: use http://host:port")
     if _HOST.fullmatch(host) is None:
         raise ValueError(f"{text!r} is not an endpoint: {host!r} is not a valid host name")
-    return url
+    if parts.path.endswith(("/v1", "/ui")):
+        raise ValueError(f"{text!r} is not an endpoint: leave out {parts.path[-3:]}")
+    return split_endpoint(url)[0] + quote(parts.path, safe="/%:@+,;=")
+
+
+def split_endpoint(endpoint: str) -> tuple[str, str]:
+    """``http://host:port``, and the path under which a reverse proxy offers the node, or ""."""
+    origin = "/".join(endpoint.split("/")[:3])
+    return origin, endpoint[len(origin) :].rstrip("/")
 
 
 class Endpoints:

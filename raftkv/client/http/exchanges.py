@@ -9,6 +9,7 @@ from math import inf
 
 from raftkv.client.http.attempts import Attempt
 from raftkv.client.http.credentials import HEADER as CREDENTIALS
+from raftkv.client.http.endpoints import split_endpoint
 from raftkv.client.http.tls import CurrentContext
 from raftkv.client.http.transport import (
     CLOSED,
@@ -63,6 +64,9 @@ class Exchanges:
         ``connect_s``. Then each piece of the body may take ``stall_s``. Raises ``NotSent`` or ``NoReply``.
         """
         _check_headers(request.headers)
+        endpoint, prefix = split_endpoint(endpoint)
+        if prefix:
+            request = request._replace(path=prefix + request.path)
         runtime, was_sent = self._runtime, False
         deadline = runtime.time() + head_s
         while True:

@@ -1,7 +1,7 @@
 """What the client needs of an HTTP library, and the ways in which an exchange with a node can fail.
 
 A transport sends a request once: it never repeats it, follows no redirect, and leaves its path as it is. It
-ignores ``HTTP_PROXY`` and the like. It has no time limits of its own, because ``exchanges`` interrupts it.
+gets endpoints without a path. It has no time limits of its own, because ``exchanges`` interrupts it.
 """
 
 from __future__ import annotations

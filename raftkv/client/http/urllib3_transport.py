@@ -17,7 +17,7 @@ from collections.abc import AsyncGenerator, Callable
 from contextlib import suppress
 from contextvars import ContextVar
 from ipaddress import ip_address
-from typing import Any, cast
+from typing import Any, NamedTuple, cast
 from weakref import WeakSet
 
 import urllib3
@@ -26,6 +26,7 @@ from urllib3.exceptions import HTTPError
 from urllib3.util import SKIP_HEADER, parse_url, wait_for_read, wait_for_write
 
 from raftkv.client.forks import disconnect, notify_after_fork
+from raftkv.client.http.proxies import Proxy, not_connected_by, proxy_for
 from raftkv.client.http.transport import (
     CLOSED,
     CUT_SHORT,
@@ -37,7 +38,6 @@ from raftkv.client.http.transport import (
     Progress,
     Response,
     broken,
-    not_connected,
     target_of,
 )
 from raftkv.client.requests import Request
@@ -55,39 +55,51 @@ _WOULD_BLOCK = (BlockingIOError, ssl.SSLWantReadError, ssl.SSLWantWriteError)
 _sending: ContextVar[tuple[Progress, WeakSet[_Socket]]] = ContextVar("raftkv_sending")
 
 
+class _Route(NamedTuple):
+    """The way to one endpoint."""
+
+    pool: urllib3.HTTPConnectionPool
+    tls: ssl.SSLContext | None
+    proxy: Proxy | None
+
+
 class Urllib3Transport:
     """A ``transport.Transport`` for ``ThreadRuntime``. All threads may share it."""
 
     def __init__(self) -> None:
-        self._pools: dict[tuple[str, bool], tuple[urllib3.HTTPConnectionPool, ssl.SSLContext | None]] = {}
+        self._routes: dict[tuple[str, bool], _Route] = {}
         self._sockets: WeakSet[_Socket] = WeakSet()
         notify_after_fork(self)
 
     async def send(
         self, request: Request, endpoint: str, tls: ssl.SSLContext | None, progress: Progress
     ) -> Response:
-        pool = self._pool(endpoint, tls, reuses=request.repeatable)
+        pool, _, proxy = self._route(endpoint, tls, reuses=request.repeatable)
         # NB: http.client encodes headers as Latin-1, and nodes expect UTF-8.
         headers = _NO_DEFAULTS | {
             name: text.encode().decode("latin-1") for name, text in request.headers.items()
         }
         if not request.repeatable:
             headers["Connection"] = "close"
+        target = target_of(request)
+        if proxy is not None and tls is None:  # with TLS, the connection is a tunnel
+            target, headers = endpoint + target, {**headers, **proxy.headers}
         token = _sending.set((progress, self._sockets))
         try:
             response = pool.urlopen(
                 request.method,
-                target_of(request),
+                target,
                 request.body,
                 headers,
                 retries=False,
                 redirect=False,
+                assert_same_host=False,
                 preload_content=False,
                 decode_content=False,
             )
         except HTTPError as error:
             if not progress.is_connected:
-                raise not_connected(error) from error
+                raise not_connected_by(proxy, error) from error
             if any(isinstance(each, http.client.RemoteDisconnected) for each in error.args):
                 raise Closed(CLOSED) from error
             raise NoReply(NOT_HTTP) from error
@@ -102,27 +114,28 @@ class Urllib3Transport:
 
     def close_now(self) -> None:
         """Close all connections. Call ``ThreadRuntime.close`` first, so that no new ones are made."""
-        self._pools = {}
+        self._routes = {}
         for each in list(self._sockets):
             each.abort()
 
     def after_fork(self) -> None:
         disconnect(each.fileno() for each in self._sockets)
-        self._pools, self._sockets = {}, WeakSet()
+        self._routes, self._sockets = {}, WeakSet()
 
-    def _pool(self, endpoint: str, tls: ssl.SSLContext | None, *, reuses: bool) -> urllib3.HTTPConnectionPool:
+    def _route(self, endpoint: str, tls: ssl.SSLContext | None, *, reuses: bool) -> _Route:
         """A pool that is replaced closes its connections once no request uses it any more."""
-        known = self._pools.get((endpoint, reuses))
-        if known is not None and known[1] is tls:
-            return known[0]
+        known = self._routes.get((endpoint, reuses))
+        if known is not None and known.tls is tls:
+            return known
+        proxy = proxy_for(endpoint)
         url, kept = parse_url(endpoint), _MAX_IDLE_CONNECTIONS if reuses else 0
         pool: urllib3.HTTPConnectionPool
         if tls is None:
-            pool = _HttpPool(str(url.host), url.port, maxsize=kept)
+            pool = _HttpPool(str(url.host), url.port, maxsize=kept, through=proxy)
         else:
-            pool = _HttpsPool(str(url.host), url.port, maxsize=kept, ssl_context=tls)
-        self._pools[endpoint, reuses] = pool, tls
-        return pool
+            pool = _HttpsPool(str(url.host), url.port, maxsize=kept, ssl_context=tls, through=proxy)
+        route = self._routes[endpoint, reuses] = _Route(pool, tls, proxy)
+        return route
 
 
 async def _pieces(response: urllib3.BaseHTTPResponse) -> AsyncGenerator[bytes]:
@@ -155,6 +168,10 @@ class _Socket:
 
     def fileno(self) -> int:
         return self._socket.fileno()
+
+    def getpeername(self) -> Any:
+        """OpenTelemetry asks for it."""
+        return self._socket.getpeername()
 
     def settimeout(self, _: object) -> None:
         """The waiter has the time limits."""
@@ -223,7 +240,7 @@ class _Reader(io.RawIOBase):
             self._source.close()
 
 
-def _connect(connection: HTTPConnection, connect: Callable[[], None]) -> None:
+def _connect(connection: _HttpConnection | _HttpsConnection, connect: Callable[[], None]) -> None:
     """Call ``connect``, urllib3's own, and replace the socket. Raises ``NotSent``.
 
     Neither connecting nor the lookup of a name can be interrupted. So only a quick try at an address is made
@@ -231,7 +248,7 @@ def _connect(connection: HTTPConnection, connect: Callable[[], None]) -> None:
     """
     waiter = current_waiter.get()
     connection.timeout = max(0.001, min(waiter.check(), _QUICK_CONNECT_S))
-    failure = _try(connect) if _needs_no_lookup(connection.host) else NotSent()
+    failure = _try(connect, connection.through) if _needs_no_lookup(connection.host) else NotSent()
     if type(failure) is NotSent:  # nothing is known to be wrong with the endpoint
         connection.timeout = max(0.001, min(waiter.left_s, _SLOW_CONNECT_S))
         failure = _try_in_thread(connection, connect)
@@ -241,19 +258,21 @@ def _connect(connection: HTTPConnection, connect: Callable[[], None]) -> None:
     _sending.get()[1].add(connection.sock)
 
 
-def _try(connect: Callable[[], None]) -> NotSent | None:
+def _try(connect: Callable[[], None], proxy: Proxy | None) -> NotSent | None:
     try:
         connect()
     except (HTTPError, OSError, http.client.HTTPException, UnicodeError) as error:
-        return not_connected(error)
+        return not_connected_by(proxy, error)
     return None
 
 
-def _try_in_thread(connection: HTTPConnection, connect: Callable[[], None]) -> NotSent | None:
+def _try_in_thread(
+    connection: _HttpConnection | _HttpsConnection, connect: Callable[[], None]
+) -> NotSent | None:
     waiter, results, is_abandoned = current_waiter.get(), list[NotSent | None](), False
 
     def run() -> None:
-        results.append(_try(connect))
+        results.append(_try(connect, connection.through))
         waiter.wake()
         if is_abandoned:
             connection.close()
@@ -273,7 +292,18 @@ def _needs_no_lookup(host: str) -> bool:
     return host == "localhost"
 
 
+def _first_hop(host: str, port: int | None, proxy: Proxy | None) -> tuple[str, int | None]:
+    if proxy is None:
+        return host, port
+    url = parse_url(proxy.url)
+    return str(url.host).strip("[]"), url.port or 80
+
+
 class _HttpConnection(HTTPConnection):
+    def __init__(self, host: str, port: int | None, *, through: Proxy | None, **options: Any) -> None:
+        super().__init__(*_first_hop(host, port, through), **options)
+        self.through = through
+
     def connect(self) -> None:
         _connect(self, super().connect)
 
@@ -283,8 +313,19 @@ class _HttpConnection(HTTPConnection):
 
 
 class _HttpsConnection(HTTPSConnection):
+    def __init__(self, host: str, port: int | None, *, through: Proxy | None, **options: Any) -> None:
+        super().__init__(*_first_hop(host, port, through), **options)
+        self.through = through
+        self._node = f"[{host}]" if ":" in host else host, port or 443
+
     def connect(self) -> None:
-        _connect(self, super().connect)
+        _connect(self, self._connect_with_tls)
+
+    def _connect_with_tls(self) -> None:
+        if self.through is not None:
+            self.close()  # an earlier try may have left its socket
+            self.set_tunnel(*self._node, headers=self.through.headers)
+        super().connect()
 
     @property
     def is_connected(self) -> bool:

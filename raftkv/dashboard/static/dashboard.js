@@ -2,12 +2,13 @@
 
 import { clusterView } from "./cluster.js";
 import { coordinationView } from "./coordination.js";
+import { home } from "./http.js";
 import { keysView } from "./keys.js";
 import { connect } from "./model.js";
 import { operationsView } from "./operations.js";
 import { start } from "./shell.js";
 
-connect([location.origin]);
+connect([home]);
 start({
   cluster: { title: "Cluster", show: clusterView },
   keys: { title: "Keys", show: keysView },

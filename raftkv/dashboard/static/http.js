@@ -1,5 +1,8 @@
 // One request to one node, with the credentials of the user who signed in.
 
+/** The URL of the node that has served this page. Behind a reverse proxy, it may have a path. */
+export const home = new URL("..", import.meta.url).href.slice(0, -1);
+
 export const session = { authorization: sessionStorage.getItem("authorization"), cluster: null };
 
 /** `status` 0: there was no response. `code` and `outcome` are those of the REST API. */

@@ -3,7 +3,7 @@
 
 import { END, bytesOf } from "./bytes.js";
 import { repeat } from "./dom.js";
-import { identify, send, session } from "./http.js";
+import { home, identify, send, session } from "./http.js";
 
 const POLL_MS = 500;
 const SILENT_MS = 1500;
@@ -187,7 +187,7 @@ function summarize() {
   const best = [...sources.values()]
     .filter((each) => each.isNode)
     .sort((one, other) => rank(one) - rank(other));
-  const own = sources.get(location.origin);
+  const own = sources.get(home);
   const lost = own?.failure && live.length ? { own: own.node, instead: best[0].node } : null;
   Object.assign(cluster, { nodes, leader, working, spare, lost, urls: best.map((each) => each.url) });
   sample(live);

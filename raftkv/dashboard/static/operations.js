@@ -2,6 +2,7 @@
 
 import { request } from "./api.js";
 import { card, columns, confirmed, counted, download, field, fill, form, h, options, quiet } from "./dom.js";
+import { home } from "./http.js";
 import { cluster, follow } from "./model.js";
 
 const voters = () => cluster.nodes.filter((node) => node.votes);
@@ -84,7 +85,7 @@ async function remove({ id }) {
   const left = voters().filter((node) => node.name !== id);
   const effect = `${id} stops, and is no longer a member. The cluster then has ${majority(left.length)}. Up now: ${left.filter((node) => node.isUp).length}.`;
   const isOwn =
-    cluster.nodes.some((node) => node.name === id && node.source?.url === location.origin) ||
+    cluster.nodes.some((node) => node.name === id && node.source?.url === home) ||
     cluster.lost?.own === id;
   const next = isOwn && left.find((node) => node.isUp && node.source);
   if (

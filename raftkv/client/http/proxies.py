@@ -1,0 +1,95 @@
+"""Which proxy the environment names for an endpoint.
+
+The standard library isn't used: its ``NO_PROXY`` knows no networks, and on macOS it asks the system, which
+isn't safe after a fork.
+"""
+
+from __future__ import annotations
+
+import base64
+import os
+from collections.abc import Mapping
+from ipaddress import ip_address, ip_network
+from typing import NamedTuple
+from urllib.parse import unquote_to_bytes, urlsplit
+
+from raftkv.client.http.transport import Absent, NotSent, TlsFailed, not_connected
+
+_PORTS = {"http": 80, "https": 443}
+
+
+class Proxy(NamedTuple):
+    """``url`` has no credentials, so it may be shown. They are in ``headers``."""
+
+    url: str
+    headers: Mapping[str, str]
+
+
+def proxy_for(endpoint: str) -> Proxy | None:
+    """None: connect directly. Raises ``NotSent`` if the proxy's setting is invalid."""
+    target = urlsplit(endpoint)
+    host, name = (target.hostname or "").removesuffix("."), f"{target.scheme}_proxy"
+    setting = _setting(name)
+    if not setting or _is_local(host):
+        return None
+    port = target.port or _PORTS[target.scheme]
+    if any(_matches(each, host, port) for each in _setting("no_proxy").lower().replace(",", " ").split()):
+        return None
+    try:
+        return _parse(setting)
+    except ValueError:  # NB: the setting may contain a password
+        advice = f"set it to http://host:port, or add {host} to NO_PROXY"
+        raise Absent(f"the proxy in {name.upper()} can't be used: {advice}") from None
+
+
+def not_connected_by(proxy: Proxy | None, error: BaseException) -> NotSent:
+    """Like ``not_connected``, but names the proxy."""
+    failure = not_connected(error)
+    if proxy is None or isinstance(failure, TlsFailed):
+        return failure
+    return type(failure)(f"through the proxy {proxy.url}: {failure}")
+
+
+def _setting(name: str) -> str:
+    """Under CGI, whoever sends a request can set ``HTTP_PROXY``, with the header ``Proxy``."""
+    is_forgeable = name == "http_proxy" and "REQUEST_METHOD" in os.environ
+    return os.environ.get(name, "" if is_forgeable else os.environ.get(name.upper(), "")).strip()
+
+
+def _parse(setting: str) -> Proxy:
+    parts = urlsplit(setting if "://" in setting else f"http://{setting}")
+    has_bare_password = "@" in parts.path + parts.query + parts.fragment  # it wasn't percent-encoded
+    if parts.scheme != "http" or not parts.hostname or parts.port == 0 or has_bare_password:
+        raise ValueError
+    url = f"http://{parts.netloc.rpartition('@')[2]}"
+    if parts.username is None:
+        return Proxy(url, {})
+    pair = unquote_to_bytes(f"{parts.username}:{parts.password or ''}")
+    return Proxy(url, {"Proxy-Authorization": f"Basic {base64.b64encode(pair).decode()}"})
+
+
+def _is_local(host: str) -> bool:
+    """A proxy would connect to its own machine."""
+    try:
+        address = ip_address(host)
+    except ValueError:
+        return f".{host}".endswith(".localhost")
+    return address.is_loopback or address.is_unspecified
+
+
+def _matches(entry: str, host: str, port: int) -> bool:
+    """Whether an entry of ``NO_PROXY`` includes the endpoint."""
+    if entry.count(":") == 1 or "]:" in entry:
+        entry, _, only_port = entry.rpartition(":")
+        if only_port != str(port):
+            return False
+    if entry == "*":
+        return True
+    try:
+        address = ip_address(host)
+    except ValueError:
+        return f".{host}".endswith(f".{entry.removeprefix('*').strip('.')}")
+    try:
+        return address in ip_network(entry.strip("[]"), strict=False)
+    except ValueError:
+        return False
