@@ -1,0 +1,116 @@
+"""The source for pydantic-settings."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Annotated, Any
+
+import pytest
+from pydantic import AliasChoices, AliasPath, BaseModel, Field, Json, SecretStr, ValidationError
+from pydantic_settings import BaseSettings, NoDecode
+
+from raftkv import Client, Item
+from raftkv.settings import RaftkvSettingsSource
+
+
+class Database(BaseModel):
+    host: str = Field("", validation_alias=AliasChoices("host", "server"))
+    port: int = 0
+
+
+@dataclass
+class Point:
+    x: int
+
+
+class Settings(BaseSettings, env_nested_delimiter="__", env_prefix="TEST_"):
+    workers: int = Field(1, validation_alias=AliasChoices("n_workers", "threads"))
+    db: Database | None = None
+    replicas: dict[str, Database] = {}
+    tags: list[str] = []
+    either: list[int] | str = ""
+    raw: bytes = b""
+    password: SecretStr = SecretStr("")
+    point: Point | None = None
+    plain: Annotated[list[str] | str, NoDecode] = ""
+    parsed: Json[list[int]] = "[]"
+    second: int = Field(0, validation_alias=AliasPath("pair", 1))
+
+
+def load(keys: Any, *, is_first: bool = True, **config: Any) -> Settings:
+    class Loaded(Settings, **config):
+        @classmethod
+        def settings_customise_sources(cls, settings_cls: Any, env_settings: Any, **_: Any) -> Any:
+            sources = RaftkvSettingsSource(settings_cls, keys, "app/"), env_settings
+            return sources if is_first else sources[::-1]
+
+    return Loaded()
+
+
+def items(values: dict[str, str]) -> dict[str, Item]:
+    return {
+        f"app/{key}": Item(f"app/{key}", text.encode(errors="surrogateescape"), 1, 1, 1)
+        for key, text in values.items()
+    }
+
+
+@pytest.mark.parametrize(
+    ("values", "name", "expected"),
+    [
+        ({"Threads": "4", "unknown": "1", "unknown/too": "2", "db/": ""}, "workers", 4),
+        ({"threads": "4", "n_workers": "5"}, "workers", 5),
+        ({"db/SERVER": "a", "db/port": "7"}, "db", Database(host="a", port=7)),
+        ({"db": '{"server": "a"}'}, "db", Database(host="a")),
+        ({"replicas/Eu/server": "a"}, "replicas", {"Eu": Database(host="a")}),
+        ({"replicas/us": '{"port": 2}'}, "replicas", {"us": Database(port=2)}),
+        ({"tags": '["a"]'}, "tags", ["a"]),
+        ({"either": "[1]"}, "either", [1]),
+        ({"either": "1"}, "either", "1"),
+        ({"raw": "\udcff"}, "raw", b"\xff"),
+        ({"password": "[1]"}, "password", SecretStr("[1]")),
+        ({"point/x": "1"}, "point", Point(1)),
+        ({"point": '{"x": 1}'}, "point", Point(1)),
+        ({"plain": '["a"]'}, "plain", '["a"]'),
+        ({"parsed": "[1]"}, "parsed", [1]),
+        ({"pair": "[1, 2]"}, "second", 2),
+    ],
+)
+def test_keys_become_fields(values: dict[str, str], name: str, expected: object) -> None:
+    assert getattr(load(items(values)), name) == expected
+
+
+def test_case_can_matter() -> None:
+    assert load(items({"Threads": "4"}), case_sensitive=True).workers == 1
+
+
+@pytest.mark.parametrize(("ours", "theirs"), [(0, 0), (0, 1), (1, 0), (1, 1)])
+@pytest.mark.parametrize("is_first", [True, False])
+def test_the_first_source_wins_whichever_alias_is_used(
+    monkeypatch: pytest.MonkeyPatch, ours: int, theirs: int, is_first: bool
+) -> None:
+    """pydantic-settings 2.16.4 merges sources by name, and pydantic then prefers the first alias."""
+    workers, host = ("n_workers", "threads"), ("host", "server")
+    monkeypatch.setenv(workers[theirs], "2")
+    monkeypatch.setenv(f"TEST_db__{host[theirs]}", "environment")
+    monkeypatch.setenv("TEST_db__port", "7")
+    settings = load(items({workers[ours]: "3", f"db/{host[ours]}": "raftkv"}), is_first=is_first)
+    assert settings.workers == (3 if is_first else 2)
+    assert settings.db == Database(host="raftkv" if is_first else "environment", port=7)
+
+
+def test_what_is_invalid_is_named() -> None:
+    with pytest.raises(ValidationError, match="tags"):
+        load(items({"tags": "[not JSON"}))
+    for values in ({"db": "{}", "db/port": "1"}, {"db/port": "1", "db": "{}"}):
+        with pytest.raises(ValueError, match="'db' under 'app/' has both"):
+            load(items(values))
+
+
+@pytest.mark.cluster
+def test_settings_follow_a_view(raftkv_client: Client) -> None:
+    view = raftkv_client.view("")
+    raftkv_client.put("threads", "9")
+    raftkv_client.put("app/threads", "2")
+    assert load(view).workers == 2
+    view.wait_for(raftkv_client.put("app/threads", "3").revision)
+    assert load(view).workers == 3
