@@ -89,8 +89,8 @@ class Urllib3Transport:
             response = pool.urlopen(
                 request.method,
                 target,
-                request.body,
-                headers,
+                body=request.body,
+                headers=headers,  # NB: OpenTelemetry's instrumentation 0.60b0 needs the keyword
                 retries=False,
                 redirect=False,
                 assert_same_host=False,
