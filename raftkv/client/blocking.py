@@ -398,7 +398,8 @@ class Partitions(_Entered[partitions.AsyncPartitions]):
             ...
 
     No partition is given to another worker while the loop's body runs, unless the lease expires. In that case
-    ``owned`` is empty. So the body should not take long.
+    ``owned`` is empty. So the body should not take long. With ``stall_timeout``, a body that takes too long
+    loses the lease.
 
     A process that was paused may believe that it still owns its partitions. Use ``held``, or pass the fencing
     tokens to whatever the work changes, as with locks.

@@ -1177,7 +1177,13 @@ class AsyncClient(BaseClient):
     # -- partitions ------------------------------------------------------------------------------------------
 
     def partitions(
-        self, name: str, count: int, *, ttl: Duration = 10.0, value: Data | None = None
+        self,
+        name: str,
+        count: int,
+        *,
+        ttl: Duration = 10.0,
+        value: Data | None = None,
+        stall_timeout: Duration | None = None,
     ) -> AsyncPartitions:
         """Prepare to share some work with other processes. Use the result as a context manager.
 
@@ -1191,14 +1197,19 @@ class AsyncClient(BaseClient):
                 0.1.
             value: What other clients see of this worker, such as its address. None means the process id and
                 the host name.
+            stall_timeout: If the body of the loop takes longer than this, in seconds, the worker loses its
+                partitions, and others get them within ``ttl``. It joins again when its loop continues. None
+                means no limit.
 
         Returns:
             This worker's share of the work. It joins the others when its block begins.
 
         Raises:
-            ValueError: The name or the count is invalid.
+            ValueError: The name, the count or ``stall_timeout`` is invalid.
         """
-        return AsyncPartitions(self._caller.runtime, self, name, count, ttl=ttl, value=value)
+        return AsyncPartitions(
+            self._caller.runtime, self, name, count, ttl=ttl, value=value, stall_timeout=stall_timeout
+        )
 
     async def partition_table(self, name: str) -> PartitionTable:
         """Read the workers and the owners of the partitions, without taking part in the work.

@@ -59,6 +59,7 @@ class Worker:
         self.can_finish = True  # the work on partitions when it was told that they are lost
         self.slow_ms = 0.0  # how long it takes to finish the work on lost partitions
         self.patience_s: float | None = None  # after which it interrupts a step
+        self.stall_s: float | None = None
         self._crew = crew
         self._count = count
         self._port = 0
@@ -91,7 +92,9 @@ class Worker:
 
     async def _work(self) -> None:
         async with AsyncClient(self.url, learn=False, timeout=1) as client:
-            self.partitions = client.partitions("jobs", self._count, ttl=TTL_S, value=self.url)
+            self.partitions = client.partitions(
+                "jobs", self._count, ttl=TTL_S, value=self.url, stall_timeout=self.stall_s
+            )
             async with self.partitions:
                 while True:
                     change = None
@@ -204,6 +207,31 @@ async def test_few_partitions_move_when_a_worker_joins_leaves_or_dies() -> None:
         await crew.kill(dead)
         await crew.until(crew.is_even)
         assert gained(crew) - before == 4
+
+
+@in_quick_time
+async def test_a_stalled_worker_loses_its_partitions_until_its_loop_continues(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
+    async with working(0) as crew:
+        hung = await crew.join()
+        hung.stall_s, hung.slow_ms = TTL_S, 6 * TTL_S * 1000
+        await crew.until(crew.is_even)
+        tokens = hung.owned
+        await advance(3 * TTL_S * 1000)  # waiting for a change is no stall
+        new = await crew.join()
+        await advance(0.9 * TTL_S * 1000)
+        assert (hung.owned, new.owned) == (tokens, {})
+        await advance(1.5 * TTL_S * 1000)
+        assert (hung.owned, len(new.owned)) == ({}, COUNT)
+        assert "stall_timeout of 3 s" in caplog.text
+        hung.slow_ms = 0
+        await crew.until(crew.is_even)
+
+
+def test_a_stall_timeout_of_zero_is_refused() -> None:
+    with pytest.raises(ValueError, match="stall_timeout"):
+        AsyncClient("http://127.0.0.1:1").partitions("jobs", COUNT, stall_timeout=0)
 
 
 @in_quick_time

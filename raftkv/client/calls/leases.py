@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager, suppress
 from datetime import UTC, datetime
 from types import TracebackType
@@ -54,11 +54,13 @@ class AsyncKeptLease(Background):
         key: Key | None = None,
         *,
         survives_outages: bool = False,
+        why_give_up: Callable[[], str] = lambda: "",  # asked before each renewal; "" means to renew it
     ) -> None:
         super().__init__(runtime)
         self._calls = calls
         self._key = key
         self._survives_outages = survives_outages
+        self._why_give_up = why_give_up
         self.ttl_s = seconds(ttl)
         self._lease: int | None = None
         self._valid_until = 0.0
@@ -154,6 +156,9 @@ class AsyncKeptLease(Background):
         while True:
             left_s = self._valid_until - time.monotonic()
             await self._runtime.sleep(pause_s if self._survives_outages else max(0.0, min(pause_s, left_s)))
+            if reason := self._why_give_up():
+                self._lose(reason)
+                return
             sent = time.monotonic()
             left_s = self.ttl_s if self._survives_outages else self._valid_until - sent
             try:

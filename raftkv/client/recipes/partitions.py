@@ -11,6 +11,7 @@ match the live workers corrects it, so that as few partitions as possible move (
   interrupted step loses nothing: the next one finds the same keys.
 - A worker that can't renew its lease is told that its partitions are lost while a third of the TTL is left.
   So it can finish before others own them. If the lease is renewed after all, it gains them again.
+- A worker whose loop has stalled stops renewing its lease. That is the same as if the lease had expired.
 
 For the keys, see ``partition_table``.
 """
@@ -76,7 +77,8 @@ class AsyncPartitions(Background):
             ...
 
     No partition is given to another worker while the loop's body runs, unless the lease expires: then
-    ``owned`` is empty. So the body should not take long.
+    ``owned`` is empty. So the body should not take long. With ``stall_timeout``, a body that takes too long
+    loses the lease.
 
     Pitfall: a process that was paused may believe that it still owns its partitions. Use ``held``, or pass
     the fencing tokens to whatever the work changes, as with locks.
@@ -91,10 +93,15 @@ class AsyncPartitions(Background):
         *,
         ttl: Duration,
         value: Data | None = None,
+        stall_timeout: Duration | None = None,
     ) -> None:
         if not 1 <= count <= MAX_PARTITIONS:
             raise ValueError(f"the number of partitions must be from 1 to {MAX_PARTITIONS}, got {count}")
+        self._stall_s = limit(stall_timeout)
+        if self._stall_s == 0:
+            raise ValueError("stall_timeout must be above zero, or None for no limit")
         super().__init__(runtime)
+        self._away_since = _NEVER  # when the last step has ended; never during a step
         self.name = name
         self.count = count
         self._calls = calls
@@ -215,7 +222,20 @@ class AsyncPartitions(Background):
             BadRequest: Other workers use another number of partitions.
             RaftkvError: A request failed for a reason that won't go away, such as a missing permission.
         """
-        wait_s = limit(timeout)
+        wait_s, self._away_since = limit(timeout), _NEVER
+        try:
+            return await self._next_change(wait_s)
+        finally:
+            self._away_since = time.monotonic()
+
+    def _why_stalled(self) -> str:
+        if self._stall_s is None or time.monotonic() - self._away_since <= self._stall_s:
+            return ""
+        return (
+            f"the loop over the partitions has not continued within its stall_timeout of {self._stall_s:g} s"
+        )
+
+    async def _next_change(self, wait_s: float | None) -> PartitionChange | None:
         deadline = _NEVER if wait_s is None else time.monotonic() + wait_s
         self._owned = {number: token for number, token in self._owned.items() if number not in self._ending}
         self._ending = frozenset()
@@ -241,12 +261,14 @@ class AsyncPartitions(Background):
             BadRequest: Other workers use another number of partitions.
             RaftkvError: The cluster was unavailable until the timeout, or it rejected the request.
         """
+        self._away_since = _NEVER
         await self._join()
         try:
             await self._view.start()
         except BaseException:
             await self._runtime.clean_up(self.stop())
             raise
+        self._away_since = time.monotonic()
 
     async def stop(self) -> None:
         """Give all partitions to the other workers. If no node responds, they get them after ``ttl``."""
@@ -338,7 +360,7 @@ class AsyncPartitions(Background):
         if self._kept is not None:
             await self._kept.stop()
         table, count = self._table, str(self.count)
-        kept = AsyncKeptLease(self._runtime, self._calls, self._ttl, table.key)
+        kept = AsyncKeptLease(self._runtime, self._calls, self._ttl, table.key, why_give_up=self._why_stalled)
         async with starting(kept):
             register = Put(table.worker_key(kept.id), self._value, lease=kept.id)
             as_first = Txn((CreateRevision(*table.worker_range) == 0,), (Put(table.count_key, count),))
