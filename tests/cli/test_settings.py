@@ -102,7 +102,7 @@ def test_a_missing_file_is_a_usage_error(file: Path) -> None:
         ("get", "k", "--timeout", "0s"),
         ("get", "k", "--timeout", "2h"),
         ("get", "k", "--endpoints", "ftp://h:1"),
-        ("get", "k", "--endpoints", "http://h:1/path"),
+        ("get", "k", "--endpoints", "http://h:1/v1"),
         ("get", "k", "--endpoints", "http://h:99999"),
         ("get", "k", "--endpoints", ","),
         ("list", "--limit", "0"),
