@@ -134,6 +134,31 @@ class Increment:
 
 
 @dataclass(frozen=True, slots=True)
+class Claim:
+    """An operation that claims the first key of a range that has no claim. Its result is that key's ``Item``,
+    or None if there is no such key.
+
+    The claim is the empty key ``KEY/claim``. Delete it to give the key back. The claimed key is written again
+    as it is, so its ``version`` counts its claims, and its ``mod_revision`` is a fencing token.
+
+    Attributes:
+        lease: The id of a lease. The claim ends with it.
+        prefix: Claim one of the keys that begin with this.
+        start: Instead of ``prefix``, the first key of the range.
+        end: The first key after the range.
+    """
+
+    lease: int
+    prefix: Key | None = None
+    start: Key | None = None
+    end: Key | None = None
+
+    def document(self) -> dict[str, Any]:
+        """Return it as a document of the REST API."""
+        return {"claim": range_fields(self.prefix, self.start, self.end) | {"lease": self.lease}}
+
+
+@dataclass(frozen=True, slots=True)
 class Txn:
     """A transaction, for the client's ``commit``. Its result is a ``TxnResult``.
 
@@ -172,7 +197,7 @@ def _given(**values: Any) -> dict[str, Any]:
     return {name: value for name, value in values.items() if value is not None}
 
 
-Operation = Put | Get | GetRange | Delete | DeleteRange | Increment | Txn
+Operation = Put | Get | GetRange | Delete | DeleteRange | Increment | Claim | Txn
 
 
 def range_fields(prefix: Key | None, start: Key | None, end: Key | None) -> dict[str, Any]:

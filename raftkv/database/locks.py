@@ -7,7 +7,7 @@ Rules:
 - A lock is granted only after a majority has confirmed that its place still exists: the lease may have
   expired meanwhile, and a node that lags behind wouldn't know.
 - Each waiter watches two keys, its own place and the one before it. So a release wakes one waiter, however
-  many there are.
+  many there are. With a limit, it watches that many earlier places.
 - A waiter that gives up deletes its place. A place that was requested by name (by its lease, or with an
   idempotency key) can be requested again, on any node, and keeps its position. Only the last request for it
   may delete it. One with the same idempotency key writes nothing, so others can't know of it: they don't
@@ -23,9 +23,10 @@ from __future__ import annotations
 
 import asyncio
 import secrets
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from hashlib import sha256
+from itertools import takewhile
 from typing import Any, Protocol, cast
 
 from raftkv.base.logs import get_logger
@@ -35,6 +36,7 @@ from raftkv.database.fingerprint import fingerprint_of
 from raftkv.database.rejections import text_or_base64
 from raftkv.database.sharding.sharding import Sharding
 from raftkv.errors import (
+    BadRequest,
     LockHeld,
     NoSuchLease,
     NotHolder,
@@ -50,7 +52,17 @@ from raftkv.errors import (
 from raftkv.kv.commands.commands import KeepAlive, UserCommand
 from raftkv.kv.commands.operations import Compare, Delete, Get, GetRange, Put, Relation, Target, Txn
 from raftkv.kv.commands.results import DeleteResult, PutResult, RangeResult, TxnResult
-from raftkv.kv.store.claims import ELECTION, LOCK, Place, Places, Queue
+from raftkv.kv.store.claims import (
+    ELECTION,
+    EXCLUSIVE,
+    LOCK,
+    MAX_LIMIT,
+    Place,
+    Places,
+    Queue,
+    blocking,
+    limit_of,
+)
 from raftkv.kv.store.fair_share import NO_USER, FairShares
 from raftkv.kv.store.store import Store
 from raftkv.kv.store.watch import Hub
@@ -70,7 +82,7 @@ _NOTHING = Txn([Compare(LOCK, Target.EXISTS, Relation.EQUAL, 1)], [], [])  # no 
 class QueueRequest:
     """A request for a place, with an existing ``lease``, or with a new one of ``ttl_ms``. ``check`` raises an
     error once its client may no longer wait. ``request_id``: if the same request comes again because the
-    shard has moved, it finds its place by this.
+    shard has moved, it finds its place by this. ``limit``: see ``kv/store/claims.py``.
     """
 
     value: bytes = b""
@@ -81,6 +93,7 @@ class QueueRequest:
     user: str = NO_USER
     check: Callable[[], None] = lambda: None
     request_id: str = ""
+    limit: int = EXCLUSIVE
 
     @property
     def may_return(self) -> bool:
@@ -175,8 +188,10 @@ class NodeLocks:
     async def acquire(
         self, queue: Queue, candidate: QueueRequest, *, wait_ms: float, timeout_ms: float
     ) -> Place:
-        key = queue.key(_suffix_of(candidate))
-        if not wait_ms:
+        key = queue.key(_suffix_of(candidate), candidate.limit)
+        if 0 < candidate.limit <= MAX_LIMIT:
+            await self._require_limit(queue, candidate.limit, timeout_ms)
+        if not wait_ms and candidate.limit == EXCLUSIVE:
             return await self._try(queue, key, candidate, timeout_ms)
         if self._waiting.total >= MAX_WAITING:
             raise TooManyRequests(
@@ -240,6 +255,17 @@ class NodeLocks:
                 return Place(key, lease, item.create_revision, item.mod_revision, value)
         raise NotHolder(f"lease {lease} isn't the leader's: it was not elected, or has expired")
 
+    async def _require_limit(self, queue: Queue, limit: int, timeout_ms: float) -> None:
+        """NB: two that come at once may both pass. But different limits never hold a lock together."""
+        await self._executor.service.barrier(_after(timeout_ms))
+        first = self.places(queue).first
+        if first and 0 < first.limit <= MAX_LIMIT and first.limit != limit:
+            name = queue.name.decode("utf-8", "backslashreplace")
+            raise BadRequest(
+                f"the semaphore {name!r} is in use with a limit of {first.limit}, not {limit}. Nothing was "
+                "changed. The limit can only change while no one holds it"
+            )
+
     # -- without waiting -----------------------------------------------------------------------------------
 
     async def _try(self, queue: Queue, key: bytes, candidate: QueueRequest, timeout_ms: float) -> Place:
@@ -248,7 +274,7 @@ class NodeLocks:
         command = Txn([free], [_put_of(key, candidate)], [Get(key)])
         result: TxnResult = await self._request(queue, candidate, command, timeout_ms)
         first = Places(self._store, queue).first
-        if first and (first.key == key or first.lease == candidate.lease):
+        if first and first.limit == EXCLUSIVE and (first.key == key or first.lease == candidate.lease):
             return first
         if result.succeeded:
             raise NoSuchLease("it was granted, and its lease has expired since")
@@ -273,7 +299,7 @@ class NodeLocks:
         end_s = _after(wait_ms)
         lease, revision = await self._enter(queue, key, candidate, timeout_ms)
         first = Places(self._store, queue).first
-        if first and first.lease == lease and first.key != key:
+        if first and first.lease == lease and first.key != key and first.limit == candidate.limit:
             # It was acquired with a ttl, whose lease comes back now: it must not wait for itself.
             await self._leave(key, revision, timeout_ms)
             return first
@@ -282,7 +308,7 @@ class NodeLocks:
         )
         try:
             while (granted := await waiter.turn(end_s, timeout_ms)) is None and not candidate.keeps_place:
-                behind = Places(self._store, queue).first if candidate.may_return else None
+                behind = self._holders_before(queue, key) if candidate.may_return else []
                 if await self._leave(key, revision, timeout_ms, behind):
                     break
         except ShardMoved as error:
@@ -295,14 +321,16 @@ class NodeLocks:
             # NB: if only its credentials were revoked, it may return with new ones.
             if not (candidate.may_return or goes_on or isinstance(error, NoSuchLease)):
                 self._leave_later(key, revision)
-            elif isinstance(error, PermissionDenied):
-                ahead = Places(self._store, queue).first
-                if ahead is not None and ahead.key != key:  # else a repetition may hold the lock by now
-                    self._leave_later(key, revision, ahead)
+            elif isinstance(error, PermissionDenied) and (ahead := self._holders_before(queue, key)):
+                self._leave_later(key, revision, ahead)  # without any, a repetition may hold the lock by now
             raise
         if granted is None:
             raise held(queue, Places(self._store, queue).first, " and was not released in time")
         return granted
+
+    def _holders_before(self, queue: Queue, key: bytes) -> list[Place]:
+        """Places that keep the one at ``key`` waiting for as long as all of them exist."""
+        return blocking(limit_of(key), takewhile(lambda each: each.key != key, Places(self._store, queue)))
 
     async def _enter(
         self, queue: Queue, key: bytes, candidate: QueueRequest, timeout_ms: float
@@ -344,13 +372,13 @@ class NodeLocks:
             lease = 0 if result.item is None else result.item.lease
 
     async def _leave(
-        self, key: bytes, mod_revision: int, timeout_ms: float, behind: Place | None = None
+        self, key: bytes, mod_revision: int, timeout_ms: float, behind: Sequence[Place] = ()
     ) -> bool:
-        """Delete the place, unless it was requested again since ``mod_revision``. ``behind``: only while this
-        earlier place exists. Returns False if it doesn't.
+        """Delete the place, unless it was requested again since ``mod_revision``. ``behind``: only while
+        these earlier places exist. Returns False if one doesn't.
         """
         unchanged = Compare(key, Target.MOD_REVISION, Relation.EQUAL, mod_revision)
-        earlier = [] if behind is None else [_exists(behind)]
+        earlier = list(map(_exists, behind))
         command = Txn(earlier, [Txn([unchanged], [Delete(key)], [])], [])
         try:
             left: TxnResult = await self._executor.execute(command, deadline=_after(timeout_ms))
@@ -364,13 +392,13 @@ class NodeLocks:
             ) from error
         return left.succeeded
 
-    def _leave_later(self, key: bytes, mod_revision: int, behind: Place | None = None) -> None:
+    def _leave_later(self, key: bytes, mod_revision: int, behind: Sequence[Place] = ()) -> None:
         """Nobody waits for it. If it fails, the place ends with its lease."""
         task = asyncio.create_task(self._leave_quietly(key, mod_revision, behind))
         self._leaving.add(task)  # the loop itself holds tasks weakly
         task.add_done_callback(self._leaving.discard)
 
-    async def _leave_quietly(self, key: bytes, mod_revision: int, behind: Place | None) -> None:
+    async def _leave_quietly(self, key: bytes, mod_revision: int, behind: Sequence[Place]) -> None:
         try:
             await self._leave(key, mod_revision, _LEAVE_TIMEOUT_MS, behind)
         except RaftkvError as error:
@@ -409,9 +437,9 @@ class _Waiter:
         while True:
             self._check()  # NB: a change of permissions wakes it
             own, before = self._look()
-            if before is None and not waited:
+            if not before and not waited:
                 return own  # as of the write that made it, or the read that found it
-            if before is None:
+            if not before:
                 try:
                     await self._confirm(timeout_ms)
                     self._check()
@@ -424,16 +452,16 @@ class _Waiter:
             if loop.time() >= end_s:
                 return None
             waited = True
-            await self._changed([self._key, before.key], min(end_s, alive_due_s))
+            await self._changed([self._key, *(each.key for each in before)], min(end_s, alive_due_s))
             if loop.time() >= alive_due_s:
                 alive_due_s = loop.time() + self._alive_s
                 await self._keep_alive(min(timeout_ms, self._alive_s * 1000))
 
-    def _look(self) -> tuple[Place, Place | None]:
-        """Our place, and the one before it, on this node."""
+    def _look(self) -> tuple[Place, list[Place]]:
+        """Our place, and the nearest ones that it waits for, on this node."""
         places = self._places()
         if (own := places.at(self._key)) is not None:
-            return own, places.before(own)
+            return own, blocking(own.limit, places.before(own))
         raise NoSuchLease("the place in the queue is gone: its lease has expired, or it was released")
 
     async def _confirm(self, timeout_ms: float) -> None:

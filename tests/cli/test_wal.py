@@ -35,6 +35,7 @@ from raftkv.storage.wal import Wal
 from tests.kv.encoded import (
     encode_as_user,
     encode_batch_of,
+    encode_claim,
     encode_compact,
     encode_custom,
     encode_delete,
@@ -148,6 +149,7 @@ def test_every_command_is_shown() -> None:
         encode_custom(b"x"): "custom",
         encode_range(b"a", b"b", 5): "get range a to b limit=5",
         encode_delete_range(b"a/", b"a0", 100): "delete range a/ to a0 limit=100",
+        encode_claim(b"a", b"b", 7): "claim a to b lease=7",
         encode_increment(b"n", 5): "increment n by=5",
         txn: "txn if 1 comparison then [put b (1 B); get c]",
         encode_batch_of([encode_delete(b"a")] * 5): (

@@ -67,6 +67,10 @@ def encode_increment(key: bytes, by: int) -> bytes:
     return _pack(8, key, by)
 
 
+def encode_claim(start: bytes, end: bytes | None, lease: int) -> bytes:
+    return _pack(20, start, end, lease)
+
+
 def encode_txn(compares: Sequence[Compare], then: Sequence[bytes], otherwise: Sequence[bytes]) -> bytes:
     listed = [[each.key, each.target, each.relation, each.operand, each.end] for each in compares]
     return _pack(9, listed, _nested(then), _nested(otherwise))

@@ -45,7 +45,9 @@ def test_places_are_in_the_order_of_their_creation(steps: list[tuple[str, bytes,
             assert [each.key for each in found] == [key for key, _ in rows]
             assert (len(places), places.first) == (len(rows), next(iter(found), None))
             assert places.size_bytes == sum(len(key) + len(row) for key, row in rows)
-            assert [places.before(each) for each in found] == [None, *found][: len(found)]
+            assert [list(places.before(each)) for each in found] == [
+                found[:at][::-1] for at in range(len(found))
+            ]
             assert places.find(lease=lease) == next((each for each in found if each.lease == lease), None)
             for token in (*range(revision + 1), 1 << 64):
                 assert places.find(token=token) == next((each for each in found if each.token == token), None)

@@ -15,11 +15,14 @@ from raftkv.kv.commands.results import (
 )
 from tests.kv.driven import Driven, chunks_of
 from tests.kv.encoded import (
+    encode_claim,
     encode_delete,
     encode_delete_range,
     encode_get,
+    encode_grant,
     encode_increment,
     encode_put,
+    encode_revoke,
     encode_txn,
 )
 
@@ -142,3 +145,35 @@ def test_compares(compare: Compare, holds: bool) -> None:
         assert isinstance(result.results[0], GetResult)
     else:
         assert result.results == (IncrementResult(-2, 3, 2),)
+
+
+def test_each_key_is_claimed_once_until_its_claim_ends() -> None:
+    driven = Driven()
+    for command in (
+        encode_grant(1000, 7),
+        encode_grant(1000, 8),
+        encode_put(b"a", b"1", "text/plain"),
+        encode_put(b"a.", b"2"),
+    ):
+        driven.do(command)
+
+    def claim(lease: int) -> tuple[bytes, int] | None:
+        claimed = driven.do(encode_claim(b"a", b"b", lease)).claimed
+        assert claimed is None or claimed[1] == driven.machine.store.get(claimed[0])
+        return claimed and (claimed[0], claimed[1].version)
+
+    assert [claim(7), claim(8), claim(8)] == [(b"a", 2), (b"a.", 2), None]
+    assert driven.machine.store.get(b"a/claim").lease == 7
+    assert driven.machine.store.get(b"a").content_type == "text/plain"
+    driven.do(encode_revoke(7))
+    assert driven.do(encode_claim(b"a", b"b", 7)).reason is Reason.NO_SUCH_LEASE
+    assert claim(8) == (b"a", 3)
+
+
+def test_a_claim_writes_nothing_outside_of_its_range() -> None:
+    """Permissions are checked for the range."""
+    driven = Driven()
+    driven.do(encode_grant(1000, 7))
+    driven.do(encode_put(b"a", b"1"))
+    assert driven.do(encode_claim(b"a", b"a/claim", 7)).claimed is None
+    assert driven.machine.store.revision == 1

@@ -15,6 +15,7 @@ from raftkv.sim.checks.reference import Reference
 from tests.kv.encoded import (
     encode_as_user,
     encode_batch_of,
+    encode_claim,
     encode_compact,
     encode_delete,
     encode_delete_range,
@@ -53,6 +54,8 @@ STEPS = (  # (cluster time, command): each changes something
     (80, encode_txn([], [MORTAL, encode_increment(b"c", 1), INVALID], [])),
     (90, encode_txn([], [MORTAL, encode_put(b"e", b"x"), encode_delete(b"a"), encode_put(b"a", b"y")], [])),
     (100, encode_batch_of([encode_put(b"f", b"6"), INVALID, encode_delete(b"c")])),
+    (103, encode_claim(b"a", b"g", 9)),
+    (105, encode_txn([], [encode_claim(b"a", None, 9), encode_claim(b"a", b"f/", 9), encode_get(b"b")], [])),
     (110, encode_keep_alive(9)),
     (120, encode_compact(4)),
     (210, encode_tick()),  # the first lease ends

@@ -6,13 +6,24 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from itertools import islice
-from operator import attrgetter, itemgetter
-from typing import Any, ClassVar
+from operator import attrgetter
+from typing import Annotated, Any, ClassVar
 
 from aiohttp import web
-from msgspec import UNSET, UnsetType
+from msgspec import UNSET, Meta, UnsetType
 
-from raftkv.api.http.documents import Base64, Data, Deleted, Document, LeaseId, Natural, Schema, Ttl, bytes_of
+from raftkv.api.http.documents import (
+    Base64,
+    Data,
+    Deleted,
+    Document,
+    LeaseId,
+    Natural,
+    Positive,
+    Schema,
+    Ttl,
+    bytes_of,
+)
 from raftkv.api.http.parameters import (
     ELECTION_NAME,
     IDEMPOTENCY_KEY,
@@ -35,7 +46,7 @@ from raftkv.api.http.streams import States, open_watch, states, stream, streamed
 from raftkv.api.rest.parts import read_parts
 from raftkv.database import QueueRequest, prefix_end
 from raftkv.errors import BadRequest, LockHeld, NoSuchLease, NotHolder, TooManyLeases
-from raftkv.kv.store.claims import ELECTION, LOCK, Place, Queue
+from raftkv.kv.store.claims import ELECTION, EXCLUSIVE, LOCK, MAX_LIMIT, SHARED, Place, Queue, count_holders
 
 routes = Routes("locks")
 election_routes = Routes("elections")
@@ -73,8 +84,7 @@ _ONLY: Parameter[bytes | None] = Parameter(
     component="OnlyName",
 )
 _MAX_PLACES = 1_000
-_TOKEN = attrgetter("fencing_token")
-_Queues = tuple[dict[bytes, list[Holder]], bool]  # by name, and whether there are more
+_TOKEN = attrgetter("token")
 
 
 class Leased(Document, kw_only=True):
@@ -101,6 +111,17 @@ class Candidate(Leased, kw_only=True):
     value_base64: Base64 = UNSET
 
 
+class LockRequest(Candidate, kw_only=True):
+    """With `limit`, the lock is a semaphore for that many holders. With `shared`, it is held together with
+    other readers. Otherwise, it excludes all others.
+    """
+
+    rules: ClassVar[Schema] = Leased.rules | {"not": {"required": ["limit", "shared"]}}
+
+    limit: Annotated[int, Meta(ge=1, le=MAX_LIMIT)] | UnsetType = UNSET
+    shared: bool | UnsetType = UNSET
+
+
 class Proclamation(Document):
     """The leader's new value."""
 
@@ -119,10 +140,13 @@ class Held(Document):
 
 
 class Lock(Document):
+    """`holders`: if several hold it together. Then `holder` is the first of them."""
+
     name: bytes
     holder: Holder | None
     waiters: Natural
     revision: Natural
+    holders: Natural | UnsetType = UNSET
 
 
 class Leadership(Document):
@@ -136,10 +160,14 @@ class Election(Leadership):
 
 
 class NamedQueue(Document):
-    """The holder, and then those who wait, in order."""
+    """The holder, and then those who wait, in order. `holders`: if the first several hold it together."""
 
     name: bytes
     queue: list[Holder]
+    holders: Positive | UnsetType = UNSET
+
+
+_Queues = tuple[list[NamedQueue], bool]  # and whether there are more
 
 
 class Locks(Document):
@@ -188,13 +216,17 @@ async def get_lock(request: Request) -> web.Response:
     _WAIT,
     _KEEP_PLACE,
     *WRITE,
-    body=fields(Candidate),
+    body=fields(LockRequest),
     returns=_ACQUIRED,
     errors=_ERRORS,
 )
 async def acquire_lock(request: Request) -> web.Response:
     """Acquire the lock, or wait for it in the queue."""
-    return await _acquire(request, Queue(LOCK, request[LOCK_NAME]))
+    body = await request.document(LockRequest)
+    if body.limit is not UNSET and body.shared is not UNSET:
+        raise BadRequest("give limit or shared, not both")
+    limit = SHARED if body.shared else body.limit or EXCLUSIVE
+    return await _acquire(request, Queue(LOCK, request[LOCK_NAME]), body, limit)
 
 
 @routes.add("DELETE /v1/locks/{name}", LOCK_NAME, *_RELEASE, returns=_RELEASED)
@@ -235,7 +267,7 @@ async def get_election(request: Request) -> web.Response:
 )
 async def campaign(request: Request) -> web.Response:
     """Become the leader, or wait for it in the queue."""
-    return await _acquire(request, Queue(ELECTION, request[ELECTION_NAME]))
+    return await _acquire(request, Queue(ELECTION, request[ELECTION_NAME]), await request.document(Candidate))
 
 
 @election_routes.add(
@@ -294,7 +326,11 @@ async def _show_queue(request: Request, queue: Queue, kind: type[Lock | Election
     await request.refresh()
     places = request.database.queues.places(queue)
     holder = _holder(first) if (first := places.first) else None
-    return request.respond(kind(queue.name, holder, max(0, len(places) - 1), request.database.revision))
+    holders = count_holders(place.key for place in places)
+    shown = kind(queue.name, holder, len(places) - holders, request.database.revision)
+    if holders > 1 and isinstance(shown, Lock):
+        shown.holders = holders
+    return request.respond(shown)
 
 
 async def _list_queues(request: Request, kind: bytes, plural: str) -> tuple[list[NamedQueue], bool, int]:
@@ -303,61 +339,68 @@ async def _list_queues(request: Request, kind: bytes, plural: str) -> tuple[list
 
     async def read() -> _Queues:
         page = await database.view(kind, prefix_end(kind), partial=True).page(_MAX_PLACES)
-        queues: dict[bytes, list[Holder]] = {}
+        queues: dict[bytes, list[Place]] = {}
         for key, item in page.items:
-            holder = Holder(item.lease, item.create_revision, item.value)
-            queues.setdefault(key[len(kind) :].partition(b"\0")[0], []).append(holder)
+            place = Place(key, item.lease, item.create_revision, item.mod_revision, item.value)
+            queues.setdefault(key[len(kind) :].partition(b"\0")[0], []).append(place)
         if page.rest is not None and queues:
             queues.popitem()  # its holder may be on the next page
-        return queues, page.rest is not None
+        return [
+            _queue(name, sorted(each, key=_TOKEN)) for name, each in queues.items()
+        ], page.rest is not None
 
     def decode(part: dict[str, Any]) -> _Queues:
-        return {each["name"]: list(map(_holder_in, each["queue"])) for each in part[plural]}, part["more"]
+        return list(map(_queue_in, part[plural])), part["more"]
 
     if (only := request[_ONLY]) is None:
-        queues, more = _first_queues(await read_parts(request, read, decode))
-    else:
-        queue = Queue(kind, only)
-        database.sharding.require_range(queue.prefix, queue.end)
-        await request.refresh()
-        places = database.queues.places(queue)
-        queues = {only: list(map(_holder, islice(places, _MAX_PLACES)))} if places else {}
-        more = len(places) > _MAX_PLACES
-    return (
-        [NamedQueue(name, sorted(each, key=_TOKEN)) for name, each in queues.items()],
-        more,
-        database.revision,
-    )
+        return *_first_queues(await read_parts(request, read, decode)), database.revision
+    queue = Queue(kind, only)
+    database.sharding.require_range(queue.prefix, queue.end)
+    await request.refresh()
+    places = database.queues.places(queue)
+    found = [_queue(only, list(islice(places, _MAX_PLACES)))] if places else []
+    return found, len(places) > _MAX_PLACES, database.revision
 
 
 def _first_queues(parts: Sequence[_Queues]) -> _Queues:
     """As many of all groups' queues as one response may have, by name."""
-    found: dict[bytes, list[Holder]] = {}
+    found: list[NamedQueue] = []
     count = 0
-    for name, places in sorted((each for queues, _ in parts for each in queues.items()), key=itemgetter(0)):
-        if (count := count + len(places)) > _MAX_PLACES:
+    for queue in sorted((each for queues, _ in parts for each in queues), key=attrgetter("name")):
+        if (count := count + len(queue.queue)) > _MAX_PLACES:
             return found, True
-        found[name] = places
+        found.append(queue)
     return found, any(more for _, more in parts)
+
+
+def _queue(name: bytes, places: Sequence[Place]) -> NamedQueue:
+    holders = count_holders(place.key for place in places)
+    return NamedQueue(name, list(map(_holder, places)), holders if holders > 1 else UNSET)
 
 
 def _holder(place: Place) -> Holder:
     return Holder(place.lease, place.token, place.value)
 
 
-def _holder_in(fields: dict[str, Any]) -> Holder:
+def _queue_in(fields: dict[str, Any]) -> NamedQueue:
     """Of another group's response."""
-    return Holder(fields["lease"], fields["fencing_token"], fields["value"])
+    holders = [Holder(each["lease"], each["fencing_token"], each["value"]) for each in fields["queue"]]
+    return NamedQueue(fields["name"], holders, fields.get("holders", UNSET))
 
 
-async def _acquire(request: Request, queue: Queue) -> web.Response:
-    body = await request.document(Candidate)
+async def _acquire(request: Request, queue: Queue, body: Candidate, limit: int = EXCLUSIVE) -> web.Response:
     lease, lasts_ms = body.lease_or_ttl()
     value = bytes_of("value", body.value, body.value_base64) or b""
     if request[_KEEP_PLACE] and not (lease and request[_WAIT]):
         raise BadRequest('keep_place requires wait, and a "lease" that the client renews')
     candidate = QueueRequest(
-        value, lease, lasts_ms, request[IDEMPOTENCY_KEY], request[_KEEP_PLACE], request_id=request.id
+        value,
+        lease,
+        lasts_ms,
+        request[IDEMPOTENCY_KEY],
+        request[_KEEP_PLACE],
+        request_id=request.id,
+        limit=limit,
     )
     acquired = request.database.queues.acquire(
         queue, candidate, wait_ms=request[_WAIT] or 0, timeout_ms=request.timeout_s * 1000

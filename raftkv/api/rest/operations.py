@@ -33,6 +33,7 @@ from raftkv.kv.commands.commands import Batch, is_plain
 from raftkv.kv.commands.operations import (
     MAX_DEPTH,
     MAX_NUMBER,
+    Claim,
     Compare,
     Delete,
     DeleteRange,
@@ -84,6 +85,14 @@ class IncrementFields(OneKey):
     by: Annotated[int, Meta(ge=-MAX_NUMBER, le=MAX_NUMBER)] = 1
 
 
+class ClaimFields(Keys, kw_only=True):
+    """Claim and read the first key of a range that has no claim. The claim is the empty key `KEY/claim`,
+    which ends with `lease`. The claimed key is written again, so its version counts its claims.
+    """
+
+    lease: LeaseId
+
+
 class Comparison(OneKey):
     """Compares `target` of a key with `value`. With `end`, all keys from `key` to before `end` must pass."""
 
@@ -103,7 +112,7 @@ class Transaction(Document):
     otherwise: list[OneOperation] = field(name="else", default_factory=list)
 
 
-Fields = PutFields | GetFields | DeleteFields | IncrementFields | Transaction
+Fields = PutFields | GetFields | DeleteFields | IncrementFields | ClaimFields | Transaction
 
 
 class OneOperation(Document):
@@ -115,6 +124,9 @@ class OneOperation(Document):
     get: Annotated[GetFields, described(oneOf=SELECTIONS)] | UnsetType = UNSET
     delete: Annotated[DeleteFields, described(oneOf=SELECTIONS)] | UnsetType = UNSET
     increment: Annotated[IncrementFields, described(**has_bytes("key"))] | UnsetType = UNSET
+    claim: (
+        Annotated[ClaimFields, described(oneOf=SELECTIONS[1:], **{"not": has_bytes("key")})] | UnsetType
+    ) = UNSET
     txn: Transaction | UnsetType = UNSET
 
     @property
@@ -179,6 +191,10 @@ class Parser:
                 key = self._key(fields)
                 self.adds_bytes += len(key)
                 return Increment(key, fields.by)
+            case ClaimFields():
+                if isinstance(keys := fields.selection, bytes) or not fields.lease:
+                    raise BadRequest("a claim needs the id of a lease, and a prefix, or start and end")
+                return Claim(*keys, fields.lease)
             case Transaction():
                 return self._txn(fields, depth + 1)
             case _:

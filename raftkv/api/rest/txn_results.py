@@ -22,6 +22,7 @@ from raftkv.api.rest.operations import Fields, GetFields, IncrementFields, OneOp
 from raftkv.database.rejections import rejection
 from raftkv.errors import NotANumber, NumberTooLarge, RaftkvError
 from raftkv.kv.commands.results import (
+    ClaimResult,
     ConditionNotMet,
     DeleteResult,
     Failure,
@@ -82,6 +83,7 @@ class Outcome(Document):
     get: Annotated[Any, any_of(FoundItem, FoundItems)] = UNSET
     delete: DeletedKeys | UnsetType = UNSET
     increment: Incremented | UnsetType = UNSET
+    claim: FoundItem | UnsetType = UNSET
     txn: Branch | UnsetType = UNSET
     error: Failed | UnsetType = UNSET
 
@@ -124,6 +126,8 @@ def _outcome(
             return Outcome(delete=DeletedKeys(deleted))
         case IncrementResult(value=value, version=version):
             return Outcome(increment=Incremented(value, version))
+        case ClaimResult(claimed=claimed):
+            return Outcome(claim=FoundItem(None if claimed is None else Envelope.of(*claimed)))
         case TxnResult():
             assert isinstance(operation.txn, Transaction)
             return Outcome(txn=branch(operation.txn, result, revision))

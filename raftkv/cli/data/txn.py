@@ -92,6 +92,8 @@ def _line(name: str, result: Mapping[str, Any]) -> str:
             return f"delete: {result.get('deleted')} deleted"
         case "increment":
             return f"increment: now {result.get('value')}"
+        case "claim":
+            return f"claim: {len(_items(result))} claimed"
         case "txn":
             return f"txn: applied '{'then' if result.get('succeeded') else 'else'}'"
         case _:

@@ -76,7 +76,9 @@ async function queues(kind, first, name) {
   const rows = found[kind].flatMap((each) =>
     each.queue.map((place, index) => [
       text(each, "name"),
-      index ? badge("warn", `waiting, no. ${index}`) : badge("good", first),
+      index < (each.holders ?? 1)
+        ? badge("good", first)
+        : badge("warn", `waiting, no. ${index + 1 - (each.holders ?? 1)}`),
       text(place, "value").slice(0, 60),
       place.fencing_token,
       link(place.lease, { lease: place.lease }),

@@ -20,6 +20,7 @@ from raftkv.kv.store.lease import MAX_TTL_MS
 MAX_DEPTH = 8  # of transactions within transactions
 MAX_NUMBER = (1 << 63) - 1  # that an increment can reach
 MAX_RANGE = 10_000  # keys that one operation returns
+CLAIM = b"/claim"
 
 
 class ConditionKind(IntEnum):
@@ -191,6 +192,26 @@ class Increment(Record, frozen=True, tag=8):
         return OPERATION + CHANGED
 
 
+class Claim(Record, frozen=True, tag=20):
+    """Claim the first key from ``start`` to before ``end`` (None: to the last) that has no claim.
+
+    A claim is an empty key that is attached to ``lease``. Its name is that of the claimed key with ``CLAIM``
+    added. The claimed key is returned, and written again as it is, so its version counts its claims.
+    """
+
+    start: bytes
+    end: bytes | None
+    lease: int
+
+    def spans(self) -> Iterator[Span]:
+        yield Span(self.start, self.end, reads=True, writes=True)
+        yield Span(self.start, self.end, writes=True, lease=self.lease)
+
+    @property
+    def cost(self) -> int:
+        return OPERATION + RANGE + 2 * CHANGED
+
+
 class Txn(Record, frozen=True, tag=9):
     """Execute ``then`` if all ``compares`` hold, and else ``otherwise``: all of the branch, or nothing."""
 
@@ -218,7 +239,7 @@ class Txn(Record, frozen=True, tag=9):
         return OPERATION * (1 + len(self.compares))
 
 
-Operation = Put | Delete | Get | GetRange | DeleteRange | Increment | Txn
+Operation = Put | Delete | Get | GetRange | DeleteRange | Increment | Claim | Txn
 
 
 def least_cost(operation: Operation) -> int:

@@ -171,7 +171,14 @@ class CustomResult(_Result, frozen=True, tag=17):
     value: Any
 
 
-OperationResult = PutResult | DeleteResult | GetResult | RangeResult | IncrementResult | TxnResult
+class ClaimResult(_Result, frozen=True, tag=18):
+    claimed: tuple[bytes, Item] | None  # None: no key was free
+    revision: int
+
+
+OperationResult = (
+    ClaimResult | PutResult | DeleteResult | GetResult | RangeResult | IncrementResult | TxnResult
+)
 """The result of an ``Operation`` that has succeeded."""
 
 Failure = ConditionNotMet | Malformed | Rejected
@@ -201,6 +208,8 @@ def read_bytes(result: object) -> int:
             return 0
         case GetResult():
             return 0 if result.item is None else len(result.item.value)
+        case ClaimResult():
+            return 0 if result.claimed is None else len(result.claimed[0]) + len(result.claimed[1].value)
         case RangeResult():
             return sum(len(key) + len(item.value) for key, item in result.items)
         case TxnResult() | BatchResult():

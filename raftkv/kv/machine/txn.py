@@ -23,9 +23,12 @@ from raftkv.kv.commands.cost import (
     deletion_steps,
     overlay_steps,
     steps_of,
+    write_steps,
 )
 from raftkv.kv.commands.operations import (
+    CLAIM,
     MAX_NUMBER,
+    Claim,
     Compare,
     Condition,
     Delete,
@@ -39,6 +42,7 @@ from raftkv.kv.commands.operations import (
     Txn,
 )
 from raftkv.kv.commands.results import (
+    ClaimResult,
     ConditionNotMet,
     DeleteResult,
     GetResult,
@@ -178,6 +182,8 @@ class OpenTxn:
                 return DeleteResult(len(keys), self.revision, more)
             case Increment():
                 return self._increment(operation.key, operation.by)
+            case Claim():
+                return self._claim(operation)
             case Txn():
                 succeeded = all(map(self._compare, operation.compares))
                 results = [
@@ -234,6 +240,30 @@ class OpenTxn:
             b"%d" % value, create_revision, revision, version, item.content_type, item.lease
         )
         return IncrementResult(value, revision, version)
+
+    def _claim(self, claim: Claim) -> ClaimResult:
+        self._join_lease(claim.lease)
+        if (found := self._unclaimed(claim.start, claim.end)) is None:
+            return ClaimResult(None, self.revision)
+        key, item = found[0], item_of(found[1])
+        self._work.spend(write_steps(item.value))
+        self._take_room(len(key) + len(item.value))
+        self._write(key + CLAIM, b"", None, claim.lease)
+        put = self._write(key, item.value, item.content_type, item.lease)
+        return ClaimResult((key, item._replace(mod_revision=put.revision, version=put.version)), put.revision)
+
+    def _unclaimed(self, start: bytes, end: bytes | None) -> tuple[bytes, bytes] | None:
+        """The first key and row that can be claimed. Its claim must be in the range, too."""
+        self._begin_range()
+        for key, row in self._store.rows(start, end, overlay=self._changes):
+            self._work.spend(VISITED + TAKEN)
+            if (
+                not key.endswith(CLAIM)
+                and self._row(key + CLAIM) is None
+                and (end is None or key + CLAIM < end)
+            ):
+                return key, row
+        return None
 
     def _range(self, operation: GetRange) -> RangeResult:
         limit = operation.limit

@@ -45,9 +45,9 @@ class PlaceOrder:
         """The keys that were created at ``revision`` or later, in order. Nothing may change meanwhile."""
         return _within(prefix, self._keys.ascending(prefix + _pack(revision)))
 
-    def before(self, prefix: bytes, revision: int) -> bytes | None:
-        """The last key that was created before ``revision``."""
-        return next(_within(prefix, self._keys.descending(prefix + _pack(revision))), None)
+    def before(self, prefix: bytes, revision: int) -> Iterator[bytes]:
+        """The keys that were created before ``revision``, the last one first."""
+        return _within(prefix, self._keys.descending(prefix + _pack(revision)))
 
 
 def _within(prefix: bytes, pairs: Iterator[tuple[bytes, bytes]]) -> Iterator[bytes]:

@@ -7,11 +7,15 @@ access: ``kind NAME 00 SUFFIX``. A name has no NUL, so the places of different n
 The places of a lock are its queue, ordered by creation: the one with the smallest ``create_revision`` holds
 the lock, and that revision is its fencing token. An election is such a queue, too. The places of a service
 are its instances.
+
+Places of a lock may hold it together: those of a semaphore up to its limit, and those of readers. Their keys
+end with ``/LIMIT``, so a place never changes its limit. A place holds the lock when all places before it have
+its limit, and are fewer than that. Places are only ever added at the end, so it then holds it until it ends.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from itertools import islice
 
@@ -20,6 +24,11 @@ from raftkv.kv.store.row import FIRST_KEY, MAX_REVISION
 from raftkv.kv.store.store import Store, prefix_end
 
 LOCK, ELECTION, SERVICE = b"\x00lock/", b"\x00election/", b"\x00service/"
+
+# A waiter watches as many places as its limit, so these are small.
+EXCLUSIVE = 0  # instead of a limit: a plain lock, or a writer
+MAX_LIMIT = 100  # of a semaphore
+SHARED = 250  # the limit of readers
 
 
 @dataclass(frozen=True, slots=True)
@@ -38,8 +47,8 @@ class Queue:
         """The first key after all of its places."""
         return self.kind + self.name + b"\x01"
 
-    def key(self, suffix: bytes) -> bytes:
-        return self.prefix + suffix
+    def key(self, suffix: bytes, limit: int = EXCLUSIVE) -> bytes:
+        return self.prefix + suffix + (b"/%d" % limit if limit else b"")
 
 
 @dataclass(frozen=True, slots=True)
@@ -49,6 +58,39 @@ class Place:
     token: int  # the revision that made it
     mod_revision: int
     value: bytes
+
+    @property
+    def limit(self) -> int:
+        return limit_of(self.key)
+
+
+def limit_of(key: bytes) -> int:
+    """Of a place of a lock or election."""
+    return int(key.rpartition(b"\0")[2].partition(b"/")[2] or EXCLUSIVE)
+
+
+def blocking(limit: int, earlier: Iterable[Place]) -> list[Place]:
+    """Some of the ``earlier`` places that, while all of them exist, keep a place with this ``limit`` from
+    holding the lock. Empty if it holds it.
+    """
+    found: list[Place] = []
+    for place in earlier:
+        if place.limit != limit:
+            return [place]
+        found.append(place)
+        if len(found) >= limit:
+            return found
+    return []
+
+
+def count_holders(keys: Iterable[bytes]) -> int:
+    """How many of a lock's places hold it. ``keys``: theirs, in order."""
+    count, first = 0, EXCLUSIVE
+    for limit in map(limit_of, keys):
+        if count and (limit != first or count >= limit):
+            break
+        count, first = count + 1, limit
+    return count
 
 
 class Places:
@@ -81,9 +123,10 @@ class Places:
             return None
         return Place(key, item.lease, item.create_revision, item.mod_revision, item.value)
 
-    def before(self, place: Place) -> Place | None:
+    def before(self, place: Place) -> Iterator[Place]:
+        """The earlier places, the last one first."""
         # NB: only a transaction can create several at one revision, and it can't access reserved keys.
-        return self.at(self._store.places.before(self._prefix, place.token))
+        return filter(None, map(self.at, self._store.places.before(self._prefix, place.token)))
 
     def find(self, *, lease: int = 0, token: int = 0) -> Place | None:
         """The first place that has one of these."""

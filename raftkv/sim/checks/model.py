@@ -28,6 +28,7 @@ from raftkv.kv.commands.commands import (
 )
 from raftkv.kv.commands.cost import CHANGED, GRANT, OPERATION, PLAIN, RANGE, VISITED, WRITTEN
 from raftkv.kv.commands.operations import (
+    Claim,
     Compare,
     Condition,
     ConditionKind,
@@ -44,6 +45,7 @@ from raftkv.kv.commands.operations import (
 )
 from raftkv.kv.commands.results import (
     BatchResult,
+    ClaimResult,
     CompactResult,
     ConditionNotMet,
     DeleteResult,
@@ -306,6 +308,9 @@ class StoreModel:
             case Increment(key, by):
                 self._budget.spend(OPERATION + CHANGED)
                 return self._increment(key, by)
+            case Claim(start, end, lease):
+                self._budget.spend(OPERATION + RANGE + 2 * CHANGED)
+                return self._claim(start, end, lease)
             case Grant(lease, ttl_ms):
                 self._budget.spend(GRANT)
                 if lease in self._leases:
@@ -341,6 +346,21 @@ class StoreModel:
         if abs(value) >= 1 << 63:
             raise self._undone(Reason.NUMBER_TOO_LARGE)
         return IncrementResult(value, self.keys.revision + 1, self._set(key, b"%d" % value, current.lease))
+
+    def _claim(self, start: bytes, end: bytes | None, lease: int) -> ClaimResult:
+        if lease not in self._leases:
+            raise self._undone(Reason.NO_SUCH_LEASE)
+        rows = dict(self._range(start, end))
+        for key, found in rows.items():
+            self._budget.spend(ROW)
+            claim = key + b"/claim"
+            if found.value is None or key.endswith(b"/claim") or claim in rows or (end and claim >= end):
+                continue
+            self._budget.spend(CHANGED + WRITTEN * steps_to_write(found.value))
+            self._set(claim, b"", lease)
+            self._set(key, found.value, found.lease)
+            return ClaimResult((key, _item(self._current(key))), self._revision_now)
+        return ClaimResult(None, self._revision_now)
 
     def _set(self, key: bytes, value: bytes, lease: int) -> int:
         """Returns the new version. It counts revisions, so it only increases once per command."""
