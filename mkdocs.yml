@@ -79,6 +79,7 @@ nav:
       - Transactions and ranges: guide/transactions.md
       - Watches: guide/watch.md
       - Leases, locks and elections: guide/leases.md
+      - Semaphores, queues and schedules: guide/coordination.md
       - Dividing work: guide/partitions.md
       - Consistency: guide/consistency.md
       - Recipes: guide/recipes.md

@@ -168,7 +168,7 @@ class Watch(Steps[Event]):
             self._runner.run(self._watch.aclose())
 
 
-class _Entered(_Begun, Generic[A]):
+class Entered(_Begun, Generic[A]):
     """A blocking context manager for an object with ``start`` and ``stop``."""
 
     def __init__(self, runner: Runner, inner: A) -> None:
@@ -205,7 +205,7 @@ async def _happens(runtime: Runtime, event: Coroutine[Any, Any, None], timeout: 
     return True
 
 
-class _Renewed(_Entered[K]):
+class _Renewed(Entered[K]):
     @property
     def lost(self) -> bool:
         """Whether it isn't held, or no longer, as far as this process can know."""
@@ -344,7 +344,25 @@ class _Held(_Renewed[H]):
 
 
 class Lock(_Held[locks.AsyncLock]):
-    """A distributed lock. Get one from ``Client.lock``, and use it in a ``with`` block."""
+    """A distributed lock, or a permit of a semaphore. Get one from ``Client.lock`` or ``semaphore``.
+
+    Use it in a ``with`` block.
+    """
+
+
+class ReadWriteLock:
+    """A lock for many readers or one writer. Get one from ``Client.read_write_lock``."""
+
+    def __init__(self, runner: Runner, inner: locks.AsyncReadWriteLock) -> None:
+        self._runner, self._inner = runner, inner
+
+    def read(self) -> Lock:
+        """Return a new lock for one reader, which isn't acquired yet. Up to 250 readers hold it together."""
+        return Lock(self._runner, self._inner.read())
+
+    def write(self) -> Lock:
+        """Return a new lock for one writer, which isn't acquired yet."""
+        return Lock(self._runner, self._inner.write())
 
 
 class Leadership(_Held[locks.AsyncLeadership]):
@@ -369,7 +387,7 @@ class Leadership(_Held[locks.AsyncLeadership]):
         self._runner.run(self._inner.proclaim(value))
 
 
-class Registration(_Entered[services.AsyncRegistration]):
+class Registration(Entered[services.AsyncRegistration]):
     """Keeps an instance of a service registered. Get one from the client's ``register``.
 
     If its lease is lost, the instance is registered again with a new one.
@@ -386,7 +404,7 @@ class Registration(_Entered[services.AsyncRegistration]):
         return not self._is_parents and self._inner.listed
 
 
-class Partitions(_Entered[partitions.AsyncPartitions]):
+class Partitions(Entered[partitions.AsyncPartitions]):
     """The partitions that this process owns. Get them from ``Client.partitions``.
 
     Use them in one loop, which is either::

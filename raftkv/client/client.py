@@ -9,7 +9,7 @@ from __future__ import annotations
 import inspect
 import os
 import secrets
-from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterable, Mapping, Sequence
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Iterable, Mapping, Sequence
 from contextlib import aclosing, closing
 from functools import partial
 from types import TracebackType
@@ -44,6 +44,7 @@ from raftkv.client.encoding import (
     key_text,
     name_path,
     read_field,
+    whole_number,
 )
 from raftkv.client.errors import BadAnswer
 from raftkv.client.http.availability import ConnectionState
@@ -54,9 +55,15 @@ from raftkv.client.http.streams import StreamOptions, follow
 from raftkv.client.http.tls import File, TlsSettings
 from raftkv.client.http.transport import Transport
 from raftkv.client.operations import Increment, Operation, Txn, TxnParts, checked
-from raftkv.client.recipes.locks import AsyncLeadership, AsyncLock
+from raftkv.client.recipes.barrier import AsyncBarrier
+from raftkv.client.recipes.cron import Cron
+from raftkv.client.recipes.leader import check_function, lead
+from raftkv.client.recipes.locks import AsyncLeadership, AsyncLock, AsyncReadWriteLock
 from raftkv.client.recipes.partition_table import PartitionTable, prefix_of
 from raftkv.client.recipes.partitions import AsyncPartitions
+from raftkv.client.recipes.queue import AsyncQueue
+from raftkv.client.recipes.rate_limiter import AsyncRateLimiter
+from raftkv.client.recipes.schedule import Missed, Run, RunRecord, Schedule, read_runs
 from raftkv.client.recipes.services import SERVICES, AsyncRegistration, read_instances, registration
 from raftkv.client.recipes.view import AsyncView
 from raftkv.client.requests import (
@@ -94,6 +101,7 @@ from raftkv.client.results import (
 )
 from raftkv.client.runtime.interface import Runtime
 from raftkv.errors import BadRequest, CrossShard, KeyNotFound, NoQuorum, RaftkvError
+from raftkv.kv.store.claims import MAX_LIMIT
 
 DEFAULT_TIMEOUT_S = 10.0
 ENDPOINTS_VARIABLE = "RAFTKV_ENDPOINTS"
@@ -961,6 +969,57 @@ class AsyncClient(BaseClient):
         """
         return AsyncLock(self._caller, self, name, ttl=ttl, wait=wait, value=value)
 
+    def semaphore(
+        self,
+        name: str,
+        limit: int,
+        *,
+        ttl: Duration = 10.0,
+        wait: Duration | None = None,
+        value: Data | None = None,
+    ) -> AsyncLock:
+        """Prepare one permit of a semaphore: a lock that up to ``limit`` clients hold together.
+
+        It is used as a ``lock``, and clients get their permits in order. Call this again for each task or
+        thread. Acquiring raises ``BadRequest`` if the semaphore is in use with another limit.
+
+        Args:
+            name: The name of the semaphore. A plain lock of this name excludes all of its holders.
+            limit: The number of permits, from 1 to 100.
+            ttl: If this process dies, its permit is freed after this time, in seconds.
+            wait: How long to wait for a permit, in seconds. 0 means only one try, and None means no limit.
+            value: What other clients see of the holder. None means the process id and the host name.
+
+        Returns:
+            The permit, which isn't acquired yet.
+
+        Raises:
+            ValueError: The limit is out of range.
+        """
+        sharing = {"limit": whole_number("limit", limit, MAX_LIMIT)}
+        return AsyncLock(self._caller, self, name, ttl=ttl, wait=wait, value=value, sharing=sharing)
+
+    def read_write_lock(
+        self, name: str, *, ttl: Duration = 10.0, wait: Duration | None = None, value: Data | None = None
+    ) -> AsyncReadWriteLock:
+        """Prepare a lock for many readers or one writer.
+
+        Clients get it in order, so a writer only waits for the readers that came before it. A reader that
+        also asks to write waits for itself.
+
+        Args:
+            name: The name of the lock. A plain ``lock`` of this name is a writer.
+            ttl: If this process dies, its share is freed after this time, in seconds.
+            wait: How long to wait for the lock, in seconds. 0 means only one try, and None means no limit.
+            value: What other clients see of the holder. None means the process id and the host name.
+
+        Returns:
+            An object whose ``read`` and ``write`` return locks. Tasks and threads can share it.
+        """
+        return AsyncReadWriteLock(
+            partial(AsyncLock, self._caller, self, name, ttl=ttl, wait=wait, value=value)
+        )
+
     async def lock_info(self, name: str, *, timeout: Duration | None = None) -> LockInfo:
         """Read who holds a lock, without acquiring it.
 
@@ -1210,6 +1269,134 @@ class AsyncClient(BaseClient):
         return AsyncPartitions(
             self._caller.runtime, self, name, count, ttl=ttl, value=value, stall_timeout=stall_timeout
         )
+
+    def barrier(self, name: str, parties: int, *, ttl: Duration = 10.0) -> AsyncBarrier:
+        """Prepare one party of a barrier, at which parties wait for each other, in any number of rounds.
+
+        Args:
+            name: The name of the barrier, without braces. Its keys begin with ``barriers/{NAME}/``.
+            parties: How many must arrive, from 1 to 100.
+            ttl: If this process dies, the barrier is broken after this time, in seconds.
+
+        Returns:
+            The party. For several rounds, use it as a context manager.
+
+        Raises:
+            ValueError: An argument is invalid.
+        """
+        return AsyncBarrier(self._caller.runtime, self, name, parties, ttl)
+
+    def queue(self, name: str, *, ttl: Duration = 10.0, max_attempts: int = 5) -> AsyncQueue:
+        """Prepare a queue of jobs, each of which is delivered at least once.
+
+        Args:
+            name: The name of the queue, without braces. Its keys begin with ``queues/{NAME}/``.
+            ttl: If this process dies, its jobs are delivered again after this time, in seconds.
+            max_attempts: After so many deliveries, this worker makes a job a dead letter.
+
+        Returns:
+            The queue, which tasks and threads can share. It needn't be closed.
+
+        Raises:
+            ValueError: An argument is invalid.
+        """
+        return AsyncQueue(self._caller.runtime, self, self.locks, name, ttl=ttl, max_attempts=max_attempts)
+
+    def rate_limiter(self, name: str, rate: int, per: Duration = 1.0) -> AsyncRateLimiter:
+        """Prepare a limit that all processes share: ``rate`` permits in each window of ``per`` seconds.
+
+        A window begins with its first permit, and ends by the cluster's clock. So up to twice the rate may
+        be used around the end of a window.
+
+        Args:
+            name: The name of the limiter, without braces. Its keys begin with ``rate-limiters/{NAME}/``.
+            rate: The number of permits in a window.
+            per: The length of a window, in seconds. The minimum is 0.1.
+
+        Returns:
+            The limiter, which tasks and threads can share.
+
+        Raises:
+            ValueError: An argument is invalid.
+        """
+        return AsyncRateLimiter(self._caller.runtime, self, name, rate, per)
+
+    async def run_as_leader(
+        self,
+        name: str,
+        function: Callable[[AsyncLeadership], Awaitable[object]],
+        *,
+        ttl: Duration = 10.0,
+        value: Data | None = None,
+    ) -> None:
+        """Campaign for ever, and run ``function`` whenever this process is the leader.
+
+        If the leadership is lost, the function is cancelled. If it returns, this process resigns. Either way,
+        it campaigns again a second later, as it does during outages.
+
+        Args:
+            name: The name of the election.
+            function: ``async def work(leadership)``. Fence its writes with the leadership's ``held`` or
+                ``fencing_token``. An exception ends this call, unless it is a temporary error of raftkv.
+            ttl: If this process dies, another one takes over after this time, in seconds.
+            value: What other clients see of the leader. None means the process id and the host name.
+
+        Raises:
+            TypeError: The function doesn't take one argument.
+            RaftkvError: The cluster rejects the campaign, for example for a missing permission.
+        """
+        check_function(function, "leadership", is_blocking=False)
+        await lead(self._caller.runtime, self.campaign(name, value, ttl=ttl), function)
+
+    async def schedule(
+        self,
+        name: str,
+        cron: str,
+        function: Callable[[Run], Awaitable[object]],
+        *,
+        timezone: str = "UTC",
+        missed: Missed = "once",
+        retry: bool = False,
+        ttl: Duration = 10.0,
+    ) -> None:
+        """Run ``function`` at each instant of ``cron``, in one of the processes that call this, for ever.
+
+        Runs don't overlap: instants that pass during a run are missed. If the process loses the election
+        during a run, a coroutine is cancelled, and a blocking function finds that its run is ``lost``.
+
+        Args:
+            name: The name of the schedule, without braces. Its keys begin with ``schedules/{NAME}/``.
+            cron: Minute, hour, day, month and weekday, as for Debian's cron. With six fields, the
+                first one is the second.
+            function: It gets a ``Run``. If it raises an exception, that is logged and the run has failed.
+            timezone: Such as ``Europe/Berlin``. A time of day that a change of the clocks skips runs right
+                after the change, and one that it repeats runs once.
+            missed: What to do about instants that have passed. ``once``: run the last one. ``all``: run each.
+                ``skip``: run the last one only if it is at most a minute ago.
+            retry: Whether a run whose process died is repeated. Then each instant runs at least once, and
+                otherwise at most once.
+            ttl: If this process dies, another one takes over after this time, in seconds.
+
+        Raises:
+            ValueError: An argument is invalid.
+            TypeError: The function doesn't take one argument.
+            RaftkvError: The cluster rejects the schedule, for example for a missing permission.
+        """
+        check_function(function, "run", is_blocking=False)
+        runtime = self._caller.runtime
+        schedule = Schedule(runtime, self, name, Cron(cron, timezone), function, missed=missed, retry=retry)
+        await lead(runtime, self.campaign(schedule.election, ttl=ttl), schedule.work)
+
+    async def schedule_runs(self, name: str) -> tuple[RunRecord, ...]:
+        """List the last 100 runs of a schedule.
+
+        Args:
+            name: The name of the schedule.
+
+        Returns:
+            The runs, the newest first.
+        """
+        return await read_runs(self, name)
 
     async def partition_table(self, name: str) -> PartitionTable:
         """Read the workers and the owners of the partitions, without taking part in the work.

@@ -77,3 +77,12 @@ def duration_text(duration: Duration) -> str:
     if found_ms == 0:
         raise ValueError(f"a duration must be at least 1 ms, got {duration!r}")
     return f"{found_ms}ms"
+
+
+def whole_number(name: str, value: object, most: int) -> int:
+    """A count. Raises ``TypeError``, and ``ValueError`` unless it is from 1 to ``most``."""
+    if not isinstance(value, int) or isinstance(value, bool):
+        raise TypeError(f"{name} must be a whole number, got {value!r}")
+    if not 1 <= value <= most:
+        raise ValueError(f"{name} must be from 1 to {most:,}, got {value}")
+    return value

@@ -40,6 +40,24 @@ class LockLost(LeaseLost):
     code, title = "lock_lost", "The lock is lost"
 
 
+class JobLost(LeaseLost):
+    """A delivery of a job has ended. Another worker may have the job by now."""
+
+    code, title = "job_lost", "The job is lost"
+
+
+class BarrierBroken(RaftkvError):
+    """A party of a barrier has died, failed or run out of time, so no one has passed the round."""
+
+    status, code, title = 409, "barrier_broken", "The barrier is broken"
+
+
+class RateLimited(RaftkvError):
+    """A rate limiter had no permit in time."""
+
+    status, code, title = 429, "rate_limited", "No permit"
+
+
 class ResultsNotKept(RaftkvError):
     """The operations were applied, but their results are lost.
 

@@ -21,95 +21,95 @@ A = TypeVar("A")
 A_co = TypeVar("A_co", covariant=True)
 
 
-class _Blocking(Generic[A_co]):
+class Blocking(Generic[A_co]):
     def __init__(self, runner: Runner, inner: A_co) -> None:
         self._runner = runner
         self._inner = inner
 
 
-def _call(
+def blocking_call(
     method: Callable[Concatenate[A, P], Coroutine[Any, Any, T]],
-) -> Callable[Concatenate[_Blocking[A], P], T]:
+) -> Callable[Concatenate[Blocking[A], P], T]:
     @functools.wraps(method)
-    def call(self: _Blocking[A], /, *args: P.args, **kwargs: P.kwargs) -> T:
+    def call(self: Blocking[A], /, *args: P.args, **kwargs: P.kwargs) -> T:
         return self._runner.run(method(self._inner, *args, **kwargs))
 
     return call
 
 
-class Users(_Blocking[AsyncUsers]):
+class Users(Blocking[AsyncUsers]):
     """``client.users``: who may use the cluster."""
 
-    list = _call(AsyncUsers.list)
-    get = _call(AsyncUsers.get)
-    set = _call(AsyncUsers.set)
-    delete = _call(AsyncUsers.delete)
-    require_credentials = _call(AsyncUsers.require_credentials)
+    list = blocking_call(AsyncUsers.list)
+    get = blocking_call(AsyncUsers.get)
+    set = blocking_call(AsyncUsers.set)
+    delete = blocking_call(AsyncUsers.delete)
+    require_credentials = blocking_call(AsyncUsers.require_credentials)
 
 
-class Roles(_Blocking[AsyncRoles]):
+class Roles(Blocking[AsyncRoles]):
     """``client.roles``: what users may do."""
 
-    list = _call(AsyncRoles.list)
-    get = _call(AsyncRoles.get)
-    set = _call(AsyncRoles.set)
-    delete = _call(AsyncRoles.delete)
+    list = blocking_call(AsyncRoles.list)
+    get = blocking_call(AsyncRoles.get)
+    set = blocking_call(AsyncRoles.set)
+    delete = blocking_call(AsyncRoles.delete)
 
 
-class Tokens(_Blocking[AsyncTokens]):
+class Tokens(Blocking[AsyncTokens]):
     """``client.tokens``: the access tokens with which programs authenticate."""
 
-    list = _call(AsyncTokens.list)
-    create = _call(AsyncTokens.create)
-    delete = _call(AsyncTokens.delete)
+    list = blocking_call(AsyncTokens.list)
+    create = blocking_call(AsyncTokens.create)
+    delete = blocking_call(AsyncTokens.delete)
 
 
-class Shards(_Blocking[AsyncShards]):
+class Shards(Blocking[AsyncShards]):
     """``client.shards``: the groups of a sharded store, and the moves between them."""
 
-    table = _call(AsyncShards.table)
-    poll = _call(AsyncShards.poll)
-    add_group = _call(AsyncShards.add_group)
-    remove_group = _call(AsyncShards.remove_group)
-    rebalance = _call(AsyncShards.rebalance)
-    move = _call(AsyncShards.move)
-    abort = _call(AsyncShards.abort)
-    confirm = _call(AsyncShards.confirm)
+    table = blocking_call(AsyncShards.table)
+    poll = blocking_call(AsyncShards.poll)
+    add_group = blocking_call(AsyncShards.add_group)
+    remove_group = blocking_call(AsyncShards.remove_group)
+    rebalance = blocking_call(AsyncShards.rebalance)
+    move = blocking_call(AsyncShards.move)
+    abort = blocking_call(AsyncShards.abort)
+    confirm = blocking_call(AsyncShards.confirm)
 
 
-class Nodes(_Blocking[AsyncNodes]):
+class Nodes(Blocking[AsyncNodes]):
     """``client.nodes``: the state of one particular node."""
 
-    status = _call(AsyncNodes.status)
-    urls = _call(AsyncNodes.urls)
-    health = _call(AsyncNodes.health)
+    status = blocking_call(AsyncNodes.status)
+    urls = blocking_call(AsyncNodes.urls)
+    health = blocking_call(AsyncNodes.health)
 
 
-class Locks(_Blocking[AsyncLocks]):
+class Locks(Blocking[AsyncLocks]):
     """``client.locks``: the single steps of a lock, for a lease that the program renews itself."""
 
-    acquire = _call(AsyncLocks.acquire)
-    release = _call(AsyncLocks.release)
+    acquire = blocking_call(AsyncLocks.acquire)
+    release = blocking_call(AsyncLocks.release)
 
 
-class Elections(_Blocking[AsyncElections]):
+class Elections(Blocking[AsyncElections]):
     """``client.elections``: the single steps of an election, for a lease that the program renews itself."""
 
-    info = _call(AsyncElections.info)
-    acquire = _call(AsyncElections.acquire)
-    release = _call(AsyncElections.release)
-    proclaim = _call(AsyncElections.proclaim)
+    info = blocking_call(AsyncElections.info)
+    acquire = blocking_call(AsyncElections.acquire)
+    release = blocking_call(AsyncElections.release)
+    proclaim = blocking_call(AsyncElections.proclaim)
 
 
-class Imports(_Blocking[AsyncImports]):
+class Imports(Blocking[AsyncImports]):
     """``client.imports``: the steps of ``raftkv import``."""
 
-    send = _call(AsyncImports.send)
-    requires_credentials = _call(AsyncImports.requires_credentials)
-    change_account = _call(AsyncImports.change_account)
+    send = blocking_call(AsyncImports.send)
+    requires_credentials = blocking_call(AsyncImports.requires_credentials)
+    change_account = blocking_call(AsyncImports.change_account)
 
 
-class SnapshotDownload(_Blocking[AsyncSnapshotDownload]):
+class SnapshotDownload(Blocking[AsyncSnapshotDownload]):
     """A snapshot that is still arriving. Read it to its end, and close it.
 
     Attributes:
@@ -124,11 +124,11 @@ class SnapshotDownload(_Blocking[AsyncSnapshotDownload]):
         self.endpoint, self.cluster_id = inner.endpoint, inner.cluster_id
         self.group, self.keys = inner.group, inner.keys
 
-    read = _call(AsyncSnapshotDownload.read)
-    close = _call(AsyncSnapshotDownload.close)
+    read = blocking_call(AsyncSnapshotDownload.read)
+    close = blocking_call(AsyncSnapshotDownload.close)
 
 
-class Snapshots(_Blocking[AsyncSnapshots]):
+class Snapshots(Blocking[AsyncSnapshots]):
     """``client.snapshots``: downloads of snapshots."""
 
     def download(

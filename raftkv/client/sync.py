@@ -7,6 +7,7 @@ and they send with urllib3. Only background work, such as the renewal of a lease
 from __future__ import annotations
 
 import functools
+import threading
 from collections.abc import Callable, Coroutine, Sequence
 from types import TracebackType
 from typing import Any, Concatenate, ParamSpec, Self, TypeVar
@@ -17,16 +18,22 @@ from raftkv.client.blocking import (
     Leadership,
     Lock,
     Partitions,
+    ReadWriteLock,
     Registration,
     Steps,
     TxnBuilder,
     View,
     Watch,
 )
+from raftkv.client.blocking_recipes import Barrier, Queue, RateLimiter
 from raftkv.client.client import AsyncClient, BaseClient
+from raftkv.client.encoding import Data
 from raftkv.client.http.tls import File
 from raftkv.client.http.transport import Transport
 from raftkv.client.namespaces import Elections, Imports, Locks, Nodes, Roles, Shards, Snapshots, Tokens, Users
+from raftkv.client.recipes.leader import check_function
+from raftkv.client.recipes.locks import AsyncLeadership
+from raftkv.client.recipes.schedule import Missed, Run
 from raftkv.client.results import Holder, Instance, Listing
 from raftkv.client.runner import Runner
 from raftkv.client.runtime.interface import Runtime
@@ -179,6 +186,8 @@ class Client(BaseClient):
     leases = _call(AsyncClient.leases)
     kept_lease = _made(AsyncClient.kept_lease, KeptLease)
     lock = _made(AsyncClient.lock, Lock)
+    semaphore = _made(AsyncClient.semaphore, Lock)
+    read_write_lock = _made(AsyncClient.read_write_lock, ReadWriteLock)
     lock_info = _call(AsyncClient.lock_info)
     campaign = _made(AsyncClient.campaign, Leadership)
     leader = _call(AsyncClient.leader)
@@ -190,6 +199,10 @@ class Client(BaseClient):
     instances = _call(AsyncClient.instances)
     follow_instances = _made(AsyncClient.follow_instances, Steps[Listing[Instance]])
     partitions = _made(AsyncClient.partitions, Partitions)
+    barrier = _made(AsyncClient.barrier, Barrier)
+    queue = _made(AsyncClient.queue, Queue)
+    rate_limiter = _made(AsyncClient.rate_limiter, RateLimiter)
+    schedule_runs = _call(AsyncClient.schedule_runs)
     partition_table = _call(AsyncClient.partition_table)
     watch = _made(AsyncClient.watch, Watch)
     view = _made(AsyncClient.view, View)
@@ -205,6 +218,63 @@ class Client(BaseClient):
     move_member = _call(AsyncClient.move_member)
     take_snapshot = _call(AsyncClient.take_snapshot)
     backup = _made(AsyncClient.backup, Runner.iterate)
+
+    def run_as_leader(
+        self,
+        name: str,
+        function: Callable[[Leadership, threading.Event], object],
+        *,
+        ttl: Duration = 10.0,
+        value: Data | None = None,
+    ) -> None:
+        """Campaign for ever, and call ``function`` in this thread whenever this process is the leader.
+
+        When the function returns, this process resigns. It campaigns again a second later, as it does during
+        outages. To end this call from another thread, close the client: it then raises ``RuntimeError``.
+
+        Args:
+            name: The name of the election.
+            function: ``def work(leadership, stop)``. It must return soon after the event ``stop`` is set:
+                the leadership is lost then. Fence its writes with the leadership's ``held`` or
+                ``fencing_token``. An exception ends this call, unless it is a temporary error of raftkv.
+            ttl: If this process dies, another one takes over after this time, in seconds.
+            value: What other clients see of the leader. None means the process id and the host name.
+
+        Raises:
+            TypeError: The function doesn't take two arguments.
+            RaftkvError: The cluster rejects the campaign, for example for a missing permission.
+        """
+        check_function(function, "leadership", "stop", is_blocking=True)
+        runner = self._runner
+
+        async def work(leadership: AsyncLeadership) -> None:
+            stop, losing = threading.Event(), runner.runtime.spawn(leadership.wait_lost())
+            losing.add_done_callback(lambda _: stop.set())
+            function(Leadership(runner, leadership), stop)
+
+        runner.run(self._client.run_as_leader(name, work, ttl=ttl, value=value))
+
+    def schedule(
+        self,
+        name: str,
+        cron: str,
+        function: Callable[[Run], object],
+        *,
+        timezone: str = "UTC",
+        missed: Missed = "once",
+        retry: bool = False,
+        ttl: Duration = 10.0,
+    ) -> None:
+        check_function(function, "run", is_blocking=True)
+
+        async def work(run: Run) -> None:
+            function(run)
+
+        self._runner.run(
+            self._client.schedule(name, cron, work, timezone=timezone, missed=missed, retry=retry, ttl=ttl)
+        )
+
+    schedule.__doc__ = AsyncClient.schedule.__doc__
 
     def close(self) -> None:
         """Close the client's connections, and end pending calls of other threads. This may be repeated.

@@ -12,7 +12,7 @@ import pytest
 
 import raftkv
 import raftkv.testing
-from raftkv.client import blocking
+from raftkv.client import blocking, blocking_recipes
 from raftkv.client import operations as client_operations
 from raftkv.consensus.types import Timing
 from raftkv.database import Database
@@ -72,8 +72,10 @@ def test_every_returned_type_is_exported() -> None:
 
 def test_the_blocking_types_are_exported() -> None:
     """The methods of ``Client`` have the annotations of ``AsyncClient``, which don't name them."""
-    defined = {each for name, each in inspect.getmembers(blocking, inspect.isclass) if name[0] != "_"}
-    assert {each for each in defined if each.__module__ == blocking.__name__} <= set(CLASSES)
+    named = vars(blocking) | vars(blocking_recipes)
+    defined = {each for name, each in named.items() if inspect.isclass(each) and name[0] != "_"}
+    own = {each for each in defined if each.__module__ in (blocking.__name__, blocking_recipes.__name__)}
+    assert own - {blocking.Entered} <= set(CLASSES)
 
 
 @pytest.mark.parametrize("kind", [raftkv.Client, raftkv.AsyncClient])

@@ -13,14 +13,19 @@ from pathlib import Path
 
 import pytest
 
-from tests.contract import guarantees, security, unsupported
+from tests.contract import guarantees, recipes, security, unsupported
 from tests.contract.configurations import BEFORE_EACH_COMMIT, IN_DEPTH, SUPPORTED, Configuration
 from tests.contract.deployment import TAG
 from tests.contract.front_ends import DEADLINE_S
 from tests.contract.past import deployed
 
 ROOT = Path(__file__).parents[2]
-PROMISES = [*unsupported.PAGE.promises, *security.PAGE.promises, *guarantees.PAGE.promises]
+PROMISES = [
+    *unsupported.PAGE.promises,
+    *security.PAGE.promises,
+    *recipes.PAGE.promises,
+    *guarantees.PAGE.promises,
+]
 
 
 def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:

@@ -5,9 +5,11 @@ Most programs use ``client.lock`` and ``client.campaign`` instead, which do all 
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from typing import Any
 
-from raftkv.base.durations import Duration, limit
+from raftkv.base import durations
+from raftkv.base.durations import Duration
 from raftkv.client.encoding import Data, data_bytes, field, name_path
 from raftkv.client.http.caller import Caller, Calls
 from raftkv.client.requests import Request, json_request, query_of
@@ -21,7 +23,13 @@ class AsyncLocks(Calls):
     _path = "/v1/locks"
 
     async def acquire(
-        self, name: str, lease: int, *, value: Data = b"", wait: Duration | None = None
+        self,
+        name: str,
+        lease: int,
+        *,
+        value: Data = b"",
+        wait: Duration | None = None,
+        limit: int | None = None,
     ) -> Holder:
         """Join the queue, and wait until the lease is the first in it.
 
@@ -32,6 +40,7 @@ class AsyncLocks(Calls):
             lease: The id of a lease. Keep renewing it.
             value: What other clients see of the holder.
             wait: How long to wait, in seconds. 0 doesn't join the queue if it is held. None means no limit.
+            limit: For a semaphore, how many may hold the lock together, from 1 to 100. Elections have none.
 
         Returns:
             The new holder, with its fencing token.
@@ -41,7 +50,8 @@ class AsyncLocks(Calls):
             NoSuchLease: The lease has ended.
         """
         path = name_path(self._path, name)
-        return read_place(await acquired(self._caller, path, lease, limit(wait), data_bytes(value)))
+        fields = field("value", data_bytes(value)) | ({} if limit is None else {"limit": limit})
+        return read_place(await acquired(self._caller, path, lease, durations.limit(wait), fields))
 
     async def release(self, name: str, lease: int, *, timeout: Duration | None = None) -> DeleteResult:
         """Leave the queue. If the lease was the first, the next one takes over.
@@ -104,17 +114,17 @@ class AsyncElections(AsyncLocks):
 
 
 async def acquired(
-    caller: Caller, path: str, lease: int, wait_s: float | None, value: bytes = b""
+    caller: Caller, path: str, lease: int, wait_s: float | None, fields: Mapping[str, object]
 ) -> dict[str, Any]:
     """Wait until ``lease`` holds the lock or leadership at ``path``. Returns its ``fencing_token`` and
-    ``key``. Raises ``LockHeld`` after ``wait_s``, and ``NoSuchLease``.
+    ``key``. Raises ``LockHeld`` after ``wait_s``, and ``NoSuchLease``. ``fields``: others of the request.
 
     NB: the lease keeps its place in the queue, also after an error. To give up, revoke or release it.
     """
     runtime = caller.runtime
     deadline = float("inf") if wait_s is None else runtime.time() + wait_s
     # NB: without an idempotency key: a repeated request finds the place of its lease.
-    request = json_request("POST", path, {"lease": lease, **(field("value", value) if value else {})})
+    request = json_request("POST", path, {"lease": lease, **fields})
     if wait_s != 0:
         request = request._replace(query=query_of(keep_place=True), polls=True)
     while True:

@@ -10,17 +10,19 @@ from __future__ import annotations
 
 import os
 import socket
+from collections.abc import Callable, Mapping
+from contextlib import AbstractAsyncContextManager
 from types import TracebackType
 from typing import Any, Self
 
 from raftkv.base.durations import Duration, limit
 from raftkv.client.calls.leases import AsyncKeptLease, LeaseCalls
 from raftkv.client.calls.queues import acquired, proclamation
-from raftkv.client.encoding import Data, data_bytes, name_path, read_field
+from raftkv.client.encoding import Data, data_bytes, field, name_path, read_field
 from raftkv.client.errors import LockLost
 from raftkv.client.http.caller import Caller
 from raftkv.client.operations import Compare, CreateRevision
-from raftkv.client.runtime.interface import Signal, Task
+from raftkv.client.runtime.interface import Signal, Task, Timeout, cut_short
 
 
 class Held:
@@ -38,8 +40,11 @@ class Held:
         ttl: Duration,
         wait: Duration | None,
         value: Data | None = None,
+        sharing: Mapping[str, object] | None = None,
     ) -> None:
+        """``sharing``: the fields of the request that let others hold it, too."""
         self.name = name
+        self._sharing = sharing or {}
         self._caller = caller
         self._calls = calls
         self._ttl = ttl
@@ -49,6 +54,7 @@ class Held:
         self._token: int | None = None
         self._key = b""  # of the place in the queue
         self._why_lost = ""  # the last time, if it was
+        self._block: AbstractAsyncContextManager[Timeout] | None = None
 
     @property
     def fencing_token(self) -> int:
@@ -71,6 +77,11 @@ class Held:
     def lost(self) -> bool:
         """Whether it isn't held, or no longer, as far as this process can know."""
         return self._token is None or self._kept is None or self._kept.lost
+
+    @property
+    def valid_until(self) -> float:
+        """The ``time.monotonic()`` until which it is held at least. It moves on with each renewal."""
+        return float("-inf") if self._kept is None or self._token is None else self._kept.valid_until
 
     def check(self) -> None:
         """Make sure that it is still held, as far as this process can know. This sends no request.
@@ -139,7 +150,8 @@ class Held:
             await kept.start()
             value = this_process() if self._value is None else self._value
             path = name_path(self._path, self.name)
-            granted = await acquired_while_kept(self._caller, path, kept, self._wait_s, value, what=self)
+            fields = {**field("value", value), **self._sharing}
+            granted = await acquired_while_kept(self._caller, path, kept, self._wait_s, fields, what=self)
             self._key, self._token = read_field(granted, "key"), int(granted["fencing_token"])
         except BaseException:
             self._kept = None
@@ -156,24 +168,45 @@ class Held:
 
     async def __aenter__(self) -> Self:
         await self.acquire()
+        runtime = self._caller.runtime
+        if not runtime.has_threads:  # the block of a blocking client can't be interrupted
+            block = self._block = runtime.timeout(None)
+            runtime.spawn(self._cancel_if_lost(block, await block.__aenter__()))
         return self
 
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
         """Raises ``LockLost`` if it was lost in the block, unless the block raised another error."""
-        was_lost = self.lost
+        block, self._block = self._block, None
+        was_lost, has_failed = self.lost, error is not None
+        if block is not None:
+            try:
+                await block.__aexit__(kind, error, trace)
+            except TimeoutError:  # the error is the cancellation by ``_cancel_if_lost``
+                has_failed = False
         await self.release()
-        if was_lost and error is None:
+        if was_lost and not has_failed:
             raise LockLost(f"{self} was lost before its block ended: {self._why_lost}")
+
+    async def _cancel_if_lost(self, block: AbstractAsyncContextManager[Timeout], timeout: Timeout) -> None:
+        await self.wait_lost()
+        if self._block is block and self._kept is not None and self._kept.lost:  # it wasn't released
+            cut_short(timeout)
 
 
 async def acquired_while_kept(
-    caller: Caller, path: str, kept: AsyncKeptLease, wait_s: float | None, value: bytes, *, what: object
+    caller: Caller,
+    path: str,
+    kept: AsyncKeptLease,
+    wait_s: float | None,
+    fields: Mapping[str, object],
+    *,
+    what: object,
 ) -> dict[str, Any]:
     """As ``acquired``, but raises ``LockLost`` as soon as the lease is lost. ``what``: names the lock."""
     runtime, ended = caller.runtime, Signal(caller.runtime)
-    waiting = runtime.spawn(acquired(caller, path, kept.id, wait_s, value))
+    waiting = runtime.spawn(acquired(caller, path, kept.id, wait_s, fields))
     tasks: tuple[Task[object], ...] = (waiting, runtime.spawn(kept.wait_lost()))
     try:
         for task in tasks:
@@ -195,15 +228,34 @@ def this_process() -> bytes:
 
 
 class AsyncLock(Held):
-    """A distributed lock. Get one from ``AsyncClient.lock``, and use it in an ``async with`` block."""
+    """A distributed lock, or a permit of a semaphore. Get one from ``AsyncClient.lock`` or ``semaphore``.
+
+    Use it in an ``async with`` block. If it is lost, the block is cancelled, and raises ``LockLost``.
+    """
 
     _path, _what = "/v1/locks", "lock"
+
+
+class AsyncReadWriteLock:
+    """A lock for many readers or one writer. Get one from ``AsyncClient.read_write_lock``."""
+
+    def __init__(self, lock: Callable[..., AsyncLock]) -> None:
+        self._lock = lock
+
+    def read(self) -> AsyncLock:
+        """Return a new lock for one reader, which isn't acquired yet. Up to 250 readers hold it together."""
+        return self._lock(sharing={"shared": True})
+
+    def write(self) -> AsyncLock:
+        """Return a new lock for one writer, which isn't acquired yet."""
+        return self._lock()
 
 
 class AsyncLeadership(Held):
     """A candidacy in an election. Get one from ``AsyncClient.campaign``.
 
-    Within its ``async with`` block, this client is the leader.
+    Within its ``async with`` block, this client is the leader. If that ends, the block is cancelled, and
+    raises ``LockLost``.
     """
 
     _path, _what = "/v1/elections", "leadership of"

@@ -1,0 +1,234 @@
+"""A barrier: parties wait until enough of them have arrived, and then all continue.
+
+| key | value |
+|---|---|
+| ``barriers/{NAME}/state`` | JSON: a ``_State``. It is only replaced if it is unchanged since it was read |
+| ``barriers/{NAME}/parties/LEASE`` | empty, and attached to the party's lease |
+
+A member of the state whose key is missing has died. Whoever sees that first breaks the round. So each round
+ends with one write, which decides for all of its parties whether they have passed.
+"""
+
+from __future__ import annotations
+
+import json
+from contextlib import aclosing, suppress
+from dataclasses import asdict, dataclass, replace
+from types import TracebackType
+from typing import NamedTuple, Self
+
+from raftkv.base.durations import Duration, limit, seconds
+from raftkv.client.calls.leases import AsyncKeptLease
+from raftkv.client.encoding import whole_number
+from raftkv.client.errors import BarrierBroken
+from raftkv.client.operations import Delete, ModRevision, Operation, Put, Txn
+from raftkv.client.recipes.base import RecipeCalls, prefix_of
+from raftkv.client.recipes.view import AsyncView
+from raftkv.client.results import Item
+from raftkv.client.runtime.interface import Runtime
+from raftkv.errors import BadRequest, RaftkvError
+
+MAX_PARTIES = 100  # those that arrive at once repeat each other's writes
+_KEPT_BREAKS = 16
+
+
+@dataclass(frozen=True, slots=True)
+class _State:
+    parties: int
+    round: int = 1
+    members: tuple[int, ...] = ()  # the leases of those that have arrived in any round, and haven't left
+    arrived: int = 0  # in this round
+    breaks: tuple[tuple[int, str], ...] = ()  # the last broken rounds, and why
+
+    def with_arrival(self, lease: int, parties: int) -> _State:
+        members = self.members if lease in self.members else (*self.members, lease)
+        if self.arrived + 1 < parties:
+            return replace(self, parties=parties, members=members, arrived=self.arrived + 1)
+        return _State(parties, self.round + 1, members, breaks=self.breaks)
+
+    def broken(self, why: str) -> _State:
+        return _State(self.parties, self.round + 1, breaks=(*self.breaks, (self.round, why))[-_KEPT_BREAKS:])
+
+    def why_broken(self, number: int) -> str:
+        """Of an earlier round; "" if it was passed."""
+        if len(self.breaks) == _KEPT_BREAKS and number < self.breaks[0][0]:
+            return "this party was away for so long that the others have gone on without it"
+        return dict(self.breaks).get(number, "")
+
+    @staticmethod
+    def parse(value: bytes) -> _State:
+        fields = json.loads(value)
+        return _State(
+            **fields | {"members": tuple(fields["members"]), "breaks": tuple(map(tuple, fields["breaks"]))}
+        )
+
+
+class _Found(NamedTuple):
+    state: _State
+    revision: int  # of the state; 0: there is none
+    alive: frozenset[int]
+
+    @property
+    def has_dead_member(self) -> bool:
+        return not self.alive.issuperset(self.state.members)
+
+
+class AsyncBarrier:
+    """One party of a barrier. Get one from ``AsyncClient.barrier``, and use it in one task.
+
+    From its first ``wait`` to the end of its ``async with`` block, the others count on this party: if it dies
+    or its block raises an error, their ``wait`` raises ``BarrierBroken``. Without a block, that holds only
+    during ``wait``.
+
+    Attributes:
+        name: The name of the barrier.
+        parties: How many must arrive.
+    """
+
+    def __init__(self, runtime: Runtime, calls: RecipeCalls, name: str, parties: int, ttl: Duration) -> None:
+        self.name = name
+        self.parties = whole_number("parties", parties, MAX_PARTIES)
+        self._runtime = runtime
+        self._calls = calls
+        self._ttl_s = seconds(ttl)
+        self._prefix = prefix_of("barriers", name)
+        self._state_key = f"{self._prefix}state"
+        self._kept: AsyncKeptLease | None = None  # while it is a member
+        self._in_block = self._is_waiting = False
+
+    async def wait(self, timeout: Duration | None = None) -> int:
+        """Wait until all parties have arrived. After that, or after an error, it can be called again.
+
+        Args:
+            timeout: How long to wait for the others, in seconds. Then the round is broken for all of its
+                parties. None means no limit.
+
+        Returns:
+            The number of the round, which is the same for all of its parties, and larger in each later one.
+            Use it as a fencing token.
+
+        Raises:
+            BarrierBroken: A party has died, failed or run out of time. No one has passed this round.
+            BadRequest: The barrier is in use with another number of parties. Nothing was changed.
+            RuntimeError: This object already waits. Use one object for each task or thread.
+            RaftkvError: The cluster was unavailable. For the others, this party has died, unless they passed.
+        """
+        timeout_s = limit(timeout)
+        if self._is_waiting:
+            raise RuntimeError(f"this object already waits at {self}: use one object for each task")
+        self._is_waiting = True
+        try:
+            number = await self._pass(timeout_s)
+            if not self._in_block:
+                await self._leave()
+        except BaseException:
+            await self._runtime.clean_up(self._end_lease())
+            raise
+        finally:
+            self._is_waiting = False
+        return number
+
+    async def __aenter__(self) -> Self:
+        self._in_block = True
+        return self
+
+    async def __aexit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        self._in_block = False
+        try:
+            if error is None:
+                await self._leave()
+        finally:
+            await self._end_lease()
+
+    def __str__(self) -> str:
+        return f"the barrier {self.name!r}"
+
+    async def _pass(self, timeout_s: float | None) -> int:
+        number, state = await self._arrive()
+        try:
+            async with self._runtime.timeout(timeout_s):
+                state = state if state.round > number else await self._after(number)
+        except TimeoutError:
+            while (state := (found := await self._read()).state).round == number:
+                await self._replace(found, state.broken("a party has waited until its timeout"))
+        if why_broken := state.why_broken(number):
+            raise BarrierBroken(f"round {number} of {self} is broken: {why_broken}")
+        return number
+
+    async def _arrive(self) -> tuple[int, _State]:
+        """Returns the number of the round, and the state after the arrival."""
+        was_member = self._kept is not None
+        if self._kept is None:
+            self._kept = AsyncKeptLease(self._runtime, self._calls, self._ttl_s, self._state_key)
+            await self._kept.start()
+        lease = self._kept.id
+        while True:
+            state = (found := await self._read_living()).state
+            if was_member and lease not in state.members:
+                raise BarrierBroken(f"{self} was broken since this party's last round")
+            if state.members and state.parties != self.parties:
+                raise BadRequest(
+                    f"{self} is in use with {state.parties} parties, not {self.parties}. Nothing was changed"
+                )
+            alive = Put(self._party_key(lease), b"", lease=lease)
+            if await self._replace(found, changed := state.with_arrival(lease, self.parties), alive):
+                return state.round, changed
+
+    async def _after(self, number: int) -> _State:
+        """Wait for the end of a round."""
+        async with (
+            AsyncView(self._runtime, self._calls, self._prefix) as view,
+            aclosing(view.changes()) as changes,
+        ):
+            async for items in changes:
+                if (found := self._found_in(items)).has_dead_member:
+                    found = await self._read_living()
+                if found.state.round > number:
+                    return found.state
+                if self._kept is None or self._kept.id not in found.state.members:
+                    raise BarrierBroken(f"the state of {self} was deleted, or restored from a backup")
+        raise AssertionError("the changes have no end")
+
+    async def _leave(self) -> None:
+        """Without breaking the barrier. If the cluster is unavailable, the party counts as dead."""
+        with suppress(RaftkvError):
+            while self._kept is not None and self._kept.id in (found := await self._read()).state.members:
+                others = tuple(each for each in found.state.members if each != self._kept.id)
+                await self._replace(
+                    found, replace(found.state, members=others), Delete(self._party_key(self._kept.id))
+                )
+        await self._end_lease()
+
+    async def _end_lease(self) -> None:
+        kept, self._kept = self._kept, None
+        if kept is not None:
+            await kept.stop()
+
+    async def _read_living(self) -> _Found:
+        """The state, after breaking its round if a member has died."""
+        while (found := await self._read()).has_dead_member:
+            await self._replace(found, found.state.broken("a party has died or failed"))
+        return found
+
+    async def _read(self) -> _Found:
+        return self._found_in({item.key: item async for item in self._calls.scan(self._prefix)})
+
+    def _found_in(self, items: dict[str, Item]) -> _Found:
+        state = items.pop(self._state_key, None)
+        alive = frozenset(item.lease or 0 for item in items.values())
+        if state is None:
+            return _Found(_State(self.parties), 0, alive)
+        return _Found(_State.parse(state.value), state.mod_revision, alive)
+
+    async def _replace(self, found: _Found, state: _State, *also: Operation) -> bool:
+        """Returns False if another party was faster."""
+        put = Put(self._state_key, json.dumps(asdict(state)), "application/json")
+        result = await self._calls.commit(
+            Txn((ModRevision(self._state_key) == found.revision,), (put, *also))
+        )
+        return result.succeeded
+
+    def _party_key(self, lease: int) -> str:
+        return f"{self._prefix}parties/{lease}"

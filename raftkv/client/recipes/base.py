@@ -1,0 +1,49 @@
+"""What the recipes share: the calls that they need of their client, and the names of their keys."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import AsyncIterator
+from typing import Protocol
+
+from raftkv.base.durations import Duration
+from raftkv.client.calls.leases import LeaseCalls
+from raftkv.client.encoding import Key
+from raftkv.client.errors import LeaseLost
+from raftkv.client.operations import Txn
+from raftkv.client.recipes.locks import AsyncLock
+from raftkv.client.recipes.view import ViewCalls
+from raftkv.client.results import Item, ReadResult, TxnResult
+from raftkv.errors import NoSuchLease, NotHolder, RaftkvError, RevisionCompacted, TooManyRequests
+
+logger = logging.getLogger("raftkv.client.recipes")
+
+
+class RecipeCalls(LeaseCalls, ViewCalls, Protocol):
+    """Public calls of ``AsyncClient``."""
+
+    async def commit(self, txn: Txn, *, idempotency_key: str | None = None) -> TxnResult: ...
+
+    async def poll(self, key: Key, *, since: int, wait: Duration) -> ReadResult | None: ...
+
+    def scan(self, prefix: Key, *, reverse: bool = False) -> AsyncIterator[Item]: ...
+
+    def lock(self, name: str, *, wait: Duration | None) -> AsyncLock: ...
+
+
+def prefix_of(kind: str, name: str) -> str:
+    """``KIND/{NAME}/``. The braces are a tag (``kv/store/ring.py``), so all of its keys are in one shard.
+
+    Raises ``ValueError`` for a name with braces or NUL, or without any characters.
+    """
+    if not isinstance(name, str):
+        raise TypeError(f"a name of {kind} is text, got {name!r}")
+    if not name or {"{", "}", "\0"} & set(name):
+        raise ValueError(f"a name of {kind} has at least one character, and no braces or NUL: {name!r}")
+    return f"{kind}/{{{name}}}/"
+
+
+def is_temporary(error: RaftkvError) -> bool:
+    """Whether to begin again, with a new lease. Other errors, such as a missing permission, would recur."""
+    ended = LeaseLost | NoSuchLease | NotHolder | RevisionCompacted
+    return isinstance(error, ended) or error.status >= TooManyRequests.status

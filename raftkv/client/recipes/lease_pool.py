@@ -1,0 +1,48 @@
+"""Leases that are used for one thing at a time, and then again. That saves two writes for each use."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+
+from raftkv.client.calls.leases import AsyncKeptLease, LeaseCalls
+from raftkv.client.encoding import Key
+from raftkv.client.runtime.interface import Runtime, Task
+
+
+class LeasePool:
+    """Unused leases end within one TTL, so it needn't be closed. ``key``: one that the leases are for."""
+
+    def __init__(self, runtime: Runtime, calls: LeaseCalls, ttl_s: float, key: Key) -> None:
+        self._runtime, self._calls, self._ttl_s, self._key = runtime, calls, ttl_s, key
+        self._unused: list[AsyncKeptLease] = []
+        self._ending: Task[None] | None = None
+
+    async def take(self) -> AsyncKeptLease:
+        """A lease without keys. Stop it, or give it back."""
+        if (ending := self._ending) is not None and not self._runtime.owns(ending):
+            self._unused, self._ending = [], None  # they are of the parent process, or of another event loop
+        while (lease := self._pop()) is not None:
+            if not lease.lost:
+                return lease
+            await lease.stop()
+        lease = AsyncKeptLease(self._runtime, self._calls, self._ttl_s, self._key)
+        await lease.start()
+        return lease
+
+    def give_back(self, lease: AsyncKeptLease) -> None:
+        self._unused.append(lease)
+        if self._ending is None:
+            self._ending = self._runtime.spawn(self._end_unused())
+
+    async def _end_unused(self) -> None:
+        await self._runtime.sleep(self._ttl_s)
+        self._ending = None
+        for lease in list(iter(self._pop, None)):
+            with suppress(RuntimeError):  # the client is closed
+                await lease.stop()
+
+    def _pop(self) -> AsyncKeptLease | None:
+        try:
+            return self._unused.pop()  # NB: atomic, so threads need no lock
+        except IndexError:
+            return None

@@ -1,0 +1,127 @@
+"""A rate limiter with fixed windows. The first permit begins a window, and the cluster ends it with a TTL.
+
+| key | value |
+|---|---|
+| ``rate-limiters/{NAME}/window`` | the permits of this window, which is also the key's version |
+| ``rate-limiters/{NAME}/limit`` | the rate and the length of this window |
+| ``rate-limiters/{NAME}/waiting`` | empty. While it exists, only the first waiter gets permits |
+
+Waiters queue for the lock that is named like the last key, and the first one watches the window.
+"""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from math import inf
+
+from raftkv.base.durations import Duration, limit, seconds
+from raftkv.client.encoding import whole_number
+from raftkv.client.errors import RateLimited
+from raftkv.client.operations import Get, Increment, Put, Txn, Value, Version, absent
+from raftkv.client.recipes.base import RecipeCalls, prefix_of
+from raftkv.client.results import Item, OpResult, TxnResult
+from raftkv.client.runtime.interface import Runtime
+from raftkv.errors import BadRequest, LockHeld, RevisionCompacted
+from raftkv.kv.store.lease import MIN_TTL_MS
+
+MAX_RATE = 1_000_000_000
+_LONGEST_POLL_S = 3600
+
+
+class AsyncRateLimiter:
+    """A limit that all processes share. Get one from ``AsyncClient.rate_limiter``. Tasks can share it.
+
+    Attributes:
+        name: The name of the limiter.
+        rate: The number of permits in a window.
+        per_s: The length of a window, in seconds.
+    """
+
+    def __init__(self, runtime: Runtime, calls: RecipeCalls, name: str, rate: int, per: Duration) -> None:
+        self.name = name
+        self.rate = whole_number("rate", rate, MAX_RATE)
+        self.per_s = seconds(per)
+        if self.per_s * 1000 < MIN_TTL_MS:
+            raise ValueError(f"per must be at least {MIN_TTL_MS / 1000} s, got {per!r}")
+        self._runtime = runtime
+        self._calls = calls
+        prefix = prefix_of("rate-limiters", name)
+        self._window, self._limit, self._waiting = f"{prefix}window", f"{prefix}limit", f"{prefix}waiting"
+        self._text = f"{self.rate} per {round(self.per_s * 1000)} ms"
+
+    async def try_acquire(self) -> bool:
+        """Take a permit if one is left, and no one waits for it. This is one write.
+
+        Returns:
+            Whether this call has got a permit.
+
+        Raises:
+            BadRequest: The current window has another rate or length. Nothing was changed.
+            RaftkvError: The call failed. It may have used up a permit.
+        """
+        return await self._try() is not None
+
+    async def acquire(self, wait: Duration | None = None) -> int:
+        """Take a permit, and wait for one if necessary. Those who wait get theirs in order.
+
+        Args:
+            wait: How long to wait, in seconds. None means no limit.
+
+        Returns:
+            A fencing token, which is larger for each later permit.
+
+        Raises:
+            RateLimited: There was no permit within ``wait``.
+            BadRequest: The current window has another rate or length. Nothing was changed.
+            RaftkvError: The call failed. It may have used up a permit.
+        """
+        wait_s = limit(wait)
+        deadline = inf if wait_s is None else self._runtime.time() + wait_s
+        if (token := await self._try()) is None and wait_s != 0:
+            token = await self._queue_up(deadline)
+        if token is None:
+            raise RateLimited(f"the rate limiter {self.name!r} had no permit in time: it allows {self._text}")
+        return token
+
+    async def _try(self) -> int | None:
+        result = await self._calls.commit(Txn((absent(self._waiting),), (self._take(),), (Get(self._limit),)))
+        return result.revision if self._has_permit(result) else None
+
+    async def _queue_up(self, deadline: float) -> int | None:
+        turn = self._calls.lock(
+            self._waiting, wait=None if deadline == inf else deadline - self._runtime.time()
+        )
+        try:
+            await turn.acquire()
+            while True:
+                mark = Put(self._waiting, b"", lease=turn.lease)
+                result = await self._calls.commit(Txn(then=(mark, self._take())))
+                if self._has_permit(result):
+                    return result.revision
+                if (left_s := deadline - self._runtime.time()) <= 0:
+                    return None
+                with suppress(RevisionCompacted):  # its shard has moved
+                    await self._calls.poll(
+                        self._window, since=result.revision, wait=min(left_s, _LONGEST_POLL_S)
+                    )
+        except LockHeld:
+            return None
+        finally:
+            await turn.release()
+
+    def _take(self) -> Txn:
+        """Its last operation writes if there is a permit, and otherwise reads the limit."""
+        begin = Put(self._limit, self._text, ttl=self.per_s), Put(self._window, "1", ttl=self.per_s)
+        has_room = Value(self._limit) == self._text, Version(self._window) < self.rate
+        count = Txn(has_room, (Increment(self._window),), (Get(self._limit),))
+        return Txn((absent(self._window),), begin, (count,))
+
+    def _has_permit(self, last: OpResult) -> bool:
+        while isinstance(last, TxnResult):
+            last = last.results[-1]
+        if isinstance(last, Item) and last.text != self._text:
+            raise BadRequest(
+                f"the rate limiter {self.name!r} is in use with {last.text}, not {self._text}. Nothing was "
+                "changed. The limit can change when the window has ended"
+            )
+        return not isinstance(last, Item | None)

@@ -1,0 +1,103 @@
+"""When a schedule runs: across changes of the clocks, after outages, and after a crash."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from datetime import datetime
+
+import pytest
+
+from raftkv import Run
+from raftkv.client.recipes.cron import Cron
+from raftkv.client.recipes.schedule import Missed
+from raftkv.testing import Sim, simulate
+
+without_faults = simulate(replay="0:none")
+
+
+def instants(expression: str, after: str, count: int) -> list[str]:
+    cron, instant, found = Cron(expression, "Europe/Berlin"), datetime.fromisoformat(after).timestamp(), []
+    for _ in range(count):
+        instant = cron.after(instant)
+        found.append(f"{cron.local(instant):%d %H:%M%z}")
+    return found
+
+
+def test_a_time_that_is_skipped_runs_right_after_the_change() -> None:
+    assert instants("30 2 * * *", "2027-03-27T12:00+01:00", 2) == ["28 03:00+0200", "29 02:30+0200"]
+
+
+def test_a_time_that_is_repeated_runs_once() -> None:
+    """croniter 8.0.1 and APScheduler 3.11.4 run it twice."""
+    assert instants("30 2 * * *", "2026-10-24T12:00+02:00", 2) == ["25 02:30+0200", "26 02:30+0100"]
+
+
+def test_no_instant_is_in_the_past() -> None:
+    """From within the repeated hour, cronsim 2.9 returns one that was 40 minutes ago."""
+    assert instants("30 2 * * *", "2026-10-25T02:10+01:00", 1) == ["26 02:30+0100"]
+
+
+def test_an_interval_continues_in_the_repeated_hour() -> None:
+    """Celery 5.7.0 skips that hour."""
+    assert instants("*/30 * * * *", "2026-10-25T02:00+02:00", 3) == [
+        "25 02:30+0200",
+        "25 02:00+0100",
+        "25 02:30+0100",
+    ]
+
+
+@pytest.mark.parametrize(("expression", "step_s"), [("* * * * *", 60), ("0 0 * * *", 86_400)])
+def test_the_last_instant_of_ten_years(expression: str, step_s: int) -> None:
+    cron, now = Cron(expression, "UTC"), 3650 * 86_400 + 7_000
+    assert cron.last(0, now) == now // step_s * step_s
+    assert cron.last(step_s, step_s + 1) == step_s
+
+
+async def run_for(sim: Sim, duration_s: float, *, run_s: float = 0, **options: object) -> list[float]:
+    """The instants that a process has run, of a schedule for every other minute."""
+    ran: list[float] = []
+
+    async def report(run: Run) -> None:
+        ran.append(run.due.timestamp())
+        await asyncio.sleep(run_s)
+
+    work = sim.client().schedule(
+        "report", "*/2 * * * *", report, timezone="Asia/Kathmandu", ttl=300, **options
+    )
+    with pytest.raises(TimeoutError):
+        await asyncio.wait_for(work, duration_s)
+    return ran
+
+
+async def until_due(offset_s: float) -> float:
+    """Sleep until ``offset_s`` from an instant, and return that."""
+    due = Cron("*/2 * * * *", "Asia/Kathmandu").after(time.time() + 10)
+    await asyncio.sleep(due + offset_s - time.time())
+    return due
+
+
+@pytest.mark.parametrize(("missed", "offsets_s"), [("once", [120]), ("all", [0, 120]), ("skip", [])])
+@without_faults
+async def test_missed_instants(sim: Sim, missed: Missed, offsets_s: list[int]) -> None:
+    """A restart keeps the due time. APScheduler's ``replace_existing`` loses the missed run."""
+    due = await until_due(-5)
+    assert await run_for(sim, 2) == []
+    await asyncio.sleep(200)
+    assert await run_for(sim, 5, missed=missed) == [due + each for each in offsets_s]
+
+
+@pytest.mark.parametrize("retry", [False, True])
+@without_faults
+async def test_a_run_that_was_interrupted(sim: Sim, retry: bool) -> None:
+    due = await until_due(-5)
+    assert await run_for(sim, 10, run_s=60) == [due]
+    assert await run_for(sim, 5, retry=retry) == [due] * retry
+    runs = await sim.client().schedule_runs("report")
+    assert [run.status for run in runs] == ["succeeded"] * retry + ["interrupted"]
+
+
+@without_faults
+async def test_runs_do_not_overlap(sim: Sim) -> None:
+    due = await until_due(-5)
+    assert await run_for(sim, 270, run_s=250) == [due, due + 240]
