@@ -24,6 +24,8 @@ COMMANDS = {
     "watch": "raftkv.cli.data.watch:watch",
     "lease": "raftkv.cli.coordination.lease:lease",
     "lock": "raftkv.cli.coordination.lock:lock",
+    "cron": "raftkv.cli.coordination.cron:cron",
+    "exec": "raftkv.cli.coordination.environment:run_with_keys",
     "election": "raftkv.cli.coordination.election:election",
     "service": "raftkv.cli.coordination.service:service",
     "partitions": "raftkv.cli.coordination.partitions:partitions",

@@ -259,3 +259,35 @@ def test_a_mistake_before_the_command_is_a_usage_error(node: RestNode, line: str
 def test_ways_to_give_the_command(node: RestNode, line: str) -> None:
     with started_command(node, *line.split()) as process:
         assert process.wait(DEADLINE_S) == 0
+
+
+def test_a_limit_lets_several_hold_the_lock(node: RestNode) -> None:
+    holder = QueueRequest(ttl_ms=10**6, limit=2)
+    for code in (0, 1):
+        node.run(node.service.database.queues.acquire(JOB, holder, wait_ms=0, timeout_ms=1000))
+        assert run(node, "lock", "job", "--limit", "2", "--wait", "0s", "--", "true").exit_code == code
+    assert "limit of 2, not 3" in run(node, "lock", "job", "--limit", "3", "--", "true").stderr
+
+
+def test_cron_runs_a_command_until_it_is_stopped(node: RestNode, tmp_path: Path) -> None:
+    script = f"echo $RAFTKV_DUE; test -e {tmp_path}/ran && exec sleep 600; touch {tmp_path}/ran; exit 7"
+    with started_command(
+        node, "cron", "job", "* * * * * *", "--timezone", "Asia/Kolkata", "--", "sh", "-c", script
+    ) as process:
+        dues = [says(process).decode().strip() for _ in range(2)]
+        process.terminate()
+        assert process.wait(DEADLINE_S) == 128 + signal.SIGTERM
+    assert dues[0] < dues[1]
+    assert dues[0].endswith("+05:30")
+    runs = json.loads(run(node, "cron", "job", "--show", "--output", "json").stdout)["runs"]
+    assert [each["due"] for each in runs] == dues[::-1]
+    assert (runs[1]["status"], runs[1]["error"]) == ("failed", "CommandFailed('exit code 7')")
+    assert run(node, "cron", "job", "--show").exit_code == 0
+
+
+@pytest.mark.parametrize(
+    "arguments", [["job"], ["job", "* * *", "--", "true"], ["{job}", "* * * * *", "--", "true"]]
+)
+def test_cron_refuses_wrong_arguments(node: RestNode, arguments: list[str]) -> None:
+    assert run(node, "cron", *arguments).exit_code == 2
+    assert node.store.revision == 0

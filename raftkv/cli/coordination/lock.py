@@ -11,12 +11,19 @@ from raftkv.cli.coordination.queues import QueueTarget, holding_options, run_whi
 from raftkv.cli.options import ParentCommand, nonempty_name, write_options
 from raftkv.cli.output import reported
 from raftkv.client.recipes.locks import this_process
+from raftkv.kv.store.claims import MAX_LIMIT
 
 
 @click.command(cls=ParentCommand)
 @click.argument("name", callback=nonempty_name)
 @click.argument("command", nargs=-1, type=click.UNPROCESSED)
 @click.option("--show", is_flag=True, help="Show the holder, and how many are waiting.")
+@click.option(
+    "--limit",
+    type=click.IntRange(1, MAX_LIMIT),
+    metavar="N",
+    help="Let up to N processes hold the lock together.",
+)
 @holding_options
 @write_options
 def lock(
@@ -24,6 +31,7 @@ def lock(
     name: str,
     command: tuple[str, ...],
     show: bool,
+    limit: int | None,
     ttl_s: float,
     wait_s: float,
     client: Client,
@@ -39,7 +47,7 @@ def lock(
 
     Returns the exit code of COMMAND, or 1 if the lock wasn't acquired or was lost.
     """
-    queue = QueueTarget(client.locks, "lock", name)
+    queue = QueueTarget(client.locks, "lock", name, limit)
     if show == bool(command):
         raise click.UsageError("Give a COMMAND to run, after --, or use --show.")
     if show:

@@ -11,7 +11,7 @@ from dataclasses import dataclass
 
 import click
 
-from raftkv import Client, LockHeld, LockLost, RaftkvError
+from raftkv import Client, LockHeld, LockLost, RaftkvError, Run
 from raftkv.base.platforms import require_unix
 from raftkv.cli.options import combined, ttl_option, wait_time
 from raftkv.cli.output import Failure, print_json, print_rows, printable
@@ -33,6 +33,10 @@ class QueueTarget:
     calls: Locks | Elections
     what: str  # "lock" or "leadership of"
     name: str
+    limit: int | None = None  # of a semaphore
+
+    def acquire(self, lease: int, value: bytes, wait_s: float) -> Holder:
+        return self.calls.acquire(self.name, lease, value=value, wait=wait_s, limit=self.limit)
 
     def __str__(self) -> str:
         return f"the {self.what} {printable(key_bytes(self.name))}"
@@ -89,7 +93,11 @@ def run_while_held(
     try:
         lease.start()
         held = _acquire(queue, lease, wait_s, value)
-        code = _run(lease, command, held.fencing_token)
+        variables = {
+            "RAFTKV_FENCING_TOKEN": str(held.fencing_token),
+            "RAFTKV_HELD_LEASE": str(lease.id),  # NB: RAFTKV_LEASE would be --lease of every put within it
+        }
+        code = run_while_valid(lease, command, variables, lease.ttl_s)
         if code is None:
             was_lost = True
             why = lease.why_lost if lease.lost else "the lease could not be renewed in time"
@@ -107,7 +115,7 @@ def wait_with_lease(queue: QueueTarget, lease: int, wait_s: float, value: bytes)
     """Wait for ``queue``. ``lease`` outlives this process, so giving up includes leaving the queue."""
     end_on_sigterm()
     try:
-        return queue.calls.acquire(queue.name, lease, value=value, wait=wait_s)
+        return queue.acquire(lease, value, wait_s)
     except (LockHeld, KeyboardInterrupt, SystemExit):
         try:
             if wait_s:
@@ -121,9 +129,9 @@ def _acquire(queue: QueueTarget, lease: KeptLease, wait_s: float, value: bytes) 
     """Raises ``LockLost`` as soon as the lease is lost. On a terminal, it says that it waits."""
     if wait_s and sys.stderr.isatty():
         with suppress(LockHeld):
-            return queue.calls.acquire(queue.name, lease.id, value=value, wait=0)
+            return queue.acquire(lease.id, value, 0)
         click.echo(f"Waiting for {queue}, for up to {wait_s:g} s", err=True)
-    waiting = in_background(queue.calls.acquire, queue.name, lease.id, value=value, wait=wait_s)
+    waiting = in_background(queue.acquire, lease.id, value, wait_s)
     while not (waiting.done() or lease.lost):
         wait([waiting], _CHECK_S)
     if lease.lost and not (waiting.done() and waiting.exception()):  # a response may be old
@@ -131,17 +139,21 @@ def _acquire(queue: QueueTarget, lease: KeptLease, wait_s: float, value: bytes) 
     return waiting.result()
 
 
-def _run(lease: KeptLease, command: tuple[str, ...], token: int) -> int | None:
-    """The command's exit code; None if it was stopped because the lease ended."""
+def run_while_valid(
+    lease: KeptLease | Run, command: tuple[str, ...], variables: dict[str, str], ttl_s: float
+) -> int | None:
+    """The command's exit code; None if it was stopped because the lease ended. If this process is told to
+    end meanwhile, it exits with that code.
+    """
     from raftkv.cli.coordination.child import POLL_S, child  # noqa: PLC0415 - it needs Unix
 
-    variables = {
-        "RAFTKV_FENCING_TOKEN": str(token),
-        "RAFTKV_HELD_LEASE": str(lease.id),  # NB: RAFTKV_LEASE would be --lease of every put within it
-    }
-    with child(command, variables, ttl_s=lease.ttl_s, until_s=lease.valid_until) as running:
+    with child(command, variables, ttl_s=ttl_s, until_s=lease.valid_until) as running:
         code = None
         while code is None:
             running.may_run_until(lease.valid_until)
             code = running.wait(POLL_S)
-        return None if running.finish() or lease.lost else code
+        if running.finish() or lease.lost:
+            return None
+        if running.must_end:
+            sys.exit(code)
+        return code

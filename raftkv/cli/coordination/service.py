@@ -6,7 +6,7 @@ import json
 import sys
 import time
 from collections.abc import Mapping
-from contextlib import closing, suppress
+from contextlib import closing, nullcontext, suppress
 from itertools import islice
 from secrets import token_hex
 from typing import Any
@@ -15,10 +15,12 @@ import click
 
 from raftkv import Client, Instance, RaftkvError
 from raftkv.base.platforms import require_unix
+from raftkv.cli.coordination.health_check import HealthCheck, Probe, command_probe, http_probe, tcp_probe
 from raftkv.cli.coordination.queues import MIN_TTL_S
 from raftkv.cli.data.watch import FOLLOWING
 from raftkv.cli.options import (
     ParentCommand,
+    duration,
     lease_option,
     limit_option,
     nonempty_name,
@@ -70,6 +72,26 @@ def json_value(ctx: click.Context, parameter: click.Parameter, value: str | None
 @click.option(
     "--relist", is_flag=True, help="If the lease is lost, register again instead of stopping COMMAND."
 )
+@click.option(
+    "--check-http", callback=http_probe, metavar="URL", help="Health check: the status is below 400."
+)
+@click.option(
+    "--check-tcp", callback=tcp_probe, metavar="HOST:PORT", help="Health check: it accepts a connection."
+)
+@click.option(
+    "--check-command",
+    callback=command_probe,
+    metavar="LINE",
+    help="Health check: this shell command exits with 0.",
+)
+@click.option(
+    "--check-interval",
+    "interval_s",
+    callback=duration,
+    default="5s",
+    metavar="DURATION",
+    help="The time between health checks, and the limit for each.",
+)
 @write_options
 def register(
     *,
@@ -81,6 +103,10 @@ def register(
     ttl_s: float,
     lease: int | None,
     relist: bool,
+    check_http: Probe | None,
+    check_tcp: Probe | None,
+    check_command: Probe | None,
+    interval_s: float,
     client: Client,
     output: str,
 ) -> None:
@@ -89,12 +115,23 @@ def register(
     If the cluster revokes the lease or it expires, COMMAND is stopped, unless you use --relist. COMMAND
     continues while no node answers. Without a COMMAND, the instance is registered for --ttl: renew its lease
     with raftkv lease keepalive.
+
+    With a health check, the instance is listed only while that passes. Then no COMMAND is needed: this runs
+    until it is stopped.
     """
-    if command and lease is not None:
-        raise click.UsageError("Use either --lease or a COMMAND.")
+    probes = [each for each in (check_http, check_tcp, check_command) if each is not None]
+    if len(probes) > 1:
+        raise click.UsageError("Use only one health check.")
+    if (command or probes) and lease is not None:
+        raise click.UsageError(f"Use either --lease or a {'COMMAND' if command else 'health check'}.")
     entry: dict[str, Any] = {"id": instance or token_hex(8), "address": address, "meta": meta}
-    if command:
-        sys.exit(_while_running(command, client, name, entry, relist=relist, ttl_s=ttl_s))
+    if command or probes:
+        check = HealthCheck(probes[0], interval_s) if probes else None
+        sys.exit(
+            _while_running(
+                command, client, name, entry, check=check, relist=relist or not command, ttl_s=ttl_s
+            )
+        )
     unknown = "The instance may be registered. It is safe to run this again with the same --id"
     with reported(client.endpoints, unknown, writes=True):
         done = client.add_instance(name, **entry, lease=lease, ttl=ttl_s)
@@ -107,6 +144,7 @@ def _while_running(
     name: str,
     entry: Mapping[str, Any],
     *,
+    check: HealthCheck | None,
     relist: bool,
     ttl_s: float,
 ) -> int:
@@ -117,29 +155,36 @@ def _while_running(
     from raftkv.cli.coordination.child import POLL_S, child  # noqa: PLC0415 - it needs Unix
 
     end_on_sigterm()
-    lease = _registered(client, name, entry, ttl_s)
+    lease = _registered(client, name, entry, ttl_s) if check is None else None
     try:
-        with child(command, {}, ttl_s=ttl_s, until_s=float("inf")) as running:
+        with child(command, {}, ttl_s=ttl_s, until_s=float("inf")) if command else nullcontext() as running:
             tried_s = 0.0
             while True:
-                code = running.wait(POLL_S)
-                if code is not None:
+                if running is None:
+                    time.sleep(POLL_S)
+                elif (code := running.wait(POLL_S)) is not None:
                     return code
-                if not lease.lost or time.monotonic() < tried_s + AGAIN_S:
-                    continue
-                if not relist:
-                    break
-                tried_s = time.monotonic()
-                try:
-                    lease = _registered(client, name, entry, ttl_s)
-                except RaftkvError as error:
-                    click.echo(f"currently not registered: {error}", err=True)
-        raise Failure(f"lease {lease.id} has ended, so the command was stopped")
+                if check is not None and not check.is_healthy:
+                    _deregister(client, lease)
+                    lease = None
+                elif lease is not None and lease.lost and not relist:
+                    raise Failure(f"lease {lease.id} has ended, so the command was stopped")
+                elif (lease is None or lease.lost) and time.monotonic() >= tried_s + AGAIN_S:
+                    tried_s = time.monotonic()
+                    try:
+                        lease = _registered(client, name, entry, ttl_s)
+                    except RaftkvError as error:
+                        click.echo(f"currently not registered: {error}", err=True)
     finally:
+        _deregister(client, lease)
+
+
+def _deregister(client: Client, lease: KeptLease | None) -> None:
+    if lease is not None:
         try:
             lease.end(client.timeout_s)
         except RaftkvError as error:
-            click.echo(f"the instance remains registered for up to {ttl_s:g} s: {error}", err=True)
+            click.echo(f"the instance remains registered for up to {lease.ttl_s:g} s: {error}", err=True)
 
 
 def _registered(client: Client, name: str, entry: Mapping[str, Any], ttl_s: float) -> KeptLease:

@@ -1,0 +1,105 @@
+"""``raftkv cron NAME EXPRESSION -- COMMAND``: run a command on a schedule, on one of several hosts."""
+
+from __future__ import annotations
+
+import time
+from typing import get_args
+
+import click
+
+from raftkv import Client, LockLost, Run
+from raftkv.base.platforms import require_unix
+from raftkv.cli.coordination.queues import MIN_TTL_S, run_while_valid
+from raftkv.cli.options import ParentCommand, nonempty_name, ttl_option, write_options
+from raftkv.cli.output import print_json, print_rows, printable
+from raftkv.cli.signals import end_on_sigterm
+from raftkv.client.recipes.base import prefix_of
+from raftkv.client.recipes.cron import Cron
+from raftkv.client.recipes.schedule import Missed
+
+_SHOWN_INSTANTS = 3
+
+
+class CommandFailed(Exception):
+    """A scheduled command has exited with another code than 0."""
+
+
+@click.command(cls=ParentCommand)
+@click.argument("name", callback=nonempty_name)
+@click.argument("expression", required=False)
+@click.argument("command", nargs=-1, type=click.UNPROCESSED)
+@click.option("--timezone", default="UTC", metavar="ZONE", help="Of the expression, such as Europe/Berlin.")
+@click.option(
+    "--missed",
+    type=click.Choice(get_args(Missed)),
+    default="once",
+    help="For times that have passed: run the last one, run all, or skip them.",
+)
+@click.option("--retry", is_flag=True, help="Repeat a run whose host has died.")
+@click.option("--show", is_flag=True, help="List the last runs.")
+@ttl_option("If this process dies, another one takes over after this time.")
+@write_options
+def cron(
+    *,
+    name: str,
+    expression: str | None,
+    command: tuple[str, ...],
+    timezone: str,
+    missed: Missed,
+    retry: bool,
+    show: bool,
+    ttl_s: float,
+    client: Client,
+    output: str,
+) -> None:
+    """Run COMMAND on a schedule, on one of several hosts.
+
+    Start this on each host, with the same NAME and a cron EXPRESSION such as '*/5 * * * *'. Each time is
+    claimed by one of them, and runs don't overlap. If another host takes over, COMMAND is stopped first.
+
+    COMMAND finds the scheduled time in RAFTKV_DUE, and a fencing token in RAFTKV_FENCING_TOKEN.
+    """
+    if (expression or command) if show else not command:
+        raise click.UsageError("Give an EXPRESSION and a COMMAND after --, or use --show.")
+    try:
+        prefix_of("schedules", name)
+        instants = [] if expression is None else _next_instants(Cron(expression, timezone))
+    except ValueError as error:
+        raise click.UsageError(str(error)) from None
+    if expression is None:
+        _show_runs(client, name, output)
+        return
+    require_unix("Running a COMMAND")
+    end_on_sigterm()
+    click.echo(f"Next runs: {', '.join(instants)}", err=True)
+    ttl_s = max(MIN_TTL_S, ttl_s)
+
+    def run_command(run: Run) -> None:
+        variables = {"RAFTKV_DUE": run.due.isoformat(), "RAFTKV_FENCING_TOKEN": str(run.fencing_token)}
+        code = run_while_valid(run, command, variables, ttl_s)
+        if code is None:
+            raise LockLost("the command was stopped, because another host may take over")
+        if code:
+            raise CommandFailed(f"exit code {code}")
+
+    client.schedule(name, expression, run_command, timezone=timezone, missed=missed, retry=retry, ttl=ttl_s)
+
+
+def _next_instants(cron: Cron) -> list[str]:
+    found, instant = [], time.time()
+    for _ in range(_SHOWN_INSTANTS):
+        instant = cron.after(instant)
+        found.append(cron.local(instant).isoformat(" "))
+    return found
+
+
+def _show_runs(client: Client, name: str, output: str) -> None:
+    runs = [
+        {"due": run.due.isoformat(), "status": run.status, "process": run.process, "error": run.error}
+        for run in client.schedule_runs(name)
+    ]
+    if output == "json":
+        print_json({"runs": runs})
+    else:
+        rows = [[printable((cell or "").encode()) for cell in run.values()] for run in runs]
+        print_rows(("due", "status", "process", "error"), rows)

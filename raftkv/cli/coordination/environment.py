@@ -1,0 +1,79 @@
+"""``raftkv exec --prefix PREFIX -- COMMAND``: run a command with keys as its environment variables."""
+
+from __future__ import annotations
+
+import os
+import re
+import sys
+from collections.abc import Mapping
+
+import click
+
+from raftkv import Client, Item
+from raftkv.base.platforms import require_unix
+from raftkv.cli.options import ParentCommand, duration, read_options
+from raftkv.cli.output import Failure
+from raftkv.cli.signals import end_on_sigterm
+
+_MAX_VARIABLE_BYTES = 128 << 10  # Linux starts no program with a longer one
+
+
+@click.command("exec", cls=ParentCommand)
+@click.argument("command", nargs=-1, required=True, type=click.UNPROCESSED)
+@click.option("--prefix", required=True, help="Of the keys, such as config/.")
+@click.option(
+    "--grace",
+    "grace_s",
+    callback=duration,
+    default="10s",
+    metavar="DURATION",
+    help="The time from SIGTERM to SIGKILL.",
+)
+@read_options
+def run_with_keys(command: tuple[str, ...], prefix: str, grace_s: float, client: Client, output: str) -> None:
+    """Run COMMAND with keys as environment variables.
+
+    With --prefix config/, the key config/db/host becomes DB_HOST. COMMAND is restarted when the keys change,
+    and continues while no node answers. Whoever can write the keys controls it, for example through PATH.
+
+    Returns the exit code of COMMAND.
+    """
+    require_unix("Running a COMMAND")
+    from raftkv.cli.coordination.child import GRACE_SHARE, POLL_S, child  # noqa: PLC0415 - it needs Unix
+
+    end_on_sigterm()
+    with client.view(prefix) as view, view.changes() as changes:
+        wanted = _variables(next(changes), prefix)
+        while True:
+            with child(
+                command, given := wanted, ttl_s=grace_s / GRACE_SHARE, until_s=float("inf")
+            ) as running:
+                while wanted == given or running.must_end:
+                    if (code := running.wait(POLL_S)) is not None:
+                        sys.exit(code)
+                    if (items := changes.poll(0)) is not None:
+                        try:
+                            wanted = _variables(items, prefix)
+                        except Failure as failure:
+                            click.echo(f"The command keeps its variables: {failure.message}", err=True)
+                click.echo("The keys have changed: restarting the command", err=True)
+            if running.must_end:
+                sys.exit(1)
+
+
+def _variables(items: Mapping[str, Item], prefix: str) -> dict[str, str]:
+    """Raises ``Failure`` if a key can't be one."""
+    keys: dict[str, str] = {}
+    for key in sorted(items.keys() - {prefix}):
+        name = re.sub("[^A-Za-z0-9]", "_", key.removeprefix(prefix).lstrip("/")).upper()
+        if (other := keys.setdefault(name, key)) != key:
+            raise Failure(f"the keys {other!r} and {key!r} would both be {name}: delete one")
+        if (
+            not name
+            or b"\0" in items[key].value
+            or len(name) + len(items[key].value) + 2 > _MAX_VARIABLE_BYTES
+        ):
+            raise Failure(
+                f"the key {key!r} can't be a variable: that needs a name, no NUL, and at most 128 KiB"
+            )
+    return {name: os.fsdecode(items[key].value) for name, key in keys.items()}

@@ -1,0 +1,91 @@
+"""Health checks of a service's instance, for ``raftkv service register``."""
+
+from __future__ import annotations
+
+import os
+import signal
+import socket
+import subprocess
+import time
+from collections.abc import Callable
+from contextlib import suppress
+from http import HTTPStatus
+
+import click
+import urllib3
+
+from raftkv.cli.threads import in_background
+
+Probe = Callable[[float], None]
+"""Gets a time limit in seconds. Raises ``OSError`` or ``urllib3.exceptions.HTTPError`` if it fails."""
+
+
+class HealthCheck:
+    """Repeats a probe in the background, and says when its result changes."""
+
+    def __init__(self, probe: Probe, interval_s: float) -> None:
+        self.is_healthy = False
+        in_background(self._repeat, probe, interval_s)
+
+    def _repeat(self, probe: Probe, interval_s: float) -> None:
+        was_healthy = None
+        while True:
+            next_s = time.monotonic() + interval_s
+            try:
+                probe(interval_s)
+                self.is_healthy, news = True, "the health check passes"
+            except (OSError, urllib3.exceptions.HTTPError) as error:
+                self.is_healthy, news = (
+                    False,
+                    f"the health check fails, so the instance isn't listed: {error}",
+                )
+            if self.is_healthy != was_healthy:
+                click.echo(news, err=True)
+            was_healthy = self.is_healthy
+            time.sleep(max(0.0, next_s - time.monotonic()))
+
+
+def http_probe(ctx: click.Context, parameter: click.Parameter, url: str | None) -> Probe | None:
+    if url is None:
+        return None
+    if not url.startswith(("http://", "https://")):
+        raise click.BadParameter("the URL must begin with http:// or https://")
+
+    def probe(timeout_s: float) -> None:
+        with urllib3.PoolManager(retries=False, timeout=urllib3.Timeout(total=timeout_s)) as pool:
+            response = pool.request("GET", url, preload_content=False)
+            response.close()
+        if not HTTPStatus.OK <= response.status < HTTPStatus.BAD_REQUEST:
+            raise OSError(f"status {response.status}")
+
+    return probe
+
+
+def tcp_probe(ctx: click.Context, parameter: click.Parameter, address: str | None) -> Probe | None:
+    if address is None:
+        return None
+    host, _, port = address.rpartition(":")
+    if not host or not port.isdecimal() or not 0 < int(port) < 1 << 16:
+        raise click.BadParameter("the address must be HOST:PORT")
+    return lambda timeout_s: socket.create_connection((host.strip("[]"), int(port)), timeout_s).close()
+
+
+def command_probe(ctx: click.Context, parameter: click.Parameter, line: str | None) -> Probe | None:
+    if line is None:
+        return None
+
+    def probe(timeout_s: float) -> None:
+        nowhere = subprocess.DEVNULL
+        with subprocess.Popen(
+            ["/bin/sh", "-c", line], stdin=nowhere, stdout=nowhere, process_group=0
+        ) as process:
+            try:
+                code = process.wait(timeout_s)
+            except subprocess.TimeoutExpired:
+                with suppress(ProcessLookupError):
+                    os.killpg(process.pid, signal.SIGKILL)
+                raise OSError(f"no result within {timeout_s:g} s") from None
+        if code:
+            raise OSError(f"exit code {code}")
+
+    return probe
