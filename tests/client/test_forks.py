@@ -323,6 +323,25 @@ def test_a_client_needs_neither_asyncio_nor_aiohttp(url: str) -> None:
     run(url, program, beginning="")
 
 
+def test_under_gevent_background_work_ends_before_python_does(url: str) -> None:
+    program = """
+        from gevent import monkey; monkey.patch_all()
+        import atexit, sys
+
+        @atexit.register
+        def last():
+            assert not view.is_current
+            client.put("k", "the client still works")
+
+        import raftkv
+
+        client = raftkv.Client(sys.argv[1])
+        view = client.view("")
+        assert view.is_current
+        """
+    run(url, program, beginning="")
+
+
 def test_under_gevent_a_lease_is_renewed_while_the_program_computes(url: str) -> None:
     program = """
         from gevent import monkey; monkey.patch_all()

@@ -7,6 +7,7 @@ interrupts work that is cancelled, out of time, or whose client is closed.
 
 from __future__ import annotations
 
+import atexit
 import os
 import sys
 import threading
@@ -18,6 +19,7 @@ from functools import partial
 from math import inf
 from types import TracebackType
 from typing import Any, Generic, Self, TypeVar, cast
+from weakref import WeakSet
 
 from raftkv.client.forks import notify_after_fork
 from raftkv.client.runtime.interface import Signal, Task, wait_for
@@ -85,6 +87,10 @@ class Waiter:
 
     def cancel(self) -> None:
         self._is_cancelled = True
+        self.wake()
+
+    def close(self) -> None:
+        self.is_closed = True
         self.wake()
 
 
@@ -202,6 +208,7 @@ class ThreadRuntime:
         self._call_ended = Signal(self)
         self._calls: set[Waiter] = set()
         self._tasks: set[ThreadTask[Any]] = set()
+        _runtimes.add(self)
         notify_after_fork(self)
 
     def run(self, work: Coroutine[Any, Any, T]) -> T:
@@ -232,12 +239,17 @@ class ThreadRuntime:
     def close(self) -> None:
         """Interrupt all calls and tasks for good."""
         self.is_closed = self._has_ended = True
-        for waiter in (*self._calls.copy(), *(task.waiter for task in self._tasks.copy())):
-            waiter.is_closed = True
-            waiter.wake()
+        for waiter in self._calls.copy():
+            waiter.close()
+        self.end_tasks()
+
+    def end_tasks(self) -> None:
+        """Interrupt all tasks, and their cleanup."""
+        for task in self._tasks.copy():
+            task.waiter.close()
 
     def join(self) -> None:
-        """After ``close``: wait until the tasks have ended."""
+        """After ``close`` or ``end_tasks``: wait until the tasks have ended."""
         waiter, deadline = Waiter(), time.monotonic() + _GRACE_S
         for task in self._tasks.copy():
             task.add_done_callback(waiter.wake)
@@ -319,6 +331,7 @@ def _finish(work: Coroutine[Any, Any, T], waiter: Waiter) -> T:
 
 # -- threads -------------------------------------------------------------------------------------------------
 
+_runtimes: WeakSet[ThreadRuntime] = WeakSet()
 _idle_threads: list[Any] = []  # their queues
 if hasattr(os, "register_at_fork"):
     os.register_at_fork(after_in_child=_idle_threads.clear)
@@ -330,8 +343,7 @@ def start_thread(run: Callable[[], object]) -> None:
     gevent turns threads into greenlets, which stand still while the program computes. So its original
     functions are used. Those threads are kept for reuse: gevent opens files for each, and never closes them.
     """
-    monkey = sys.modules.get("gevent.monkey")
-    if monkey is None or not monkey.is_module_patched("threading"):
+    if (monkey := _gevent()) is None:
         threading.Thread(target=run, name="raftkv-client", daemon=True).start()
         return
     try:
@@ -346,3 +358,21 @@ def _serve(queue: Any) -> None:
     while True:
         queue.get()()
         _idle_threads.append(queue)
+
+
+def _gevent() -> Any:
+    """The module ``gevent.monkey`` if it has replaced the threads, and otherwise None."""
+    monkey = sys.modules.get("gevent.monkey")
+    return monkey if monkey is not None and monkey.is_module_patched("threading") else None
+
+
+@atexit.register
+def _leave_gevent() -> None:
+    """A thread that waits in gevent while Python shuts down can crash the process (greenlet 3.5.6). The
+    clients stay open, for other exit handlers.
+    """
+    runtimes = list(_runtimes) if _gevent() else []
+    for runtime in runtimes:
+        runtime.end_tasks()
+    for runtime in runtimes:
+        runtime.join()
