@@ -9,7 +9,15 @@ from time import perf_counter
 from typing import Any, TypeVar
 
 from raftkv.kv.commands.cost import MAX_READ_BYTES
-from raftkv.kv.commands.results import DeleteResult, PutResult, Reason, Rejected, TxnResult, read_bytes
+from raftkv.kv.commands.results import (
+    ClaimResult,
+    DeleteResult,
+    PutResult,
+    Reason,
+    Rejected,
+    TxnResult,
+    read_bytes,
+)
 
 LARGE_BYTES = 256 << 10
 _S_PER_BYTE = 0.004 / (1 << 20)  # about as long as a step takes, on the leader and then on the followers
@@ -105,8 +113,8 @@ async def pause_if_large(size_bytes: int) -> None:
 
 def within_read_limit(results: Sequence[Any], read_before: int = 0) -> tuple[list[Any] | None, int]:
     """The results of all parts of a batch, with errors for reads beyond the limit of one request; and the
-    bytes that the others have read. None: a transaction is beyond it, and an error would deny its writes.
-    ``read_before``: bytes, by other parts of the request.
+    bytes that the others have read. None: a transaction or claim is beyond it, and an error would deny its
+    writes. ``read_before``: bytes, by other parts of the request.
     """
     kept, total_bytes = list(results), 0
     if {PutResult, DeleteResult}.issuperset(map(type, results)):  # as in most large batches
@@ -115,7 +123,7 @@ def within_read_limit(results: Sequence[Any], read_before: int = 0) -> tuple[lis
     for index, size_bytes in enumerate(map(read_bytes, results)):
         if read_before + total_bytes + size_bytes <= MAX_READ_BYTES:
             total_bytes += size_bytes
-        elif type(results[index]) is TxnResult:
+        elif type(results[index]) in (TxnResult, ClaimResult):
             return None, 0
         else:
             kept[index] = Rejected(Reason.ANSWER_TOO_LARGE, detail, results[index].revision)

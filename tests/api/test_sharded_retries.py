@@ -8,6 +8,7 @@ from typing import Any
 
 import pytest
 
+from raftkv.database import large_requests
 from raftkv.database.fingerprint import fingerprint_of
 from raftkv.database.locks import QueueRequest
 from raftkv.kv.commands import idempotency_keys, idempotency_numbers
@@ -161,3 +162,21 @@ def test_a_batch_is_its_users_in_every_group(loop_thread: LoopThread) -> None:
         assert groups.other.service.machine.leases.shares.users() == ["root"]
     finally:
         groups.close()
+
+
+def test_what_another_group_has_claimed_counts_as_read(
+    groups: Groups, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    groups.move("g2")
+    key = f"{{{KEY}}}/job"
+    lease = groups.ask(groups.home, "POST", "/v1/leases", {"ttl": "1h", "key": key}).json["lease"]
+    claim = {"claim": {"prefix": key, "lease": lease}}
+    batch = {"ops": [{"put": {"key": key, "value": "x" * 100}}, claim, claim, {"delete": {"prefix": key}}]}
+    results = groups.ask(groups.home, "POST", "/v1/batch", batch).json["results"]
+    assert (results[1]["claim"]["item"]["key"], results[2]) == (key, {"claim": {"item": None}})
+    monkeypatch.setattr(large_requests, "MAX_READ_BYTES", 150)
+    here = [{"put": {"key": "0", "value": "x" * 100}}, {"get": {"key": "0"}}]
+    both = groups.ask(groups.home, "POST", "/v1/batch", {"ops": batch["ops"] + here}).json
+    assert "error" in both["results"][-1]
+    monkeypatch.setattr(large_requests, "MAX_READ_BYTES", 100)  # an error would deny that it has claimed
+    assert groups.ask(groups.home, "POST", "/v1/batch", batch).json["results"] is None

@@ -23,7 +23,15 @@ from raftkv.database.fingerprint import fingerprint_of
 from raftkv.database.large_requests import TimeSlice, within_read_limit
 from raftkv.errors import BadRequest, CrossShard, Outcome, RaftkvError, ShardMoved, TimedOut
 from raftkv.kv.commands.commands import Single, encode
-from raftkv.kv.commands.results import BatchResult, GetResult, RangeResult, Reason, Rejected, TxnResult
+from raftkv.kv.commands.results import (
+    BatchResult,
+    ClaimResult,
+    GetResult,
+    RangeResult,
+    Reason,
+    Rejected,
+    TxnResult,
+)
 from raftkv.kv.commands.stored_result import FINGERPRINT_BYTES
 from raftkv.kv.machine.shards import SeveralShards
 
@@ -192,6 +200,8 @@ def _result_in(outcome: Any) -> Any:
             return GetResult(item and item_in(item), 0)
         case {"get": {"items": items, "more": more}}:
             return RangeResult(tuple((each["key"], item_in(each)) for each in items), more, 0)
+        case {"claim": {"item": item}}:
+            return ClaimResult(item and (item["key"], item_in(item)), 0)
         case {"txn": {"succeeded": succeeded, "results": results}}:
             return TxnResult(succeeded, results and tuple(map(_result_in, results)), 0)
         case None:
