@@ -235,8 +235,9 @@ class Client(BaseClient):
         Args:
             name: The name of the election.
             function: ``def work(leadership, stop)``. It must return soon after the event ``stop`` is set:
-                the leadership is lost then. Fence its writes with the leadership's ``held`` or
-                ``fencing_token``. An exception ends this call, unless it is a temporary error of raftkv.
+                the leadership is lost then, or the client is closed. Fence its writes with the leadership's
+                ``held`` or ``fencing_token``. An exception ends this call, unless it is a temporary error of
+                raftkv.
             ttl: If this process dies, another one takes over after this time, in seconds.
             value: What other clients see of the leader. None means the process id and the host name.
 
@@ -248,9 +249,15 @@ class Client(BaseClient):
         runner = self._runner
 
         async def work(leadership: AsyncLeadership) -> None:
-            stop, losing = threading.Event(), runner.runtime.spawn(leadership.wait_lost())
-            losing.add_done_callback(lambda _: stop.set())
-            function(Leadership(runner, leadership), stop)
+            async def until_lost() -> None:
+                runner.run(leadership.wait_lost())  # as a call, so that ``close`` ends it at once
+
+            stop = threading.Event()
+            runner.runtime.spawn(until_lost()).add_done_callback(lambda _: stop.set())
+            try:
+                function(Leadership(runner, leadership), stop)
+            finally:
+                await runner.runtime.sleep(0)  # ``close`` interrupts this, rather than the resignation
 
         runner.run(self._client.run_as_leader(name, work, ttl=ttl, value=value))
 

@@ -7,6 +7,7 @@ import re
 import threading
 import time
 from collections.abc import AsyncIterator, Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
@@ -189,6 +190,21 @@ def test_a_blocking_leader_is_told_to_stop_and_campaigns_again(cluster: LocalClu
         assert client.leader(name) is None
 
 
+def test_closing_its_client_stops_a_blocking_leader_and_resigns(cluster: LocalCluster, name: str) -> None:
+    leading, client = threading.Event(), cluster.client()
+
+    def work(leadership: Any, stop: threading.Event) -> None:
+        leading.set()
+        stop.wait()
+
+    with ThreadPoolExecutor() as pool, cluster.client() as other:
+        call = pool.submit(client.run_as_leader, name, work, ttl=600)
+        assert leading.wait(30)
+        client.close()
+        assert "closed" in str(call.exception())
+        assert other.leader(name) is None
+
+
 # -- barriers ------------------------------------------------------------------------------------------------
 
 
@@ -281,6 +297,27 @@ async def test_a_job_that_kills_its_workers_is_given_up(client: AsyncClient, nam
         await job.ack(Put("", "an invalid key"))  # which ends the delivery, as a crash would
     assert await queue.get(wait=0) is None
     assert len(await queue.dead_letters()) == 1
+
+
+async def test_keys_that_are_no_jobs_stop_no_worker(client: AsyncClient, name: str) -> None:
+    queue = client.queue(name)
+    for foreign in ("", "0-a", "readme"):
+        await client.put(f"queues/{{{name}}}/jobs/{foreign}", foreign)
+    assert await queue.get(wait=0.05) is None
+    await queue.put("a", delay=0.1)
+    assert (await queue.get()).text == "a"
+    assert [each.text for each in await queue.dead_letters()] == ["", "0-a"]
+
+
+async def test_a_clock_that_was_corrected_delays_no_later_job(
+    client: AsyncClient, name: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    queue, next_year = client.queue(name), time.time() + 365 * 86_400
+    with monkeypatch.context() as patch:
+        patch.setattr(time, "time", lambda: next_year)
+        await queue.put("early")
+    await queue.put("a")
+    assert (await client.queue(name).get(wait=0)).text == "a"
 
 
 @pytest.mark.parametrize("workers", [1, 32])

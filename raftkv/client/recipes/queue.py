@@ -17,6 +17,7 @@ the job to the queue. Otherwise, the lease is used again.
 from __future__ import annotations
 
 import json
+import re
 import secrets
 import time
 from collections.abc import AsyncIterator, Sequence
@@ -49,6 +50,7 @@ from raftkv.errors import LockHeld, RaftkvError, RevisionCompacted
 
 MAX_ATTEMPTS = 1_000_000
 _CLAIM = "/claim"
+_JOB = re.compile(r"([0-9]{17})-([^-]+)-([0-9]{1,7})")
 _PAUSE_S = 0.2
 _CLOCK_CHECK_S = 60.0  # the clock may be set, or the machine suspended, during a sleep
 _MAX_DELAY_S = 100 * 365 * 86_400
@@ -60,12 +62,15 @@ class _Keys:
     def __init__(self, name: str) -> None:
         prefix = prefix_of("queues", name)
         self.jobs, self.dead, self.waiting = f"{prefix}jobs/", f"{prefix}dead/", f"{prefix}waiting"
-        self.jobs_end = f"{prefix}jobs0"
+        self.jobs_end = f"{self.jobs}:"  # after the digits
         self._last_us = 0
 
     def now_us(self) -> int:
-        """It grows with each call, so the jobs of one producer keep their order."""
-        now_us = self._last_us = max(self._last_us + 1, int(time.time() * 1e6))
+        """It grows with each call, so the jobs of one producer keep their order. Only if the clock is set
+        back by more than a second does it follow, or all later jobs would be delayed.
+        """
+        now_us, last_us = int(time.time() * 1e6), self._last_us
+        now_us = self._last_us = last_us + 1 if 0 <= last_us - now_us <= 1_000_000 else now_us
         return now_us
 
     def at(self, time_us: int) -> str:
@@ -77,8 +82,13 @@ class _Keys:
         return f"{self.at(self.now_us() + round(delay_s * 1e6))}-{job_id}-{attempts}"
 
     def parts(self, key: str) -> tuple[float, str, int]:
-        """Of a job's key: when it is due in seconds, its id, and its earlier attempts."""
-        due_us, job_id, attempts = key.removeprefix(self.jobs).removesuffix(_CLAIM).split("-")
+        """Of a job's key: when it is due in seconds, its id, and its earlier attempts. A key that ``put``
+        hasn't made has no attempts left, so it becomes a dead letter if it is in the way.
+        """
+        name = key.removeprefix(self.jobs).removesuffix(_CLAIM)
+        if (found := _JOB.fullmatch(name)) is None:
+            return time.time() + _CLOCK_CHECK_S, name, MAX_ATTEMPTS
+        due_us, job_id, attempts = found.groups()
         return int(due_us) / 1e6, job_id, int(attempts)
 
 

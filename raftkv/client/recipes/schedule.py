@@ -33,6 +33,10 @@ _CLOCK_CHECK_S = 10.0  # the clock may be set, or the machine suspended, during 
 _MAX_ERROR_CHARS = 500
 
 
+class RunInterrupted(LockLost):
+    """Raised by a function that has stopped early because the leadership was about to end."""
+
+
 @dataclass(frozen=True, slots=True)
 class RunRecord:
     """A run of a schedule, as it is stored.
@@ -162,9 +166,11 @@ class Schedule:
         token = await self._write(leadership, _put(self._state_key, state), _put(key, run), oldest, *also)
         try:
             await self._function(Run(local, token, leadership))
+        except RunInterrupted:
+            raise
         except Exception as error:
             leadership.check()  # then it was interrupted, and hasn't failed
-            logger.exception("The run of %s of the schedule %r has failed", local, self._name)
+            logger.exception("The run of %s of the schedule %r has failed: %r", local, self._name, error)
             run |= {"status": "failed", "error": repr(error)[:_MAX_ERROR_CHARS]}
         else:
             run["status"] = "succeeded"
