@@ -169,13 +169,13 @@ output_option = click.option(
 )
 
 
-def connect(endpoints: Sequence[str], timeout_s: float) -> raftkv.Client:
+def connect(endpoints: Sequence[str], timeout_s: float, *, idempotent: bool = False) -> raftkv.Client:
     """The client of a command. Its credentials and TLS files are in the environment. Close it.
 
-    It generates no idempotency keys, because nodes would keep one for each command. So a write that may have
-    been applied is retried only if the user has given a key.
+    By default, it generates no idempotency keys, because nodes would keep one for each command. So a write
+    that may have been applied is retried only if the user has given a key.
     """
-    return raftkv.Client(list(endpoints), timeout=timeout_s, idempotent=False, learn=False)
+    return raftkv.Client(list(endpoints), timeout=timeout_s, idempotent=idempotent, learn=False)
 
 
 def with_client(

@@ -14,6 +14,7 @@ from pathlib import Path
 import pytest
 from click.testing import CliRunner
 
+from raftkv import Run
 from raftkv.cli import main
 from raftkv.database import QueueRequest
 from raftkv.errors import NoQuorum
@@ -277,12 +278,29 @@ def test_cron_runs_a_command_until_it_is_stopped(node: RestNode, tmp_path: Path)
         dues = [says(process).decode().strip() for _ in range(2)]
         process.terminate()
         assert process.wait(DEADLINE_S) == 128 + signal.SIGTERM
+        assert b"has failed: CommandFailed('exit code 7')" in process.stderr.read()
     assert dues[0] < dues[1]
     assert dues[0].endswith("+05:30")
     runs = json.loads(run(node, "cron", "job", "--show", "--output", "json").stdout)["runs"]
     assert [each["due"] for each in runs] == dues[::-1]
     assert (runs[1]["status"], runs[1]["error"]) == ("failed", "CommandFailed('exit code 7')")
     assert run(node, "cron", "job", "--show").exit_code == 0
+
+
+def test_cron_retries_a_command_that_it_has_stopped(node: RestNode, monkeypatch: pytest.MonkeyPatch) -> None:
+    """It is stopped before the lease ends, and a late renewal may still save that."""
+    dues = []
+
+    def run_while_valid(claimed: Run, *_: object) -> None:
+        dues.append(claimed.due)
+        if len(dues) == 2:
+            sys.exit(0)
+
+    monkeypatch.setattr("raftkv.cli.coordination.cron.run_while_valid", run_while_valid)
+    monkeypatch.setattr("raftkv.cli.coordination.cron.end_on_sigterm", lambda: None)
+    assert run(node, "cron", "job", "* * * * * *", "--retry", "--", "true").exit_code == 0
+    assert dues[0] == dues[1]
+    assert node.service.machine.client_tokens.rows()  # so its writes can be retried
 
 
 @pytest.mark.parametrize(

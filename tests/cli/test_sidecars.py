@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import os
+import signal
 import socket
 from collections.abc import Iterator
 from pathlib import Path
@@ -45,6 +47,32 @@ def test_a_command_gets_the_keys_and_is_restarted(node: RestNode) -> None:
 def test_exec_returns_the_exit_code(node: RestNode) -> None:
     run(node, "put", "config/code", "7")
     assert run(node, "exec", "--prefix", "config/", "--", "sh", "-c", "exit $CODE").exit_code == 7
+
+
+def test_a_command_that_has_reloaded_on_sighup_is_still_restarted(node: RestNode) -> None:
+    script = 'trap "echo reloaded" HUP; echo "is $A"; while :; do sleep 0.05; done'
+    with started(node, "exec", "--prefix", "config/", "--", "sh", "-c", script) as process:
+        assert says(process).strip() == b"is"
+        process.send_signal(signal.SIGHUP)
+        assert says(process).strip() == b"reloaded"
+        run(node, "put", "config/a", "new")
+        assert says(process).strip() == b"is new"
+
+
+def test_exec_refuses_more_than_a_program_can_get(node: RestNode, monkeypatch: pytest.MonkeyPatch) -> None:
+    run(node, "put", "config/a", "x" * 100)
+    monkeypatch.setattr(os, "sysconf", lambda name: 200)
+    assert "at most 100" in run(node, "exec", "--prefix", "config/", "--", "true").stderr
+
+
+def test_a_check_that_cannot_be_made_fails(node: RestNode) -> None:
+    with started(node, "service", "register", "web", "host:80", "--check-tcp", "a..b:80") as process:
+        assert b"health check fails" in process.stderr.readline()
+
+
+def test_a_registration_that_is_refused_is_an_error_also_with_a_check(node: RestNode) -> None:
+    with started(node, "service", "register", "w" * 5000, "host:80", "--check-command", "true") as process:
+        assert process.wait(DEADLINE_S) != 0
 
 
 def listed(node: RestNode) -> int:

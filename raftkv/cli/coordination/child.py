@@ -112,7 +112,7 @@ class Child:
         self._terminal = Terminal(process.pid)
         self._until_s = until_s
         self._has_exited = False
-        self.must_end = False  # because of a signal
+        self.endings: set[int] = set()  # the signals that have told it to end
 
     def may_run_until(self, until_s: float) -> None:
         """The lease certainly lives until then, by the monotonic clock. Cheap if nothing has changed."""
@@ -142,7 +142,7 @@ class Child:
         running. Returns whether it was stopped because its lease ended.
         """
         was_lost = self._watchdog.has_acted()
-        if was_lost or self.must_end or not self._has_exited:
+        if was_lost or self.endings or not self._has_exited:
             self._watchdog.end_group()
             while not self._has_exited:
                 self.wait(POLL_S)
@@ -153,7 +153,8 @@ class Child:
     # -- signals to this process ---------------------------------------------------------------------------
 
     def pass_on(self, number: int, frame: FrameType | None = None) -> None:
-        self.must_end = self.must_end or number in _ENDING
+        if number in _ENDING:
+            self.endings.add(number)
         self._send(number)
 
     def suspend(self, number: int, frame: FrameType | None = None) -> None:

@@ -2,20 +2,23 @@
 
 from __future__ import annotations
 
+import logging
 import time
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
 from typing import get_args
 
 import click
 
-from raftkv import Client, LockLost, Run
+from raftkv import Client, Run
 from raftkv.base.platforms import require_unix
 from raftkv.cli.coordination.queues import MIN_TTL_S, run_while_valid
-from raftkv.cli.options import ParentCommand, nonempty_name, ttl_option, write_options
+from raftkv.cli.options import ParentCommand, connect, nonempty_name, ttl_option, write_options
 from raftkv.cli.output import print_json, print_rows, printable
 from raftkv.cli.signals import end_on_sigterm
 from raftkv.client.recipes.base import prefix_of
 from raftkv.client.recipes.cron import Cron
-from raftkv.client.recipes.schedule import Missed
+from raftkv.client.recipes.schedule import Missed, RunInterrupted
 
 _SHOWN_INSTANTS = 3
 
@@ -78,11 +81,32 @@ def cron(
         variables = {"RAFTKV_DUE": run.due.isoformat(), "RAFTKV_FENCING_TOKEN": str(run.fencing_token)}
         code = run_while_valid(run, command, variables, ttl_s)
         if code is None:
-            raise LockLost("the command was stopped, because another host may take over")
+            raise RunInterrupted("the command was stopped, because another host may take over")
         if code:
             raise CommandFailed(f"exit code {code}")
 
-    client.schedule(name, expression, run_command, timezone=timezone, missed=missed, retry=retry, ttl=ttl_s)
+    # NB: without retries, a change of the cluster's leader while an instant is claimed would lose its run.
+    with _warnings_shown(), connect(client.endpoints, client.timeout_s, idempotent=True) as retrying:
+        retrying.schedule(
+            name, expression, run_command, timezone=timezone, missed=missed, retry=retry, ttl=ttl_s
+        )
+
+
+class _Warnings(logging.Handler):
+    def emit(self, record: logging.LogRecord) -> None:
+        with suppress(OSError):
+            click.echo(record.getMessage(), err=True)
+
+
+@contextmanager
+def _warnings_shown() -> Iterator[None]:
+    """The client's: failed runs and outages don't end this command."""
+    logger, handler = logging.getLogger("raftkv.client"), _Warnings(logging.WARNING)
+    logger.addHandler(handler)
+    try:
+        yield
+    finally:
+        logger.removeHandler(handler)
 
 
 def _next_instants(cron: Cron) -> list[str]:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import re
+import signal
 import sys
 from collections.abc import Mapping
 
@@ -39,16 +40,21 @@ def run_with_keys(command: tuple[str, ...], prefix: str, grace_s: float, client:
     Returns the exit code of COMMAND.
     """
     require_unix("Running a COMMAND")
-    from raftkv.cli.coordination.child import GRACE_SHARE, POLL_S, child  # noqa: PLC0415 - it needs Unix
+    from raftkv.cli.coordination.child import (  # noqa: PLC0415 - it needs Unix
+        GRACE_SHARE,
+        MARGIN_SHARE,
+        POLL_S,
+        child,
+    )
 
     end_on_sigterm()
+    ttl_s = grace_s / (GRACE_SHARE - MARGIN_SHARE)
+    reload = {signal.SIGHUP}  # many servers continue after it
     with client.view(prefix) as view, view.changes() as changes:
         wanted = _variables(next(changes), prefix)
         while True:
-            with child(
-                command, given := wanted, ttl_s=grace_s / GRACE_SHARE, until_s=float("inf")
-            ) as running:
-                while wanted == given or running.must_end:
+            with child(command, given := wanted, ttl_s=ttl_s, until_s=float("inf")) as running:
+                while wanted == given or running.endings - reload:
                     if (code := running.wait(POLL_S)) is not None:
                         sys.exit(code)
                     if (items := changes.poll(0)) is not None:
@@ -57,7 +63,7 @@ def run_with_keys(command: tuple[str, ...], prefix: str, grace_s: float, client:
                         except Failure as failure:
                             click.echo(f"The command keeps its variables: {failure.message}", err=True)
                 click.echo("The keys have changed: restarting the command", err=True)
-            if running.must_end:
+            if running.endings - reload:
                 sys.exit(1)
 
 
@@ -76,4 +82,7 @@ def _variables(items: Mapping[str, Item], prefix: str) -> dict[str, str]:
             raise Failure(
                 f"the key {key!r} can't be a variable: that needs a name, no NUL, and at most 128 KiB"
             )
+    most_bytes = os.sysconf("SC_ARG_MAX") // 2  # the rest is for the arguments and the other variables
+    if (size_bytes := sum(len(name) + len(items[key].value) + 10 for name, key in keys.items())) > most_bytes:
+        raise Failure(f"the keys need {size_bytes} bytes as variables, and at most {most_bytes} are possible")
     return {name: os.fsdecode(items[key].value) for name, key in keys.items()}

@@ -17,7 +17,7 @@ import urllib3
 from raftkv.cli.threads import in_background
 
 Probe = Callable[[float], None]
-"""Gets a time limit in seconds. Raises ``OSError`` or ``urllib3.exceptions.HTTPError`` if it fails."""
+"""Gets a time limit in seconds. Raises an exception if it fails."""
 
 
 class HealthCheck:
@@ -34,13 +34,14 @@ class HealthCheck:
             try:
                 probe(interval_s)
                 self.is_healthy, news = True, "the health check passes"
-            except (OSError, urllib3.exceptions.HTTPError) as error:
+            except Exception as error:  # whatever it is, the last result must not stay
                 self.is_healthy, news = (
                     False,
                     f"the health check fails, so the instance isn't listed: {error}",
                 )
             if self.is_healthy != was_healthy:
-                click.echo(news, err=True)
+                with suppress(OSError):
+                    click.echo(news, err=True)
             was_healthy = self.is_healthy
             time.sleep(max(0.0, next_s - time.monotonic()))
 

@@ -154,6 +154,6 @@ def run_while_valid(
             code = running.wait(POLL_S)
         if running.finish() or lease.lost:
             return None
-        if running.must_end:
+        if running.endings:
             sys.exit(code)
         return code

@@ -40,6 +40,7 @@ from raftkv.cli.output import (
 from raftkv.cli.signals import end_on_sigterm
 from raftkv.client.blocking import KeptLease
 from raftkv.client.encoding import key_bytes, key_text
+from raftkv.client.recipes.base import is_temporary
 
 COLUMNS = ("id", "address", "lease", "meta")
 STYLES = {"id": "cyan", "address": "green"}
@@ -158,7 +159,7 @@ def _while_running(
     lease = _registered(client, name, entry, ttl_s) if check is None else None
     try:
         with child(command, {}, ttl_s=ttl_s, until_s=float("inf")) if command else nullcontext() as running:
-            tried_s = 0.0
+            tried_s, was_listed = 0.0, lease is not None
             while True:
                 if running is None:
                     time.sleep(POLL_S)
@@ -172,8 +173,10 @@ def _while_running(
                 elif (lease is None or lease.lost) and time.monotonic() >= tried_s + AGAIN_S:
                     tried_s = time.monotonic()
                     try:
-                        lease = _registered(client, name, entry, ttl_s)
+                        lease, was_listed = _registered(client, name, entry, ttl_s), True
                     except RaftkvError as error:
+                        if not (was_listed or is_temporary(error)):
+                            raise
                         click.echo(f"currently not registered: {error}", err=True)
     finally:
         _deregister(client, lease)
