@@ -76,7 +76,7 @@ def duration_text(duration: Duration) -> str:
     found_ms = milliseconds(duration)
     if found_ms == 0:
         raise ValueError(f"a duration must be at least 1 ms, got {duration!r}")
-    return f"{found_ms}ms"
+    return f"{found_ms}ms" if found_ms < 10**9 else f"{found_ms / 1000:.3f}s"  # a node reads nine digits
 
 
 def whole_number(name: str, value: object, most: int) -> int:

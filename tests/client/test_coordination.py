@@ -367,6 +367,11 @@ async def test_a_limit_is_shared_and_must_agree(client: AsyncClient, name: str) 
             await client.rate_limiter(name, rate, per).try_acquire()
 
 
+async def test_a_window_can_last_for_a_month(client: AsyncClient, name: str) -> None:
+    limiter = client.rate_limiter(name, 1, per="720h")
+    assert [await limiter.try_acquire() for _ in range(2)] == [True, False]
+
+
 async def test_a_waiter_gets_a_permit_of_the_next_window_and_no_key_stays(
     client: AsyncClient, name: str
 ) -> None:
