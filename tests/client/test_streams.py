@@ -134,9 +134,10 @@ async def test_a_view_outlives_a_cluster_that_is_gone_for_longer() -> None:
     down = problem(503, "no_quorum")
     async with (
         Stub([page("before"), down]) as node,
-        AsyncClient(node.url, timeout=0.1) as client,
+        AsyncClient(node.url) as client,
         client.view("") as view,
     ):
+        client._caller.timeout_s = 0.1  # only now: the first read must succeed, also on a busy machine
         # It has given up watching, and reads again.
         await until(lambda: any(request.path == "/v1/kv" for request in node.requests[1:]))
         node.script = [page("after"), Stream("", ends=False)]
