@@ -190,7 +190,11 @@ class Txn:
     def first_key(self) -> bytes | None:
         """A key that it is about; None: it only has ranges."""
         parts = (*self.when, *self.then, *self.otherwise)
-        return next((key_bytes(each.key) for each in parts if hasattr(each, "key")), None)
+        keys = (
+            each.prefix or each.start if isinstance(each, Claim) else getattr(each, "key", None)
+            for each in parts
+        )
+        return next((key_bytes(key) for key in keys if key is not None), None)
 
 
 def _given(**values: Any) -> dict[str, Any]:

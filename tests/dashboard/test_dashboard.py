@@ -205,6 +205,29 @@ def test_a_lock_queue(page: Page, cluster: LocalCluster, check_access: Check) ->
         expect(queue).to_contain_text(["holderbob"])
 
 
+def test_semaphores_job_queues_and_schedules(page: Page, cluster: LocalCluster, check_access: Check) -> None:
+    def stop(run: object) -> None:
+        raise KeyboardInterrupt
+
+    with cluster.client() as client, client.semaphore("pool", 2), client.semaphore("pool", 2):
+        queue = client.queue("mail")
+        for text in "abc":
+            queue.put(text)
+        queue.get()
+        with pytest.raises(KeyboardInterrupt):
+            client.schedule("report", "* * * * * *", stop)
+        page.goto(f"{cluster.nodes[0].url}/ui#coordination")
+        for name, texts in (
+            ("Queues of locks", ["poolholder", "poolholder"]),
+            ("Jobs", ["mail210"]),
+            ("Last runs", ["report* * * * * * (UTC)"]),
+        ):
+            expect(page.get_by_role("group", name=name, exact=True).locator("tbody tr")).to_contain_text(
+                texts
+            )
+        check_access()
+
+
 def test_operations_ask_first(page: Page, cluster: LocalCluster, check_access: Check) -> None:
     target = next(node.name for node in cluster.nodes if node is not cluster.leader())
     page.goto(f"{cluster.nodes[0].url}/ui#operations")

@@ -1,7 +1,7 @@
-// The view of locks, elections, services and leases. It reads them again every second.
+// The view of locks, elections, job queues, schedules, services and leases. It reads them every second.
 
 import { read, staleness } from "./api.js";
-import { END, bytesOf, fromText, queryOf, readable, toUrl } from "./bytes.js";
+import { END, bytesOf, fromText, prefixEnd, queryOf, readable, toUrl } from "./bytes.js";
 import {
   badge,
   card,
@@ -20,6 +20,7 @@ import {
 import { may } from "./model.js";
 
 const MAX_SERVICES = 5; // whose instances are shown without a click
+const MAX_RECIPES = 5; // job queues, and schedules: each takes requests of its own
 
 const text = (fields, name) => readable(bytesOf(fields, name));
 const link = (label, query) => h("a", { href: `#coordination?${queryOf(query)}` }, label);
@@ -42,6 +43,7 @@ export function coordinationView(place, signal, { name, lease }) {
     return card(title, failure, content);
   }
   const mayList = Boolean(name) || may("read", "", END);
+  const mayRead = (kind) => Boolean(name) || may("read", `${kind}/`, prefixEnd(`${kind}/`));
   const input = field(
     "Filter by name",
     h("input", { name: "only", type: "search", value: readable(name ?? "") }),
@@ -57,6 +59,10 @@ export function coordinationView(place, signal, { name, lease }) {
     columns(
       live("Locks", mayList, () => queues("locks", "holder", name)),
       live("Elections", mayList, () => queues("elections", "leader", name)),
+    ),
+    columns(
+      live("Job queues", mayRead("queues"), () => jobQueues(name)),
+      live("Schedules", mayRead("schedules"), () => schedules(name)),
     ),
     columns(
       live("Services", mayList, () => services(name)),
@@ -91,6 +97,46 @@ async function queues(kind, first, name) {
     rows,
     found.more,
   );
+}
+
+/** The prefixes `KIND/{NAME}/` of a recipe, each with its name, and the response that has listed them. */
+async function recipes(kind, only) {
+  if (only) return [{}, [[readable(only), `${kind}/{${only}}/`]]];
+  const found = await read("/v1/kv", { prefix: `${kind}/{`, delimiter: "}/", limit: MAX_RECIPES });
+  const prefixes = found.prefixes.map((each) =>
+    each.prefix_base64 ? atob(each.prefix_base64) : fromText(each),
+  );
+  return [found, prefixes.map((prefix) => [readable(prefix.slice(kind.length + 2, -2)), prefix])];
+}
+
+async function jobQueues(only) {
+  const [found, named] = await recipes("queues", only);
+  async function row([name, prefix]) {
+    const [jobs, dead] = await Promise.all([
+      read("/v1/kv", { prefix: `${prefix}jobs/`, keys_only: true, count: true, limit: 1000 }),
+      read("/v1/kv", { prefix: `${prefix}dead/`, count: true, limit: 0 }),
+    ]);
+    // The jobs that have workers are the first ones.
+    const running = jobs.items.filter((each) => bytesOf(each, "key").endsWith("/claim")).length;
+    const counts = [jobs.count - 2 * running, running, dead.count];
+    return counts.some(Boolean) && [name, ...counts.map((count) => number(count))];
+  }
+  const rows = (await Promise.all(named.map(row))).filter(Boolean);
+  return listed(found, "Jobs", ["Queue", "Waiting", "Running", "Dead letters"], rows, found.cursor);
+}
+
+async function schedules(only) {
+  const [found, named] = await recipes("schedules", only);
+  async function row([name, prefix]) {
+    const { items } = await read("/v1/kv", { prefix, reverse: true, limit: 2 }); // the state, and the last run
+    const [state, run] = items.map((each) => JSON.parse(each.value));
+    const mood = { succeeded: "good", running: "good", failed: "bad" }[run?.status] ?? "warn";
+    return (
+      state && [name, `${state.cron} (${state.timezone})`, run?.due ?? "", run ? badge(mood, run.status) : ""]
+    );
+  }
+  const rows = (await Promise.all(named.map(row))).filter(Boolean);
+  return listed(found, "Last runs", ["Schedule", "When", "Last run", "Status"], rows, found.cursor);
 }
 
 async function services(only) {
