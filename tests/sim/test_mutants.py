@@ -88,7 +88,7 @@ IN_DEPTH = {
     "epochs of moves aren't compared": 0,
     "a shard leaves its idempotency keys behind": 1,
     "a shard's new group keeps its revision": 1,
-    "frozen shards are read": 0,
+    "frozen shards are read": 1064,
     "a restored group serves at once": 0,
     "a copy replaces the store without being told to": 0,
     "groups don't report their addresses": 0,
