@@ -43,7 +43,25 @@ def serve(config: Config) -> None:
     runner(_serve(config))
 
 
+def report_loop_error(loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
+    """Log an error of the event loop, unless it is about a connection that was given up.
+
+    If a request to another group times out during its TLS handshake, uvloop 0.24 may still write to the
+    closed socket (``findings/uvloop-cancelled-tls-connect.sh``), or report that the peer has closed it. The
+    request has its own error by then.
+    """
+    error, future = context.get("exception"), context.get("future")
+    # NB: only the text tells. That transport's ``is_closing`` returns False.
+    is_late_write = context["message"] == "Fatal error on SSL protocol" and "handler is closed" in str(error)
+    is_unread_reset = isinstance(error, ConnectionError) and future and not isinstance(future, asyncio.Task)
+    if is_late_write or is_unread_reset:
+        logger.debug("An abandoned connection has failed", reason=str(error))
+    else:
+        loop.default_exception_handler(context)
+
+
 async def _serve(config: Config) -> None:
+    asyncio.get_running_loop().set_exception_handler(report_loop_error)
     files, secrets = OsFiles(), await Secrets.load(config)
     if secrets.files:
         asyncio.get_running_loop().add_signal_handler(signal.SIGHUP, secrets.reload)

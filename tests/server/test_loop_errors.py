@@ -1,0 +1,30 @@
+"""Which errors of its event loop a node logs. The contexts are those of uvloop 0.24.0."""
+
+from __future__ import annotations
+
+import asyncio
+from types import SimpleNamespace
+from typing import Any
+
+from raftkv.server.process import report_loop_error
+
+
+def is_logged(message: str, exception: Exception, **context: Any) -> bool:
+    logged: list[object] = []
+    loop: Any = SimpleNamespace(default_exception_handler=logged.append)
+    report_loop_error(loop, {"message": message, "exception": exception, **context})
+    return bool(logged)
+
+
+def test_only_a_write_to_a_closed_tls_connection_is_no_error() -> None:
+    closed = RuntimeError("unable to perform operation on <TCPTransport closed=True>; the handler is closed")
+    assert not is_logged("Fatal error on SSL protocol", closed)
+    assert is_logged("Fatal error on SSL protocol", RuntimeError("another one"))
+    assert is_logged("Task exception was never retrieved", closed)
+
+
+async def test_only_a_reset_that_no_task_has_missed_is_no_error() -> None:
+    message = "Future exception was never retrieved"
+    assert not is_logged(message, ConnectionResetError(), future=asyncio.Future())
+    assert is_logged(message, ConnectionResetError(), future=asyncio.current_task())
+    assert is_logged(message, KeyError(), future=asyncio.Future())
