@@ -56,10 +56,11 @@ from raftkv.client.http.tls import File, TlsSettings
 from raftkv.client.http.transport import Transport
 from raftkv.client.operations import Increment, Operation, Txn, TxnParts, checked
 from raftkv.client.recipes.barrier import AsyncBarrier
+from raftkv.client.recipes.base import prefix_of
 from raftkv.client.recipes.cron import Cron
 from raftkv.client.recipes.leader import check_function, lead
 from raftkv.client.recipes.locks import AsyncLeadership, AsyncLock, AsyncReadWriteLock
-from raftkv.client.recipes.partition_table import PartitionTable, prefix_of
+from raftkv.client.recipes.partition_table import PartitionTable
 from raftkv.client.recipes.partitions import AsyncPartitions
 from raftkv.client.recipes.queue import AsyncQueue
 from raftkv.client.recipes.rate_limiter import AsyncRateLimiter
@@ -1411,7 +1412,7 @@ class AsyncClient(BaseClient):
             ValueError: The name is empty or contains braces.
             RaftkvError: The cluster was unavailable until the timeout, or it rejected the request.
         """
-        items = self.scan(prefix_of(name))
+        items = self.scan(prefix_of("partitions", name))
         return PartitionTable(name, {item.key: item async for item in items})
 
     # -- the cluster -----------------------------------------------------------------------------------------

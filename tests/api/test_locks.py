@@ -1,5 +1,5 @@
 """``/v1/locks`` and ``/v1/elections``: what is asked and answered. What there is to a queue is tested in
-``tests/server/test_queues.py``.
+``tests/database/test_queues.py``.
 """
 
 from __future__ import annotations

@@ -117,9 +117,14 @@ async def test_a_block_keeps_its_own_timeouts_and_cancellations(client: AsyncCli
     with pytest.raises(TimeoutError):
         async with client.lock(name), asyncio.timeout(0):
             await asyncio.Event().wait()
-    with pytest.raises(TimeoutError):
-        async with asyncio.timeout(0.3), client.lock(name):
+
+    async def cancelled_from_outside() -> None:
+        async with asyncio.timeout(None) as outer, client.lock(name):
+            outer.reschedule(0)
             await asyncio.Event().wait()
+
+    with pytest.raises(TimeoutError):
+        await cancelled_from_outside()
     assert (await client.lock_info(name)).holder is None
 
 
@@ -226,10 +231,9 @@ async def test_a_party_that_fails_between_rounds_breaks_it(
                 await asyncio.gather(survivor.wait(), failing.wait())
                 waiting = survivor.wait()
                 if is_waiting:
+                    before = await client.get(f"barriers/{{{name}}}/state")
                     waiting = asyncio.create_task(waiting)
-                    await client.poll(
-                        f"barriers/{{{name}}}/state", since=(await client.read("x")).revision, wait=1
-                    )
+                    assert await client.poll(before.key, since=before.mod_revision), "it has arrived"
                 raise KeyError
         with pytest.raises(BarrierBroken):
             await waiting

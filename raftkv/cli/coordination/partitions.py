@@ -21,7 +21,8 @@ from raftkv.cli.output import (
     show_rows,
 )
 from raftkv.client.encoding import field
-from raftkv.client.recipes.partition_table import PartitionTable, prefix_of
+from raftkv.client.recipes.base import prefix_of
+from raftkv.client.recipes.partition_table import PartitionTable
 from raftkv.client.results import Holder
 
 WORKERS = ("worker", "lease", "count", "partitions")
@@ -32,7 +33,7 @@ COLOURS = {"gained": "green", "lost": "red"}
 
 def partition_name(ctx: click.Context, parameter: click.Parameter, value: str) -> str:
     try:
-        prefix_of(value)
+        prefix_of("partitions", value)
     except ValueError as error:
         raise click.BadParameter(str(error)) from None
     return value
@@ -119,7 +120,11 @@ def _entry(number: int, owner: Holder | None) -> dict[str, Any]:
 
 
 def _watch(client: Client, name: str, limit: int | None, output: str) -> None:
-    with suppress(KeyboardInterrupt), client.view(prefix_of(name)) as view, view.changes() as states:
+    with (
+        suppress(KeyboardInterrupt),
+        client.view(prefix_of("partitions", name)) as view,
+        view.changes() as states,
+    ):
         tables = (PartitionTable(name, items) for items in states)
         if output == "json":
             for document in islice(map(_document, tables), limit):

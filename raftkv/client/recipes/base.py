@@ -12,9 +12,9 @@ from raftkv.client.encoding import Key
 from raftkv.client.errors import LeaseLost
 from raftkv.client.operations import Txn
 from raftkv.client.recipes.locks import AsyncLock
-from raftkv.client.recipes.view import ViewCalls
+from raftkv.client.recipes.view import TEMPORARY_STATUS, ViewCalls
 from raftkv.client.results import Item, ReadResult, TxnResult
-from raftkv.errors import NoSuchLease, NotHolder, RaftkvError, RevisionCompacted, TooManyRequests
+from raftkv.errors import NoSuchLease, NotHolder, RaftkvError, RevisionCompacted
 
 logger = logging.getLogger("raftkv.client.recipes")
 
@@ -22,7 +22,7 @@ logger = logging.getLogger("raftkv.client.recipes")
 class RecipeCalls(LeaseCalls, ViewCalls, Protocol):
     """Public calls of ``AsyncClient``."""
 
-    async def commit(self, txn: Txn, *, idempotency_key: str | None = None) -> TxnResult: ...
+    async def commit(self, txn: Txn) -> TxnResult: ...
 
     async def poll(self, key: Key, *, since: int, wait: Duration) -> ReadResult | None: ...
 
@@ -46,4 +46,4 @@ def prefix_of(kind: str, name: str) -> str:
 def is_temporary(error: RaftkvError) -> bool:
     """Whether to begin again, with a new lease. Other errors, such as a missing permission, would recur."""
     ended = LeaseLost | NoSuchLease | NotHolder | RevisionCompacted
-    return isinstance(error, ended) or error.status >= TooManyRequests.status
+    return isinstance(error, ended) or error.status >= TEMPORARY_STATUS

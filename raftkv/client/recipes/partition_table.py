@@ -16,6 +16,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 from raftkv.client.encoding import Key, key_bytes
+from raftkv.client.recipes.base import prefix_of
 from raftkv.client.results import Holder, Item
 from raftkv.kv.store.ring import shard_of
 
@@ -24,7 +25,7 @@ class PartitionTable:
     """The workers and the partitions that they own. Get one from the client's ``partition_table``."""
 
     def __init__(self, name: str, items: Mapping[str, Item]) -> None:
-        self.prefix = prefix_of(name)
+        self.prefix = prefix_of("partitions", name)
         self._items = items
 
     @property
@@ -132,10 +133,3 @@ class PartitionTable:
             The key, whether or not it exists.
         """
         return f"{self.prefix}owned/{number}"
-
-
-def prefix_of(name: str) -> str:
-    """Raises ``ValueError`` for a name with braces, or without any characters."""
-    if not name or "{" in name or "}" in name:
-        raise ValueError(f"a name of partitions has at least one character, and no braces: {name!r}")
-    return f"partitions/{{{name}}}/"

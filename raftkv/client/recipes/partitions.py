@@ -39,8 +39,9 @@ from raftkv.client.operations import (
     Value,
     absent,
 )
+from raftkv.client.recipes.base import prefix_of
 from raftkv.client.recipes.locks import this_process
-from raftkv.client.recipes.partition_table import PartitionTable, prefix_of
+from raftkv.client.recipes.partition_table import PartitionTable
 from raftkv.client.recipes.view import TEMPORARY_STATUS, AsyncView, ViewCalls
 from raftkv.client.results import BatchResult, Holder, Item, PartitionChange, PutResult, TxnResult
 from raftkv.client.runtime.background import Background
@@ -107,7 +108,7 @@ class AsyncPartitions(Background):
         self._calls = calls
         self._ttl = ttl
         self._value = this_process() if value is None else data_bytes(value)
-        self._view = AsyncView(runtime, calls, prefix_of(name))
+        self._view = AsyncView(runtime, calls, prefix_of("partitions", name))
         self._table = PartitionTable(name, {})  # for one step: another thread may change the view
         self._kept: AsyncKeptLease | None = None
         self._owned: dict[int, int] = {}
