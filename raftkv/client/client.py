@@ -96,6 +96,7 @@ from raftkv.client.results import (
     read_batch,
     read_holder,
     read_lease,
+    read_lock_info,
     read_page,
     read_result,
     read_txn,
@@ -1035,7 +1036,7 @@ class AsyncClient(BaseClient):
             RaftkvError: The cluster was unavailable until the timeout, or it rejected the request.
         """
         document = await self._caller.look(name_path("/v1/locks", name), timeout=timeout)
-        return read(LockInfo, document, name=name, holder=read_holder(document.get("holder")))
+        return read_lock_info(document, name, "holder")
 
     def campaign(
         self, election: str, value: Data | None = None, *, ttl: Duration = 10.0, wait: Duration | None = None
@@ -1301,7 +1302,7 @@ class AsyncClient(BaseClient):
         Raises:
             ValueError: An argument is invalid.
         """
-        return AsyncQueue(self._caller.runtime, self, self.locks, name, ttl=ttl, max_attempts=max_attempts)
+        return AsyncQueue(self._caller.runtime, self, name, ttl=ttl, max_attempts=max_attempts)
 
     def rate_limiter(self, name: str, rate: int, per: Duration = 1.0) -> AsyncRateLimiter:
         """Prepare a limit that all processes share: ``rate`` permits in each window of ``per`` seconds.
@@ -1320,7 +1321,7 @@ class AsyncClient(BaseClient):
         Raises:
             ValueError: An argument is invalid.
         """
-        return AsyncRateLimiter(self._caller.runtime, self, name, rate, per)
+        return AsyncRateLimiter(self._caller.runtime, self, self.locks, name, rate=rate, per=per)
 
     async def run_as_leader(
         self,

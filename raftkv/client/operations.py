@@ -141,21 +141,29 @@ class Claim:
     The claim is the empty key ``KEY/claim``. Delete it to give the key back. The claimed key is written again
     as it is, so its ``version`` counts its claims, and its ``mod_revision`` is a fencing token.
 
+    Leases can wait for keys that begin with the start of the range. Whoever adds such a key adds a claim
+    without a lease to its transaction, which hands the first key to the first waiter, unless it was claimed
+    before. Its result has no value. ``AsyncClient.queue`` is built on this.
+
     Attributes:
-        lease: The id of a lease. The claim ends with it.
+        lease: The id of a lease. The claim ends with it. None means the lease of the first waiter.
         prefix: Claim one of the keys that begin with this.
         start: Instead of ``prefix``, the first key of the range.
         end: The first key after the range.
+        waiter: A name under which the lease waits if it gets nothing. Its key is the start of the range,
+            ``waiting/`` and this name, and is deleted when it gets something. Waiters are ordered by name.
     """
 
-    lease: int
+    lease: int | None = None
     prefix: Key | None = None
     start: Key | None = None
     end: Key | None = None
+    waiter: str | None = None
 
     def document(self) -> dict[str, Any]:
         """Return it as a document of the REST API."""
-        return {"claim": range_fields(self.prefix, self.start, self.end) | {"lease": self.lease}}
+        keys = range_fields(self.prefix, self.start, self.end)
+        return {"claim": keys | _given(lease=self.lease, waiter=self.waiter)}
 
 
 @dataclass(frozen=True, slots=True)

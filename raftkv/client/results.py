@@ -277,11 +277,13 @@ class LockInfo(Result):
         name: The name of the lock or election.
         holder: The holder or leader, or None if there is none.
         waiters: The number of clients that wait behind the holder.
+        holders: The number of holders. If a semaphore or readers have several, ``holder`` is the first.
     """
 
     name: str
     holder: Holder | None
     waiters: int
+    holders: int
 
 
 @dataclass(frozen=True, slots=True)
@@ -332,6 +334,14 @@ def read(kind: type[R], document: Document, /, **given: Any) -> R:
     except TypeError:
         text = f"the response has no {kind.__name__}. It may not be from a raftkv node"
         raise BadAnswer(text, outcome=Outcome.UNKNOWN) from None
+
+
+def read_lock_info(document: Document, name: str, role: str) -> LockInfo:
+    """``role``: the field with the holder."""
+    holder = read_holder(document.get(role))
+    return read(
+        LockInfo, document, name=name, holder=holder, holders=document.get("holders", int(bool(holder)))
+    )
 
 
 def read_item(document: Document) -> Item:

@@ -18,6 +18,7 @@ from raftkv import (
     AsyncClient,
     BadRequest,
     BarrierBroken,
+    Claim,
     Client,
     Increment,
     JobLost,
@@ -138,7 +139,7 @@ async def test_a_semaphore_serves_in_order_and_frees_a_dead_holder(client: Async
         await has_waiters(client, name, count)
     await client.revoke(permits[0].lease)  # not the one just before the waiter
     await waiting[0]
-    assert (await client.lock_info(name)).document["holders"] == 2
+    assert (await client.lock_info(name)).holders == 2
     assert not waiting[1].done()
     await permits[2].release()
     assert await waiting[1] > await waiting[0]
@@ -252,10 +253,10 @@ async def test_parties_must_agree(client: AsyncClient, name: str) -> None:
 
 async def test_idle_workers_get_jobs_in_order(client: AsyncClient, name: str) -> None:
     """pottery 3.0.1 raises "empty" if a job arrives during a wait without a timeout."""
-    queue, lock, waiting = client.queue(name), f"queues/{{{name}}}/waiting", []
-    for count in range(3):
+    queue, waiting = client.queue(name), []
+    for count in range(1, 4):
         waiting.append(asyncio.create_task(queue.get()))
-        await has_waiters(client, lock, count)
+        await has_keys(client, f"queues/{{{name}}}/", count)
     for text in "abc":
         await queue.put(text)
     assert [job.text for job in await asyncio.gather(*waiting)] == list("abc")
@@ -325,27 +326,56 @@ async def test_a_clock_that_was_corrected_delays_no_later_job(
 
 
 @pytest.mark.parametrize("workers", [1, 32])
+@pytest.mark.parametrize("are_idle", [False, True])
 async def test_a_job_takes_three_writes(
-    client: AsyncClient, name: str, workers: int, monkeypatch: pytest.MonkeyPatch
+    client: AsyncClient, name: str, workers: int, are_idle: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    queue, jobs, writes, commit = client.queue(name, ttl=600), 100, [], client.commit
+    queue, jobs, writes, commit = client.queue(name, ttl=600), 64, [], client.commit
 
     async def counted(txn: Any) -> Any:
         writes.append(txn)
         return await commit(txn)
 
     async def work() -> None:
-        while job := await queue.get(wait=0):
-            await job.ack(Increment(name))
+        for _ in range(jobs // workers):
+            await (await queue.get()).ack(Increment(name))
 
     monkeypatch.setattr(client, "commit", counted)
-    leases = len(await client.leases())
+    leases, working = len(await client.leases()), []
+    if are_idle:
+        working = [asyncio.create_task(work()) for _ in range(workers)]
+        await has_keys(client, f"queues/{{{name}}}/", workers)
     for _ in range(jobs):
         await queue.put("")
-    await asyncio.gather(*(work() for _ in range(workers)))
+    await asyncio.gather(*(working or [work() for _ in range(workers)]))
     assert (await client.get(name)).text == str(jobs)
-    assert len(writes) == 3 * jobs + workers  # each worker finds the queue empty once
+    assert len(writes) == 3 * jobs
     assert len(await client.leases()) <= leases + workers
+
+
+async def test_a_job_costs_one_attempt_however_many_idle_workers_have_died(
+    client: AsyncClient, name: str
+) -> None:
+    queue, dead = client.queue(name, max_attempts=2), []
+    for place in "123":
+        dead.append((await client.grant(600)).lease)
+        await client.txn().then(Claim(dead[-1], prefix=f"queues/{{{name}}}/jobs/", waiter=place)).commit()
+    living = asyncio.create_task(queue.get())
+    job_id = await queue.put("a")
+    for lease in dead[:2]:
+        await client.revoke(lease)
+        await queue.put("later")
+    await client.revoke(dead[2])
+    assert ((await living).id, (await living).attempt) == (job_id, 2)
+
+
+async def test_a_waiter_finds_a_delayed_job_behind_many_in_progress(client: AsyncClient, name: str) -> None:
+    queue = client.queue(name, ttl=600)
+    for _ in range(120):
+        await queue.put("slow")
+        await queue.get()
+    await queue.put("last", delay=0.2)
+    assert (await queue.get()).text == "last"
 
 
 async def test_an_unused_queue_keeps_no_lease(client: AsyncClient, name: str) -> None:
@@ -382,3 +412,14 @@ async def test_a_waiter_gets_a_permit_of_the_next_window_and_no_key_stays(
     limiter = client.rate_limiter(name, 1, per=0.2)
     assert await limiter.acquire() < await limiter.acquire()
     await has_keys(client, f"rate-limiters/{{{name}}}/", 0)
+
+
+async def test_a_newcomer_gets_no_permit_while_others_wait(client: AsyncClient, name: str) -> None:
+    limiter, prefix = client.rate_limiter(name, 1, per="1h"), f"rate-limiters/{{{name}}}/"
+    await limiter.acquire()
+    async with client.lock(f"{prefix}waiting"):  # as between two waiters, neither of which has its turn
+        waiting = asyncio.create_task(limiter.acquire())
+        await has_waiters(client, f"{prefix}waiting", 1)
+        await client.delete(f"{prefix}window")
+        assert not await limiter.try_acquire()
+    await waiting

@@ -67,8 +67,8 @@ def encode_increment(key: bytes, by: int) -> bytes:
     return _pack(8, key, by)
 
 
-def encode_claim(start: bytes, end: bytes | None, lease: int) -> bytes:
-    return _pack(20, start, end, lease)
+def encode_claim(start: bytes, end: bytes | None, lease: int = 0, waiter: bytes = b"") -> bytes:
+    return _pack(20, start, end, lease, waiter)
 
 
 def encode_txn(compares: Sequence[Compare], then: Sequence[bytes], otherwise: Sequence[bytes]) -> bytes:

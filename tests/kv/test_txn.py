@@ -177,3 +177,38 @@ def test_a_claim_writes_nothing_outside_of_its_range() -> None:
     driven.do(encode_put(b"a", b"1"))
     assert driven.do(encode_claim(b"a", b"a/claim", 7)).claimed is None
     assert driven.machine.store.revision == 1
+
+
+def with_waiters(*leases: int) -> Driven:
+    driven = Driven()
+    for place, lease in enumerate(leases):
+        driven.do(encode_grant(1000, lease))
+        assert driven.do(encode_claim(b"q/", b"q0", lease, b"%d" % place)).claimed is None
+    return driven
+
+
+def test_a_new_key_is_handed_to_the_first_waiter() -> None:
+    driven = with_waiters(8, 7)
+    for key, lease in ((b"q/a", 8), (b"q/z", 7), (b"q/b", None)):
+        _, claim = driven.do(
+            encode_txn([], [encode_put(key, b"job"), encode_claim(b"q/", b"q0")], [])
+        ).results
+        if lease is None:
+            assert claim.claimed is None
+        else:
+            assert (claim.claimed[0], claim.claimed[1].value, claim.claimed[1].version) == (key, b"", 2)
+            assert list(driven.machine.store.leased(lease)) == [key + b"/claim"]
+
+
+def test_a_key_that_was_claimed_before_only_goes_to_a_waiter_that_asks() -> None:
+    driven = with_waiters(7, 8)
+    driven.do(encode_txn([], [encode_put(b"q/a", b"job"), encode_claim(b"q/", b"q0")], []))
+    driven.do(encode_revoke(7))
+    assert driven.do(encode_claim(b"q/", b"q0")).claimed is None
+    assert driven.do(encode_claim(b"q/", b"q0", 8, b"1")).claimed[1].version == 3
+    assert list(driven.machine.store.leased(8)) == [b"q/a/claim"]
+
+
+@pytest.mark.parametrize("end", [None, b"r"])
+def test_a_waiter_gets_no_key_of_another_prefix(end: bytes | None) -> None:
+    assert "must begin with its start" in str(Driven().do(encode_claim(b"q/", end)))

@@ -119,7 +119,7 @@ async def jobs(sim: Sim) -> None:
     @sim.eventually
     async def each_has_taken_effect_once() -> None:
         client = sim.client()
-        assert not (await client.page(prefix="queues/")).items
+        assert all("/waiting/" in each.key for each in (await client.page(prefix="queues/")).items)
         assert (await client.get("sent")).text == str(len(delays_s))
 
 

@@ -56,6 +56,11 @@ STEPS = (  # (cluster time, command): each changes something
     (100, encode_batch_of([encode_put(b"f", b"6"), INVALID, encode_delete(b"c")])),
     (103, encode_claim(b"a", b"g", 9)),
     (105, encode_txn([], [encode_claim(b"a", None, 9), encode_claim(b"a", b"f/", 9), encode_get(b"b")], [])),
+    (106, encode_claim(b"q", b"r", 9, b"1")),
+    (107, encode_claim(b"q", b"r", 9, b"2")),
+    (108, encode_txn([], [encode_put(b"q1", b"job"), encode_claim(b"q", b"r")], [])),
+    (109, encode_txn([], [encode_delete(b"q1/claim"), encode_claim(b"q", b"r")], [])),
+    (109, encode_claim(b"q", b"r", 9, b"2")),
     (110, encode_keep_alive(9)),
     (120, encode_compact(4)),
     (210, encode_tick()),  # the first lease ends

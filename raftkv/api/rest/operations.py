@@ -88,9 +88,13 @@ class IncrementFields(OneKey):
 class ClaimFields(Keys, kw_only=True):
     """Claim and read the first key of a range that has no claim. The claim is the empty key `KEY/claim`,
     which ends with `lease`. The claimed key is written again, so its version counts its claims.
+
+    With a name as `waiter`, a lease that gets nothing waits, as the key `STARTwaiting/NAME`. A claim without
+    a lease hands a key that was never claimed to the first waiter, and returns it without its value.
     """
 
-    lease: LeaseId
+    lease: LeaseId | UnsetType = UNSET
+    waiter: str = ""
 
 
 class Comparison(OneKey):
@@ -192,9 +196,7 @@ class Parser:
                 self.adds_bytes += len(key)
                 return Increment(key, fields.by)
             case ClaimFields():
-                if isinstance(keys := fields.selection, bytes) or not fields.lease:
-                    raise BadRequest("a claim needs the id of a lease, and a prefix, or start and end")
-                return Claim(*keys, fields.lease)
+                return self._claim(fields)
             case Transaction():
                 return self._txn(fields, depth + 1)
             case _:
@@ -237,6 +239,20 @@ class Parser:
         if self._items > (most := self._limits.max_read_items):
             raise TooLarge(f"at most {most} items can be read at once: give smaller limits")
         return GetRange(*keys, limit, reverse=fields.reverse is True, keys_only=fields.keys_only is True)
+
+    def _claim(self, fields: ClaimFields) -> Claim:
+        """NB: it adds no bytes, so workers can empty a queue that has filled the store."""
+        if isinstance(keys := fields.selection, bytes):
+            raise BadRequest("a claim needs a prefix, or start and end")
+        if fields.lease == 0:
+            raise BadRequest("lease must be the id of a lease, got 0")
+        try:
+            claim = Claim(*keys, fields.lease or 0, fields.waiter.encode())
+        except ValueError as error:
+            raise BadRequest(str(error)) from None
+        if claim.waiter:
+            parse_key(claim.waiters + claim.waiter, self._limits)
+        return claim
 
     def _compare(self, document: Comparison) -> Compare:
         self._count()

@@ -49,6 +49,8 @@ def show_holder(queue: QueueTarget, found: LockInfo, title: str, output: str) ->
     elif found.holder is not None:
         row = (*holder_cells(found.holder), str(found.waiters))
         print_rows((title, "fencing token", "lease", "waiting"), [row], styles={title: "green"})
+        if found.holders > 1:
+            click.echo(f"{found.holders} hold it together. This is the first of them.")
     if found.holder is None:
         raise Failure(f"{queue} is not held")
 

@@ -13,7 +13,7 @@ from raftkv.base.durations import Duration
 from raftkv.client.encoding import Data, data_bytes, field, name_path
 from raftkv.client.http.caller import Caller, Calls
 from raftkv.client.requests import Request, json_request, query_of
-from raftkv.client.results import DeleteResult, Holder, LockInfo, read, read_holder, read_place
+from raftkv.client.results import DeleteResult, Holder, LockInfo, read, read_lock_info, read_place
 from raftkv.errors import LockHeld
 
 
@@ -90,7 +90,7 @@ class AsyncElections(AsyncLocks):
             NoQuorum: The cluster had no quorum in time.
         """
         document = await self._caller.look(name_path(self._path, name), timeout=timeout)
-        return read(LockInfo, document, name=name, holder=read_holder(document.get("leader")))
+        return read_lock_info(document, name, "leader")
 
     async def proclaim(
         self, name: str, lease: int, value: Data, *, timeout: Duration | None = None

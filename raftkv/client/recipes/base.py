@@ -3,20 +3,22 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Callable
+from contextlib import suppress
 from typing import Protocol
 
 from raftkv.base.durations import Duration
 from raftkv.client.calls.leases import LeaseCalls
+from raftkv.client.calls.watching import AsyncWatch
 from raftkv.client.encoding import Key
 from raftkv.client.errors import LeaseLost
 from raftkv.client.operations import Txn
-from raftkv.client.recipes.locks import AsyncLock
 from raftkv.client.recipes.view import TEMPORARY_STATUS, ViewCalls
-from raftkv.client.results import Item, ReadResult, TxnResult
+from raftkv.client.results import Item, LeaseInfo, Page, ReadResult, TxnResult
 from raftkv.errors import NoSuchLease, NotHolder, RaftkvError, RevisionCompacted
 
 logger = logging.getLogger("raftkv.client.recipes")
+_LONGEST_POLL_S = 3600
 
 
 class RecipeCalls(LeaseCalls, ViewCalls, Protocol):
@@ -28,7 +30,29 @@ class RecipeCalls(LeaseCalls, ViewCalls, Protocol):
 
     def scan(self, prefix: Key, *, reverse: bool = False) -> AsyncIterator[Item]: ...
 
-    def lock(self, name: str, *, wait: Duration | None) -> AsyncLock: ...
+    async def page(
+        self,
+        *,
+        prefix: Key = ...,
+        start: Key = ...,
+        end: Key = ...,
+        limit: int = ...,
+        cursor: str | None = ...,
+        reverse: bool = ...,
+        keys_only: bool = ...,
+    ) -> Page: ...
+
+    def watch(
+        self,
+        *,
+        prefix: Key = ...,
+        start: Key = ...,
+        end: Key = ...,
+        from_revision: int,
+        on_moved: Callable[[str], None] = ...,
+    ) -> AsyncWatch: ...
+
+    async def lease(self, lease: int) -> LeaseInfo: ...
 
 
 def prefix_of(kind: str, name: str) -> str:
@@ -47,3 +71,9 @@ def is_temporary(error: RaftkvError) -> bool:
     """Whether to begin again, with a new lease. Other errors, such as a missing permission, would recur."""
     ended = LeaseLost | NoSuchLease | NotHolder | RevisionCompacted
     return isinstance(error, ended) or error.status >= TEMPORARY_STATUS
+
+
+async def until_changed(calls: RecipeCalls, key: Key, revision: int, wait_s: float) -> None:
+    """Wait until ``key`` may have changed after ``revision``, for at most ``wait_s``."""
+    with suppress(RevisionCompacted):  # its shard has moved
+        await calls.poll(key, since=revision, wait=min(wait_s, _LONGEST_POLL_S))

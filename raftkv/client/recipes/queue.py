@@ -4,11 +4,15 @@
 |---|---|
 | ``queues/{NAME}/jobs/DUE-ID-ATTEMPTS`` | a job: due at this time in µs, after so many attempts |
 | ``queues/{NAME}/jobs/DUE-ID-ATTEMPTS/claim`` | empty, and attached to the lease of the job's worker |
+| ``queues/{NAME}/jobs/waiting/SINCE-LEASE`` | empty, and attached to the lease of a worker that waits |
 | ``queues/{NAME}/dead/ID`` | a job that has used up its attempts |
 
-The store picks the next job (``Claim``), so workers never compete for one: a job takes three writes, to put,
-claim and acknowledge it. Workers that find none queue for the lock ``queues/{NAME}/waiting``, and only the
-first of them watches the jobs.
+The store picks the next job (``Claim``), so workers never compete for one, and a job takes three writes: to
+put it, to ask for it, and to acknowledge it. A worker that asks before there is a job becomes a waiter, and
+``put`` hands its job to the first waiter.
+
+No one is there to hand over a job that becomes due, or whose worker has died. So the first waiter watches
+the jobs, and claims those itself. Each other waiter watches the one before it.
 
 Each delivery has a lease to itself. If it isn't known what became of a delivery, ending that lease returns
 the job to the queue. Otherwise, the lease is used again.
@@ -24,34 +28,36 @@ from collections.abc import AsyncIterator, Sequence
 from contextlib import suppress
 from math import inf
 from types import TracebackType
-from typing import Any, NamedTuple, Self
+from typing import Any, Self, cast
 
 from raftkv.base.durations import Duration, limit, seconds
 from raftkv.client.calls.leases import AsyncKeptLease
-from raftkv.client.calls.queues import AsyncLocks
 from raftkv.client.encoding import Data, data_bytes, whole_number
-from raftkv.client.errors import JobLost
+from raftkv.client.errors import JobLost, LeaseLost
 from raftkv.client.operations import (
     Claim,
     Compare,
     CreateRevision,
     Delete,
-    GetRange,
     Operation,
     Put,
     Txn,
     checked,
+    exists,
 )
-from raftkv.client.recipes.base import RecipeCalls, is_temporary, logger, prefix_of
+from raftkv.client.recipes.base import RecipeCalls, is_temporary, logger, prefix_of, until_changed
 from raftkv.client.recipes.lease_pool import LeasePool
-from raftkv.client.results import Event, Item, OpResult, RangeResult
+from raftkv.client.results import Event, Item, OpResult
 from raftkv.client.runtime.interface import Runtime
-from raftkv.errors import LockHeld, RaftkvError, RevisionCompacted
+from raftkv.errors import RaftkvError, RevisionCompacted, TooCostly
 
 MAX_ATTEMPTS = 1_000_000
 _CLAIM = "/claim"
 _JOB = re.compile(r"([0-9]{17})-([^-]+)-([0-9]{1,7})")
 _PAUSE_S = 0.2
+_SHORTEST_WAIT_S = 0.001
+_PAGE_KEYS = 100
+_HEAD_START_US = 1_000_000  # of a job without a delay: it is due also by a clock that is a little behind
 _CLOCK_CHECK_S = 60.0  # the clock may be set, or the machine suspended, during a sleep
 _MAX_DELAY_S = 100 * 365 * 86_400
 
@@ -61,7 +67,7 @@ class _Keys:
 
     def __init__(self, name: str) -> None:
         prefix = prefix_of("queues", name)
-        self.jobs, self.dead, self.waiting = f"{prefix}jobs/", f"{prefix}dead/", f"{prefix}waiting"
+        self.jobs, self.dead, self.waiters = f"{prefix}jobs/", f"{prefix}dead/", f"{prefix}jobs/waiting/"
         self.jobs_end = f"{self.jobs}:"  # after the digits
         self._last_us = 0
 
@@ -79,7 +85,11 @@ class _Keys:
     def job(self, job_id: str, delay: Duration, attempts: int) -> str:
         if (delay_s := seconds(delay)) > _MAX_DELAY_S:
             raise ValueError(f"a delay can be at most 100 years, got {delay!r}")
-        return f"{self.at(self.now_us() + round(delay_s * 1e6))}-{job_id}-{attempts}"
+        return f"{self.at(self.now_us() + (round(delay_s * 1e6) or -_HEAD_START_US))}-{job_id}-{attempts}"
+
+    def claim(self, lease: int | None = None, waiter: str | None = None) -> Claim:
+        """Of the jobs that are due."""
+        return Claim(lease, start=self.jobs, end=self.at(self.now_us()), waiter=waiter)
 
     def parts(self, key: str) -> tuple[float, str, int]:
         """Of a job's key: when it is due in seconds, its id, and its earlier attempts. A key that ``put``
@@ -90,12 +100,6 @@ class _Keys:
             return time.time() + _CLOCK_CHECK_S, name, MAX_ATTEMPTS
         due_us, job_id, attempts = found.groups()
         return int(due_us) / 1e6, job_id, int(attempts)
-
-
-class _Claimed(NamedTuple):
-    job: AsyncJob | None
-    revision: int
-    next_due_s: float  # of a delayed job, if that was asked for
 
 
 class AsyncQueue:
@@ -109,17 +113,16 @@ class AsyncQueue:
         self,
         runtime: Runtime,
         calls: RecipeCalls,
-        locks: AsyncLocks,
         name: str,
         *,
         ttl: Duration,
         max_attempts: int,
     ) -> None:
         self.name = name
-        self._runtime, self._calls, self._locks = runtime, calls, locks
+        self._runtime, self._calls = runtime, calls
         self._keys = _Keys(name)
         self._max_attempts = whole_number("max_attempts", max_attempts, MAX_ATTEMPTS)
-        self._leases = LeasePool(runtime, calls, seconds(ttl), self._keys.waiting)
+        self._leases = LeasePool(runtime, calls, seconds(ttl), self._keys.jobs)
 
     async def put(self, value: Data, *, delay: Duration = 0) -> str:
         """Add a job.
@@ -135,7 +138,11 @@ class AsyncQueue:
             RaftkvError: The call failed. Its ``outcome`` says whether the job may have been added.
         """
         job_id = secrets.token_hex(8)
-        await self._calls.commit(Txn(then=(Put(self._keys.job(job_id, delay, 0), data_bytes(value)),)))
+        put = Put(self._keys.job(job_id, delay, 0), data_bytes(value))
+        try:
+            await self._calls.commit(Txn(then=(put, self._keys.claim())))
+        except TooCostly:  # too many jobs are in progress to hand over another
+            await self._calls.commit(Txn(then=(put,)))
         return job_id
 
     async def get(self, wait: Duration | None = None) -> AsyncJob | None:
@@ -178,56 +185,84 @@ class AsyncQueue:
 
     async def _get(self, deadline: float) -> AsyncJob | None:
         lease = await self._leases.take()
+        waiter = f"{self._keys.now_us():017}-{lease.id}"
         try:
-            job = (await self._claim(lease)).job
-            if job is None and self._runtime.time() < deadline:
-                job = await self._queue_up(lease, deadline)
+            while (item := await self._claim(lease.id, waiter, deadline)) is not None:
+                if (job := AsyncJob(self, item, lease)).attempt <= self._max_attempts:
+                    return job
+                await self._calls.commit(job._removal([job._dead_letter()]))  # its workers have died
         except BaseException:
             await self._runtime.clean_up(lease.stop())
             raise
-        if job is None:
-            self._leases.give_back(lease)
-        return job
+        self._leases.give_back(lease)
+        return None
 
-    async def _queue_up(self, lease: AsyncKeptLease, deadline: float) -> AsyncJob | None:
-        job, waiting = None, self._keys.waiting
-        with suppress(LockHeld):
-            await self._locks.acquire(
-                waiting, lease.id, wait=None if deadline == inf else deadline - self._runtime.time()
-            )
-            while True:
-                job, revision, next_due_s = await self._claim(lease, with_next=True)
-                if job is not None or (left_s := deadline - self._runtime.time()) <= 0:
-                    break
-                delay_s = inf if next_due_s == inf else min(next_due_s - time.time(), _CLOCK_CHECK_S)
-                await self._until_job(revision, min(left_s, delay_s))
-        await self._locks.release(waiting, lease.id)
-        return job
+    async def _claim(self, lease: int, waiter: str, deadline: float) -> Item | None:
+        """Afterwards, the lease is no waiter."""
+        waits = self._runtime.time() < deadline
+        item = await self._item(Txn(then=(self._keys.claim(lease, waiter if waits else None),)))
+        return await self._wait(lease, waiter, deadline) if item is None and waits else item
 
-    async def _until_job(self, revision: int, timeout_s: float) -> None:
-        """Wait until a job is added or given back after ``revision``."""
+    async def _wait(self, lease: int, waiter: str, deadline: float) -> Item | None:
+        keys, place = self._keys, self._keys.waiters + waiter
+        still_waits = (exists(place),)
+        while True:
+            page = await self._calls.page(start=keys.waiters, end=place + "\0", limit=2, reverse=True)
+            if not page.items or page.items[0].key != place:
+                return await self._handed_over(lease)
+            earlier = page.items[1:]
+            delay_s = inf if earlier else await self._next_delay_s()
+            left_s = deadline - self._runtime.time()
+            if delay_s == 0:
+                if (item := await self._item(Txn(still_waits, (keys.claim(lease, waiter),)))) is not None:
+                    return item
+            elif left_s <= 0:
+                if (await self._calls.commit(Txn(still_waits, (Delete(place),)))).succeeded:
+                    return None
+            elif earlier:
+                await until_changed(self._calls, earlier[0].key, page.revision, left_s)
+            else:
+                await self._until_job(place, page.revision, min(left_s, delay_s))
+
+    async def _next_delay_s(self) -> float:
+        """How long until the first job without a claim is due."""
+        keys, start = self._keys, self._keys.jobs
+        while True:
+            page = await self._calls.page(start=start, end=keys.jobs_end, limit=_PAGE_KEYS, keys_only=True)
+            names = [item.key for item in page.items]
+            start = "" if page.cursor is None else names[-1]  # its claim may be on the next page
+            for key in names:
+                if key != start and not key.endswith(_CLAIM) and key + _CLAIM not in names:
+                    is_due, delay_s = key < keys.at(keys.now_us()), keys.parts(key)[0] - time.time()
+                    return 0 if is_due else min(max(delay_s, _SHORTEST_WAIT_S), _CLOCK_CHECK_S)
+            if not start:
+                return inf
+
+    async def _until_job(self, place: str, revision: int, timeout_s: float) -> None:
+        """Wait until a job is added or given back after ``revision``, or the first waiter changes."""
+        keys = self._keys
         with suppress(TimeoutError, RevisionCompacted):
             async with (
-                self._runtime.timeout(None if timeout_s == inf else max(0.001, timeout_s)),
-                self._calls.watch(prefix=self._keys.jobs, from_revision=revision + 1) as watch,
+                self._runtime.timeout(None if timeout_s == inf else timeout_s),
+                self._calls.watch(start=keys.jobs, end=place + "\0", from_revision=revision + 1) as watch,
             ):
                 async for events in watch.together():
-                    if _offer_a_job(events):
+                    if _offer_a_job(events) or any(each.key.startswith(keys.waiters) for each in events):
                         return
 
-    async def _claim(self, lease: AsyncKeptLease, *, with_next: bool = False) -> _Claimed:
-        keys = self._keys
-        while True:
-            now = keys.at(keys.now_us())
-            delayed = [GetRange(start=now, end=keys.jobs_end, limit=1, keys_only=True)] if with_next else []
-            result = await self._calls.commit(Txn(then=(Claim(lease.id, start=keys.jobs, end=now), *delayed)))
-            if not isinstance(item := result.results[0], Item):
-                later = result.results[-1].items if isinstance(result.results[-1], RangeResult) else ()
-                return _Claimed(None, result.revision, keys.parts(later[0].key)[0] if later else inf)
-            job = AsyncJob(self, item, lease)
-            if job.attempt <= self._max_attempts:
-                return _Claimed(job, result.revision, inf)
-            await self._calls.commit(job._removal([job._dead_letter()]))  # its workers have died
+    async def _handed_over(self, lease: int) -> Item:
+        """The job that a waiter has got from ``put``."""
+        for claim in (await self._calls.lease(lease)).keys:
+            job = claim.removesuffix(_CLAIM)
+            found = {each.key: each for each in (await self._calls.page(start=job, end=claim + "\0")).items}
+            if job in found and claim in found and found[claim].lease == lease:
+                return found[job]
+        raise LeaseLost(f"this worker's keys were deleted from the queue {self.name!r}. It has got no job")
+
+    async def _item(self, txn: Txn) -> Item | None:
+        """The result of its only operation, if its conditions hold."""
+        result = await self._calls.commit(txn)
+        return cast("Item | None", result.results[0]) if result.succeeded else None
 
 
 def _offer_a_job(events: Sequence[Event]) -> bool:

@@ -4,28 +4,29 @@
 |---|---|
 | ``rate-limiters/{NAME}/window`` | the permits of this window, which is also the key's version |
 | ``rate-limiters/{NAME}/limit`` | the rate and the length of this window |
-| ``rate-limiters/{NAME}/waiting`` | empty. While it exists, only the first waiter gets permits |
+| ``rate-limiters/{NAME}/waiting/LEASE`` | empty. While there is such a waiter, newcomers get no permit |
 
-Waiters queue for the lock that is named like the last key, and the first one watches the window.
+Waiters queue for the lock ``rate-limiters/{NAME}/waiting``, and the first one watches the window.
 """
 
 from __future__ import annotations
 
-from contextlib import suppress
 from math import inf
 
 from raftkv.base.durations import Duration, limit, seconds
+from raftkv.client.calls.leases import AsyncKeptLease
+from raftkv.client.calls.queues import AsyncLocks
 from raftkv.client.encoding import whole_number
 from raftkv.client.errors import RateLimited
 from raftkv.client.operations import Get, Increment, Put, Txn, Value, Version, absent
-from raftkv.client.recipes.base import RecipeCalls, prefix_of
+from raftkv.client.recipes.base import RecipeCalls, prefix_of, until_changed
 from raftkv.client.results import Item, OpResult, TxnResult
 from raftkv.client.runtime.interface import Runtime
-from raftkv.errors import BadRequest, LockHeld, RevisionCompacted
+from raftkv.errors import BadRequest, LockHeld
 from raftkv.kv.store.lease import MIN_TTL_MS
 
 MAX_RATE = 1_000_000_000
-_LONGEST_POLL_S = 3600
+_WAITER_TTL_S = 10.0
 
 
 class AsyncRateLimiter:
@@ -37,7 +38,9 @@ class AsyncRateLimiter:
         per_s: The length of a window, in seconds.
     """
 
-    def __init__(self, runtime: Runtime, calls: RecipeCalls, name: str, rate: int, per: Duration) -> None:
+    def __init__(
+        self, runtime: Runtime, calls: RecipeCalls, locks: AsyncLocks, name: str, *, rate: int, per: Duration
+    ) -> None:
         self.name = name
         self.rate = whole_number("rate", rate, MAX_RATE)
         self.per_s = seconds(per)
@@ -45,6 +48,7 @@ class AsyncRateLimiter:
             raise ValueError(f"per must be at least {MIN_TTL_MS / 1000} s, got {per!r}")
         self._runtime = runtime
         self._calls = calls
+        self._locks = locks
         prefix = prefix_of("rate-limiters", name)
         self._window, self._limit, self._waiting = f"{prefix}window", f"{prefix}limit", f"{prefix}waiting"
         self._text = f"{self.rate} per {round(self.per_s * 1000)} ms"
@@ -84,30 +88,28 @@ class AsyncRateLimiter:
         return token
 
     async def _try(self) -> int | None:
-        result = await self._calls.commit(Txn((absent(self._waiting),), (self._take(),), (Get(self._limit),)))
+        no_one_waits = Version(f"{self._waiting}/", end=f"{self._waiting}0") == 0
+        result = await self._calls.commit(Txn((no_one_waits,), (self._take(),), (Get(self._limit),)))
         return result.revision if self._has_permit(result) else None
 
     async def _queue_up(self, deadline: float) -> int | None:
-        turn = self._calls.lock(
-            self._waiting, wait=None if deadline == inf else deadline - self._runtime.time()
-        )
+        lease = AsyncKeptLease(self._runtime, self._calls, _WAITER_TTL_S, self._waiting)
         try:
-            await turn.acquire()
+            await lease.start()
+            await self._calls.commit(Txn(then=(Put(f"{self._waiting}/{lease.id}", b"", lease=lease.id),)))
+            wait_s = None if deadline == inf else max(0.0, deadline - self._runtime.time())
+            await self._locks.acquire(self._waiting, lease.id, wait=wait_s)
             while True:
-                mark = Put(self._waiting, b"", lease=turn.lease)
-                result = await self._calls.commit(Txn(then=(mark, self._take())))
+                result = await self._calls.commit(self._take())
                 if self._has_permit(result):
                     return result.revision
                 if (left_s := deadline - self._runtime.time()) <= 0:
                     return None
-                with suppress(RevisionCompacted):  # its shard has moved
-                    await self._calls.poll(
-                        self._window, since=result.revision, wait=min(left_s, _LONGEST_POLL_S)
-                    )
+                await until_changed(self._calls, self._window, result.revision, left_s)
         except LockHeld:
             return None
         finally:
-            await turn.release()
+            await self._runtime.clean_up(lease.stop())
 
     def _take(self) -> Txn:
         """Its last operation writes if there is a permit, and otherwise reads the limit."""

@@ -112,8 +112,9 @@ async function recipes(kind, only) {
 async function jobQueues(only) {
   const [found, named] = await recipes("queues", only);
   async function row([name, prefix]) {
+    const range = { start: `${prefix}jobs/`, end: `${prefix}jobs/:` }; // without the waiting workers
     const [jobs, dead] = await Promise.all([
-      read("/v1/kv", { prefix: `${prefix}jobs/`, keys_only: true, count: true, limit: 1000 }),
+      read("/v1/kv", { ...range, keys_only: true, count: true, limit: 1000 }),
       read("/v1/kv", { prefix: `${prefix}dead/`, count: true, limit: 0 }),
     ]);
     // The jobs that have workers are the first ones.

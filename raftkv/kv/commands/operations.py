@@ -16,11 +16,13 @@ from msgspec import Meta
 from raftkv.kv.commands.base import Record, Span
 from raftkv.kv.commands.cost import CHANGED, GRANT, OPERATION, RANGE, write_steps
 from raftkv.kv.store.lease import MAX_TTL_MS
+from raftkv.kv.store.store import prefix_end
 
 MAX_DEPTH = 8  # of transactions within transactions
 MAX_NUMBER = (1 << 63) - 1  # that an increment can reach
 MAX_RANGE = 10_000  # keys that one operation returns
 CLAIM = b"/claim"
+WAITING = b"waiting/"
 
 
 class ConditionKind(IntEnum):
@@ -197,19 +199,44 @@ class Claim(Record, frozen=True, tag=20):
 
     A claim is an empty key that is attached to ``lease``. Its name is that of the claimed key with ``CLAIM``
     added. The claimed key is returned, and written again as it is, so its version counts its claims.
+
+    With a name as ``waiter``, a lease that gets nothing waits: the empty key ``start + WAITING + waiter`` is
+    attached to it, until it gets something. A command without a lease hands a key over to the first waiter,
+    and returns it without its value. That waiter may have died, so it only gets a key that was never claimed:
+    a crash of many waiters must not make a key look as though it had killed one after the other.
     """
 
     start: bytes
     end: bytes | None
-    lease: int
+    lease: int = 0
+    waiter: bytes = b""
+
+    def __post_init__(self) -> None:
+        if self.waiter and not self.lease:
+            raise ValueError("a waiter needs a lease")
+        # NB: so a key is only attached to the lease of another client that has asked for such keys.
+        if self.uses_waiters and not (self.end and self.end <= (prefix_end(self.start) or b"")):
+            raise ValueError("for waiters, all keys of the range must begin with its start")
+
+    @property
+    def uses_waiters(self) -> bool:
+        return bool(self.waiter or not self.lease)
+
+    @property
+    def waiters(self) -> bytes:
+        """The prefix of their keys, which are never claimed."""
+        return self.start + WAITING
 
     def spans(self) -> Iterator[Span]:
         yield Span(self.start, self.end, reads=True, writes=True)
-        yield Span(self.start, self.end, writes=True, lease=self.lease)
+        if self.lease:
+            yield Span(self.start, self.end, writes=True, lease=self.lease)
+        if self.uses_waiters:
+            yield Span(self.waiters, prefix_end(self.waiters), reads=True, writes=True)
 
     @property
     def cost(self) -> int:
-        return OPERATION + RANGE + 2 * CHANGED
+        return OPERATION + RANGE + 2 * CHANGED + (RANGE + CHANGED) * self.uses_waiters
 
 
 class Txn(Record, frozen=True, tag=9):

@@ -68,7 +68,7 @@ from raftkv.kv.store.row import (
     unpack_header,
     without_value,
 )
-from raftkv.kv.store.store import Row, Store
+from raftkv.kv.store.store import Row, Store, prefix_end
 
 MAX_DIGITS = 20
 _NO_ITEM = Item(b"", 0, 0, 0, None)
@@ -183,7 +183,7 @@ class OpenTxn:
             case Increment():
                 return self._increment(operation.key, operation.by)
             case Claim():
-                return self._claim(operation)
+                return self._claim(operation) if operation.lease else self._hand_over(operation)
             case Txn():
                 succeeded = all(map(self._compare, operation.compares))
                 results = [
@@ -243,27 +243,52 @@ class OpenTxn:
 
     def _claim(self, claim: Claim) -> ClaimResult:
         self._join_lease(claim.lease)
-        if (found := self._unclaimed(claim.start, claim.end)) is None:
+        found, waiter = self._unclaimed(claim), claim.waiters + claim.waiter
+        if found is None:
+            if claim.waiter:
+                self._write(waiter, b"", None, claim.lease)
             return ClaimResult(None, self.revision)
-        key, item = found[0], item_of(found[1])
-        self._work.spend(write_steps(item.value))
+        key, item = found
         self._take_room(len(key) + len(item.value))
-        self._write(key + CLAIM, b"", None, claim.lease)
-        put = self._write(key, item.value, item.content_type, item.lease)
-        return ClaimResult((key, item._replace(mod_revision=put.revision, version=put.version)), put.revision)
+        if claim.waiter and self._row(waiter) is not None:
+            self._remove_all([waiter])
+        return ClaimResult((key, self._write_claim(key, item, claim.lease)), self.revision)
 
-    def _unclaimed(self, start: bytes, end: bytes | None) -> tuple[bytes, bytes] | None:
-        """The first key and row that can be claimed. Its claim must be in the range, too."""
+    def _hand_over(self, claim: Claim) -> ClaimResult:
         self._begin_range()
-        for key, row in self._store.rows(start, end, overlay=self._changes):
+        waiters = self._store.rows(claim.waiters, prefix_end(claim.waiters), overlay=self._changes)
+        waiter, lease = next(((key, lease_of(row)) for key, row in waiters), (b"", 0))
+        if not lease or (found := self._unclaimed(claim)) is None or found[1].version > 1:
+            return ClaimResult(None, self.revision)
+        key, item = found
+        self._join_lease(lease)
+        self._remove_all([waiter])
+        return ClaimResult((key, without_value(self._write_claim(key, item, lease))), self.revision)
+
+    def _unclaimed(self, claim: Claim) -> tuple[bytes, Item] | None:
+        """The first key that can be claimed. Its claim must be in the range, too."""
+        self._begin_range()
+        for key, row in self._store.rows(claim.start, claim.end, overlay=self._changes):
             self._work.spend(VISITED + TAKEN)
             if (
                 not key.endswith(CLAIM)
                 and self._row(key + CLAIM) is None
-                and (end is None or key + CLAIM < end)
+                and not key.startswith(claim.waiters)
+                and (claim.end is None or key + CLAIM < claim.end)
             ):
-                return key, row
+                return key, item_of(row)
         return None
+
+    def _write_claim(self, key: bytes, item: Item, lease: int) -> Item:
+        """NB: the version also counts the claim of a key that this transaction has written."""
+        self._work.spend(write_steps(item.value))
+        self._write(key + CLAIM, b"", None, lease)
+        revision = self._store.revision + 1
+        row = pack_row(
+            item.value, item.create_revision, revision, item.version + 1, item.content_type, item.lease
+        )
+        self._changes[key] = row
+        return item_of(row)
 
     def _range(self, operation: GetRange) -> RangeResult:
         limit = operation.limit

@@ -308,9 +308,10 @@ class StoreModel:
             case Increment(key, by):
                 self._budget.spend(OPERATION + CHANGED)
                 return self._increment(key, by)
-            case Claim(start, end, lease):
+            case Claim(start, end, lease, waiter):
                 self._budget.spend(OPERATION + RANGE + 2 * CHANGED)
-                return self._claim(start, end, lease)
+                self._budget.spend(RANGE + CHANGED if waiter or not lease else 0)
+                return self._claim(start, end, lease, waiter) if lease else self._hand_over(start, end)
             case Grant(lease, ttl_ms):
                 self._budget.spend(GRANT)
                 if lease in self._leases:
@@ -347,20 +348,44 @@ class StoreModel:
             raise self._undone(Reason.NUMBER_TOO_LARGE)
         return IncrementResult(value, self.keys.revision + 1, self._set(key, b"%d" % value, current.lease))
 
-    def _claim(self, start: bytes, end: bytes | None, lease: int) -> ClaimResult:
+    def _claim(self, start: bytes, end: bytes | None, lease: int, waiter: bytes) -> ClaimResult:
         if lease not in self._leases:
             raise self._undone(Reason.NO_SUCH_LEASE)
+        if (key := self._unclaimed(start, end)) is None:
+            if waiter:
+                self._set(start + b"waiting/" + waiter, b"", lease)
+            return ClaimResult(None, self._revision_now)
+        if waiter and self._current(start + b"waiting/" + waiter).value is not None:
+            self._remove(start + b"waiting/" + waiter)
+        return ClaimResult((key, self._set_claim(key, lease)), self._revision_now)
+
+    def _hand_over(self, start: bytes, end: bytes | None) -> ClaimResult:
+        waiters = self._range(start + b"waiting/", start + b"waiting0")
+        key = self._unclaimed(start, end) if waiters and waiters[0][1].lease else None
+        if key is None or self._current(key).version > 1:
+            return ClaimResult(None, self._revision_now)
+        self._remove(waiters[0][0])
+        item = self._set_claim(key, waiters[0][1].lease)
+        return ClaimResult((key, item._replace(value=b"")), self._revision_now)
+
+    def _unclaimed(self, start: bytes, end: bytes | None) -> bytes | None:
         rows = dict(self._range(start, end))
-        for key, found in rows.items():
+        for key in rows:
             self._budget.spend(ROW)
-            claim = key + b"/claim"
-            if found.value is None or key.endswith(b"/claim") or claim in rows or (end and claim >= end):
-                continue
-            self._budget.spend(CHANGED + WRITTEN * steps_to_write(found.value))
-            self._set(claim, b"", lease)
-            self._set(key, found.value, found.lease)
-            return ClaimResult((key, _item(self._current(key))), self._revision_now)
-        return ClaimResult(None, self._revision_now)
+            claim, is_job = (
+                key + b"/claim",
+                not (key.endswith(b"/claim") or key.startswith(start + b"waiting/")),
+            )
+            if is_job and claim not in rows and not (end and claim >= end):
+                return key
+        return None
+
+    def _set_claim(self, key: bytes, lease: int) -> Item:
+        found = self._current(key)
+        self._budget.spend(CHANGED + WRITTEN * steps_to_write(found.value or b""))
+        self._set(key + b"/claim", b"", lease)
+        self._pending[key] = found._replace(modified=self.keys.revision + 1, version=found.version + 1)
+        return _item(self._pending[key])
 
     def _set(self, key: bytes, value: bytes, lease: int) -> int:
         """Returns the new version. It counts revisions, so it only increases once per command."""
