@@ -47,11 +47,12 @@ Opener = Callable[[str, str], AbstractContextManager[Queue]]  # of the nodes' ad
 @contextmanager
 def raftkv_queue(endpoints: str, name: str) -> Iterator[Queue]:
     def finish_next() -> bytes:
-        with queue.get() as job:
+        with next(jobs) as job:
             return job.value
 
     with Client(endpoints) as client:
         queue = client.queue(name, ttl=DEADLINE_S)  # so no renewal is counted as a write of a job
+        jobs = iter(queue)
         yield Queue(queue.put, finish_next)
 
 

@@ -124,7 +124,7 @@ BROKEN: dict[str, tuple[list[Any], str]] = {
     "modified before it was created": ([HEAD, SESSION, [b"a", row(2, 1)]], "revisions"),
     "modified after the machine's end": ([HEAD, SESSION, [b"a", row(1, 4)]], "revisions"),
     "version 0": ([HEAD, SESSION, [b"a", row(version=0)]], "version"),
-    "more versions than revisions": ([HEAD, SESSION, [b"a", row(version=3)]], "version"),
+    "more versions than revisions": ([HEAD, SESSION, [b"a", row(version=4)]], "version"),
     "a content type beyond the end": ([HEAD, SESSION, [b"a", row(size=3)]], "content type"),
     "a content type that isn't UTF-8": ([HEAD, SESSION, [b"a", row(size=2, rest=b"\xff")]], "UTF-8"),
 }

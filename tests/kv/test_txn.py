@@ -198,6 +198,10 @@ def test_a_new_key_is_handed_to_the_first_waiter() -> None:
         else:
             assert (claim.claimed[0], claim.claimed[1].value, claim.claimed[1].version) == (key, b"", 2)
             assert list(driven.machine.store.leased(lease)) == [key + b"/claim"]
+    restorer = Driven().machine.restorer()
+    for chunk in driven.machine.export():
+        restorer.feed(chunk)
+    assert restorer.finish().store.get(b"q/a").version == 2
 
 
 def test_a_key_that_was_claimed_before_only_goes_to_a_waiter_that_asks() -> None:

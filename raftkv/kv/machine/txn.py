@@ -280,13 +280,12 @@ class OpenTxn:
         return None
 
     def _write_claim(self, key: bytes, item: Item, lease: int) -> Item:
-        """NB: the version also counts the claim of a key that this transaction has written."""
+        """NB: version 1 means that it was never claimed, even if this transaction has created it."""
         self._work.spend(write_steps(item.value))
         self._write(key + CLAIM, b"", None, lease)
         revision = self._store.revision + 1
-        row = pack_row(
-            item.value, item.create_revision, revision, item.version + 1, item.content_type, item.lease
-        )
+        created, version = _next_version(self._row(key), revision)
+        row = pack_row(item.value, created, revision, max(2, version), item.content_type, item.lease)
         self._changes[key] = row
         return item_of(row)
 

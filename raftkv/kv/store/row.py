@@ -136,7 +136,7 @@ def check_row(row: bytes, revision: int) -> None:
     create_revision, mod_revision, version, size = unpack_header(row)
     if not 0 < create_revision <= mod_revision <= revision:
         raise ValueError("a row's revisions are out of order")
-    if not 0 < version <= mod_revision - create_revision + 1:
+    if not 0 < version <= mod_revision - create_revision + 2:  # it may be claimed as it is created
         raise ValueError("a row's version contradicts its revisions")
     if not size:
         return

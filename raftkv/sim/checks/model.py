@@ -384,7 +384,8 @@ class StoreModel:
         found = self._current(key)
         self._budget.spend(CHANGED + WRITTEN * steps_to_write(found.value or b""))
         self._set(key + b"/claim", b"", lease)
-        self._pending[key] = found._replace(modified=self.keys.revision + 1, version=found.version + 1)
+        version = self._set(key, found.value or b"", found.lease)
+        self._pending[key] = self._pending[key]._replace(version=max(2, version))
         return _item(self._pending[key])
 
     def _set(self, key: bytes, value: bytes, lease: int) -> int:
