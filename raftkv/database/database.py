@@ -51,7 +51,6 @@ from raftkv.kv.commands.commands import (
     Revoke,
     UserCommand,
     encode,
-    is_plain,
 )
 from raftkv.kv.commands.idempotency_numbers import applied_once
 from raftkv.kv.commands.operations import Condition, ConditionKind, Delete, DeleteRange, Put
@@ -287,7 +286,7 @@ class NodeDatabase:
         ):
             if self._machine.shards is not None:
                 self.sharding.take(key)
-            return self.service.propose(encode(Put(key, value, content_type)), deadline)
+            return self.service.propose(_encoded(Put(key, value, content_type), user), deadline)
         condition = _condition(if_revision)
         command = Put(key, value, content_type, condition, lease=lease, ttl_ms=ttl_ms)
         return self._execute_if(
@@ -369,8 +368,7 @@ class NodeDatabase:
         if self._machine.shards is not None:
             self.sharding.take_command(command)
         once = command if idempotency_key is None else _applied_once(command, idempotency_key, fingerprint)
-        # A plain write has no idempotency key and grants no lease, so its user doesn't matter.
-        encoded = encode(once if user == NO_USER or is_plain(once) else AsUser(user, once))
+        encoded = _encoded(once, user)
         if adds_bytes:
             await self.require_room(adds_bytes, deadline, idempotency_key, user)
         if feature is not None:
@@ -475,6 +473,10 @@ class NodeDatabase:
     ) -> Awaitable[RevokeResult]:
         command = Revoke(lease)
         return self.execute(command, deadline=deadline, idempotency_key=idempotency_key, user=user)
+
+
+def _encoded(command: UserCommand | Once | OnceForClient, user: str) -> bytes:
+    return encode(command if user == NO_USER else AsUser(user, command))
 
 
 def _applied_once(command: UserCommand, key: str, fingerprint: bytes | None) -> Once | OnceForClient:

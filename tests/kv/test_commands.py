@@ -70,7 +70,7 @@ def test_numbers_on_disk_stay_what_they_are() -> None:
             Command,
             "Put=1 Delete=2 Level=3 Tick=4 Get=5 GetRange=6 DeleteRange=7 Increment=8 Txn=9 Batch=10 "
             "Once=11 Grant=12 KeepAlive=13 Revoke=14 Compact=15 OnceForClient=16 FromHome=17 Etcd=18 "
-            "AsUser=19 Custom=64",
+            "AsUser=19 Claim=20 Trim=21 Purge=22 Custom=64",
         ),
         (
             EtcdCommand,
@@ -103,7 +103,9 @@ def test_tags_on_disk_stay_what_they_are(union: Any, tags: str) -> None:
 def test_a_batch_comes_back_as_it_went() -> None:
     batch = BatchId("node-3", 2**40, 2**33, 2**33 - 5)
     commands = [encode_put(b"%d" % i, b"x" * i) for i in range(100)]
-    assert decode_batch(encode_batch(batch, commands, 77)) == (batch, 77, commands)
+    for wall_ms in (0, 1_800_000_000_000):
+        found = decode_batch(encode_batch(batch, commands, 77, wall_ms))
+        assert (found.id, found.work_limit, found.commands, found.wall_ms) == (batch, 77, commands, wall_ms)
 
 
 @pytest.mark.parametrize(

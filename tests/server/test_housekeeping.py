@@ -10,7 +10,7 @@ import pytest
 
 from raftkv.consensus.types import Membership, NodeId
 from raftkv.errors import NoQuorum
-from raftkv.kv.commands.commands import Compact, Level, Tick
+from raftkv.kv.commands.commands import Level, Tick, Trim
 from raftkv.kv.commands.features import FEATURE_LEVEL
 from raftkv.replica.interfaces import PeerView
 from raftkv.server.environment import Intervals
@@ -149,7 +149,7 @@ def test_the_past_goes_where_disks_are_full_but_not_for_a_restart(
             assert looks._next_command() is None
             await advance(1)
             looks.note_disk_space(is_short=True)
-        assert looks._next_command() == Compact(1)
+        assert looks._next_command() == Trim(1)
         looks.note_disk_space(is_short=False)
         assert looks._next_command() is None
         looks.note_disk_space(is_short=True)

@@ -55,10 +55,10 @@ def batch(data: bytes) -> tuple[str | None, list[dict[str, Any]] | None]:
     if not data:
         return None, []
     try:
-        named, _, commands = decode_batch(data)
+        logged = decode_batch(data)
     except ValueError:
         return None, None
-    return f"{named.node}.{named.incarnation}.{named.seq}", [as_json(command) for command in commands]
+    return f"{logged.node}.{logged.incarnation}.{logged.seq}", [as_json(each) for each in logged.commands]
 
 
 def as_json(command: memoryview) -> dict[str, Any]:

@@ -23,7 +23,7 @@ from itertools import pairwise
 from struct import pack, unpack
 from typing import Annotated, Any, Final, Literal, NamedTuple, TypeVar
 
-from msgspec import DecodeError, Meta
+from msgspec import DecodeError, Meta, Struct
 from msgspec.msgpack import Decoder, Encoder
 
 from raftkv.kv.commands.base import Keyless, Record, Span
@@ -36,6 +36,7 @@ from raftkv.kv.store.lease import MAX_CHOSEN_ID, MAX_TTL_MS, MIN_TTL_MS
 BATCH_VERSION: Final = 3
 MAX_SPAN = 10_000  # sequence numbers from a client's first unsettled write to its last
 _MAX_REASON_CHARS = 200
+_MAX_WALL_MS = 1 << 47  # in the year 6429
 
 T = TypeVar("T")
 
@@ -66,6 +67,18 @@ class Compact(Keyless, frozen=True, tag=15):
     """Discard the history before ``revision``, which itself stays readable."""
 
     revision: int
+
+
+class Trim(Keyless, frozen=True, tag=21):
+    """As ``Compact``, but only for the history in memory: the nodes' archives still serve those revisions."""
+
+    revision: int
+
+
+class Purge(Keyless, frozen=True, tag=22):
+    """Erase the old versions of a key from the nodes' archives, and trim all history in memory."""
+
+    key: bytes
 
 
 class Tick(Keyless, frozen=True, tag=4):
@@ -104,7 +117,7 @@ class Etcd(Record, frozen=True, tag=18):
         return self.command.describe()
 
 
-UserCommand = Single | Batch | Etcd
+UserCommand = Single | Batch | Etcd | Purge
 """What a request can ask for."""
 
 
@@ -136,8 +149,8 @@ def are_write_numbers(seq: int, low: int) -> bool:
 
 
 class AsUser(Keyless, frozen=True, tag=19):
-    """The idempotency key and the new leases of ``command`` are this user's (``kv/store/fair_share.py``).
-    The state machine checks no permissions.
+    """The changes of ``command`` are this user's, and so are its idempotency key and its new leases
+    (``kv/store/fair_share.py``). The state machine checks no permissions.
     """
 
     user: str
@@ -161,7 +174,7 @@ class FromHome(Keyless, frozen=True, tag=17):
         return {**step, "op": f"shards_{self.step.op}", "home": self.home}
 
 
-Command = UserCommand | Once | OnceForClient | AsUser | Level | FromHome
+Command = UserCommand | Once | OnceForClient | AsUser | Level | Trim | FromHome
 
 
 def is_plain(command: Command) -> bool:
@@ -220,22 +233,42 @@ class BatchId(NamedTuple):
     low: int
 
 
-# NB: each command is a string of bytes here, so that whatever it contains can't spoil the others.
-_batches = Decoder(tuple[Literal[3], str, int, int, int, int, list[memoryview]])
+class LoggedBatch(Struct, array_like=True, forbid_unknown_fields=True):
+    """A batch as it is in the log. ``wall_ms``: when it was made, or 0 (``history/clock.py``)."""
+
+    version: Literal[3]
+    node: str
+    incarnation: int
+    seq: int
+    low: int
+    work_limit: int
+    commands: list[
+        memoryview
+    ]  # NB: each is encoded by itself, so whatever it contains can't spoil the others
+    wall_ms: Annotated[int, Meta(ge=0, lt=_MAX_WALL_MS)] = 0
+
+    @property
+    def id(self) -> BatchId:
+        return BatchId(self.node, self.incarnation, self.seq, self.low)
 
 
-def encode_batch(batch: BatchId, commands: Sequence[bytes], work_limit: int = MAX_WORK) -> bytes:
-    """``[version, node, incarnation, seq, low, work_limit, [encoded command ...]]`` as MessagePack."""
-    return _encode((BATCH_VERSION, *batch, work_limit, commands))
+_batches = Decoder(LoggedBatch)
 
 
-def decode_batch(data: bytes) -> tuple[BatchId, int, list[memoryview]]:
-    """The inverse: the id, the work limit, and the commands, which are still encoded. Raises ValueError."""
+def encode_batch(
+    batch: BatchId, commands: Sequence[bytes], work_limit: int = MAX_WORK, wall_ms: int = 0
+) -> bytes:
+    """A ``LoggedBatch`` as MessagePack."""
+    stamp = (wall_ms,) if 0 < wall_ms < _MAX_WALL_MS else ()
+    return _encode((BATCH_VERSION, *batch, work_limit, commands, *stamp))
+
+
+def decode_batch(data: bytes) -> LoggedBatch:
+    """The inverse of ``encode_batch``. Raises ValueError."""
     try:
-        _, node, incarnation, seq, low, work_limit, commands = _decode(_batches, data)
+        return _decode(_batches, data)
     except ValueError as error:
         raise ValueError(f"not a batch of version {BATCH_VERSION}: {error}") from None
-    return BatchId(node, incarnation, seq, low), work_limit, commands
 
 
 @dataclass(slots=True)

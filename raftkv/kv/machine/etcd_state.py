@@ -7,7 +7,7 @@ from dataclasses import astuple, dataclass, fields
 from enum import IntEnum
 from typing import Any
 
-from raftkv.kv.commands.commands import AsUser, Command, Compact, Etcd, Level, Tick
+from raftkv.kv.commands.commands import AsUser, Command, Compact, Etcd, Level, Tick, Trim
 from raftkv.kv.commands.etcd import EtcdAlarm, EtcdImport, EtcdLogin
 from raftkv.kv.commands.operations import Operation, Put, Txn
 from raftkv.kv.commands.results import Objection, Reason
@@ -47,7 +47,7 @@ class Import:
         match command:
             case AsUser():
                 return self.objection(command.command)
-            case Level() | Tick() | Compact() | Etcd(EtcdImport() | EtcdLogin() | EtcdAlarm()):
+            case Level() | Tick() | Compact() | Trim() | Etcd(EtcdImport() | EtcdLogin() | EtcdAlarm()):
                 return None
             case Txn(then=then, otherwise=[]) if then and all(map(_changes_accounts, then)):
                 return None  # it takes no revision

@@ -6,8 +6,8 @@ node.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from typing import assert_never
+from collections.abc import Callable, Sequence
+from typing import Protocol, assert_never
 
 from raftkv.kv.commands.commands import (
     AsUser,
@@ -23,9 +23,11 @@ from raftkv.kv.commands.commands import (
     Level,
     Once,
     OnceForClient,
+    Purge,
     Revoke,
     Single,
     Tick,
+    Trim,
     decode,
     decode_batch,
     encode_batch,
@@ -79,6 +81,18 @@ from raftkv.kv.store.store import Write
 _FREED_BUCKETS = 8  # per batch; takes about half a millisecond
 
 
+class Recorder(Protocol):
+    """Keeps the history beyond the state machine, which never depends on it. No method may raise."""
+
+    def note_snapshot(self) -> None:
+        """A snapshot has replaced the state, so changes may have been skipped."""
+        ...
+
+    def note_compaction(self, revision: int) -> None: ...
+
+    def note_purge(self, key: bytes) -> None: ...
+
+
 class KvMachine(State):
     """The key-value store with its sessions.
 
@@ -89,26 +103,30 @@ class KvMachine(State):
     def __init__(self) -> None:
         super().__init__()
         self.work_limit = MAX_WORK  # per command, in batches that this node encodes
+        self.wall_clock: Callable[[], int] = lambda: 0  # stamps the batches that this node encodes
+        self.wall_ms = 0  # the stamp of the current batch
+        self.recorder: Recorder | None = None
         self._former: list[Bucket] = []  # of the store before a restore; freed bit by bit
         self._gate: Shards | Import | None = None  # what decides which commands may be executed
         self._limit = 0  # work limit of the current batch
         self._worked = 0  # work done for it so far
 
     def encode_batch(self, batch: BatchId, commands: Sequence[bytes]) -> bytes:
-        return encode_batch(batch, commands, self.work_limit)
+        return encode_batch(batch, commands, self.work_limit, self.wall_clock())
 
     def apply(self, time_ms: int, data: bytes) -> Applied | None:
         try:
-            batch, self._limit, commands = decode_batch(data)
+            logged = decode_batch(data)
         except ValueError:
             return None
+        batch, self._limit, self.wall_ms = logged.id, logged.work_limit, logged.wall_ms
         if self._former:
             del self._former[-_FREED_BUCKETS:]
         self._worked = 0
         self._pass_time(time_ms)
         if not self.sessions.admit(batch):
             return Applied(batch, None, self._worked)
-        results = self._execute_all([_decoded(command) for command in commands])
+        results = self._execute_all([_decoded(command) for command in logged.commands])
         return Applied(batch, results, self._worked)
 
     # -- snapshots -----------------------------------------------------------------------------------------
@@ -128,6 +146,8 @@ class KvMachine(State):
         moves.load(self)
         importing.load(self)
         self._find_gate()
+        if self.recorder is not None:
+            self.recorder.note_snapshot()
         return self
 
     # -- commands ------------------------------------------------------------------------------------------
@@ -168,7 +188,14 @@ class KvMachine(State):
         # NB: this runs for every operation on every node, and ``match`` takes twice as long.
         results: list[Result] = []
         writes: list[Write] = []
-        for command in commands:
+        outer_user = self.user
+        for each in commands:
+            user, command = outer_user, each
+            if type(each) is AsUser and is_plain(each.command):
+                user, command = each.user, each.command
+            if user != self.user:
+                results += self._put_all(writes)
+                self.user = user
             if isinstance(command, Malformed):
                 results += self._put_all(writes)
                 results.append(command)
@@ -188,6 +215,7 @@ class KvMachine(State):
             results += self._put_all(writes)
             results.append(self._execute(command, work) if objection is None else self._rejected(*objection))
         results += self._put_all(writes)
+        self.user = outer_user
         return results
 
     def _put_all(self, writes: list[Write]) -> list[Result]:
@@ -284,8 +312,10 @@ class KvMachine(State):
                 return self._revoke(command.lease)
             case Tick():
                 return Done(self.store.revision)
-            case Compact():
-                return self._compact(command.revision)
+            case Compact() | Trim():
+                return self._compact(command)
+            case Purge():
+                return self._purge(command.key)
             case Level():
                 return self._raise_level(command.level)
             case FromHome():
@@ -345,12 +375,20 @@ class KvMachine(State):
     def _too_costly(self) -> Rejected:
         return self._rejected(Reason.TOO_COSTLY, too_costly(self._limit))
 
-    def _compact(self, revision: int) -> Result:
+    def _compact(self, command: Compact | Trim) -> Result:
         history, now = self.store.history, self.store.revision
-        if revision > now:
+        if command.revision > now:
             return self._rejected(Reason.FUTURE_REVISION, f"the store is at revision {now} only")
-        history.compact(revision)
+        history.compact(command.revision)
+        if self.recorder is not None and isinstance(command, Compact):
+            self.recorder.note_compaction(command.revision)
         return CompactResult(history.compacted, now)
+
+    def _purge(self, key: bytes) -> Result:
+        self.store.history.compact(self.store.revision)
+        if self.recorder is not None:
+            self.recorder.note_purge(key)
+        return Done(self.store.revision)
 
     def _rejected(self, reason: Reason, detail: str) -> Rejected:
         return Rejected(reason, detail, self.store.revision)

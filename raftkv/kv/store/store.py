@@ -4,7 +4,7 @@ logs.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from heapq import merge
 from types import MappingProxyType
@@ -65,6 +65,7 @@ class Store:
         self.keys_by_lease: dict[int, set[bytes]] = {}  # sorted before their order matters
         self.emptied_leases: list[int] = []  # leases that have just lost their last key
         self.places = PlaceOrder()
+        self.on_changes: Callable[[list[Change]], None] = lambda changes: None  # of whole revisions
 
     def __len__(self) -> int:
         return len(self._rows)
@@ -191,6 +192,7 @@ class Store:
         if self.keys_by_lease:
             self._note_leases(changes)
         (self.history.extend if removes else self.history.extend_puts)(changes)
+        self.on_changes(changes)
         return versions
 
     def delete(self, key: bytes) -> bool:
@@ -220,6 +222,7 @@ class Store:
         self._show(made)
         self._note_leases(made)
         (self.history.extend if deleted else self.history.extend_puts)(made)
+        self.on_changes(made)
 
     def adopt(self, rows: Iterable[tuple[bytes, Row]]) -> list[Row]:
         """Set rows as they were in another store, or remove them (None). This takes no revision, and isn't

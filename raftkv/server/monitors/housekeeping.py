@@ -1,5 +1,5 @@
 """Periodic commands of the leader: raise the feature level when all members support the next one, advance the
-time so that leases expire, and compact the history. Every node also frees the memory of compacted history.
+time so that leases expire, and trim the history in memory. Every node also frees what was trimmed.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from raftkv import __version__
 from raftkv.base.logs import get_logger
 from raftkv.consensus.types import NodeId
 from raftkv.errors import RaftkvError, UpgradeUnfinished
-from raftkv.kv.commands.commands import Compact, Level, Tick, encode
+from raftkv.kv.commands.commands import Level, Tick, Trim, encode
 from raftkv.kv.commands.features import FEATURE_LEVEL, FEATURES, OLDEST_LEVEL
 from raftkv.kv.machine.machine import KvMachine
 from raftkv.replica.interfaces import PeerView
@@ -87,7 +87,7 @@ class Housekeeping:
             except RaftkvError as error:
                 logger.debug("Periodic command not committed, retrying", reason=str(error))
 
-    def _next_command(self) -> Level | Tick | Compact | None:
+    def _next_command(self) -> Level | Tick | Trim | None:
         """The next command to propose, if this node is the leader and there is one."""
         node, machine = self._node, self._machine
         now_ms = node.cluster_time_ms
@@ -102,12 +102,12 @@ class Housekeeping:
             return Tick()
         history = machine.store.history
         if self._drops_history:
-            return Compact(machine.store.revision) if len(history) else None
+            return Trim(machine.store.revision) if len(history) else None
         config, imported = self._core.config, machine.etcd.last_import
         if imported.is_running or (imported.id and now_ms < imported.time_ms + config.history_ms):
             return None  # the whole history is needed to compare the copy with etcd
         upto = history.compactable(config.history_changes, now_ms - config.history_ms)
-        return Compact(upto) if upto > history.compacted else None
+        return Trim(upto) if upto > history.compacted else None
 
 
 def _tick_due_ms(machine: KvMachine) -> float:

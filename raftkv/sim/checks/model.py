@@ -25,6 +25,7 @@ from raftkv.kv.commands.commands import (
     OnceForClient,
     Revoke,
     Tick,
+    Trim,
 )
 from raftkv.kv.commands.cost import CHANGED, GRANT, OPERATION, PLAIN, RANGE, VISITED, WRITTEN
 from raftkv.kv.commands.operations import (
@@ -203,7 +204,7 @@ class StoreModel:
                 result = self.execute(inner)
                 self._user = ""
                 return result
-            case Compact(upto):
+            case Compact(upto) | Trim(upto):
                 if upto > revision:
                     return self._rejected(Reason.FUTURE_REVISION)
                 self._compacted = max(self._compacted, upto)

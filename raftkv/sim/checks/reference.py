@@ -53,15 +53,15 @@ class Reference:
             raise InvariantBroken(f"batch {position} gave {results}, but {expected} is expected")
 
     def _replay(self, time_ms: int, data: bytes, applied: Applied) -> list[Any] | None:
-        batch, work_limit, commands = decode_batch(data)
-        self.model.begin_entry(time_ms, work_limit)
+        batch = decode_batch(data)
+        self.model.begin_entry(time_ms, batch.work_limit)
         if applied.results is None:
             return None
         name = BatchId(batch.node, batch.incarnation, batch.seq, 0)
         if name in self._seen:
             raise InvariantBroken(f"sessions: {name} is applied twice")
         self._seen.add(name)
-        return [self.model.execute(decode(command)) for command in commands]
+        return [self.model.execute(decode(command)) for command in batch.commands]
 
     def changed(self, revision: int) -> dict[bytes, bytes | None]:
         """The new value of each key that changed at ``revision``; None: deleted."""

@@ -1,0 +1,32 @@
+"""Moments in the past, in the forms that Python, REST and the command line all accept: a date and time
+(``2026-12-27 09:00``, ``2026-12-27T09:00:00Z``), or an age (``10m``, ``2d``).
+"""
+
+from __future__ import annotations
+
+import re
+from datetime import UTC, datetime, timedelta, tzinfo
+
+from raftkv.base.durations import seconds
+
+_AGE = re.compile(r"([0-9]{1,9}(?:\.[0-9]{1,9})?)(ms|s|m|h|d)")
+_DATE = re.compile(r"[0-9]{4}-[0-9]{2}-[0-9]{2}")
+
+
+def parse_moment(text: str, zone: tzinfo | None = None) -> datetime:
+    """The moment in UTC. ``zone``: of a time that names none; None means this machine's. An age counts from
+    now, by this machine's clock. Raises ``ValueError``, also for a bare number, which may be a revision.
+    """
+    text = text.strip()
+    try:
+        if age := _AGE.fullmatch(text):
+            ago = timedelta(days=float(age[1])) if age[2] == "d" else timedelta(seconds=seconds(text))
+            return datetime.now(UTC) - ago
+        if _DATE.match(text):
+            moment = datetime.fromisoformat(text)
+            return moment.replace(tzinfo=moment.tzinfo or zone).astimezone(UTC)
+    except (ValueError, OverflowError, OSError):
+        pass
+    raise ValueError(
+        f"{text!r} is not a moment: give a time such as '2026-12-27 09:00', or an age such as 10m"
+    )
