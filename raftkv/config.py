@@ -57,6 +57,7 @@ _DURATIONS = (
     "disk_timeout_ms",
     "slow_fsync_ms",
     "history_ms",
+    "archive_ms",
     "keep_alive_s",
 )
 _CHOICES = {
@@ -159,11 +160,16 @@ class Config:
     one is large, up to four times this."""
 
     history_changes: int = 50_000
-    """Number of changes that are kept, for reads of earlier revisions and for interrupted watches; at most
-    100,000."""
+    """Number of changes that are kept in memory; at most 100,000. Older ones are read from the archive."""
 
     history_ms: float = 3_600_000.0
-    """Changes that are older than this are removed, in milliseconds of cluster time."""
+    """Changes that are older than this are removed from memory, in milliseconds of cluster time."""
+
+    archive_bytes: int = 1 << 30
+    """Maximum size of the history on disk, in bytes; 0: keep none. It takes less if the disk fills."""
+
+    archive_ms: float = 7 * 86_400_000.0
+    """Changes that are older than this are removed from the disk, in milliseconds of cluster time."""
 
     snapshot_margin_bytes: int = 8 << 20
     """Log that is kept after a snapshot for followers that are slightly behind, in bytes."""
@@ -295,6 +301,8 @@ class Config:
             raise BadConfig(f"max_key_bytes must be at most {MAX_KEY_BYTES}")
         if not MAX_WORK <= self.work_budget <= MAX_WORK_BUDGET:
             raise BadConfig(f"work_budget must be from {MAX_WORK} to {MAX_WORK_BUDGET}")
+        if self.archive_bytes < 0:
+            raise BadConfig("archive_bytes can't be negative")
         if self.history_changes > MAX_HISTORY_CHANGES:
             raise BadConfig(f"history_changes must be at most {MAX_HISTORY_CHANGES}")
         if self.request_timeout_ms > self.max_request_timeout_ms:

@@ -30,3 +30,9 @@ def parse_moment(text: str, zone: tzinfo | None = None) -> datetime:
     raise ValueError(
         f"{text!r} is not a moment: give a time such as '2026-12-27 09:00', or an age such as 10m"
     )
+
+
+def as_text(wall_ms: int) -> str:
+    """A time in milliseconds since 1970, as in RFC 3339: ``2026-12-27T09:00:00.000Z``."""
+    moment = datetime(1970, 1, 1, tzinfo=UTC) + timedelta(milliseconds=wall_ms)
+    return moment.isoformat(timespec="milliseconds").replace("+00:00", "Z")

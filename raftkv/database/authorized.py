@@ -22,7 +22,7 @@ from raftkv.database.auth.sessions import Session
 from raftkv.database.auth.usage import require_share
 from raftkv.database.consistency import LINEARIZABLE, Consistency, Freshness
 from raftkv.database.interface import Database
-from raftkv.database.listing import RangeView
+from raftkv.database.listing import RangeView, item_at
 from raftkv.database.locks import Locks, QueueRequest, held
 from raftkv.database.node_interface import Backup, NodeInterface
 from raftkv.database.sharding.shard_admin import ShardAdmin
@@ -111,7 +111,7 @@ class UserDatabase:
     ) -> Item | None:
         self.sharding.require_range(key, key + b"\0")
         await self.refresh(consistency, deadline)
-        return self.item(key, revision)
+        return await item_at(self, key, revision)
 
     def item(self, key: bytes, revision: int = 0) -> Item | None:
         self.session.require_key(READ, key)

@@ -22,7 +22,7 @@ from raftkv.database.consistency import (
 from raftkv.database.deletions import Range, check_deletion
 from raftkv.database.etcd.operations import EtcdOperations
 from raftkv.database.fingerprint import fingerprint_of
-from raftkv.database.listing import RangeView
+from raftkv.database.listing import RangeView, item_at, oldest_revision
 from raftkv.database.locks import NodeLocks
 from raftkv.database.node_interface import NodeInterface
 from raftkv.database.rejections import condition_failed
@@ -41,6 +41,7 @@ from raftkv.errors import (
     ShuttingDown,
     TooManyRequests,
 )
+from raftkv.history.archive import Archive
 from raftkv.kv.commands.commands import (
     AsUser,
     Compact,
@@ -88,12 +89,14 @@ class NodeDatabase:
         quota_bytes: int = 0,
         root_tokens: Sequence[str] = (),
         other_groups: OtherGroups | None = None,
+        archive: Archive | None = None,
     ) -> None:
         """``machine``: the node's. ``quota_bytes``: more keys and values aren't stored; 0: no limit.
         ``root_tokens``: clients must authenticate, and these are an administrator's. ``other_groups``:
-        None: this node can't reach any.
+        None: this node can't reach any. ``archive``: None: it keeps no history on disk.
         """
         self.service = service
+        self.archive = archive
         self._hub = hub
         self._machine = machine
         self._store = machine.store  # the same one for as long as the machine lives
@@ -142,7 +145,7 @@ class NodeDatabase:
     ) -> Item | None:
         self.sharding.require_range(key, key + b"\0")  # NB: this group needn't have a quorum then
         await self.refresh(consistency, deadline)
-        return self.item(key, revision)
+        return await item_at(self, key, revision)
 
     def refresh(self, consistency: Consistency, deadline: float) -> Awaitable[Freshness]:
         return wait_until_fresh(self.service, self._store, consistency, deadline)
@@ -150,6 +153,11 @@ class NodeDatabase:
     @property
     def revision(self) -> int:
         return self._store.revision
+
+    @property
+    def oldest_revision(self) -> int:
+        """The oldest that can be read by its number; 0 if all can."""
+        return oldest_revision(self._store, self.archive)
 
     def item(self, key: bytes, revision: int = 0) -> Item | None:
         if self._machine.shards is not None:
@@ -178,7 +186,9 @@ class NodeDatabase:
         revision = self.sharding.revision(start, end, revision)
         check_reached(self._store, revision)
         check = self.sharding.stay_check(start, end)
-        return RangeView(self._store, revision or self._store.revision, start, end, check=check)
+        return RangeView(
+            self._store, revision or self._store.revision, start, end, check=check, archive=self.archive
+        )
 
     def lease(self, lease: int) -> LeaseState | None:
         self.sharding.require_lease(lease)
@@ -210,7 +220,7 @@ class NodeDatabase:
     def watch(self, start: bytes, end: bytes | None, after: int | None = None) -> Watch:
         if self._machine.shards is not None:
             self.sharding.require_range(start, end)
-        return Watch(self._hub, start, end, after)
+        return Watch(self._hub, start, end, after, self.archive)
 
     def check_watches(self, most: int) -> None:
         if self._hub.is_closed:
@@ -222,9 +232,8 @@ class NodeDatabase:
         self._hub.close()
 
     async def require_history(self, after: int, deadline: float) -> None:
-        history = self._store.history
-        if after < history.compacted:
-            raise compacted(self._store, after + 1, history.compacted + 1)
+        if after < (oldest := self.oldest_revision):
+            raise compacted(self._store, after + 1, oldest + 1)
 
     async def wait_for_change(self, key: bytes, since: int, *, until: float) -> bool:
         self.sharding.require_range(key, key + b"\0")

@@ -3,16 +3,22 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from contextlib import suppress
+from dataclasses import replace
+from itertools import islice
 from operator import itemgetter
+from typing import Any, Protocol
 
 from raftkv.database.consistency import compacted
 from raftkv.database.large_requests import let_others_run
+from raftkv.errors import RevisionCompacted
+from raftkv.history.archive import Archive, gone
 from raftkv.kv.store.history import Compacted
 from raftkv.kv.store.range_reader import Listing, RangeReader
-from raftkv.kv.store.row import Item
+from raftkv.kv.store.row import FIRST_KEY, Item
 from raftkv.kv.store.store import Store, prefix_end
 
-__all__ = ["Listing", "RangeView", "merged"]
+__all__ = ["Listing", "RangeView", "item_at", "merged", "oldest_revision"]
 
 _FOLDERS = 40  # at a time: each may be in a bucket that is still to be put in order
 _ITEMS = 1_000
@@ -30,6 +36,7 @@ class RangeView:
         hides: Callable[[bytes], bool] | None = None,
         *,
         check: Callable[[], None] = lambda: None,
+        archive: Archive | None = None,
     ) -> None:
         """``hides``: tells keys that don't count; None: there are none. ``check``: raises if the store no
         longer has the keys. NB: the history doesn't tell that rows have moved.
@@ -38,15 +45,21 @@ class RangeView:
         self.revision = revision
         self._store = store
         self._hides = hides
+        self._start, self._end = start, end
+        self._archive = archive if start >= FIRST_KEY else None
         self._view = RangeReader(store, revision, start, end, hides)
 
     async def count(self) -> int:
         """How many keys there are."""
-        if self._hides is None:
-            await self._catch_up()
+        if self._hides is None and await self._catch_up():
             return self._view.count()
-        page = await self.page(None, keys_only=True)  # rare: while shards move
-        return len(page.items)
+        count, bound = 0, None  # rare: while shards move, or from the archive
+        while True:
+            page = await self.page(_ITEMS, bound=bound, keys_only=True)
+            count += len(page.items)
+            if (bound := page.rest) is None:
+                return count
+            await let_others_run()
 
     async def page(
         self,
@@ -64,11 +77,10 @@ class RangeView:
         folders: list[bytes] = []
         size_bytes = 0
         while True:
-            await self._catch_up()
             wanted = _FOLDERS if delimiter else _ITEMS
             if limit is not None:
                 wanted = min(wanted, limit - len(items) - len(folders))
-            part = self._view.page(
+            part = await self._step(
                 wanted,
                 bound=bound,
                 reverse=reverse,
@@ -87,14 +99,77 @@ class RangeView:
                 return Listing(items, folders, bound, size_bytes)
             await let_others_run()
 
-    async def _catch_up(self) -> None:
-        """Take into account what has changed since the last step."""
+    async def _catch_up(self) -> bool:
+        """Take into account what has changed since the last step. False: that is no longer in memory."""
         try:
             while not self._view.catch_up():
                 await let_others_run()
-        except Compacted as error:
-            raise compacted(self._store, self.revision, error.oldest) from None
+        except Compacted:
+            return False
         self._check()
+        return True
+
+    async def _step(self, limit: int, *, bound: bytes | None, reverse: bool, **options: Any) -> Listing:
+        if await self._catch_up():
+            return self._view.page(limit, bound=bound, reverse=reverse, **options)
+        start, end = (self._start, bound or self._end) if reverse else (bound or self._start, self._end)
+        reader, rest = await self._from_archive(start, end, min(_ITEMS, limit + 1), reverse=reverse)
+        part = reader.page(limit, bound=end if reverse else start, reverse=reverse, **options)
+        if part.rest is not None or rest is None:
+            return part
+        if part.folders:  # the last one may continue beyond this step
+            beyond = part.folders[-1] if reverse else prefix_end(part.folders[-1])
+            rest = beyond and (min if reverse else max)(rest, beyond)
+        return replace(part, rest=rest, is_paused=rest is not None)
+
+    async def _from_archive(
+        self, start: bytes, end: bytes | None, limit: int, *, reverse: bool
+    ) -> tuple[RangeReader, bytes | None]:
+        """A reader for about ``limit`` keys at the beginning of a range, and where the range continues."""
+        store, archive = self._store, self._archive
+        while archive is not None and self.revision >= archive.oldest_revision:
+            now = store.revision
+            rows = islice(store.rows(start, end, reverse=reverse), max(limit, _FOLDERS), None)
+            rest = next((key + b"\0" * reverse for key, _ in rows), None)
+            low, high = (rest or start, end) if reverse else (start, rest or end)
+            former = await archive.former(low, high, self.revision, max(limit, _FOLDERS), reverse=reverse)
+            if former.gone:
+                raise gone(former.gone[0])
+            rest = former.rest or rest
+            low, high = (rest or start, end) if reverse else (start, rest or end)
+            reader = RangeReader(store, now, low, high, self._hides)
+            reader.go_back((each.key, each.old) for each in former.records if not self._is_hidden(each.key))
+            with suppress(Compacted):  # the history in memory was trimmed meanwhile
+                while not reader.catch_up():
+                    await let_others_run()
+                self._check()
+                return reader, rest
+        raise compacted(store, self.revision, oldest_revision(store, archive))
+
+    def _is_hidden(self, key: bytes) -> bool:
+        return self._hides is not None and self._hides(key)
+
+
+class Readable(Protocol):
+    """The part of ``Database`` that ``item_at`` needs."""
+
+    def item(self, key: bytes, revision: int = 0) -> Item | None: ...
+
+    def view(self, start: bytes, end: bytes | None, revision: int = 0) -> RangeView: ...
+
+
+async def item_at(database: Readable, key: bytes, revision: int) -> Item | None:
+    """``database.item``, also if only the archive has that revision."""
+    with suppress(RevisionCompacted):
+        return database.item(key, revision)
+    page = await database.view(key, key + b"\0", revision).page(1)
+    return next((item for _, item in page.items), None)
+
+
+def oldest_revision(store: Store, archive: Archive | None) -> int:
+    """The oldest that can be read by its number."""
+    in_memory = store.history.compacted
+    return in_memory if archive is None else min(in_memory, archive.oldest_revision)
 
 
 def merged(parts: Sequence[Listing], limit: int, max_bytes: int | None, *, reverse: bool) -> Listing:

@@ -5,8 +5,10 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 
+from raftkv.errors import RevisionCompacted
+from raftkv.history.archive import Archive
 from raftkv.kv.store.history import Change, Compacted
-from raftkv.kv.store.row import MAX_REVISION
+from raftkv.kv.store.row import FIRST_KEY, MAX_REVISION
 from raftkv.kv.store.store import prefix_end
 from raftkv.kv.store.watch import Hub, Pulled
 
@@ -18,9 +20,18 @@ class Watch:
     a context manager.
     """
 
-    __slots__ = ("_beats", "_hub", "_on_close", "_watcher", "_woken", "end", "pull", "skip", "start")
+    __slots__ = (
+        "_archive", "_beats", "_check", "_hub", "_loaded", "_on_close", "_uses_archive", "_watcher", "_woken",
+        "end", "start",
+    )  # fmt: skip
 
-    def __init__(self, hub: Hub, start: bytes, end: bytes | None, after: int | None) -> None:
+    def __init__(
+        self, hub: Hub, start: bytes, end: bytes | None, after: int | None, archive: Archive | None = None
+    ) -> None:
+        self._archive = archive if start >= FIRST_KEY else None
+        self._uses_archive = False
+        self._loaded: tuple[list[Change], int] | Compacted | None = None
+        self._check: Callable[[], None] = lambda: None
         self.start, self.end = start, end
         self._hub = hub
         self._beats = hub.beats
@@ -32,7 +43,6 @@ class Watch:
             self._watcher = hub.watch_prefix(start, end, after, self._woken.set)
         else:
             self._watcher = hub.watch_range(start, end, after, self._woken.set)
-        self.pull, self.skip = self._watcher.pull, self._watcher.skip  # see ``kv.store.watch.Watcher``
 
     def __enter__(self) -> Watch:
         return self
@@ -47,16 +57,47 @@ class Watch:
 
     def guard(self, check: Callable[[], None], on_close: Callable[[], None]) -> None:
         """From now on, call ``check`` before each ``pull`` and ``skip``, and ``on_close`` in ``close``."""
+        self._check, self._on_close = check, on_close
 
-        def pull(until: int = MAX_REVISION) -> Pulled:
-            check()
-            return self._watcher.pull(until)
+    async def load(self) -> None:
+        """If the next changes are no longer in memory, read some from the archive. Call it before ``pull``,
+        which from then on says that there are more, instead of raising ``Compacted``.
+        """
+        self._uses_archive = self._archive is not None
+        if self._archive is None or self._loaded is not None or not self._is_behind:
+            return
+        try:
+            # NB: as in etcd, a watch may begin with the changes of the compacted revision.
+            if self.position + 1 < self._archive.oldest_revision:
+                raise RevisionCompacted("it is compacted")
+            self._loaded = await self._archive.changes(self.start, self.end, self.position)
+        except RevisionCompacted as error:
+            known = error.extra.get("oldest")
+            oldest = known if isinstance(known, int) else self._archive.oldest_revision
+            in_memory = self._hub.store.history.compacted
+            self._loaded = Compacted(min(oldest, in_memory) if oldest > self.position else in_memory)
 
-        def skip() -> None:
-            check()
-            self._watcher.skip()
+    @property
+    def _is_behind(self) -> bool:
+        return self.position < self._hub.store.history.compacted
 
-        self.pull, self.skip, self._on_close = pull, skip, on_close
+    def pull(self, until: int = MAX_REVISION) -> Pulled:
+        """See ``kv.store.watch.Watcher``."""
+        self._check()
+        loaded, self._loaded = self._loaded, None
+        if isinstance(loaded, Compacted):
+            raise loaded
+        if loaded is not None:
+            self._watcher.move_to(max(self.position, min(loaded[1], until)))
+            return Pulled([each for each in loaded[0] if each[0] <= until], more=True)
+        self._hub.look()
+        return Pulled([], more=True) if self._uses_archive and self._is_behind else self._watcher.pull(until)
+
+    def skip(self) -> None:
+        """Skip all changes that weren't pulled yet."""
+        self._check()
+        self._loaded = None
+        self._watcher.skip()
 
     def call_back(self, wake: Callable[[], None]) -> None:
         """Instead of ``wait``, for a task that has many watches."""

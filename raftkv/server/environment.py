@@ -110,6 +110,11 @@ class Environment(Protocol):
     @property
     def secrets(self) -> Secrets: ...
 
+    @property
+    def wall_clock(self) -> Callable[[], float] | None:
+        """The system's time in seconds since 1970. None: changes get no times, and there is no archive."""
+        ...
+
     def clock(self) -> float:
         """The current time in seconds, on the event loop's clock. NB: leases need the time of the call.
         uvloop's own ``time`` is that of the start of the iteration.

@@ -43,6 +43,7 @@ class RealEnvironment:
         self.secrets = secrets
         self.random = Random()  # noqa: S311 - for timeouts; ids come from the operating system
         self.clock = time.monotonic
+        self.wall_clock = time.time
 
     def disk(
         self, wal: Wal, on_failure: Callable[[BaseException], None], on_fsync: Callable[[float], None]

@@ -18,6 +18,7 @@ from raftkv.database import NodeDatabase
 from raftkv.database.sharding.group_status import REPORT_S
 from raftkv.database.sharding.mover import Mover
 from raftkv.errors import RaftkvError, StartError, TimedOut
+from raftkv.history import backfill
 from raftkv.kv.store.watch import Hub
 from raftkv.replica.replica import Replica
 from raftkv.replica.waiting import ReplicaLimits
@@ -32,6 +33,7 @@ from raftkv.server.monitors.exposure import warn_if_exposed
 from raftkv.server.monitors.housekeeping import Housekeeping
 from raftkv.server.monitors.log_monitor import LogMonitor
 from raftkv.server.monitors.members import MemberTracker
+from raftkv.server.monitors.past import Past
 from raftkv.server.monitors.state_comparison import StateComparison
 from raftkv.server.revisions import RevisionWaiters
 from raftkv.server.service import NodeService
@@ -127,6 +129,7 @@ class NodeRuntime:
                 on_peer_lost=self._on_peer_lost,
                 on_offer=lambda sender, offer: self._snapshots.receiver.offered(sender, offer),
                 on_question=self._on_question,
+                on_archive_question=lambda question: backfill.answer(self._past.archive, question),
                 acknowledged=lambda node: self._rejection.acknowledged(node),
                 last_index=lambda: log.last_index,
                 on_bulk_up=self._on_bulk_link_up,
@@ -139,7 +142,9 @@ class NodeRuntime:
         self._revisions = RevisionWaiters(lambda: store.revision)
         self._members = MemberTracker(core, self._begin_to_stop)
         self._hub = Hub(store, asyncio.get_running_loop().call_soon)
+        self._past = Past(core, self._environment.wall_clock, self._environment.worker)
         self._snapshots = SnapshotJobs(core, begin, self._environment)
+        self._snapshots.own.before_finish = self._past.flush
         self._space_worker = self._environment.worker("raftkv-disk-space")
         self._space = DiskSpace(core, self._snapshots.own, self._space_worker, self._on_space)
         self._housekeeping = Housekeeping(core)
@@ -154,6 +159,7 @@ class NodeRuntime:
             comparison=self._comparison,
             revisions=self._revisions,
             log_monitor=self._log_monitor,
+            archive=self._past.archive,
         )
         self._other_groups = self._environment.other_groups()
         self.database = NodeDatabase(
@@ -163,6 +169,7 @@ class NodeRuntime:
             quota_bytes=core.config.quota_bytes,
             root_tokens=self._environment.secrets.root_tokens(),
             other_groups=self._other_groups,
+            archive=self._past.archive,
         )
         self._environment.secrets.on_new_root_tokens = self.database.accounts.set_root_tokens
 
@@ -203,6 +210,7 @@ class NodeRuntime:
             if self._other_groups is not None:
                 await self._other_groups.close()
             await asyncio.to_thread(self._disk.close)
+            await self._past.close()
             self._snapshots.close()
             self._space_worker.close()
         if self._failure is not None:
@@ -220,6 +228,7 @@ class NodeRuntime:
             "exposure_warning": self._warn_if_exposed,
             "mover": self._move_shards,
             "group_reports": self._report_group,
+            **self._past.background_work(),
         }
         if self._environment.secrets.files:
             work["secrets"] = self._environment.secrets.follow
@@ -230,7 +239,8 @@ class NodeRuntime:
     async def _report_status(self) -> None:
         while True:
             self._log_monitor.check(self._intervals.status_s)
-            self._network.publish(self.service.summary())
+            self._past.check_clock()
+            self._network.publish(self.service.summary() | self._past.report())
             self._note_links()
             self._members.check()
             self._rejection.check()
@@ -383,6 +393,8 @@ class NodeRuntime:
     def _on_space(self, own: OwnSpace) -> None:
         service, replica, voters = self.service, self._replica, self._replica.node.membership.voters
         service.own_space = own
+        if self._past.archive is not None:
+            self._past.archive.free_disk_bytes = own.free_bytes
         free_bytes = majority_free_bytes(voters, replica.node.node_id, own, self._network.views())
         self._housekeeping.note_disk_space(is_short=not free_bytes)
         unwritten_bytes = replica.waiting["command_bytes"]

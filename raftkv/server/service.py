@@ -9,6 +9,7 @@ from typing import Any
 from raftkv.consensus.roles import Leader
 from raftkv.consensus.types import NodeId
 from raftkv.errors import Outcome, TimedOut
+from raftkv.history.archive import Archive
 from raftkv.server.environment import NodeCore
 from raftkv.server.monitors.disk_space import OwnSpace
 from raftkv.server.monitors.eviction import RejectionMonitor, committed_members
@@ -36,6 +37,7 @@ class NodeService:
         comparison: StateComparison,
         revisions: RevisionWaiters,
         log_monitor: LogMonitor,
+        archive: Archive | None,
     ) -> None:
         driver = core.driver
         self.node_id = core.config.node_id
@@ -51,6 +53,7 @@ class NodeService:
         self._snapshots = snapshots
         self._comparison = comparison
         self._log_monitor = log_monitor
+        self._archive = archive
         self.stopping = False
         self.own_space = OwnSpace()
         self._started_s = asyncio.get_running_loop().time()
@@ -161,6 +164,7 @@ class NodeService:
             "dropped_messages": self._network.dropped_messages(),
             "log": self._snapshots.own.log_status(),
             "snapshot": self._snapshots.status(),
+            "archive": None if self._archive is None else self._archive.status(),
             "disk": dataclasses.asdict(self._core.disk.statistics()),
         }
         if isinstance(node.role, Leader):

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
 from typing import Protocol
 
@@ -13,6 +13,14 @@ from raftkv.transport.wire.snapshot_stream import SnapshotOffer
 OnQuestion = Callable[[bytes], bytes | None]
 """Answers a request from an initial member (``server/bootstrap/rules.py``). None: not now. Raises ValueError.
 """
+
+
+OnArchiveQuestion = Callable[[bytes], Awaitable[bytes | None]]
+"""Like ``OnQuestion``, for a member that lacks history (``history/backfill.py``)."""
+
+
+async def _not_now(question: bytes) -> None:
+    return None
 
 
 class IncomingSnapshot(Protocol):
@@ -54,6 +62,7 @@ class PeerEvents:
     on_peer_lost: Callable[[NodeId], None]
     on_offer: OnOffer = lambda sender, offer: None
     on_question: OnQuestion = lambda question: None
+    on_archive_question: OnArchiveQuestion = _not_now
     on_bulk_up: Callable[[NodeId], None] = lambda peer: None
     on_link_change: Callable[[NodeId, str, bool], None] = lambda node, direction, up: None
     acknowledged: Callable[[NodeId], int] = lambda node: 0

@@ -21,7 +21,7 @@ from raftkv.transport.events import PeerEvents
 from raftkv.transport.hello import BULK_PATH, LINK_PATH, STOPPING, CloseCode, Rejection
 from raftkv.transport.limits import LinkLimits
 from raftkv.transport.peers import Direction, PeerRegister
-from raftkv.transport.port import PeerPort
+from raftkv.transport.port import ARCHIVE_PATH, PeerPort
 from raftkv.transport.rejection_log import RejectionLog
 from raftkv.transport.snapshot_transfer import SNAPSHOT_PATH, SnapshotServer
 from raftkv.transport.socket import bound_retransmission, close_politely, ending, next_message
@@ -56,6 +56,7 @@ class Listener:
     ) -> None:
         """``on_link``: for each new link. ``on_link_end``: when the last one from a node has ended."""
         self._port = PeerPort(events.on_question, certificates)
+        self._port.answer_at(ARCHIVE_PATH, events.on_archive_question)
         self._snapshot_server = SnapshotServer(register, limits, events.on_offer, self._port.note_peer)
         self._register = register
         self._on_envelopes = events.on_envelopes

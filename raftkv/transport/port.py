@@ -20,13 +20,14 @@ from raftkv.base.certificate_names import NODE_URI, common_name, is_node
 from raftkv.base.logs import get_logger
 from raftkv.errors import StartError
 from raftkv.transport.acceptor import TcpAcceptor
-from raftkv.transport.events import OnQuestion
-from raftkv.transport.socket import target
+from raftkv.transport.events import OnArchiveQuestion, OnQuestion
+from raftkv.transport.socket import failure_of, target
 from raftkv.transport.tls.reloading import Certificates
 
 logger = get_logger(__name__)
 
 BOOTSTRAP_PATH = "/raft/v1/bootstrap"
+ARCHIVE_PATH = "/raft/v1/archive"
 MAX_QUESTION_BYTES = 256 << 10
 MAX_UNIDENTIFIED = 64
 _KEEPALIVE_S = 5.0
@@ -89,13 +90,16 @@ class PeerPort:
     """Add routes to ``router`` before calling ``open``."""
 
     def __init__(self, on_question: OnQuestion, certificates: Certificates | None = None) -> None:
-        self._on_question = on_question
+
+        async def on_bootstrap(question: bytes) -> bytes | None:
+            return on_question(question)
+
         self._certificates = certificates
         self._app = web.Application(
             middlewares=[_reject_users, _reject_others], client_max_size=MAX_QUESTION_BYTES
         )
         self.router = self._app.router
-        self.router.add_post(BOOTSTRAP_PATH, self._answer)
+        self.answer_at(BOOTSTRAP_PATH, on_bootstrap, "application/json")
         self._runner: web.AppRunner | None = None
         self._acceptor: TcpAcceptor | None = None
         self._unidentified: dict[asyncio.Transport, None] = {}  # oldest first
@@ -149,14 +153,19 @@ class PeerPort:
             await self._runner.cleanup()
             self._runner = None
 
-    async def _answer(self, request: web.Request) -> web.Response:
-        try:
-            answer = self._on_question(await request.read())
-        except ValueError as error:
-            return web.Response(status=400, text=f"{error}\n")
-        if answer is None:
-            return web.Response(status=503, text="this node can't answer yet\n")
-        return web.Response(body=answer, content_type="application/json")
+    def answer_at(
+        self, path: str, answer: OnArchiveQuestion, content_type: str = "application/msgpack"
+    ) -> None:
+        async def respond(request: web.Request) -> web.Response:
+            try:
+                body = await answer(await request.read())
+            except ValueError as error:
+                return web.Response(status=400, text=f"{error}\n")
+            if body is None:
+                return web.Response(status=503, text="this node can't answer yet\n")
+            return web.Response(body=body, content_type=content_type)
+
+        self.router.add_post(path, respond)
 
 
 async def ask(
@@ -174,3 +183,16 @@ async def ask(
         if response.status != 200:
             raise ValueError(f"answered HTTP {response.status}")
         return await response.content.read(MAX_QUESTION_BYTES)
+
+
+async def ask_archive(address: str, question: bytes, certificates: Certificates | None) -> bytes:
+    """The answer of the member at ``address``. Raises OSError."""
+    try:
+        async with (
+            aiohttp.ClientSession(timeout=aiohttp.ClientTimeout(total=60, connect=2)) as session,
+            session.post(**target(address, ARCHIVE_PATH, certificates), data=question) as response,
+        ):
+            response.raise_for_status()
+            return await response.read()
+    except aiohttp.ClientError as error:
+        raise OSError(failure_of(error)) from None

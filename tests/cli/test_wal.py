@@ -26,7 +26,7 @@ from raftkv.consensus.types import (
     Write,
 )
 from raftkv.kv.commands import steps
-from raftkv.kv.commands.commands import BatchId, Command, encode_batch
+from raftkv.kv.commands.commands import BatchId, Command, Purge, Trim, encode, encode_batch
 from raftkv.kv.commands.idempotency_numbers import client_token
 from raftkv.kv.commands.operations import Compare, Condition, ConditionKind, Relation, Target
 from raftkv.storage.disk import OsFiles
@@ -164,6 +164,8 @@ def test_every_command_is_shown() -> None:
         encode_keep_alive(7): "keep alive lease=7",
         encode_revoke(7): "revoke lease=7",
         encode_compact(9): "compact revision=9",
+        encode(Trim(9)): "trim revision=9",
+        encode(Purge(b"a")): "purge a",
         encode_step("home", steps.Freeze, 17, 3): "shards freeze shard=17 epoch=3",
         msgpack.packb(
             [18, [4, [], [[1, b"a", b"x", 7, False]], []]]

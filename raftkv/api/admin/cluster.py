@@ -54,6 +54,7 @@ class Status(Struct):
     keys: Natural
     log: dict[str, Any]
     snapshot: dict[str, Any]
+    archive: dict[str, Any] | None
     disk: dict[str, Any]
     log_stuck: bool
     consensus: Literal["raft", "paxos"]

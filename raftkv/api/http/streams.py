@@ -159,6 +159,7 @@ class _Sender:
         watch = source.watch
         await self._write(source.begin())
         while True:
+            await watch.load()
             try:
                 taken = source.take()
             except Compacted as error:

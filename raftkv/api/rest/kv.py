@@ -35,6 +35,7 @@ from raftkv.api.http.request import Body, Request, check_encoding
 from raftkv.api.http.response import common_headers, content_headers, item_headers, no_such_key
 from raftkv.api.http.routes import STORE_HEADERS, Returns, Routes, structured
 from raftkv.api.rest.conditions import READ_CONDITIONS, WRITE_CONDITIONS, read_condition, write_condition
+from raftkv.database.listing import item_at
 from raftkv.database.rejections import condition_failed
 from raftkv.errors import BadRequest, DiskFull, KeyNotFound, QuotaExceeded, UpgradeUnfinished
 from raftkv.kv.commands.operations import ConditionKind
@@ -154,7 +155,8 @@ async def get_key(request: Request) -> Response:
     freshness = await request.refresh()
     if (unchanged_at := await _unchanged_at(request)) is not None:
         return Response(headers=common_headers(database.service, unchanged_at, None, freshness), status=304)
-    item = database.item(key, request[REVISION] or 0)
+    revision = request[REVISION]
+    item = await item_at(database, key, revision) if revision else database.item(key)
     if item is None:
         raise no_such_key(database.service, database.revision, freshness)
     headers = common_headers(database.service, database.revision, None, freshness) | item_headers(

@@ -158,9 +158,11 @@ def ms(value: str | float) -> float:
 @click.option(
     "--history-changes",
     default=50_000,
-    help="Changes to keep for reads of earlier revisions and interrupted watches. At most 100000.",
+    help="Changes to keep in memory, at most 100000. Older ones are read from the archive.",
 )
-@click.option("--history-ms", type=ms, default=3_600_000.0, help="How long to keep old revisions.")
+@click.option("--history-ms", type=ms, default=3_600_000.0, help="How long to keep changes in memory.")
+@click.option("--archive-bytes", default=1 << 30, help="Maximum size of the history on disk. 0 keeps none.")
+@click.option("--archive-ms", type=ms, default=7 * 86_400_000.0, help="How long to keep changes on disk.")
 @click.option("--max-key-bytes", default=4096, help="Maximum size of a key.")
 @click.option("--max-value-bytes", default=1 << 20, help="Maximum size of a value.")
 @click.option("--max-request-bytes", default=3 << 19, help="Maximum size of a request.")

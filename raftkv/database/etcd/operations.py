@@ -17,7 +17,7 @@ from raftkv.database.auth.sessions import Session
 from raftkv.database.etcd.versions import Versions
 from raftkv.database.executor import Executor
 from raftkv.database.large_requests import TimeSlice
-from raftkv.database.listing import RangeView
+from raftkv.database.listing import RangeView, item_at
 from raftkv.database.rejections import rejection
 from raftkv.errors import CrossShard, Outcome, RaftkvError, TooCostly, TooLarge
 from raftkv.kv.commands.commands import Etcd, UserCommand
@@ -85,10 +85,15 @@ class Keys(Executor, Protocol):
     def authorize(self, command: UserCommand) -> None: ...
 
 
+class AllKeys(Executor, Protocol):
+    @property
+    def oldest_revision(self) -> int: ...
+
+
 class EtcdOperations:
     """``keys`` checks the user's permissions, and ``unrestricted`` doesn't."""
 
-    def __init__(self, keys: Keys, unrestricted: Executor, machine: KvMachine) -> None:
+    def __init__(self, keys: Keys, unrestricted: AllKeys, machine: KvMachine) -> None:
         self._keys = keys
         self._session = keys.session
         self._all = unrestricted
@@ -129,7 +134,7 @@ class EtcdOperations:
     @property
     def compacted(self) -> int:
         """The oldest revision that can be read; 0 if nothing was compacted."""
-        return self._machine.store.history.compacted
+        return self._all.oldest_revision
 
     @property
     def alarms(self) -> Sequence[tuple[int, int]]:
@@ -147,7 +152,7 @@ class EtcdOperations:
             query.end,
         )
         if end == start + b"\0":
-            item = self._keys.item(start, revision)
+            item = await item_at(self._keys, start, revision)
             if item is None:
                 return EtcdResult(now)
             if not (query.keys_only or query.count_only or query.has_filters):
@@ -229,7 +234,7 @@ class EtcdOperations:
         if self._session is not None:
             self._session.require(Action.WATCH, start, end)
         history = self._machine.store.history
-        if history.last_compacted is None:
+        if history.last_compacted is None or history.compacted != self.compacted:
             return None
         return [
             each for each in history.last_compacted if start <= each[1] and (end is None or each[1] < end)

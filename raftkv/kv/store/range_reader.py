@@ -9,7 +9,7 @@ A step visits a limited number of rows. The store may hold 100,000 keys that did
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
 
 from raftkv.kv.store.ordered import OrderedRows
@@ -51,6 +51,11 @@ class RangeReader:
         self._seen = revision  # the changes up to here are included
         self._former = OrderedRows()  # of keys that changed since: the row at ``revision``, or ``_ABSENT``
         self._more = 0  # how many more of them exist now than at ``revision``
+
+    def go_back(self, rows: Iterable[tuple[bytes, bytes | None]]) -> None:
+        """Show these earlier rows instead; None: the key didn't exist. Call it first, and don't ``count``."""
+        for key, row in rows:
+            self._former.add(key, _ABSENT if row is None else row)
 
     def catch_up(self) -> bool:
         """Process some of the latest changes. Returns whether ``count`` and ``page`` may be called now."""

@@ -98,6 +98,10 @@ class Watcher:
             self._at = None
         return Pulled(changes, more=False)
 
+    def move_to(self, revision: int) -> None:
+        """Its changes up to ``revision`` were found elsewhere."""
+        self.is_called, self._at = False, revision
+
     def skip(self) -> None:
         """Skip all changes that it hasn't pulled yet."""
         self._hub.look()

@@ -14,7 +14,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
@@ -81,6 +81,8 @@ class Snapshots:
         self.is_short_of_space = False
         self.has_room = True  # for the next one
         self._only_kept = Index(0)  # index of the newest snapshot when only it was kept
+        # Saves what a start from the new snapshot would no longer get from the log.
+        self.before_finish: Callable[[], Awaitable[None]] | None = None
         self.longest_step_ms = 0.0
         self.written_bytes = 0  # of the one that is being taken
         self.largest_entry_bytes = 0  # since the start
@@ -176,6 +178,8 @@ class Snapshots:
         file = self.create(meta, encode_membership(self._replica.node.membership_at(meta.index)))
         try:
             await self._write(export, file, pace)
+            if self.before_finish is not None:
+                await self.before_finish()
             size_bytes = await file.finish()
         except BaseException:
             file.abort()

@@ -23,6 +23,7 @@ from raftkv.kv.commands.commands import (
     Level,
     Once,
     OnceForClient,
+    Purge,
     Revoke,
     Tick,
     Trim,
@@ -204,6 +205,9 @@ class StoreModel:
                 result = self.execute(inner)
                 self._user = ""
                 return result
+            case Purge():
+                self._compacted = self.keys.revision
+                return Done(self.keys.revision)
             case Compact(upto) | Trim(upto):
                 if upto > revision:
                     return self._rejected(Reason.FUTURE_REVISION)

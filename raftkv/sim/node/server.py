@@ -449,6 +449,7 @@ class SimEnvironment:
         self.secrets = Secrets(config)
         self.random = server.context.world.random
         self.clock = server.loop.time
+        self.wall_clock = None
 
     def disk(
         self, wal: Wal, on_failure: Callable[[BaseException], None], on_fsync: Callable[[float], None]

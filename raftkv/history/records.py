@@ -1,0 +1,97 @@
+"""What the archive stores, what the node tells it, and what it answers."""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+from raftkv.kv.store.history import Change
+
+
+class Record(NamedTuple):
+    """One change of a key. Only the row that it has replaced is stored: its new row is the ``old`` one of the
+    key's next change, or still in the store. So each value is written once, and only when it is replaced.
+    """
+
+    revision: int
+    key: bytes
+    old: bytes | None  # None: the key was created
+    is_deletion: bool
+    wall_ms: int
+    cluster_ms: int
+    user: str  # "": none, as without access control, or if a lease has ended
+
+
+class Gap(NamedTuple):
+    """The changes of ``key`` up to ``revision`` were removed: to make room, or to purge them."""
+
+    key: bytes
+    revision: int
+    is_purged: bool
+
+
+class Span(NamedTuple):
+    """The archive has all changes after the revision ``after`` up to ``until``, except for gaps."""
+
+    after: int
+    after_wall_ms: int  # no change up to ``after`` is later than this
+    until: int
+    is_final: bool  # False: the other members may have earlier changes
+
+
+class Former(NamedTuple):
+    """What keys were at some revision. ``records``: the first later change of each key that has one, in the
+    order that was asked for. ``gone``: keys for which that isn't known; they have no record. ``rest``: where
+    the range continues, as in ``Listing``; None: it doesn't.
+    """
+
+    records: list[Record]
+    gone: list[bytes]
+    rest: bytes | None
+
+
+class Older(NamedTuple):
+    """One member's answer to another: all of its changes after the revision ``after``, up to the one asked
+    for, and the gaps among them.
+    """
+
+    after: int
+    after_wall_ms: int
+    records: list[Record]
+    gaps: list[Gap]
+    compacted: int
+
+
+# -- what the node tells the archive, in the order in which it happened --------------------------------------
+
+
+class Changed(NamedTuple):
+    changes: list[Change]
+    wall_ms: int
+    cluster_ms: int
+    user: str
+
+
+class Skipped(NamedTuple):
+    """The state is now that of ``revision``. Changes up to it may not have been told."""
+
+    revision: int
+    wall_ms: int
+
+
+class Founded(NamedTuple):
+    """The state of ``revision`` was restored or imported: it has no earlier history."""
+
+    revision: int
+    wall_ms: int
+
+
+class CompactedTo(NamedTuple):
+    revision: int
+
+
+class Purged(NamedTuple):
+    key: bytes
+    revision: int
+
+
+Note = Changed | Skipped | Founded | CompactedTo | Purged

@@ -1,0 +1,67 @@
+from __future__ import annotations
+
+from datetime import UTC, datetime, timedelta
+from zoneinfo import ZoneInfo
+
+import pytest
+
+from raftkv.base.moments import as_text, parse_moment
+from raftkv.consensus.types import NodeId
+from raftkv.history.clock import REPORTED, Timeline, WallClock
+from raftkv.replica.interfaces import PeerView
+
+NOW, FUTURE, PAST = 1_800_000_000_000, 1_900_000_000_000, 1_000
+
+
+def stamp(own_ms: int, *others_ms: int | None, last_ms: int = NOW - 500) -> int:
+    """None: that voter has never reported."""
+    peers = [
+        PeerView(NodeId(f"n{at}"), "", True, None, None if each is None else {REPORTED: each - 100}, 100.0)
+        for at, each in enumerate(others_ms)
+    ]
+    return WallClock(
+        NodeId("me"),
+        own=lambda: own_ms / 1000,
+        monotonic=lambda: 5.0,
+        voters=lambda: [NodeId("me"), *(each.node for each in peers)],
+        peers=lambda: peers,
+        last_ms=lambda: last_ms,
+    ).now_ms()
+
+
+@pytest.mark.parametrize("wrong", [FUTURE, PAST])
+def test_one_wrong_clock_changes_no_stamp(wrong: int) -> None:
+    assert stamp(wrong, NOW, NOW) == stamp(NOW, wrong, NOW) == NOW
+    for clocks in ((wrong, NOW, None), (NOW, wrong, None)):
+        assert abs(stamp(*clocks) - NOW) <= 500
+
+
+def test_a_clock_that_agrees_is_used_as_it_is() -> None:
+    assert stamp(NOW, NOW - 300, NOW - 400) == stamp(NOW) == NOW
+
+
+def test_times_go_back_only_if_the_stamps_stay_behind() -> None:
+    timeline = Timeline()
+    steps = [
+        (NOW, 0),
+        (NOW - 50, 1),
+        (0, 2),
+        (PAST, 3),
+        (NOW + 7, 20_000),
+        (PAST, 20_001),
+        (PAST + 9, 30_001),
+    ]
+    assert [timeline.advance(*each) for each in steps] == [NOW, NOW, NOW, NOW, NOW + 7, NOW + 7, PAST + 9]
+
+
+def test_moments_are_times_or_ages() -> None:
+    nine = datetime(2026, 12, 27, 9, tzinfo=UTC)
+    assert parse_moment("2026-12-27 10:00", ZoneInfo("Europe/Berlin")) == nine
+    assert parse_moment(as_text(int(nine.timestamp() * 1000)), ZoneInfo("Asia/Tokyo")) == nine
+    assert parse_moment("2d") <= datetime.now(UTC) - timedelta(days=2) <= parse_moment("48h")
+
+
+@pytest.mark.parametrize("text", ["", "17", "20261227", "yesterday", "2026-13-01", "999999999d", "-5m"])
+def test_anything_else_is_no_moment(text: str) -> None:
+    with pytest.raises(ValueError, match="not a moment"):
+        parse_moment(text)
