@@ -122,6 +122,7 @@ nav:
       - Formats:
           - Write-ahead log: internals/wal.md
           - Snapshots: internals/snapshots.md
+          - Archive: internals/archive.md
           - Peer protocol: internals/protocol.md
       - How raftkv is tested:
           - Simulator: internals/simulator.md

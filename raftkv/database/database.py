@@ -232,6 +232,8 @@ class NodeDatabase:
         self._hub.close()
 
     async def require_history(self, after: int, deadline: float) -> None:
+        if after < self.oldest_revision and self.archive is not None:
+            await self.archive.can_read(after)
         if after < (oldest := self.oldest_revision):
             raise compacted(self._store, after + 1, oldest + 1)
 

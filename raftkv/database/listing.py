@@ -127,7 +127,7 @@ class RangeView:
     ) -> tuple[RangeReader, bytes | None]:
         """A reader for about ``limit`` keys at the beginning of a range, and where the range continues."""
         store, archive = self._store, self._archive
-        while archive is not None and self.revision >= archive.oldest_revision:
+        while archive is not None and await archive.can_read(self.revision):
             now = store.revision
             rows = islice(store.rows(start, end, reverse=reverse), max(limit, _FOLDERS), None)
             rest = next((key + b"\0" * reverse for key, _ in rows), None)

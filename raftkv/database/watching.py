@@ -68,6 +68,7 @@ class Watch:
             return
         try:
             # NB: as in etcd, a watch may begin with the changes of the compacted revision.
+            await self._archive.can_read(self.position)
             if self.position + 1 < self._archive.oldest_revision:
                 raise RevisionCompacted("it is compacted")
             self._loaded = await self._archive.changes(self.start, self.end, self.position)

@@ -44,6 +44,7 @@ _MAX_WAITING_BYTES = 64 << 20  # beyond it, the disk is too slow, and they are l
 _CHANGE_BYTES = 200  # in memory, besides its rows
 _KEPT_SHARE = 0.9  # of the size limit, after making room
 _ATTEMPTS = 5
+_FETCH_WAIT_S = 2.0
 
 
 class Thread(Protocol):
@@ -252,6 +253,14 @@ class Archive:
             return self._store.revision
         return max(state.span.after, skipped, state.compacted, self._compacted, self._store.restored_revision)
 
+    async def can_read(self, revision: int) -> bool:
+        """Whether it isn't before ``oldest_revision``. If it is being fetched, this waits for a while."""
+        if max(self._compacted, self._store.restored_revision) <= revision < self.oldest_revision:
+            deadline = asyncio.get_running_loop().time() + _FETCH_WAIT_S
+            with suppress(TimedOut, RevisionCompacted):
+                await self._read_when_fetched(lambda: self.state.span.after <= revision or None, deadline)
+        return revision >= self.oldest_revision
+
     async def revision_at(self, wall_ms: int, deadline: float) -> int:
         """The revision that has the keys as they were at a time. Also raises ``TimedOut``."""
         revision = await self._read_when_fetched(partial(self._file.revision_at, wall_ms), deadline)
@@ -313,7 +322,7 @@ class Archive:
             "bytes": self._file.size_bytes,
             "after_revision": span.after,
             "since": as_text(span.after_wall_ms) if span.after else None,
-            "fetching": not span.is_final,
+            "fetching": not span.is_final or self._skipped > span.until,
             "failures": self.failures,
         }
 

@@ -123,6 +123,9 @@ def _of_status(status: Mapping[str, Any]) -> Iterator[Metric]:
             "When the TLS certificate or one of its CAs expires, in Unix time.",
             expires_s,
         )
+    if (archive := status.get("archive")) is not None:
+        yield _gauge("archive_bytes", "Size of the history on disk.", archive["bytes"])
+        yield _counter("archive_failures", "Failures of the archive's file.", archive["failures"])
     waiting = {**status["waiting"], "disk": status["disk"]["waiting"]}
     yield _gauge("waiting", "Pending requests and changes, by kind.", waiting, by="kind")
     yield _gauge("log_entries", "Log entries in memory.", status["log"]["entries"])
