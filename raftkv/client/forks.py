@@ -2,15 +2,28 @@
 
 A fork copies a client, but not its threads, and both processes share its sockets. So the child process
 disconnects its copies first, and opens new connections when it needs them. The parent process isn't affected.
+
+A fork also copies the locks that other threads hold, and nothing ever releases those copies: if a callback is
+just writing to a stream, the child hangs at its first output. So a fork waits until the clients' threads are
+idle, and they stay idle until it is done.
 """
 
 from __future__ import annotations
 
+import logging  # noqa: F401 # first, so that a fork takes its lock only after the threads have become idle
 import os
 import socket
-from collections.abc import Iterable
+import threading
+import time
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager
 from typing import Protocol
 from weakref import WeakSet
+
+from raftkv.client.native import native
+
+_LONGEST_DELAY_S = 1.0  # of a fork: a callback may block, or wait for the thread that forks
+_POLL_S = 0.001
 
 
 class Forked(Protocol):
@@ -20,6 +33,9 @@ class Forked(Protocol):
 
 
 _KNOWN: WeakSet[Forked] = WeakSet()
+# NB: these have no lock, because gevent may replace the locks at any time.
+_busy_threads: set[int] = set()
+_forks: list[None] = []  # that are in progress
 
 
 def notify_after_fork(thing: Forked) -> None:
@@ -39,10 +55,62 @@ def disconnect(files: Iterable[int]) -> None:
                 os.dup2(dead.fileno(), file, inheritable=False)
 
 
+@contextmanager
+def busy() -> Iterator[None]:
+    """Forks wait for this block of a background thread, except while it is ``idle``."""
+    thread = threading.get_native_id()
+    _resume(thread)
+    try:
+        yield
+    finally:
+        _busy_threads.discard(thread)
+
+
+@contextmanager
+def idle() -> Iterator[None]:
+    """For a block in which a thread only waits."""
+    thread = threading.get_native_id()
+    was_busy = thread in _busy_threads
+    _busy_threads.discard(thread)
+    try:
+        yield
+    finally:
+        if was_busy:
+            _resume(thread)
+
+
+def _resume(thread: int) -> None:
+    _busy_threads.add(thread)  # NB: first, so that a fork either sees this thread, or is seen by it
+    while _forks:
+        _busy_threads.discard(thread)
+        _pause()
+        _busy_threads.add(thread)
+
+
+def _pause() -> None:
+    """Without switching to another greenlet."""
+    native("time", "sleep")(_POLL_S)
+
+
+def _before_fork() -> None:
+    _forks.append(None)
+    deadline = time.monotonic() + _LONGEST_DELAY_S
+    while _busy_threads - {threading.get_native_id()} and time.monotonic() < deadline:
+        _pause()
+
+
+def _after_fork_in_parent() -> None:
+    del _forks[-1:]  # none, if another thread has imported this module during the fork
+
+
 def _after_fork() -> None:
+    _busy_threads.clear()
+    _forks.clear()
     for each in list(_KNOWN):
         each.after_fork()
 
 
 if hasattr(os, "register_at_fork"):  # not on Windows, where nothing forks
-    os.register_at_fork(after_in_child=_after_fork)
+    os.register_at_fork(
+        before=_before_fork, after_in_parent=_after_fork_in_parent, after_in_child=_after_fork
+    )

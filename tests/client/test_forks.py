@@ -355,3 +355,154 @@ def test_under_gevent_a_lease_is_renewed_while_the_program_computes(url: str) ->
                 assert two.lease(lease.id).lease == lease.id
         """
     run(url, program, beginning="")
+
+
+def test_gevent_may_patch_a_program_whose_view_has_started(url: str) -> None:
+    """As gunicorn does with --preload: it imports gevent, then the program, and patches each worker later."""
+    program = """
+        from gevent import monkey
+        import queue, sys, raftkv
+
+        states = queue.SimpleQueue()
+        client = raftkv.Client(sys.argv[1])
+        client.view("late/").on_change(states.put)
+        assert states.get(timeout=30) == {}
+        monkey.patch_all(ssl=False)
+        client.put("late/k", "1")
+        assert list(states.get(timeout=30)) == ["late/k"]
+        client.close()
+        """
+    run(url, program, beginning="")
+
+
+def test_a_fork_waits_for_a_callback(url: str) -> None:
+    """Otherwise the child inherits the locks that it holds, such as that of sys.stderr while it logs."""
+    run(
+        url,
+        """
+        client = raftkv.Client(URL)
+        lock, has_lock, is_forking = threading.Lock(), threading.Event(), threading.Event()
+        os.register_at_fork(before=is_forking.set)
+        parent = os.getpid()
+
+        @client.view("busy/").on_change
+        def callback(items):
+            if os.getpid() == parent:
+                with lock:
+                    has_lock.set()
+                    is_forking.wait()
+                    threading.Event().wait(0.05)
+
+        has_lock.wait()
+        assert in_child(lock.locked) == "False"
+        """,
+    )
+
+
+def test_a_fork_waits_neither_for_idle_threads_nor_for_ever(url: str) -> None:
+    run(
+        url,
+        """
+        from raftkv.client import forks
+
+        client, has_begun = raftkv.Client(URL), threading.Event()
+        view = client.view("idle/")
+        limit_s, forks._LONGEST_DELAY_S = forks._LONGEST_DELAY_S, 3600
+        with client.kept_lease(600):
+            view.on_change(lambda _: (has_begun.set(), client.poll("idle/k", since=view.revision, wait=600)))
+            has_begun.wait()
+            os.fork() or os._exit(0)
+        forks._LONGEST_DELAY_S = limit_s
+        has_begun.clear()
+        view.on_change(lambda items: (has_begun.set(), threading.Event().wait()))
+        has_begun.wait()
+        os.fork() or os._exit(0)
+        """,
+    )
+
+
+@pytest.mark.parametrize("owner", ["view._made", "WriteKeys()"])
+def test_under_gevent_a_thread_gets_a_lock_while_the_program_computes(url: str, owner: str) -> None:
+    """With a lock of gevent, it would wait until the greenlet that has released it yields."""
+    program = f"""
+        from gevent import monkey; monkey.patch_all()
+        import sys, raftkv
+        from raftkv.client.http.idempotency import WriteKeys
+
+        view, steps = raftkv.Client(sys.argv[1]).view("contended/"), []
+        lock = {owner}._lock
+
+        def until(step):
+            while step not in steps:
+                pass
+
+        @view.on_change
+        def take(items):
+            steps.append("begun")
+            until("held")
+            with lock:
+                steps.append("taken")
+
+        until("begun")
+        with lock:
+            steps.append("held")
+            monkey.get_original("time", "sleep")(0.1)  # the thread begins to wait
+        until("taken")
+        """
+    run(url, program, beginning="")
+
+
+def test_under_gevent_a_child_inherits_no_lock_that_a_callback_waits_for(url: str) -> None:
+    """Such as the lock of ``logging``, when gunicorn --preload forks its first worker."""
+    program = """
+        from gevent import monkey; monkey.patch_all()
+        import os, sys, threading, time, raftkv
+
+        parent, lock, begun = os.getpid(), threading.Lock(), []
+
+        def callback(items):
+            if os.getpid() == parent:
+                begun.append(items)
+                with lock:
+                    pass
+
+        time.sleep(0)  # creates the event loop of this thread
+        with lock:
+            raftkv.Client(sys.argv[1]).view("waiting/").on_change(callback)
+            while not begun:
+                pass
+            monkey.get_original("time", "sleep")(0.1)  # the callback begins to wait
+        if not (child := os.fork()):
+            time.sleep(0.1)  # gevent does what was pending
+            os._exit(lock.locked())
+        assert os.waitpid(child, 0)[1] == 0
+        """
+    run(url, program, beginning="")
+
+
+def test_a_socket_stays_open_while_a_thread_waits_for_it(url: str) -> None:
+    """Otherwise gevent's event loop aborts the process."""
+    run(
+        url,
+        """
+        from raftkv.client.http import urllib3_transport
+
+        client, sockets = raftkv.Client(URL), []
+        view = client.view("closed/")
+        view.wait_for(client.put("closed/k", "1").revision)
+        is_waiting, is_closed = threading.Event(), threading.Event()
+
+        def wait_for_read(awaited, timeout):
+            sockets.append(awaited)
+            is_waiting.set()
+            is_closed.wait()
+
+        urllib3_transport.wait_for_read = wait_for_read
+        is_waiting.wait()
+        client.close()
+        assert sockets[0].fileno() >= 0
+        is_closed.set()
+        while sockets[0].fileno() >= 0:
+            pass
+        """,
+    )

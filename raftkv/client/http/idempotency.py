@@ -7,11 +7,11 @@ next key does that (see ``kv/commands/idempotency_numbers.py``).
 from __future__ import annotations
 
 import secrets
-import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 
 from raftkv.client.forks import notify_after_fork
+from raftkv.client.native import native_lock
 from raftkv.kv.commands.commands import MAX_SPAN
 from raftkv.kv.commands.idempotency_numbers import MAX_RETRY_MS, client_token
 
@@ -30,7 +30,7 @@ class WriteKeys:
         """``draw_id`` returns 32 random hexadecimal digits, different for each client and process."""
         self.max_retry_s = MAX_RETRY_S
         self._draw_id = draw_id
-        self._lock = threading.RLock()  # a signal handler may write, too
+        self._lock = native_lock()  # a signal handler may write, too
         self._begin()
         notify_after_fork(self)
 
@@ -41,7 +41,7 @@ class WriteKeys:
 
     def after_fork(self) -> None:
         """The child process needs a new id: the parent continues with its own numbers."""
-        self._lock = threading.RLock()  # another thread may have held the old one
+        self._lock = native_lock()  # another thread may have held the old one
         self._begin()
 
     @contextmanager

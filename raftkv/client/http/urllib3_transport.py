@@ -25,7 +25,7 @@ from urllib3.connection import HTTPConnection, HTTPSConnection
 from urllib3.exceptions import HTTPError
 from urllib3.util import SKIP_HEADER, parse_url, wait_for_read, wait_for_write
 
-from raftkv.client.forks import disconnect, notify_after_fork
+from raftkv.client.forks import disconnect, idle, notify_after_fork
 from raftkv.client.http.proxies import Proxy, not_connected_by, proxy_for
 from raftkv.client.http.transport import (
     CLOSED,
@@ -161,6 +161,7 @@ class _Socket:
         self._unsent = memoryview(b"")
         self._users = 1  # the connection, and a response that is being read
         self._used_s: float | None = None
+        self._is_awaited = self._is_aborted = False
 
     @property
     def is_reusable(self) -> bool:
@@ -196,14 +197,23 @@ class _Socket:
             try:
                 size_bytes = self._socket.recv_into(buffer)
             except _WOULD_BLOCK:
-                wait = wait_for_write if self._unsent and not is_stuck else wait_for_read
-                with suppress(OSError, ValueError):  # another thread has just closed the client
-                    wait(self._socket, wait_s)
+                self._wait(wait_for_write if self._unsent and not is_stuck else wait_for_read, wait_s)
             except OSError as error:
                 raise broken(error) from error
             else:
                 self._used_s = time.monotonic()
                 return size_bytes
+
+    def _wait(self, wait: Callable[[socket.socket, float], object], wait_s: float) -> None:
+        self._is_awaited = True
+        try:
+            if not self._is_aborted:
+                with idle(), suppress(OSError, ValueError):  # the next read reports it
+                    wait(self._socket, wait_s)
+        finally:
+            self._is_awaited = False
+            if self._is_aborted:
+                self._socket.close()
 
     def _send_some(self) -> bool:
         """Returns whether the connection is broken. What has arrived before can still be read."""
@@ -220,7 +230,12 @@ class _Socket:
             self.abort()
 
     def abort(self) -> None:
-        self._socket.close()
+        """Any thread may call this. If another one waits for the socket, it is left to that one to close it:
+        gevent's event loop would abort the process.
+        """
+        self._is_aborted = True
+        if not self._is_awaited:
+            self._socket.close()
 
 
 class _Reader(io.RawIOBase):

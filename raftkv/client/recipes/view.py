@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import inspect
 import os
-import threading
 from collections.abc import AsyncGenerator, Callable, Iterator, Mapping
 from contextlib import aclosing, suppress
 from functools import partial
@@ -14,6 +13,7 @@ from raftkv.base.durations import Duration, limit
 from raftkv.client.calls.watching import AsyncWatch
 from raftkv.client.encoding import Key, key_text
 from raftkv.client.logs import logger
+from raftkv.client.native import native_lock
 from raftkv.client.recipes.view_cache import ViewCache, ViewState
 from raftkv.client.results import Event, Item, Page
 from raftkv.client.runtime.background import Background
@@ -68,7 +68,7 @@ class AsyncView(Background, Mapping[str, Item]):
         self.revision = 0
         self._changes = 0  # number of changes so far
         self._moved = Signal(self._runtime)
-        self._lock = threading.Lock()  # so that another thread never copies half of a revision
+        self._lock = native_lock()  # so that another thread never copies half of a revision
 
     @property
     def _items(self) -> dict[str, Item]:
@@ -248,7 +248,7 @@ class AsyncView(Background, Mapping[str, Item]):
 
     def _after_fork(self) -> None:
         """Forget the threads of the parent process, which may have been in the middle of a revision."""
-        self._lock, self._task, self._calling = threading.Lock(), None, []
+        self._lock, self._task, self._calling = native_lock(), None, []
         self._is_inherited = self._loaded is not None
         self._change(self._applying)
 

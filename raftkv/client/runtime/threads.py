@@ -21,7 +21,8 @@ from types import TracebackType
 from typing import Any, Generic, Self, TypeVar, cast
 from weakref import WeakSet
 
-from raftkv.client.forks import notify_after_fork
+from raftkv.client.forks import busy, idle, notify_after_fork
+from raftkv.client.native import gevent_monkey, native
 from raftkv.client.runtime.interface import Signal, Task, wait_for
 
 T = TypeVar("T")
@@ -78,7 +79,8 @@ class Waiter:
             self._asleep = asleep
             wait_s = min(left_s, self.check())  # a timer may make the condition true
             if not condition():
-                asleep.acquire(timeout=wait_s)
+                with idle():
+                    asleep.acquire(timeout=wait_s)
 
     def wake(self, *_: object) -> None:
         if (asleep := self._asleep) is not None:
@@ -162,12 +164,13 @@ class ThreadTask(Generic[T]):
             work = self._work.pop()
         except IndexError:  # ``start`` was interrupted, and repeated
             return
-        try:
-            self._result = _finish(work, self.waiter)
-        except BaseException as error:
-            self._error = error
-        self._is_done = True
-        self._call_back()
+        with busy():
+            try:
+                self._result = _finish(work, self.waiter)
+            except BaseException as error:
+                self._error = error
+            self._is_done = True
+            self._call_back()
 
     def done(self) -> bool:
         return self._is_done
@@ -342,28 +345,30 @@ def start_thread(run: Callable[[], object]) -> None:
 
     gevent turns threads into greenlets, which stand still while the program computes. So its original
     functions are used. Those threads are kept for reuse: gevent opens files for each, and never closes them.
+
+    It is enough that gevent is imported: gunicorn --preload patches a worker while its views are starting,
+    and a ``threading.Thread`` that is starting or running then fails.
     """
-    if (monkey := _gevent()) is None:
+    if gevent_monkey() is None:
         threading.Thread(target=run, name="raftkv-client", daemon=True).start()
         return
     try:
         queue = _idle_threads.pop()
     except IndexError:
-        queue = monkey.get_original("queue", "SimpleQueue")()
-        monkey.get_original("_thread", "start_new_thread")(_serve, (queue,))
+        queue = native("queue", "SimpleQueue")()
+        native("_thread", "start_new_thread")(_serve, (queue,))
     queue.put(run)
 
 
 def _serve(queue: Any) -> None:
     while True:
-        queue.get()()
+        run = queue.get()
+        # With gevent, this gives the thread an event loop. Without one, it would let the main thread's loop
+        # take locks for it, such as those of ``logging``. A forked child would then take them, too, for good.
+        time.sleep(0)
+        run()
+        del run  # it refers to the client
         _idle_threads.append(queue)
-
-
-def _gevent() -> Any:
-    """The module ``gevent.monkey`` if it has replaced the threads, and otherwise None."""
-    monkey = sys.modules.get("gevent.monkey")
-    return monkey if monkey is not None and monkey.is_module_patched("threading") else None
 
 
 @atexit.register
@@ -371,7 +376,8 @@ def _leave_gevent() -> None:
     """A thread that waits in gevent while Python shuts down can crash the process (greenlet 3.5.6). The
     clients stay open, for other exit handlers.
     """
-    runtimes = list(_runtimes) if _gevent() else []
+    monkey = gevent_monkey()
+    runtimes = list(_runtimes) if monkey is not None and monkey.is_module_patched("threading") else []
     for runtime in runtimes:
         runtime.end_tasks()
     for runtime in runtimes:

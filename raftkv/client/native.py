@@ -1,0 +1,29 @@
+"""Threads and locks of the operating system, also in a program in which gevent has replaced them."""
+
+from __future__ import annotations
+
+import importlib
+import sys
+from contextlib import AbstractContextManager
+from typing import Any
+
+
+def gevent_monkey() -> Any:
+    """The module ``gevent.monkey`` if the program has imported it, and otherwise None."""
+    return sys.modules.get("gevent.monkey")
+
+
+def native(module: str, name: str) -> Any:
+    """An attribute of a module of the standard library, as it is without gevent."""
+    if (monkey := gevent_monkey()) is None:
+        return getattr(importlib.import_module(module), name)
+    return monkey.get_original(module, name)
+
+
+def native_lock() -> AbstractContextManager[object]:
+    """A reentrant lock for short blocks that never wait.
+
+    With a lock of gevent, a waiter in another thread sleeps on until the last holder yields, or even longer.
+    """
+    lock: AbstractContextManager[object] = native("_thread", "RLock")()
+    return lock
