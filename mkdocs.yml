@@ -76,6 +76,7 @@ nav:
   - Guide:
       - Getting started: guide/getting-started.md
       - Python clients: guide/clients.md
+      - Django, FastAPI and Celery: guide/frameworks.md
       - Transactions and ranges: guide/transactions.md
       - Watches: guide/watch.md
       - Leases, locks and elections: guide/leases.md

@@ -95,7 +95,7 @@ make_venv() {
   say "Installing raftkv in $venv_dir. This may take a minute."
   rm -f "$stamp"
   local wanted=(--editable ".[etcd,cert]" --compile-bytecode)
-  [ "$kind" != dev ] || wanted=(--editable ".[dev]" --group docs) # most modules of these tools are never imported
+  [ "$kind" != dev ] || wanted=(--editable ".[dev]" --group docs --group examples) # most modules of these tools are never imported
   "$venv_bin/uv" pip install --quiet --python "$venv_bin/python" --constraints requirements.lock "${wanted[@]}" ||
     die "uv can't install raftkv, see above. If you have changed its dependencies, run ./scripts/lock."
   venv_stamp "$kind" >"$stamp"

@@ -20,7 +20,7 @@ def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption(
         "--rewrite",
         action="store_true",
-        help="renew the expected output in tests/scripts; read the diff before you commit it",
+        help="renew the output in tests/scripts and the examples in docs; read the diff before you commit it",
     )
     parser.addoption(
         "--configurations",

@@ -1,0 +1,49 @@
+"""A Django site in one file. Start it with: gunicorn --workers 3 django_app"""
+
+import logging
+import time
+
+from django.conf import settings
+from django.core.wsgi import get_wsgi_application
+from django.http import JsonResponse
+from django.urls import path
+
+import raftkv
+
+logging.basicConfig(level=logging.INFO, format="[%(process)d] %(levelname)s %(message)s")
+log = logging.getLogger(__name__)
+
+client = raftkv.Client()  # for all threads, and for the workers that are forked
+config = client.view("config/")
+
+
+@config.on_change
+def log_settings(items):
+    log.info("Settings: %s", {key: item.text for key, item in items.items()})
+
+
+def home(request):
+    """Sends no request to raftkv, so it also works during an outage."""
+    return JsonResponse({"greeting": config.value("config/greeting", b"hello").decode()})
+
+
+def report(request):
+    """All workers on all hosts together render at most two reports at a time."""
+    try:
+        with client.semaphore("reports", 2, wait=20):
+            render()
+        return JsonResponse({"number": client.increment("reports/count").value})
+    except raftkv.RaftkvError as error:
+        log.warning("No report: %s", error)
+        return JsonResponse({"error": "Try again later."}, status=503)
+
+
+def render():
+    log.info("Rendering begins")
+    time.sleep(0.05)  # the expensive work
+    log.info("Rendering ends")
+
+
+urlpatterns = [path("", home), path("report", report)]
+settings.configure(ROOT_URLCONF=__name__, ALLOWED_HOSTS=["127.0.0.1"])
+application = get_wsgi_application()

@@ -1,0 +1,67 @@
+"""A FastAPI service. Start it with: uvicorn --workers 2 fastapi_app:app"""
+
+import asyncio
+import logging
+from contextlib import asynccontextmanager
+
+from fastapi import FastAPI, HTTPException
+from fastapi.responses import JSONResponse
+
+import raftkv
+
+logging.basicConfig(level=logging.INFO, format="[%(process)d] %(levelname)s %(message)s")
+log = logging.getLogger(__name__)
+
+client = raftkv.AsyncClient()
+config = client.view("config/")
+
+
+@config.on_change
+def log_settings(items):
+    log.info("Settings: %s", {key: item.text for key, item in items.items()})
+
+
+async def poll_feed(leadership):
+    """Runs in one worker at a time, and is cancelled if that loses the leadership."""
+    while True:
+        log.info("Polling with token %d", leadership.fencing_token)
+        await asyncio.sleep(0.5)
+
+
+async def clean_up(run):
+    """Runs in one worker for each instant."""
+    log.info("Cleaning up for %s", run.due.isoformat())
+
+
+@asynccontextmanager
+async def lifespan(app):
+    async with client, config, asyncio.TaskGroup() as group:
+        tasks = [
+            group.create_task(client.run_as_leader("feed", poll_feed, ttl=5)),
+            group.create_task(client.schedule("clean-up", "*/2 * * * * *", clean_up, ttl=5)),
+        ]
+        yield
+        for task in tasks:
+            task.cancel()  # resigns, so that another worker takes over at once
+
+
+app = FastAPI(lifespan=lifespan)
+
+
+@app.get("/")
+async def home():
+    return {"greeting": config.value("config/greeting", b"hello").decode()}
+
+
+@app.get("/search")
+async def search(customer: int):
+    """Each customer has one quota, whichever worker gets the request."""
+    if not await client.rate_limiter(f"search-{customer}", rate=50, per="1h").try_acquire():
+        raise HTTPException(429, "Your quota is used up.")
+    return {"results": []}
+
+
+@app.exception_handler(raftkv.RaftkvError)
+async def unavailable(request, error):
+    log.warning("No response for %s: %s", request.url.path, error)
+    return JSONResponse({"detail": "Try again later."}, status_code=503)
