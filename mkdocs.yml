@@ -94,6 +94,7 @@ nav:
       - Kubernetes: operations/kubernetes.md
       - Security: operations/security.md
       - Changing members: operations/members.md
+      - Memory and the quota: operations/memory.md
       - Backups and recovery: operations/backups.md
       - Alerts and troubleshooting: operations/troubleshooting.md
       - Dashboard and playground: operations/dashboard.md

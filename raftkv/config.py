@@ -21,7 +21,7 @@ from raftkv.base.addresses import (
     parse_join,
 )
 from raftkv.base.tokens import read_tokens
-from raftkv.consensus.types import NodeId, Timing
+from raftkv.consensus.types import MAX_NUMBER, NodeId, Timing
 from raftkv.kv.commands.cost import MAX_WORK, WRITTEN, steps_of
 
 __all__ = ["EXIT_CONFIG", "Address", "Config", "parse_allowed", "parse_cluster", "parse_join"]
@@ -176,7 +176,7 @@ class Config:
 
     max_kept_log_bytes: int = 1 << 30
     """Maximum log that a leader keeps in memory for members that are behind, in bytes. Beyond it, they get a
-    snapshot."""
+    snapshot. It is less if a member has little memory."""
 
     snapshot_send_bytes_per_s: int = 64 << 20
     """Bandwidth for sending snapshots, to all followers together, in bytes per second."""
@@ -197,8 +197,13 @@ class Config:
     """
 
     quota_bytes: int = 0
-    """Maximum size of the store: keys, values and their metadata, in bytes; 0: unlimited. Set it to the same
-    value on all nodes, because the node that receives a request checks it."""
+    """Maximum size of the store: keys, values and their metadata, in bytes; 0: what the member with the
+    least memory can hold. Set it to the same value on all nodes, because the node that receives a request
+    checks it."""
+
+    memory_bytes: int = 0
+    """Memory that this node may use, in bytes; 0: the lowest limit of its container, its process and its
+    machine. Set it if the node shares these with other nodes, or with your program's own data."""
 
     max_watches: int = 20_000
     """Maximum number of watches, including requests that wait for a change of a key."""
@@ -211,7 +216,7 @@ class Config:
 
     max_buffer_bytes: int = 256 << 20
     """Maximum memory for requests that are being received, and for responses and events that are being sent,
-    in bytes."""
+    in bytes. A node with little memory uses less."""
 
     min_free_disk: int = 0
     """With less free disk space, in bytes, a node gives up leadership; 0: 5 % of the disk, at most 1 GiB."""
@@ -307,9 +312,17 @@ class Config:
             raise BadConfig(f"history_changes must be at most {MAX_HISTORY_CHANGES}")
         if self.request_timeout_ms > self.max_request_timeout_ms:
             raise BadConfig("request_timeout_ms must not be above max_request_timeout_ms")
-        for limit in ("snapshot_margin_bytes", "max_connections", "min_free_disk", "quota_bytes"):
+        for limit in (
+            "snapshot_margin_bytes",
+            "max_connections",
+            "min_free_disk",
+            "quota_bytes",
+            "memory_bytes",
+        ):
             if getattr(self, limit) < 0:
                 raise BadConfig(f"{limit} must not be negative")
+        if self.memory_bytes > MAX_NUMBER:
+            raise BadConfig(f"memory_bytes must be at most {MAX_NUMBER}")
         if self.segment_bytes < 4096:
             raise BadConfig("segment_bytes must be at least 4096")
 

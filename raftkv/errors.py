@@ -339,7 +339,7 @@ class UpgradeUnfinished(RaftkvError):
 
 
 class Overloaded(RaftkvError):
-    """There are too many connections, or too little memory for them."""
+    """There are too many connections, or there is too little memory for the requests in progress."""
 
     status, code, title = 503, "overloaded", "Node is overloaded"
 
@@ -363,7 +363,7 @@ class TimedOut(RaftkvError):
 
 
 class QuotaExceeded(RaftkvError):
-    """The write would make the store larger than ``--quota-bytes``. Deletes still work."""
+    """The write would make the store larger than its quota. Deletes still work."""
 
     status, code, title = 507, "quota_exceeded", "Quota exceeded"
 

@@ -41,7 +41,11 @@ LIMITS = {
     "keys attached to a lease": f"{MAX_LEASE_KEYS:,}",
     "keys in a page of a listing": f"{ranges._MAX_PAGE_ITEMS:,}",
     "keys that all ranges of a transaction or batch return": f"{API.max_read_items:,}",
-    "size of the store": "unlimited" if DEFAULTS["quota_bytes"] == 0 else "",
+    "size of the store": (
+        "about a quarter of the smallest member's [memory](../operations/memory.md)"
+        if DEFAULTS["quota_bytes"] == 0
+        else ""
+    ),
     "leases": f"{MAX_LEASES:,}",
     "instances of a service": (
         f"about {locks.MAX_INSTANCES:,}, with {locks.MAX_SERVICE_BYTES >> 20} MiB together"

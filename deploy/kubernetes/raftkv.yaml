@@ -123,7 +123,7 @@ spec:
             preStop:
               # Until the pod is removed from the services.
               exec: {command: [sleep, "5"]}
-          # All data must fit in memory: see "Size the machines" in docs/operations/cluster.md.
+          # The store may use about a quarter of this memory: see docs/operations/memory.md.
           resources:
             requests: {cpu: "1", memory: 2Gi}
             limits: {memory: 2Gi}

@@ -11,13 +11,13 @@ The encoding is plain text with one fact per line, always in this order::
     outgoing n1 n2 n3
     learner n5 promote n1
     address n1 10.0.0.1:7101
-    run n1 0f1e2d3c4b5a6978 7 a1b2c3d4e5f60718
+    run n1 0f1e2d3c4b5a6978 7 a1b2c3d4e5f60718 2147483648
     cluster 1122334455667788 99aabbccddeeff00
 
 The first line has the version of the format. ``voters`` is always present. After a learner's id comes
 ``promote`` or ``stay``, and optionally the member that it replaces. A run has a data directory's id, a
-number, and the id of that start (``-`` with number 0). The encoding is canonical: equal memberships have
-equal bytes.
+number, the id of that start (``-`` with number 0), and its memory in bytes if that is limited. The encoding
+is canonical: equal memberships have equal bytes.
 """
 
 from __future__ import annotations
@@ -63,7 +63,9 @@ def encode_membership(membership: Membership) -> bytes:
         replaces = () if each.replaces is None else (each.replaces,)
         lines.append(" ".join(("learner", each.node, "promote" if each.promote else "stay", *replaces)))
     lines += [f"address {node} {address}" for node, address in membership.addresses]
-    lines += [f"run {node} {run.directory} {run.number} {run.id or '-'}" for node, run in membership.runs]
+    for node, run in membership.runs:
+        memory = f" {run.memory_bytes}" if run.memory_bytes else ""
+        lines.append(f"run {node} {run.directory} {run.number} {run.id or '-'}{memory}")
     if membership.cluster_ids:
         lines.append(" ".join(("cluster", *membership.cluster_ids)))
     return "\n".join(lines).encode()
@@ -96,8 +98,9 @@ def decode_membership(data: bytes) -> Membership:
                 )
             case ["address", name, address]:
                 addresses.append((check_name(name), check_address(address)))
-            case ["run", name, directory, number, run_id] if number.isdecimal() and len(number) <= 19:
-                run = Run(check_name(directory), int(number), "" if run_id == "-" else check_name(run_id))
+            case ["run", name, directory, number, run_id, *memory] if _are_numbers(number, *memory):
+                start = "" if run_id == "-" else check_name(run_id)
+                run = Run(check_name(directory), int(number), start, int(memory[0]) if memory else 0)
                 runs.append((check_name(name), run))
             case ["cluster", *ids] if len(ids) <= MAX_CLUSTER_IDS:
                 cluster_ids = _names(ids)
@@ -109,6 +112,10 @@ def decode_membership(data: bytes) -> Membership:
     if encode_membership(membership) != data:
         raise ValueError("a membership has lines that are out of order or repeated")
     return membership
+
+
+def _are_numbers(*words: str) -> bool:
+    return all(word.isdecimal() and len(word) <= 19 for word in words)
 
 
 def _names(words: Iterable[str]) -> tuple[NodeId, ...]:

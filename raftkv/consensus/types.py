@@ -109,13 +109,13 @@ class Learner:
     replaces: NodeId | None = None
 
 
-@dataclass(frozen=True, slots=True)
-class Run:
+class Run(Struct, frozen=True, omit_defaults=True, repr_omit_defaults=True):
     """One run (start) of a node."""
 
     directory: str  # the random id of its data directory
     number: Number  # grows with every start from that directory; 0: no start is registered yet
     id: str  # the random id of this start; "" with number 0
+    memory_bytes: Number = 0  # that it may use in this run; 0: unlimited, or not known
 
 
 @dataclass(frozen=True, slots=True)

@@ -29,13 +29,14 @@ from raftkv.database.rejections import condition_failed
 from raftkv.database.sharding.shard_admin import ShardAdmin
 from raftkv.database.sharding.shard_load import NO_LOAD, Load
 from raftkv.database.sharding.sharding import OtherGroups, Sharding
-from raftkv.database.types import LeaseState, Statistics
+from raftkv.database.types import LeaseState, Quota, Statistics
 from raftkv.database.watching import Watch
 from raftkv.errors import (
     BadRequest,
     ConditionFailed,
     CrossShard,
     DiskFull,
+    Overloaded,
     QuotaExceeded,
     RevisionCompacted,
     ShuttingDown,
@@ -86,12 +87,12 @@ class NodeDatabase:
         machine: KvMachine,
         hub: Hub,
         *,
-        quota_bytes: int = 0,
+        quota: Quota | None = None,
         root_tokens: Sequence[str] = (),
         other_groups: OtherGroups | None = None,
         archive: Archive | None = None,
     ) -> None:
-        """``machine``: the node's. ``quota_bytes``: more keys and values aren't stored; 0: no limit.
+        """``machine``: the node's. ``quota``: more keys and values aren't stored; None: no limit.
         ``root_tokens``: clients must authenticate, and these are an administrator's. ``other_groups``:
         None: this node can't reach any. ``archive``: None: it keeps no history on disk.
         """
@@ -114,7 +115,7 @@ class NodeDatabase:
         self.queues = NodeLocks(self, self.sharding, machine.store, hub)
         self.etcd = EtcdOperations(self, self, machine)
         self.etcd_logins = EtcdLogins(self, self._accounts, machine)
-        self._quota_bytes = quota_bytes or float("inf")
+        self.quota = quota or Quota()
 
     @property
     def user(self) -> str:
@@ -122,7 +123,7 @@ class NodeDatabase:
 
     @property
     def quota_bytes(self) -> float:
-        return self._quota_bytes
+        return self.quota.limit_bytes
 
     @property
     def accounts(self) -> Accounts:
@@ -271,7 +272,7 @@ class NodeDatabase:
     def statistics(self) -> Statistics:
         store = self._store
         leases = len(self._machine.leases)
-        return Statistics(store.revision, len(store), store.size_bytes, leases, len(self._hub))
+        return Statistics(store.revision, len(store), self._used_bytes, leases, len(self._hub))
 
     # -- writes --------------------------------------------------------------------------------------------
 
@@ -418,14 +419,19 @@ class NodeDatabase:
 
         NB: writes under way aren't counted in the quota yet: the store may exceed it by their size.
         """
-        return self._store.size_bytes + adds_bytes <= self._quota_bytes and self.write_space.take(adds_bytes)
+        fits = self._used_bytes + adds_bytes <= self.quota.limit_bytes
+        return fits and not self.quota.is_log_full and self.write_space.take(adds_bytes)
+
+    @property
+    def _used_bytes(self) -> int:
+        return self._store.size_bytes + self.quota.overhead_bytes
 
     async def admit_moved(self, adds_bytes: int, deadline: float) -> None:
-        size_bytes = self._store.size_bytes + adds_bytes
-        if size_bytes > _MOVES_SHARE * self._quota_bytes:
+        size_bytes = self._used_bytes + adds_bytes
+        if size_bytes > _MOVES_SHARE * self.quota.limit_bytes:
             raise QuotaExceeded(
                 f"the group would hold at least {size_bytes} bytes, and moves fill it only to "
-                f"{_MOVES_SHARE:.0%} of its quota of {self._quota_bytes}"
+                f"{_MOVES_SHARE:.0%} of its quota of {self.quota.limit_bytes}"
             )
         if not self._admits(adds_bytes):
             await self._wait_for_room(adds_bytes, deadline, None, NO_USER)
@@ -436,19 +442,27 @@ class NodeDatabase:
         """Return once a write that ``_admits`` denied may be done after all: this node may not have known yet
         that keys were deleted, or that the write is applied already; and space may be being freed.
 
-        Raises ``DiskFull``, ``QuotaExceeded``, or what ``NodeInterface.barrier`` raises.
+        Raises ``DiskFull``, ``Overloaded``, ``QuotaExceeded``, or what ``NodeInterface.barrier`` raises.
         """
         loop = asyncio.get_running_loop()
         give_up_at = deadline - (deadline - loop.time()) * _WRITING_SHARE
         await self.service.barrier(deadline)
         if self.has_applied(idempotency_key, user):
             return
-        size_bytes = self._store.size_bytes
-        if size_bytes + adds_bytes > self._quota_bytes:
+        while self.quota.is_log_full:
+            if loop.time() >= give_up_at:
+                raise Overloaded(
+                    "writes arrive faster than a member can take snapshots, and its memory for the log is "
+                    "full: try again in a moment",
+                    retry_after_ms=1000,
+                )
+            await asyncio.sleep(_LOOK_S)
+        size_bytes = self._used_bytes
+        if size_bytes + adds_bytes > self.quota.limit_bytes:
             raise QuotaExceeded(
-                f"the store holds {size_bytes} bytes of at most {self._quota_bytes}: delete keys, or restart "
-                "the nodes with a larger --quota-bytes",
-                extra={"size_bytes": size_bytes, "quota_bytes": self._quota_bytes},
+                f"the store holds {size_bytes} bytes of at most {self.quota.limit_bytes}: delete keys, or "
+                f"{self.quota.advice}",
+                extra={"size_bytes": size_bytes, "quota_bytes": self.quota.limit_bytes},
             )
         space = self.write_space
         looks = space.looks  # NB: the last look may not know of deletes

@@ -304,7 +304,7 @@ class Database(Protocol):
         self, adds_bytes: int, deadline: float, idempotency_key: str | None, user: str = NO_USER
     ) -> None:
         """Return once so many bytes of keys and values may be written. Raises ``DiskFull``,
-        ``QuotaExceeded``, or what ``NodeInterface.barrier`` raises.
+        ``Overloaded``, ``QuotaExceeded``, or what ``NodeInterface.barrier`` raises.
         """
         ...
 

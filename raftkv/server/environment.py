@@ -115,6 +115,11 @@ class Environment(Protocol):
         """The system's time in seconds since 1970. None: changes get no times, and there is no archive."""
         ...
 
+    @property
+    def memory_bytes(self) -> int:
+        """How much memory the node may use; 0: there is no limit."""
+        ...
+
     def clock(self) -> float:
         """The current time in seconds, on the event loop's clock. NB: leases need the time of the call.
         uvloop's own ``time`` is that of the start of the iteration.
@@ -163,3 +168,4 @@ class NodeCore:
     clock: Callable[[], float]  # in seconds
     histograms: NodeHistograms
     certificates: Certificates | None
+    memory_bytes: int = 0  # see ``Environment``

@@ -16,6 +16,7 @@ from raftkv.config import Address, Config
 from raftkv.database import Database
 from raftkv.errors import StartError
 from raftkv.etcd.api.extension import EtcdApi
+from raftkv.server.memory import Budget, usable_bytes
 from raftkv.server.other_groups import HttpGroups
 from raftkv.server.secrets import Secrets
 from raftkv.server.worker import ThreadWorker
@@ -33,6 +34,7 @@ from raftkv.transport.wire.reports import Hello
 logger = get_logger(__name__)
 
 _GOODBYE_S = 1.0  # for connections to end by themselves
+_MIN_BUFFERED_REQUESTS = 4  # of the largest size, however little memory there is
 
 
 class RealEnvironment:
@@ -44,6 +46,7 @@ class RealEnvironment:
         self.random = Random()  # noqa: S311 - for timeouts; ids come from the operating system
         self.clock = time.monotonic
         self.wall_clock = time.time
+        self.memory_bytes = usable_bytes(config.memory_bytes)
 
     def disk(
         self, wal: Wal, on_failure: Callable[[BaseException], None], on_fsync: Callable[[float], None]
@@ -81,7 +84,8 @@ class RealEnvironment:
         return HttpGroups(tls, self.secrets.root_tokens, most)
 
     def front_end(self, database: Database) -> RestFrontEnd:
-        return RestFrontEnd(self._config, database, self.secrets.certificates)
+        limits = limits_of(self._config, self.memory_bytes)
+        return RestFrontEnd(self._config, database, limits, self.secrets.certificates)
 
 
 def client_acceptor(
@@ -107,10 +111,12 @@ async def listen(acceptor: TcpAcceptor, address: Address) -> None:
 class RestFrontEnd:
     """``server.environment.FrontEnd``."""
 
-    def __init__(self, config: Config, database: Database, certificates: Certificates | None) -> None:
+    def __init__(
+        self, config: Config, database: Database, limits: ApiLimits, certificates: Certificates | None
+    ) -> None:
         self._listen = config.listen
         self._audit = None if config.audit_log is None else AuditLog(config.audit_log, config.node_id)
-        self._api = RestServer(database, limits_of(config), self._audit, EtcdApi)
+        self._api = RestServer(database, limits, self._audit, EtcdApi)
         self._acceptor = client_acceptor(self._api, certificates, self._api.clients.make_room)
 
     async def open(self) -> None:
@@ -133,7 +139,11 @@ class RestFrontEnd:
             await self._audit.close()
 
 
-def limits_of(config: Config) -> ApiLimits:
+def limits_of(config: Config, memory_bytes: int = 0) -> ApiLimits:
+    """``memory_bytes``: of the node; 0: unlimited."""
+    buffer_bytes = max(
+        Budget.of(memory_bytes).buffer_bytes, _MIN_BUFFERED_REQUESTS * config.max_request_bytes
+    )
     return ApiLimits(
         max_key_bytes=config.max_key_bytes,
         max_value_bytes=config.max_value_bytes,
@@ -144,7 +154,7 @@ def limits_of(config: Config) -> ApiLimits:
         max_watches=config.max_watches,
         max_connections=max_connections(config.max_connections, has_tls=config.has_tls),
         keep_alive_s=config.keep_alive_s,
-        max_buffer_bytes=config.max_buffer_bytes,
+        max_buffer_bytes=int(min(config.max_buffer_bytes, buffer_bytes)),
         allow_host=config.known_hosts,
         allow_origin=config.allow_origin,
         client_cert_auth=config.client_cert_auth,

@@ -33,6 +33,7 @@ from raftkv.server.monitors.exposure import warn_if_exposed
 from raftkv.server.monitors.housekeeping import Housekeeping
 from raftkv.server.monitors.log_monitor import LogMonitor
 from raftkv.server.monitors.members import MemberTracker
+from raftkv.server.monitors.memory import MemoryMonitor
 from raftkv.server.monitors.past import Past
 from raftkv.server.monitors.state_comparison import StateComparison
 from raftkv.server.revisions import RevisionWaiters
@@ -105,6 +106,7 @@ class NodeRuntime:
             clock=environment.clock,
             histograms=self.histograms,
             certificates=environment.secrets.certificates,
+            memory_bytes=environment.memory_bytes,
         )
         self._make_parts(core, begin)
 
@@ -148,6 +150,7 @@ class NodeRuntime:
         self._space_worker = self._environment.worker("raftkv-disk-space")
         self._space = DiskSpace(core, self._snapshots.own, self._space_worker, self._on_space)
         self._housekeeping = Housekeeping(core)
+        self._memory = MemoryMonitor(core, self._snapshots.own, self._housekeeping)
         self._comparison = StateComparison(core, self._on_fatal)
         self._log_monitor = LogMonitor(core)
         self.service = NodeService(
@@ -160,13 +163,14 @@ class NodeRuntime:
             revisions=self._revisions,
             log_monitor=self._log_monitor,
             archive=self._past.archive,
+            memory=self._memory,
         )
         self._other_groups = self._environment.other_groups()
         self.database = NodeDatabase(
             self.service,
             core.machine,
             self._hub,
-            quota_bytes=core.config.quota_bytes,
+            quota=self._memory.quota,
             root_tokens=self._environment.secrets.root_tokens(),
             other_groups=self._other_groups,
             archive=self._past.archive,
@@ -181,6 +185,7 @@ class NodeRuntime:
             tasks.start(name, work)
         try:
             self._members.start()
+            self._memory.check()
             await self._network.start()
             if self._is_first_start:
                 self._replica.node.start_fast_election()
@@ -243,6 +248,7 @@ class NodeRuntime:
             self._network.publish(self.service.summary() | self._past.report())
             self._note_links()
             self._members.check()
+            self._memory.check()
             self._rejection.check()
             self._comparison.compare(self._network.views())
             await asyncio.sleep(self._intervals.status_s)
@@ -366,6 +372,8 @@ class NodeRuntime:
         self._members.after_turn(ready)
         self._snapshots.after_turn(ready)
         self._housekeeping.after_turn()
+        if ready.committed:
+            self._memory.after_turn()
         self._hub.look()
         self._revisions.after_turn()
         shards = self.database.sharding.shards

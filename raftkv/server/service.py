@@ -16,6 +16,7 @@ from raftkv.server.monitors.eviction import RejectionMonitor, committed_members
 from raftkv.server.monitors.housekeeping import Housekeeping, own_report
 from raftkv.server.monitors.log_monitor import LogMonitor
 from raftkv.server.monitors.members import MemberTracker
+from raftkv.server.monitors.memory import MemoryMonitor
 from raftkv.server.monitors.state_comparison import StateComparison
 from raftkv.server.observer import role_name
 from raftkv.server.revisions import RevisionWaiters
@@ -38,6 +39,7 @@ class NodeService:
         revisions: RevisionWaiters,
         log_monitor: LogMonitor,
         archive: Archive | None,
+        memory: MemoryMonitor,
     ) -> None:
         driver = core.driver
         self.node_id = core.config.node_id
@@ -54,6 +56,7 @@ class NodeService:
         self._comparison = comparison
         self._log_monitor = log_monitor
         self._archive = archive
+        self._memory = memory
         self.stopping = False
         self.own_space = OwnSpace()
         self._started_s = asyncio.get_running_loop().time()
@@ -124,6 +127,7 @@ class NodeService:
             **self.own_space.report(),
             **self._comparison.report(),
             **self._log_monitor.report(),
+            **self._memory.report(),
             **own_report(),
             **committed_members(node),
         }
@@ -157,6 +161,7 @@ class NodeService:
             "leader_url": None if leader is None else self.client_url(leader),
             "learners": [each.node for each in node.membership.learners],
             "keys": len(self._machine.store),
+            **self._memory.status(),
             "staleness_ms": None if staleness_ms is None else round(staleness_ms),
             "uptime_s": round(asyncio.get_running_loop().time() - self._started_s, 1),
             "waiting": self._replica.waiting,

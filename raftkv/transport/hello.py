@@ -10,6 +10,8 @@ from collections.abc import Container
 from dataclasses import dataclass
 from enum import IntEnum
 
+from msgspec.structs import replace
+
 from raftkv.consensus.runs import run_conflict
 from raftkv.consensus.types import NodeId, Run
 from raftkv.transport.wire.reports import Hello
@@ -117,7 +119,7 @@ def _wrong_data(hello: Hello, known: KnownPeer) -> str:
     number = 0 if registered is None else registered.number
     if copy is not None and number < copy.number and runs.get(copy.number) == copy.id:
         return "another process was started from a copy of its directory"
-    if number >= heard.number or registered == hello.run:
+    if number >= heard.number or (registered and replace(registered, memory_bytes=0) == hello.run):
         return ""  # NB: the log decides which of two copies is the member, not which connected first
     return run_conflict(heard, hello.run, runs)
 

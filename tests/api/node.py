@@ -23,6 +23,7 @@ from raftkv.database import NodeDatabase
 from raftkv.database.node_interface import Backup
 from raftkv.database.rejections import REJECTIONS, rejection
 from raftkv.database.sharding.sharding import OtherGroups
+from raftkv.database.types import Quota
 from raftkv.errors import NotReached
 from raftkv.etcd.api.extension import EtcdApi
 from raftkv.kv.commands.commands import BatchId
@@ -135,7 +136,7 @@ class FakeService:
             self,
             self.machine,
             self.hub,
-            quota_bytes=self.quota_bytes,
+            quota=Quota(self.quota_bytes or inf),
             root_tokens=tokens,
             other_groups=self.other_groups,
         )

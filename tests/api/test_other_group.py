@@ -371,7 +371,7 @@ def test_a_full_group_reads_and_deletes_in_batches(groups: Groups, entry: str) -
     groups.move("g2")
     node = getattr(groups, entry)
     groups.ask(node, "PUT", f"/v1/kv/{KEY}", b"value")
-    groups.other.service.database._quota_bytes = 1
+    groups.other.service.database.quota.limit_bytes = 1
     refused = batch(groups, node, {"delete": {"key": KEY}}, {"put": {"key": "{k}more", "value": ""}})
     assert (refused.status, refused.json["outcome"]) == (507, "not_applied")
     read, deleted = batch(groups, node, {"get": {"key": KEY}}, {"delete": {"key": KEY}}).json["results"]

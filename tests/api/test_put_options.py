@@ -105,7 +105,7 @@ def test_a_lease_that_cannot_be(node: RestNode, client: Connection, query: str) 
 def full(loop_thread: LoopThread) -> Iterator[RestNode]:
     """A node whose store is at its quota, less 100 bytes."""
     node = RestNode(loop_thread)
-    node.service.database._quota_bytes = 1_000
+    node.service.database.quota.limit_bytes = 1_000
     loop_thread.run(node.service.propose(encode_level(FEATURE_LEVEL)))
     node.store.put(b"k", b"v" * (900 - 1 - node_row_bytes()), None)
     assert node.store.size_bytes == 900

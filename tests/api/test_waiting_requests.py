@@ -40,7 +40,7 @@ def test_a_body_that_aiohttp_holds_back_comes_whole(loop_thread: LoopThread) -> 
 
 
 def test_a_node_over_its_quota_refuses(node: RestNode) -> None:
-    node.service.database._quota_bytes = 10
+    node.service.database.quota.limit_bytes = 10
     with Connection(node) as client:
         assert client.request("PUT", "/v1/kv/a", (), b"x" * 100).status == 507
 

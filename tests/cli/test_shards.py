@@ -100,7 +100,7 @@ def test_a_move_that_is_refused(
     with mover(groups, thread):
         if "remove" in command:
             assert run(groups.home, "shards", "move", "200", "g2").exit_code == 0
-        monkeypatch.setattr(full.service.database, "_quota_bytes", 100)
+        monkeypatch.setattr(full.service.database.quota, "limit_bytes", 100)
         refused = run(groups.home, "shards", *command)
         assert (refused.exit_code, reason in refused.output) == (1, True), refused.output
         assert reason in run(groups.home, "shards").output

@@ -55,6 +55,14 @@ def test_who_waits_for_initial_members_or_is_rejected_says_so() -> None:
         assert len(result.stdout.splitlines()) == 4
 
 
+@pytest.mark.parametrize(("used", "is_shown"), [(900, False), (950, True)])
+def test_a_store_that_is_nearly_full(used: int, is_shown: bool) -> None:
+    quota = {"store_bytes": used, "quota_bytes": 1000, "quota_member": "n2"}
+    with running(Stub("n1", status=report("n1", "leader", 3, "n1") | quota)) as (node,):
+        warning = "The store uses 95% of its quota of 1,000 bytes: delete keys, or give n2 more memory\n"
+        assert run("--timeout", "5s", endpoints=node.url).stderr == warning * is_shown
+
+
 def test_initial_members_that_wait_are_not_taken_for_a_lost_majority() -> None:
     waits = Stub(
         "n1", status={"node": "n1", "role": "bootstrapping", "waiting_for": {"n3": "connection refused"}}

@@ -212,7 +212,7 @@ def test_a_client_that_opens_no_window_is_disconnected(node: RestNode) -> None:
 
 
 def test_the_quota_raises_an_alarm(node: RestNode, rpc: Grpc) -> None:
-    node.service.database._quota_bytes = 100
+    node.service.database.quota.limit_bytes = 100
     for size_bytes in (200, 1):
         with fails("RESOURCE_EXHAUSTED", "database space exceeded"):
             rpc("Put", key=b"k", value=bytes(size_bytes))

@@ -62,7 +62,7 @@ def test_checksum(node: RestNode) -> None:
 
 
 def test_a_failed_write_leaves_nothing_behind(node: RestNode, gateway: Server) -> None:
-    node.service.database._quota_bytes = 1 << 20
+    node.service.database.quota.limit_bytes = 1 << 20
     assert (gateway.send(PATH, "1" * 2_000_000)[0], len(node.store)) == (507, 0)
 
 

@@ -85,6 +85,7 @@ class Process:
             replica=self.replica,
             driver=self,
             network=self,
+            memory_bytes=0,
         )
         self.members = MemberTracker(core, self._on_removed)
 

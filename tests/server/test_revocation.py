@@ -31,7 +31,7 @@ async def enter(state: str, node: Node, monkeypatch: pytest.MonkeyPatch) -> None
         for number, part in enumerate(parts[: 1 + (state == "following")], 1):
             await database.etcd.import_part(EtcdImport(7, number, part), 0, deadline())
     elif state == "quota":
-        monkeypatch.setattr(database, "_quota_bytes", 1)
+        monkeypatch.setattr(database.quota, "limit_bytes", 1)
     elif state == "disk":
         monkeypatch.setattr("raftkv.server.runtime.majority_free_bytes", lambda *_: 0)
         database.write_space.renew(0, 1, 0, is_freeing=False)

@@ -117,6 +117,9 @@ def _of_status(status: Mapping[str, Any]) -> Iterator[Metric]:
     yield _gauge("log_stuck", "1 if the leader can't commit its entries.", status.get("log_stuck", False))
     differs = status["alarm"] is not None
     yield _gauge("data_differs", "1 if this node's data differs from another member's.", differs)
+    memory_bytes = status.get("memory_bytes") or float("inf")
+    yield _gauge("memory_limit_bytes", "How much memory this node may use.", memory_bytes)
+    yield _gauge("log_full", "1 if writes wait for this node's snapshot.", status.get("log_full", False))
     if (expires_s := status.get("certificate_expires_s")) is not None:
         yield _gauge(
             "certificate_expiry_timestamp_seconds",

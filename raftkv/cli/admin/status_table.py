@@ -35,6 +35,7 @@ EVENT_STYLES = {
     "lost": "red",
     "returned": "cyan",
 }
+NEARLY_FULL = 0.9  # of the quota, as for the alert
 LAG_NOTICED_ENTRIES = 1_000  # nodes are asked at slightly different times, so a smaller lag means nothing
 
 
@@ -98,8 +99,20 @@ def summary(views: Sequence[NodeView]) -> Text:
 
 
 def obstacles(views: Sequence[NodeView]) -> list[Text]:
-    """Why nodes aren't working members, one line each."""
-    return [Text(line, style="yellow") for view in _sorted(views) for line in view.obstacles]
+    """Why nodes aren't working members, and whether the store is nearly full, one line each."""
+    lines = [line for view in _sorted(views) for line in view.obstacles]
+    return [Text(line, style="yellow") for line in (*lines, *_fullness(leader_of(views)))]
+
+
+def _fullness(leader: NodeView | None) -> list[str]:
+    if leader is None or leader.report is None:
+        return []
+    used, quota = leader.number("store_bytes"), leader.number("quota_bytes")
+    if not used or not quota or used <= NEARLY_FULL * quota:
+        return []
+    member = leader.report.get("quota_member")
+    advice = f"give {member} more memory" if member else "raise --quota-bytes"
+    return [f"The store uses {used / quota:.0%} of its quota of {quota:,} bytes: delete keys, or {advice}"]
 
 
 def event_text(event: ClusterEvent, now_s: float) -> str:

@@ -175,7 +175,14 @@ def ms(value: str | float) -> float:
 @click.option(
     "--quota-bytes",
     default=0,
-    help="Maximum size of the store. Beyond it, keys can only be deleted. 0: unlimited.",
+    show_default="from the memory of the smallest member",
+    help="Maximum size of the store. Beyond it, keys can only be deleted.",
+)
+@click.option(
+    "--memory-bytes",
+    default=0,
+    show_default="from the limits of the container, the process and the machine",
+    help="Memory that this node may use. Set it if the node shares its machine.",
 )
 @click.option("--max-watches", default=20_000, help="Maximum number of watches.")
 @click.option(

@@ -57,7 +57,7 @@ _FEW_ROUNDS = 5  # of copying changes, before writes must wait
 _FEW_CHANGES = 200
 # Why a move is refused. NB: the table may have one for each shard.
 _PINNED = "keys are attached to leases from before the second group: wait until these end"
-_NEAR_QUOTA = "{} would be too near its quota: delete keys there, or raise its --quota-bytes"
+_NEAR_QUOTA = "{} would be too near its quota: delete keys there, or raise its quota"
 _NO_DISK_SPACE = "the disks of {} are nearly full: delete keys there, or enlarge them"
 _LOOK_S = 0.05  # for a change of the table
 _LOOKS = 20  # then the other groups are asked, too

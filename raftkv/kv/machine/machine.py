@@ -135,6 +135,7 @@ class KvMachine(State):
         return Export(self)
 
     def restorer(self) -> Restore[KvMachine]:
+        self._former = []  # else there could be three stores in memory
         return Restore(self._become)
 
     def _become(self, other: State) -> KvMachine:

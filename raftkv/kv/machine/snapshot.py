@@ -298,7 +298,7 @@ class Restore(Generic[Machine]):
     def _take_rows(self, chunk: bytes) -> None:
         values = unpack(chunk, 2 * MAX_PIECE_ROWS)
         store, leases, last_key = self._machine.store, self._machine.leases, self._last_key
-        append, revision = self._append, store.revision
+        append, revision, changed = self._append, store.revision, self._last
         for key, row in self._rows_in(values, 2, "keys"):
             if type(key) is not bytes or type(row) is not bytes:
                 raise ValueError("a key or row is not bytes")
@@ -308,7 +308,8 @@ class Restore(Generic[Machine]):
             lease = lease_of(row)
             if lease and leases.get(lease) is None:
                 raise ValueError("a key is attached to a lease that doesn't exist")
-            append(key, row)
+            in_history = changed.get(key)  # NB: they share the row, as on the node that exported them
+            append(key, in_history if in_history is not None and in_history == row else row)
             last_key = key
         self._last_key = last_key
 

@@ -14,6 +14,7 @@ from bisect import bisect_left, bisect_right
 from collections import Counter, deque
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import chain, islice, takewhile
+from math import inf
 from operator import itemgetter
 from typing import NamedTuple
 from zlib import crc32
@@ -268,15 +269,19 @@ class History:
                 break
         raise KeyError(f"no change of {key!r} at {revision}")
 
-    def compactable(self, keep: int, before_ms: float) -> int:
+    def compactable(self, keep: int, before_ms: float, max_bytes: float = inf) -> int:
         """The revision up to which whole blocks can be discarded, 0 if none. At least ``keep`` changes stay;
-        beyond these, only those younger than ``before_ms`` (cluster time).
+        beyond these, only those younger than ``before_ms`` (cluster time). But no more than ``max_bytes``
+        stay, except in the last block.
         """
-        left, upto = len(self), 0
-        for block, next_begun_ms in zip(self._blocks, self._begun_ms[1:], strict=False):
+        left, left_bytes, upto = len(self), self.size_bytes, 0
+        for block, size_bytes, next_begun_ms in zip(
+            self._blocks, self._sizes, self._begun_ms[1:], strict=False
+        ):
             left -= len(block)
-            if left < keep and next_begun_ms >= before_ms:
+            if left < keep and next_begun_ms >= before_ms and left_bytes <= max_bytes:
                 break
+            left_bytes -= size_bytes
             upto = block[-1][0]
         return upto
 

@@ -28,6 +28,7 @@ _RESTART_S = 30.0  # members that are down for less count as restarting
 
 class Housekeeping:
     def __init__(self, core: NodeCore) -> None:
+        self.max_history_bytes = float("inf")  # in memory: see ``memory.py``
         self._core = core
         self._node = core.replica.node
         self._machine = core.machine
@@ -106,7 +107,7 @@ class Housekeeping:
         config, imported = self._core.config, machine.etcd.last_import
         if imported.is_running or (imported.id and now_ms < imported.time_ms + config.history_ms):
             return None  # the whole history is needed to compare the copy with etcd
-        upto = history.compactable(config.history_changes, now_ms - config.history_ms)
+        upto = history.compactable(config.history_changes, now_ms - config.history_ms, self.max_history_bytes)
         return Trim(upto) if upto > history.compacted else None
 
 

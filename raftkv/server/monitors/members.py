@@ -4,7 +4,8 @@ removed.
 - Connections follow the membership in force, committed or not, as consensus messages do.
 - Only voters check that peers have the data directories in the membership. The log of a new member begins
   with old memberships, and its leader may have been replaced since.
-- A node registers each start in the log: its address, and which start it is. It votes and serves meanwhile.
+- A node registers each start in the log: its address, its memory, and which start it is. It votes and
+  serves meanwhile.
 - A node that has applied its removal rejects requests, and stops soon after. NB: not immediately. While it
   catches up, it may apply an old removal, and later its return.
 """
@@ -14,6 +15,8 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Mapping
 from typing import Any
+
+from msgspec.structs import replace
 
 from raftkv.base.logs import get_logger
 from raftkv.consensus.membership import decode_membership
@@ -128,8 +131,8 @@ class MemberTracker:
             self._on_removed()
 
     def _maybe_register(self) -> None:
-        """Register this node's address and start, unless the log has them already."""
-        node, run = self._node, self._core.identity.run
+        """Register this node's address, start and memory, unless the log has them already."""
+        node, run = self._node, replace(self._core.identity.run, memory_bytes=self._core.memory_bytes)
         membership = node.membership
         listed = membership.address(node.node_id)
         address = self._peer_address or listed

@@ -8,6 +8,8 @@
   the disk is nearly full, only the newest is kept, after it was verified.
 - If a snapshot can't be written, the node continues, because the log still has everything. The next attempt
   follows when the log has grown by a quarter of the interval.
+- The log in memory has a limit (``limit_log``): a third is for the interval, a third for the margin and for
+  members that are behind, and a third for what is written while a snapshot is taken.
 - Only one snapshot is taken at a time. Requests in the meantime get the same one.
 """
 
@@ -46,6 +48,8 @@ _COMPACTED_ENTRIES, _COMPACTED_BYTES = 4_000, 16 << 20  # at once, which takes a
 # many. Otherwise, a large store would be written many times for each byte that clients write.
 _MAX_INTERVAL_BOUNDS = 4
 _ENTRY_MEMORY_BYTES = 180  # size of an entry in memory, in addition to its data
+_LOG_PARTS = 3  # of the log's memory
+_STALLED_S = 2.0  # if a snapshot makes no progress for this long, it isn't worth waiting for
 
 
 @dataclass(frozen=True, slots=True)
@@ -75,6 +79,8 @@ class Snapshots:
         applied = log.slice(Index(log.boundary.index + 1), 1 << 62, core.replica.last_applied)
         self._applied_bytes = _data_bytes(applied)  # of applied entries that are in memory
         self.grown_bytes = 0  # growth of the log since the newest snapshot
+        self._max_log_bytes = float("inf")  # in memory
+        self._progress_s = 0.0  # when the snapshot that is being taken has last advanced
         self._due_bytes: float = self._interval_bytes  # the growth at which the next one is taken
         self._task: asyncio.Task[Taken | SnapshotFailed] | None = None
         self._stopped = False
@@ -106,7 +112,29 @@ class Snapshots:
     @property
     def _interval_bytes(self) -> int:
         bound = self._core.config.snapshot_bytes
-        return min(max(bound, self.newest.size_bytes), _MAX_INTERVAL_BOUNDS * bound)
+        return self._within_part(min(max(bound, self.newest.size_bytes), _MAX_INTERVAL_BOUNDS * bound))
+
+    def _within_part(self, size_bytes: int) -> int:
+        return int(min(size_bytes, self._max_log_bytes / _LOG_PARTS))
+
+    def limit_log(self, max_bytes: float) -> None:
+        """Set how much memory the log may use."""
+        self._max_log_bytes = max_bytes
+        self._due_bytes = self._interval_bytes
+
+    @property
+    def _log_memory_bytes(self) -> int:
+        log = self._replica.node.log
+        return self._applied_bytes + _ENTRY_MEMORY_BYTES * (log.last_index - log.boundary.index)
+
+    @property
+    def is_log_full(self) -> bool:
+        """Whether the log has filled its memory, and the snapshot that is being taken will free it."""
+        return (
+            self._task is not None
+            and self._log_memory_bytes > self._max_log_bytes
+            and asyncio.get_running_loop().time() - self._progress_s < _STALLED_S
+        )
 
     async def take(self) -> Taken:
         """Take a snapshot now, or wait for the one that is being taken. Raises ``SnapshotFailed``."""
@@ -136,6 +164,7 @@ class Snapshots:
 
     def _begin(self) -> asyncio.Task[Taken | SnapshotFailed] | None:
         if self._task is None and not self._stopped and self._replica.last_applied > 0:
+            self._progress_s = asyncio.get_running_loop().time()
             self._task = asyncio.create_task(self._run(), name="snapshot")
             self._task.add_done_callback(self._ended)
         return self._task
@@ -209,10 +238,11 @@ class Snapshots:
             if chunks and (chunk is None or size_bytes >= _WRITE_BYTES):
                 await file.append(chunks)
                 self.written_bytes += size_bytes
+                self._progress_s = asyncio.get_running_loop().time()
                 chunks, size_bytes = [], 0
             if chunk is None:
                 return
-            await pace.rest()
+            await pace.rest(is_urgent=self.is_log_full)
 
     def create(self, meta: SnapshotMeta, extra: bytes) -> SnapshotFile:
         """Begin to write a snapshot; see ``SnapshotFiles.begin``."""
@@ -262,11 +292,12 @@ class Snapshots:
         node, log = self._replica.node, self._replica.node.log
         # NB: a snapshot from the leader that wasn't needed may cover entries that aren't applied yet. A
         # leader also needs what its own disk doesn't have yet.
+        margin_bytes = self._within_part(self._core.config.snapshot_margin_bytes)
         unused = min(
             covered,
             self._replica.last_applied,
             node.role.released_index if isinstance(node.role, Leader) else covered,
-            log.tail_within(0 if self.is_short_of_space else self._core.config.snapshot_margin_bytes),
+            log.tail_within(0 if self.is_short_of_space else margin_bytes),
         )
         while (before := log.boundary.index) < unused:
             upto = Index(min(self._needed_after(unused), before + _COMPACTED_ENTRIES))
@@ -285,15 +316,18 @@ class Snapshots:
         node = self._replica.node
         begin = node.log.boundary.index
         needed = self.retention.needed_after(node.role, begin)
-        kept_bytes = self._applied_bytes + _ENTRY_MEMORY_BYTES * (node.log.last_index - begin)
-        if kept_bytes > self._core.config.max_kept_log_bytes:
+        kept_bytes, max_bytes = (
+            self._log_memory_bytes,
+            self._within_part(self._core.config.max_kept_log_bytes),
+        )
+        if kept_bytes > max_bytes:
             for peer in [peer for peer, index in needed.items() if index == begin]:
                 del needed[peer]
                 logger.warning(
                     "Member is too far behind: it gets a snapshot, since the log it needs exceeds the limit",
                     peer=peer,
                     log_bytes=kept_bytes,
-                    max_kept_log_bytes=self._core.config.max_kept_log_bytes,
+                    max_kept_log_bytes=max_bytes,
                 )
         return min([unused, *needed.values()])
 

@@ -29,10 +29,10 @@ class Throttle:
             self._worked_s += seconds
             self.longest_s = max(self.longest_s, seconds)
 
-    async def rest(self) -> None:
-        """Pause in proportion to the work since the last pause."""
+    async def rest(self, *, is_urgent: bool = False) -> None:
+        """Pause in proportion to the work since the last pause. ``is_urgent``: only let other tasks run."""
         rest_s, self._worked_s = self._worked_s * self._rest_per_work, 0.0
-        await asyncio.sleep(rest_s)
+        await asyncio.sleep(0 if is_urgent else rest_s)
 
 
 class TokenBucket:

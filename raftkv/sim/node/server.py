@@ -450,6 +450,7 @@ class SimEnvironment:
         self.random = server.context.world.random
         self.clock = server.loop.time
         self.wall_clock = None
+        self.memory_bytes = 0
 
     def disk(
         self, wal: Wal, on_failure: Callable[[BaseException], None], on_fsync: Callable[[float], None]

@@ -35,7 +35,7 @@ blobs = st.binary(max_size=300)
 
 addresses = st.sampled_from(["n1:7101", "[::1]:80", "!" * 262, "~"])
 drawn = st.sampled_from(["0123456789abcdef", "fedcba9876543210"])
-runs = st.builds(Run, drawn, st.integers(0, MAX_NUMBER), drawn)
+runs = st.builds(Run, drawn, st.integers(0, MAX_NUMBER), drawn, st.integers(0, MAX_NUMBER))
 few_names = st.sampled_from(["n1", "n2", "n3", "n4", "n5", "A.b_c-9" * 9])
 
 
