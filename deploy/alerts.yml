@@ -37,6 +37,17 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: The data of {{ $labels.instance }} differs from another member's.
+      - alert: RaftkvDamageFound
+        expr: raftkv_damage_found_total > 0
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} has found damage in its files. Its disk may be failing."
+      - alert: RaftkvRepairIncomplete
+        expr: raftkv_repairing == 1 or raftkv_damaged_files > 0
+        for: 10m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.instance }} can't repair its data. The cluster tolerates fewer failures."
       - alert: RaftkvDiskFull
         expr: raftkv_disk_full == 1
         for: 1m

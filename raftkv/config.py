@@ -159,6 +159,12 @@ class Config:
     """A snapshot is taken when this many bytes of entries were applied since the last one, or as many as that
     one is large, up to four times this."""
 
+    repair: bool = True
+    """Repair a damaged log or snapshot at a start, where that is safe. Otherwise the node doesn't start."""
+
+    scrub_interval_s: float = 3600.0
+    """Pause between two checks of all files for damage, in seconds; 0: no checks."""
+
     history_changes: int = 50_000
     """Number of changes that are kept in memory; at most 100,000. Older ones are read from the archive."""
 
@@ -297,6 +303,8 @@ class Config:
         for limit in _SIZES:
             if getattr(self, limit) <= 0:
                 raise BadConfig(f"{limit} must be positive")
+        if not 0 <= self.scrub_interval_s < float("inf"):
+            raise BadConfig(f"scrub_interval_s must be 0 or positive, got {self.scrub_interval_s}")
         for duration in _DURATIONS:
             if not 0 < getattr(self, duration) < float("inf"):  # a NaN is neither
                 raise BadConfig(f"{duration} must be positive and finite")

@@ -19,11 +19,13 @@ from raftkv.consensus.ready import ChangeReply, ReadGrant
 from raftkv.consensus.roles import Follower, Leader, Role
 from raftkv.consensus.types import (
     NO_MEMBERS,
+    NOTHING_LOST,
     Entry,
     GroupId,
     HardState,
     Index,
     Limits,
+    LogEnd,
     Mark,
     Membership,
     NodeId,
@@ -49,6 +51,7 @@ class Core:
     now_ms: float  # the caller's monotonic clock at this turn
     role: Role = field(default_factory=lambda: Follower(None, float("inf")))
     commit_index: Index = Index(0)
+    lost_end: LogEnd = NOTHING_LOST  # where the log ended before it was damaged, until it is there again
     up_to_date_ms: float = float("-inf")  # when we last had all that the leader had committed
     vote_lease_expires_ms: float = float("-inf")  # until then no vote and no candidacy (lease.py)
     large_votes_from_ms: float = float("-inf")  # until then our votes bring nobody large parts of the log
@@ -70,6 +73,7 @@ class Core:
         self._announced = self.membership
         self.log.first_unwritten = None
         self.fitness = Fitness(self.timing)
+        self._note_repair()
         if self.timing.lease_ms:
             # NB: an earlier run may have granted a lease that this one doesn't know of.
             self.vote_lease_expires_ms = self.now_ms + self.timing.lease_ms
@@ -99,6 +103,15 @@ class Core:
         me = self.node_id
         lists = [each for each in self.configurations.from_index(self.commit_index) if me in each.electorate]
         return any((run := each.run(me)) is None or run.directory == self.directory for each in lists)
+
+    @property
+    def is_repairing(self) -> bool:
+        """Whether the log may lack entries that this node has acknowledged."""
+        return self.lost_end is not NOTHING_LOST
+
+    def _note_repair(self) -> None:
+        if (self.log.last_term, self.log.last_index) >= self.lost_end:
+            self.lost_end = NOTHING_LOST
 
     def may_be_elected(self, node: NodeId) -> bool:
         """Whether ``node`` is a voter, or was one in a membership that may still be in force elsewhere. Then
@@ -140,6 +153,7 @@ class Core:
         if new:
             self.configurations.cut(new[0].index)
             self.configurations.add(new)
+            self._note_repair()
 
     def install(self, boundary: SnapshotMeta, membership: Membership) -> None:
         """Replace the whole log by the leader's snapshot."""
@@ -147,6 +161,7 @@ class Core:
         self.configurations = Configurations(membership, boundary.index)
         self.commit_index = boundary.index
         self.installed = boundary
+        self._note_repair()
 
     def take_membership(self) -> Membership | None:
         """The membership in force if it changed since the end of the last turn, else None."""

@@ -17,6 +17,8 @@ describes, too:
   partial network failure deposes no leader. A follower that has granted a lease for reads neither votes nor
   stands for election until it expires, even if its connection breaks: the fast election begins after that
   (``lease.py``).
+- *Repair.* A node that has lost entries to damage votes as if it still had them, and doesn't stand, until its
+  log is as up to date as it was (``storage/repair.py``).
 """
 
 from __future__ import annotations
@@ -134,6 +136,7 @@ class RaftElection:
             core.node_id in core.membership.electorate
             and not isinstance(core.role, Leader)
             and not is_stalled
+            and not core.is_repairing
         ):
             self._stand(transfer=True)
 
@@ -179,7 +182,7 @@ class RaftElection:
         role = core.role
         if isinstance(role, Leader) or core.now_ms < role.election_due_ms:
             return
-        if not core.may_stand:
+        if not core.may_stand or core.is_repairing:
             core.role = Follower(None, self._timeout())
         elif isinstance(role, Candidate) and core.now_ms < role.gives_up_ms:
             self._ask_again(role)
@@ -300,8 +303,16 @@ class RaftElection:
         """The entries that a vote for ``sender`` must include; None: no vote. NB: a removed node must not
         become leader with entries that it got from us.
         """
+        if self._may_lack_lost_entries(request):
+            return None
         entries = accepted_after(self._core.log, request, self._core.limits)
         return None if entries and not self._core.may_be_elected(sender) else entries
+
+    def _may_lack_lost_entries(self, request: PreVote | RequestVote) -> bool:
+        """Whether the candidate is behind the log that this node had before it was damaged. NB: this holds
+        for Paxos, too, because a vote can't include entries that are lost.
+        """
+        return (request.last_log_term, request.last_log_index) < self._core.lost_end
 
     def _may_send(self, entries: tuple[Entry, ...]) -> bool:
         """Whether this node would send ``entries`` with its vote now. Large ones may take longer than an

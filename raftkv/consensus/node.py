@@ -52,6 +52,7 @@ from raftkv.consensus.resignation import Resignation
 from raftkv.consensus.roles import Candidate, Follower, Leader, ReadRequest, Role
 from raftkv.consensus.transfer import Transfers
 from raftkv.consensus.types import (
+    NOTHING_LOST,
     Change,
     Entry,
     EntryKind,
@@ -60,6 +61,7 @@ from raftkv.consensus.types import (
     Index,
     InvariantBroken,
     Limits,
+    LogEnd,
     Mark,
     Membership,
     NodeId,
@@ -82,6 +84,8 @@ class ConsensusNode:
     - ``now_ms`` is the reading of any monotonic clock; ``clock`` and ``tick`` pass later ones.
     - ``election`` is the algorithm: ``RaftElection`` or ``PaxosElection``.
     - ``directory`` is the id of the node's data directory, by which the members recognize it.
+    - ``lost_end`` is where ``log`` ended before entries were lost to damage. NB: the term in ``hard_state``
+      must be later than any in which they were acknowledged, because leaders rely on acknowledgements.
     """
 
     def __init__(
@@ -99,6 +103,7 @@ class ConsensusNode:
         limits: Limits = Limits(),
         election: Callable[[Core], Election] = RaftElection,
         directory: str = "",
+        lost_end: LogEnd = NOTHING_LOST,
     ) -> None:
         log = log or Log()
         applied = log.boundary.index if applied is None else applied
@@ -116,6 +121,7 @@ class ConsensusNode:
             current_term=hard_state.current_term,
             voted_for=hard_state.voted_for,
             now_ms=now_ms,
+            lost_end=lost_end,
         )
         self.uniform = uniform  # the node's source of randomness
         self._returned_index = self._core.commit_index = applied  # the last entry returned in a Ready
@@ -158,6 +164,16 @@ class ConsensusNode:
     def may_stand(self) -> bool:
         """Whether this node may stand for election, and so counts votes."""
         return self._core.may_stand
+
+    @property
+    def is_repairing(self) -> bool:
+        """Whether this node has lost entries to damage, and hasn't got them or later ones yet."""
+        return self._core.is_repairing
+
+    @property
+    def promised_index(self) -> Index:
+        """The index up to which this node answers for entries: it has them, or votes as if it had."""
+        return max(self._core.log.last_index, self._core.lost_end.last_index)
 
     @property
     def membership_since(self) -> Index:

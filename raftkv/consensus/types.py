@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from enum import IntEnum
-from typing import Annotated, NewType
+from typing import Annotated, NamedTuple, NewType
 
 from msgspec import Meta, Struct
 
@@ -94,6 +94,21 @@ class SnapshotMeta:
 
 
 NO_SNAPSHOT = SnapshotMeta(Index(0), Term(0), 0)
+
+
+class LogEnd(NamedTuple):
+    """The last entry of a log. Of two logs, the one with the greater end is more up to date (5.4.1)."""
+
+    term: Term
+    last_index: Index
+
+    @staticmethod
+    def at(last: Entry | SnapshotMeta) -> LogEnd:
+        return LogEnd(last.term, last.index)
+
+
+NOTHING_LOST = LogEnd(Term(0), Index(0))
+"""The *lost end* of a log that lacks nothing: every log reaches it. See ``storage/repair.py``."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -27,6 +27,7 @@ from raftkv.server.bootstrap import start
 from raftkv.server.bootstrap.rules import InitialMember, admission, decode_answer, encode_answer
 from raftkv.server.driver import Driver
 from raftkv.server.environment import Environment, FrontEnd, Intervals, NodeCore, Peers
+from raftkv.server.monitors.damage import DamageMonitor
 from raftkv.server.monitors.disk_space import DiskSpace, OwnSpace, majority_free_bytes
 from raftkv.server.monitors.eviction import RejectionMonitor
 from raftkv.server.monitors.exposure import warn_if_exposed
@@ -111,7 +112,7 @@ class NodeRuntime:
         self._make_parts(core, begin)
 
     def _make_network(self, identity: NodeIdentity) -> Peers:
-        config, log = self._config, self._replica.node.log
+        config, consensus = self._config, self._replica.node
         return self._environment.peers(
             Hello(
                 version=OLDEST_VERSION,
@@ -133,7 +134,7 @@ class NodeRuntime:
                 on_question=self._on_question,
                 on_archive_question=lambda question: backfill.answer(self._past.archive, question),
                 acknowledged=lambda node: self._rejection.acknowledged(node),
-                last_index=lambda: log.last_index,
+                last_index=lambda: consensus.promised_index,
                 on_bulk_up=self._on_bulk_link_up,
             ),
         )
@@ -149,6 +150,8 @@ class NodeRuntime:
         self._snapshots.own.before_finish = self._past.flush
         self._space_worker = self._environment.worker("raftkv-disk-space")
         self._space = DiskSpace(core, self._snapshots.own, self._space_worker, self._on_space)
+        self._scrub_worker = self._environment.worker("raftkv-scrub")
+        self._damage = DamageMonitor(core, begin, self._snapshots.own, self._scrub_worker)
         self._housekeeping = Housekeeping(core)
         self._memory = MemoryMonitor(core, self._snapshots.own, self._housekeeping)
         self._comparison = StateComparison(core, self._on_fatal)
@@ -164,6 +167,7 @@ class NodeRuntime:
             log_monitor=self._log_monitor,
             archive=self._past.archive,
             memory=self._memory,
+            damage=self._damage,
         )
         self._other_groups = self._environment.other_groups()
         self.database = NodeDatabase(
@@ -218,6 +222,7 @@ class NodeRuntime:
             await self._past.close()
             self._snapshots.close()
             self._space_worker.close()
+            self._scrub_worker.close()
         if self._failure is not None:
             raise self._failure
 
@@ -235,6 +240,8 @@ class NodeRuntime:
             "group_reports": self._report_group,
             **self._past.background_work(),
         }
+        if self._damage.has_work:
+            work["scrubbing"] = self._damage.run
         if self._environment.secrets.files:
             work["secrets"] = self._environment.secrets.follow
         if self._config.root_token_file is not None:
@@ -386,7 +393,7 @@ class NodeRuntime:
     def _on_question(self, question: bytes) -> bytes | None:
         """Answer an initial member that doesn't belong to a cluster yet."""
         asked, node = decode_answer(question), self._replica.node
-        if not isinstance(asked, InitialMember) or not node.membership.members:
+        if not isinstance(asked, InitialMember) or not node.membership.members or node.is_repairing:
             return None
         answer = admission(
             asked,

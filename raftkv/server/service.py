@@ -11,6 +11,7 @@ from raftkv.consensus.types import NodeId
 from raftkv.errors import Outcome, TimedOut
 from raftkv.history.archive import Archive
 from raftkv.server.environment import NodeCore
+from raftkv.server.monitors.damage import DamageMonitor
 from raftkv.server.monitors.disk_space import OwnSpace
 from raftkv.server.monitors.eviction import RejectionMonitor, committed_members
 from raftkv.server.monitors.housekeeping import Housekeeping, own_report
@@ -40,6 +41,7 @@ class NodeService:
         log_monitor: LogMonitor,
         archive: Archive | None,
         memory: MemoryMonitor,
+        damage: DamageMonitor,
     ) -> None:
         driver = core.driver
         self.node_id = core.config.node_id
@@ -57,6 +59,7 @@ class NodeService:
         self._log_monitor = log_monitor
         self._archive = archive
         self._memory = memory
+        self._damage = damage
         self.stopping = False
         self.own_space = OwnSpace()
         self._started_s = asyncio.get_running_loop().time()
@@ -138,6 +141,8 @@ class NodeService:
             **self.summary(),
             "consensus": self._config.consensus,
             "alarm": self._comparison.alarm,
+            "repairing": node.is_repairing,
+            "damage": self._damage.status(),
             "cluster_id": self.cluster_id,
             "members": list(node.membership.members),
             "voters": list(node.membership.voters),

@@ -46,8 +46,10 @@ from raftkv.storage.segment import (
     EXIT_CONFIG,
     EXIT_DAMAGED,
     EXIT_UNUSABLE,
+    DamageError,
     FileOwner,
     disk_errors,
+    numbered_segments,
     segment_paths,
 )
 from raftkv.storage.snapshot_files import SnapshotFiles
@@ -188,9 +190,12 @@ def begin_log(
 def has_empty_log(files: Files, directory: Path, identity: NodeIdentity) -> bool:
     """Whether the node was told of its cluster, but was never added to it. Raises ``StartError``."""
     names = _names(files, directory)
-    if len(segment_paths(directory, names)) != 1 or SnapshotFiles(files, directory, identity.owner).paths():
+    if len(numbered_segments(names)) != 1 or SnapshotFiles(files, directory, identity.owner).paths():
         return False
-    log = recover(files, directory, identity.owner).log
+    try:
+        log = recover(files, directory, identity.owner).log
+    except DamageError:  # the start repairs or reports it
+        return False
     return not log.entries and log.hard_state == NO_HARD_STATE
 
 

@@ -334,6 +334,11 @@ class OsFiles:
     def open(self, path: Path) -> ReadFile:
         return path.open("rb")
 
+    def uncache(self, path: Path) -> None:
+        if hasattr(os, "posix_fadvise"):
+            with suppress(OSError), path.open("rb") as file:  # it is only advice
+                os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
+
     def create(self, path: Path, *, ahead_bytes: int = 0) -> OsAppendFile:
         return OsAppendFile(path, ahead_bytes)
 

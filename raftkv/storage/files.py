@@ -91,6 +91,10 @@ class Files(Protocol):
         """Open a file that may be too large to read at once."""
         ...
 
+    def uncache(self, path: Path) -> None:
+        """Have the next read of the file's synced data come from the disk, where the system allows that."""
+        ...
+
     def create(self, path: Path, *, ahead_bytes: int = 0) -> AppendFile:
         """Create an empty file, or empty an existing one. It can be renamed while it is open.
 

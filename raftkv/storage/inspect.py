@@ -16,6 +16,7 @@ from raftkv.consensus.types import NO_SNAPSHOT, GroupId, SnapshotMeta
 from raftkv.errors import StartError
 from raftkv.storage.disk import OsFiles
 from raftkv.storage.files import Files
+from raftkv.storage.identity import read_identity
 from raftkv.storage.record import (
     Record,
     RecordType,
@@ -24,10 +25,13 @@ from raftkv.storage.record import (
     decode_commit,
     decode_entry,
     decode_hard_state,
+    decode_lost,
     decode_position,
 )
 from raftkv.storage.recovery import RecoveredLog, Recovery, scans
-from raftkv.storage.segment import FileOwner, disk_errors, newer
+from raftkv.storage.repair import plan_repair
+from raftkv.storage.salvage import NotRepairable
+from raftkv.storage.segment import DamageError, FileOwner, disk_errors, newer
 from raftkv.storage.snapshot_files import SnapshotFiles
 from raftkv.storage.start import choose_snapshot
 
@@ -46,7 +50,7 @@ class RecordLine:
     type: RecordType
     detail: Mapping[str, int | str | bytes | None]
     """BOOT: incarnation. HARD_STATE: term, voted_for. ENTRY: index, term, kind, time_ms, data.
-    POSITION, BOUNDARY: index, term, time_ms. COMMIT: records, sparse_sectors."""
+    POSITION, BOUNDARY: index, term, time_ms. LOST: term, last_index. COMMIT: records, sparse_sectors."""
 
 
 def dump(directory: Path, files: Files | None = None) -> Iterator[RecordLine]:
@@ -88,6 +92,8 @@ def _detail(kind: RecordType, record: Record) -> Mapping[str, int | str | bytes 
             }
         case RecordType.POSITION | RecordType.BOUNDARY:
             return asdict(decode_position(record))
+        case RecordType.LOST:
+            return decode_lost(record)._asdict()
         case RecordType.COMMIT:
             commit = decode_commit(record)
             return {"records": commit.records, "sparse_sectors": commit.sparse_sectors}
@@ -97,13 +103,15 @@ def verify(directory: Path, files: Files | None = None) -> dict[str, Any]:
     """Read everything like a start. Returns the content up to any damage, as JSON types.
 
     ``damage`` is the first problem that prevents a start: file, offset, problem, and what to do. A damaged
-    snapshot isn't one if an older snapshot can be used.
+    snapshot isn't one if an older snapshot can be used. ``repairable`` is the same without the advice, if a
+    start would repair it.
     """
     files = files or OsFiles()
     recovery = Recovery()
     owner: FileOwner | None = None  # stays so if there is no segment with a readable header
     used: SnapshotMeta | None = None
     damage: str | None = None
+    repairable: str | None = None
     try:
         with disk_errors(directory, "reading the log"):
             for scan in scans(files, directory, None):
@@ -112,6 +120,8 @@ def verify(directory: Path, files: Files | None = None) -> dict[str, Any]:
             used = choose_snapshot(SnapshotFiles(files, directory, owner), recovery).snapshot
     except StartError as error:
         damage = str(error)
+        if isinstance(error, DamageError) and _can_be_repaired(files, directory):
+            repairable = error.finding
     snapshots = SnapshotFiles(files, directory, owner)
     try:
         paths = snapshots.paths()
@@ -130,7 +140,20 @@ def verify(directory: Path, files: Files | None = None) -> dict[str, Any]:
         "torn_tail_bytes": recovery.torn_tail_bytes,
         "torn_tail": recovery.torn_tail or None,
         "damage": damage,
+        "repairable": repairable,
+        "repairing": recovery.log.is_repairing,
     }
+
+
+def _can_be_repaired(files: Files, directory: Path) -> bool:
+    try:
+        identity = read_identity(files, directory)
+        if identity is None or not identity.cluster_id:
+            return False
+        plan_repair(files, directory, identity)
+    except (NotRepairable, StartError):
+        return False
+    return True
 
 
 def _group(group: GroupId, log: RecoveredLog) -> dict[str, Any]:

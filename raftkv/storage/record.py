@@ -28,7 +28,17 @@ from typing import NamedTuple
 
 import google_crc32c
 
-from raftkv.consensus.types import Entry, EntryKind, GroupId, HardState, Index, NodeId, SnapshotMeta, Term
+from raftkv.consensus.types import (
+    Entry,
+    EntryKind,
+    GroupId,
+    HardState,
+    Index,
+    LogEnd,
+    NodeId,
+    SnapshotMeta,
+    Term,
+)
 
 ALIGNMENT_BYTES = 32
 HEADER_BYTES = 20
@@ -42,6 +52,7 @@ _U32 = struct.Struct("<I")
 _U64 = struct.Struct("<Q")
 _ENTRY = struct.Struct("<QQBQ")
 _POSITION = struct.Struct("<QQQ")
+_LOG_END = struct.Struct("<QQ")
 _PADDING = tuple(bytes(n) for n in range(ALIGNMENT_BYTES))
 
 _crc = google_crc32c.value
@@ -55,6 +66,7 @@ class RecordType(IntEnum):
     COMMIT = 4  # ends a batch: batch u48, records u24, sparse_sectors u24
     POSITION = 5  # the last entry of the group's log before this segment: index u64, term u64, time_ms u64
     BOUNDARY = 6  # a snapshot was installed and the log begins after it: index u64, term u64, time_ms u64
+    LOST = 7  # follows each HARD_STATE during a repair: where the log ended before: term u64, index u64
 
 
 class Problem(Enum):
@@ -168,6 +180,10 @@ def encode_boundary(salt: int, group: GroupId, boundary: SnapshotMeta) -> bytes:
     return encode(salt, RecordType.BOUNDARY, group, fixed)
 
 
+def encode_lost(salt: int, group: GroupId, end: LogEnd) -> bytes:
+    return encode(salt, RecordType.LOST, group, _LOG_END.pack(*end))
+
+
 def encode_commit(salt: int, commit: Commit) -> bytes:
     payload = (
         commit.batch.to_bytes(6, "little")
@@ -235,6 +251,12 @@ def decode_position(record: Record) -> SnapshotMeta:
         raise UnknownFormatError(f"a {RecordType(record.type).name} record of {record.length} bytes")
     index, term, time_ms = _POSITION.unpack_from(record.body)
     return SnapshotMeta(Index(index), Term(term), time_ms)
+
+
+def decode_lost(record: Record) -> LogEnd:
+    if record.length != _LOG_END.size:
+        raise UnknownFormatError(f"a LOST record of {record.length} bytes")
+    return LogEnd(*_LOG_END.unpack_from(record.body))
 
 
 def decode_commit(record: Record) -> Commit:

@@ -14,7 +14,17 @@ from collections.abc import Iterator
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from raftkv.consensus.types import NO_SNAPSHOT, Entry, GroupId, HardState, Index, SnapshotMeta, Term
+from raftkv.consensus.types import (
+    NO_SNAPSHOT,
+    NOTHING_LOST,
+    Entry,
+    GroupId,
+    HardState,
+    Index,
+    LogEnd,
+    SnapshotMeta,
+    Term,
+)
 from raftkv.storage.files import Files
 from raftkv.storage.record import (
     Record,
@@ -23,6 +33,7 @@ from raftkv.storage.record import (
     decode_boot,
     decode_entry,
     decode_hard_state,
+    decode_lost,
     decode_position,
 )
 from raftkv.storage.scan import SegmentScan
@@ -111,6 +122,12 @@ class RecoveredLog:
     boundary: SnapshotMeta = NO_SNAPSHOT  # the entry before ``entries``
     entries: list[Entry] = field(default_factory=list)  # consecutive
     summary: LogSummary = field(default_factory=LogSummary, compare=False)  # of the same log
+    lost_end: LogEnd = NOTHING_LOST  # see ``repair.py``; the log may have reached it
+
+    @property
+    def is_repairing(self) -> bool:
+        """Whether entries were lost to damage, and the log isn't as up to date as it was."""
+        return LogEnd.at(self.summary.tail) < self.lost_end
 
     def begin_at(self, position: SnapshotMeta) -> None:
         """The log begins after ``position``, because the segments before were removed."""
@@ -218,7 +235,10 @@ class Recovery:
             if record.type == RecordType.ENTRY:
                 self._put(path, record, decode_entry(record))
             elif record.type == RecordType.HARD_STATE:
-                self.group(record.group).hard_state = decode_hard_state(record)
+                group = self.group(record.group)
+                group.hard_state, group.lost_end = decode_hard_state(record), NOTHING_LOST
+            elif record.type == RecordType.LOST:
+                self.group(record.group).lost_end = decode_lost(record)
             elif record.type == RecordType.BOOT:
                 incarnation = decode_boot(record)
                 if incarnation < self.incarnation:

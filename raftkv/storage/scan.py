@@ -2,7 +2,7 @@
 
 A batch, some records and a COMMIT record, is durable before it is acknowledged and before the next one is
 written. An incomplete batch was never acknowledged, because the power failed while it was written: it is
-*torn*, and dropped. Or it was complete and became bad later: it is *damaged*, and the node refuses to start,
+*torn*, and dropped. Or it was complete and became bad later: it is *damaged*, and must not be dropped,
 because a majority may rely on it. Only the last batch of the last segment can be torn. Its first bad record
 decides:
 

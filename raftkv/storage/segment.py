@@ -135,9 +135,14 @@ def check_owner(path: Path, found: FileOwner, wanted: FileOwner) -> None:
         )
 
 
+def numbered_segments(names: Sequence[str]) -> list[tuple[int, str]]:
+    """The numbers and names of the segments among ``names``, in order."""
+    return sorted((int(m[1]), name) for name in names if (m := _NAME.fullmatch(name)))
+
+
 def segment_paths(directory: Path, names: Sequence[str]) -> list[Path]:
     """The segments among ``names``, in order. Raises ``StartError`` if one is missing or duplicated."""
-    found = sorted((int(m[1]), name) for name in names if (m := _NAME.fullmatch(name)))
+    found = numbered_segments(names)
     # The oldest ones may have been removed. ``start`` checks that a snapshot covers them.
     for expected, (number, name) in enumerate(found, start=found[0][0] if found else 1):
         if number != expected:
@@ -151,12 +156,23 @@ def temporary_names(names: Sequence[str]) -> list[str]:
     return [n for n in names if _NAME.fullmatch(n.removesuffix(TEMPORARY_SUFFIX)) and not _NAME.fullmatch(n)]
 
 
-def damaged(path: Path, offset: int, what: str) -> StartError:
-    return StartError(
-        f"{path}: damaged at byte {offset}: {what}. Nothing was changed. Replace this member (raftkv "
-        "member replace). Don't restore an older copy of this disk: it lacks data acknowledged since then",
-        EXIT_DAMAGED,
-    )
+class DamageError(StartError):
+    """A file isn't as it was written (65). ``finding`` says where and how, without advice."""
+
+    def __init__(self, path: Path, offset: int, what: str) -> None:
+        self.finding = f"{path}: damaged at byte {offset}: {what}"
+        super().__init__(
+            f"{self.finding}. Nothing was changed. Replace this member (raftkv member replace). Don't "
+            "restore an older copy of this disk: it lacks data acknowledged since then",
+            EXIT_DAMAGED,
+        )
+        self.path = path
+        self.offset = offset  # of the bad record, or 0 for the header
+        self.what = what
+
+
+def damaged(path: Path, offset: int, what: str) -> DamageError:
+    return DamageError(path, offset, what)
 
 
 def newer(path: Path, offset: int, what: str) -> StartError:

@@ -25,15 +25,13 @@ from pathlib import Path
 import google_crc32c
 
 from raftkv.consensus.types import Index, SnapshotMeta, Term
-from raftkv.errors import StartError
 from raftkv.storage.files import AppendFile, Files, ReadFile
 from raftkv.storage.segment import (
     CRC_AT,
-    EXIT_DAMAGED,
     HEADER_BYTES,
+    DamageError,
     FileOwner,
     check_owner,
-    damaged,
     decode_file_header,
     disk_errors,
     disk_failed,
@@ -101,14 +99,8 @@ class SnapshotEncoder:
         return record
 
 
-class DamagedSnapshotError(StartError):
+class DamagedSnapshotError(DamageError):
     """A damaged snapshot file. An older snapshot may be usable."""
-
-    def __init__(self, path: Path, offset: int, what: str) -> None:
-        super().__init__(str(damaged(path, offset, what)), EXIT_DAMAGED)
-        self.path = path
-        self.offset = offset  # of the bad record, or 0 for the header
-        self.what = what
 
 
 def snapshot_name(meta: SnapshotMeta) -> str:

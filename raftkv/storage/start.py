@@ -1,8 +1,8 @@
 """Opens a node's durable state: the newest usable snapshot, and the log that continues it.
 
 - A log continues a snapshot if it begins at or before the snapshot's last entry. If the newest snapshot is
-  damaged, the next older one is used, or none if the log is complete. Otherwise the node refuses to start
-  (65), also if there are snapshots but no log, because the node's promises are lost.
+  damaged, the next older one is used, or none if the log is complete. Otherwise it is damage (65), also if
+  there are snapshots but no log, because the node's promises are lost. ``repair.py`` continues from there.
 - A log that doesn't have the snapshot's last entry counts as empty after it. Either it ends earlier, because
   a node may apply committed entries before its own disk has them; or it has another entry there, which was
   never committed.
@@ -49,12 +49,19 @@ class OpenedStorage:
 
 
 def open_storage(
-    files: Files, directory: Path, cluster_id: str, node_id: NodeId, *, segment_bytes: int = SEGMENT_BYTES
+    files: Files,
+    directory: Path,
+    cluster_id: str,
+    node_id: NodeId,
+    *,
+    segment_bytes: int = SEGMENT_BYTES,
+    repeats_state: bool = False,
 ) -> OpenedStorage:
     """Recover the state in ``directory``, which must exist and be locked by the caller, and continue from it.
 
     On return, everything in the result and the incarnation itself are durable. Raises ``StartError``: 65 for
-    damage, 73 or 74 if the disk fails, 78 if the directory belongs to another node.
+    damage, 73 or 74 if the disk fails, 78 if the directory belongs to another node. ``repeats_state``: see
+    ``wal.py``.
     """
     owner = FileOwner(cluster_id, node_id)
     recovery = recover(files, directory, owner)
@@ -63,7 +70,7 @@ def open_storage(
     snapshots.remove_temporary()  # first: a disk may be full of them
     while True:
         try:
-            wal = Wal.resume(files, directory, owner, recovery, segment_bytes)
+            wal = Wal.resume(files, directory, owner, recovery, segment_bytes, repeats_state=repeats_state)
             break
         except StartError as error:
             if not (is_out_of_space(error) and _make_room(files, directory, snapshots, choice)):

@@ -7,6 +7,8 @@
 - A full disk is not a failure: an incomplete append is undone, and repeated when there is space
   (``wait_for_space``). A start on a full disk overwrites the last segment with the same data.
 - Segments are created and removed in order. A new one is created only when all earlier data is durable.
+- With ``repeats_state``, each batch ends with the term and vote, so that a repair finds them after any damage
+  (``repair.py``).
 
 It doesn't know threads or clocks: ``disk.Disk`` calls it from its thread, and the simulator directly.
 """
@@ -17,7 +19,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import replace
 from pathlib import Path
 
-from raftkv.consensus.types import GroupId, Index, NodeId, Write
+from raftkv.consensus.types import NOTHING_LOST, GroupId, Index, LogEnd, NodeId, Write
 from raftkv.errors import StartError
 from raftkv.storage.files import AppendFile, Files, is_out_of_space
 from raftkv.storage.record import (
@@ -27,6 +29,7 @@ from raftkv.storage.record import (
     encode_commit,
     encode_entry,
     encode_hard_state,
+    encode_lost,
     encode_position,
     sparse_sectors,
 )
@@ -63,6 +66,8 @@ class Wal:
         self.incarnation = recovery.incarnation + 1  # the number of starts of this node, including this one
         self._hard_states = {group: state.hard_state for group, state in recovery.groups.items()}
         self._summaries = {group: state.summary for group, state in recovery.groups.items()}
+        self._lost_end = recovery.log.lost_end  # of group 0
+        self._repeats_state = False
         self._older = recovery.segments.copy()  # all segments but the last
         self._current = self._older.pop() if self._older else None
         self._next_batch = recovery.last.next_batch if recovery.last else 1
@@ -71,6 +76,8 @@ class Wal:
         self._file: AppendFile | None = None  # None if closed or failed
         self._size_bytes = 0
         self._is_dirty = False  # appended, but not synced
+        self._retired: Path | None = None  # nothing more is appended to this segment
+        self.durable = directory, 0  # the last segment, and how much of it is synced; for any thread
         self.wait_for_space: Callable[[], bool] = lambda: False  # on a full disk: returns whether to retry
 
     @staticmethod
@@ -90,9 +97,18 @@ class Wal:
 
     @staticmethod
     def resume(
-        files: Files, directory: Path, owner: FileOwner, recovery: Recovery, segment_bytes: int
+        files: Files,
+        directory: Path,
+        owner: FileOwner,
+        recovery: Recovery,
+        segment_bytes: int,
+        *,
+        repeats_state: bool = False,
+        first_segment: int = 1,
     ) -> Wal:
-        """The second half of ``open``: continue from the result of ``recover``. Raises like ``open``."""
+        """The second half of ``open``: continue from the result of ``recover``. Raises like ``open``.
+        ``first_segment``: the number of the one that is created if ``recovery`` has none.
+        """
         try:
             share_bytes = files.space(directory).total_bytes // _SEGMENT_SHARE
             segment_bytes = min(segment_bytes, max(_MIN_SEGMENT_BYTES, share_bytes))
@@ -102,16 +118,24 @@ class Wal:
                 files.unlink(directory / name)
         except OSError as error:
             raise disk_failed(directory, "removing a temporary file", error) from error
+        wal._repeats_state = repeats_state
         if recovery.last is None:
-            wal._begin_segment()
+            wal._begin_segment(first_segment)
         else:
             wal._rewrite(recovery.last)
+        wal.durable = wal._path, wal._size_bytes
         return wal
 
     @property
     def path(self) -> Path:
         """The current segment."""
         return self._path
+
+    def retire(self, path: Path) -> None:
+        """If ``path`` is the current segment, the next ``append`` begins a new one, even if it has nothing to
+        write. Any thread may call this.
+        """
+        self._retired = path
 
     def commit(self, writes: Sequence[Write]) -> None:
         """Make ``writes`` durable in one batch, in order. Raises like ``append`` and ``sync``."""
@@ -128,9 +152,11 @@ class Wal:
         try:
             if self._is_dirty:
                 self.sync()  # a torn batch before a complete one would look like damage (scan.py, rule 1)
-            if self._size_bytes >= self._segment_bytes:
+            if self._size_bytes >= self._segment_bytes or (self._retired and self._retired == self._path):
+                assert self._header is not None
                 self.close()
-                self._begin_segment()
+                self._begin_segment(self._header.number + 1)
+                self.durable = self._path, self._size_bytes
             batch = self._encode(self._checked(writes))
         except BaseException:
             self.close()
@@ -148,6 +174,7 @@ class Wal:
             self.close()
             raise disk_failed(self._path, "fdatasync", error) from error
         self._is_dirty = False
+        self.durable = self._path, self._size_bytes
 
     def drop_before(self, index: Index) -> int:
         """Remove the oldest segments that only have entries of group 0 up to ``index``. Returns how many.
@@ -238,13 +265,27 @@ class Wal:
         for write in writes:
             if write.hard_state is not None:
                 self._hard_states[write.group] = write.hard_state
-                records.append(encode_hard_state(salt, write.group, write.hard_state))
+                records += self._encode_state(write.group)
             if write.boundary is not None:
                 records.append(encode_boundary(salt, write.group, write.boundary))
             if write.group and (write.boundary is not None or write.entries):
                 self._segment.has_others = True
             records += [encode_entry(salt, write.group, entry) for entry in write.entries]
-        return self._batch(records, self._size_bytes) if records else b""
+        return self._batch([*records, *self._repeated_state()], self._size_bytes) if records else b""
+
+    def _encode_state(self, group: GroupId) -> list[bytes]:
+        """The hard state. NB: whoever reads it must also learn of a repair that this batch doesn't end."""
+        records = [encode_hard_state(self._salt, group, self._hard_states[group])]
+        if not group and self._lost_end is not NOTHING_LOST:
+            if LogEnd.at(self._summary(group).tail) < self._lost_end:
+                records.append(encode_lost(self._salt, group, self._lost_end))
+            else:
+                self._lost_end = NOTHING_LOST
+        return records
+
+    def _repeated_state(self) -> list[bytes]:
+        group = GroupId(0)
+        return self._encode_state(group) if self._repeats_state and group in self._hard_states else []
 
     @property
     def _segment(self) -> SegmentInfo:
@@ -283,16 +324,15 @@ class Wal:
     def _may_retry(self, error: OSError) -> bool:
         return is_out_of_space(error) and self.wait_for_space()
 
-    def _begin_segment(self) -> None:
+    def _begin_segment(self, number: int) -> None:
         """Create a segment with its first batch, which has what recovery needs if older ones are removed."""
-        number = self._header.number + 1 if self._header else 1
         log = self._summary(GroupId(0))
         first_index = log.last.index + 1
         salt = int.from_bytes(self._files.random_bytes(4), "little")
         self._header = SegmentHeader(self._owner, number, first_index, self._next_batch, salt)
         self._path = self._directory / self._header.name
         records = [encode_boot(salt, self.incarnation)]
-        records += [encode_hard_state(salt, g, state) for g, state in sorted(self._hard_states.items())]
+        records += [record for group in sorted(self._hard_states) for record in self._encode_state(group)]
         lasts = {group: summary.last for group, summary in sorted(self._summaries.items())}
         records += [encode_position(salt, group, last) for group, last in lasts.items() if last.index]
         self._replace(encode_header(self._header) + self._batch(records, HEADER_BYTES))
@@ -306,7 +346,7 @@ class Wal:
         self._header = last.header
         self._path = last.path
         valid = last.data[: last.valid_bytes]
-        boot = self._batch([encode_boot(self._salt, self.incarnation)], len(valid))
+        boot = self._batch([encode_boot(self._salt, self.incarnation), *self._repeated_state()], len(valid))
         try:
             self._replace(valid + boot)
         except StartError as error:

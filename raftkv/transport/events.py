@@ -55,7 +55,7 @@ class PeerEvents:
     - ``on_link_change`` gets (node, "in" or "out", whether the link is up).
     - ``acknowledged`` returns the highest committed log index that a node has acknowledged to this process. A
       node whose log ends earlier is rejected.
-    - ``last_index`` returns the last index of this node's log.
+    - ``last_index`` returns the last index of this node's log; during a repair, that of the lost one.
     """
 
     on_envelopes: Callable[[Sequence[Envelope]], None]

@@ -23,6 +23,8 @@ STATUS: dict[str, Any] = {
     "last_index": 12,
     "staleness_ms": 12,
     "alarm": None,
+    "repairing": False,
+    "damage": {"found": 1, "files": [], "scrubs": 2, "scrubbed_bytes": 4096},
     "certificate_expires_s": 1.8e9,
     "waiting": {"commands": 4},
     "disk": {"waiting": 2},

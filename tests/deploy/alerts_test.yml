@@ -11,6 +11,8 @@ tests:
       - {series: 'raftkv_data_differs{job="raftkv", instance="n1"}', values: "0x120"}
       - {series: 'raftkv_disk_full{job="raftkv", instance="n1"}', values: "0x120"}
       - {series: 'raftkv_log_stuck{job="raftkv", instance="n1"}', values: "0x120"}
+      - {series: 'raftkv_damage_found_total{job="raftkv", instance="n1"}', values: "0x120"}
+      - {series: 'raftkv_repairing{job="raftkv", instance="n1"}', values: "0x120"}
       - {series: 'raftkv_store_bytes{job="raftkv", instance="n1"}', values: "1000x120"}
       - {series: 'raftkv_quota_bytes{job="raftkv", instance="n1"}', values: "+Inf+0x120"}
       - {series: 'raftkv_certificate_expiry_timestamp_seconds{job="raftkv", instance="n1"}', values: "700000x120"}
@@ -33,6 +35,8 @@ tests:
       - {series: 'raftkv_data_differs{job="raftkv", instance="n1"}', values: "1x120"}
       - {series: 'raftkv_disk_full{job="raftkv", instance="n1"}', values: "1x120"}
       - {series: 'raftkv_log_stuck{job="raftkv", instance="n1"}', values: "1x120"}
+      - {series: 'raftkv_damage_found_total{job="raftkv", instance="n1"}', values: "1x120"}
+      - {series: 'raftkv_repairing{job="raftkv", instance="n1"}', values: "1x120"}
       - {series: 'raftkv_store_bytes{job="raftkv", instance="n1"}', values: "950x120"}
       - {series: 'raftkv_quota_bytes{job="raftkv", instance="n1"}', values: "1000x120"}
       - {series: 'raftkv_certificate_expiry_timestamp_seconds{job="raftkv", instance="n1"}', values: "600000x120"}
@@ -51,6 +55,7 @@ tests:
         eval_time: 30m
         exp_samples:
           - {labels: '{alertname="RaftkvCertificateExpires"}', value: 1}
+          - {labels: '{alertname="RaftkvDamageFound"}', value: 1}
           - {labels: '{alertname="RaftkvDataDiffers"}', value: 1}
           - {labels: '{alertname="RaftkvDiskFull"}', value: 1}
           - {labels: '{alertname="RaftkvErrors"}', value: 1}
@@ -61,6 +66,7 @@ tests:
           - {labels: '{alertname="RaftkvNodeWithoutLeader"}', value: 1}
           - {labels: '{alertname="RaftkvOverloaded"}', value: 1}
           - {labels: '{alertname="RaftkvPeerDisconnected"}', value: 1}
+          - {labels: '{alertname="RaftkvRepairIncomplete"}', value: 1}
           - {labels: '{alertname="RaftkvSlowDisk"}', value: 1}
           - {labels: '{alertname="RaftkvStoreNearQuota"}', value: 1}
           - {labels: '{alertname="RaftkvTaskFails"}', value: 1}

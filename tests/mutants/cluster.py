@@ -1,7 +1,7 @@
 """A simulated cluster that follows a script instead of random faults and clients. See ``scenarios.py``.
 
-The simulator's checks are off: they know neither restored clusters nor limits that random runs never reach.
-A script judges the nodes by what clients and operators see.
+The simulator's checks are usually off: they know neither restored clusters nor limits that random runs never
+reach. A script judges the nodes by what clients and operators see.
 """
 
 from __future__ import annotations
@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable
 from dataclasses import replace
+from functools import partial
 from typing import Any, TypeVar
 
 from raftkv.database import Database
@@ -36,6 +37,16 @@ def scenario(**changes: Any) -> Callable[[Script], Scenario]:
     return lambda script: lambda seed: report(ScriptedCluster(seed, replace(PLAN, **changes), script))
 
 
+def checked_scenario(**changes: Any) -> Callable[[Script], Scenario]:
+    """Like ``scenario``, with the simulator's checks. Seeds take turns with Raft, Paxos, and both."""
+
+    def play(script: Script, seed: int) -> Report:
+        consensus = ("raft", "paxos", "mixed")[seed % 3]
+        return report(CheckedCluster(seed, replace(PLAN, **changes), script, consensus))
+
+    return lambda script: partial(play, script)
+
+
 class _UncheckedNode(CheckedNode):
     replica_class = NodeRuntime.replica_class
     _on_envelopes = NodeRuntime._on_envelopes
@@ -46,13 +57,13 @@ class _UncheckedNode(CheckedNode):
 
 
 class ScriptedCluster(Simulation):
-    node_class = _UncheckedNode
+    node_class: type[CheckedNode] = _UncheckedNode
     is_checked = False
 
-    def __init__(self, seed: int, plan: Plan, script: Script) -> None:
-        super().__init__(seed, plan=plan)
+    def __init__(self, seed: int, plan: Plan, script: Script, consensus: str = "raft") -> None:
+        super().__init__(seed, consensus=consensus, plan=plan)
         self.faults.stop()
-        self.nodes = list(self.servers.values())
+        self.nodes = list(self.servers.values())[: plan.size]  # without spares
         self._script = script
 
     def play(self) -> None:
@@ -100,3 +111,8 @@ class ScriptedCluster(Simulation):
             server,
             lambda db, deadline: db.put(b"k", value, deadline=deadline, idempotency_key=idempotency_key),
         ).revision
+
+
+class CheckedCluster(ScriptedCluster):
+    node_class = CheckedNode
+    is_checked = True

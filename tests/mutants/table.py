@@ -42,6 +42,7 @@ from raftkv.server.driver import Driver
 from raftkv.sim.world.files import SimFile, SimFiles
 from raftkv.storage.scan import SegmentScan
 from tests.mutants import costs as costs_mutants
+from tests.mutants import damage as damage_mutants
 from tests.mutants import gray as gray_mutants
 from tests.mutants import identity as identity_mutants
 from tests.mutants import leases as leases_mutants
@@ -356,4 +357,5 @@ MUTANTS: tuple[Mutant, ...] = (
     *(Mutant(name, patches) for name, patches in _SEVERAL_PATCHES.items()),
     *(Mutant(name, (patch,), groups=3) for name, patch in shards_mutants.ALL.items()),
     *scripted_mutants.ALL,
+    *damage_mutants.ALL,
 )

@@ -28,6 +28,11 @@ QUICK = {
     "initial members don't compare their restored data": 0,
     "a second process on a copy is accepted": 0,
     "revisions from before a restore are accepted": 0,
+    "a damaged node votes by what is left of its log": 0,
+    "a damaged node stands for election": 0,
+    "a restart forgets what a damaged node has lost": 0,
+    "a damaged node stays in its term": 0,
+    "scrubbing replaces no files": 0,
 }
 IN_DEPTH = {
     "each node goes by its own work limit": 3,

@@ -17,9 +17,9 @@ def start(files: Files, segment_bytes: int = ONE_EACH) -> OpenedStorage:
     return open_storage(files, DIRECTORY, CLUSTER, NODE, segment_bytes=segment_bytes)
 
 
-def take(snapshots: SnapshotFiles, meta: SnapshotMeta, entries: Sequence[Entry]) -> None:
+def take(snapshots: SnapshotFiles, meta: SnapshotMeta, entries: Sequence[Entry], extra: bytes = b"") -> None:
     """A snapshot of the machine that was given ``entries``, a chunk each."""
-    writer = snapshots.begin(meta, b"")
+    writer = snapshots.begin(meta, extra)
     for each in entries:
         writer.append(b"%d %d %d %d " % (each.index, each.term, each.kind, each.time_ms) + each.data)
     writer.finish()

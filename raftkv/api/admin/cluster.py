@@ -57,6 +57,8 @@ class Status(Struct):
     archive: dict[str, Any] | None
     disk: dict[str, Any]
     log_stuck: bool
+    repairing: bool
+    damage: dict[str, Any]
     consensus: Literal["raft", "paxos"]
     staleness_ms: Natural | None
     certificate_expires_s: float | None

@@ -115,6 +115,12 @@ def _of_status(status: Mapping[str, Any]) -> Iterator[Metric]:
         yield _gauge("staleness_seconds", "How old a stale read may be.", status["staleness_ms"] / 1000)
     yield _gauge("disk_full", "1 if this node is short of disk space.", status.get("disk_full", False))
     yield _gauge("log_stuck", "1 if the leader can't commit its entries.", status.get("log_stuck", False))
+    yield _gauge("repairing", "1 if this node lacks entries because of damage.", status["repairing"])
+    damage = status["damage"]
+    yield _counter("damage_found", "Times that this node has found damage in its files.", damage["found"])
+    yield _gauge("damaged_files", "Damaged files that aren't replaced yet.", len(damage["files"]))
+    yield _counter("scrubs", "Complete checks of all files for damage.", damage["scrubs"])
+    yield _counter("scrubbed_bytes", "Data that was checked for damage.", damage["scrubbed_bytes"])
     differs = status["alarm"] is not None
     yield _gauge("data_differs", "1 if this node's data differs from another member's.", differs)
     memory_bytes = status.get("memory_bytes") or float("inf")

@@ -156,6 +156,19 @@ def ms(value: str | float) -> float:
 )
 @click.option("--snapshot-send-bytes-per-s", default=64 << 20, help="Bandwidth for sending snapshots.")
 @click.option(
+    "--repair/--no-repair",
+    default=True,
+    help="Repair a damaged log or snapshot at a start, where that is safe, instead of exiting with 65.",
+)
+@click.option(
+    "--scrub-interval",
+    "scrub_interval_s",
+    callback=_duration,
+    default="1h",
+    metavar="DURATION",
+    help="Pause between two checks of all files for damage. 0s: no checks.",
+)
+@click.option(
     "--history-changes",
     default=50_000,
     help="Changes to keep in memory, at most 100000. Older ones are read from the archive.",

@@ -1,6 +1,6 @@
 """``raftkv wal``: inspect a node's write-ahead log, without changing it. The node may be running.
 
-If the log is damaged, the exit code is 1, and the message is that of the node when it refuses to start.
+If the log is damaged, the exit code is 1, and the message says whether the node would repair it.
 """
 
 from __future__ import annotations
@@ -59,7 +59,7 @@ def dump(directory: Path, output: str) -> None:
 def verify(directory: Path, output: str) -> None:
     """Check whether a node could start with the data in DIR.
 
-    Exits with 1 if it couldn't. If a snapshot is damaged, an older one may be enough.
+    Exits with 1 if it couldn't, or only after a repair. If a snapshot is damaged, an older one may be enough.
     """
     from raftkv.storage import inspect  # noqa: PLC0415
 
@@ -71,6 +71,8 @@ def verify(directory: Path, output: str) -> None:
         print_json(report)
     else:
         _print_report(report)
+    if report["repairable"] is not None:
+        raise Failure(f"the node would repair this at its next start. {report['repairable']}")
     if report["damage"] is not None:
         raise Failure(f"the node would not start. {report['damage']}")
 
@@ -104,6 +106,8 @@ def _print_report(document: Mapping[str, Any]) -> None:
     if document["torn_tail"]:
         tail = f"{document['torn_tail_bytes']:,} bytes at the end were never acknowledged"
         click.echo(f"{tail}; the next start drops them: {document['torn_tail']}")
+    if document["repairing"]:
+        click.secho("a repair isn't complete: the node needs entries from the other nodes", fg="yellow")
     if document["damage"] is None:
         click.secho("intact", fg="green")
 

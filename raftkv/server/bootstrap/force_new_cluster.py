@@ -56,6 +56,12 @@ def _read(files: Files, directory: Path) -> Survivor:
     recovery = recover(files, directory, owner)
     snapshots = SnapshotFiles(files, directory, owner)
     log = recovery.log
+    if log.is_repairing:
+        raise StartError(
+            f"{directory}: this node has lost entries to damage, and hasn't got them back yet. Nothing was "
+            "changed. Recover from another node, or restore a backup",
+            EXIT_DAMAGED,
+        )
     choice = choose_snapshot(snapshots, recovery)
     machine, applied = KeysOnlyMachine(), NO_SNAPSHOT
     cluster_ids: tuple[str, ...] = (owner.cluster_id,)

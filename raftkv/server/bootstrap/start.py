@@ -5,6 +5,7 @@ snapshot holds.
 from __future__ import annotations
 
 from dataclasses import dataclass
+from functools import partial
 
 from raftkv import __version__
 from raftkv.base.logs import get_logger
@@ -19,6 +20,7 @@ from raftkv.consensus.types import (
     NO_SNAPSHOT,
     HardState,
     Limits,
+    LogEnd,
     Membership,
     SnapshotMeta,
 )
@@ -28,7 +30,9 @@ from raftkv.kv.machine.snapshot import UnknownVersion
 from raftkv.server.environment import Environment
 from raftkv.storage.files import Files
 from raftkv.storage.identity import NodeIdentity, replacement, started
-from raftkv.storage.segment import EXIT_DAMAGED, damaged, newer, segment_paths
+from raftkv.storage.repair import carry_out, plan_repair
+from raftkv.storage.salvage import NotRepairable
+from raftkv.storage.segment import EXIT_DAMAGED, DamageError, damaged, newer, numbered_segments
 from raftkv.storage.snapshot_files import SnapshotFiles
 from raftkv.storage.start import OpenedStorage, open_storage
 from raftkv.storage.wal import Wal
@@ -41,6 +45,7 @@ class Start:
     """The data that a node starts with."""
 
     identity: NodeIdentity  # with this start
+    files: Files
     wal: Wal
     incarnation: int
     hard_state: HardState
@@ -51,6 +56,8 @@ class Start:
     applied: SnapshotMeta  # what ``machine`` holds; NO_SNAPSHOT: it is empty
     membership: Membership  # in force at ``applied``
     snapshot_bytes: int  # the size of that snapshot's file; 0 for none
+    lost_end: LogEnd  # see ``storage/repair.py``
+    findings: tuple[str, ...]  # the damage that this start has found: file, offset and problem
 
 
 def read(config: Config, files: Files, identity: NodeIdentity, machine: KvMachine | None = None) -> Start:
@@ -58,15 +65,13 @@ def read(config: Config, files: Files, identity: NodeIdentity, machine: KvMachin
     for a million keys, so don't block an event loop. Raises ``StartError``.
     """
     directory, owner = config.data_dir, identity.owner
-    if not segment_paths(directory, files.names(directory)):
+    if not numbered_segments(files.names(directory)):
         raise StartError(
             f"{directory}: the log is missing, and with it what {owner.node_id} has promised. "
             f"{replacement(owner.node_id)}",
             EXIT_DAMAGED,
         )
-    opened = open_storage(
-        files, directory, owner.cluster_id, owner.node_id, segment_bytes=config.segment_bytes
-    )
+    opened, repaired = _open(config, files, identity)
     for where in opened.set_aside:
         logger.error("Snapshot is damaged: renamed it, using an older one", where=where)
     machine = KvMachine() if machine is None else machine
@@ -91,6 +96,7 @@ def read(config: Config, files: Files, identity: NodeIdentity, machine: KvMachin
         raise
     return Start(
         identity=identity,
+        files=files,
         wal=opened.wal,
         incarnation=opened.wal.incarnation,
         hard_state=durable.hard_state,
@@ -101,7 +107,43 @@ def read(config: Config, files: Files, identity: NodeIdentity, machine: KvMachin
         applied=applied,
         membership=membership,
         snapshot_bytes=size_bytes,
+        lost_end=durable.lost_end,
+        findings=(repaired,) if repaired else opened.set_aside,
     )
+
+
+def _open(config: Config, files: Files, identity: NodeIdentity) -> tuple[OpenedStorage, str]:
+    """Open the log and the snapshots, after a repair if needed. Also returns what was repaired, or ""."""
+    directory, owner = config.data_dir, identity.owner
+    open_files = partial(
+        open_storage,
+        files,
+        directory,
+        owner.cluster_id,
+        owner.node_id,
+        segment_bytes=config.segment_bytes,
+        repeats_state=config.repair,
+    )
+    try:
+        return open_files(), ""
+    except DamageError as error:
+        if not config.repair:
+            raise
+        damage = error.with_traceback(None)  # which holds all entries that were read
+    try:
+        repair = plan_repair(files, directory, identity)
+    except NotRepairable as obstacle:
+        logger.error("The damage can't be repaired", reason=str(obstacle))
+        raise damage from None
+    logger.error(
+        "The data is damaged, repairing it. Check the disk",
+        where=damage.finding,
+        kept_index=repair.kept_end.last_index,
+        needs_other_nodes=repair.needs_peers,
+    )
+    carry_out(files, directory, owner, repair, config.segment_bytes)
+    del repair
+    return open_files(), damage.finding
 
 
 def make_node(config: Config, begin: Start, environment: Environment, limits: Limits) -> ConsensusNode:
@@ -118,6 +160,7 @@ def make_node(config: Config, begin: Start, environment: Environment, limits: Li
         limits=limits,
         election=PaxosElection if config.consensus == "paxos" else RaftElection,
         directory=begin.identity.directory,
+        lost_end=begin.lost_end,
     )
 
 

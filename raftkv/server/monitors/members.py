@@ -62,7 +62,7 @@ class MemberTracker:
 
     def start(self) -> None:
         self._link()
-        if not self.is_member and not self._was_member:
+        if not (self.is_member or self._was_member or self._node.is_repairing):
             me = self._node.node_id
             logger.info(
                 "Waiting to be added to the cluster", run=f"raftkv member add {me} {self._peer_address}"
@@ -110,7 +110,8 @@ class MemberTracker:
     def _maybe_end(self) -> None:
         node, applied = self._node, self._core.replica.last_applied
         is_removed = self._was_member and not self.is_member and applied >= node.membership_since
-        if not is_removed or self._ended:
+        # NB: a damaged log may end between a removal and the return.
+        if not is_removed or node.is_repairing or self._ended:
             if self._removed_at is not None and not self._ended:
                 self._removed_at = None
                 self._driver.refuse(None)

@@ -263,6 +263,14 @@ class Snapshots:
         if self._task is None:
             await self._keep_only_newest()
 
+    async def replace_log(self) -> None:
+        """Take a snapshot, and remove all log files that it covers, because one is damaged. Raises
+        ``SnapshotFailed``, or ``StartError`` if the snapshot is damaged, too.
+        """
+        meta = (await self.take()).meta
+        await self._worker.do(lambda: self.files.check(meta))
+        await self._forget(1, min(meta.index, self._replica.last_applied))
+
     async def _keep_only_newest(self) -> None:
         newest = self.newest.meta
         if newest.index <= self._only_kept:

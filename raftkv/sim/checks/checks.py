@@ -36,7 +36,7 @@ from raftkv.consensus.types import (
 )
 from raftkv.server.bootstrap.start import Start
 from raftkv.sim.checks.paxos_checks import PaxosChecks
-from raftkv.sim.world.durable import DurableState
+from raftkv.sim.world.durable import DurableState, end_of
 from raftkv.sim.world.world import World
 from raftkv.storage.identity import NodeIdentity
 
@@ -124,6 +124,29 @@ class Checks:
         self._memberships.pop(name, None)
         self._boundaries[name] = log.boundary
         self.entries_replaced()
+
+    def repaired(self, name: NodeId, begin: Start) -> None:
+        """Called before ``restarted`` if a start has met damage. Either the node has lost nothing, or it is
+        in a later term, and knows how far its log went.
+        """
+        durable, log = self._disks[name], begin.log
+        first = log.boundary.index
+        entries = [*self.committed[:first], *log.slice(Index(first + 1), 1 << 62)]
+        snapshot = begin.applied if begin.applied.index else None
+        states = durable, durable.with_unconfirmed()
+        if any((begin.hard_state, entries) == each.recovered(snapshot) for each in states):
+            return
+        if begin.hard_state.current_term <= durable.hard_state.current_term:
+            raise InvariantBroken(
+                f"repair: {name} continues in {begin.hard_state} after {durable.hard_state}"
+            )
+        known = max(end_of(entries), begin.lost_end)
+        if known < min(end_of(each.entries) for each in states):
+            raise InvariantBroken(
+                f"repair: the log of {name} ended at {end_of(durable.entries)}, not {known}"
+            )
+        durable.cut_by_repair(begin.hard_state, entries, begin.lost_end)
+        self._world.probes["damage repaired"] += 1
 
     def _check_boundary(self, name: NodeId, boundary: SnapshotMeta) -> None:
         """A log must begin after a committed entry."""

@@ -15,7 +15,7 @@ def _nothing(*args: object, **options: object) -> None:
 
 
 class NoChecks(Checks):
-    admitted = restarted = messages_sent = entries_replaced = _nothing
+    admitted = restarted = repaired = messages_sent = entries_replaced = _nothing
 
     def __init__(self, world: World, membership: Membership) -> None:
         super().__init__(world, {}, [], membership)

@@ -67,7 +67,7 @@ class DiskFaults:
             server.kill()  # the damage is found at the next start; otherwise the file may be sent or removed
 
     def _flip(self, server: SimServer, what: str | None = None) -> bool:
-        """Flip a synced bit. The node must then refuse to start, or use an older snapshot."""
+        """Flip a synced bit. The node must then refuse to start, repair it, or use an older snapshot."""
         changes_members = self._plan.spares or self._plan.replaces_members
         if changes_members or server.is_damaged or self._lost_disks() >= (self._plan.size - 1) // 2:
             return False

@@ -43,6 +43,8 @@ def config_of(plan: Plan, name: NodeId, host: str, consensus: str, *, joins: boo
         snapshot_bytes=plan.snapshots.log_bytes or _NEVER_BYTES,
         snapshot_margin_bytes=plan.snapshots.margin * _ENTRY_BYTES,
         history_changes=plan.features.keep,
+        repair=plan.repairs,
+        scrub_interval_s=plan.scrub_ms / 1000,
         consensus=consensus,
         drain_ms=plan.timing.election_timeout_max_ms / 2,
     )

@@ -169,6 +169,8 @@ class SimServer:
         self.machine = CheckedMachine(self._applied)
         self.setup.prepare(self.machine)
         work_limit = self.context.world.random.choice(self.context.plan.features.work_limits)
+        self.durable.is_being_repaired |= config.repair and not can_start
+        can_start = can_start and not self.durable.is_being_repaired
         try:
             begin = read(config, self.files, identity, self.machine)
             self.machine.work_limit = work_limit  # less than the option allows
@@ -181,9 +183,11 @@ class SimServer:
                 raise AssertionError(f"{self.name} can't start from an intact disk: {error}") from error
             self.context.world.probes["damage refused" if is_damaged else "start failed on a bad disk"] += 1
             raise
-        if any(name.endswith(".log") for name in damage):
+        if any(name.endswith(".log") for name in (self.files.damaged_names() if config.repair else damage)):
             raise AssertionError(f"{self.name} starts with a damaged log")
         snapshot = begin.applied if begin.applied.index else None
+        if self.durable.is_being_repaired:
+            self.context.checks.repaired(self.name, begin)
         self.durable.check_start(self.files.names(DIRECTORY), damage, snapshot)
         self.context.checks.restarted(self.name, begin, snapshot)
         self.context.time_checks.started(self.name)
@@ -303,7 +307,8 @@ class SimServer:
         if self.durable.is_blank and any(name.endswith(".log") for name in new):
             self.context.on_log_created()
         if self.node is not None:  # files found at a start are checked there
-            self.durable.check_kept(names, 1 if self.files.was_filled else 2)
+            keeps_one = self.files.was_filled or self.context.plan.scrub_ms
+            self.durable.check_kept(names, 1 if keeps_one else 2)
 
     def receive(self, envelopes: Sequence[Envelope]) -> None:
         if self.peers is not None and self.peers.accepts(envelopes[0].sender):
@@ -386,7 +391,7 @@ class SimServer:
     @property
     def is_damaged(self) -> bool:
         """Whether its disk lacks data that was synced."""
-        return self.is_replaced or self.files.has_damage
+        return self.is_replaced or self.files.has_damage or self.durable.is_repairing
 
     # -- the state machine ---------------------------------------------------------------------------------
 

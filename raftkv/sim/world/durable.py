@@ -8,7 +8,17 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, fields, replace
 from pathlib import Path
 
-from raftkv.consensus.types import Entry, HardState, Index, InvariantBroken, SnapshotMeta, Term, Write
+from raftkv.consensus.types import (
+    NOTHING_LOST,
+    Entry,
+    HardState,
+    Index,
+    InvariantBroken,
+    LogEnd,
+    SnapshotMeta,
+    Term,
+    Write,
+)
 from raftkv.storage.snapshot import snapshot_name
 from raftkv.storage.snapshot_files import SET_ASIDE_SUFFIX
 
@@ -30,7 +40,9 @@ class DurableState:
     dropped: Index = Index(0)  # log segments up to here may be removed
     has_installed: bool = False  # a snapshot from another node
     is_replaced: bool = False  # the disk, and not all nodes may know it
-    lost: list[Entry] = field(default_factory=list)  # see ``replace_by``
+    lost: list[Entry] = field(default_factory=list)  # see ``replace_by`` and ``cut_by_repair``
+    is_being_repaired: bool = False  # a start has met damage, and none has succeeded since
+    lost_end: LogEnd = NOTHING_LOST  # of the last repair
 
     def copy(self) -> DurableState:
         return replace(self, entries=list(self.entries), snapshots=set(self.snapshots), unconfirmed=[])
@@ -43,6 +55,16 @@ class DurableState:
         for each in fields(DurableState):
             setattr(self, each.name, getattr(own, each.name))
         self.is_replaced, self.lost = True, list(lost)
+
+    def cut_by_repair(self, hard_state: HardState, entries: list[Entry], lost_end: LogEnd) -> None:
+        """The disk has this now. The entries that it had still count as durable, as in ``replace_by``."""
+        self.lost = max(self.lost, self.entries, self.committed[: self.covered], key=end_of)
+        self.hard_state, self.entries, self.lost_end = hard_state, entries, lost_end
+        self.unconfirmed, self.dropped = [], Index(0)
+
+    @property
+    def is_repairing(self) -> bool:
+        return self.is_being_repaired or end_of(self.entries) < self.lost_end
 
     @property
     def is_blank(self) -> bool:
@@ -139,12 +161,17 @@ class DurableState:
         if newest > (used.index if used else 0):
             raise InvariantBroken(f"durability: a start uses snapshot {used}, one at {newest} was durable")
         self.snapshots = {name for name in names if name.endswith(".snap")}
+        self.is_being_repaired = False
 
 
 @dataclass(frozen=True, slots=True)
 class DiskCopy:
     files: Mapping[Path, bytes]
     durable: DurableState
+
+
+def end_of(entries: Sequence[Entry]) -> LogEnd:
+    return LogEnd.at(entries[-1]) if entries else NOTHING_LOST
 
 
 def index_of(snapshot: str) -> Index:

@@ -232,9 +232,13 @@ class SimFiles:
         if suffix == ".snap" and self.random.random() < 0.8:
             paths = paths[-1:]  # the newest: others are rarely read
         path = self.random.choice(paths or [path for path in durable if path.suffix == ".log"])
+        at = self.random.randrange(self._durable_names[path].synced_bytes)
+        return self.flip_bit_at(path, at, self.random.randrange(8))
+
+    def flip_bit_at(self, path: Path, at: int, bit: int) -> str:
+        """Flip a bit of the synced byte ``at``. Returns where."""
         inode = self._durable_names[path]
         inode.is_flipped = True
-        at, bit = self.random.randrange(inode.synced_bytes), self.random.randrange(8)
         inode.durable[at] ^= 1 << bit
         inode.cached[at] ^= 1 << bit
         return f"bit {bit} of byte {at} of {path.name}"
@@ -316,6 +320,9 @@ class SimFiles:
 
     def open(self, path: Path) -> SimReadFile:
         return SimReadFile(self, self._inode(path))
+
+    def uncache(self, path: Path) -> None:
+        pass
 
     def inspect(self, path: Path) -> BytesIO:
         """Open a file for a check, without faults."""

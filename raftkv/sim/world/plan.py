@@ -5,7 +5,7 @@ The trace begins with the plan, so renaming a field or a kind of fault changes t
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from random import Random
 
 from raftkv.consensus.types import Limits, Membership, NodeId, Timing
@@ -110,6 +110,9 @@ class Plan:
     trial: str = ""  # the gray failure that the run ends with, if any
     intervals: Intervals = Intervals()
     former_ids: tuple[str, ...] = ()  # of the clusters that it was restored from
+    # Not in the trace, because no seed draws them:
+    repairs: bool = field(default=False, repr=False)  # nodes repair damage when they start
+    scrub_ms: float = field(default=0.0, repr=False)  # pause between checks of the files; 0: none
 
     @property
     def cluster_id(self) -> str:

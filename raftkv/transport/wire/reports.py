@@ -33,7 +33,7 @@ class Hello(Struct, frozen=True, rename={"cluster_id": "cluster", "node_id": "no
       address.
     - ``directory``: the id of its data directory, or "". ``runs``: its last starts from it, each with its
       number and its random id.
-    - ``last_index``: the last index of its log.
+    - ``last_index``: the last index of its log; during a repair, that of the lost one.
     """
 
     version: Number

@@ -1,0 +1,144 @@
+"""Looks for damage in this node's files while it runs (*scrubbing*), and follows a repair from its start.
+
+A running node has everything in memory, so it needs no other node to replace a damaged file: it takes a
+snapshot, and removes the files that this replaces. Damage that is found only at a start is repaired from the
+other nodes (``storage/repair.py``).
+"""
+
+from __future__ import annotations
+
+import asyncio
+from pathlib import Path
+from typing import Any
+
+from raftkv.base.logs import get_logger
+from raftkv.consensus.types import Index
+from raftkv.errors import SnapshotFailed, StartError
+from raftkv.server.bootstrap.start import Start
+from raftkv.server.environment import NodeCore, Worker
+from raftkv.server.snapshots.snapshots import Snapshots
+from raftkv.server.snapshots.throttle import TokenBucket
+from raftkv.storage.identity import IDENTITY_NAME, write_identity
+from raftkv.storage.repair import remove_replaced_segments
+from raftkv.storage.scrub import Finding, scrub
+from raftkv.storage.segment import disk_errors
+
+logger = get_logger(__name__)
+
+BYTES_PER_S = 4 << 20
+_POLL_S = 0.25
+_RETRY_S = 60.0  # at most, until the next pass if a damaged file is left
+
+
+class DamageMonitor:
+    def __init__(self, core: NodeCore, begin: Start, snapshots: Snapshots, worker: Worker) -> None:
+        """``worker`` makes the calls that read files."""
+        self._core = core
+        self._node = core.replica.node
+        self._files, self._wal, self._directory = begin.files, begin.wal, core.config.data_dir
+        self._snapshots = snapshots
+        self._worker = worker
+        self._damaged: set[Path] = set()  # and not replaced yet
+        self._found = len(begin.findings)
+        self._last_found = begin.findings[-1] if begin.findings else None
+        self._passes = 0
+        self._checked_bytes = 0
+
+    @property
+    def has_work(self) -> bool:
+        config = self._core.config
+        return config.repair or config.scrub_interval_s > 0 or self._node.is_repairing
+
+    def status(self) -> dict[str, Any]:
+        """JSON types. The numbers count from the start of the node."""
+        return {
+            "found": self._found,
+            "last_found": self._last_found,
+            "files": sorted(path.name for path in self._damaged),
+            "scrubs": self._passes,
+            "scrubbed_bytes": self._checked_bytes,
+        }
+
+    async def run(self) -> None:
+        await self._follow_repair()
+        while interval_s := self._core.config.scrub_interval_s:
+            await asyncio.sleep(min(interval_s, _RETRY_S) if self._damaged else interval_s)
+            try:
+                await self._scrub()
+                if self._damaged:
+                    await self._replace()
+            except (StartError, SnapshotFailed) as error:
+                logger.error("Scrubbing failed, retrying", reason=str(error))
+
+    async def _follow_repair(self) -> None:
+        if self._node.is_repairing:
+            logger.warning(
+                "This node lacks entries because of damage, and waits for a leader that has them. Until then "
+                "it can't lead, and votes only for nodes that have them",
+                last_index=self._node.log.last_index,
+            )
+            while self._node.is_repairing:  # noqa: ASYNC110 - nothing tells it
+                await asyncio.sleep(_POLL_S)
+            logger.info("Repair complete", last_index=self._node.log.last_index)
+        try:
+            await self._worker.do(lambda: remove_replaced_segments(self._files, self._directory))
+        except StartError as error:
+            logger.error("Can't remove the damaged log", reason=str(error))
+
+    async def _scrub(self) -> None:
+        steps = scrub(self._files, self._snapshots.files, self._wal.durable)
+        bucket, damaged = TokenBucket(BYTES_PER_S), set()
+        while (step := await self._worker.do(lambda: next(steps, None))) is not None:
+            if isinstance(step, Finding):
+                damaged.add(step.path)
+                self._note(step)
+            else:
+                self._checked_bytes += step
+                await bucket.take(step)
+        self._damaged = damaged
+        self._passes += 1
+
+    def _note(self, finding: Finding) -> None:
+        if finding.path not in self._damaged:
+            self._damaged.add(finding.path)
+            self._found, self._last_found = self._found + 1, finding.problem
+            logger.error("A file is damaged, replacing it. Check the disk", where=finding.problem)
+
+    async def _replace(self) -> None:
+        """Raises ``StartError`` or ``SnapshotFailed``."""
+        files, directory, paths = self._files, self._directory, sorted(self._damaged)
+        segments = [path for path in paths if path.suffix == ".log"]
+        for path in paths:
+            if path.name == IDENTITY_NAME:
+                await self._worker.do(lambda: write_identity(files, directory, self._core.identity))
+            elif path not in segments:
+                await self._snapshots.set_aside(path)
+        if segments:
+            await self._discard(segments[-1])
+        elif any(path.name != IDENTITY_NAME for path in paths):
+            await self._snapshots.take()
+        names = await self._worker.do(self._names)
+        self._damaged = {path for path in segments if path.name in names}
+        if not self._damaged:
+            logger.info("Damaged files replaced", files=[path.name for path in paths])
+
+    async def _discard(self, segment: Path) -> None:
+        """Remove the log up to the end of ``segment``."""
+        replica, log = self._core.replica, self._node.log
+        self._wal.retire(segment)
+        await self._wait_for_disk()  # a new segment has the term and the vote now
+        end = log.last_index
+        while replica.last_applied < min(end, log.last_index):  # noqa: ASYNC110 - nothing tells it
+            await asyncio.sleep(_POLL_S)
+        await self._snapshots.replace_log()
+        await self._wait_for_disk()
+
+    async def _wait_for_disk(self) -> None:
+        """Wait for what the log's thread was asked to do so far."""
+        done = asyncio.Event()
+        self._core.disk.drop_before(Index(0), done.set)
+        await done.wait()
+
+    def _names(self) -> list[str]:
+        with disk_errors(self._directory, "listing the directory"):
+            return self._files.names(self._directory)

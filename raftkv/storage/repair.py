@@ -1,0 +1,164 @@
+"""Replaces a damaged log by an intact one that may be shorter, and that records where the old one ended.
+
+The leader then sends the rest, as to any follower that is behind. Meanwhile the node votes as if it still had
+the lost entries (``consensus/election.py``). ``docs/internals/wal.md`` has the argument. The new log has:
+
+- **A later term**, without a vote. So the node never votes twice in a term, and no leader continues to rely
+  on what it acknowledged. For that, its last term must be known: an intact record of it must follow all
+  damage. Otherwise there is no repair.
+- **The newest intact snapshot**, and the most up-to-date entries that are known to continue it.
+- **The lost end**: the last entry of the old log. If no record after the damage tells it, the latest entry
+  that is possible in the last term.
+
+The new log begins with a segment whose number leaves a gap, and the old segments are renamed last. So after a
+crash at any step, the next start finds either the new log, or damage that it repairs in the same way.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from pathlib import Path
+
+from raftkv.consensus.membership import decode_membership
+from raftkv.consensus.types import (
+    MAX_NUMBER,
+    NO_MEMBERS,
+    NO_SNAPSHOT,
+    Entry,
+    EntryKind,
+    GroupId,
+    HardState,
+    Index,
+    LogEnd,
+    SnapshotMeta,
+    Term,
+    Write,
+)
+from raftkv.storage.datadir import Reserve
+from raftkv.storage.files import Files
+from raftkv.storage.identity import NodeIdentity
+from raftkv.storage.recovery import Recovery
+from raftkv.storage.salvage import NotRepairable, Piece, read_pieces
+from raftkv.storage.segment import FileOwner, disk_errors, numbered_segments
+from raftkv.storage.snapshot import DamagedSnapshotError
+from raftkv.storage.snapshot_files import SET_ASIDE_SUFFIX, SnapshotFiles
+from raftkv.storage.wal import SEGMENT_BYTES, Wal
+
+_BATCH_BYTES = 1 << 20
+
+
+@dataclass(frozen=True, slots=True)
+class Repair:
+    """The content of the new log."""
+
+    incarnation: int  # of the last start
+    term: Term
+    snapshot: SnapshotMeta  # NO_SNAPSHOT: none is intact
+    entries: Sequence[Entry]  # after it
+    lost_end: LogEnd
+
+    @property
+    def kept_end(self) -> LogEnd:
+        return LogEnd.at(self.entries[-1] if self.entries else self.snapshot)
+
+    @property
+    def needs_peers(self) -> bool:
+        """Whether entries must come from other nodes. If not, the damage was harmless."""
+        return self.kept_end < self.lost_end
+
+
+def plan_repair(files: Files, directory: Path, identity: NodeIdentity) -> Repair:
+    """Read-only. Raises ``NotRepairable``, and ``StartError``: 73, 74, or 78 for another node's files."""
+    with disk_errors(directory, "reading the log"):
+        pieces = read_pieces(files, directory, identity.owner)
+    last = pieces[-1]
+    if last.hard_state is None:
+        raise NotRepairable("no intact record after the damage tells in which terms this node has voted")
+    if last.incarnation is not None and last.incarnation < identity.run.number:
+        raise NotRepairable("the log is an older copy")
+    snapshot, members = _newest_intact(SnapshotFiles(files, directory, identity.owner))
+    term = last.hard_state.current_term
+    end = LogEnd(term, Index(MAX_NUMBER)) if last.tail is None else LogEnd.at(last.tail)
+    continuations = [entries for piece in pieces if (entries := piece.after(snapshot))]
+    repair = Repair(
+        incarnation=max(identity.run.number, *(piece.incarnation or 0 for piece in pieces)),
+        term=Term(max(term, snapshot.term) + 1),
+        snapshot=snapshot,
+        entries=max(continuations, key=lambda entries: LogEnd.at(entries[-1]), default=()),
+        lost_end=max(end, last.lost_end),
+    )
+    if repair.needs_peers and not _has_other_voters(identity, pieces, snapshot, members):
+        raise NotRepairable("there is no other voter from which this node could get the lost entries")
+    return repair
+
+
+def _newest_intact(snapshots: SnapshotFiles) -> tuple[SnapshotMeta, bytes | None]:
+    """Its position, and its encoded membership."""
+    for path in snapshots.paths():
+        try:
+            meta = snapshots.check_path(path)
+            with snapshots.read(path) as reader:
+                return meta, reader.extra
+        except DamagedSnapshotError:
+            continue
+    return NO_SNAPSHOT, None
+
+
+def _has_other_voters(
+    identity: NodeIdentity, pieces: Sequence[Piece], snapshot: SnapshotMeta, members: bytes | None
+) -> bool:
+    """By the latest membership that is left. NB: safety doesn't depend on this."""
+    for piece in pieces:
+        for entry in piece.entries:
+            if entry.kind is EntryKind.CONFIG and entry.index > snapshot.index:
+                members = entry.data
+    try:
+        membership = NO_MEMBERS if members is None else decode_membership(members)
+    except ValueError as error:
+        raise NotRepairable(f"a membership can't be read: {error}") from None
+    return any(node != identity.node_id for node in membership.electorate or identity.contacts)
+
+
+def carry_out(
+    files: Files, directory: Path, owner: FileOwner, repair: Repair, segment_bytes: int = SEGMENT_BYTES
+) -> None:
+    """Write the new log, and rename the old segments. Raises ``StartError`` (73, 74)."""
+    with disk_errors(directory, "repairing the log"):
+        old = numbered_segments(files.names(directory))
+        recovery = Recovery(repair.incarnation - 1)  # this doesn't count as a start
+        log = recovery.group(0)
+        log.hard_state, log.lost_end = HardState(repair.term, None), repair.lost_end
+        log.begin_at(repair.snapshot)
+        first = old[-1][0] + 2
+        wal = Wal.resume(
+            files, directory, owner, recovery, segment_bytes, repeats_state=True, first_segment=first
+        )
+        wal.wait_for_space = Reserve(files, directory).release
+        try:
+            for entries in _in_batches(repair.entries):
+                wal.commit([Write(GroupId(0), None, entries)])
+        finally:
+            wal.close()
+        for _, name in old:  # NB: whichever of them a crash brings back, a gap follows
+            files.rename(directory / name, directory / (name + SET_ASIDE_SUFFIX))
+        files.sync_directory(directory)
+
+
+def _in_batches(entries: Sequence[Entry]) -> list[tuple[Entry, ...]]:
+    batches: list[tuple[Entry, ...]] = []
+    begin = size_bytes = 0
+    for end, entry in enumerate(entries, start=1):
+        size_bytes += len(entry.data)
+        if size_bytes >= _BATCH_BYTES or end == len(entries):
+            batches.append(tuple(entries[begin:end]))
+            begin, size_bytes = end, 0
+    return batches
+
+
+def remove_replaced_segments(files: Files, directory: Path) -> None:
+    """Remove the old segments, once the repair is complete. Raises ``StartError`` (73, 74)."""
+    with disk_errors(directory, "removing damaged segments"):
+        aside = [name for name in files.names(directory) if name.endswith(SET_ASIDE_SUFFIX)]
+        for _, name in numbered_segments([each.removesuffix(SET_ASIDE_SUFFIX) for each in aside]):
+            files.unlink(directory / (name + SET_ASIDE_SUFFIX))

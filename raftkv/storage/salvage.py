@@ -1,0 +1,175 @@
+"""Reads what is left of a damaged log. Read-only; ``repair.py`` decides what to do with it.
+
+Damage divides the log into *pieces*: runs of intact records. Each piece shows a part of the log as it was
+when the piece's last record was written. The last piece ends where a start would end, by the same rules.
+
+After damage, reading continues where a record is known to begin: after a record whose header is intact, or
+else after the next COMMIT record. NB: not at any intact record, which may be part of a client's value.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass, field
+from pathlib import Path
+
+from raftkv.consensus.types import NO_SNAPSHOT, NOTHING_LOST, Entry, HardState, LogEnd, SnapshotMeta
+from raftkv.storage.files import Files
+from raftkv.storage.record import (
+    BadRecordError,
+    Problem,
+    Record,
+    RecordType,
+    UnknownFormatError,
+    decode_boot,
+    decode_entry,
+    decode_hard_state,
+    decode_lost,
+    decode_position,
+    find_commits,
+    read_record,
+)
+from raftkv.storage.scan import SegmentScan
+from raftkv.storage.segment import DamageError, FileOwner, check_owner, decode_header, numbered_segments
+
+
+class NotRepairable(Exception):
+    """A repair isn't provably safe, or can't succeed. The message is a clause that says why."""
+
+
+@dataclass(slots=True)
+class Piece:
+    """What a run of intact records says. None: it doesn't say."""
+
+    incarnation: int | None = None
+    hard_state: HardState | None = None
+    lost_end: LogEnd = NOTHING_LOST  # of an earlier repair; known if ``hard_state`` is
+    boundary: SnapshotMeta | None = None  # the entry before ``entries``
+    entries: list[Entry] = field(default_factory=list)  # consecutive, up to the end of the log
+
+    @property
+    def tail(self) -> Entry | SnapshotMeta | None:
+        return self.entries[-1] if self.entries else self.boundary
+
+    def after(self, snapshot: SnapshotMeta) -> Sequence[Entry]:
+        """The entries that are known to continue ``snapshot``."""
+        if not self.entries:
+            return ()
+        first = self.entries[0]
+        at = snapshot.index - first.index
+        if at == -1:
+            # NB: two entries of one term were in the log of one leader.
+            follows = snapshot in (self.boundary, NO_SNAPSHOT) or first.term == snapshot.term
+        else:
+            follows = 0 <= at < len(self.entries) and self.entries[at].term == snapshot.term
+        return self.entries[at + 1 :] if follows else ()
+
+    def apply(self, record: Record) -> None:
+        """Raises ``NotRepairable`` if it contradicts the previous ones, and ``UnknownFormatError``."""
+        if record.group:
+            raise UnknownFormatError(f"a record of group {record.group}")
+        match record.type:
+            case RecordType.ENTRY:
+                self._put(decode_entry(record))
+            case RecordType.HARD_STATE:
+                self.hard_state, self.lost_end = decode_hard_state(record), NOTHING_LOST
+            case RecordType.LOST:
+                self.lost_end = decode_lost(record)
+            case RecordType.BOOT:
+                self.incarnation = decode_boot(record)
+            case RecordType.BOUNDARY:
+                self.boundary, self.entries = decode_position(record), []
+            case RecordType.POSITION:
+                position = decode_position(record)
+                if self.tail is None:
+                    self.boundary = position
+                elif LogEnd.at(self.tail) != LogEnd.at(position):
+                    raise NotRepairable(f"intact records disagree about entry {position.index}")
+            case _:
+                raise UnknownFormatError(f"a record of type {record.type}")
+
+    def _put(self, entry: Entry) -> None:
+        while self.entries and self.entries[-1].index >= entry.index:
+            self.entries.pop()
+        if self.boundary is not None and self.boundary.index >= entry.index:
+            self.boundary = None
+        before = self.tail
+        if before is not None and (entry.index != before.index + 1 or entry.term < before.term):
+            raise NotRepairable(f"intact records disagree about entry {entry.index}")
+        self.entries.append(entry)
+
+
+def read_pieces(files: Files, directory: Path, owner: FileOwner) -> list[Piece]:
+    """The pieces in order; at least one, which may be empty. Raises ``NotRepairable``, ``OSError``, and
+    ``StartError`` (78) for files of another node or a newer version.
+    """
+    pieces = [Piece()]
+    try:
+        for records in _batches(files, directory, owner):
+            if isinstance(records, Piece):
+                pieces.append(records)
+                continue
+            for record in records:
+                pieces[-1].apply(record)
+    except UnknownFormatError as unknown:
+        raise NotRepairable(f"this version doesn't know {unknown}") from None
+    return pieces
+
+
+def _batches(files: Files, directory: Path, owner: FileOwner) -> Iterator[Sequence[Record] | Piece]:
+    """The intact records of complete batches, with a new piece wherever some may be missing."""
+    segments = numbered_segments(files.names(directory))
+    if len(dict(segments)) < len(segments):
+        raise NotRepairable("two segments have the same number")
+    expected: tuple[int, int] | None = None  # the numbers of the next segment and batch
+    for number, name in segments:
+        path = directory / name
+        data = files.read(path)
+        try:
+            header = decode_header(data, path)
+        except DamageError:
+            yield Piece()
+            continue
+        check_owner(path, header.owner, owner)
+        if (number, header.first_batch) != expected:
+            yield Piece(boundary=NO_SNAPSHOT if header.first_index == 1 else None)
+        scan = SegmentScan(path, data, header, is_last=name == segments[-1][1])
+        yield from _batches_of(scan)
+        expected = number + 1, scan.next_batch
+
+
+def _batches_of(scan: SegmentScan) -> Iterator[Sequence[Record] | Piece]:
+    while True:
+        try:
+            for batch in scan.batches():
+                yield batch.records
+            return
+        except DamageError:
+            yield Piece()
+        commits = find_commits(scan.data, scan.valid_bytes, scan.header.salt)
+        found = next((each for each in commits if each[1].batch >= scan.next_batch), None)
+        if found is None:
+            return
+        record, commit = found
+        yield _after_damage(scan, record.offset)
+        scan.valid_bytes, scan.next_batch = record.end, commit.batch + 1
+
+
+def _after_damage(scan: SegmentScan, end: int) -> Sequence[Record]:
+    """Of the damaged batch whose COMMIT is at ``end``, the records after the last damaged one."""
+    records: list[Record] | None = None
+    offset = scan.valid_bytes
+    while offset < end:
+        try:
+            record = read_record(scan.data, offset, scan.header.salt)
+        except BadRecordError as bad:
+            if bad.problem is not Problem.PAYLOAD_DAMAGED:
+                return ()
+            records, offset = [], bad.end
+            continue
+        if record.type == RecordType.COMMIT:  # of an earlier batch: these aren't the data that was written
+            return ()
+        if records is not None:
+            records.append(record)
+        offset = record.end
+    return records if records and offset == end else ()

@@ -1,0 +1,117 @@
+"""Checks the files of a running node, in small steps. Read-only."""
+
+from __future__ import annotations
+
+import errno
+from collections.abc import Callable, Iterator
+from functools import partial
+from itertools import pairwise
+from pathlib import Path
+from typing import NamedTuple
+
+from raftkv.errors import StartError
+from raftkv.storage.files import Files
+from raftkv.storage.identity import IDENTITY_NAME, read_identity
+from raftkv.storage.scan import SegmentScan
+from raftkv.storage.segment import (
+    HEADER_BYTES,
+    DamageError,
+    damaged,
+    decode_header,
+    disk_errors,
+    numbered_segments,
+)
+from raftkv.storage.snapshot_files import SnapshotFiles
+
+STEP_BYTES = 64 << 10  # small records take about a millisecond, for which other threads wait
+_BAD_MEDIUM = (errno.EIO, errno.EBADMSG)  # other errors, such as too many open files, aren't about the data
+
+
+class Finding(NamedTuple):
+    """A file that is damaged, or can't be read."""
+
+    path: Path
+    problem: str  # begins with the path
+
+
+def scrub(files: Files, snapshots: SnapshotFiles, durable: tuple[Path, int]) -> Iterator[int | Finding]:
+    """Yields the number of bytes of each step, and what it finds. ``durable``: see ``Wal``; later data may be
+    incomplete, and isn't checked. Raises ``StartError`` if a file can't be read for another reason.
+    """
+    last, last_bytes = durable
+    directory = last.parent
+    checks: dict[Path, Callable[[], Iterator[int]]] = {}
+    checks[directory / IDENTITY_NAME] = partial(_check_identity, files, directory)
+    segments = [directory / name for _, name in numbered_segments(_names(files, directory))]
+    for path, following in pairwise(segments):
+        if path < last:
+            checks[path] = partial(_check_full_segment, files, path, following)
+    checks[last] = partial(_check_last_segment, files, last, last_bytes)
+    for path in snapshots.paths():
+        checks[path] = partial(_check_snapshot, snapshots, path)
+    for path, check in checks.items():
+        files.uncache(path)
+        try:
+            with disk_errors(path, "reading"):
+                yield from check()
+        except DamageError as error:
+            yield Finding(path, error.finding)
+        except StartError as error:
+            cause = error.__cause__
+            if isinstance(cause, OSError) and cause.errno in _BAD_MEDIUM:
+                yield Finding(path, f"{path}: can't be read: {cause.strerror}")
+            elif not isinstance(cause, FileNotFoundError):  # else it was removed meanwhile
+                raise
+
+
+def _names(files: Files, directory: Path) -> list[str]:
+    with disk_errors(directory, "listing the directory"):
+        return files.names(directory)
+
+
+def _check_identity(files: Files, directory: Path) -> Iterator[int]:
+    read_identity(files, directory)
+    yield 0
+
+
+def _check_full_segment(files: Files, path: Path, following: Path) -> Iterator[int]:
+    data = files.read(path)
+    scan = SegmentScan(path, data, decode_header(data, path), is_last=False)
+    yield from _steps(scan)
+    try:
+        file = files.open(following)
+        try:
+            next_batch = decode_header(file.read(HEADER_BYTES), following).first_batch
+        finally:
+            file.close()
+    except (OSError, StartError):  # the check of that file reports it
+        return
+    if next_batch != scan.next_batch:
+        raise damaged(path, scan.valid_bytes, f"batch {scan.next_batch} is missing")
+
+
+def _check_last_segment(files: Files, path: Path, size_bytes: int) -> Iterator[int]:
+    data = files.read(path)[:size_bytes]
+    scan = SegmentScan(path, data, decode_header(data, path), is_last=False)  # nothing in it is torn
+    yield from _steps(scan)
+    if scan.valid_bytes != size_bytes:
+        raise damaged(path, scan.valid_bytes, f"batch {scan.next_batch} is missing")
+
+
+def _steps(scan: SegmentScan) -> Iterator[int]:
+    checked_bytes = 0
+    for batch in scan.batches():
+        if batch.commit.end - checked_bytes >= STEP_BYTES:
+            yield batch.commit.end - checked_bytes
+            checked_bytes = batch.commit.end
+    yield scan.valid_bytes - checked_bytes
+
+
+def _check_snapshot(snapshots: SnapshotFiles, path: Path) -> Iterator[int]:
+    checked_bytes = 0
+    with snapshots.read(path) as reader:
+        for _ in reader:
+            if reader.offset - checked_bytes >= STEP_BYTES:
+                yield reader.offset - checked_bytes
+                checked_bytes = reader.offset
+        yield reader.offset - checked_bytes
