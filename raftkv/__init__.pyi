@@ -25,6 +25,7 @@ from .client.calls.accounts import Role as Role
 from .client.calls.accounts import User as User
 from .client.calls.backups import AsyncSnapshotDownload as AsyncSnapshotDownload
 from .client.calls.backups import AsyncSnapshots as AsyncSnapshots
+from .client.calls.backups import LogExcerpt as LogExcerpt
 from .client.calls.cluster import ClusterView as ClusterView
 from .client.calls.cluster import Member as Member
 from .client.calls.cluster import Members as Members

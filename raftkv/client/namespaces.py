@@ -129,7 +129,9 @@ class SnapshotDownload(Blocking[AsyncSnapshotDownload]):
 
 
 class Snapshots(Blocking[AsyncSnapshots]):
-    """``client.snapshots``: downloads of snapshots."""
+    """``client.snapshots``: downloads of snapshots, and of the log that follows them."""
+
+    read_log = blocking_call(AsyncSnapshots.read_log)
 
     def download(
         self, *, consistency: str | None = None, timeout: Duration | None = None

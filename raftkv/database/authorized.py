@@ -332,6 +332,10 @@ class UserNode:
         self._session.require_admin()
         return self._all.backup()
 
+    def read_log(self, after: int, deadline: float) -> Awaitable[bytes]:
+        self._session.require_admin()
+        return self._all.read_log(after, deadline)
+
     def take_snapshot(self, deadline: float) -> Awaitable[dict[str, Any]]:
         self._session.require_admin()
         return self._all.take_snapshot(deadline)

@@ -110,6 +110,15 @@ class NodeInterface(Protocol):
         """
         ...
 
+    def read_log(self, after: int, deadline: float) -> Awaitable[bytes]:
+        """An encoded ``replica.excerpt.Excerpt`` with the committed entries after the index ``after``: all
+        that were acknowledged before the call, or the first few MiB of them.
+
+        Raises as ``barrier``, ``RevisionCompacted`` if this node no longer has them, and ``BadRequest`` if
+        there is no such index, or the node has a program's own state machine.
+        """
+        ...
+
     def take_snapshot(self, deadline: float) -> Awaitable[dict[str, Any]]:
         """Take a snapshot on this node, or wait for the one that is being taken. Returns what it covers once
         it is durable: ``index``, ``term``, ``time_ms``, ``bytes``.

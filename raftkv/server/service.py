@@ -7,7 +7,7 @@ import dataclasses
 from typing import Any
 
 from raftkv.consensus.roles import Leader
-from raftkv.consensus.types import NodeId
+from raftkv.consensus.types import Index, NodeId
 from raftkv.errors import Outcome, TimedOut
 from raftkv.history.archive import Archive
 from raftkv.server.environment import NodeCore
@@ -21,7 +21,7 @@ from raftkv.server.monitors.memory import MemoryMonitor
 from raftkv.server.monitors.state_comparison import StateComparison
 from raftkv.server.observer import role_name
 from raftkv.server.revisions import RevisionWaiters
-from raftkv.server.snapshots.backup import MachineBackup, backup_of
+from raftkv.server.snapshots.backup import MachineBackup, backup_of, excerpt_of
 from raftkv.server.snapshots.jobs import SnapshotJobs
 
 
@@ -105,6 +105,13 @@ class NodeService:
 
     def backup(self) -> MachineBackup:
         return backup_of(self._core.identity.owner, self._replica, self._machine)
+
+    async def read_log(self, after: int, deadline: float) -> bytes:
+        now_ms = self._machine.wall_clock()
+        await self.barrier(deadline)
+        excerpt = excerpt_of(self._replica, self._machine, Index(after), now_ms)
+        self._snapshots.own.retention.backup_has(Index(after))
+        return excerpt.encode()
 
     async def take_snapshot(self, deadline: float) -> dict[str, Any]:
         try:

@@ -31,6 +31,7 @@ from raftkv.kv.commands.features import FEATURE_LEVEL, FEATURES
 from raftkv.kv.machine.machine import KvMachine
 from raftkv.kv.store.store import Store
 from raftkv.kv.store.watch import Hub
+from raftkv.replica.excerpt import Excerpt
 from raftkv.replica.interfaces import PeerView
 from raftkv.server.os_environment import client_acceptor
 from raftkv.server.snapshots.backup import MachineBackup
@@ -217,6 +218,10 @@ class FakeService:
         return MachineBackup(
             FileOwner(node_id=OWNER.node_id, cluster_id=self.cluster_id), BACKED_UP, self.machine.export()
         )
+
+    async def read_log(self, after: int, deadline: float) -> bytes:
+        await self.barrier(deadline)
+        return Excerpt(SnapshotMeta(Index(after), Term(2), 0), (), self.machine.level, 1).encode()
 
     def status(self) -> dict[str, Any]:
         return self.status_report

@@ -93,6 +93,7 @@ ROWS: Mapping[str, Row] = {
     "PUT /v1/cluster/members/{id}": Row("", body={"address": "host:1"}),
     "DELETE /v1/cluster/members/{id}": Row(""),
     "POST /v1/cluster/members/{id}/promote": Row(""),
+    "GET /v1/log": Row(""),
     "GET /v1/snapshot": Row(""),
     "POST /v1/snapshot": Row(""),
     # -- groups

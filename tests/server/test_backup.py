@@ -6,16 +6,17 @@ import io
 from itertools import count
 from pathlib import Path
 from types import SimpleNamespace
-from typing import Any
+from typing import Any, cast
 
 import pytest
 
 from raftkv.consensus.types import EntryKind, Index, NodeId
-from raftkv.errors import NoQuorum, TooManyRequests
+from raftkv.errors import BadRequest, NoQuorum, RevisionCompacted, TooManyRequests
 from raftkv.kv.machine.machine import KvMachine
 from raftkv.kv.store.store import MAX_OPEN_SNAPSHOTS
 from raftkv.server.snapshots import backup as backup_module
-from raftkv.server.snapshots.backup import MachineBackup, backup_of
+from raftkv.server.snapshots.backup import MachineBackup, backup_of, excerpt_of
+from raftkv.server.snapshots.retention import BACKUP, STALL_S, Retention
 from raftkv.server.snapshots.throttle import Throttle
 from raftkv.storage.backup import BackupSummary, check_backup
 from raftkv.storage.segment import FileOwner
@@ -89,3 +90,39 @@ async def test_it_has_its_share_of_the_loop_and_no_more(
                 await pieces.rest()
         assert rests == [pytest.approx(1 / backup_module._SHARE - 1)] * 3
         pieces.close()
+
+
+# -- the log, for continuous backups -----------------------------------------------------------------------
+
+
+async def test_the_log_comes_in_parts_until_it_is_compacted(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(backup_module, "EXCERPT_ENTRIES", 3)
+    async with lone(tmp_path, snapshot_margin_bytes=0) as node:
+        node.machine.wall_clock = lambda: 500
+        for key in "abcde":
+            await node.put(key)
+        log, last = node.replica.node.log, node.replica.last_applied
+        part, rest, none = (excerpt_of(node.replica, node.machine, Index(last - n), 900) for n in (5, 2, 0))
+        assert part.entries + rest.entries == log.slice(Index(last - 4), 1 << 30)
+        assert [(each.has_more, each.until_ms) for each in (part, rest)] == [(True, 499), (False, 900)]
+        assert (none.entries, none.previous, rest.previous) == ((), rest.last, part.last)
+        with pytest.raises(BadRequest, match="doesn't exist"):
+            excerpt_of(node.replica, node.machine, Index(last + 1), 900)
+
+        node.snapshots.retention.backup_has(part.last.index)
+        await node.snapshots.take()
+        assert excerpt_of(node.replica, node.machine, part.last.index, 900) == rest
+        with pytest.raises(RevisionCompacted):
+            excerpt_of(node.replica, node.machine, part.previous.index, 900)
+
+
+def test_no_log_is_kept_for_a_backup_that_stands_still() -> None:
+    now_s, follower = 0.0, cast(Any, None)
+    retention = Retention(lambda: now_s)
+    retention.backup_has(Index(5))
+    assert retention.needed_after(follower, Index(0)) == {BACKUP: 5}
+    now_s = STALL_S
+    retention.backup_has(Index(5))
+    assert retention.needed_after(follower, Index(0)) == {}

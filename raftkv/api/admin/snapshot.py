@@ -1,4 +1,4 @@
-"""``/v1/snapshot``: download a backup, or write a snapshot to the node's disk.
+"""``/v1/snapshot``: download a backup, or write a snapshot to the node's disk. ``/v1/log``: read the log.
 
 A backup is the state machine at one moment, streamed while the node continues to work. It ends with an END
 record, by which a client can tell that it is complete. It is sent in pieces, so that other requests are
@@ -17,20 +17,22 @@ from raftkv.api.http.documents import (
     Document,
     Natural,
 )
-from raftkv.api.http.parameters import READ, TIMEOUT
+from raftkv.api.http.parameters import MAX_REVISION, READ, TIMEOUT, integer
 from raftkv.api.http.request import Request, timeout_s
 from raftkv.api.http.response import common_headers, json_response
 from raftkv.api.http.routes import STORE_HEADERS, Returns, Routes, json_only
 from raftkv.base.cluster_id import SNAPSHOT_GROUP
 from raftkv.base.logs import get_logger
 from raftkv.database.node_interface import Backup
-from raftkv.errors import SnapshotFailed, TimedOut, TooManyRequests
+from raftkv.errors import NoQuorum, RevisionCompacted, ShuttingDown, SnapshotFailed, TimedOut, TooManyRequests
 
 logger = get_logger(__name__)
 
 routes = Routes("nodes", are_large=True)
 
 _CONTENT_TYPE = "application/vnd.raftkv.snapshot"
+_LOG_TYPE = "application/vnd.raftkv.log"
+_AFTER = integer("after", 0, MAX_REVISION, 0, "The index of the last log entry that you have")
 
 
 class SnapshotTaken(Document):
@@ -55,6 +57,22 @@ async def take_snapshot(request: Request) -> web.Response:
     if request[TIMEOUT] is None:
         deadline = asyncio.get_running_loop().time() + timeout_s(limits, limits.max_request_timeout_ms)
     return json_response(await request.database.service.take_snapshot(deadline))
+
+
+@routes.add(
+    "GET /v1/log",
+    _AFTER,
+    TIMEOUT,
+    returns=Returns("Up to 4 MiB of entries, or a single larger one", {_LOG_TYPE: {}}),
+    errors=(NoQuorum, TimedOut, ShuttingDown, TooManyRequests, RevisionCompacted),
+)
+async def read_log(request: Request) -> web.Response:
+    """Read committed entries of this group's log.
+
+    This is for `raftkv backup --follow`. To follow changes of keys, use a watch.
+    """
+    excerpt = await request.database.service.read_log(request[_AFTER], request.deadline)
+    return web.Response(body=excerpt, headers={"Content-Type": _LOG_TYPE, "Cache-Control": "no-store"})
 
 
 @routes.add(

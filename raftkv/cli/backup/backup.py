@@ -1,19 +1,22 @@
-"""``raftkv backup``: save the whole store to a file, while the cluster is in use."""
+"""``raftkv backup``: save the whole store to a file, or follow its changes, while it is in use."""
 
 from __future__ import annotations
 
 import sys
 from pathlib import Path
+from typing import NoReturn
 
 import click
 
 from raftkv import Client
+from raftkv.base.addresses import Address
 from raftkv.base.platforms import require_unix
 from raftkv.cli.options import parse_duration, read_options
-from raftkv.cli.output import Failure, reported
+from raftkv.cli.output import Failure, reported, start_errors_reported
 from raftkv.cli.signals import signals_end_it
 
 MIN_INTERVAL_S = 1
+SNAPSHOTS_EVERY_S, RETAIN_S = 6 * 3600.0, 7 * 24 * 3600.0  # of a continuous backup
 _STDOUT = "-"
 
 
@@ -29,11 +32,27 @@ def _interval(ctx: click.Context, parameter: click.Parameter, value: str | None)
 @click.argument("file", type=click.Path(allow_dash=True))
 @click.option("--force", is_flag=True, help="Replace an existing FILE.")
 @click.option(
+    "--follow",
+    is_flag=True,
+    help="Back up all changes, until Ctrl-C or SIGTERM. FILE is then s3://BUCKET/PATH, or a directory.",
+)
+@click.option(
+    "--retain",
+    "retain_s",
+    callback=_interval,
+    metavar="DURATION",
+    help="With --follow: how long each moment can be restored. Default: 168h, which is a week.",
+)
+@click.option(
+    "--metrics-listen", metavar="HOST:PORT", help="With --follow: serve metrics for Prometheus there."
+)
+@click.option(
     "--every",
     "every_s",
     callback=_interval,
     metavar="DURATION",
-    help="Back up at this interval, such as 6h, until Ctrl-C or SIGTERM. FILE is then a directory.",
+    help="Back up at this interval, such as 6h, until Ctrl-C or SIGTERM. FILE is then a directory. "
+    "With --follow: the interval of snapshots, by default 6h.",
 )
 @click.option(
     "--keep",
@@ -52,6 +71,9 @@ def backup(
     *,
     file: str,
     force: bool,
+    follow: bool,
+    retain_s: float | None,
+    metrics_listen: str | None,
     every_s: float | None,
     keep: int | None,
     consistency: str,
@@ -64,7 +86,15 @@ def backup(
     from it.
 
     Of a sharded store, FILE contains all groups, whichever of them you ask. All must answer.
+
+    With --follow, the backup stays a few seconds behind the store, and any moment can be restored from it.
     """
+    if follow:
+        if file == _STDOUT or force or keep is not None or consistency != "linearizable":
+            raise click.UsageError("--follow can't be used with -, --force, --keep or --consistency")
+        _follow(client, file, every_s or SNAPSHOTS_EVERY_S, retain_s or RETAIN_S, metrics_listen)
+    if retain_s is not None or metrics_listen is not None or "://" in file:
+        raise click.UsageError("A URL, --retain and --metrics-listen need --follow")
     from raftkv.cli.backup import download, schedule  # noqa: PLC0415 - slow
 
     if keep is not None and every_s is None:
@@ -90,6 +120,20 @@ def backup(
     else:
         _check_free(path, force=force)
     download.save(client, None if file == _STDOUT else path, consistency, output)
+
+
+def _follow(
+    client: Client, url: str, every_s: float, retain_s: float, metrics_listen: str | None
+) -> NoReturn:
+    require_unix("--follow")
+    from raftkv.cli.backup.continuous.bucket import Bucket  # noqa: PLC0415 - needs an extra
+    from raftkv.cli.backup.continuous.follower import Follower  # noqa: PLC0415
+
+    with signals_end_it() as end_if_told, start_errors_reported():
+        follower = Follower(client, Bucket.at(url, create=True), every_s=every_s, retain_s=retain_s)
+        if metrics_listen is not None:
+            follower.serve_metrics(Address.parse(metrics_listen, "--metrics-listen"))
+        follower.run(end_if_told)
 
 
 def _check_free(path: Path, *, force: bool) -> None:

@@ -13,16 +13,17 @@ import hashlib
 import os
 import sys
 import tempfile
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from concurrent.futures import as_completed
 from contextlib import ExitStack, closing, contextmanager, suppress
 from pathlib import Path
-from typing import IO, Any, TypeVar, cast
+from typing import IO, Any, cast
 
 import click
 
-from raftkv import Client, ShardTable, SnapshotDownload, Unreachable
+from raftkv import Client, SnapshotDownload, Unreachable
 from raftkv.base.cluster_id import SNAPSHOT_GROUP
+from raftkv.cli.backup.group_reader import GroupReader
 from raftkv.cli.backup.parts import (
     BackupPart,
     Incomplete,
@@ -35,14 +36,11 @@ from raftkv.cli.backup.parts import (
 )
 from raftkv.cli.output import Failure, counted, os_errors_reported, show
 from raftkv.cli.threads import in_background
-from raftkv.client.http.endpoints import Endpoints
 from raftkv.errors import RaftkvError, StartError, Unauthenticated
 from raftkv.storage.disk import OsFiles
 
 ATTEMPTS = 10  # to get parts that cover a sharded store
 _PIECE_BYTES = 1 << 20
-
-Answer = TypeVar("Answer", ShardTable, SnapshotDownload)
 
 
 def save(client: Client, path: Path | None, consistency: str, output: str) -> None:
@@ -50,7 +48,7 @@ def save(client: Client, path: Path | None, consistency: str, output: str) -> No
     ``RaftkvError``.
     """
     label = path or Path("the backup")
-    with closing(client.snapshots.download(consistency=consistency)) as download, _destination(path) as sink:
+    with closing(client.snapshots.download(consistency=consistency)) as download, destination(path) as sink:
         if download.group is not None:
             download.close()  # NB: it is taken again, at the same time as the others
             with closing(_Store(client, download.endpoint, download.cluster_id)) as store:
@@ -93,7 +91,7 @@ class _Sink:
 
 
 @contextmanager
-def _destination(path: Path | None) -> Iterator[_Sink]:
+def destination(path: Path | None) -> Iterator[_Sink]:
     """A file gets its name only after the block has succeeded, and the disk has returned what was written."""
     if path is None:
         yield _Sink(sys.stdout.buffer, None)
@@ -169,7 +167,7 @@ class _Store:
         self._client = client
         self._endpoint = endpoint
         self._asked_id = asked_id
-        self._groups_by_id: dict[str, _Group] = {}  # they remember which node answers
+        self._groups_by_id: dict[str, GroupReader] = {}  # they remember which node answers
 
     def save(self, consistency: str, path: Path, sink: _Sink, output: str) -> dict[str, Any]:
         """Write the archive, if its parts cover the store. Returns their description."""
@@ -199,7 +197,7 @@ class _Store:
             "made. Check the groups with raftkv shards, and try again"
         )
 
-    def _groups(self) -> dict[str, _Group]:
+    def _groups(self) -> dict[str, GroupReader]:
         """By name, as the home cluster lists them. The one that was asked comes first."""
         copy = self._group(self._asked_id, ()).table()
         home = copy.group(copy.home)
@@ -213,67 +211,30 @@ class _Store:
             )
         return {group.name: self._group(group.cluster_id, group.urls) for group in groups}
 
-    def _group(self, cluster_id: str, urls: Sequence[str]) -> _Group:
-        """The given endpoints are tried, too: the URLs that nodes advertise may not work from here."""
+    def _group(self, cluster_id: str, urls: Sequence[str]) -> GroupReader:
         if cluster_id not in self._groups_by_id:
             first = [self._endpoint] if cluster_id == self._asked_id else []
-            endpoints = Endpoints(self._client.endpoints).starting_with([*first, *urls]).all
-            self._groups_by_id[cluster_id] = _Group(self._client.with_endpoints(endpoints), cluster_id)
+            self._groups_by_id[cluster_id] = GroupReader(self._client, cluster_id, [*first, *urls])
         return self._groups_by_id[cluster_id]
 
     def close(self) -> None:
         for group in self._groups_by_id.values():
-            group.client.close()
+            group.close()
 
 
-class _Group:
-    """Reads from one cluster only. Unlike a plain client, it accepts neither another group of the store, nor
-    a cluster that was restored from this one: the endpoints of their nodes are dropped.
-    """
-
-    def __init__(self, client: Client, cluster_id: str) -> None:
-        self.client = client
-        self._cluster_id = cluster_id
-        self._strangers: list[str] = []
-
-    def table(self) -> ShardTable:
-        return self._ask(lambda: self.client.shards.table())  # noqa: PLW0108 - the client may be replaced
-
-    def copy(self, consistency: str, file: IO[bytes]) -> None:
-        with closing(self._ask(lambda: self.client.snapshots.download(consistency=consistency))) as download:
-            while piece := download.read(_PIECE_BYTES):
-                file.write(piece)
-        file.flush()
-
-    def _ask(self, call: Callable[[], Answer]) -> Answer:
-        while True:
-            try:
-                answer = call()
-            except Unreachable as error:
-                error.detail += f". {self._stranger_note()}" if self._strangers else ""
-                raise
-            if answer.cluster_id == self._cluster_id:
-                return answer
-            if isinstance(answer, SnapshotDownload):
-                answer.close()
-            self._strangers.append(answer.endpoint)
-            if not (rest := [each for each in self.client.endpoints if each != answer.endpoint]):
-                raise Unreachable(self._stranger_note())
-            with self.client as former:
-                self.client = former.with_endpoints(rest)
-
-    def _stranger_note(self) -> str:
-        return f"{', '.join(self._strangers)}: not a node of cluster {self._cluster_id}"
-
-
-def _download_all(groups: Mapping[str, _Group], consistency: str, files: Mapping[str, IO[bytes]]) -> None:
+def _download_all(
+    groups: Mapping[str, GroupReader], consistency: str, files: Mapping[str, IO[bytes]]
+) -> None:
     """All at once. Raises the first error, when all downloads have ended: they may be repeated then."""
 
-    def download(name: str) -> None:
+    def copy(name: str) -> None:
         with _failing_as(name), os_errors_reported("writing the backup failed"):
-            groups[name].copy(consistency, files[name])
+            with closing(groups[name].download(consistency)) as download:
+                while piece := download.read(_PIECE_BYTES):
+                    files[name].write(piece)
+            files[name].flush()
 
-    for ended in list(as_completed([in_background(download, name) for name in groups])):
+    for ended in list(as_completed([in_background(copy, name) for name in groups])):
         ended.result()
 
 

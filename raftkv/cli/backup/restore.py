@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import os
+import shutil
+from datetime import datetime
 from pathlib import Path
 from typing import Any
 
@@ -10,6 +12,7 @@ import click
 
 from raftkv import Client
 from raftkv.base.platforms import require_unix
+from raftkv.cli.backup.source import opened_backup, source_options
 from raftkv.cli.options import output_option, with_client
 from raftkv.cli.output import Failure, counted, reported, show, start_errors_reported
 
@@ -28,11 +31,9 @@ Start its members, and those of all other groups. Then run one of these:
 Give the URLs of the home cluster (g1) as --endpoints: the restored one, if it was restored.
 Add --group NAME=URLS for each other group whose nodes have new addresses."""
 
-_BACKUP = click.argument("file", type=click.Path(exists=True, dir_okay=False, readable=True, path_type=Path))
-
 
 @click.command()
-@_BACKUP
+@source_options
 @click.option(
     "--data-dir", required=True, type=click.Path(path_type=Path), help="Empty directory for the node's data."
 )
@@ -48,7 +49,8 @@ _BACKUP = click.argument("file", type=click.Path(exists=True, dir_okay=False, re
 @output_option
 def restore(
     *,
-    file: Path,
+    source: str,
+    moment: datetime | None,
     data_dir: Path,
     node_id: str,
     cluster: str,
@@ -57,10 +59,12 @@ def restore(
     dry_run: bool,
     output: str,
 ) -> None:
-    """Create a new cluster from the backup FILE.
+    """Create a new cluster from a backup.
 
-    Run it once for each member in --cluster, with the same FILE. Only --id and --data-dir may differ. Then
-    start all members with raftkv serve and the same --cluster.
+    BACKUP is a file, or the URL or directory of a continuous backup.
+
+    Run it once for each member in --cluster, with the same BACKUP and time. Only --id and --data-dir may
+    differ. Then start all members with raftkv serve and the same --cluster.
 
     Each group of a sharded store is restored to a cluster of its own. It serves after raftkv shards confirm.
     """
@@ -70,15 +74,16 @@ def restore(
     from raftkv.storage.bootstrap import check_empty  # noqa: PLC0415
     from raftkv.storage.disk import OsFiles  # noqa: PLC0415
 
-    with start_errors_reported(), backup_parts.opened(file) as opened:
+    with start_errors_reported():
         config = files.bootstrap_config(node_id, data_dir, cluster)
         if data_dir.is_dir():
             check_empty(OsFiles(), data_dir)
-        part = backup_parts.part_of(file, opened, group)
+    with start_errors_reported(), opened_backup(source, moment, output) as opened:
+        part = backup_parts.part_of(opened.path, opened.file, group)
         checked = backup_parts.check_part(part, output)
         if group not in (None, checked.group):
             has = f"contains only group {checked.group}" if checked.group else "is not of a sharded store"
-            raise Failure(f"{file} has no group {group}: it {has}")
+            raise Failure(f"{source} has no group {group}: it {has}")
         found = checked.describe()
         revision = files.first_revision(found["revision"], bump_revision)
         by_clock = bump_revision is None
@@ -94,7 +99,7 @@ def restore(
         "checksum": checksum,
         "revision": revision,
         "dry_run": dry_run,
-        "backup": {"file": str(file), **found},
+        "backup": {**opened.describe(source), **found},
     }
     starts, continues = ("would start", "continue") if dry_run else ("starts", "continues")
     where = "at a new revision derived from the clock" if by_clock else f"after revision {revision}"
@@ -102,6 +107,10 @@ def restore(
         f"{node_id} {starts} with {counted(found['keys'], 'key')}, and {continues} {where} "
         f"(the backup ends at revision {found['revision']})"
     )
+    if opened.moment is not None and moment is None:
+        text += f"\nThis is the end of the backup. It has all writes before {opened.moment}"
+    elif opened.moment is not None:
+        text += f"\nThis is the state at {opened.moment}. Give exactly this time to the other members"
     if checksum is not None:
         text += f"\nchecksum {checksum}: it must be the same on all members"
     if checked.group is not None:
@@ -124,7 +133,7 @@ def take(client: Client, output: str) -> None:
 
 
 @snapshot.command()
-@_BACKUP
+@source_options
 @click.option(
     "--restore",
     "restores",
@@ -132,25 +141,28 @@ def take(client: Client, output: str) -> None:
     help="Also restore it to a temporary cluster of three nodes on this machine, and compare all keys.",
 )
 @output_option
-def verify(file: Path, restores: bool, output: str) -> None:
-    """Check FILE, a backup or a snapshot, and show what it contains.
+def verify(source: str, moment: datetime | None, restores: bool, output: str) -> None:
+    """Check a backup or a snapshot, and show what it contains.
 
-    Exits with 1 if the file is damaged or incomplete. The backup of a sharded store must have all groups and
-    all shards.
+    BACKUP is a file, or the URL or directory of a continuous backup, of which one moment is checked.
+
+    Exits with 1 if it is damaged or incomplete. The backup of a sharded store must have all groups and all
+    shards.
     """
     from raftkv.cli.backup import parts as backup_parts  # noqa: PLC0415 - slow
 
     if restores:
         require_unix("--restore")
-    with reported(()), start_errors_reported(), backup_parts.opened(file) as opened:
+    with reported(()), start_errors_reported(), opened_backup(source, moment, output) as backup:
+        file, opened = backup.path, backup.file
         parts = list(backup_parts.parts_of(file, opened))
         checked = [backup_parts.check_part(part, output) for part in parts]
-        found: dict[str, Any] = {"file": str(file)}
+        found = backup.describe(source)
         if parts[0].group:
             try:
                 found |= backup_parts.describe_store(checked)
             except backup_parts.Incomplete as error:
-                raise Failure(f"{file} is incomplete: {error}. Take another backup") from error
+                raise Failure(f"{source} is incomplete: {error}. Take another backup") from error
             found |= {"bytes": opened.seek(0, os.SEEK_END), "sha256": backup_parts.file_digest(file, opened)}
             described = found["groups"]
             text = f"""\
@@ -161,6 +173,8 @@ def verify(file: Path, restores: bool, output: str) -> None:
             found |= checked[0].describe()
             described = [found]
             text = _snapshot_lines(found)
+        if backup.moment is not None:
+            text += f"\nwith all writes before {backup.moment}"
         text += "\n" + click.style("intact", fg="green")
         if restores:
             from raftkv.cli.backup.trial_restore import restore_to_temporary_cluster  # noqa: PLC0415
@@ -173,6 +187,28 @@ def verify(file: Path, restores: bool, output: str) -> None:
                     "a lease aren't compared)"
                 )
     show(found, output, text)
+
+
+@snapshot.command()
+@source_options
+@click.argument("file", type=click.Path(path_type=Path))
+@output_option
+def extract(source: str, moment: datetime | None, file: Path, output: str) -> None:
+    """Save one moment of a continuous backup to FILE.
+
+    BACKUP is its URL or directory. FILE must not exist. It is like those of raftkv backup.
+    """
+    from raftkv.cli.backup.download import destination  # noqa: PLC0415 - slow
+
+    if Path(source).is_file():
+        raise click.UsageError(f"{source} is a file, not a continuous backup")
+    if file.exists():
+        raise Failure(f"{file} already exists: choose another name")
+    with start_errors_reported(), opened_backup(source, moment, output) as backup, destination(file) as sink:
+        backup.file.seek(0)
+        shutil.copyfileobj(backup.file, sink)
+    shown = {"file": str(file), "moment": backup.moment, "bytes": sink.size_bytes}
+    show(shown, output, f"{file}: all writes before {backup.moment}, {sink.size_bytes:,} bytes")
 
 
 def _snapshot_lines(found: dict[str, Any]) -> str:

@@ -1,6 +1,8 @@
-"""Downloads of the snapshots of which ``raftkv backup`` makes its files."""
+"""Downloads of the snapshots and log entries of which ``raftkv backup`` makes its files."""
 
 from __future__ import annotations
+
+from dataclasses import dataclass
 
 from raftkv.base.cluster_id import HEADER, SNAPSHOT_GROUP
 from raftkv.base.durations import Duration
@@ -53,6 +55,21 @@ class AsyncSnapshotDownload:
         self._response.close()
 
 
+@dataclass(frozen=True, slots=True)
+class LogExcerpt:
+    """Committed entries of one cluster's log.
+
+    Attributes:
+        data: The entries, in a format that only ``raftkv`` commands read.
+        endpoint: The node that responded.
+        cluster_id: The cluster of that node.
+    """
+
+    data: bytes
+    endpoint: str
+    cluster_id: str
+
+
 class AsyncSnapshots(Calls):
     """``client.snapshots``. It needs the permission ``admin``."""
 
@@ -74,3 +91,20 @@ class AsyncSnapshots(Calls):
         """
         request = Request("GET", "/v1/snapshot", query_of(consistency=consistency))
         return AsyncSnapshotDownload(await self._caller.download(request, stall_s=_STALL_S, timeout=timeout))
+
+    async def read_log(self, after: int, *, timeout: Duration | None = None) -> LogExcerpt:
+        """Read the log entries that follow a snapshot, as ``raftkv backup --follow`` does.
+
+        Args:
+            after: The index of the last entry that you have.
+            timeout: The time limit in seconds. None means the client's.
+
+        Returns:
+            Up to 4 MiB of entries, or a single larger one. There may be none.
+
+        Raises:
+            RevisionCompacted: The node that responded no longer has these entries.
+            NoQuorum: The cluster had no leader in time.
+        """
+        reply = await self._caller.call(Request("GET", "/v1/log", query_of(after=after)), timeout)
+        return LogExcerpt(reply.body, reply.endpoint, reply.headers.get(HEADER.lower(), ""))

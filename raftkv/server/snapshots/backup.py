@@ -1,20 +1,22 @@
-"""A backup: the exported state machine, in the format of a snapshot file."""
+"""A backup: the exported state machine, in the format of a snapshot file, and the log that follows it."""
 
 from __future__ import annotations
 
 from collections.abc import Generator, Iterator
 
 from raftkv.consensus.membership import encode_membership
-from raftkv.consensus.types import SnapshotMeta
-from raftkv.errors import BadRequest, NoQuorum, TooManyRequests
+from raftkv.consensus.types import Index, SnapshotMeta
+from raftkv.errors import BadRequest, NoQuorum, RevisionCompacted, TooManyRequests
 from raftkv.kv.machine.custom_machine import HostMachine
 from raftkv.kv.machine.machine import KvMachine
 from raftkv.kv.machine.snapshot import Export
+from raftkv.replica.excerpt import Excerpt, stamp_of
 from raftkv.replica.replica import Replica
 from raftkv.server.snapshots.throttle import Throttle
 from raftkv.storage.segment import FileOwner
 from raftkv.storage.snapshot import SnapshotEncoder
 
+EXCERPT_BYTES, EXCERPT_ENTRIES = 4 << 20, 10_000  # a few milliseconds of work
 _RETRY_AFTER_MS = 1000
 _SHARE = 0.2  # of the event loop's time, for each backup
 
@@ -48,11 +50,7 @@ class MachineBackup(Iterator[bytes]):
 
 def backup_of(owner: FileOwner, replica: Replica, machine: KvMachine) -> MachineBackup:
     """``machine``, which is ``replica``'s, as it is now. Raises as ``NodeInterface.backup``."""
-    if isinstance(machine, HostMachine):
-        raise BadRequest(
-            "this cluster has a state machine of its own, and backups only support keys. Let your program "
-            "save its state"
-        )
+    _check_has_keys(machine)
     applied = replica.last_applied
     if not applied:
         raise NoQuorum(
@@ -64,6 +62,35 @@ def backup_of(owner: FileOwner, replica: Replica, machine: KvMachine) -> Machine
     except RuntimeError as error:
         raise TooManyRequests(str(error), retry_after_ms=_RETRY_AFTER_MS) from None
     return MachineBackup(owner, meta, export, encode_membership(replica.node.membership_at(applied)))
+
+
+def excerpt_of(replica: Replica, machine: KvMachine, after: Index, confirmed_ms: int) -> Excerpt:
+    """The next applied entries. ``confirmed_ms``, since 1970: all that was acknowledged before is applied.
+    Raises as ``NodeInterface.read_log``.
+    """
+    _check_has_keys(machine)
+    log, applied = replica.node.log, replica.last_applied
+    if after > applied:
+        raise BadRequest(f"entry {after} doesn't exist: the log of this cluster ends at {applied}")
+    if after < log.boundary.index:
+        raise RevisionCompacted(
+            f"the entries after {after} are compacted: this node's log begins after {log.boundary.index}. "
+            "Download a snapshot, and continue from there",
+            extra={"oldest": log.boundary.index},
+        )
+    entries = log.slice(Index(after + 1), EXCERPT_BYTES, Index(min(applied, after + EXCERPT_ENTRIES)))
+    has_more = after + len(entries) < applied
+    if has_more:  # the next entry may have the same stamp
+        confirmed_ms = next(filter(None, map(stamp_of, reversed(entries))), 1) - 1
+    return Excerpt(log.meta_at(after), entries, machine.level, confirmed_ms, has_more)
+
+
+def _check_has_keys(machine: KvMachine) -> None:
+    if isinstance(machine, HostMachine):
+        raise BadRequest(
+            "this cluster has a state machine of its own, and backups only support keys. Let your program "
+            "save its state"
+        )
 
 
 def _encoded(encoder: SnapshotEncoder, extra: bytes, export: Export) -> Generator[bytes, None, None]:

@@ -3,6 +3,8 @@ a slow link would never catch up: when its snapshot has arrived, the entries aft
 
 A member counts while it makes progress: it is receiving a snapshot, or has acknowledged new entries within
 ``STALL_S``. A disconnected one doesn't, because it may never come back.
+
+Every node does the same for the continuous backup that has last read its log.
 """
 
 from __future__ import annotations
@@ -15,6 +17,7 @@ from raftkv.consensus.roles import Leader, Role
 from raftkv.consensus.types import Index, NodeId
 
 STALL_S = 60.0
+BACKUP = NodeId("(backup)")  # no member can have this name
 
 
 @dataclass(slots=True, eq=False)
@@ -33,6 +36,11 @@ class Retention:
         self._sent: list[_Sent] = []
         self._moved: dict[NodeId, tuple[Index, float]] = {}  # what each has acknowledged, and since when
 
+    def backup_has(self, index: Index) -> None:
+        """A continuous backup asks for the entries after ``index``."""
+        if BACKUP not in self._moved or self._moved[BACKUP][0] != index:
+            self._moved[BACKUP] = index, self._clock()
+
     @contextmanager
     def sending(self, peer: NodeId, index: Index) -> Iterator[None]:
         """Wraps sending ``peer`` a snapshot up to ``index``. An exception means that it didn't arrive."""
@@ -47,9 +55,13 @@ class Retention:
 
     def needed_after(self, role: Role, begin: Index) -> dict[NodeId, Index]:
         """The index after which each member needs the log, unless it needs a snapshot anyway."""
-        if not isinstance(role, Leader):
-            return {}
         now_s = self._clock()
+        needed = self._needed_by_members(role, now_s) if isinstance(role, Leader) else {}
+        if BACKUP in self._moved and now_s - self._moved[BACKUP][1] < STALL_S:
+            needed[BACKUP] = self._moved[BACKUP][0]
+        return {peer: index for peer, index in needed.items() if index >= begin}
+
+    def _needed_by_members(self, role: Leader, now_s: float) -> dict[NodeId, Index]:
         needed: dict[NodeId, Index] = {}
         for peer, progress in role.progress.items():
             index, since_s = self._moved.get(peer, (None, now_s))
@@ -62,4 +74,4 @@ class Retention:
         for sent in self._sent:
             if sent.peer not in role.progress or role.progress[sent.peer].match_index < sent.index:
                 needed[sent.peer] = sent.index
-        return {peer: index for peer, index in needed.items() if index >= begin}
+        return needed

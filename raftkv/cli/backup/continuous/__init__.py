@@ -1,0 +1,12 @@
+"""Continuous backups: snapshots and the log of each group, in an object store or a directory (decision 66).
+
+Importing it raises ``NotInstalled`` if raftkv was installed without the extra "backup". It is slow to import,
+so commands import it only when they run.
+"""
+
+from importlib.util import find_spec
+
+from raftkv.errors import NotInstalled
+
+if find_spec("obstore") is None or find_spec("prometheus_client") is None:
+    raise NotInstalled("Continuous backups need an extra. Run: pip install 'raftkv[backup]'")

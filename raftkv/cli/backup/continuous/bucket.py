@@ -1,0 +1,151 @@
+"""The place of a continuous backup: a path in an object store, or a directory.
+
+Object stores differ, so little is asked of them. Names are flat. Each object is written once, by a request
+that must not replace another. Listings are sorted here. Each object has a checksum of its name and content::
+
+    0 magic `raftkvCB`, 8 CRC-32C of the name and all that follows, 12 version u8, 13 the content, by zlib
+"""
+
+from __future__ import annotations
+
+import os
+import zlib
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager, suppress
+from datetime import timedelta
+from pathlib import Path
+
+import google_crc32c
+from obstore.exceptions import AlreadyExistsError, BaseError
+from obstore.store import LocalStore, ObjectStore, S3Store
+
+from raftkv.cli.output import Failure
+
+_MAGIC, _VERSION = b"raftkvCB", b"\x01"
+_BODY_AT = len(_MAGIC) + 4
+_OWNER = "owner.raftkv"
+_RETRY_FOR = timedelta(seconds=5)  # callers try again, and report each failure
+
+
+class Unusable(Exception):
+    """The object ``name`` is missing or damaged."""
+
+    def __init__(self, name: str, what: str) -> None:
+        super().__init__(f"the object {name} is {what}")
+        self.name = name
+
+
+class Bucket:
+    """All methods raise ``Failure`` if the store can't be used. They may be called from several threads."""
+
+    def __init__(self, url: str, store: ObjectStore, directory: Path | None = None) -> None:
+        """``directory``: that of ``store``, if it is on a disk."""
+        self.url = url
+        self._store = store
+        self._directory = directory
+
+    @staticmethod
+    def at(url: str, *, create: bool = False) -> Bucket:
+        """``url``: ``s3://BUCKET/PATH``, or a directory. ``create``: a directory that doesn't exist."""
+        with _reported(url):
+            if url.startswith("s3://"):
+                return Bucket(url, S3Store.from_url(url, retry_config={"retry_timeout": _RETRY_FOR}))
+            if "://" in url:
+                raise Failure(f"{url} is neither a directory nor a URL such as s3://BUCKET/PATH")
+            directory = Path(url).absolute()
+            if create:
+                directory.mkdir(mode=0o700, exist_ok=True)
+            return Bucket(url, LocalStore(directory), directory)
+
+    def sizes(self) -> dict[str, int]:
+        """The size of each object in bytes, by its name."""
+        with _reported(self.url):
+            return {each["path"]: each["size"] for each in self._store.list_with_delimiter()["objects"]}
+
+    def read(self, name: str) -> bytes:
+        """Raises ``Unusable``."""
+        with _reported(self.url):
+            try:
+                data = bytes(self._store.get(name).bytes())
+            except FileNotFoundError:
+                raise Unusable(name, "missing") from None
+        body = data[_BODY_AT:]
+        if not body or data[:_BODY_AT] != _head(name, body):
+            raise Unusable(name, "damaged")
+        if body[:1] != _VERSION:
+            raise Failure(f"{self.url}: {name} was written by a later release of raftkv. Use that release")
+        return zlib.decompress(body[1:])
+
+    def create(self, name: str, content: bytes) -> None:
+        """Store an object durably. It may exist already, but only with the same content."""
+        # NB: if a response is lost, the request is repeated, and finds what it has written itself.
+        if not self._put(name, content) and not self._has(name, content):
+            raise Failure(f"{self.url}: {name} exists already, with other content")
+
+    def delete(self, names: Sequence[str]) -> None:
+        """In this order. Those that don't exist are skipped."""
+        with _reported(self.url):
+            for name in names:
+                with suppress(FileNotFoundError):
+                    self._store.delete(name)
+
+    def claim(self, cluster_id: str) -> bool:
+        """Reserve this place for a cluster, unless another one has it. Returns whether this cluster has it.
+        Also checks that the store doesn't replace objects.
+        """
+        content = cluster_id.encode()
+        try:
+            owner = self.read(_OWNER)
+        except Unusable:
+            self._put(_OWNER, content)
+            try:
+                owner = self.read(_OWNER)
+            except Unusable as error:
+                raise Failure(f"{self.url}: {error}. Delete it, and try again") from error
+        if owner == content and self._put(_OWNER, content):
+            raise Failure(
+                f"{self.url} can't be used, because its server ignores If-None-Match: it would replace "
+                "objects. Use another server, or a directory"
+            )
+        return owner == content
+
+    def _has(self, name: str, content: bytes) -> bool:
+        try:
+            return self.read(name) == content
+        except Unusable:
+            return False
+
+    def _put(self, name: str, content: bytes) -> bool:
+        """Returns False if the object exists."""
+        body = _VERSION + zlib.compress(content, 1)
+        with _reported(self.url):
+            try:
+                self._store.put(name, _head(name, body) + body, mode="create")
+            except AlreadyExistsError:
+                return False
+            if self._directory is not None:  # obstore doesn't wait for the disk
+                _sync(self._directory / name)
+                _sync(self._directory)
+        return True
+
+
+def _head(name: str, body: bytes) -> bytes:
+    checksum: int = google_crc32c.extend(google_crc32c.value(name.encode()), body)
+    return _MAGIC + checksum.to_bytes(4, "little")
+
+
+def _sync(path: Path) -> None:
+    descriptor = os.open(path, os.O_RDONLY)
+    try:
+        os.fsync(descriptor)
+    finally:
+        os.close(descriptor)
+
+
+@contextmanager
+def _reported(url: str) -> Iterator[None]:
+    try:
+        yield
+    except (BaseError, OSError, ValueError) as error:
+        reason = " ".join(str(error).partition("\n\nDebug source")[0].split())
+        raise Failure(f"{url}: {reason}") from error

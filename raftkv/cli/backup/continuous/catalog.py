@@ -1,0 +1,151 @@
+"""What a continuous backup contains. The names of its objects tell, so one listing is enough.
+
+Each name begins with the ids of the store's home cluster and of the cluster that the object is from::
+
+    HOME-CLUSTER-AFTER-LAST-SINCE-UNTIL.log     a segment of the log
+    HOME-CLUSTER-INDEX-TIME-NUMBER.part         a piece of a snapshot
+    HOME-CLUSTER-INDEX-TIME-NUMBER.snap         its last piece, which is written last
+
+Segments may overlap: a committed entry is the same, whoever has copied it.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass, field
+from typing import NamedTuple
+
+_IDS = r"([0-9a-f]{16})-([0-9a-f]{16})"
+_SEGMENT = re.compile(_IDS + r"-(\d{19})-(\d{19})-(\d{15})-(\d{15})\.log")
+_PIECE = re.compile(_IDS + r"-(\d{19})-(\d{15})-(\d{6})\.(part|snap)")
+
+
+class Segment(NamedTuple):
+    """The entries after ``after`` up to ``last``, perhaps none. The times are the cluster's, since 1970."""
+
+    after: int
+    last: int
+    since_ms: int  # the entries up to ``after`` were committed by then
+    until_ms: int  # no entry after ``last`` was acknowledged before then
+    size_bytes: int = 0
+
+
+class Snapshot(NamedTuple):
+    """The state after the entry ``last``."""
+
+    last: int
+    taken_ms: int  # by the clock of the process that stored it
+    pieces: int
+
+
+class Period(NamedTuple):
+    """Moments that can be restored, including both ends."""
+
+    first_ms: int
+    last_ms: int
+
+
+@dataclass
+class Chain:
+    """The objects from one cluster."""
+
+    home_id: str
+    cluster_id: str
+    segments: list[Segment] = field(default_factory=list)  # sorted
+    snapshots: list[Snapshot] = field(default_factory=list)  # sorted; only those that have their last piece
+    pieces: dict[str, tuple[int, int]] = field(default_factory=dict)  # ``last`` and ``taken_ms``, by name
+
+    def segment_name(self, segment: Segment) -> str:
+        after, last, since_ms, until_ms, _ = segment
+        return f"{self.home_id}-{self.cluster_id}-{after:019}-{last:019}-{since_ms:015}-{until_ms:015}.log"
+
+    def piece_names(self, snapshot: Snapshot) -> list[str]:
+        last, taken_ms, pieces = snapshot
+        stem = f"{self.home_id}-{self.cluster_id}-{last:019}-{taken_ms:015}"
+        return [f"{stem}-{at:06}.{'snap' if at == pieces else 'part'}" for at in range(1, pieces + 1)]
+
+    def forget(self, name: str) -> None:
+        """Don't use this object: it is damaged or gone."""
+        self.segments = [each for each in self.segments if self.segment_name(each) != name]
+        self.snapshots = [each for each in self.snapshots if name not in self.piece_names(each)]
+
+    @property
+    def newest(self) -> Segment | None:
+        return max(self.segments, key=_end, default=None)
+
+    def before(self, moment_ms: int) -> Segment | None:
+        """The last segment that begins before the moment. So all entries before it belong to that moment."""
+        earlier = (each for each in self.segments if 0 < each.since_ms <= moment_ms)
+        return max(earlier, key=lambda each: (each.since_ms, each.after), default=None)
+
+    def bounds(self, moment_ms: int) -> tuple[int, int] | None:
+        """The lowest and the highest index that may be the last one of the moment. None: it is unknown."""
+        if (begin := self.before(moment_ms)) is None:
+            return None
+        later = (each for each in self.segments if each.until_ms >= moment_ms and each.last >= begin.last)
+        end = min(later, key=lambda each: (each.until_ms, each.last), default=None)
+        return None if end is None else (begin.after, end.last)
+
+    def cover(self, after: int, last: int) -> list[Segment] | None:
+        """Segments that have all entries after ``after`` up to ``last``, in order. None: some are missing."""
+        found: list[Segment] = []
+        for segment in self.segments:
+            if after >= last or segment.after > after:
+                break
+            if segment.last > after:
+                while found and found[-1].after == segment.after:  # this one has all of it
+                    found.pop()
+                found.append(segment)
+                after = segment.last
+        return found if after >= last else None
+
+    def route(self, index: int) -> tuple[Snapshot, list[Segment]] | None:
+        """What gives the state after the entry ``index``. None: something is missing."""
+        snapshot = max((each for each in self.snapshots if each.last <= index), default=None)
+        segments = None if snapshot is None else self.cover(snapshot.last, index)
+        return None if snapshot is None or segments is None else (snapshot, segments)
+
+    def periods(self) -> list[Period]:
+        """Oldest first."""
+        found = []
+        for run in runs(self.segments):
+            bases = [each.last for each in self.snapshots if each.last >= run[0].after]
+            if first := next((each for each in run if bases and each.after >= bases[0]), None):
+                found.append(Period(first.since_ms, max(run, key=_end).until_ms))
+        return found
+
+
+def _end(segment: Segment) -> tuple[int, int]:
+    return segment.last, segment.until_ms
+
+
+def runs(segments: Iterable[Segment]) -> list[list[Segment]]:
+    """Split sorted segments wherever entries are missing."""
+    found: list[list[Segment]] = []
+    last = -1
+    for segment in segments:
+        if segment.after > last:
+            found.append([])
+        found[-1].append(segment)
+        last = max(last, segment.last)
+    return found
+
+
+def chains_of(sizes: Mapping[str, int]) -> dict[str, Chain]:
+    """By cluster id, from a listing. Objects with other names are ignored."""
+    chains: dict[str, Chain] = {}
+    for name in sorted(sizes):
+        if not (match := _SEGMENT.fullmatch(name) or _PIECE.fullmatch(name)):
+            continue
+        home_id, cluster_id, *rest = match.groups()
+        chain = chains.setdefault(cluster_id, Chain(home_id, cluster_id))
+        if match.re is _SEGMENT:
+            after, last, since_ms, until_ms = map(int, rest)
+            chain.segments.append(Segment(after, last, since_ms, until_ms, sizes[name]))
+        else:
+            last, taken_ms, number = map(int, rest[:3])
+            chain.pieces[name] = last, taken_ms
+            if rest[3] == "snap":
+                chain.snapshots.append(Snapshot(last, taken_ms, number))
+    return chains

@@ -1,0 +1,51 @@
+"""Writes and reads the segments and snapshots of one cluster."""
+
+from __future__ import annotations
+
+import os
+from collections import deque
+from collections.abc import Iterable, Iterator
+from concurrent.futures import Future, ThreadPoolExecutor
+from math import ceil
+from typing import IO
+
+from raftkv.cli.backup.continuous.bucket import Bucket
+from raftkv.cli.backup.continuous.catalog import Chain, Segment, Snapshot
+from raftkv.replica.excerpt import Excerpt
+
+PIECE_BYTES = 8 << 20  # of a snapshot. An object that must not replace another is sent in one request
+_READERS = 8
+
+
+def write_segment(bucket: Bucket, chain: Chain, excerpt: Excerpt, since_ms: int) -> None:
+    segment = Segment(excerpt.previous.index, excerpt.last.index, since_ms, excerpt.until_ms)
+    bucket.create(chain.segment_name(segment), excerpt.encode())
+
+
+def read_segments(bucket: Bucket, chain: Chain, segments: Iterable[Segment]) -> Iterator[Excerpt]:
+    """Raises ``Unusable``."""
+    return map(Excerpt.decode, _read_all(bucket, map(chain.segment_name, segments)))
+
+
+def write_snapshot(bucket: Bucket, chain: Chain, file: IO[bytes], last: int, taken_ms: int) -> None:
+    snapshot = Snapshot(last, taken_ms, ceil(file.seek(0, os.SEEK_END) / PIECE_BYTES))
+    file.seek(0)
+    for name in chain.piece_names(snapshot):
+        bucket.create(name, file.read(PIECE_BYTES))
+
+
+def read_snapshot(bucket: Bucket, chain: Chain, snapshot: Snapshot) -> Iterator[bytes]:
+    """Its pieces. Raises ``Unusable``."""
+    return _read_all(bucket, chain.piece_names(snapshot))
+
+
+def _read_all(bucket: Bucket, names: Iterable[str]) -> Iterator[bytes]:
+    """In order. A few are read ahead, because each request takes long."""
+    with ThreadPoolExecutor(_READERS) as readers:
+        pending = deque[Future[bytes]]()
+        for name in names:
+            pending.append(readers.submit(bucket.read, name))
+            if len(pending) == _READERS:
+                yield pending.popleft().result()
+        while pending:
+            yield pending.popleft().result()

@@ -1,0 +1,294 @@
+"""Turns a continuous backup into an ordinary one of a chosen moment: applies each log to a snapshot.
+
+- A moment ends before the first batch with a later stamp. The result doesn't depend on what the backup gets
+  afterwards, so all members of a new cluster start with the same data.
+- The home cluster's table at that moment says which groups there are.
+- Clocks differ, and so do the ends of the groups' logs. If a group has given away a shard that the other one
+  doesn't have yet, it stops before that. So each shard is in some part.
+"""
+
+from __future__ import annotations
+
+import tempfile
+from collections.abc import Iterator, Sequence
+from contextlib import ExitStack, contextmanager
+from dataclasses import dataclass
+from datetime import UTC, datetime, timedelta
+from pathlib import Path
+from typing import IO
+
+from raftkv.cli.backup.continuous.bucket import Bucket, Unusable
+from raftkv.cli.backup.continuous.catalog import Chain, Segment, Snapshot, chains_of
+from raftkv.cli.backup.continuous.objects import read_segments, read_snapshot
+from raftkv.cli.backup.parts import BackupPart, source_of, write_archive
+from raftkv.cli.output import Failure, os_errors_reported
+from raftkv.cli.progress import bar
+from raftkv.consensus.types import Entry, EntryKind
+from raftkv.kv.commands.features import FEATURE_LEVEL
+from raftkv.kv.machine.machine import KvMachine
+from raftkv.kv.machine.owners import TABLE_KEY, Table
+from raftkv.kv.machine.shards import STATE_KEY, Holding, Stage
+from raftkv.kv.store.ring import SHARDS
+from raftkv.replica.excerpt import meta_of, stamp_of
+from raftkv.storage.snapshot import SnapshotEncoder, SnapshotReader
+
+_ATTEMPTS = 50  # to find a moment that can be restored, or parts with all shards
+_EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
+
+
+def moment_text(moment_ms: int) -> str:
+    """As ``--to`` takes it."""
+    moment = _EPOCH + timedelta(milliseconds=moment_ms)
+    return moment.isoformat(timespec="milliseconds").replace("+00:00", "Z")
+
+
+class _Unrestorable(Exception):
+    """The message says why. ``earlier_ms``: the last earlier moment that may be restorable, if any."""
+
+    def __init__(self, why: str, earlier_ms: int | None) -> None:
+        super().__init__(why)
+        self.earlier_ms = earlier_ms
+
+
+@dataclass
+class _Part:
+    """A cluster's state, as a snapshot in ``file``."""
+
+    chain: Chain
+    file: IO[bytes]
+    group: str  # "": the store isn't sharded
+    held: Sequence[Holding]
+    table: Table | None
+    changed_at: list[int]  # by shard: the entry that last changed ``held``, or a later one
+    listed_at: dict[str, int]  # by cluster id: the entry that added it to ``table``, or a later one
+
+
+@contextmanager
+def backup_at(bucket: Bucket, moment: datetime | None, output: str) -> Iterator[tuple[IO[bytes], str]]:
+    """A temporary backup file, and its moment as text. None: each group as far as the backup has it. Raises
+    ``Failure`` and ``StartError``.
+    """
+    moment_ms = None if moment is None else (moment - _EPOCH) // timedelta(milliseconds=1)
+    with ExitStack() as files:
+        with os_errors_reported("the backup can't be written to TMPDIR"):
+            parts = _Replay(bucket, files, output).parts_or_advice(moment_ms)
+            file = parts[0].file
+            if parts[0].table is not None:
+                file = files.enter_context(tempfile.TemporaryFile())
+                write_archive([BackupPart(Path(), p.group, p.file, 0, p.file.tell()) for p in parts], file)
+            file.flush()
+        if moment_ms is None:
+            moment_ms = min(part.chain.newest.until_ms for part in parts if part.chain.newest)
+        yield file, moment_text(moment_ms)
+
+
+class _Replay:
+    def __init__(self, bucket: Bucket, files: ExitStack, output: str) -> None:
+        """``files`` closes the temporary files."""
+        self._bucket, self._files, self._output = bucket, files, output
+        self._unusable: dict[str, Unusable] = {}
+        self._list()
+
+    def _list(self) -> None:
+        sizes = self._bucket.sizes()
+        self._chains = chains_of({name: size for name, size in sizes.items() if name not in self._unusable})
+        for chain in self._chains.values():
+            chain.snapshots = [
+                each for each in chain.snapshots if self._unusable.keys().isdisjoint(chain.piece_names(each))
+            ]
+        homes = sorted({chain.home_id for chain in chains_of(sizes).values()})
+        if len(homes) != 1:
+            what = f"backups of several stores: {', '.join(homes)}" if homes else "no continuous backup"
+            raise Failure(f"{self._bucket.url} has {what}")
+        self._home_id = homes[0]
+
+    def _chain(self, cluster_id: str) -> Chain:
+        return self._chains.get(cluster_id, Chain(self._home_id, cluster_id))
+
+    def parts_or_advice(self, moment_ms: int | None) -> list[_Part]:
+        """The home cluster's comes first. Raises ``Failure``, with a moment that was tried with success."""
+        try:
+            return self._parts(moment_ms)
+        except _Unrestorable as error:
+            wanted = "the end of the backup" if moment_ms is None else moment_text(moment_ms)
+            why = "; ".join(map(str, [error, *self._unusable.values()]))
+            problem, earlier_ms = f"{self._bucket.url}: {wanted} can't be restored: {why}", error.earlier_ms
+        advice = "No earlier moment can be restored"
+        for _ in range(_ATTEMPTS):
+            if earlier_ms is None:
+                break
+            self._files.close()
+            try:
+                self._parts(earlier_ms)
+            except _Unrestorable as error:
+                earlier_ms = error.earlier_ms
+            else:
+                advice = f"The last moment before it that can be restored is {moment_text(earlier_ms)}"
+                break
+        else:
+            advice = "Try an earlier moment"
+        if moment_ms is not None and (later_ms := self._next_moment(moment_ms)) is not None:
+            advice += f". The backup continues at {moment_text(later_ms)}"
+        raise Failure(f"{problem}. {advice}")
+
+    def _next_moment(self, moment_ms: int) -> int | None:
+        """When all groups that lack the moment, and have later ones, are back."""
+        following = [
+            next((each.first_ms for each in chain.periods() if each.last_ms >= moment_ms), moment_ms)
+            for chain in self._chains.values()
+            if chain.cluster_id == self._home_id or chain.before(moment_ms)
+        ]
+        return max((each for each in following if each > moment_ms), default=None)
+
+    def _parts(self, moment_ms: int | None) -> list[_Part]:
+        """Raises ``_Unrestorable``."""
+        limits: dict[str, int] = {}  # the last entry, by cluster id
+        parts: dict[str, _Part] = {}
+        for _ in range(_ATTEMPTS):
+            if self._home_id not in parts:
+                parts[self._home_id] = self._part(self._home_id, "the cluster", moment_ms, limits)
+            home = parts[self._home_id]
+            if home.table is None:
+                return [home]
+            names = {group.cluster_id: name for name, group in home.table.groups.items()}
+            for cluster_id in [each for each in names if each not in parts]:
+                try:
+                    parts[cluster_id] = self._part(
+                        cluster_id, f"group {names[cluster_id]}", moment_ms, limits
+                    )
+                except _Unrestorable as error:
+                    if error.earlier_ms is None:  # the store may be older than this group
+                        error.earlier_ms = _last_moment(home.chain, moment_ms, home.listed_at[cluster_id])
+                    raise
+            found = [home, *(parts[each] for each in names if each != self._home_id)]
+            if not (ahead := _ahead(found)):
+                return found
+            for cluster_id, index in ahead.items():
+                limits[cluster_id] = index - 1
+                parts.pop(cluster_id).file.close()
+        raise _Unrestorable("no group has some of the shards", _last_moment(home.chain, moment_ms))
+
+    def _part(self, cluster_id: str, name: str, moment_ms: int | None, limits: dict[str, int]) -> _Part:
+        """Raises ``_Unrestorable``."""
+        while True:
+            chain = self._chain(cluster_id)
+            try:
+                index = limits[cluster_id] if cluster_id in limits else self._last_index(chain, moment_ms)
+                if index is not None and (route := chain.route(index)) is not None:
+                    return self._apply(chain, *route, index)
+            except Unusable as error:  # others may replace it: an older snapshot, or a merged segment
+                self._unusable[error.name] = error
+                self._list()
+                continue
+            earlier_ms = _last_moment(chain, moment_ms, limits.get(cluster_id))
+            if moment_ms is not None and chain.newest is not None and moment_ms > chain.newest.until_ms:
+                raise _Unrestorable(f"the backup of {name} ends before it", earlier_ms)
+            raise _Unrestorable(f"a snapshot or log entries of {name} are missing", earlier_ms)
+
+    def _last_index(self, chain: Chain, moment_ms: int | None) -> int | None:
+        """Of the entries that belong to the moment. None: it is unknown. Raises ``Unusable``."""
+        if moment_ms is None:  # NB: a damaged end must not go unnoticed
+            damaged = chains_of(dict.fromkeys(self._unusable, 0)).get(chain.cluster_id)
+            return max((each.last for each in chain.segments + (damaged or chain).segments), default=None)
+        if (bounds := chain.bounds(moment_ms)) is None or (segments := chain.cover(*bounds)) is None:
+            return None
+        entries = self._entries(chain, segments, *bounds)
+        return next((entry.index - 1 for entry in entries if stamp_of(entry) > moment_ms), bounds[1])
+
+    def _entries(self, chain: Chain, segments: Sequence[Segment], after: int, last: int) -> Iterator[Entry]:
+        for excerpt in read_segments(self._bucket, chain, segments):
+            if excerpt.level > FEATURE_LEVEL:
+                raise Failure(f"{self._bucket.url} is from a later release of raftkv. Use that release")
+            for entry in excerpt.entries:
+                if after < entry.index <= last:
+                    after = entry.index
+                    yield entry
+
+    def _apply(self, chain: Chain, snapshot: Snapshot, segments: Sequence[Segment], last: int) -> _Part:
+        """Raises ``Unusable``."""
+        machine, source = self._load(chain, snapshot)
+        meta, revisions = source.meta, (-1, -1)
+        file = self._files.enter_context(tempfile.TemporaryFile())  # noqa: SIM115
+        part = _Part(chain, file, "", [Holding()] * SHARDS, None, [meta.index] * SHARDS, {})
+
+        def note_changes() -> None:
+            nonlocal revisions
+            now = machine.store.mod_revision(STATE_KEY), machine.store.mod_revision(TABLE_KEY)
+            if now != revisions:
+                revisions = now
+                _note_groups(part, machine, meta.index)
+
+        note_changes()
+        with bar("log entries applied", last - meta.index, self._output) as advance:
+            for entry in self._entries(chain, segments, meta.index, last):
+                if entry.kind is EntryKind.BATCH:
+                    machine.apply(entry.time_ms, entry.data)
+                meta = meta_of(entry)
+                note_changes()
+                advance(1)
+        encoder = SnapshotEncoder(source.owner, meta)
+        file.write(encoder.begin(source.extra))
+        file.writelines(map(encoder.chunk, filter(None, machine.export())))
+        file.write(encoder.end())
+        return part
+
+    def _load(self, chain: Chain, snapshot: Snapshot) -> tuple[KvMachine, SnapshotReader]:
+        """Its state, and the reader that has its header. Raises ``Unusable`` and ``StartError``."""
+        with tempfile.TemporaryFile() as file:
+            with bar("pieces downloaded", snapshot.pieces, self._output, short=1) as advance:
+                for piece in read_snapshot(self._bucket, chain, snapshot):
+                    file.write(piece)
+                    advance(1)
+            size_bytes, restore = file.tell(), KvMachine().restorer()
+            file.seek(0)
+            reader = SnapshotReader(file, Path(chain.piece_names(snapshot)[-1]))
+            with bar("bytes loaded", size_bytes, self._output) as advance:
+                try:
+                    for chunk in reader:
+                        restore.feed(chunk)
+                        advance(len(chunk))
+                    return restore.finish(), reader
+                except ValueError as error:  # its checksums are right
+                    raise Failure(f"{reader.path}: {error}. Use the release that has written it") from error
+
+
+def _note_groups(part: _Part, machine: KvMachine, index: int) -> None:
+    if machine.shards is not None:
+        for shard, (old, new) in enumerate(zip(part.held, machine.shards.held, strict=True)):
+            if (old.stage, old.epoch) != (new.stage, new.epoch):
+                part.changed_at[shard] = index
+        part.group, part.held = machine.shards.group, list(machine.shards.held)
+    if (item := machine.store.get(TABLE_KEY)) is not None:
+        part.table = Table.decode(item.value)
+        for group in part.table.groups.values():
+            part.listed_at.setdefault(group.cluster_id, index)
+
+
+def _ahead(parts: Sequence[_Part]) -> dict[str, int]:
+    """The clusters that know too much of a move, with the entry before which each must stop."""
+    found: dict[str, int] = {}
+    for shard in range(SHARDS):
+        held = [part.held[shard] for part in parts]
+        if source_of(held, 0) is None:
+            part = parts[
+                max(range(len(parts)), key=lambda at: (held[at].epoch, held[at].stage is Stage.NONE))
+            ]
+            index = part.changed_at[shard]
+            found[part.chain.cluster_id] = min(index, found.get(part.chain.cluster_id, index))
+    return found
+
+
+def _last_moment(chain: Chain, before_ms: int | None, before_index: int | None = None) -> int | None:
+    """The last one for which ``chain`` lists all objects, before a moment and an entry; None: no limit."""
+    periods = chain.periods()
+    ends = [
+        each.until_ms if before_index is None or each.last < before_index else each.since_ms - 1
+        for each in chain.segments
+        if before_index is None or each.after < before_index
+    ]
+    usable = (
+        end
+        for end in sorted(ends, reverse=True)
+        if (before_ms is None or end < before_ms) and any(first <= end <= last for first, last in periods)
+    )
+    return next(usable, None)

@@ -1,0 +1,100 @@
+"""Keeps a continuous backup small: merges segments, and deletes what no kept moment needs.
+
+Either may be interrupted, or done by two processes at once: an object is deleted only when others replace it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from itertools import groupby
+
+from raftkv.cli.backup.continuous.bucket import Bucket, Unusable
+from raftkv.cli.backup.continuous.catalog import Chain, Segment, runs
+from raftkv.cli.backup.continuous.objects import read_segments, write_segment
+from raftkv.consensus.types import Entry
+from raftkv.replica.excerpt import Excerpt
+
+MERGED_MS = 600_000  # the segments of so much time become one
+KEPT_SNAPSHOTS = 2  # at least, in case one is damaged
+_MERGED_BYTES = 4 << 20  # compressed
+_ABANDONED_MS = 86_400_000  # after this time, a snapshot without its last piece won't be completed
+
+
+def expired(chain: Chain, oldest_ms: int, now_ms: int, *, is_followed: bool) -> list[str]:
+    """The objects that no moment from ``oldest_ms`` on needs, in the order in which to delete them.
+    ``is_followed``: whether the cluster is still a group of the store.
+    """
+    kept, segments = chain.snapshots, []
+    if not is_followed and chain.segments and all(each.until_ms < oldest_ms for each in chain.segments):
+        kept, segments = [], chain.segments
+    elif (first := chain.before(oldest_ms)) is not None:
+        usable = [at for at, each in enumerate(kept) if each.last <= first.after]
+        if usable:
+            kept = kept[max(0, min(usable[-1], len(kept) - KEPT_SNAPSHOTS)) :]
+            segments = [
+                each
+                for each in chain.segments
+                if each.last <= kept[0].last and each.until_ms < first.since_ms
+            ]
+    complete = {(each.last, each.taken_ms) for each in chain.snapshots}
+    old = complete - {(each.last, each.taken_ms) for each in kept}
+    pieces = [
+        name
+        for name, of in reversed(chain.pieces.items())  # so a snapshot never seems complete when it isn't
+        if of in old or (of not in complete and of[1] < now_ms - _ABANDONED_MS)
+    ]
+    return [*pieces, *map(chain.segment_name, segments)]
+
+
+def merge(bucket: Bucket, chain: Chain, now_ms: int) -> list[Unusable]:
+    """Replace small segments, except the newest ones, by larger ones. Returns the objects that can't be read;
+    ``chain`` forgets them.
+    """
+    problems = []
+    for lot in list(_lots(chain.segments, now_ms)):
+        try:
+            _merge(bucket, chain, lot)
+        except Unusable as error:
+            problems.append(error)
+    if problems:  # another process may have merged them
+        present = bucket.sizes()
+        problems = [each for each in problems if each.name in present]
+    for problem in problems:
+        chain.forget(problem.name)
+    return problems
+
+
+def _lots(segments: Sequence[Segment], now_ms: int) -> Iterator[list[Segment]]:
+    for period, within in groupby(segments, lambda each: each.until_ms // MERGED_MS):
+        if period >= now_ms // MERGED_MS - 1:
+            continue
+        for run in runs(within):
+            lots: list[list[Segment]] = [[]]
+            size_bytes = 0
+            for segment in run:
+                size_bytes += segment.size_bytes
+                if size_bytes > _MERGED_BYTES:
+                    lots.append([])
+                    size_bytes = segment.size_bytes
+                lots[-1].append(segment)
+            # NB: without the segments of the lot before, which may overlap it, a lot can have gaps.
+            yield from (each for lot in lots for each in runs(lot) if len(each) > 1)
+
+
+def _merge(bucket: Bucket, chain: Chain, lot: Sequence[Segment]) -> None:
+    excerpts = list(read_segments(bucket, chain, lot))
+    previous = excerpts[0].previous
+    entries: list[Entry] = []
+    for excerpt in excerpts:
+        entries += excerpt.entries[previous.index + len(entries) - excerpt.previous.index :]
+    level, until_ms = max(each.level for each in excerpts), max(each.until_ms for each in lot)
+    since_ms = min(each.since_ms for each in lot)
+    whole = Segment(previous.index, previous.index + len(entries), since_ms, until_ms)
+    write_segment(bucket, chain, Excerpt(previous, tuple(entries), level, until_ms), since_ms)
+    bucket.delete([name for name in map(chain.segment_name, lot) if name != chain.segment_name(whole)])
+
+
+def is_whole(chain: Chain) -> bool:
+    """Whether all objects for the newest moment are listed."""
+    route = None if chain.newest is None else chain.route(chain.newest.last)
+    return route is not None and all(name in chain.pieces for name in chain.piece_names(route[0]))

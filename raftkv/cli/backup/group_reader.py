@@ -1,0 +1,69 @@
+"""Reads what a backup needs from one cluster, which may be a group of a sharded store."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from typing import TypeVar
+
+from raftkv import Client, LogExcerpt, ShardTable, SnapshotDownload, Unreachable
+from raftkv.client.http.endpoints import Endpoints
+from raftkv.errors import RaftkvError, RevisionCompacted
+
+Answer = TypeVar("Answer", ShardTable, SnapshotDownload, LogExcerpt)
+
+
+class GroupReader:
+    """Unlike a plain client, it accepts neither another group of the store, nor a cluster that was restored
+    from this one: the endpoints of their nodes are dropped. All methods raise ``RaftkvError``. Close it.
+    """
+
+    def __init__(self, client: Client, cluster_id: str, urls: Sequence[str]) -> None:
+        """``client``'s endpoints are tried after ``urls``: what nodes advertise may not work from here."""
+        self._client = client.with_endpoints(Endpoints(client.endpoints).starting_with(urls).all)
+        self._cluster_id = cluster_id
+        self._strangers: list[str] = []
+
+    def table(self) -> ShardTable:
+        return self._ask(lambda client: client.shards.table())
+
+    def download(self, consistency: str) -> SnapshotDownload:
+        return self._ask(lambda client: client.snapshots.download(consistency=consistency))
+
+    def read_log(self, after: int) -> bytes:
+        """Raises ``RevisionCompacted`` only if none of its nodes that answer has the entries."""
+        try:
+            return self._ask(lambda client: client.snapshots.read_log(after)).data
+        except RevisionCompacted:  # NB: errors don't say which cluster they are from
+            error: RaftkvError = Unreachable(f"no node of cluster {self._cluster_id} answers")
+        for endpoint in self._client.endpoints:
+            with suppress(RaftkvError), self._client.with_endpoints(endpoint) as node:
+                try:
+                    if node.shards.table().cluster_id == self._cluster_id:
+                        return node.snapshots.read_log(after).data
+                except RevisionCompacted as compacted:
+                    error = compacted
+        raise error
+
+    def close(self) -> None:
+        self._client.close()
+
+    def _ask(self, call: Callable[[Client], Answer]) -> Answer:
+        while True:
+            try:
+                answer = call(self._client)
+            except Unreachable as error:
+                error.detail += f". {self._stranger_note()}" if self._strangers else ""
+                raise
+            if answer.cluster_id == self._cluster_id:
+                return answer
+            if isinstance(answer, SnapshotDownload):
+                answer.close()
+            self._strangers.append(answer.endpoint)
+            if not (rest := [each for each in self._client.endpoints if each != answer.endpoint]):
+                raise Unreachable(self._stranger_note())
+            with self._client as former:
+                self._client = former.with_endpoints(rest)
+
+    def _stranger_note(self) -> str:
+        return f"{', '.join(self._strangers)}: not a node of cluster {self._cluster_id}"
