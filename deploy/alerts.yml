@@ -87,6 +87,12 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: The background task {{ $labels.task }} of {{ $labels.instance }} has failed, and was restarted.
+      - alert: RaftkvBackupLags
+        expr: raftkv_backup_lag_seconds > 60 or up{job="raftkv-backup"} == 0
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: The continuous backup at {{ $labels.instance }} is behind, or doesn't run.
       - alert: RaftkvErrors
         expr: >-
           sum by (job) (rate(raftkv_request_errors_total{code=~"internal|no_quorum|overloaded|timeout"}[5m]))

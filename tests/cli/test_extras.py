@@ -8,8 +8,12 @@ from __future__ import annotations
 import json
 import subprocess
 import sys
+from pathlib import Path
 
 import pytest
+from click.testing import CliRunner
+
+from raftkv.cli import main
 
 SERVER_PACKAGES = ("prometheus_client", "structlog", "uvloop")
 # The import system takes None for "not installed".
@@ -40,3 +44,14 @@ def test_commands_that_need_the_server_say_how_to_install_it() -> None:
     assert version[0] == 0
     assert others == [[1, f"Error: {HINT}\n"]] * len(NEED_IT)
     assert (client, node) == ("Client", HINT)
+
+
+def test_continuous_backups_say_how_to_install_their_extra(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    for name in [name for name in sys.modules if name.startswith("raftkv.cli.backup.continuous")]:
+        monkeypatch.delitem(sys.modules, name)
+    monkeypatch.setitem(sys.modules, "obstore", None)
+    for command in (["backup", "--follow"], ["snapshot", "verify"]):
+        done = CliRunner().invoke(main, [*command, str(tmp_path)])
+        assert (done.exit_code, "pip install 'raftkv[backup]'" in done.output) == (1, True)

@@ -55,14 +55,15 @@ class Following:
     def __init__(self, port: int) -> None:
         self._url = f"http://127.0.0.1:{port}/metrics"
 
-    def lags_s(self) -> dict[str, float]:
+    def metrics(self) -> str:
         try:
             with urlopen(self._url) as response:
-                found = re.findall(
-                    r'raftkv_backup_lag_seconds\{group="(.+)"\} (.+)', response.read().decode()
-                )
+                return str(response.read().decode())
         except OSError:
-            return {}
+            return ""
+
+    def lags_s(self) -> dict[str, float]:
+        found = re.findall(r'raftkv_backup_lag_seconds\{group="(.+)"\} (.+)', self.metrics())
         return {group: float(lag) for group, lag in found}
 
     def catch_up(self, *groups: str) -> None:
@@ -95,6 +96,7 @@ def test_a_mistake_is_undone_from_a_directory(tmp_path: Path) -> None:
     with LocalCluster(1) as cluster, cluster.client() as client, following(path, cluster.endpoints) as backup:
         client.put("a", "first")
         backup.catch_up("g1")
+        assert "raftkv_backup_failures_total 0.0" in backup.metrics()
         client.put("b", "second")
         moment_s = time.time() + CLOCKS_S
         until(lambda: time.time() > moment_s + CLOCKS_S)
@@ -111,7 +113,7 @@ def test_a_mistake_is_undone_from_a_directory(tmp_path: Path) -> None:
     cluster = LocalCluster(1)
     restore(path, cluster.nodes[0], "--to", text_of(moment_s))
     with cluster, cluster.client() as client:
-        assert {item.key: item.value for item in client.list("")} == {"a": b"first", "b": b"second"}
+        assert {item.key: item.value for item in client.scan("")} == {"a": b"first", "b": b"second"}
         before = sorted(path.iterdir())
         run("backup", "--follow", path, "--endpoints", cluster.endpoints, fails="needs a new path")
         assert sorted(path.iterdir()) == before
@@ -157,7 +159,7 @@ class Load:
         until(lambda: sum(each.acknowledged_s < inf for each in self.puts[begin:]) >= puts)
 
     def check(self, values: dict[str, bytes], from_s: float, to_s: float) -> None:
-        """``values`` has each write that was acknowledged before ``from_s``, and none begun after ``to_s``."""
+        """``values`` has each write acknowledged before ``from_s``, and none begun after ``to_s``."""
         never = Write("", inf)
         required = {
             put.key
@@ -220,7 +222,7 @@ def restored_values(directory: Path, home_size: int, token: str, *backup: str) -
         with Client(home, token="wrong") as stranger, pytest.raises(Unauthenticated):
             stranger.get("a")
         with Client(home, token=token, timeout=30) as client:
-            return {item.key: item.value for item in client.list("")}
+            return {item.key: item.value for item in client.scan("")}
 
 
 @pytest.mark.deep

@@ -6,6 +6,8 @@ tests:
     interval: 15s
     input_series:
       - {series: 'up{job="raftkv", instance="n1"}', values: "1x120"}
+      - {series: 'up{job="raftkv-backup", instance="b1"}', values: "1x120"}
+      - {series: 'raftkv_backup_lag_seconds{job="raftkv-backup", instance="b1", group="g1"}', values: "5x120"}
       - {series: 'raftkv_has_leader{job="raftkv", instance="n1"}', values: "1x60 0 1x60"}
       - {series: 'raftkv_peer_connected{job="raftkv", instance="n1", peer="n2"}', values: "1x60 0x4 1x60"}
       - {series: 'raftkv_data_differs{job="raftkv", instance="n1"}', values: "0x120"}
@@ -30,6 +32,8 @@ tests:
     interval: 15s
     input_series:
       - {series: 'up{job="raftkv", instance="n2"}', values: "0x120"}
+      - {series: 'up{job="raftkv-backup", instance="b2"}', values: "0x120"}
+      - {series: 'raftkv_backup_lag_seconds{job="raftkv-backup", instance="b1", group="g1"}', values: "0+15x120"}
       - {series: 'raftkv_has_leader{job="raftkv", instance="n1"}', values: "0x120"}
       - {series: 'raftkv_peer_connected{job="raftkv", instance="n1", peer="n2"}', values: "0x120"}
       - {series: 'raftkv_data_differs{job="raftkv", instance="n1"}', values: "1x120"}
@@ -54,6 +58,7 @@ tests:
       - expr: count by (alertname) (ALERTS{alertstate="firing"})
         eval_time: 30m
         exp_samples:
+          - {labels: '{alertname="RaftkvBackupLags"}', value: 2}
           - {labels: '{alertname="RaftkvCertificateExpires"}', value: 1}
           - {labels: '{alertname="RaftkvDamageFound"}', value: 1}
           - {labels: '{alertname="RaftkvDataDiffers"}', value: 1}
