@@ -154,6 +154,7 @@ async def only_administrators_manage_the_store(store: Store) -> None:
     for node in (group[0] for group in store.groups.values()):
         app = store.rest(store.app, node)
         for method, path, document in (
+            ("GET", "/v1/log", None),
             ("GET", "/v1/snapshot", None),
             ("GET", "/v1/users", None),
             ("PUT", "/v1/users/app", {"roles": ["admin"]}),

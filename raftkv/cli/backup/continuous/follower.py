@@ -37,7 +37,7 @@ class _Remote:
 
     def __init__(self, client: Client, cluster_id: str, urls: Sequence[str]) -> None:
         self.urls = urls
-        self._connect = lambda: GroupReader(client, cluster_id, self.urls)
+        self._client, self._cluster_id = client, cluster_id
         self._reader: GroupReader | None = None
 
     def table(self) -> ShardTable:
@@ -55,6 +55,9 @@ class _Remote:
         if self._reader is not None:
             self._reader.close()
             self._reader = None
+
+    def _connect(self) -> GroupReader:
+        return GroupReader(self._client, self._cluster_id, self.urls)
 
     def _ask(self, call: Callable[[GroupReader], T]) -> T:
         self._reader = self._reader or self._connect()
