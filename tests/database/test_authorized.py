@@ -100,6 +100,7 @@ SERVICE: dict[str, Any] = {
     "stopping": None,
     "is_log_stuck": None,
     "take_snapshot": (inf,),
+    "read_log": (0, inf),
     "term": None,
     "transfer": (None, inf),
 }

@@ -32,7 +32,9 @@ routes = Routes("nodes", are_large=True)
 
 _CONTENT_TYPE = "application/vnd.raftkv.snapshot"
 _LOG_TYPE = "application/vnd.raftkv.log"
-_AFTER = integer("after", 0, MAX_REVISION, 0, "The index of the last log entry that you have")
+_AFTER = integer(
+    "after", 0, MAX_REVISION, 0, "The index of the last log entry that you have", component="AfterIndex"
+)
 
 
 class SnapshotTaken(Document):
