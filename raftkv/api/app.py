@@ -34,7 +34,7 @@ from raftkv.api.http.parameters import REDIRECT
 from raftkv.api.http.request import Context, Request, timeout_before_login_s
 from raftkv.api.http.response import problem
 from raftkv.api.http.routes import Match, Route, Router, Routes, json_only
-from raftkv.api.rest import kv, leases, locks, ranges, services, terraform, txn, watch
+from raftkv.api.rest import history, kv, leases, locks, ranges, services, terraform, txn, watch
 from raftkv.base.cluster_id import CERTIFIED, FORWARDED, SENDER
 from raftkv.consensus.types import NodeId
 from raftkv.database import Database
@@ -72,7 +72,7 @@ def _encoded_document() -> bytes:
 
 
 _MODULES = (
-    *(kv, ranges, watch, txn, leases, locks, services, terraform, imports),
+    *(kv, ranges, watch, txn, history, leases, locks, services, terraform, imports),
     *(cluster, members, metrics, snapshot, users, roles, tokens, shards, groups, dashboard),
 )
 ROUTES = [

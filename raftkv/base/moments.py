@@ -13,15 +13,21 @@ _AGE = re.compile(r"([0-9]{1,9}(?:\.[0-9]{1,9})?)(ms|s|m|h|d)")
 _DATE = re.compile(r"[0-9]{4}-[0-9]{2}-[0-9]{2}")
 
 
+def parse_age(text: str) -> timedelta | None:
+    """None if it isn't an age. Raises ``ValueError`` if it is too large."""
+    if (age := _AGE.fullmatch(text.strip())) is None:
+        return None
+    return timedelta(days=float(age[1])) if age[2] == "d" else timedelta(seconds=seconds(age[0]))
+
+
 def parse_moment(text: str, zone: tzinfo | None = None) -> datetime:
     """The moment in UTC. ``zone``: of a time that names none; None means this machine's. An age counts from
     now, by this machine's clock. Raises ``ValueError``, also for a bare number, which may be a revision.
     """
     text = text.strip()
     try:
-        if age := _AGE.fullmatch(text):
-            ago = timedelta(days=float(age[1])) if age[2] == "d" else timedelta(seconds=seconds(text))
-            return datetime.now(UTC) - ago
+        if (age := parse_age(text)) is not None:
+            return datetime.now(UTC) - age
         if _DATE.match(text):
             moment = datetime.fromisoformat(text)
             return moment.replace(tzinfo=moment.tzinfo or zone).astimezone(UTC)

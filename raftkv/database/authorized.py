@@ -25,6 +25,7 @@ from raftkv.database.interface import Database
 from raftkv.database.listing import RangeView, item_at
 from raftkv.database.locks import Locks, QueueRequest, held
 from raftkv.database.node_interface import Backup, NodeInterface
+from raftkv.database.past.reading import KeyChanges, KeyQuestion, Window, WindowQuestion
 from raftkv.database.sharding.shard_admin import ShardAdmin
 from raftkv.database.sharding.shard_load import Load
 from raftkv.database.sharding.sharding import OtherGroups, Sharding
@@ -120,6 +121,14 @@ class UserDatabase:
     def view(self, start: bytes, end: bytes | None, revision: int = 0, *, partial: bool = False) -> RangeView:
         self.session.require(READ, start, end)
         return self._all.view(start, end, revision, partial=partial)
+
+    async def window(self, question: WindowQuestion, deadline: float) -> Window:
+        self.session.require(READ, question.start, question.end)
+        return await self._all.window(question, deadline)
+
+    async def key_changes(self, question: KeyQuestion, deadline: float) -> KeyChanges:
+        self.session.require_key(READ, question.key)
+        return await self._all.key_changes(question, deadline)
 
     def watch(self, start: bytes, end: bytes | None, after: int | None = None) -> Watch:
         """Its ``pull`` and ``skip`` raise ``PermissionDenied`` once the permission is withdrawn. What is

@@ -25,6 +25,7 @@ from raftkv.database.fingerprint import fingerprint_of
 from raftkv.database.listing import RangeView, item_at, oldest_revision
 from raftkv.database.locks import NodeLocks
 from raftkv.database.node_interface import NodeInterface
+from raftkv.database.past.reading import KeyChanges, KeyQuestion, PastReader, Window, WindowQuestion
 from raftkv.database.rejections import condition_failed
 from raftkv.database.sharding.shard_admin import ShardAdmin
 from raftkv.database.sharding.shard_load import NO_LOAD, Load
@@ -102,6 +103,7 @@ class NodeDatabase:
         self._machine = machine
         self._store = machine.store  # the same one for as long as the machine lives
         self.sharding = Sharding(machine, service.cluster_id)
+        self._past = PastReader(machine, self.sharding, archive)
         self.session: Session | None = None  # only a ``UserDatabase`` has one
         self.other_groups = other_groups
         self._shard_admin = None
@@ -215,6 +217,12 @@ class NodeDatabase:
             LeaseState(lease, each.ttl_ms, min(each.ttl_ms, max(0, each.expires_ms - now_ms)), is_exact)
             for lease, each in leases
         ]
+
+    async def window(self, question: WindowQuestion, deadline: float) -> Window:
+        return await self._past.window(question, deadline)
+
+    async def key_changes(self, question: KeyQuestion, deadline: float) -> KeyChanges:
+        return await self._past.key_changes(question, deadline)
 
     # -- watches -------------------------------------------------------------------------------------------
 

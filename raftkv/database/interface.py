@@ -30,6 +30,7 @@ from raftkv.database.etcd.operations import EtcdOperations
 from raftkv.database.listing import RangeView
 from raftkv.database.locks import Locks
 from raftkv.database.node_interface import NodeInterface
+from raftkv.database.past.reading import KeyChanges, KeyQuestion, Window, WindowQuestion
 from raftkv.database.sharding.shard_admin import ShardAdmin
 from raftkv.database.sharding.shard_load import Load
 from raftkv.database.sharding.sharding import OtherGroups, Sharding
@@ -160,6 +161,14 @@ class Database(Protocol):
 
     def leased_keys(self, lease: int) -> list[bytes]:
         """The keys that are deleted with ``lease``, sorted."""
+        ...
+
+    async def window(self, question: WindowQuestion, deadline: float) -> Window:
+        """This group's part of some keys at earlier moments. Raises as ``PastReader.window``."""
+        ...
+
+    async def key_changes(self, question: KeyQuestion, deadline: float) -> KeyChanges:
+        """This group's part of a key's history. Raises as ``PastReader.key_changes``."""
         ...
 
     # -- watches -------------------------------------------------------------------------------------------

@@ -25,6 +25,11 @@ PART_BYTES = 512 << 10
 _JSON, _PARTS = "application/json", "application/vnd.raftkv.parts"
 
 
+def is_lock_key(key: bytes) -> bool:
+    """Whether a key is the lock of a state."""
+    return key.startswith(b"terraform/{") and key.endswith(b"}/lock")
+
+
 class Locked(Exception):
     """Another client holds the lock. ``holder``: what it sent."""
 

@@ -270,6 +270,16 @@ class Archive:
             raise RevisionCompacted(detail, extra={"oldest": span.after})
         return revision
 
+    async def require(self, revision: int, deadline: float) -> None:
+        """Return once it has the changes after ``revision``. Also raises ``TimedOut``."""
+        if not await self._read_when_fetched(lambda: revision >= self.state.span.after or None, deadline):
+            detail = f"the changes after revision {revision} are no longer kept"
+            raise RevisionCompacted(detail, extra={"oldest": self.state.span.after})
+
+    async def deletions(self, start: bytes, end: bytes | None, limit: int) -> Former:
+        """See ``ArchiveFile.deletions``."""
+        return await self._read(partial(self._file.deletions, start, end, limit))
+
     async def former(
         self, start: bytes, end: bytes | None, revision: int, limit: int, *, reverse: bool = False
     ) -> Former:

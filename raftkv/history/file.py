@@ -187,7 +187,10 @@ class ArchiveFile:
                 assert_never(note)
 
     def _add_gap(self, gap: Gap) -> None:
-        self._sql.execute("DELETE FROM changes WHERE key = ? AND revision <= ?", gap[:2])
+        """Of a purged key, the time and the user of its last change stay: they date its current state."""
+        removed = gap.revision - bool(gap.is_purged)
+        self._sql.execute("DELETE FROM changes WHERE key = ? AND revision <= ?", (gap.key, removed))
+        self._sql.execute("UPDATE changes SET old = NULL WHERE key = ? AND revision = ?", gap[:2])
         self._sql.execute(
             "INSERT INTO gaps VALUES (?, ?, ?) ON CONFLICT (key) DO UPDATE SET "
             "revision = max(revision, excluded.revision), is_purged = is_purged OR excluded.is_purged",
@@ -343,6 +346,19 @@ class ArchiveFile:
         unknown = set(gone)
         known = [each for each in records if is_within(each.key) and each.key not in unknown]
         return Former(known, list(filter(is_within, gone)), rest)
+
+    def deletions(self, start: bytes, end: bytes | None, limit: int) -> Former:
+        """Of the first ``limit`` keys of a range that have changes, the last ones that are deletions."""
+        lasts = (
+            "SELECT key, max(revision) FROM changes INDEXED BY by_key "
+            "WHERE key >= ? AND key < ? AND revision > ? GROUP BY key ORDER BY key LIMIT ?"
+        )
+        one = f"SELECT {_COLUMNS} FROM changes WHERE key = ? AND revision = ? AND is_deletion"
+        changed = self._sql.execute(lasts, (start, end or _LAST_KEY, self.state.span.after, limit)).fetchall()
+        records = _within_a_page(record for last in changed for record in self._records(one, *last))
+        if _size_of(records) >= _PAGE_BYTES:
+            return Former(records, [], records[-1].key + b"\0")
+        return Former(records, [], changed[-1][0] + b"\0" if len(changed) == limit else None)
 
     def since(
         self, start: bytes, end: bytes | None, after: int

@@ -26,6 +26,8 @@ from raftkv.database.sharding.sharding import OtherGroups
 from raftkv.database.types import Quota
 from raftkv.errors import NotReached
 from raftkv.etcd.api.extension import EtcdApi
+from raftkv.history.archive import Archive
+from raftkv.history.file import ArchiveFile
 from raftkv.kv.commands.commands import BatchId
 from raftkv.kv.commands.features import FEATURE_LEVEL, FEATURES
 from raftkv.kv.machine.machine import KvMachine
@@ -37,6 +39,7 @@ from raftkv.server.os_environment import client_acceptor
 from raftkv.server.snapshots.backup import MachineBackup
 from raftkv.storage.segment import FileOwner
 from raftkv.transport.tls.reloading import Certificates
+from tests.history.archived import SameThread
 from tests.kv.encoded import encode_level
 
 T = TypeVar("T")
@@ -129,10 +132,22 @@ class FakeService:
     root_token: str | None = None
     other_groups: OtherGroups | None = None
     quota_bytes: int = 0
+    archive_path: Path | None = None
 
     def __post_init__(self) -> None:
         self.hub = Hub(self.machine.store, lambda work: asyncio.get_running_loop().call_soon(work))
         tokens = [self.root_token] if self.root_token else []
+        self.archive = None
+        if self.archive_path is not None:
+            file = ArchiveFile(self.archive_path, self.cluster_id)
+            self.archive = Archive(
+                self.machine,
+                file,
+                SameThread(),
+                max_bytes=1 << 30,
+                max_age_ms=inf,
+                cluster_ms=lambda: self.time_ms,
+            )
         self.database = NodeDatabase(
             self,
             self.machine,
@@ -140,6 +155,7 @@ class FakeService:
             quota=Quota(self.quota_bytes or inf),
             root_tokens=tokens,
             other_groups=self.other_groups,
+            archive=self.archive,
         )
 
     def _note(self, deadline: float) -> None:
@@ -252,10 +268,13 @@ class RestNode:
         root_token: str | None = None,
         audit_log: Path | None = None,
         other_groups: OtherGroups | None = None,
+        archive: Path | None = None,
     ) -> None:
         self._thread = thread
         self._limits = limits
-        self.service = FakeService(cluster_id=cluster_id, root_token=root_token, other_groups=other_groups)
+        self.service = FakeService(
+            cluster_id=cluster_id, root_token=root_token, other_groups=other_groups, archive_path=archive
+        )
         self._audit_log = audit_log
         self._audit: AuditLog | None = None
         self._server: RestServer | None = None
@@ -332,3 +351,5 @@ class RestNode:
         await self._server.close(1.0)
         if self._audit is not None:
             await self._audit.close()
+        if self.service.archive is not None:
+            await self.service.archive.close()

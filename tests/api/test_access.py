@@ -15,6 +15,7 @@ import msgspec
 import pytest
 
 from raftkv.api.app import ROUTES
+from raftkv.database.past.reading import KeyQuestion
 from raftkv.kv.commands.commands import encode
 from raftkv.kv.commands.etcd import EtcdImport, FinishImport
 from tests.api import test_cluster, test_metrics
@@ -49,6 +50,15 @@ ROWS: Mapping[str, Row] = {
     ),
     "POST /v1/batch": Row("writer everywhere", body={"ops": [{"put": {"key": "k", "value": ""}}]}),
     "POST /v1/compact": Row("", body={"revision": 1}),
+    # -- history, which this node doesn't keep: see test_history.py
+    "GET /v1/history": Row("reader watcher everywhere", "/v1/history?key=k", status=410),
+    "GET /v1/history/deleted": Row("everywhere", "/v1/history/deleted?prefix=k", status=410),
+    "GET /v1/diff": Row("reader watcher everywhere", "/v1/diff?key=k&from=1m", status=410),
+    "POST /v1/rollback": Row("everywhere", "/v1/rollback?key=k&to=1m", status=410),
+    "POST /v1/purge": Row("", "/v1/purge?key=k"),
+    "POST /v1/history/part": Row(
+        "reader watcher everywhere", body=msgspec.msgpack.encode(KeyQuestion(b"k", None, 2)), status=410
+    ),
     # -- leases: {id} has the key k
     "GET /v1/leases": Row("reader watcher elsewhere everywhere"),
     "POST /v1/leases": Row("writer elsewhere everywhere", body=TTL),

@@ -30,11 +30,16 @@ class Groups:
     """``home`` and ``other``. ``move`` moves the shard of ``KEY`` to one of them."""
 
     _audit_logs: Path | None = None  # a directory
+    _archives: Path | None = None  # likewise
 
     def __init__(
-        self, thread: LoopThread, root_token: str | None = None, audit_logs: Path | None = None
+        self,
+        thread: LoopThread,
+        root_token: str | None = None,
+        audit_logs: Path | None = None,
+        archives: Path | None = None,
     ) -> None:
-        self._thread, self._audit_logs = thread, audit_logs
+        self._thread, self._audit_logs, self._archives = thread, audit_logs, archives
         self.headers = [] if root_token is None else [("Authorization", f"Bearer {root_token}")]
         self.home, self.other = (self._node(name, root_token) for name in ("0" * 16, "1" * 16))
         added = self.ask(self.home, "POST", "/v1/groups", {"name": "g2", "urls": [url_of(self.other)]})
@@ -52,6 +57,7 @@ class Groups:
             root_token=root_token,
             audit_log=self._audit_logs and self._audit_logs / cluster_id,
             other_groups=self._thread.run(connect()),
+            archive=self._archives and self._archives / f"{cluster_id}.sqlite",
         )
         node.service.status_report = {"members": ["n1"]}
         node.service.client_url = lambda _: url_of(node)  # type: ignore[method-assign]

@@ -16,6 +16,7 @@ from raftkv.database.auth.sessions import Session
 from raftkv.database.authorized import UserDatabase
 from raftkv.database.batches import BatchPart, apply_batch
 from raftkv.database.locks import Locks
+from raftkv.database.past.reading import KeyQuestion, WindowQuestion
 from raftkv.errors import PermissionDenied, Unauthenticated
 from raftkv.kv.commands.commands import Batch
 from raftkv.kv.commands.operations import Put
@@ -44,6 +45,7 @@ DATABASE: dict[str, Any] = {
     "grant_lease": (1000, SOON),
     "has_applied": None,
     "item": (b"k",),
+    "key_changes": (KeyQuestion(b"k", None, 2), inf),
     "lease": (1,),
     "leased_keys": (1,),
     "leases": (0, 9),
@@ -69,6 +71,7 @@ DATABASE: dict[str, Any] = {
     "wait_for_change": (b"k", 0, {"until": inf}),
     "watch": (b"k", b"l"),
     "watch_shares": (),
+    "window": (WindowQuestion(b"a", None, (), 1), inf),
 }
 LOCKS: dict[str, Any] = {
     "acquire": (JOB, QueueRequest(ttl_ms=1000), {"wait_ms": 0, "timeout_ms": 1000}),

@@ -115,14 +115,17 @@ class Forwarding:
         *,
         headers: Mapping[str, str] = {},
         urls: Sequence[str] | None = None,
+        route: str = "",
     ) -> tuple[dict[str, Any], Mapping[str, str]]:
         """The document and the headers with which ``group`` answers ``request``, for its own shards.
         ``body``: instead of the request's. ``headers``: additional ones. ``urls``: ask only these of its
-        nodes. Raises ``RaftkvError``.
+        nodes. ``route``: a method and a path, instead of the request's. Raises ``RaftkvError``.
         """
         sent = await _forwarded(request, b"" if body is None else msgspec.msgpack.encode(body))
+        method, _, path = route.partition(" ")
         sent = sent._replace(
-            method=_declared_method(request),
+            method=method or _declared_method(request),
+            path=path or sent.path,
             headers={**sent.headers, **headers, "Accept": MSGPACK, "Content-Type": MSGPACK},
         )
         answer = await self._send(group, sent, request.deadline, urls)
@@ -154,7 +157,7 @@ class Forwarding:
         """
         if self._sharding.shards is not None and request.signature.in_path:
             first = request.signature.in_path[0]
-            if first in _NAMES:
+            if first in _NAMES and request.past_moment() is None:  # else all groups are asked, from here
                 self._sharding.require(shard_of(request[first]))
             elif first is LEASE_ID:
                 self._sharding.require_lease(request[LEASE_ID])

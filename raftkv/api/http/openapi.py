@@ -42,6 +42,7 @@ other clusters reject it with 421.
 _TAGS = {
     "keys": "Keys, ranges and watches",
     "transactions": "Several operations in one request",
+    "history": "Earlier versions of keys, and rollbacks",
     "leases": "Time limits that must be renewed. Attached keys are deleted when a lease expires",
     "locks": "Locks with a fair queue and fencing tokens",
     "elections": "Leader elections. The leader publishes a value",

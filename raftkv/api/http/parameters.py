@@ -15,6 +15,7 @@ from raftkv.api.http.limits import ApiLimits
 from raftkv.base.durations import PATTERN, milliseconds
 from raftkv.consensus.types import NodeId
 from raftkv.database.consistency import LEVELS
+from raftkv.database.past.moments import Moment
 from raftkv.errors import (
     BadRequest,
     CrossShard,
@@ -289,6 +290,22 @@ REVISION = integer(
     "Read the state at this revision",
     errors=(FutureRevision, RevisionCompacted),
 )
+PAST_ERRORS: Errors = (*CLUSTER_ERRORS, RevisionCompacted, FutureRevision, CrossShard, NotInStore)
+
+
+def moment(name: str, description: str, component: str = "") -> Parameter[Moment | None]:
+    return Parameter(
+        name,
+        f"{description}. A time (in UTC unless it names a zone), an age, a revision, or a pinned moment",
+        text(examples=["10m", "2026-12-27T09:00:00Z"]),
+        lambda data, _: Moment.parse(decoded(data)),
+        None,
+        errors=PAST_ERRORS,
+        component=component,
+    )
+
+
+AT = moment("at", "Read the state at this moment")
 TTL = duration(
     "ttl",
     MIN_TTL_MS,

@@ -25,12 +25,14 @@ from raftkv.api.http.exchange import Exchange
 from raftkv.api.http.formats import JSON, Form, check_document_type, field_names, form_of, parse_document
 from raftkv.api.http.limits import ApiLimits
 from raftkv.api.http.parameters import (
+    AT,
     CONSISTENCY,
     IDEMPOTENCY_KEY,
     KEY,
     MAX_STALENESS,
     MIN_REVISION,
     REDIRECT,
+    REVISION,
     TIMEOUT,
     Parameter,
 )
@@ -38,6 +40,7 @@ from raftkv.api.http.response import Headers, common_headers
 from raftkv.base.cluster_id import FORWARDED, REQUEST_ID
 from raftkv.database import Consistency, Database, Freshness
 from raftkv.database.large_requests import LARGE_BYTES, TimeSlice
+from raftkv.database.past.moments import Moment
 from raftkv.errors import (
     BadRequest,
     RequestTimeout,
@@ -90,6 +93,7 @@ class Forwarder(Protocol):
         *,
         headers: Mapping[str, str] = ...,
         urls: Sequence[str] | None = None,
+        route: str = "",
     ) -> tuple[dict[str, Any], Mapping[str, str]]: ...
 
 
@@ -254,6 +258,17 @@ class Request:
         consistency = Consistency(level, self[MIN_REVISION], max_staleness_ms)
         self.freshness = await self.database.refresh(consistency, self.deadline)
         return self.freshness
+
+    def past_moment(self) -> Moment | None:
+        """The moment in ``at``; None if there is none. A revision there is taken as ``revision``."""
+        at: Moment | None = self._values.get(AT.name)
+        if at is not None and self[REVISION] is not None:
+            raise BadRequest("give at or revision, not both")
+        if at is None or not at.revision:
+            return at
+        self.override(AT, None)
+        self.override(REVISION, at.revision)
+        return None
 
     async def while_connected(self, work: Coroutine[Any, Any, T]) -> T:
         """The result of ``work``, which may take long. It is cancelled when the client closes its connection,

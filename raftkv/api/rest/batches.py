@@ -1,5 +1,5 @@
-"""Batches in a sharded store. Each group gets the operations for its shards, as a batch of the same user with
-the same idempotency key. Its response lists those that it doesn't serve any more, as ``moved``.
+"""Batches. In a sharded store, each group gets the operations for its shards, as a batch of the same user
+with the same idempotency key. Its response lists those that it doesn't serve any more, as ``moved``.
 """
 
 from __future__ import annotations
@@ -7,20 +7,26 @@ from __future__ import annotations
 import re
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
-from typing import Any
+from typing import Any, NamedTuple
 
 import msgspec
 
 from raftkv.api.http.documents import item_in
 from raftkv.api.http.forwarding import Attempts
-from raftkv.api.http.parameters import IDEMPOTENCY_KEY
 from raftkv.api.http.request import Request
 from raftkv.api.rest import txn_results
 from raftkv.api.rest.operations import OneOperation, Parser
 from raftkv.base.cluster_id import WHOLE_BATCH
-from raftkv.database.batches import PART_OPERATIONS, BatchKey, BatchPart, HeadStart, apply_in_shards
+from raftkv.database.batches import (
+    PART_OPERATIONS,
+    BatchKey,
+    BatchPart,
+    HeadStart,
+    apply_batch,
+    apply_in_shards,
+)
 from raftkv.database.fingerprint import fingerprint_of
-from raftkv.database.large_requests import TimeSlice, within_read_limit
+from raftkv.database.large_requests import TimeSlice, let_others_run, within_read_limit
 from raftkv.errors import BadRequest, CrossShard, Outcome, RaftkvError, ShardMoved, TimedOut
 from raftkv.kv.commands.commands import Single, encode
 from raftkv.kv.commands.results import (
@@ -39,11 +45,43 @@ _WHOLE_BATCH = re.compile(f"[0-9a-f]{{{2 * FINGERPRINT_BYTES}}}( [0-9]{{1,3}}:[0
 _MOVING = "shards are moving, and some are served by no group at the moment"
 
 
+class Applied(NamedTuple):
+    operations: int  # and conditions, also nested ones
+    moved: list[int] | None  # only for another group: see ``ShardedBatch.moved``
+
+
+async def apply_operations(
+    request: Request, operations: Sequence[OneOperation], idempotency_key: str | None
+) -> tuple[BatchResult, Applied]:
+    """Check and apply a batch, in any store. Raises as ``Parser`` and ``apply_batch``."""
+    parser = Parser(request.limits)
+    parts: list[BatchPart] = []
+    for part in parser.batch(operations):
+        request.note(part.command)
+        parts.append(part)
+        if len(parts) > 1:
+            await let_others_run()
+    if request.database.sharding.shards is None:
+        result = await apply_batch(
+            request.database,
+            parts,
+            adds_bytes=parser.adds_bytes,
+            deadline=request.deadline,
+            idempotency_key=idempotency_key,
+        )
+        return result, Applied(parser.operations, None)
+    sharded = ShardedBatch(request, operations, idempotency_key)
+    result = await sharded.apply(parts)
+    return result, Applied(parser.operations, sharded.moved if request.is_forwarded else None)
+
+
 class ShardedBatch:
     """``operations``: as requested; they are valid."""
 
-    def __init__(self, request: Request, operations: Sequence[OneOperation]) -> None:
-        self._request = request
+    def __init__(
+        self, request: Request, operations: Sequence[OneOperation], idempotency_key: str | None
+    ) -> None:
+        self._request, self._idempotency_key = request, idempotency_key
         self._sharding = request.database.sharding
         self._operations = operations
         self._pending: dict[int, list[int]] = {}  # positions of operations, by shard
@@ -108,7 +146,7 @@ class ShardedBatch:
     def _key_of(self, parts: Sequence[BatchPart]) -> BatchKey | None:
         """Raises ``BadRequest``."""
         request = self._request
-        if (key := request[IDEMPOTENCY_KEY]) is None:
+        if (key := self._idempotency_key) is None:
             return None
         if request.is_forwarded:
             return _key_in(key, request.headers.get(WHOLE_BATCH, ""))
@@ -153,7 +191,11 @@ class ShardedBatch:
         sent = [at for shard in shards for at in self._pending[shard]]
         try:
             answer, _ = await request.context.forwarding.ask(
-                request, group, {"ops": [self._operations[at] for at in sent]}, headers=_headers_of(self._key)
+                request,
+                group,
+                {"ops": [self._operations[at] for at in sent]},
+                headers=_headers_of(self._key),
+                route="POST /v1/batch",
             )
         except ShardMoved:
             return

@@ -19,6 +19,7 @@ from raftkv.api.http.documents import (
 )
 from raftkv.api.http.formats import IN_JSON, IN_MSGPACK, JSON, MSGPACK, Form
 from raftkv.api.http.parameters import (
+    AT,
     KEY,
     LEASE,
     MAX_REVISION,
@@ -35,6 +36,7 @@ from raftkv.api.http.request import Body, Request, check_encoding
 from raftkv.api.http.response import common_headers, content_headers, item_headers, no_such_key
 from raftkv.api.http.routes import STORE_HEADERS, Returns, Routes, structured
 from raftkv.api.rest.conditions import READ_CONDITIONS, WRITE_CONDITIONS, read_condition, write_condition
+from raftkv.api.rest.past import PastRange
 from raftkv.database.listing import item_at
 from raftkv.database.rejections import condition_failed
 from raftkv.errors import BadRequest, DiskFull, KeyNotFound, QuotaExceeded, UpgradeUnfinished
@@ -123,6 +125,7 @@ async def delete_key(request: Request) -> Response:
     *READ,
     _FORMAT,
     REVISION,
+    AT,
     _WAIT,
     _SINCE,
     *READ_CONDITIONS,
@@ -152,11 +155,15 @@ async def get_key(request: Request) -> Response:
     else:
         form, variant = IN_JSON if request[_FORMAT] == "json" else None, ""
     condition = read_condition(request, variant)
+    at = request.past_moment()
     freshness = await request.refresh()
     if (unchanged_at := await _unchanged_at(request)) is not None:
         return Response(headers=common_headers(database.service, unchanged_at, None, freshness), status=304)
     revision = request[REVISION]
-    item = await item_at(database, key, revision) if revision else database.item(key)
+    if at is None:
+        item = await item_at(database, key, revision) if revision else database.item(key)
+    else:
+        item = await PastRange(request, (key, key + b"\0"), [at]).item()
     if item is None:
         raise no_such_key(database.service, database.revision, freshness)
     headers = common_headers(database.service, database.revision, None, freshness) | item_headers(
@@ -182,7 +189,7 @@ async def _unchanged_at(request: Request) -> int | None:
         if since is not None:
             raise BadRequest("since requires wait: how long to wait for a change")
         return None
-    if request[REVISION] is not None:
+    if request[REVISION] is not None or request[AT] is not None:
         raise BadRequest("give revision or wait: what was stored at a revision doesn't change")
     database = request.database
     database.check_watches(request.limits.max_watches)

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import base64
-import binascii
 from typing import Annotated, Any, NamedTuple
 
 from aiohttp.web import Response, StreamResponse
@@ -23,12 +21,12 @@ from raftkv.api.http.documents import (
 from raftkv.api.http.formats import IN_JSON, Form
 from raftkv.api.http.limits import ApiLimits
 from raftkv.api.http.parameters import (
+    AT,
     PREFIX,
     RANGE,
     READ,
     REVISION,
     WRITE,
-    Parameter,
     flag,
     integer,
     raw,
@@ -36,9 +34,12 @@ from raftkv.api.http.parameters import (
 )
 from raftkv.api.http.request import Request
 from raftkv.api.http.routes import Routes, structured
+from raftkv.api.rest.cursors import CURSOR, Cursor
 from raftkv.api.rest.key_ranges import key_range
 from raftkv.api.rest.parts import read_parts
+from raftkv.api.rest.past import PastRange
 from raftkv.database.listing import Listing, merged
+from raftkv.database.past.moments import Moment
 from raftkv.database.rejections import text_or_base64
 from raftkv.errors import BadRequest, TooLarge
 from raftkv.kv.commands.cost import MAX_DELETED
@@ -49,29 +50,6 @@ _MAX_PAGE_ITEMS = 1_000
 _MAX_PAGE_BYTES = 4 << 20  # of keys and values; a page ends early there, with a cursor for the rest
 
 
-class Cursor(NamedTuple):
-    """Where a listing continues. All its pages are of one revision."""
-
-    bound: bytes  # the next page's start, or its end in reverse order
-    reverse: bool
-    revision: int  # 0: the current one, as the keys are in several groups
-
-    def encode(self) -> str:
-        kind = b"R" if self.reverse else b"F"
-        data = kind + self.revision.to_bytes(8, "big") + self.bound
-        return base64.urlsafe_b64encode(data).decode().rstrip("=")
-
-    @staticmethod
-    def parse(encoded: bytes, _: ApiLimits) -> Cursor:
-        try:
-            data = base64.b64decode(encoded + b"=" * (-len(encoded) % 4), altchars=b"-_", validate=True)
-        except (binascii.Error, ValueError):
-            data = b""
-        if data[:1] not in (b"F", b"R") or len(data) < 9:
-            raise BadRequest("the cursor is invalid; start again without it")
-        return Cursor(data[9:], data[:1] == b"R", int.from_bytes(data[1:9], "big"))
-
-
 class _Part(NamedTuple):
     """A page, or one group's part of it."""
 
@@ -79,6 +57,7 @@ class _Part(NamedTuple):
     keys: int  # in the whole range, if they are counted
     revision: int
     is_kept: bool  # whether the next page can be of the same revision
+    moments: tuple[Moment, ...] = ()  # that the next page is of
 
 
 _LIMIT = integer(
@@ -88,9 +67,6 @@ _LIMIT = integer(
     100,
     "The maximum number of items. 0 is allowed with `count=true`",
     component="PageLimit",
-)
-_CURSOR: Parameter[Cursor | None] = Parameter(
-    "cursor", "The `cursor` of the previous page", text(), Cursor.parse, None
 )
 _KEYS_ONLY = flag("keys_only", "Leave out the values")
 _REVERSE = flag("reverse", "Start at the last key")
@@ -132,12 +108,13 @@ class DeletedPage(Deleted):
     "GET /v1/kv",
     *RANGE,
     _LIMIT,
-    _CURSOR,
+    CURSOR,
     _KEYS_ONLY,
     _REVERSE,
     _DELIMITER,
     _COUNT,
     REVISION,
+    AT,
     *READ,
     returns=structured("A page", Page),
 )
@@ -153,7 +130,7 @@ async def list_keys(request: Request) -> StreamResponse:
     reverse, keys_only, limit = request[_REVERSE], request[_KEYS_ONLY], request[_LIMIT]
     if not limit and not request[_COUNT]:
         raise BadRequest(f"limit must be from 1 to {_MAX_PAGE_ITEMS}, or 0 with count=true")
-    cursor = request[_CURSOR]
+    cursor, at = request[CURSOR], request.past_moment()
     revision = request[REVISION] or (cursor.revision if cursor else 0)
     if cursor is not None and revision != cursor.revision:
         raise BadRequest(f"the cursor belongs to a listing of revision {cursor.revision}")
@@ -167,7 +144,7 @@ async def list_keys(request: Request) -> StreamResponse:
         if limit:
             found = await view.page(
                 limit,
-                bound=None if cursor is None else _within(cursor, start, end),
+                bound=None if cursor is None else cursor.within(start, end),
                 reverse=reverse,
                 delimiter=request[_DELIMITER] or b"",
                 prefix=request[PREFIX] or b"",
@@ -176,7 +153,9 @@ async def list_keys(request: Request) -> StreamResponse:
             )
         return _Part(found, await view.count() if request[_COUNT] else 0, view.revision, is_kept=True)
 
-    if request.database.sharding.spans_groups(start, end):
+    if moments := cursor.moments[:1] if cursor and cursor.moments else () if at is None else (at,):
+        whole = await _read_past(request, (start, end), moments, max_bytes)
+    elif request.database.sharding.spans_groups(start, end):
         parts = await read_parts(request, read, lambda page: _part_in(page, request.limits))
         found = merged([part.found for part in parts], limit, max_bytes, reverse=reverse)
         # Later pages are of later revisions.
@@ -187,7 +166,9 @@ async def list_keys(request: Request) -> StreamResponse:
     found = whole.found
     next_cursor: str | None = None
     if found.rest is not None:
-        next_cursor = Cursor(found.rest, reverse, whole.revision if whole.is_kept else 0).encode()
+        next_cursor = Cursor(
+            found.rest, reverse, whole.revision if whole.is_kept else 0, whole.moments
+        ).encode()
     page = Page(
         [listed(key, item, keys_only=keys_only) for key, item in found.items], next_cursor, whole.revision
     )
@@ -221,19 +202,26 @@ async def delete_keys(request: Request) -> Response:
     return request.respond(deleted, result.revision)
 
 
+async def _read_past(
+    request: Request, keys: tuple[bytes, bytes | None], moments: tuple[Moment, ...], max_bytes: int | None
+) -> _Part:
+    past = PastRange(request, keys, moments, request[CURSOR], reverse=request[_REVERSE])
+    found, count = Listing([], [], None), 0
+    if limit := request[_LIMIT]:
+        delimiter, prefix = request[_DELIMITER] or b"", request[PREFIX] or b""
+        found = await past.page(limit, delimiter=delimiter, prefix=prefix, max_bytes=max_bytes)
+    if request[_COUNT]:
+        past = PastRange(request, keys, past.moments)
+        count = await past.count()
+    return _Part(found, count, past.revisions[0], is_kept=False, moments=past.moments)
+
+
 def _part_in(page: dict[str, Any], limits: ApiLimits) -> _Part:
     """Of another group's response."""
     items = [(each["key"], item_in(each)) for each in page["items"]]
     rest = None if page["cursor"] is None else Cursor.parse(page["cursor"].encode(), limits).bound
     found = Listing(items, page.get("prefixes", []), rest)
     return _Part(found, page.get("count", 0), page["revision"], is_kept=False)
-
-
-def _within(cursor: Cursor, start: bytes, end: bytes | None) -> bytes:
-    """Where the next page starts. NB: a client may have made up the cursor, or changed the range."""
-    if cursor.reverse:
-        return cursor.bound if end is None else min(end, cursor.bound)
-    return max(start, cursor.bound)
 
 
 def _prefix(folder: bytes, form: Form) -> Any:

@@ -6,13 +6,12 @@ from aiohttp.web import Response, StreamResponse
 from msgspec import UNSET, UnsetType
 
 from raftkv.api.http.documents import Document, Natural
-from raftkv.api.http.parameters import WRITE
+from raftkv.api.http.parameters import IDEMPOTENCY_KEY, WRITE
 from raftkv.api.http.request import Request
 from raftkv.api.http.routes import Routes, fields, structured
-from raftkv.api.rest.batches import ShardedBatch
+from raftkv.api.rest.batches import apply_operations
 from raftkv.api.rest.operations import OneOperation, Parser, Transaction
 from raftkv.api.rest.txn_results import Outcome, branch, name_keys, outcomes
-from raftkv.database.batches import BatchPart, apply_batch
 from raftkv.database.large_requests import let_others_run, pause_if_large, within_read_limit
 from raftkv.errors import (
     DiskFull,
@@ -118,23 +117,8 @@ async def batch(request: Request) -> StreamResponse:
     limits = request.limits
     operations = (await request.document(Batch, limits.max_request_bytes)).ops
     await pause_if_large(request.http.content_length or 0)
-    parser = Parser(limits)
-    parts: list[BatchPart] = []
-    for part in parser.batch(operations):
-        request.note(part.command)
-        parts.append(part)
-        if len(parts) > 1:
-            await let_others_run()
-    moved: list[int] | UnsetType = UNSET
-    if request.database.sharding.shards is None:
-        result = await apply_batch(
-            request.database, parts, adds_bytes=parser.adds_bytes, **request.write_options
-        )
-    else:
-        sharded = ShardedBatch(request, operations)
-        result = await sharded.apply(parts)
-        if request.is_forwarded:
-            moved = sharded.moved
+    result, applied = await apply_operations(request, operations, request[IDEMPOTENCY_KEY])
+    moved = UNSET if applied.moved is None else applied.moved
     outcome = BatchOutcome(result.revision, None, moved=moved)
     kept, size_bytes = (None, 0) if result.results is None else within_read_limit(result.results)
     if kept is not None:
@@ -145,7 +129,7 @@ async def batch(request: Request) -> StreamResponse:
             some = slice(start, start + _OUTCOMES_AT_ONCE)
             outcome.results += outcomes(operations[some], kept[some])
         await pause_if_large(size_bytes)
-    return await _respond(request, outcome, size_bytes, parser.operations)
+    return await _respond(request, outcome, size_bytes, applied.operations)
 
 
 async def _respond(

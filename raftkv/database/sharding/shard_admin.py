@@ -33,7 +33,7 @@ class ShardAdmin:
 
     def __init__(self, host: GroupHost, machine: KvMachine, connect: Connect) -> None:
         self._host = host
-        self._store = machine.store
+        self._machine = machine
         self._connect = connect
         self.own = OwnGroup(host, machine, self.change_table)
 
@@ -61,6 +61,8 @@ class ShardAdmin:
             after = change(table)
             if after == table:
                 return after
+            if not all(after.name_of(group.cluster_id) for group in table.groups.values()):
+                after = after._replace(lost_ms=self._machine.wall_clock())
             if version := await self._store_table(after, deadline):
                 return after._replace(version=version)
 

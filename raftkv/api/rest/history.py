@@ -1,0 +1,324 @@
+"""``/v1/history``, ``/v1/diff``, ``/v1/rollback`` and ``/v1/purge``. See docs/guide/history.md."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Annotated, Literal
+
+import msgspec
+from aiohttp.web import Response, StreamResponse
+from msgspec import UNSET, UnsetType
+
+from raftkv.api.http.documents import Document, Envelope, Natural, described
+from raftkv.api.http.formats import MSGPACK
+from raftkv.api.http.parameters import (
+    PAST_ERRORS,
+    RANGE,
+    TIMEOUT,
+    WRITE_ERRORS,
+    Parameter,
+    flag,
+    integer,
+    moment,
+    parse_key,
+)
+from raftkv.api.http.request import Body, Request
+from raftkv.api.http.routes import Returns, Routes, structured
+from raftkv.api.rest.cursors import CURSOR, Cursor
+from raftkv.api.rest.key_ranges import key_range
+from raftkv.api.rest.past import PART_ROUTE, PastRange, key_changes
+from raftkv.api.rest.rollback import RolledBack, is_reversible, roll_back
+from raftkv.base.moments import as_text
+from raftkv.database import LINEARIZABLE
+from raftkv.database.past.merging import Then, is_same, versions
+from raftkv.database.past.moments import NOW, Moment
+from raftkv.database.past.reading import MAX_KEYS, KeyQuestion, WindowQuestion
+from raftkv.errors import BadRequest, DiskFull, NoQuorum, Outcome, QuotaExceeded, RaftkvError, TooLarge
+from raftkv.kv.commands.commands import Purge
+from raftkv.kv.store.row import FIRST_KEY
+
+routes = Routes("history", are_large=True)
+
+_MAX_PAGE_BYTES = 4 << 20
+_MAX_QUESTION_BYTES = 64 << 10
+
+_KEY: Parameter[bytes | None] = Parameter(
+    "key", "One key", {"type": "string", "minLength": 1}, parse_key, None, "query", (TooLarge,), "PastKey"
+)
+_LIMIT = integer("limit", 1, MAX_KEYS, 100, "The maximum number of entries", component="HistoryLimit")
+_DIFF_LIMIT = integer(
+    "limit", 0, MAX_KEYS, 100, "The maximum number of keys. 0 only pins the moments", component="DiffLimit"
+)
+_KEYS_ONLY = flag("keys_only", "Leave out the values")
+_FROM = moment("from", "The earlier moment (required)")
+_TO = moment("to", "The later moment. Default: now")
+_TARGET = moment("to", "The moment to return to (required)", component="RollbackTarget")
+_UNCHANGED_SINCE = moment(
+    "unchanged_since", "Skip keys that have changed since: the `to_moment` of a preview. Default: now"
+)
+
+Time = Annotated[str, described(format="date-time")]
+
+
+class KeyVersion(Document):
+    """A change of a key. `item` is null for a deletion. `time` is null if the change is older than the
+    history. `user` is null then, without access control, and if a lease has ended.
+    """
+
+    revision: Natural
+    time: Time | None
+    user: str | None
+    item: Envelope | None
+
+
+class KeyHistory(Document):
+    """The newest version comes first. Changes before `since` are no longer kept; null: all are. `removed`:
+    why this key lacks later ones, too.
+    """
+
+    versions: list[KeyVersion]
+    cursor: str | None
+    since: Time | None
+    removed: Literal["purged", "thinned"] | None
+
+
+class DeletedKey(Document):
+    """A key, and its deletion."""
+
+    key: bytes
+    revision: Natural
+    time: Time
+    user: str | None
+
+
+class DeletedKeyPage(Document):
+    """A page may be short, or empty, although it has a `cursor`."""
+
+    keys: list[DeletedKey]
+    cursor: str | None
+
+
+class Difference(Document):
+    """`change` is `unknown` if a version is no longer kept. `before` and `after` are null if the key didn't
+    exist, or that version is gone. `reversible`: whether a rollback would undo it.
+    """
+
+    key: bytes
+    change: Literal["created", "changed", "deleted", "unknown"]
+    reversible: bool
+    before: Envelope | UnsetType | None = UNSET
+    after: Envelope | UnsetType | None = UNSET
+
+
+class Differences(Document):
+    """`from_moment` and `to_moment` are pinned: they mean exactly the same states in later requests. A page
+    may be short, or empty, although it has a `cursor`.
+    """
+
+    changes: list[Difference]
+    cursor: str | None
+    from_moment: str
+    to_moment: str
+
+
+class Purged(Document):
+    """The number of groups that have erased the key's old versions."""
+
+    groups: Natural
+
+
+def _required(request: Request, parameter: Parameter[Moment | None]) -> Moment:
+    if (found := request[parameter]) is None:
+        raise BadRequest(f"{parameter.name} is missing: give a time, an age such as 10m, or a revision")
+    return found
+
+
+def _one_key(request: Request) -> bytes:
+    if (key := request[_KEY]) is None:
+        raise BadRequest("key is missing")
+    return key
+
+
+def _keys(request: Request) -> tuple[bytes, bytes | None]:
+    bounds = [request[each] for each in RANGE]
+    if (key := request[_KEY]) is None:
+        return key_range(*bounds)
+    if any(each is not None for each in bounds):
+        raise BadRequest("give one of key, prefix, or start and end")
+    return key, key + b"\0"
+
+
+@routes.add(
+    "GET /v1/history",
+    *(_KEY, _LIMIT, CURSOR, TIMEOUT),
+    returns=structured("A page of versions", KeyHistory),
+    errors=PAST_ERRORS,
+)
+async def list_versions(request: Request) -> StreamResponse:
+    """List the versions of a key, with their times and users.
+
+    Requires `key`. It may have been deleted.
+    """
+    key, limit, cursor = _one_key(request), request[_LIMIT], request[CURSOR]
+    if cursor is not None and (cursor.bound != key or not 0 < cursor.revision < 1 << 62):
+        raise BadRequest("the cursor belongs to another kind of request; start again without it")
+    until = None if cursor is None else cursor.revision
+    parts = await key_changes(request, KeyQuestion(key, until, limit + 1))
+    found, until = versions(parts, until, limit)
+    since_ms, gaps = max(each.since_ms for each in parts), [each.gap for each in parts if each.gap]
+    page = KeyHistory(
+        [
+            KeyVersion(
+                revision,
+                None if record is None else as_text(record.wall_ms),
+                None if record is None else record.user or None,
+                None if item is None else Envelope.of(key, item),
+            )
+            for revision, item, record in found
+        ],
+        None if until is None else Cursor(key, revision=until).encode(),
+        as_text(since_ms) if since_ms else None,
+        None if not gaps else "purged" if any(each.is_purged for each in gaps) else "thinned",
+    )
+    size_bytes = sum(len(key) + len(each.item.value) for each in found if each.item)
+    return await request.respond_large(page, request.database.revision, size_bytes)
+
+
+@routes.add(
+    "GET /v1/history/deleted",
+    *(*RANGE, _LIMIT, CURSOR, TIMEOUT),
+    returns=structured("A page of keys", DeletedKeyPage),
+    errors=PAST_ERRORS,
+)
+async def list_deleted_keys(request: Request) -> Response:
+    """List the keys that were deleted, and don't exist now.
+
+    Requires `prefix`, `start` or `end`.
+    """
+    past = PastRange(request, key_range(*(request[each] for each in RANGE)), (), request[CURSOR])
+    found: list[DeletedKey] = []
+    async for key, now, (then,) in past.changed(request[_LIMIT]):
+        if now is None and (last := then.change) is not None:
+            if len(found) == request[_LIMIT]:
+                past.stop_before(key)
+                break
+            found.append(DeletedKey(key, last.revision, as_text(last.wall_ms), last.user or None))
+    return request.respond(DeletedKeyPage(found, past.cursor))
+
+
+@routes.add(
+    "GET /v1/diff",
+    *(_KEY, *RANGE, _FROM, _TO, _DIFF_LIMIT, _KEYS_ONLY, CURSOR, TIMEOUT),
+    returns=structured("A page of differences", Differences),
+)
+async def list_differences(request: Request) -> StreamResponse:
+    """List the keys that differ between two moments. It is also the preview of a rollback.
+
+    Requires `key`, `prefix`, `start` or `end`.
+    """
+    moments = _required(request, _FROM), request[_TO] or NOW
+    past, limit = PastRange(request, _keys(request), moments, request[CURSOR]), request[_DIFF_LIMIT]
+    found: list[Difference] = []
+    size_bytes = 0
+    if not limit:
+        await past.window(1, changed_only=True)
+        return request.respond(Differences([], None, *(each.encode() for each in past.moments)))
+    async for key, _, (before, after) in past.changed(limit):
+        if before.is_gone or after.is_gone or not is_same(before.item, after.item):
+            if len(found) == limit or size_bytes >= _MAX_PAGE_BYTES:
+                past.stop_before(key)
+                break
+            found.append(difference := _difference(key, before, after))
+            size_bytes += len(key)
+            if not request[_KEYS_ONLY]:
+                items = [each.item for each in (before, after)]
+                difference.before, difference.after = (each and Envelope.of(key, each) for each in items)
+                size_bytes += sum(len(key) + len(each.value) for each in items if each)
+    page = Differences(found, past.cursor, *(each.encode() for each in past.moments))
+    return await request.respond_large(page, request.database.revision, size_bytes)
+
+
+def _difference(key: bytes, before: Then, after: Then) -> Difference:
+    if before.is_gone or after.is_gone:
+        return Difference(key, "unknown", reversible=False)
+    reversible = is_reversible(key, before.item, after.item)
+    if before.item is None:
+        return Difference(key, "created", reversible)
+    return Difference(key, "deleted" if after.item is None else "changed", reversible)
+
+
+@routes.add(
+    "POST /v1/rollback",
+    *(_KEY, *RANGE, _TARGET, _UNCHANGED_SINCE, CURSOR, TIMEOUT),
+    returns=structured("What was done to a page of keys", RolledBack),
+    errors=(*WRITE_ERRORS, QuotaExceeded, DiskFull),
+    is_repeatable=True,
+)
+async def roll_back_keys(request: Request) -> Response:
+    """Make keys what they were at a moment, with new writes.
+
+    Requires `key`, `prefix`, `start` or `end`. Repeat it with `cursor` until that is null. It isn't atomic.
+    With pinned moments, any request may be repeated.
+    """
+    moments = _required(request, _TARGET), request[_UNCHANGED_SINCE] or NOW
+    await request.body(request.limits.max_request_bytes, "the body")
+    return request.respond(await roll_back(request, _keys(request), moments, request[CURSOR]))
+
+
+@routes.add(
+    "POST /v1/purge",
+    *(_KEY, TIMEOUT),
+    returns=structured("They were erased", Purged),
+    errors=WRITE_ERRORS,
+    is_repeatable=True,
+)
+async def purge_key(request: Request) -> Response:
+    """Erase the old versions of a key from the history of all groups.
+
+    Requires `key`. Its current value stays, and so do copies in logs, snapshots and backups.
+    """
+    database, key = request.database, _one_key(request)
+    await request.body(request.limits.max_request_bytes, "the body")
+    await database.execute(Purge(key), deadline=request.deadline)
+    table, shards = database.sharding.table, database.sharding.shards
+    if shards is None or request.is_forwarded:
+        return request.respond(Purged(1))
+    try:
+        if table is None:
+            raise NoQuorum("this node doesn't know the other groups yet", retry_after_ms=1000)
+        asked = (
+            request.context.forwarding.ask(request, each) for each in table.groups if each != shards.group
+        )
+        for found in await asyncio.gather(*asked, return_exceptions=True):
+            if isinstance(found, BaseException):
+                raise found
+    except RaftkvError as error:
+        error.outcome = Outcome.UNKNOWN
+        error.detail += " (some groups may still have old versions: repeat the purge)"
+        raise
+    return request.respond(Purged(len(table.groups)))
+
+
+@routes.add(
+    PART_ROUTE,
+    TIMEOUT,
+    body=Body({MSGPACK: {}}),
+    returns=Returns("This group's part", {MSGPACK: {}}),
+    errors=PAST_ERRORS,
+)
+async def read_part(request: Request) -> Response:
+    """For nodes of other groups only: read what this group knows about the past of some keys."""
+    database, body = request.database, await request.body(_MAX_QUESTION_BYTES, "the question")
+    try:
+        question = msgspec.msgpack.decode(body, type=WindowQuestion | KeyQuestion)
+    except (msgspec.DecodeError, ValueError, RecursionError) as error:
+        raise BadRequest(f"not a question about the past: {str(error)[:200]}") from None
+    if (question.key if isinstance(question, KeyQuestion) else question.start) < FIRST_KEY:
+        raise BadRequest("reserved keys have no history")
+    await database.refresh(LINEARIZABLE, request.deadline)
+    part = await (
+        database.key_changes(question, request.deadline)
+        if isinstance(question, KeyQuestion)
+        else database.window(question, request.deadline)
+    )
+    return Response(headers={"Content-Type": MSGPACK}, body=msgspec.msgpack.encode(part))

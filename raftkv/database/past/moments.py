@@ -1,0 +1,71 @@
+"""Moments of a store, as requests name them."""
+
+from __future__ import annotations
+
+import base64
+import re
+from datetime import UTC, datetime, timedelta
+from typing import Annotated
+
+import msgspec
+from msgspec import Meta, Struct
+
+from raftkv.base.moments import as_text, parse_age, parse_moment
+from raftkv.errors import BadRequest
+from raftkv.kv.store.row import MAX_REVISION
+
+Revision = Annotated[int, Meta(ge=0, lt=MAX_REVISION)]
+_Milliseconds = Annotated[int, Meta(ge=0, lt=1 << 47)]
+_REVISION = re.compile(r"[0-9]{1,18}")
+_PINNED = "m-"
+_AHEAD_MS = 60_000  # a client's clock may be so far ahead
+_MS = timedelta(milliseconds=1)
+
+
+class Moment(Struct, frozen=True, array_like=True):
+    """A time, an age or a revision; without any of them, now.
+
+    A *pinned* moment is a time with the revision that each group had then. It means the same state whenever
+    it is read, whatever the clocks say.
+    """
+
+    wall_ms: _Milliseconds | None = None
+    revisions: dict[str, Revision] = {}  # by cluster id
+    age_ms: _Milliseconds | None = None
+    revision: Revision | None = None  # only for the keys of one shard
+
+    @staticmethod
+    def parse(text: str) -> Moment:
+        """A time without a zone is in UTC. Raises ``BadRequest``."""
+        if _REVISION.fullmatch(text):
+            return Moment(revision=int(text))
+        try:
+            if text.startswith(_PINNED):
+                data = base64.urlsafe_b64decode(text.removeprefix(_PINNED) + "==")
+                return Moment(*msgspec.msgpack.decode(data, type=tuple[_Milliseconds, dict[str, Revision]]))
+            if (age := parse_age(text)) is not None:
+                return Moment(age_ms=min(age // _MS, 1 << 46)) if age else NOW
+            return Moment(max(0, (parse_moment(text, UTC) - datetime(1970, 1, 1, tzinfo=UTC)) // _MS))
+        except (ValueError, msgspec.DecodeError):
+            raise BadRequest(
+                f"{text[:100]!r} is not a moment: give a time such as 2026-12-27T09:00:00Z, an age such as "
+                "10m, or a revision"
+            ) from None
+
+    def encode(self) -> str:
+        """The text of a revision or a pinned moment. It needs no escaping in a URL, and has no dot."""
+        if self.revision is not None:
+            return str(self.revision)
+        data = msgspec.msgpack.encode((self.wall_ms, self.revisions))
+        return _PINNED + base64.urlsafe_b64encode(data).decode().rstrip("=")
+
+    def without_age(self, now_ms: int) -> Moment:
+        """Raises ``BadRequest`` for a time in the future, which is usually one of another zone."""
+        if self.age_ms is not None:
+            return Moment(max(0, now_ms - self.age_ms))
+        if self.wall_ms is not None and not self.revisions and self.wall_ms > now_ms + _AHEAD_MS:
+            raise BadRequest(f"{as_text(self.wall_ms)} is in the future: it is {as_text(now_ms)} now")
+        return self
+
+
+NOW = Moment()
