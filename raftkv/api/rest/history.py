@@ -50,8 +50,8 @@ _DIFF_LIMIT = integer(
     "limit", 0, MAX_KEYS, 100, "The maximum number of keys. 0 only pins the moments", component="DiffLimit"
 )
 _KEYS_ONLY = flag("keys_only", "Leave out the values")
-_FROM = moment("from", "The earlier moment (required)")
-_TO = moment("to", "The later moment. Default: now")
+_FROM = moment("from", "The earlier moment (required)", "DiffFrom")
+_TO = moment("to", "The later moment. Default: now", "DiffTo")
 _TARGET = moment("to", "The moment to return to (required)", component="RollbackTarget")
 _UNCHANGED_SINCE = moment(
     "unchanged_since", "Skip keys that have changed since: the `to_moment` of a preview. Default: now"
