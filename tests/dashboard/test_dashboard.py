@@ -168,10 +168,12 @@ def test_editing_a_key_that_has_changed(page: Page, cluster: LocalCluster, check
             "app/config", '{"id":12345678901234567890,"workers":2}', lease=lease, content_type="text/x"
         )
         press(page, "Save")
+        press(page, "Confirm")  # it isn't JSON
         expect(page.locator("[role=alert] ins")).to_have_text('+ "workers": 2')
         assert client.get("app/config").version == 2
         check_access()
         press(page, "Save")
+        press(page, "Confirm")  # it isn't JSON
         see(page, "+ <b>mine</b> ä")  # in its history
         saved = client.get("app/config")
         assert (saved.text, saved.lease, saved.content_type) == ("<b>mine</b> ä", lease, "text/x")
@@ -185,6 +187,40 @@ def test_editing_a_key_that_has_changed(page: Page, cluster: LocalCluster, check
             press(page, name)
         see(page, "Deleted.")
         assert client.get(b"app/\xff?") is None
+
+
+def test_invalid_json_is_saved_only_after_a_warning(page: Page, tmp_path: Path) -> None:
+    def save(key: str, text: str) -> None:
+        page.goto(f"{cluster.nodes[0].url}/ui#keys?key={key}")
+        expect(page.get_by_role("heading", name=key, exact=True)).to_be_visible()
+        click(page, "Edit")
+        page.get_by_role("textbox", name="Value").fill(text)
+        click(page, "Save")
+
+    with LocalCluster(nodes=1, directory=tmp_path) as cluster, cluster.client() as client:
+        page.goto(f"{cluster.nodes[0].url}/ui#keys")
+        page.get_by_label("Key", exact=True).fill("new")
+        page.get_by_role("textbox", name="Value").fill('{"a": 1,}')
+        click(page, "Create")
+        see(page, "Save invalid JSON?")
+        click(page, "Cancel")
+        assert client.get("new") is None
+        page.get_by_role("textbox", name="Value").fill('{"a": 1}')
+        click(page, "Create")
+        see(page, "version 1")
+
+        client.put("typed", "1", content_type="application/json")
+        for key in ("new", "typed"):
+            save(key, "one")
+            see(page, "Save invalid JSON?")
+            assert client.get(key).version == 1
+            click(page, "Confirm")
+            see(page, "Saved as revision")
+            assert client.get(key).text == "one"
+        for key, before in (("number", "1"), ("ini", "[section]")):
+            client.put(key, before)
+            save(key, "[other]")
+            see(page, "Saved as revision")
 
 
 def test_a_lock_queue(page: Page, cluster: LocalCluster, check_access: Check) -> None:
@@ -295,7 +331,10 @@ def test_signing_in(page: Page, tmp_path: Path, check_access: Check) -> None:
         see(page, "visible")
         expect(page.get_by_role("button", name="Edit")).to_have_count(0)
         click(page, "Operations")
-        see(page, "which ada doesn't have")
+        see(page, "These need the permission admin, which ada doesn't have")
+        click(page, "Access")
+        see(page, "This needs the permission admin")
+        click(page, "Operations")
         click(page, "Sign out")
         page.get_by_label("Token").fill(token.read_text())
         click(page, "Use token")

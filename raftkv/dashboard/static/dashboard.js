@@ -1,5 +1,6 @@
 // The page that a node serves. Start reading here.
 
+import { accountsView } from "./accounts.js";
 import { clusterView } from "./cluster.js";
 import { coordinationView } from "./coordination.js";
 import { home } from "./http.js";
@@ -13,5 +14,6 @@ start({
   cluster: { title: "Cluster", show: clusterView },
   keys: { title: "Keys", show: keysView },
   coordination: { title: "Coordination", show: coordinationView },
+  access: { title: "Access", show: accountsView },
   operations: { title: "Operations", show: operationsView },
 });

@@ -19,7 +19,7 @@ import {
   row,
 } from "./dom.js";
 import { cluster, may } from "./model.js";
-import { difference, formatted, valueBlock } from "./values.js";
+import { difference, formatted, jsonError, valueBlock } from "./values.js";
 
 const VERSIONS = 5; // more with each click
 
@@ -56,11 +56,25 @@ function save(key, item, bytes) {
   );
 }
 
+/** Asks first if `bytes` should be JSON, and isn't. `item`: what they replace. */
+async function mayStore(key, item, bytes) {
+  const isStructure = (value) => /^\s*[{[]/.test(value);
+  const isExpected =
+    /[/+]json\b/i.test(item.content_type ?? "") ||
+    key.endsWith(".json") ||
+    (item.bytes ? isStructure(item.bytes) && !jsonError(item.bytes) : isStructure(bytes));
+  const error = isExpected && jsonError(bytes);
+  return (
+    !error || confirmed("Save invalid JSON?", `Programs that expect JSON in this key may fail. ${error}`)
+  );
+}
+
 export function newKeyPanel(prefix, onCreated) {
   const name = field("Key", h("input", { name: "key", required: "", value: toText(prefix) }), {
     class: "wide",
   });
   async function create({ key, value }) {
+    if (!(await mayStore(key, {}, fromText(value)))) return;
     await save(fromText(key), { mod_revision: 0 }, fromText(value));
     onCreated(fromText(key));
   }
@@ -113,6 +127,7 @@ export function keyPanel(place, key, onChanged) {
     const conflict = h("div", { role: "alert" });
     async function submit({ value }) {
       const bytes = text === null ? atob(value) : fromText(value);
+      if (!(await mayStore(key, seen, bytes))) return;
       try {
         const { revision } = await save(key, seen, bytes);
         show(`Saved as revision ${revision}.`);

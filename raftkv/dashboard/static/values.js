@@ -19,6 +19,15 @@ export function formatted(bytes) {
   }
 }
 
+/** Why `bytes` isn't JSON; null if it is. */
+export function jsonError(bytes) {
+  try {
+    return (JSON.parse(toText(bytes) ?? "\0"), null);
+  } catch (error) {
+    return error.message;
+  }
+}
+
 const dumpLine = (bytes, index) =>
   `${(index * 8).toString(16).padStart(4, "0")}  ${[...bytes].map(hex).join(" ").padEnd(23)}  ${bytes.replace(/[^ -~]/g, ".")}`;
 
