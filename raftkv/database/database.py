@@ -19,7 +19,7 @@ from raftkv.database.consistency import (
     compacted,
     wait_until_fresh,
 )
-from raftkv.database.deletions import Range, check_deletion
+from raftkv.database.deletions import Range, check_deletion, freed_bytes
 from raftkv.database.etcd.operations import EtcdOperations
 from raftkv.database.fingerprint import fingerprint_of
 from raftkv.database.listing import RangeView
@@ -340,6 +340,8 @@ class NodeDatabase:
     ) -> Any:
         if deletes:
             await check_deletion(self, self._machine, deletes, deadline, idempotency_key, user=user)
+        if self._store.size_bytes + adds_bytes > self.quota_bytes:  # so a full store can still move a value
+            adds_bytes = max(0, adds_bytes - freed_bytes(self._store, command))
         return await self.execute(
             command,
             deadline=deadline,

@@ -8,6 +8,7 @@ from itertools import chain
 from raftkv.database.auth.permissions import KeySet
 from raftkv.database.executor import Executor
 from raftkv.errors import TooCostly
+from raftkv.kv.commands.commands import UserCommand
 from raftkv.kv.commands.cost import (
     MAX_DELETED,
     OPERATION,
@@ -17,7 +18,9 @@ from raftkv.kv.commands.cost import (
     deletion_limits,
     deletion_steps,
 )
+from raftkv.kv.commands.operations import Delete, Txn
 from raftkv.kv.machine.machine import KvMachine
+from raftkv.kv.store.store import Store
 
 Range = tuple[bytes, bytes | None]
 """The keys from a first one to before a second one; None: to the last."""
@@ -53,3 +56,11 @@ def _can_delete(machine: KvMachine, ranges: Sequence[Range]) -> bool:
         return False
     rows = dict(chain.from_iterable(store.rows(*each) for each in apart))
     return deletion_steps(rows) <= steps
+
+
+def freed_bytes(store: Store, command: UserCommand) -> int:
+    """The size of the single keys that a transaction deletes whenever it writes anything."""
+    if not isinstance(command, Txn) or command.otherwise:
+        return 0
+    keys = {each.key for each in command.then if isinstance(each, Delete)}
+    return sum(len(key) + len(row) for key in keys if (row := store.row(key)) is not None)

@@ -25,7 +25,9 @@ from raftkv import (
     LockHeld,
     LockLost,
     Put,
+    QuotaExceeded,
     RateLimited,
+    ResultsNotKept,
 )
 from raftkv.testing import LocalCluster
 from tests.cluster.harness import until
@@ -297,9 +299,10 @@ async def test_a_job_is_delayed_retried_and_given_up(client: AsyncClient, name: 
 async def test_a_job_that_kills_its_workers_is_given_up(client: AsyncClient, name: str) -> None:
     queue = client.queue(name, max_attempts=1)
     await queue.put("poison")
-    job = await queue.get()
-    with pytest.raises(BadRequest):
-        await job.ack(Put("", "an invalid key"))  # which ends the delivery, as a crash would
+    for _ in range(2):  # for all that others know, the first worker may have died before it got the job
+        job = await queue.get()
+        with pytest.raises(BadRequest):
+            await job.ack(Put("", "an invalid key"))  # which ends the delivery, as a crash would
     assert await queue.get(wait=0) is None
     assert len(await queue.dead_letters()) == 1
 
@@ -378,6 +381,60 @@ async def test_a_waiter_finds_a_delayed_job_behind_many_in_progress(client: Asyn
     assert (await queue.get()).text == "last"
 
 
+async def test_a_worker_whose_lease_is_lost_passes_its_job_on(client: AsyncClient, name: str) -> None:
+    """As after an outage, when the cluster still has the lease."""
+    queue = client.queue(name, ttl=600)
+    assert await queue.get(wait=0) is None
+    (lease,) = queue._leases._unused
+    waiting = asyncio.create_task(queue.get())
+    await has_keys(client, f"queues/{{{name}}}/", 1)
+    lease._lose("no renewal was answered")
+    await queue.put("a")
+    assert not (await waiting).lost
+    await (await waiting).ack()
+
+
+async def test_a_lost_response_costs_no_attempt(
+    client: AsyncClient, name: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    queue, commit = client.queue(name), client.commit
+    await queue.put("large")
+
+    async def without_results(txn: Any) -> None:
+        monkeypatch.undo()
+        await commit(txn)
+        raise ResultsNotKept("too large for a retry")
+
+    monkeypatch.setattr(client, "commit", without_results)
+    assert (await queue.get()).attempt == 1
+
+
+async def test_a_copy_of_a_waiters_key_stops_no_worker(client: AsyncClient, name: str) -> None:
+    await client.put(f"queues/{{{name}}}/jobs/waiting/0", "")
+    await client.queue(name).put("a", delay=0.1)
+    assert (await client.queue(name).get()).text == "a"
+
+
+async def test_closing_its_client_ends_a_wait(cluster: LocalCluster, client: AsyncClient, name: str) -> None:
+    async with AsyncClient(cluster.endpoints) as closed, closed.watch(name) as watch:
+        waiting = asyncio.ensure_future(anext(aiter(watch)))
+        await client.get(name)
+        await closed.close()
+        with pytest.raises(RuntimeError, match="closed"):
+            await asyncio.wait_for(waiting, 20)  # less than the time after which a silent node is left
+
+
+def test_a_failing_job_does_not_block_a_queue_that_has_filled_the_store() -> None:
+    with LocalCluster(nodes=1, options=("--quota-bytes", "20000")) as cluster, cluster.client() as client:
+        queue, count = client.queue("full", max_attempts=2), 0
+        with suppress(QuotaExceeded):
+            while queue.put(bytes(3000)):
+                count += 1
+        for _ in range(2 * count):
+            queue.get().retry()
+        assert len(queue.dead_letters()) == count
+
+
 async def test_an_unused_queue_keeps_no_lease(client: AsyncClient, name: str) -> None:
     before = {each.lease for each in await client.leases()}
     assert await client.queue(name, ttl=0.3).get(wait=0) is None
@@ -414,12 +471,13 @@ async def test_a_waiter_gets_a_permit_of_the_next_window_and_no_key_stays(
     await has_keys(client, f"rate-limiters/{{{name}}}/", 0)
 
 
-async def test_a_newcomer_gets_no_permit_while_others_wait(client: AsyncClient, name: str) -> None:
-    limiter, prefix = client.rate_limiter(name, 1, per="1h"), f"rate-limiters/{{{name}}}/"
-    await limiter.acquire()
+async def test_newcomers_leave_a_permit_for_each_waiter(client: AsyncClient, name: str) -> None:
+    limiter, prefix = client.rate_limiter(name, 3, per="1h"), f"rate-limiters/{{{name}}}/"
+    for _ in range(3):
+        await limiter.acquire()
     async with client.lock(f"{prefix}waiting"):  # as between two waiters, neither of which has its turn
         waiting = asyncio.create_task(limiter.acquire())
         await has_waiters(client, f"{prefix}waiting", 1)
         await client.delete(f"{prefix}window")
-        assert not await limiter.try_acquire()
+        assert [await limiter.try_acquire() for _ in range(3)] == [True, True, False]
     await waiting

@@ -101,3 +101,7 @@ async def test_a_run_that_was_interrupted(sim: Sim, retry: bool) -> None:
 async def test_runs_do_not_overlap(sim: Sim) -> None:
     due = await until_due(-5)
     assert await run_for(sim, 270, run_s=250) == [due, due + 240]
+
+
+def test_an_expression_can_have_a_name() -> None:
+    assert Cron("@daily", "UTC").after(1) == 86_400

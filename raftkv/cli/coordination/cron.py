@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import shutil
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
@@ -75,6 +76,8 @@ def cron(
     require_unix("Running a COMMAND")
     end_on_sigterm()
     click.echo(f"Next runs: {', '.join(instants)}", err=True)
+    if shutil.which(command[0]) is None:
+        click.echo(f"Warning: there is no command {command[0]!r} now. Runs fail until there is.", err=True)
     ttl_s = max(MIN_TTL_S, ttl_s)
 
     def run_command(run: Run) -> None:

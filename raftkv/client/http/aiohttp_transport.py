@@ -46,6 +46,7 @@ class AiohttpTransport:
     def __init__(self) -> None:
         self._sessions: _Sessions = {}
         self._sockets: weakref.WeakSet[socket.socket] = weakref.WeakSet()
+        self._responses: weakref.WeakSet[aiohttp.ClientResponse] = weakref.WeakSet()
         self._proxies: dict[str, Proxy | None] = {}  # by endpoint
         self._closer: AsyncGenerator[None] | None = None
         notify_after_fork(self)
@@ -76,11 +77,14 @@ class AiohttpTransport:
             if isinstance(error, aiohttp.ClientResponseError):
                 raise NoReply(NOT_HTTP) from error
             raise broken(error) from error
+        self._responses.add(response)
         headers = {name.lower(): value for name, value in response.headers.items()}
         # NB: aiohttp has taken the connection back by then, if the response was complete.
         return Response(response.status, headers, _pieces(response), response.close)
 
     async def close(self) -> None:
+        for response in list(self._responses):  # closing its session doesn't wake a task that reads it
+            response.close()
         if self._closer is not None:
             await self._closer.aclose()
 

@@ -9,19 +9,28 @@ from zoneinfo import ZoneInfo, ZoneInfoNotFoundError
 from cronsim import CronSim, CronSimError
 
 _DAY_S = 86_400
+_NAMED = {
+    "@yearly": "0 0 1 1 *",
+    "@annually": "0 0 1 1 *",
+    "@monthly": "0 0 1 * *",
+    "@weekly": "0 0 * * 0",
+    "@daily": "0 0 * * *",
+    "@midnight": "0 0 * * *",
+    "@hourly": "0 * * * *",
+}
 
 
 class Cron:
     """Raises ``ValueError`` for an invalid expression or time zone."""
 
     def __init__(self, expression: str, timezone: str) -> None:
-        self.expression, self.timezone = expression, timezone
+        self.expression, self.timezone = _NAMED.get(expression, expression), timezone
         try:
             self._zone = UTC if timezone == "UTC" else ZoneInfo(timezone)
         except (ZoneInfoNotFoundError, ValueError, OSError):
             raise ValueError(f"{timezone!r} is not a time zone: give one like 'Europe/Berlin'") from None
         try:
-            CronSim(expression, self.local(0))
+            CronSim(self.expression, self.local(0))
         except CronSimError as error:
             raise ValueError(
                 f"{expression!r} is not a cron expression ({error}): give minute, hour, day, month and "

@@ -33,7 +33,7 @@ from typing import Any, Self, cast
 from raftkv.base.durations import Duration, limit, seconds
 from raftkv.client.calls.leases import AsyncKeptLease
 from raftkv.client.encoding import Data, data_bytes, whole_number
-from raftkv.client.errors import JobLost, LeaseLost
+from raftkv.client.errors import JobLost, LeaseLost, ResultsNotKept
 from raftkv.client.operations import (
     Claim,
     Compare,
@@ -54,6 +54,7 @@ from raftkv.errors import RaftkvError, RevisionCompacted, TooCostly
 MAX_ATTEMPTS = 1_000_000
 _CLAIM = "/claim"
 _JOB = re.compile(r"([0-9]{17})-([^-]+)-([0-9]{1,7})")
+_DEAD = "%r has become a dead letter"
 _PAUSE_S = 0.2
 _SHORTEST_WAIT_S = 0.001
 _PAGE_KEYS = 100
@@ -188,9 +189,14 @@ class AsyncQueue:
         waiter = f"{self._keys.now_us():017}-{lease.id}"
         try:
             while (item := await self._claim(lease.id, waiter, deadline)) is not None:
-                if (job := AsyncJob(self, item, lease)).attempt <= self._max_attempts:
+                if lease.lost:  # in an outage. The cluster may have kept it, but no one renews it
+                    await self._calls.revoke(lease.id)
+                    lease.check()
+                # NB: the first delivery may have been to a worker that had died while it was idle.
+                if (job := AsyncJob(self, item, lease)).attempt <= max(2, self._max_attempts):
                     return job
                 await self._calls.commit(job._removal([job._dead_letter()]))  # its workers have died
+                logger.warning(_DEAD, job)
         except BaseException:
             await self._runtime.clean_up(lease.stop())
             raise
@@ -200,7 +206,7 @@ class AsyncQueue:
     async def _claim(self, lease: int, waiter: str, deadline: float) -> Item | None:
         """Afterwards, the lease is no waiter."""
         waits = self._runtime.time() < deadline
-        item = await self._item(Txn(then=(self._keys.claim(lease, waiter if waits else None),)))
+        item = await self._ask(lease, waiter if waits else None)
         return await self._wait(lease, waiter, deadline) if item is None and waits else item
 
     async def _wait(self, lease: int, waiter: str, deadline: float) -> Item | None:
@@ -213,8 +219,10 @@ class AsyncQueue:
             earlier = page.items[1:]
             delay_s = inf if earlier else await self._next_delay_s()
             left_s = deadline - self._runtime.time()
-            if delay_s == 0:
-                if (item := await self._item(Txn(still_waits, (keys.claim(lease, waiter),)))) is not None:
+            if earlier and not earlier[0].lease:  # a copy of a waiter's key, which would stay for ever
+                await self._calls.commit(Txn(then=(Delete(earlier[0].key),)))
+            elif delay_s == 0:
+                if (item := await self._ask(lease, waiter, *still_waits)) is not None:
                     return item
             elif left_s <= 0:
                 if (await self._calls.commit(Txn(still_waits, (Delete(place),)))).succeeded:
@@ -251,7 +259,7 @@ class AsyncQueue:
                         return
 
     async def _handed_over(self, lease: int) -> Item:
-        """The job that a waiter has got from ``put``."""
+        """The job that was claimed for this lease."""
         for claim in (await self._calls.lease(lease)).keys:
             job = claim.removesuffix(_CLAIM)
             found = {each.key: each for each in (await self._calls.page(start=job, end=claim + "\0")).items}
@@ -259,9 +267,11 @@ class AsyncQueue:
                 return found[job]
         raise LeaseLost(f"this worker's keys were deleted from the queue {self.name!r}. It has got no job")
 
-    async def _item(self, txn: Txn) -> Item | None:
-        """The result of its only operation, if its conditions hold."""
-        result = await self._calls.commit(txn)
+    async def _ask(self, lease: int, waiter: str | None, *conditions: Compare) -> Item | None:
+        try:
+            result = await self._calls.commit(Txn(conditions, (self._keys.claim(lease, waiter),)))
+        except ResultsNotKept:  # only a job makes the result so large
+            return await self._handed_over(lease)
         return cast("Item | None", result.results[0]) if result.succeeded else None
 
 
@@ -344,7 +354,10 @@ class AsyncJob:
             RaftkvError: The call failed. The job is delivered again, perhaps without the delay.
         """
         again = Put(self._queue._keys.job(self.id, delay, self.attempt), self.value)
-        await self._end([again if self.attempt < self._queue._max_attempts else self._dead_letter()])
+        is_last = self.attempt >= self._queue._max_attempts
+        await self._end([self._dead_letter() if is_last else again])
+        if is_last:
+            logger.warning(_DEAD, self)
 
     async def __aenter__(self) -> Self:
         return self
@@ -391,5 +404,4 @@ class AsyncJob:
         return Txn((self.held(),), (*operations, Delete(self._key), Delete(self._key + _CLAIM)))
 
     def _dead_letter(self) -> Put:
-        logger.warning("%r becomes a dead letter", self)
         return Put(self._queue._keys.dead + self.id, self.value)

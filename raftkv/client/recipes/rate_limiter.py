@@ -4,7 +4,7 @@
 |---|---|
 | ``rate-limiters/{NAME}/window`` | the permits of this window, which is also the key's version |
 | ``rate-limiters/{NAME}/limit`` | the rate and the length of this window |
-| ``rate-limiters/{NAME}/waiting/LEASE`` | empty. While there is such a waiter, newcomers get no permit |
+| ``rate-limiters/{NAME}/waiting/LEASE`` | empty. Newcomers leave a permit for each such waiter |
 
 Waiters queue for the lock ``rate-limiters/{NAME}/waiting``, and the first one watches the window.
 """
@@ -12,21 +12,23 @@ Waiters queue for the lock ``rate-limiters/{NAME}/waiting``, and the first one w
 from __future__ import annotations
 
 from math import inf
+from typing import cast
 
 from raftkv.base.durations import Duration, limit, seconds
 from raftkv.client.calls.leases import AsyncKeptLease
 from raftkv.client.calls.queues import AsyncLocks
 from raftkv.client.encoding import whole_number
 from raftkv.client.errors import RateLimited
-from raftkv.client.operations import Get, Increment, Put, Txn, Value, Version, absent
+from raftkv.client.operations import Get, GetRange, Increment, Put, Txn, Value, Version, absent
 from raftkv.client.recipes.base import RecipeCalls, prefix_of, until_changed
-from raftkv.client.results import Item, OpResult, TxnResult
+from raftkv.client.results import Item, OpResult, RangeResult, TxnResult
 from raftkv.client.runtime.interface import Runtime
 from raftkv.errors import BadRequest, LockHeld
 from raftkv.kv.store.lease import MIN_TTL_MS
 
 MAX_RATE = 1_000_000_000
 _WAITER_TTL_S = 10.0
+_COUNTED_WAITERS = 500
 
 
 class AsyncRateLimiter:
@@ -51,10 +53,10 @@ class AsyncRateLimiter:
         self._locks = locks
         prefix = prefix_of("rate-limiters", name)
         self._window, self._limit, self._waiting = f"{prefix}window", f"{prefix}limit", f"{prefix}waiting"
-        self._text = f"{self.rate} per {round(self.per_s * 1000)} ms"
+        self._text = f"{self.rate} per {round(self.per_s, 3):.15g} s"
 
     async def try_acquire(self) -> bool:
-        """Take a permit if one is left, and no one waits for it. This is one write.
+        """Take a permit if one is left, and no one waits for it. This is one write, or two if others wait.
 
         Returns:
             Whether this call has got a permit.
@@ -88,8 +90,19 @@ class AsyncRateLimiter:
         return token
 
     async def _try(self) -> int | None:
-        no_one_waits = Version(f"{self._waiting}/", end=f"{self._waiting}0") == 0
-        result = await self._calls.commit(Txn((no_one_waits,), (self._take(),), (Get(self._limit),)))
+        """NB: waiters take their turns slowly. If all newcomers joined them, that would set the rate."""
+        start, end = f"{self._waiting}/", f"{self._waiting}0"
+        look = GetRange(start=start, end=end, limit=_COUNTED_WAITERS, keys_only=True), Get(self._window)
+        first = Txn((Version(start, end=end) == 0,), (self._take(),), (*look, Get(self._limit)))
+        result = await self._calls.commit(first)
+        if self._has_permit(result):
+            return result.revision
+        if result.succeeded:
+            return None
+        waiters, window = cast("tuple[RangeResult, Item | None]", result.results[:2])
+        if waiters.more or len(waiters.items) + (window.version if window else 0) >= self.rate:
+            return None
+        result = await self._calls.commit(self._take(leaving=len(waiters.items)))
         return result.revision if self._has_permit(result) else None
 
     async def _queue_up(self, deadline: float) -> int | None:
@@ -111,10 +124,10 @@ class AsyncRateLimiter:
         finally:
             await self._runtime.clean_up(lease.stop())
 
-    def _take(self) -> Txn:
+    def _take(self, leaving: int = 0) -> Txn:
         """Its last operation writes if there is a permit, and otherwise reads the limit."""
         begin = Put(self._limit, self._text, ttl=self.per_s), Put(self._window, "1", ttl=self.per_s)
-        has_room = Value(self._limit) == self._text, Version(self._window) < self.rate
+        has_room = Value(self._limit) == self._text, Version(self._window) < self.rate - leaving
         count = Txn(has_room, (Increment(self._window),), (Get(self._limit),))
         return Txn((absent(self._window),), begin, (count,))
 
