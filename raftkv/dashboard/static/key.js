@@ -18,10 +18,11 @@ import {
   report,
   row,
 } from "./dom.js";
+import { historyPanel } from "./history.js";
 import { cluster, may } from "./model.js";
 import { difference, formatted, jsonError, valueBlock } from "./values.js";
 
-const VERSIONS = 5; // more with each click
+const TERRAFORM_LOCK = /^terraform\/\{.*\}\/lock$/s;
 
 // Edits that aren't saved, by user and key. They outlast the view, as when a token expires.
 const drafts = new Map();
@@ -35,9 +36,9 @@ const textArea = (label, text) =>
   field(label, h("textarea", { name: "value", rows: 10, spellcheck: "false" }, text), { class: "wide" });
 
 /** A key that doesn't exist has the mod_revision 0. */
-async function load(key, revision) {
+async function load(key) {
   try {
-    const item = await read(pathOf(key), { format: "json", revision });
+    const item = await read(pathOf(key), { format: "json" });
     return { ...item, bytes: bytesOf(item, "value") };
   } catch (error) {
     if (error.code !== "key_not_found") throw error;
@@ -91,10 +92,17 @@ export function keyPanel(place, key, onChanged) {
   }
 
   function present(item) {
+    const isStale = item.stale || item.isStale;
+    fill(
+      past,
+      isStale
+        ? card("History", quiet("The history needs a quorum."))
+        : historyPanel(key, (old) => revertOf(item, old)),
+    );
     if (!item.mod_revision) {
       const doubt =
         item.isStale && notice("warn", "Stale: this node's copy lacks the key, but it may exist.");
-      return (fill(past), fill(content, doubt || quiet("This key doesn't exist.")));
+      return fill(content, doubt || quiet("This key doesn't exist."));
     }
     const value = formatted(item.bytes);
     const facts = [
@@ -118,7 +126,6 @@ export function keyPanel(place, key, onChanged) {
       valueBlock(value),
       row(changes, saveFile),
     );
-    fill(past, history(key, item));
     content.focus();
   }
 
@@ -165,6 +172,35 @@ export function keyPanel(place, key, onChanged) {
     area.focus();
   }
 
+  /** As in a rollback, what belongs to a lease or a lock is neither revived nor replaced. */
+  function revertOf(seen, old) {
+    const isHeld = seen.lease || old.lease || TERRAFORM_LOCK.test(key);
+    if (isHeld || old.mod_revision === seen.mod_revision || !may("write", key)) return null;
+    return async () => {
+      const question = `Revert ${readable(key)} to revision ${old.mod_revision}?`;
+      const effect =
+        "Its value from then is saved as a new version, unless the key has changed since you opened it.";
+      if (!(await confirmed(question, effect))) return;
+      await report(result, async () => {
+        try {
+          const item = { mod_revision: seen.mod_revision, content_type: old.content_type };
+          const { revision } = await save(key, item, bytesOf(old, "value"));
+          drafts.delete(draftId);
+          present(await load(key));
+          onChanged();
+          return `Reverted, as revision ${revision}.`;
+        } catch (error) {
+          if (error.code !== "condition_failed") throw error;
+          present(await load(key));
+          throw new Error(
+            "Not reverted: someone else has changed this key meanwhile. Their change is below.",
+          );
+        }
+      });
+      result.scrollIntoView({ block: "nearest" });
+    };
+  }
+
   async function remove({ mod_revision }) {
     if (
       !(await confirmed(
@@ -174,46 +210,11 @@ export function keyPanel(place, key, onChanged) {
     )
       return;
     await write("DELETE", pathOf(key), { if_revision: mod_revision });
-    present({});
+    present({ mod_revision: 0 });
     onChanged();
     return "Deleted.";
   }
 
   fill(place, card(readable(key), result, content), past);
   drafts.has(draftId) ? edit(...drafts.get(draftId)) : show();
-}
-
-/** Each version is what the key was just before the next one. */
-function history(key, item) {
-  const [versions, failure] = [h("div"), h("div", { role: "alert" })];
-  async function older() {
-    more.hidden = true;
-    for (let count = 0; count < VERSIONS; count++) {
-      const isFirst = item.version === 1;
-      const before = isFirst
-        ? { bytes: "" }
-        : await load(key, item.mod_revision - 1).catch((error) =>
-            error.code === "compacted" ? null : Promise.reject(error),
-          );
-      const title = h(
-        "h3",
-        {},
-        `Revision ${item.mod_revision}: ${isFirst ? "created" : `version ${item.version}`}`,
-      );
-      versions.append(
-        h(
-          "div",
-          {},
-          title,
-          before ? difference(before.bytes, item.bytes) : quiet("Earlier versions are compacted."),
-        ),
-      );
-      if (!before?.mod_revision) return;
-      item = before;
-    }
-    more.hidden = false;
-  }
-  const more = button("Older versions", () => report(failure, older));
-  report(failure, older);
-  return card("History", versions, failure, row(more));
 }

@@ -18,6 +18,7 @@ import {
   scrolling,
   update,
 } from "./dom.js";
+import { deletedPanel } from "./history.js";
 import { keyPanel, newKeyPanel } from "./key.js";
 import { cluster, may, permitted } from "./model.js";
 
@@ -28,8 +29,12 @@ const link = (text, query, more) => h("a", { href: `#keys?${queryOf(query)}`, ..
 
 export function keysView(place, signal, { prefix = "", key, search = "" }) {
   const go = (query) => void (location.hash = `keys?${queryOf({ prefix, ...query })}`);
-  const [listing, panel] = [h("div"), h("div", { class: "stack" })];
-  const refresh = () => list(listing, { prefix, key, search });
+  const [listing, deleted, panel] = [h("div"), h("div"), h("div", { class: "stack" })];
+  const mayReadAll = may("read", prefix, prefixEnd(prefix));
+  function refresh() {
+    list(listing, { prefix, key, search });
+    fill(deleted, mayReadAll && deletedPanel(prefix, (key) => link(readable(key), { prefix, key })));
+  }
   const folders = prefix.match(/[^/]*\/|[^/]+$/g) ?? [];
   const path = folders.map((name, index) =>
     link(readable(name), { prefix: folders.slice(0, index + 1).join("") }),
@@ -50,7 +55,7 @@ export function keysView(place, signal, { prefix = "", key, search = "" }) {
     key && mayCreate && row(link("New key", { prefix })),
   );
   const changes = may("watch", prefix, prefixEnd(prefix)) && watchPanel(prefix, signal);
-  fill(place, columns(h("div", { class: "stack" }, browser, changes), panel));
+  fill(place, columns(h("div", { class: "stack" }, browser, changes, mayReadAll && deleted), panel));
   refresh();
   if (key) keyPanel(panel, key, refresh);
   else if (mayCreate)
