@@ -15,6 +15,7 @@ from tests.api.client import Connection
 from tests.api.node import RestNode
 
 STATUS: dict[str, Any] = {
+    "archive": {"bytes": 4096, "failures": 0},
     "role": "leader",
     "leader": "n1",
     "term": 3,
@@ -132,7 +133,6 @@ def test_what_is_written_of_metrics_is_there(node: RestNode, client: Connection,
     client.request("GET", "/nowhere")  # an error to be counted
     client.request("PUT", "/v1/kv/a", body=b"x")
     node.service.histograms.task_failures["mover"] = 0
-    node.service.status_report["archive"] = {"bytes": 4096, "failures": 0}
     execute(node.service.machine, "its id", steps.Begin("g1", []))  # shards have metrics of their own
     names = {key[0] for key in scraped(node, client)}
     names |= {"raftkv_backup_lag_seconds", "raftkv_backup_failures_total"}  # of raftkv backup --follow
