@@ -79,6 +79,7 @@ nav:
       - Django, FastAPI and Celery: guide/frameworks.md
       - Transactions and ranges: guide/transactions.md
       - Watches: guide/watch.md
+      - History and undo: guide/history.md
       - Leases, locks and elections: guide/leases.md
       - Semaphores, queues and schedules: guide/coordination.md
       - Dividing work: guide/partitions.md

@@ -32,6 +32,13 @@ from .client.calls.cluster import Members as Members
 from .client.calls.cluster import NodeStatus as NodeStatus
 from .client.calls.cluster import SnapshotTaken as SnapshotTaken
 from .client.calls.cluster import TransferResult as TransferResult
+from .client.calls.history import AsyncHistory as AsyncHistory
+from .client.calls.history import DeletedKey as DeletedKey
+from .client.calls.history import Diff as Diff
+from .client.calls.history import Difference as Difference
+from .client.calls.history import KeyHistory as KeyHistory
+from .client.calls.history import KeyVersion as KeyVersion
+from .client.calls.history import RollbackResult as RollbackResult
 from .client.calls.imports import AsyncImports as AsyncImports
 from .client.calls.imports import ImportProgress as ImportProgress
 from .client.calls.leases import AsyncKeptLease as AsyncKeptLease
@@ -57,6 +64,7 @@ from .client.errors import Unreachable as Unreachable
 from .client.http.availability import ConnectionState as ConnectionState
 from .client.http.streams import StreamOptions as StreamOptions
 from .client.namespaces import Elections as Elections
+from .client.namespaces import History as History
 from .client.namespaces import Imports as Imports
 from .client.namespaces import Locks as Locks
 from .client.namespaces import Nodes as Nodes

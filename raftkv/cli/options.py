@@ -15,7 +15,7 @@ import raftkv
 from raftkv.base.durations import seconds
 from raftkv.cli.output import reported
 from raftkv.cli.settings import option_word
-from raftkv.client.encoding import key_text
+from raftkv.client.encoding import key_text, moment_text
 from raftkv.client.http.credentials import TOKEN_FILE_VARIABLE, TOKEN_VARIABLE
 from raftkv.client.http.endpoints import DEFAULT_ENDPOINTS, Endpoints
 
@@ -156,6 +156,19 @@ def ttl_option(what: str) -> Callable[[Command], Command]:
 
 def lease_option(what: str, *, required: bool = False) -> Callable[[Command], Command]:
     return click.option("--lease", type=click.IntRange(min=1), metavar="ID", required=required, help=what)
+
+
+def _moment(ctx: click.Context, parameter: click.Parameter, value: str | None) -> str | None:
+    try:
+        return None if value is None else moment_text(value)
+    except ValueError as error:
+        raise click.BadParameter(str(error)) from None
+
+
+def moment_option(*names: str, what: str, required: bool = False) -> Callable[[Command], Command]:
+    """Its value is the text for a node."""
+    text = f"{what}: a time such as '2026-12-27 09:00', an age such as 10m, or a revision."
+    return click.option(*names, callback=_moment, metavar="MOMENT", required=required, help=text)
 
 
 limit_option = click.option("--limit", type=click.IntRange(min=1), metavar="N", help="Exit after N changes.")

@@ -28,6 +28,7 @@ from raftkv.client.calls.cluster import (
     SnapshotTaken,
     TransferResult,
 )
+from raftkv.client.calls.history import AsyncHistory
 from raftkv.client.calls.imports import AsyncImports
 from raftkv.client.calls.leases import AsyncKeptLease
 from raftkv.client.calls.nodes import AsyncNodes
@@ -212,6 +213,7 @@ class AsyncClient(BaseClient):
     and an invalid duration ``ValueError``.
 
     Attributes:
+        history: The calls that read earlier versions of keys, and roll them back.
         users: The calls that manage users.
         roles: The calls that manage roles.
         tokens: The calls that manage access tokens.
@@ -275,6 +277,7 @@ class AsyncClient(BaseClient):
         super().__init__(caller)
         self.users, self.roles, self.tokens = AsyncUsers(caller), AsyncRoles(caller), AsyncTokens(caller)
         self.locks, self.elections = AsyncLocks(caller), AsyncElections(caller)
+        self.history = AsyncHistory(caller)
         self.nodes, self.shards = AsyncNodes(caller), AsyncShards(caller)
         self.snapshots, self.imports = AsyncSnapshots(caller), AsyncImports(caller)
 
@@ -314,8 +317,8 @@ class AsyncClient(BaseClient):
         Args:
             key: The key, as text or bytes.
             timeout: The time limit in seconds, for all attempts together. None means the client's.
-            **freshness: ``revision``, ``consistency``, ``max_staleness`` and ``min_revision``, as described
-                in ``ReadOptions``. By default, the read is linearizable.
+            **freshness: ``revision``, ``at``, ``consistency``, ``max_staleness`` and ``min_revision``, as
+                described in ``ReadOptions``. By default, the read is linearizable.
 
         Returns:
             The key with its value and revisions, or None if it doesn't exist.
@@ -337,8 +340,8 @@ class AsyncClient(BaseClient):
         Args:
             key: The key, as text or bytes.
             timeout: The time limit in seconds, for all attempts together. None means the client's.
-            **freshness: ``revision``, ``consistency``, ``max_staleness`` and ``min_revision``, as described
-                in ``ReadOptions``. By default, the read is linearizable.
+            **freshness: ``revision``, ``at``, ``consistency``, ``max_staleness`` and ``min_revision``, as
+                described in ``ReadOptions``. By default, the read is linearizable.
 
         Returns:
             A result whose ``item`` is None if the key doesn't exist.
@@ -569,8 +572,8 @@ class AsyncClient(BaseClient):
                 groups are returned, in ``prefixes``.
             count: Whether to also count the keys of the whole range.
             timeout: The time limit in seconds, for all attempts together. None means the client's.
-            **freshness: ``revision``, ``consistency``, ``max_staleness`` and ``min_revision``, as described
-                in ``ReadOptions``. By default, the read is linearizable.
+            **freshness: ``revision``, ``at``, ``consistency``, ``max_staleness`` and ``min_revision``, as
+                described in ``ReadOptions``. By default, the read is linearizable.
 
         Returns:
             The page. Its ``cursor`` is None if it is the last one.
@@ -614,8 +617,8 @@ class AsyncClient(BaseClient):
             reverse: Whether to read the keys in descending order.
             keys_only: Whether to leave out the values.
             timeout: The time limit for each page, in seconds. None means the client's.
-            **freshness: ``revision``, ``consistency``, ``max_staleness`` and ``min_revision``, as described
-                in ``ReadOptions``. By default, the read is linearizable.
+            **freshness: ``revision``, ``at``, ``consistency``, ``max_staleness`` and ``min_revision``, as
+                described in ``ReadOptions``. By default, the read is linearizable.
 
         Yields:
             Each key with its value and revisions.

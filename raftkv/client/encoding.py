@@ -10,13 +10,16 @@ from __future__ import annotations
 import json
 from base64 import b64decode, b64encode
 from collections.abc import Mapping
+from datetime import UTC, datetime, timedelta
 from typing import Any
 from urllib.parse import quote
 
 from raftkv.base.durations import Duration, milliseconds
+from raftkv.base.moments import PINNED, parse_age, parse_moment
 
 Key = str | bytes
 Data = str | bytes  # text stands for its UTF-8
+Moment = datetime | timedelta | int | str  # a time, an age, a revision, or the text of one
 
 
 def key_bytes(key: Key) -> bytes:
@@ -77,6 +80,23 @@ def duration_text(duration: Duration) -> str:
     if found_ms == 0:
         raise ValueError(f"a duration must be at least 1 ms, got {duration!r}")
     return f"{found_ms}ms" if found_ms < 10**9 else f"{found_ms / 1000:.3f}s"  # a node reads nine digits
+
+
+def moment_text(moment: Moment) -> str:
+    """For a node, which counts an age by the cluster's clock. A time without a zone is in this machine's.
+    Raises ``ValueError`` and ``TypeError``.
+    """
+    if isinstance(moment, timedelta):
+        moment = f"{moment.total_seconds():.3f}s"
+    elif isinstance(moment, int) and not isinstance(moment, bool):
+        moment = str(moment)
+    if isinstance(moment, str):
+        if moment.isdecimal() or moment.startswith(PINNED) or parse_age(moment) is not None:
+            return moment
+        moment = parse_moment(moment)
+    if not isinstance(moment, datetime):
+        raise TypeError(f"a moment must be a datetime, a timedelta, a revision or text, got {moment!r}")
+    return moment.astimezone(UTC).isoformat().replace("+00:00", "Z")
 
 
 def whole_number(name: str, value: object, most: int) -> int:

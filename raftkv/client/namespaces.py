@@ -9,6 +9,7 @@ from typing import Any, Concatenate, Generic, ParamSpec, TypeVar
 from raftkv.base.durations import Duration
 from raftkv.client.calls.accounts import AsyncRoles, AsyncTokens, AsyncUsers
 from raftkv.client.calls.backups import AsyncSnapshotDownload, AsyncSnapshots
+from raftkv.client.calls.history import AsyncHistory
 from raftkv.client.calls.imports import AsyncImports
 from raftkv.client.calls.nodes import AsyncNodes
 from raftkv.client.calls.queues import AsyncElections, AsyncLocks
@@ -35,6 +36,20 @@ def blocking_call(
         return self._runner.run(method(self._inner, *args, **kwargs))
 
     return call
+
+
+class History(Blocking[AsyncHistory]):
+    """``client.history``: earlier versions of keys, and rollbacks.
+
+    A *moment* is a ``datetime``, an age as a ``timedelta``, a revision, or text such as ``"10m"`` or
+    ``"2026-12-27 09:00"``. A time without a zone is in this machine's.
+    """
+
+    versions = blocking_call(AsyncHistory.versions)
+    deleted = blocking_call(AsyncHistory.deleted)
+    diff = blocking_call(AsyncHistory.diff)
+    rollback = blocking_call(AsyncHistory.rollback)
+    purge = blocking_call(AsyncHistory.purge)
 
 
 class Users(Blocking[AsyncUsers]):

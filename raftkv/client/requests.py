@@ -10,7 +10,7 @@ from collections.abc import Mapping
 from typing import Any, NamedTuple, TypedDict
 
 from raftkv.base.durations import Duration
-from raftkv.client.encoding import Key, duration_text, json_object, key_bytes, key_path
+from raftkv.client.encoding import Key, Moment, duration_text, json_object, key_bytes, key_path, moment_text
 from raftkv.client.errors import BadAnswer, error_from
 from raftkv.errors import BadRequest, Outcome, RaftkvError
 
@@ -25,6 +25,8 @@ class ReadOptions(TypedDict, total=False):
 
     Attributes:
         revision: Read the state at this earlier revision instead of the current one.
+        at: Read the state at this moment: a ``datetime``, an age as a ``timedelta``, or text such as
+            ``"10m"``. Such a read is always linearizable. See docs/guide/history.md.
         consistency: With ``linearizable``, the default, a read sees every write that was acknowledged before
             it began. ``lease`` is faster if the nodes have leader leases, but relies on their clocks. With
             ``stale``, a node responds from its own data, even without a quorum.
@@ -33,6 +35,7 @@ class ReadOptions(TypedDict, total=False):
     """
 
     revision: int | None
+    at: Moment | None
     consistency: str | None
     max_staleness: Duration | None
     min_revision: int | None
@@ -164,6 +167,7 @@ def key_range(prefix: Key | None = None, start: Key | None = None, end: Key | No
 def freshness(
     *,
     revision: int | None = None,
+    at: Moment | None = None,
     consistency: str | None = None,
     max_staleness: Duration | None = None,
     min_revision: int | None = None,
@@ -171,7 +175,11 @@ def freshness(
     """See ``ReadOptions``."""
     staleness = None if max_staleness is None else duration_text(max_staleness)
     return query_of(
-        revision=revision, consistency=consistency, max_staleness=staleness, min_revision=min_revision
+        revision=revision,
+        at=None if at is None else moment_text(at),
+        consistency=consistency,
+        max_staleness=staleness,
+        min_revision=min_revision,
     )
 
 

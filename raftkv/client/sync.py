@@ -30,7 +30,18 @@ from raftkv.client.client import AsyncClient, BaseClient
 from raftkv.client.encoding import Data
 from raftkv.client.http.tls import File
 from raftkv.client.http.transport import Transport
-from raftkv.client.namespaces import Elections, Imports, Locks, Nodes, Roles, Shards, Snapshots, Tokens, Users
+from raftkv.client.namespaces import (
+    Elections,
+    History,
+    Imports,
+    Locks,
+    Nodes,
+    Roles,
+    Shards,
+    Snapshots,
+    Tokens,
+    Users,
+)
 from raftkv.client.recipes.leader import check_function
 from raftkv.client.recipes.locks import AsyncLeadership
 from raftkv.client.recipes.schedule import Missed, Run
@@ -99,6 +110,7 @@ class Client(BaseClient):
     and an invalid duration ``ValueError``.
 
     Attributes:
+        history: The calls that read earlier versions of keys, and roll them back.
         users: The calls that manage users.
         roles: The calls that manage roles.
         tokens: The calls that manage access tokens.
@@ -155,6 +167,7 @@ class Client(BaseClient):
         given |= {"idempotent": idempotent, "learn": learn}
         self._client = _OnThreads(runner.runtime, runner.transport, endpoints, **given)
         super().__init__(self._client._caller)
+        self.history = History(runner, self._client.history)
         self.users = Users(runner, self._client.users)
         self.roles = Roles(runner, self._client.roles)
         self.tokens = Tokens(runner, self._client.tokens)

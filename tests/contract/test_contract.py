@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.contract import guarantees, recipes, security, unsupported
+from tests.contract import guarantees, history, recipes, security, unsupported
 from tests.contract.configurations import BEFORE_EACH_COMMIT, IN_DEPTH, SUPPORTED, Configuration
 from tests.contract.deployment import TAG
 from tests.contract.front_ends import DEADLINE_S
@@ -24,6 +24,7 @@ PROMISES = [
     *unsupported.PAGE.promises,
     *security.PAGE.promises,
     *recipes.PAGE.promises,
+    *history.PAGE.promises,
     *guarantees.PAGE.promises,
 ]
 

@@ -1,4 +1,4 @@
-"""``raftkv import``: copy the data of etcd into a new cluster."""
+"""``raftkv import``: copy the data of etcd into a new cluster, or keys from a file into any."""
 
 from __future__ import annotations
 
@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from raftkv import Client
+from raftkv.cli.admin.key_files import import_keys
 from raftkv.cli.options import endpoint_list, with_client
 from raftkv.cli.output import Failure, counted, printable, reported, show
 from raftkv.cli.progress import bar
@@ -32,11 +33,14 @@ _AGAIN = "Run the import again"
 
 @click.group("import")
 def import_data() -> None:
-    """Copy the data of etcd into a new cluster.
+    """Copy keys from a file, or all data of etcd.
 
-    The cluster at --endpoints must be running, and have no keys. It gets etcd's keys, revisions, history,
-    leases, users and roles. An interrupted import can be run again. See docs/guide/etcd.md.
+    For etcd, the cluster at --endpoints must be running, and have no keys. It gets etcd's keys, revisions,
+    history, leases, users and roles. An interrupted import can be run again. See docs/guide/etcd.md.
     """
+
+
+import_data.add_command(import_keys)
 
 
 @import_data.command("etcd-snapshot")

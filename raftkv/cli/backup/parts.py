@@ -16,7 +16,7 @@ import sys
 import tarfile
 import tempfile
 from collections import Counter
-from collections.abc import Collection, Iterable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from io import BufferedReader
 from pathlib import Path
@@ -29,8 +29,8 @@ from raftkv.kv.machine.shards import STATE_KEY, Holding, Shards, Stage
 from raftkv.kv.machine.snapshot import SnapshotChecker
 from raftkv.kv.store.claims import shard_of_row
 from raftkv.kv.store.ring import SHARDS
-from raftkv.kv.store.row import item_of
-from raftkv.storage.backup import BackupSummary, BadBackup, check_backup
+from raftkv.kv.store.row import FIRST_KEY, item_of
+from raftkv.storage.backup import BackupSummary, BadBackup, backup_chunks, check_backup
 from raftkv.storage.files import ReadFile
 from raftkv.storage.segment import FORMAT_VERSION, disk_errors
 from raftkv.storage.snapshot import SnapshotReader
@@ -257,6 +257,16 @@ class Incomplete(Exception):
 
 def describe_store(parts: Sequence[CheckedPart]) -> dict[str, Any]:
     """The parts of a sharded store, as JSON. Each key counts once. Raises ``Incomplete``."""
+    table, sources = _home_table(parts), _sources(parts)
+    groups = [
+        part.describe([shard for shard, source in enumerate(sources) if source == at])
+        for at, part in enumerate(parts)
+    ]
+    return {"keys": sum(group["keys"] for group in groups), "home": table.home, "groups": groups}
+
+
+def _sources(parts: Sequence[CheckedPart]) -> list[int | None]:
+    """For each shard, the index of the part that has its keys. Raises ``Incomplete``."""
     table = _home_table(parts)
     sources = [
         source_of([part.held[shard] for part in parts], owner.epoch)
@@ -265,11 +275,35 @@ def describe_store(parts: Sequence[CheckedPart]) -> dict[str, Any]:
     if missing := [shard for shard, source in enumerate(sources) if source is None]:
         count = counted(len(missing), "shard")
         raise Incomplete(f"no part has the current keys of {count}: {ranges(missing)}")
-    groups = [
-        part.describe([shard for shard, source in enumerate(sources) if source == at])
-        for at, part in enumerate(parts)
-    ]
-    return {"keys": sum(group["keys"] for group in groups), "home": table.home, "groups": groups}
+    return sources
+
+
+class _Rows(SnapshotChecker):
+    """Passes on the rows of clients' keys in some shards."""
+
+    def __init__(self, shards: Collection[int], take: Callable[[bytes, bytes], None]) -> None:
+        super().__init__()
+        self._shards, self._on_row = shards, take
+
+    def _append(self, key: bytes, row: bytes) -> None:
+        if key >= FIRST_KEY and shard_of_row(key) in self._shards:
+            self._on_row(key, row)
+
+
+def read_keys(path: Path, file: IO[bytes], take: Callable[[bytes, bytes], None], output: str) -> None:
+    """Check a whole backup, and then call ``take`` with each key of clients and its row, group by group.
+    Raises ``StartError`` and ``Failure``.
+    """
+    parts = list(parts_of(path, file))
+    checked = [check_part(part, output) for part in parts]
+    try:
+        sources = [0] * SHARDS if checked[0].group is None else _sources(checked)
+    except Incomplete as error:
+        raise Failure(f"{path} is incomplete: {error}. Take another backup") from error
+    for at, part in enumerate(parts):
+        rows = _Rows({shard for shard, source in enumerate(sources) if source == at}, take)
+        for chunk in backup_chunks(part.path, part.open(), checked[at].summary.digest):
+            rows.feed(chunk)
 
 
 def _home_table(parts: Sequence[CheckedPart]) -> Table:

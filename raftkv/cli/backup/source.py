@@ -24,7 +24,7 @@ class OpenBackup(NamedTuple):
         return {"file": source} if self.moment is None else {"file": source, "moment": self.moment}
 
 
-def _existing(ctx: click.Context, parameter: click.Parameter, value: str) -> str:
+def existing(ctx: click.Context, parameter: click.Parameter, value: str) -> str:
     return value if "://" in value else str(click.Path(exists=True).convert(value, parameter, ctx))
 
 
@@ -36,7 +36,7 @@ def _moment(ctx: click.Context, parameter: click.Parameter, value: str | None) -
 
 
 source_options = combined(
-    click.argument("source", metavar="BACKUP", type=click.Path(readable=False), callback=_existing),
+    click.argument("source", metavar="BACKUP", type=click.Path(readable=False), callback=existing),
     click.option(
         "--to",
         "moment",

@@ -19,6 +19,7 @@ from raftkv.cli.options import (
     combined,
     duration_text,
     lease_option,
+    moment_option,
     once_option,
     raw_bytes,
     raw_key,
@@ -97,6 +98,7 @@ freshness_options = combined(  # see ``_check_freshness``
         "--min-revision", type=click.IntRange(min=1), metavar="N", help="Wait until the node has revision N."
     ),
     click.option("--revision", type=click.IntRange(min=1), metavar="N", help="Read the state at revision N."),
+    moment_option("--at", what="Read the state at this moment"),
 )
 
 
@@ -293,7 +295,7 @@ def _print_table(items: Iterator[dict[str, Any]], keys_only: bool, limit: int | 
     rows = [
         (
             printable(_name(item)),
-            _preview(read_field(item, "value")),
+            preview(read_field(item, "value")),
             str(item.get("mod_revision", "")),
             str(item.get("version", "")),
         )[: len(columns)]
@@ -304,6 +306,6 @@ def _print_table(items: Iterator[dict[str, Any]], keys_only: bool, limit: int | 
         click.echo(f"... and more: give --limit N, or pipe it (first {TERMINAL_ITEMS:,} shown)", err=True)
 
 
-def _preview(value: bytes) -> str:
+def preview(value: bytes) -> str:
     text = printable(value[: PREVIEW_CHARACTERS * 4])
     return text if len(text) <= PREVIEW_CHARACTERS else f"{text[: PREVIEW_CHARACTERS - 1]}…"

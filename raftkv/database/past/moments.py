@@ -10,14 +10,13 @@ from typing import Annotated
 import msgspec
 from msgspec import Meta, Struct
 
-from raftkv.base.moments import as_text, parse_age, parse_moment
+from raftkv.base.moments import PINNED, as_text, parse_age, parse_moment
 from raftkv.errors import BadRequest
 from raftkv.kv.store.row import MAX_REVISION
 
 Revision = Annotated[int, Meta(ge=0, lt=MAX_REVISION)]
 _Milliseconds = Annotated[int, Meta(ge=0, lt=1 << 47)]
 _REVISION = re.compile(r"[0-9]{1,18}")
-_PINNED = "m-"
 _AHEAD_MS = 60_000  # a client's clock may be so far ahead
 _MS = timedelta(milliseconds=1)
 
@@ -40,8 +39,8 @@ class Moment(Struct, frozen=True, array_like=True):
         if _REVISION.fullmatch(text):
             return Moment(revision=int(text))
         try:
-            if text.startswith(_PINNED):
-                data = base64.urlsafe_b64decode(text.removeprefix(_PINNED) + "==")
+            if text.startswith(PINNED):
+                data = base64.urlsafe_b64decode(text.removeprefix(PINNED) + "==")
                 return Moment(*msgspec.msgpack.decode(data, type=tuple[_Milliseconds, dict[str, Revision]]))
             if (age := parse_age(text)) is not None:
                 return Moment(age_ms=min(age // _MS, 1 << 46)) if age else NOW
@@ -57,7 +56,7 @@ class Moment(Struct, frozen=True, array_like=True):
         if self.revision is not None:
             return str(self.revision)
         data = msgspec.msgpack.encode((self.wall_ms, self.revisions))
-        return _PINNED + base64.urlsafe_b64encode(data).decode().rstrip("=")
+        return PINNED + base64.urlsafe_b64encode(data).decode().rstrip("=")
 
     def without_age(self, now_ms: int) -> Moment:
         """Raises ``BadRequest`` for a time in the future, which is usually one of another zone."""

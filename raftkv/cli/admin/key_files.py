@@ -1,0 +1,140 @@
+"""``raftkv import keys``: write the keys of a file from ``raftkv export`` or ``consul kv export``."""
+
+from __future__ import annotations
+
+import json
+from base64 import b64decode
+from collections import Counter
+from collections.abc import Iterator, Sequence
+from typing import IO, Any, NamedTuple
+
+import click
+
+from raftkv import Client, Put, RaftkvError
+from raftkv.cli.options import with_client
+from raftkv.cli.output import Failure, counted, printable, reported, show
+from raftkv.cli.progress import bar
+from raftkv.client.requests import json_bytes
+
+_BATCH_KEYS, _BATCH_BYTES = 1_000, 512 << 10
+_NAMED_KEYS = 5  # in a message
+_CONSUL_LOCK_FLAGS = (3304740253564472344, 16210313421097356768)  # of locks, and of semaphores
+
+
+class Entry(NamedTuple):
+    key: bytes
+    value: bytes
+    content_type: str | None = None
+    flags: int = 0  # Consul's
+
+
+@click.command("keys")
+@click.argument("file", type=click.File("rb"))
+@click.option("--dry-run", is_flag=True, help="Only check the file.")
+@with_client("30s", "How long to try each step until a node responds.", writes=True)
+def import_keys(*, file: IO[bytes], dry_run: bool, client: Client, output: str) -> None:
+    """Write the keys in FILE, from raftkv export or consul kv export.
+
+    If FILE is "-", it is read from standard input. Existing keys are overwritten, and all others stay. The
+    whole file is checked first. An interrupted import can be run again.
+    """
+    entries = _read(file.read())
+    warnings = list(_warnings(entries))
+    for warning in warnings:
+        click.echo(f"Warning: {warning}.", err=True)
+    if not dry_run:
+        _write(client, entries, output)
+    text = f"{'would import' if dry_run else 'imported'} {counted(len(entries), 'key')}"
+    show({"keys": len(entries), "dry_run": dry_run, "warnings": warnings}, output, text)
+
+
+def _read(data: bytes) -> list[Entry]:
+    """Raises ``Failure``."""
+    entries: list[Entry] = []
+    place = "the file"
+    try:
+        if data.lstrip().startswith(b"["):
+            for number, fields in enumerate(json.loads(data), 1):
+                place = f"entry {number}"
+                entries.append(_checked(_of_consul(fields)))
+        else:
+            for number, line in enumerate(data.split(b"\n"), 1):
+                place = f"line {number}"
+                entries += [_checked(_of_raftkv(json.loads(line)))] if line.strip() else []
+    except (ValueError, KeyError, TypeError, AttributeError, RecursionError) as error:
+        reason = f"the field {error} is missing" if isinstance(error, KeyError) else error
+        raise Failure(f"nothing was imported: {place} is not from an export: {reason}") from None
+    if repeated := [key for key, count in Counter(each.key for each in entries).items() if count > 1]:
+        raise Failure(
+            f"nothing was imported: the file has {_named(repeated)} more than once. If they are from several "
+            "namespaces or partitions of Consul, export each one by itself, and give its keys a prefix"
+        )
+    return entries
+
+
+def _of_consul(fields: Any) -> Entry:
+    value = b64decode(fields["value"] or "", validate=True)
+    return Entry(fields["key"].encode(), value, flags=int(fields.get("flags", 0)))
+
+
+def _of_raftkv(fields: Any) -> Entry:
+    key, value = (
+        b64decode(fields[f"{name}_base64"], validate=True)
+        if f"{name}_base64" in fields
+        else fields[name].encode()
+        for name in ("key", "value")
+    )
+    return Entry(key, value, fields.get("content_type"))
+
+
+def _checked(entry: Entry) -> Entry:
+    if entry.key[:1] in (b"", b"\0"):
+        raise ValueError("a key must not be empty, or begin with a NUL byte")
+    if not isinstance(entry.content_type, str | None):
+        raise TypeError("a content type must be text")
+    return entry
+
+
+def _warnings(entries: Sequence[Entry]) -> Iterator[str]:
+    if locks := [each.key for each in entries if each.flags in _CONSUL_LOCK_FLAGS]:
+        yield f"Consul's locks and semaphores become permanent keys, without their sessions: {_named(locks)}"
+    if flagged := [each.key for each in entries if each.flags]:
+        yield f"raftkv has no flags, so those of {_named(flagged)} are dropped"
+
+
+def _named(keys: Sequence[bytes]) -> str:
+    names = ", ".join(printable(key[:100]) for key in keys[:_NAMED_KEYS])
+    return f"{counted(len(keys), 'key')} ({names}{', ...' if len(keys) > _NAMED_KEYS else ''})"
+
+
+def _write(client: Client, entries: Sequence[Entry], output: str) -> None:
+    written = 0
+    try:
+        with reported(client.endpoints, "Run the import again"), bar("keys", len(entries), output) as advance:
+            for puts in _batches(entries):
+                if len(puts) == 1:  # NB: as JSON, a large value may exceed the limit of a request
+                    client.put(puts[0].key, puts[0].value, content_type=puts[0].content_type)
+                else:
+                    for result in client.batch(puts).results:
+                        if isinstance(result, RaftkvError):
+                            raise result
+                written += len(puts)
+                advance(len(puts))
+    except BaseException:
+        if written:
+            click.echo(f"The first {written:,} of {len(entries):,} keys are imported.", err=True)
+        raise
+
+
+def _batches(entries: Sequence[Entry]) -> Iterator[list[Put]]:
+    puts: list[Put] = []
+    size_bytes = 0
+    for key, value, content_type, _ in entries:
+        more_bytes = len(json_bytes((put := Put(key, value, content_type)).document()))
+        if puts and (len(puts) == _BATCH_KEYS or size_bytes + more_bytes > _BATCH_BYTES):
+            yield puts
+            puts, size_bytes = [], 0
+        puts.append(put)
+        size_bytes += more_bytes
+    if puts:
+        yield puts

@@ -1,0 +1,108 @@
+"""``raftkv export``: keys as lines of JSON, from a cluster or from a backup."""
+
+from __future__ import annotations
+
+import json
+import sys
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from datetime import datetime
+from pathlib import Path
+
+import click
+
+from raftkv import Client
+from raftkv.base.moments import parse_moment
+from raftkv.cli.backup.source import existing, opened_backup
+from raftkv.cli.options import connect, endpoints_option, moment_option, raw_bytes, timeout_option
+from raftkv.cli.output import counted, reported, start_errors_reported
+from raftkv.cli.progress import bar
+from raftkv.client.encoding import field, key_bytes
+
+Write = Callable[[bytes, bytes, str | None, int | None], None]
+"""Takes a key, its value, its content type and its lease."""
+
+
+@click.command()
+@click.option(
+    "--prefix", callback=raw_bytes, default="", metavar="PREFIX", help="Only keys that begin with it."
+)
+@moment_option("--at", "at", what="Export the keys as they were at this moment")
+@click.option(
+    "--backup",
+    type=click.Path(readable=False),
+    callback=lambda ctx, parameter, value: value and existing(ctx, parameter, value),
+    metavar="BACKUP",
+    help="Read this file or continuous backup, without any node.",
+)
+@endpoints_option
+@timeout_option("30s", "How long to try each step.")
+def export(
+    *, prefix: bytes, at: str | None, backup: str | None, endpoints: tuple[str, ...], timeout_s: float
+) -> None:
+    """Print keys as lines of JSON, for raftkv import keys.
+
+    Each line has a key, its value and its content type. Keys with a lease are left out: they would become
+    permanent. The output is only complete if the exit code is 0.
+    """
+    with reported(endpoints), _lines() as write:
+        if backup is None:
+            with connect(endpoints, timeout_s) as client:
+                _from_cluster(client, prefix, at, write)
+        else:
+            _from_backup(backup, prefix, _time_in(backup, at), write)
+
+
+@contextmanager
+def _lines() -> Iterator[Write]:
+    leased, out = 0, sys.stdout.buffer  # NB: a progress bar replaces ``sys.stdout``
+
+    def write(key: bytes, value: bytes, content_type: str | None, lease: int | None) -> None:
+        nonlocal leased
+        if lease:
+            leased += 1
+            return
+        line = field("key", key) | field("value", value)
+        line |= {} if content_type is None else {"content_type": content_type}
+        out.write(json.dumps(line, ensure_ascii=False).encode() + b"\n")
+
+    yield write
+    out.flush()
+    if leased:
+        click.echo(f"Left out {counted(leased, 'key')} with a lease.", err=True)
+
+
+def _progress_output() -> str:
+    """No bar between the lines on a terminal."""
+    return "json" if sys.stdout.isatty() else "table"
+
+
+def _from_cluster(client: Client, prefix: bytes, at: str | None, write: Write) -> None:
+    with bar("keys", None, _progress_output()) as advance:
+        for item in client.scan(prefix, at=at):
+            write(key_bytes(item.key), item.value, item.content_type, item.lease)
+            advance(1)
+
+
+def _time_in(backup: str, at: str | None) -> datetime | None:
+    if at is not None and "://" not in backup and not Path(backup).is_dir():
+        raise click.UsageError(
+            f"--at needs a continuous backup, but {backup} is a file, with a single moment."
+        )
+    try:
+        return None if at is None else parse_moment(at)
+    except ValueError:
+        raise click.UsageError("With --backup, --at must be a time or an age.") from None
+
+
+def _from_backup(source: str, prefix: bytes, moment: datetime | None, write: Write) -> None:
+    from raftkv.cli.backup.parts import read_keys  # noqa: PLC0415 - slow
+    from raftkv.kv.store.row import item_of  # noqa: PLC0415
+
+    def take(key: bytes, row: bytes) -> None:
+        if key.startswith(prefix):
+            item = item_of(row)
+            write(key, item.value, item.content_type, item.lease)
+
+    with start_errors_reported(), opened_backup(source, moment, _progress_output()) as backup:
+        read_keys(backup.path, backup.file, take, _progress_output())

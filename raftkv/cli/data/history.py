@@ -1,0 +1,265 @@
+"""``history``, ``diff``, ``rollback``, ``purge``: see docs/guide/history.md."""
+
+from __future__ import annotations
+
+import difflib
+import os
+import shlex
+from collections.abc import Iterator, Sequence
+from dataclasses import asdict
+from datetime import datetime
+from itertools import islice
+from typing import Any
+
+import click
+
+from raftkv import Client, Difference, Item, KeyHistory, RollbackResult
+from raftkv.cli.data.kv import preview
+from raftkv.cli.options import combined, moment_option, raw_bytes, raw_key, with_client
+from raftkv.cli.output import (
+    Failure,
+    counted,
+    endpoints_argument,
+    print_json,
+    printable,
+    reported,
+    show,
+    show_rows,
+)
+from raftkv.cli.progress import bar
+from raftkv.client.encoding import field, key_bytes
+
+_PAGE_VERSIONS = 1_000
+_SHOWN_KEYS = 50  # before a question, or after a rollback
+_COMPARED_BYTES = 256 << 10  # line by line, which takes long for more
+_TIMEOUT = "How long to try each step. A new node may still be fetching the history."
+_COLOURS = {"+": "green", "-": "red"}
+_REMOVED = {"purged": "Older versions were purged.", "thinned": "Older versions were removed to make room."}
+_SKIPPED = {
+    "changed": "it has changed since the preview",
+    "gone": "its version is no longer kept",
+    "leased": "it belongs to a lease or a lock",
+}
+_COPIES = """\
+Copies remain:
+- in each node's log and snapshots, until later ones have replaced them
+- in the history of nodes that are down, until they have caught up
+- in all backups, until you delete them or they expire
+- in the data directories of removed members and groups, and with clients that have read it
+So treat a leaked secret as known, and replace it."""
+
+_read_options = with_client("30s", _TIMEOUT, writes=False)
+_keys_options = combined(  # see ``_keys``
+    click.argument("key", callback=raw_bytes, required=False),
+    click.option("--prefix", callback=raw_bytes, metavar="PREFIX", help="Instead of KEY. '' means all keys."),
+)
+
+
+def _keys(key: bytes | None, prefix: bytes | None) -> dict[str, Any]:
+    if (key is None) == (prefix is None):
+        raise click.UsageError("Give either KEY or --prefix.")
+    return {"key": key} if prefix is None else {"prefix": prefix}
+
+
+def _local(time: datetime | None) -> str:
+    """As ``--at`` takes it."""
+    return "" if time is None else time.astimezone().replace(tzinfo=None).isoformat(" ", "milliseconds")
+
+
+def _name(key: str) -> str:
+    return printable(key_bytes(key))
+
+
+@click.command()
+@click.argument("key", callback=raw_bytes)
+@click.option("--deleted", is_flag=True, help="List the deleted keys that begin with KEY instead.")
+@click.option("--limit", type=click.IntRange(min=1), default=100, metavar="N", help="Show up to N versions.")
+@_read_options
+def history(*, key: bytes, deleted: bool, limit: int, client: Client, output: str) -> None:
+    """Show the versions of KEY: when, by whom, and what.
+
+    The newest comes first. It also works after KEY was deleted. Times are in this machine's zone. Exits with
+    1 if no version is kept.
+    """
+    if deleted:
+        keys = client.history.deleted(key)
+        rows = [(_name(each.key), _local(each.time), each.user or "", str(each.revision)) for each in keys]
+        columns = ("key", "deleted", "user", "revision")
+        show_rows([each.document for each in keys], output, columns, rows, empty="no deleted keys")
+        return
+    page = client.history.versions(key, limit=min(limit, _PAGE_VERSIONS))
+    versions = list(page.versions)
+    while page.cursor is not None and len(versions) < limit:
+        page = client.history.versions(
+            key, limit=min(limit - len(versions), _PAGE_VERSIONS), cursor=page.cursor
+        )
+        versions += page.versions
+    if not versions:
+        raise Failure(f"there is no version of {printable(key)}. {_end_of(page)}".strip())
+    rows = [
+        (str(each.revision), _local(each.time), each.user or "", *_change(each.item)) for each in versions
+    ]
+    document = {**page.document, "versions": [each.document for each in versions]}
+    show_rows(document, output, ("revision", "time", "user", "change", "value"), rows, numbers=("revision",))
+    if output != "json" and (end := _end_of(page)):
+        click.echo(end, err=True)
+
+
+def _change(item: Item | None) -> tuple[str, str]:
+    if item is None:
+        return "deleted", ""
+    return "created" if item.version == 1 else "changed", preview(item.value)
+
+
+def _end_of(page: KeyHistory) -> str:
+    """Why there may be older versions than those shown; "" if there are none."""
+    if page.cursor is not None:
+        return "There may be older versions: give a larger --limit."
+    if page.removed is not None:
+        return _REMOVED[page.removed]
+    return "" if page.since is None else f"The history begins at {_local(page.since)}."
+
+
+@click.command()
+@_keys_options
+@moment_option("--from", "since", what="The first moment", required=True)
+@moment_option("--to", "until", what="The second moment, instead of now")
+@click.option("--keys-only", is_flag=True, help="Don't show the values.")
+@_read_options
+def diff(*, key: bytes | None, prefix: bytes | None, client: Client, output: str, **options: Any) -> None:
+    """Show what has changed since a moment.
+
+    Exits with 1 if a version that it needs is no longer kept.
+    """
+    changes = client.history.diff(**_keys(key, prefix), **options).changes
+    if output == "json":
+        print_json([each.document for each in changes])
+    else:
+        for each in changes:
+            _print_change(f"{each.change} {_name(each.key)}", each.before, each.after)
+    if unknown := sum(each.change == "unknown" for each in changes):
+        raise Failure(f"the old versions of {counted(unknown, 'key')} were purged, or removed to make room")
+
+
+def _print_change(title: str, before: Item | None, after: Item | None) -> None:
+    click.secho(title, bold=True)
+    for line in _changed_lines(before, after):
+        click.secho(f"  {line}", fg=_COLOURS.get(line[0]))
+
+
+def _changed_lines(before: Item | None, after: Item | None) -> Iterator[str]:
+    if before and after:
+        for name in ("content_type", "lease"):
+            if (old := getattr(before, name)) != (new := getattr(after, name)):
+                yield f"{name.replace('_', ' ')}: {old or 'none'} -> {new or 'none'}"
+    values = [None if each is None else each.value for each in (before, after)]
+    if all(each is None or (len(each) <= _COMPARED_BYTES and b"\0" not in each) for each in values):
+        lines = [[] if each is None else [printable(line) for line in each.split(b"\n")] for each in values]
+        compared = islice(difflib.unified_diff(lines[0], lines[1], lineterm=""), 3, None)  # without its head
+        yield from ("..." if line.startswith("@@") else line for line in compared)
+    elif values[0] != values[1]:
+        for sign, value in zip("-+", values, strict=True):
+            if value is not None:
+                yield f"{sign}({counted(len(value), 'byte')})"
+
+
+@click.command()
+@_keys_options
+@moment_option("--to", "to", what="The moment to return to", required=True)
+@moment_option("--unchanged-since", "unchanged_since", what="Skip keys that have changed after this moment")
+@click.option("--dry-run", is_flag=True, help="Only show the changes.")
+@click.option("--yes", is_flag=True, help="Don't ask.")
+@with_client("60s", _TIMEOUT, writes=False)
+def rollback(
+    *,
+    key: bytes | None,
+    prefix: bytes | None,
+    to: str,
+    unchanged_since: str | None,
+    dry_run: bool,
+    yes: bool,
+    client: Client,
+    output: str,
+) -> None:
+    """Make keys what they were at a moment.
+
+    It shows the changes, and asks. They are new writes, so watchers see them, and they can be rolled back,
+    too. Keys with a lease are left alone. Exits with 1 if other keys are skipped: because they change after
+    the preview, or their version is no longer kept.
+    """
+    keys, asks = _keys(key, prefix), not (yes or dry_run)
+    if asks and output == "json":
+        raise click.UsageError("Use --output json with --yes or --dry-run.")
+    plan = client.history.diff(**keys, since=to, until=unchanged_since, keys_only=yes and not dry_run)
+    if dry_run and output == "json":
+        print_json([each.document for each in plan.changes])
+    elif dry_run or asks:
+        _print_plan(plan.changes, None if dry_run else _SHOWN_KEYS)
+    if dry_run:
+        return
+    if asks and any(each.reversible for each in plan.changes):
+        click.confirm("Roll back?", abort=True, err=True)
+    command = f"raftkv rollback{endpoints_argument(client.endpoints)} --to"
+    selection = f"-- {_quoted(key)}" if prefix is None else f"--prefix={_quoted(prefix)}"
+    try:
+        with (
+            reported(client.endpoints, "It is safe to continue"),
+            bar("keys", len(plan.changes), output) as advance,
+        ):
+            done = client.history.rollback(**keys, to=plan.since, unchanged_since=plan.until, on_page=advance)
+    except BaseException:
+        again = f"{command} {plan.since} --unchanged-since {plan.until} {selection}"
+        click.echo(f"The rollback may be incomplete. To continue it, run:\n  {again}", err=True)
+        raise
+    _report(done, output, f"{command} {plan.until} {selection}")
+
+
+def _quoted(key: bytes | None) -> str:
+    return shlex.quote(os.fsdecode(key or b""))
+
+
+def _print_plan(changes: Sequence[Difference], limit: int | None) -> None:
+    for each in changes[:limit]:
+        if each.reversible:
+            action = "delete" if each.change == "created" else "restore"
+            _print_change(f"{action} {_name(each.key)}", each.after, each.before)
+        else:
+            click.echo(
+                f"skip {_name(each.key)}: {_SKIPPED['gone' if each.change == 'unknown' else 'leased']}"
+            )
+    if limit is not None and len(changes) > limit:
+        click.echo(f"... and {len(changes) - limit:,} more: --dry-run shows all")
+    kinds = [each.change for each in changes if each.reversible]
+    deleted, skipped = kinds.count("created"), len(changes) - len(kinds)
+    click.echo(
+        f"{counted(len(kinds) - deleted, 'key')} to restore, {deleted:,} to delete, {skipped:,} to skip"
+    )
+
+
+def _report(done: RollbackResult, output: str, undo: str) -> None:
+    skipped = sorted(done.skipped.items(), key=lambda each: each[1] == "leased")
+    lines = [f"skipped {_name(key)}: {_SKIPPED[reason]}" for key, reason in skipped[:_SHOWN_KEYS]]
+    lines.append(
+        f"restored {counted(done.restored, 'key')}, deleted {done.deleted:,}, skipped {len(skipped):,}"
+    )
+    if done.restored or done.deleted:
+        lines.append(f"To undo this, run:\n  {undo}")
+    listed = [{**field("key", key_bytes(key)), "reason": reason} for key, reason in skipped]
+    show(asdict(done) | {"skipped": listed}, output, "\n".join(lines))
+    if missed := sum(reason != "leased" for _, reason in skipped):
+        raise Failure(f"{counted(missed, 'key')} could not be rolled back")
+
+
+@click.command()
+@click.argument("key", callback=raw_key)
+@with_client("5s", "Give up after this time.", writes=True)
+def purge(key: bytes, client: Client, output: str) -> None:
+    """Erase the old versions of KEY, such as a leaked secret.
+
+    This can't be undone. First replace or delete KEY: its current value stays. It needs the permission admin.
+    """
+    exists = client.get(key) is not None
+    client.history.purge(key)
+    current = " Its current value stays: if that is the secret, replace it and purge again." if exists else ""
+    text = f"Erased the old versions of {printable(key)} from the history.{current}\n{_COPIES}"
+    show({**field("key", key), "exists": exists}, output, text)

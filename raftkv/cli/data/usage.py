@@ -1,0 +1,49 @@
+"""``raftkv du``: which prefixes have the most data."""
+
+from __future__ import annotations
+
+from collections import Counter
+
+import click
+
+from raftkv import Client
+from raftkv.cli.options import moment_option, raw_bytes, read_options
+from raftkv.cli.output import printable, show_rows
+from raftkv.cli.progress import bar
+from raftkv.client.encoding import field, key_bytes
+
+
+@click.command("du")
+@click.argument("prefix", callback=raw_bytes, default="")
+@click.option("--depth", type=click.IntRange(min=1), default=1, metavar="N", help="Levels below PREFIX.")
+@click.option("--delimiter", callback=raw_bytes, default="/", help="The text between two levels.")
+@moment_option("--at", "at", what="Count the keys as they were at this moment")
+@read_options
+def usage(
+    *, prefix: bytes, depth: int, delimiter: bytes, at: str | None, client: Client, output: str
+) -> None:
+    """Show the number of keys, and their bytes, by prefix.
+
+    The largest come first, and the total last. Each key counts in one line. It reads all keys that begin with
+    PREFIX, and adds up the lengths of keys and values.
+    """
+    if not delimiter:
+        raise click.UsageError("--delimiter must not be empty.")
+    keys, sizes = Counter[bytes](), Counter[bytes]()
+    with bar("keys", None, output) as advance:
+        for item in client.scan(prefix, at=at):
+            key = key_bytes(item.key)
+            below = key[len(prefix) :].split(delimiter, depth)[-1]
+            folder = key[: len(key) - len(below)]
+            keys[folder] += 1
+            sizes[folder] += len(key) + len(item.value)
+            advance(1)
+    found = [(folder, keys[folder], size_bytes) for folder, size_bytes in sizes.most_common()]
+    document = {
+        "prefixes": [{**field("prefix", name), "keys": count, "bytes": size} for name, count, size in found],
+        "keys": keys.total(),
+        "bytes": sizes.total(),
+    }
+    rows = [(str(size), str(count), printable(name) or "(no prefix)") for name, count, size in found]
+    rows.append((str(sizes.total()), str(keys.total()), "(total)"))
+    show_rows(document, output, ("bytes", "keys", "prefix"), rows, numbers=("bytes", "keys"))

@@ -1,0 +1,305 @@
+"""``client.history``: earlier versions of keys, and rollbacks. See docs/guide/history.md."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Callable
+from dataclasses import dataclass
+from datetime import datetime
+
+from raftkv.base.durations import Duration
+from raftkv.client.encoding import Key, Moment, key_bytes, key_text, moment_text, read_field
+from raftkv.client.http.caller import Calls
+from raftkv.client.requests import Query, Request, flag, query_of
+from raftkv.client.results import Document, Item, Result, read, read_item
+from raftkv.errors import BadRequest
+
+_PAGE_KEYS = 1_000
+
+
+@dataclass(frozen=True, slots=True)
+class KeyVersion(Result):
+    """One change of a key.
+
+    Attributes:
+        revision: The revision of the change.
+        time: When it was made, or None if it is older than the history.
+        user: Who made it. None without access control, if a lease has ended, or if ``time`` is None.
+        item: The key afterwards, or None if it was deleted.
+    """
+
+    revision: int
+    time: datetime | None
+    user: str | None
+    item: Item | None
+
+
+@dataclass(frozen=True, slots=True)
+class KeyHistory(Result):
+    """A page of a key's versions.
+
+    Attributes:
+        versions: The versions, the newest first.
+        cursor: What leads to the next page, or None if this is the last one.
+        since: Changes before this time are no longer kept. None means that all are.
+        removed: ``purged`` or ``thinned`` if this key has also lost later versions. Otherwise None.
+    """
+
+    versions: tuple[KeyVersion, ...]
+    cursor: str | None
+    since: datetime | None
+    removed: str | None
+
+
+@dataclass(frozen=True, slots=True)
+class DeletedKey(Result):
+    """A key that was deleted, and doesn't exist now.
+
+    Attributes:
+        key: The key.
+        revision: The revision of its deletion. A rollback to the revision before it restores the key.
+        time: When it was deleted.
+        user: Who deleted it. None without access control, or if its lease has ended.
+    """
+
+    key: str
+    revision: int
+    time: datetime
+    user: str | None
+
+
+@dataclass(frozen=True, slots=True)
+class Difference(Result):
+    """How a key differs between two moments.
+
+    Attributes:
+        key: The key.
+        change: ``created``, ``changed`` or ``deleted``; or ``unknown`` if a version is no longer kept.
+        reversible: Whether a rollback would undo it. It leaves leases and locks alone.
+        before: The key at the first moment. None if it didn't exist, or if only keys were requested.
+        after: The same for the second moment.
+    """
+
+    key: str
+    change: str
+    reversible: bool
+    before: Item | None
+    after: Item | None
+
+
+@dataclass(frozen=True, slots=True)
+class Diff:
+    """All differences between two moments.
+
+    Attributes:
+        changes: The differences, ordered by their keys.
+        since: The first moment, pinned: it means exactly the same state in later calls.
+        until: The second moment, pinned.
+    """
+
+    changes: tuple[Difference, ...]
+    since: str
+    until: str
+
+
+@dataclass(frozen=True, slots=True)
+class RollbackResult:
+    """What a rollback has done. The numbers include keys that an earlier attempt has rolled back.
+
+    Attributes:
+        restored: The number of keys that have their old value again.
+        deleted: The number of keys that were deleted, because they didn't exist then.
+        skipped: The reason for each key that was left alone: ``changed`` after the preview, ``gone`` from the
+            history, or ``leased``.
+    """
+
+    restored: int
+    deleted: int
+    skipped: dict[str, str]
+
+
+class AsyncHistory(Calls):
+    """``client.history``: earlier versions of keys, and rollbacks.
+
+    A *moment* is a ``datetime``, an age as a ``timedelta``, a revision, or text such as ``"10m"`` or
+    ``"2026-12-27 09:00"``. A time without a zone is in this machine's.
+    """
+
+    async def versions(
+        self, key: Key, *, limit: int = 100, cursor: str | None = None, timeout: Duration | None = None
+    ) -> KeyHistory:
+        """Read the versions of a key, with their times and users. The key may have been deleted.
+
+        Args:
+            key: The key, as text or bytes.
+            limit: The maximum number of versions, from 1 to 1,000. A page also ends at about 1 MiB.
+            cursor: The ``cursor`` of the previous page. None means the newest versions.
+            timeout: The time limit in seconds, for all attempts together. None means the client's.
+
+        Returns:
+            A page of versions. It is empty if none are kept.
+
+        Raises:
+            RevisionCompacted: The node keeps no history.
+        """
+        query = query_of(key=key_bytes(key), limit=limit, cursor=cursor)
+        page = await self._caller.look("/v1/history", query, timeout)
+        versions = tuple(
+            read(KeyVersion, each, time=_time(each["time"]), item=_item(each["item"]))
+            for each in page.get("versions", ())
+        )
+        return read(KeyHistory, page, versions=versions, since=_time(page.get("since")))
+
+    async def deleted(self, prefix: Key = "", *, timeout: Duration | None = None) -> tuple[DeletedKey, ...]:
+        """Find the keys that were deleted, and don't exist now.
+
+        Args:
+            prefix: Find the keys that begin with it. "" means all.
+            timeout: The time limit for each page, in seconds. None means the client's.
+
+        Returns:
+            The keys whose deletion is still in the history, in order.
+
+        Raises:
+            RevisionCompacted: The node keeps no history.
+        """
+        request = Request("GET", "/v1/history/deleted", query_of(prefix=key_bytes(prefix), limit=_PAGE_KEYS))
+        return tuple([
+            read(DeletedKey, each, key=_key(each), time=_time(each["time"]))
+            async for page in self._pages(request, timeout)
+            for each in page["keys"]
+        ])  # fmt: skip
+
+    async def diff(
+        self,
+        prefix: Key | None = None,
+        *,
+        key: Key | None = None,
+        since: Moment,
+        until: Moment | None = None,
+        keys_only: bool = False,
+        timeout: Duration | None = None,
+    ) -> Diff:
+        """Compare keys at two moments. This is also the preview of a rollback.
+
+        Args:
+            prefix: Compare the keys that begin with it. "" means all.
+            key: Instead of ``prefix``, one key.
+            since: The first moment.
+            until: The second moment. None means now.
+            keys_only: Whether to leave out the values.
+            timeout: The time limit for each page, in seconds. None means the client's.
+
+        Returns:
+            The keys whose value, content type or lease differs.
+
+        Raises:
+            RevisionCompacted: The history doesn't reach back so far.
+            CrossShard: A moment is a revision, but the keys are in several shards.
+            ValueError: A moment is invalid.
+        """
+        request = _diff(_keys(prefix, key), since, until, limit=_PAGE_KEYS, keys_only=flag(keys_only))
+        changes: list[Difference] = []
+        async for page in self._pages(request, timeout):
+            changes += [
+                read(
+                    Difference,
+                    each,
+                    key=_key(each),
+                    **{at: _item(each.get(at)) for at in ("before", "after")},
+                )
+                for each in page["changes"]
+            ]
+        return Diff(tuple(changes), page["from_moment"], page["to_moment"])
+
+    async def rollback(
+        self,
+        prefix: Key | None = None,
+        *,
+        key: Key | None = None,
+        to: Moment,
+        unchanged_since: Moment | None = None,
+        on_page: Callable[[int], object] | None = None,
+        timeout: Duration | None = None,
+    ) -> RollbackResult:
+        """Make keys what they were at a moment, with new writes. Keys with a lease are left alone.
+
+        This is not atomic. To roll back exactly what ``diff`` has shown, pass its ``since`` as ``to``, and
+        its ``until`` as ``unchanged_since``. Then the same call also resumes an interrupted rollback.
+
+        Args:
+            prefix: Roll back the keys that begin with it. "" means all.
+            key: Instead of ``prefix``, one key.
+            to: The moment to return to.
+            unchanged_since: Keys that have changed after this moment are skipped. None means now.
+            on_page: A function that is called after each page, with the number of keys that it handled.
+            timeout: The time limit for each page, in seconds. None means the client's.
+
+        Returns:
+            What was done. Check its ``skipped`` keys.
+
+        Raises:
+            RevisionCompacted: The history doesn't reach back so far.
+            CrossShard: A moment is a revision, but the keys are in several shards.
+            ValueError: A moment is invalid.
+            RaftkvError: A page failed. Earlier pages stay rolled back.
+        """
+        keys = _keys(prefix, key)
+        pinned = await self._caller.json(_diff(keys, to, unchanged_since, limit=0), timeout)
+        moments = query_of(to=pinned["from_moment"], unchanged_since=pinned["to_moment"])
+        request = Request("POST", "/v1/rollback", (*keys, *moments), is_patient=True)
+        restored = deleted = 0
+        skipped: dict[str, str] = {}
+        async for page in self._pages(request, timeout):
+            restored, deleted = restored + page["restored"], deleted + page["deleted"]
+            skipped |= {_key(each): each["reason"] for each in page["skipped"]}
+            if on_page is not None:
+                on_page(page["restored"] + page["deleted"] + len(page["skipped"]))
+        return RollbackResult(restored, deleted, skipped)
+
+    async def purge(self, key: Key, *, timeout: Duration | None = None) -> None:
+        """Erase the old versions of a key from the history. This needs the permission ``admin``.
+
+        The current value stays, and so do copies in logs, snapshots and backups.
+
+        Args:
+            key: The key, as text or bytes.
+            timeout: The time limit in seconds, for all attempts together. None means the client's.
+
+        Raises:
+            RaftkvError: It failed, perhaps only in some groups. Repeat it.
+        """
+        await self._caller.call(Request("POST", "/v1/purge", query_of(key=key_bytes(key))), timeout)
+
+    async def _pages(self, request: Request, timeout: Duration | None) -> AsyncIterator[Document]:
+        cursor = None
+        while True:
+            query = (*request.query, *query_of(cursor=cursor))
+            yield (page := await self._caller.json(request._replace(query=query), timeout))
+            if (cursor := page["cursor"]) is None:
+                return
+
+
+def _keys(prefix: Key | None, key: Key | None) -> Query:
+    given = tuple(
+        (name, key_bytes(each)) for name, each in (("prefix", prefix), ("key", key)) if each is not None
+    )
+    if len(given) != 1:
+        raise BadRequest('give either a prefix ("" for all keys), or a key')
+    return given
+
+
+def _diff(keys: Query, since: Moment, until: Moment | None, **options: int | None) -> Request:
+    moments = {"from": moment_text(since), "to": None if until is None else moment_text(until)}
+    return Request("GET", "/v1/diff", (*keys, *query_of(**moments, **options)))
+
+
+def _key(document: Document) -> str:
+    return key_text(read_field(document, "key"))
+
+
+def _item(document: Document | None) -> Item | None:
+    return None if document is None else read_item(document)
+
+
+def _time(text: str | None) -> datetime | None:
+    return None if text is None else datetime.fromisoformat(text)
