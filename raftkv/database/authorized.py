@@ -61,7 +61,9 @@ class UserDatabase:
     ) -> Awaitable[PutResult]:
         self.session.require_key(WRITE, key)
         if not options:  # NB: nearly always, and passing them on takes longer than the check
-            return self._all.put(key, value, deadline=deadline, content_type=content_type)
+            return self._all.put(
+                key, value, deadline=deadline, content_type=content_type, user=self.session.user
+            )
         if lease := options.get("lease"):
             self.sharding.require_command(Put(key, b"", lease=lease))
             self._require_lease(WRITE, lease)

@@ -18,7 +18,7 @@ from raftkv.database.batches import BatchPart, apply_batch
 from raftkv.database.locks import Locks
 from raftkv.database.past.reading import KeyQuestion, WindowQuestion
 from raftkv.errors import PermissionDenied, Unauthenticated
-from raftkv.kv.commands.commands import Batch
+from raftkv.kv.commands.commands import AsUser, Batch, encode
 from raftkv.kv.commands.operations import Put
 from raftkv.kv.store.claims import LOCK, Queue
 from tests.api.node import FakeService
@@ -164,6 +164,13 @@ def database_of(service: FakeService, *permissions: Permission) -> UserDatabase:
 
 
 ON_K = Permission(frozenset({Action.WRITE}), b"k", b"k\0")
+
+
+async def test_a_put_without_options_names_its_user() -> None:
+    """For the history. etcd's API sends such puts."""
+    service = FakeService(root_token=TOKEN)
+    await database_of(service, ON_K).put(b"k", b"v", deadline=inf)
+    assert service.commands == [encode(AsUser("ada", PUT))]
 
 
 async def test_a_batch_is_checked_as_a_whole() -> None:

@@ -83,9 +83,9 @@ def history(*, key: bytes, deleted: bool, limit: int, client: Client, output: st
     """
     if deleted:
         keys = client.history.deleted(key)
-        rows = [(_name(each.key), _local(each.time), each.user or "", str(each.revision)) for each in keys]
+        lines = [(_name(each.key), _local(each.time), each.user or "", str(each.revision)) for each in keys]
         columns = ("key", "deleted", "user", "revision")
-        show_rows([each.document for each in keys], output, columns, rows, empty="no deleted keys")
+        show_rows([each.document for each in keys], output, columns, lines, empty="no deleted keys")
         return
     page = client.history.versions(key, limit=min(limit, _PAGE_VERSIONS))
     versions = list(page.versions)
