@@ -41,6 +41,7 @@ TESTED_ELSEWHERE = {
     "memory errors or bugs change a node's data": "tests/cluster/test_diverged_data.py",
     "a member loses its disk": "tests/cluster/test_identity.py",
     "clients use too many connections or too much memory, through any API": "tests/api/test_connections.py",
+    "clients store more than fits in memory": "tests/cluster/test_memory.py",
     "a node was away for long": "tests/cluster/test_snapshots.py",
     "a member on a slow link is far behind": "tests/sim",
     "nodes of different clusters meet": "tests/cluster/test_backup.py",
