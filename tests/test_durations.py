@@ -56,6 +56,27 @@ def test_keep_alive_is_one(text: str, found_s: float | None, monkeypatch: pytest
     assert [config.keep_alive_s for config in started] == ([found_s] if found_s else [])
 
 
+@pytest.mark.parametrize(
+    ("text", "found_bytes"),
+    [("0", 0), ("2000000", 2_000_000), ("1.5GiB", 3 << 29), ("2gb", 2 * 10**9), ("2G", None), ("512", None)],
+)
+def test_sizes_have_units(text: str, found_bytes: int | None, monkeypatch: pytest.MonkeyPatch) -> None:
+    started: list[Config] = []
+    monkeypatch.setattr("raftkv.server.process.serve", started.append)
+    monkeypatch.setattr("raftkv.base.logs.configure", lambda *arguments, **named: None)
+    options = ("--id", "n1", "--data-dir", "d", "--cluster", "n1=127.0.0.1:9001", "--memory-bytes", text)
+    result = CliRunner().invoke(main, ["serve", *options])
+    assert [config.memory_bytes for config in started] == ([] if found_bytes is None else [found_bytes])
+    assert ("512MiB" in result.stderr) == (found_bytes is None)
+
+
+def test_backups_are_retained_for_days(monkeypatch: pytest.MonkeyPatch) -> None:
+    given: list[Any] = []
+    monkeypatch.setattr("raftkv.cli.backup.backup._follow", lambda *arguments: given.extend(arguments[2:4]))
+    CliRunner().invoke(main, ["backup", "--follow", "there", "--every", "90m", "--retain", "30d"])
+    assert given == [5400, 30 * 86_400]
+
+
 def test_every_interface_accepts_them() -> None:
     thread = LoopThread()
     node = RestNode(thread)
@@ -81,7 +102,7 @@ def test_every_interface_accepts_them() -> None:
 
 
 def test_options_in_milliseconds_take_units() -> None:
-    assert [ms(text) for text in ("50", "50ms", "5s")] == [50, 50, 5000]
+    assert [ms(text) for text in ("50", "50ms", "5s", "2d")] == [50, 50, 5000, 172_800_000]
 
 
 @pytest.mark.parametrize("line", ["put a b --ttl 0", "get a --max-staleness 0", "lease grant 0.1ms"])

@@ -184,8 +184,8 @@ def _snapshot(snapshots: SnapshotFiles, path: Path, used: SnapshotMeta | None) -
                     chunks += 1
             finally:
                 size_bytes = reader.offset
-    except StartError as error:
-        damage = str(error)
+    except StartError as error:  # NB: without advice, because the node may not need this file
+        damage = error.finding if isinstance(error, DamageError) else str(error)
     return {
         **(dict.fromkeys(("index", "term", "time_ms")) if meta is None else asdict(meta)),
         "file": path.name,

@@ -146,6 +146,17 @@ def test_purge(shell: Shell, mistake: str) -> None:
     assert "purged" in shell.run("export --at 5m", code=1).stderr
 
 
+def test_a_prefix_or_a_typo_is_not_taken_for_a_key_without_changes(shell: Shell, mistake: str) -> None:
+    for line in ("history c/", "diff c/ --from 5m", "rollback c/ --to 5m --yes"):
+        assert "--prefix=c/" in shell.run(line, code=1).stderr
+    for key in ("c/", "c/bd", "c/bd"):
+        assert "found no version" in shell.run(f"purge {key}", code=1).stderr
+    assert not shell.run("diff c/db --from 0s").output
+    assert "there was no key c/new at that moment" in shell.run("get c/new --at 5m", code=1).stderr
+    for _ in range(2):  # it is deleted, and a purge can be repeated
+        assert "Erased" in shell.run("purge c/{k}").stdout
+
+
 @single
 async def test_moments_of_the_async_client(shell: Shell, mistake: str) -> None:
     async with AsyncClient(shell.url, token=ROOT_TOKEN, learn=False) as client:
@@ -188,6 +199,7 @@ def test_an_export_has_every_byte(shell: Shell, tmp_path: Path) -> None:
         )
         assert json.loads(shell.run(f"{offline} --prefix e").stdout) == {"key": "empty", "value": ""}
         shell.run(f"{offline} --at 1m", code=2)
+        assert "export --backup" in shell.run(f"import keys {tmp_path / 'all.snap'}", code=1).stderr
         assert "imported 3 keys" in shell.run("import keys -", exported.stdout_bytes).stdout
         assert [(each.key, each.value, each.content_type) for each in client.scan()] == before
     (tmp_path / "cut.snap").write_bytes((tmp_path / "all.snap").read_bytes()[:700])
@@ -229,6 +241,7 @@ def test_consuls_flags_and_locks_are_warned_about(shell: Shell) -> None:
         ('{"key": "k", "value": "v"}\n{"key": "l", "val', "line 2"),
         ('{"key": "k", "value_base64": "!"}', "line 1"),
         ("7", "line 1"),
+        ('{"key": "k", "value": 1}', "the field 'value' must be a string"),
     ],
 )
 def test_nothing_of_an_invalid_file_is_imported(shell: Shell, file: str, why: str) -> None:

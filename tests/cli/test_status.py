@@ -63,6 +63,14 @@ def test_a_store_that_is_nearly_full(used: int, is_shown: bool) -> None:
         assert run("--timeout", "5s", endpoints=node.url).stderr == warning * is_shown
 
 
+@pytest.mark.parametrize(("found", "files"), [(0, []), (1, []), (1, ["wal.log"])])
+def test_damage_is_shown(found: int, files: list[str]) -> None:
+    damage = {"damage": {"found": found, "files": files}}
+    with running(Stub("n1", status=report("n1", "leader", 3, "n1") | damage)) as (node,):
+        said = run("--timeout", "5s", endpoints=node.url).stderr
+    assert ("n1 has found damaged files" in said, "hasn't replaced" in said) == (bool(found), bool(files))
+
+
 def test_initial_members_that_wait_are_not_taken_for_a_lost_majority() -> None:
     waits = Stub(
         "n1", status={"node": "n1", "role": "bootstrapping", "waiting_for": {"n3": "connection refused"}}

@@ -260,6 +260,7 @@ def test_verify_names_a_damaged_snapshot(shortened: Path) -> None:
     result = run("verify", shortened)
     assert result.exit_code == 0, "it isn't needed"
     assert f"a snapshot that can't be used: {older}: damaged at byte 543: the file ends" in result.stdout
+    assert "Replace this member" not in result.output
     newest.write_bytes(b"")
     result = run("verify", shortened)
     assert result.exit_code == 1

@@ -52,6 +52,11 @@ def _read(data: bytes) -> list[Entry]:
     """Raises ``Failure``."""
     entries: list[Entry] = []
     place = "the file"
+    if b"\0" in data[:100]:  # JSON never has one
+        raise Failure(
+            "nothing was imported: the file isn't text in UTF-8. If it is a backup, use: "
+            "raftkv export --backup FILE | raftkv import keys -"
+        )
     try:
         if data.lstrip().startswith(b"["):
             for number, fields in enumerate(json.loads(data), 1):
@@ -73,18 +78,26 @@ def _read(data: bytes) -> list[Entry]:
 
 
 def _of_consul(fields: Any) -> Entry:
-    value = b64decode(fields["value"] or "", validate=True)
-    return Entry(fields["key"].encode(), value, flags=int(fields.get("flags", 0)))
+    key, value = _text(fields, "key"), b64decode(fields["value"] or "", validate=True)
+    return Entry(key, value, flags=int(fields.get("flags", 0)))
 
 
 def _of_raftkv(fields: Any) -> Entry:
     key, value = (
         b64decode(fields[f"{name}_base64"], validate=True)
         if f"{name}_base64" in fields
-        else fields[name].encode()
+        else _text(fields, name)
         for name in ("key", "value")
     )
     return Entry(key, value, fields.get("content_type"))
+
+
+def _text(fields: Any, name: str) -> bytes:
+    if not isinstance(fields, dict):
+        raise TypeError("it must be a JSON object")
+    if not isinstance(text := fields[name], str):
+        raise TypeError(f"the field {name!r} must be a string")
+    return text.encode()
 
 
 def _checked(entry: Entry) -> Entry:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 
 from rich.console import Group, RenderableType
 from rich.table import Table
@@ -99,9 +99,17 @@ def summary(views: Sequence[NodeView]) -> Text:
 
 
 def obstacles(views: Sequence[NodeView]) -> list[Text]:
-    """Why nodes aren't working members, and whether the store is nearly full, one line each."""
-    lines = [line for view in _sorted(views) for line in view.obstacles]
+    """Why nodes aren't working members, which have found damage, and whether the store is nearly full."""
+    lines = [line for view in _sorted(views) for line in (*view.obstacles, *_damage(view))]
     return [Text(line, style="yellow") for line in (*lines, *_fullness(leader_of(views)))]
+
+
+def _damage(view: NodeView) -> list[str]:
+    damage = None if view.report is None else view.report.get("damage")
+    if not isinstance(damage, Mapping) or not damage.get("found"):
+        return []
+    pending = ", which it hasn't replaced yet" if damage.get("files") else ""
+    return [f"{view.name} has found damaged files{pending}: check its disk and its log"]
 
 
 def _fullness(leader: NodeView | None) -> list[str]:

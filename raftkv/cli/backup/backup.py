@@ -10,6 +10,7 @@ import click
 
 from raftkv import Client
 from raftkv.base.addresses import Address
+from raftkv.base.moments import parse_age
 from raftkv.base.platforms import require_unix
 from raftkv.cli.options import parse_duration, read_options
 from raftkv.cli.output import Failure, reported, start_errors_reported
@@ -21,9 +22,12 @@ _STDOUT = "-"
 
 
 def _interval(ctx: click.Context, parameter: click.Parameter, value: str | None) -> float | None:
-    """In seconds. See ``raftkv.base.durations``."""
-    found = None if value is None else parse_duration(value)
-    if found is not None and found < MIN_INTERVAL_S:
+    """In seconds. See ``raftkv.base.durations``. It may also be in days, like an age."""
+    if value is None:
+        return None
+    age = parse_age(value) if value.endswith("d") else None
+    found = parse_duration(value) if age is None else age.total_seconds()
+    if found < MIN_INTERVAL_S:
         raise click.BadParameter(f"{value!r} must be at least {MIN_INTERVAL_S} seconds")
     return found
 
@@ -41,7 +45,7 @@ def _interval(ctx: click.Context, parameter: click.Parameter, value: str | None)
     "retain_s",
     callback=_interval,
     metavar="DURATION",
-    help="With --follow: how long each moment can be restored. Default: 168h, which is a week.",
+    help="With --follow: how long each moment can be restored. Default: 7d.",
 )
 @click.option(
     "--metrics-listen", metavar="HOST:PORT", help="With --follow: serve metrics for Prometheus there."

@@ -6,6 +6,7 @@ import difflib
 import os
 import shlex
 from collections.abc import Iterator, Sequence
+from contextlib import suppress
 from dataclasses import asdict
 from datetime import datetime
 from itertools import islice
@@ -13,7 +14,7 @@ from typing import Any
 
 import click
 
-from raftkv import Client, Difference, Item, KeyHistory, RollbackResult
+from raftkv import Client, Difference, Item, KeyHistory, RaftkvError, RollbackResult
 from raftkv.cli.data.kv import preview
 from raftkv.cli.options import combined, moment_option, raw_bytes, raw_key, with_client
 from raftkv.cli.output import (
@@ -61,6 +62,23 @@ def _keys(key: bytes | None, prefix: bytes | None) -> dict[str, Any]:
     return {"key": key} if prefix is None else {"prefix": prefix}
 
 
+def _is_unknown(client: Client, key: bytes) -> bool:
+    """Whether the history certainly has nothing about ``key``: perhaps it is mistyped, or a prefix."""
+    with suppress(RaftkvError):
+        page = client.history.versions(key, limit=1)
+        return not page.versions and page.cursor is None
+    return False
+
+
+def _check_known(client: Client, key: bytes | None) -> None:
+    """If nothing has changed: "no changes" must not be the answer to a forgotten ``--prefix``."""
+    if key is not None and _is_unknown(client, key):
+        raise Failure(
+            f"there is no version of {printable(key)}. For all keys that begin with it, use "
+            f"--prefix={_quoted(key)}"
+        )
+
+
 def _local(time: datetime | None) -> str:
     """As ``--at`` takes it."""
     return "" if time is None else time.astimezone().replace(tzinfo=None).isoformat(" ", "milliseconds")
@@ -95,7 +113,8 @@ def history(*, key: bytes, deleted: bool, limit: int, client: Client, output: st
         )
         versions += page.versions
     if not versions:
-        raise Failure(f"there is no version of {printable(key)}. {_end_of(page)}".strip())
+        advice = f"If it is a prefix, use: raftkv diff --prefix={_quoted(key)} --from 1h"
+        raise Failure(f"there is no version of {printable(key)}. {_end_of(page)}".strip() + f" {advice}")
     rows = [
         (str(each.revision), _local(each.time), each.user or "", *_change(each.item)) for each in versions
     ]
@@ -129,9 +148,11 @@ def _end_of(page: KeyHistory) -> str:
 def diff(*, key: bytes | None, prefix: bytes | None, client: Client, output: str, **options: Any) -> None:
     """Show what has changed since a moment.
 
-    Exits with 1 if a version that it needs is no longer kept.
+    Exits with 1 if a version that it needs is no longer kept, or if KEY has no version at all.
     """
     changes = client.history.diff(**_keys(key, prefix), **options).changes
+    if not changes:
+        _check_known(client, key)
     if output == "json":
         print_json([each.document for each in changes])
     else:
@@ -191,6 +212,8 @@ def rollback(
     if asks and output == "json":
         raise click.UsageError("Use --output json with --yes or --dry-run.")
     plan = client.history.diff(**keys, since=to, until=unchanged_since, keys_only=yes and not dry_run)
+    if not plan.changes:
+        _check_known(client, key)
     if dry_run and output == "json":
         print_json([each.document for each in plan.changes])
     elif dry_run or asks:
@@ -257,9 +280,15 @@ def purge(key: bytes, client: Client, output: str) -> None:
     """Erase the old versions of KEY, such as a leaked secret.
 
     This can't be undone. First replace or delete KEY: its current value stays. It needs the permission admin.
+    Exits with 1 if it finds no version of KEY.
     """
     exists = client.get(key) is not None
-    client.history.purge(key)
+    is_unknown = not exists and _is_unknown(client, key)
+    client.history.purge(key)  # NB: in any case, because other nodes may keep older versions
+    if is_unknown:
+        raise Failure(
+            f"found no version of {printable(key)} to erase. Check its name: purge takes a key, not a prefix"
+        )
     current = " Its current value stays: if that is the secret, replace it and purge again." if exists else ""
     text = f"Erased the old versions of {printable(key)} from the history.{current}\n{_COPIES}"
     show({**field("key", key), "exists": exists}, output, text)

@@ -120,6 +120,8 @@ def get(key: bytes, client: Client, output: str, **freshness: Any) -> None:
     _check_freshness(freshness)
     found = client.read(key, **freshness)
     if found.item is None:
+        if freshness["at"] is not None:
+            raise Failure(f"there was no key {printable(key)} at that moment: see raftkv history")
         raise Failure(f"there is no key {printable(key)}")
     if output == "json":
         print_json(found.document)

@@ -5,6 +5,7 @@ Imports nothing heavy before its handlers for SIGTERM and SIGINT are there.
 
 from __future__ import annotations
 
+import re
 import sys
 from collections.abc import Callable
 from pathlib import Path
@@ -13,8 +14,11 @@ from typing import Any
 import click
 
 from raftkv.base.durations import seconds
+from raftkv.base.moments import parse_age
 from raftkv.cli.signals import signals_end_it
 from raftkv.errors import StartError
+
+_SIZE = re.compile(r"([0-9]{1,9}(?:\.[0-9]{1,9})?) ?([KMGT])(i?)B", re.IGNORECASE)
 
 
 def _duration(ctx: click.Context, parameter: click.Parameter, value: str) -> float:
@@ -25,11 +29,30 @@ def _duration(ctx: click.Context, parameter: click.Parameter, value: str) -> flo
 
 
 def ms(value: str | float) -> float:
-    """The type of options in milliseconds. They also take a unit, as in 5s. Raises ValueError."""
+    """The type of options in milliseconds. They also take a unit, as in 5s or 30d. Raises ValueError."""
     try:
         return float(value)
     except ValueError:
-        return seconds(value) * 1000
+        return seconds(parse_age(str(value)) or value) * 1000
+
+
+def size(value: str | int) -> int:
+    """The type of options in bytes. They also take a unit, as in 512MiB or 2GB."""
+    if found := _SIZE.fullmatch(str(value)):
+        base = 1024 if found[3] else 1000
+        return round(float(found[1]) * int(base ** ("KMGT".index(found[2].upper()) + 1)))
+    try:
+        return int(value)
+    except ValueError:
+        raise click.BadParameter(
+            f"{value!r} is not a size: use bytes, or a unit as in 512MiB or 2GB"
+        ) from None
+
+
+def _memory(ctx: click.Context, parameter: click.Parameter, value: int) -> int:
+    if 0 < value < 1 << 20:  # NB: one such node would make the store full for the whole cluster
+        raise click.BadParameter(f"{value} bytes are too few: add a unit, as in 512MiB or 2GiB")
+    return value
 
 
 @click.command()
@@ -140,21 +163,28 @@ def ms(value: str | float) -> float:
     default=1200.0,
     help="A leader steps down if a disk write takes longer than this.",
 )
-@click.option("--segment-bytes", default=16 << 20, help="Size of a log file.")
+@click.option("--segment-bytes", type=size, default=16 << 20, help="Size of a log file.")
 @click.option(
-    "--snapshot-bytes", default=64 << 20, help="Take a snapshot each time the log has grown by this much."
+    "--snapshot-bytes",
+    type=size,
+    default=64 << 20,
+    help="Take a snapshot each time the log has grown by this much.",
 )
 @click.option(
     "--snapshot-margin-bytes",
+    type=size,
     default=8 << 20,
     help="Log to keep after a snapshot, for followers that are slightly behind.",
 )
 @click.option(
     "--max-kept-log-bytes",
+    type=size,
     default=1 << 30,
     help="Maximum log to keep in memory for members that are behind. Beyond it, they get a snapshot.",
 )
-@click.option("--snapshot-send-bytes-per-s", default=64 << 20, help="Bandwidth for sending snapshots.")
+@click.option(
+    "--snapshot-send-bytes-per-s", type=size, default=64 << 20, help="Bandwidth for sending snapshots."
+)
 @click.option(
     "--repair/--no-repair",
     default=True,
@@ -174,11 +204,15 @@ def ms(value: str | float) -> float:
     help="Changes to keep in memory, at most 100000. Older ones are read from the archive.",
 )
 @click.option("--history-ms", type=ms, default=3_600_000.0, help="How long to keep changes in memory.")
-@click.option("--archive-bytes", default=1 << 30, help="Maximum size of the history on disk. 0 keeps none.")
-@click.option("--archive-ms", type=ms, default=7 * 86_400_000.0, help="How long to keep changes on disk.")
-@click.option("--max-key-bytes", default=4096, help="Maximum size of a key.")
-@click.option("--max-value-bytes", default=1 << 20, help="Maximum size of a value.")
-@click.option("--max-request-bytes", default=3 << 19, help="Maximum size of a request.")
+@click.option(
+    "--archive-bytes", type=size, default=1 << 30, help="Maximum size of the history on disk. 0 keeps none."
+)
+@click.option(
+    "--archive-ms", type=ms, default=7 * 86_400_000.0, help="How long to keep changes on disk, such as 30d."
+)
+@click.option("--max-key-bytes", type=size, default=4096, help="Maximum size of a key.")
+@click.option("--max-value-bytes", type=size, default=1 << 20, help="Maximum size of a value.")
+@click.option("--max-request-bytes", type=size, default=3 << 19, help="Maximum size of a request.")
 @click.option(
     "--work-budget",
     default=8_000,
@@ -187,15 +221,18 @@ def ms(value: str | float) -> float:
 )
 @click.option(
     "--quota-bytes",
+    type=size,
     default=0,
     show_default="from the memory of the smallest member",
     help="Maximum size of the store. Beyond it, keys can only be deleted.",
 )
 @click.option(
     "--memory-bytes",
+    type=size,
+    callback=_memory,
     default=0,
     show_default="from the limits of the container, the process and the machine",
-    help="Memory that this node may use. Set it if the node shares its machine.",
+    help="Memory that this node may use, such as 2GiB. Set it if the node shares its machine.",
 )
 @click.option("--max-watches", default=20_000, help="Maximum number of watches.")
 @click.option(
@@ -214,14 +251,15 @@ def ms(value: str | float) -> float:
 )
 @click.option(
     "--max-buffer-bytes",
+    type=size,
     default=256 << 20,
     help="Maximum memory for requests that are being received and responses that are being sent.",
 )
 @click.option(
     "--min-free-disk",
+    type=size,
     default=0,
     show_default="5 % of the disk, at most 1 GiB",
-    metavar="BYTES",
     help="With less free disk space, a node gives up leadership. Writes fail if a majority has less.",
 )
 @click.option("--request-timeout-ms", type=ms, default=5000.0, help="Timeout of requests without ?timeout=.")

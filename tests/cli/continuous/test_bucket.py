@@ -112,6 +112,20 @@ def test_a_directory_is_private_and_synced(tmp_path: Path, monkeypatch: pytest.M
     assert (synced, directory.stat().st_mode & 0o777) == ([directory / "one", directory], 0o700)
 
 
+def test_mistakes_in_the_place_are_explained(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    (tmp_path / "file").touch()
+    monkeypatch.setenv("AWS_ENDPOINT_URL", "http://127.0.0.1:1")
+    monkeypatch.delenv("AWS_ALLOW_HTTP", raising=False)
+    places = {
+        f"{tmp_path}/file": "is a file",
+        f"{tmp_path}/a/b": "/a isn't a directory",
+        "s3://a": "ALLOW_HTTP",
+    }
+    for url, why in places.items():
+        with pytest.raises(Failure, match=why):
+            Bucket.at(url, create=True)
+
+
 @pytest.mark.cluster
 @pytest.mark.usefixtures("s3")
 def test_errors_of_the_server_are_one_line_without_the_secret(monkeypatch: pytest.MonkeyPatch) -> None:

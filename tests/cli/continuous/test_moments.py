@@ -84,7 +84,8 @@ def test_every_kept_moment_matches_a_model(world: World, seed: int, monkeypatch:
     for moment in kept:
         assert seen(world.restored(moment)[""]) == states[moment]
     assert seen(world.restored(None)[""]) == seen(world.home)
-    assert "No earlier moment can be restored. The backup continues at" in refusal(world, START_MS + 10)
+    advice = "No earlier moment can be restored. The backup continues at"
+    assert f"has nothing that old. {advice}" in refusal(world, START_MS + 10)
     assert not world.warnings
 
 

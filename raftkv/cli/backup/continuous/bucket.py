@@ -49,11 +49,16 @@ class Bucket:
         """``url``: ``s3://BUCKET/PATH``, or a directory. ``create``: a directory that doesn't exist."""
         with _reported(url):
             if url.startswith("s3://"):
+                _check_endpoint(url)
                 return Bucket(url, S3Store.from_url(url, retry_config={"retry_timeout": _RETRY_FOR}))
             if "://" in url:
                 raise Failure(f"{url} is neither a directory nor a URL such as s3://BUCKET/PATH")
             directory = Path(url).absolute()
+            if directory.is_file():
+                raise Failure(f"{url} is a file, but a continuous backup needs a directory")
             if create:
+                if not directory.parent.is_dir():  # NB: not created, because it may be a missing mount
+                    raise Failure(f"{url} can't be created: {directory.parent} isn't a directory")
                 directory.mkdir(mode=0o700, exist_ok=True)
             return Bucket(url, LocalStore(directory), directory)
 
@@ -129,6 +134,12 @@ class Bucket:
         return True
 
 
+def _check_endpoint(url: str) -> None:
+    """obstore would only say "builder error"."""
+    if os.environ.get("AWS_ENDPOINT_URL", "").startswith("http://") and "AWS_ALLOW_HTTP" not in os.environ:
+        raise Failure(f"{url}: AWS_ENDPOINT_URL has no TLS. Use https, or set AWS_ALLOW_HTTP=true")
+
+
 def _head(name: str, body: bytes) -> bytes:
     checksum: int = google_crc32c.extend(google_crc32c.value(name.encode()), body)
     return _MAGIC + checksum.to_bytes(4, "little")
@@ -148,4 +159,6 @@ def _reported(url: str) -> Iterator[None]:
         yield
     except (BaseError, OSError, ValueError) as error:
         reason = " ".join(str(error).partition("\n\nDebug source")[0].split())
+        if "/latest/api/token" in reason:  # it has asked for the role of a machine at Amazon
+            reason = f"found no credentials: set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY ({reason})"
         raise Failure(f"{url}: {reason}") from error

@@ -183,6 +183,8 @@ class _Replay:
             earlier_ms = _last_moment(chain, moment_ms, limits.get(cluster_id))
             if moment_ms is not None and chain.newest is not None and moment_ms > chain.newest.until_ms:
                 raise _Unrestorable(f"the backup of {name} ends before it", earlier_ms)
+            if moment_ms is not None and chain.segments and chain.before(moment_ms) is None:
+                raise _Unrestorable(f"the backup of {name} has nothing that old", earlier_ms)
             raise _Unrestorable(f"a snapshot or log entries of {name} are missing", earlier_ms)
 
     def _last_index(self, chain: Chain, moment_ms: int | None) -> int | None:
