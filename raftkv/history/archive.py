@@ -40,7 +40,7 @@ T = TypeVar("T")
 
 WRITE_EVERY_S = 1.0
 _EARLY_BYTES = 4 << 20  # of waiting changes: they are written at once
-_MAX_WAITING_BYTES = 64 << 20  # beyond it, the disk is too slow, and they are left to the backfill
+_MAX_WAITING_BYTES = 64 << 20  # of added memory: the disk is too slow, and they are left to the backfill
 _CHANGE_BYTES = 200  # in memory, besides its rows
 _KEPT_SHARE = 0.9  # of the size limit, after making room
 _ATTEMPTS = 5
@@ -75,12 +75,14 @@ class Archive:
         self._timeline = Timeline()
         self._notes: list[Note] = []
         self._waiting_bytes = 0
+        self._stored_bytes = self._store.size_bytes  # before the changes that wait
         self._written = -1  # the store's revision at the last write
         self._compacted = self._skipped = 0  # NB: the file may not know them yet
         self._has_failed = False
         self._is_due = asyncio.Event()
         self._reading = asyncio.Lock()  # so a write waits for at most one read
         self._progress = asyncio.Event()  # set and replaced when the backfill has got further
+        self.is_wanted = asyncio.Event()  # a read waits for the backfill, which shouldn't pause
         machine.recorder, machine.store.on_changes = self, self._note_changes
         self.note_snapshot()
 
@@ -93,13 +95,14 @@ class Archive:
         self._waiting_bytes += sum([len(key) + len(old or b"") + _CHANGE_BYTES for _, key, old, _ in changes])
         if self._waiting_bytes > _EARLY_BYTES:
             self._is_due.set()
-        if self._waiting_bytes > _MAX_WAITING_BYTES:
+        # NB: deleted rows take no more memory than before. One deletion may exceed the limit on all members.
+        if self._waiting_bytes > _MAX_WAITING_BYTES + max(0, self._stored_bytes - self._store.size_bytes):
             logger.warning("The disk is too slow for the archive: it lacks some changes")
             self._notes, self._waiting_bytes = [each for each in self._notes if type(each) is not Changed], 0
             self.note_snapshot()
 
     def note_snapshot(self) -> None:
-        self._skipped = self._store.revision
+        self._skipped, self._stored_bytes = self._store.revision, self._store.size_bytes
         self._notes.append(Skipped(self._skipped, self._machine.wall_clock()))
 
     def note_compaction(self, revision: int) -> None:
@@ -115,6 +118,7 @@ class Archive:
     async def flush(self) -> None:
         """Return when all changes that were applied before are on disk, or lost with the file."""
         notes, self._notes, self._waiting_bytes = self._notes, [], 0
+        self._stored_bytes = self._store.size_bytes
         founded = max(self._store.restored_revision, self._machine.etcd.last_import.revision)
         if founded > self.state.founded:
             notes.insert(0, Founded(founded, self._machine.wall_clock()))
@@ -147,8 +151,8 @@ class Archive:
 
     async def write_for_ever(self) -> None:
         while True:
-            await self.flush()
             self._is_due.clear()
+            await self.flush()
             with suppress(TimeoutError):
                 async with asyncio.timeout(WRITE_EVERY_S):
                     await self._is_due.wait()
@@ -215,14 +219,17 @@ class Archive:
 
     async def _read_when_fetched(self, call: Callable[[], T | None], deadline: float) -> T | None:
         """Repeat a read while it gives None and the backfill gets further. Raises ``TimedOut``."""
+        has_waited = False  # NB: the members that didn't answer before may do so now
         while True:
             progress, span = self._progress, self.state.span
             if (found := await self._read(call)) is not None:
                 return found
             if span.after != self.state.span.after:
                 continue
-            if self.state.span.is_final or self._is_stalled:
+            if self.state.span.is_final or (self._is_stalled and has_waited):
                 return None
+            has_waited = True
+            self.is_wanted.set()
             try:
                 async with asyncio.timeout_at(deadline):
                     await progress.wait()
@@ -276,8 +283,9 @@ class Archive:
             detail = f"the changes after revision {revision} are no longer kept"
             raise RevisionCompacted(detail, extra={"oldest": self.state.span.after})
 
-    async def deletions(self, start: bytes, end: bytes | None, limit: int) -> Former:
-        """See ``ArchiveFile.deletions``."""
+    async def deletions(self, start: bytes, end: bytes | None, limit: int, deadline: float) -> Former:
+        """See ``ArchiveFile.deletions``. It waits for the backfill, and so also raises ``TimedOut``."""
+        await self._read_when_fetched(lambda: self.state.span.is_final or None, deadline)
         return await self._read(partial(self._file.deletions, start, end, limit))
 
     async def former(

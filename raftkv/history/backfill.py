@@ -63,7 +63,10 @@ async def backfill(archive: Archive, others: Callable[[], Sequence[NodeId]], ask
                 if not await _fetch_page(archive, others(), ask):
                     pause_s = _RETRY_S
                     break
-        await asyncio.sleep(pause_s)
+        with suppress(TimeoutError):
+            async with asyncio.timeout(pause_s):
+                await archive.is_wanted.wait()
+        archive.is_wanted.clear()
 
 
 async def _fetch_page(archive: Archive, others: Sequence[NodeId], ask: Ask) -> bool:

@@ -34,7 +34,7 @@ KEPT_VERSIONS = 10  # of each key, while other keys have more
 _VERSION = 1
 _STEP_ROWS = 5_000  # that one call visits or removes, so that writes needn't wait long
 _PAGE_BYTES = 1 << 20  # of keys and rows in one answer, plus the rest of its last revision
-_INSERTED_ROWS = 1_000
+_INSERTED_ROWS, _INSERTED_BYTES = 1_000, 8 << 20  # in one statement, for which SQLite copies them
 _BUSY_KEYS = 10_000
 _LAST_KEY = b"\xff" * (16 << 10)  # after any key
 _COLUMNS = ", ".join(Record._fields)
@@ -155,8 +155,11 @@ class ArchiveFile:
     def _insert(self, rows: Sequence[tuple[Any, ...]], until: int) -> None:
         """NB: not ``executemany``, which waits for the interpreter's lock after each row."""
         most = min(_INSERTED_ROWS, self._sql.getlimit(sqlite3.SQLITE_LIMIT_VARIABLE_NUMBER) // 7)
-        for start in range(0, len(rows), most):
-            some = rows[start : start + most]
+        start = 0
+        while some := rows[start : start + most]:
+            while len(some) > 1 and sum([len(row[2] or b"") for row in some]) > _INSERTED_BYTES:
+                some = some[: len(some) // 2]
+            start += len(some)
             places = ",".join(["(?,?,?,?,?,?,?)"] * len(some))
             query = f"INSERT OR IGNORE INTO changes ({_COLUMNS}) VALUES {places}"
             self._sql.execute(query, list(chain.from_iterable(some)))
@@ -209,7 +212,10 @@ class ArchiveFile:
         if span is None:
             return None
         records: list[Record] = []
-        size_bytes, begins = 0, (max(after, span.after), span.after_wall_ms)
+        size_bytes, begins = 0, (span.after, span.after_wall_ms)
+        if after > span.after:
+            last = "SELECT wall_ms FROM changes WHERE revision <= ? ORDER BY revision DESC LIMIT 1"
+            begins = after, max(span.after_wall_ms, self._one(last, after) or 0)
         query = (
             f"SELECT {_COLUMNS} FROM changes WHERE revision > ? AND revision <= ? "
             "ORDER BY revision DESC, rowid DESC"  # NB: the ids of events count the changes of a revision
@@ -240,6 +246,8 @@ class ArchiveFile:
             span = span._replace(after=older.after, after_wall_ms=older.after_wall_ms)
             if earlier and earlier[-1].until >= span.after:
                 span = earlier.pop()._replace(until=span.until)
+                if span.after == older.after:  # a new member only knows that this was before it began
+                    span = span._replace(after_wall_ms=min(span.after_wall_ms, older.after_wall_ms))
             self.state = self.state._replace(
                 spans=(*earlier, span), compacted=max(older.compacted, self.state.compacted)
             )
@@ -247,10 +255,14 @@ class ArchiveFile:
             self._empty_journal()
 
     def end_backfill(self, until: int) -> None:
-        """No member has the changes up to ``until``."""
+        """No member has the changes up to ``until``. Earlier ones can't be read without them, and may have
+        been purged meanwhile. So they are erased.
+        """
         if self.state.span.after == until:
             with self._changing():
-                self.state = self.state.with_span(is_final=True)
+                self._sql.execute("DELETE FROM changes WHERE revision <= ?", (until,))
+                self.state = self.state._replace(spans=(self.state.span._replace(is_final=True),))
+            self._empty_journal()
 
     # -- removing: each call does a limited part -------------------------------------------------------------
 
@@ -328,7 +340,7 @@ class ArchiveFile:
 
     def former(self, start: bytes, end: bytes | None, revision: int, limit: int, *, reverse: bool) -> Former:
         """For up to ``limit`` keys of a range. ``revision`` must be within the span."""
-        bounds, order = (start, end or _LAST_KEY, revision), "DESC" if reverse else "ASC"
+        bounds, order = (start, _bound(end), revision), "DESC" if reverse else "ASC"
         within = "key >= ? AND key < ? AND revision > ?"
         firsts = f"SELECT key, min(revision) FROM changes INDEXED BY by_key WHERE {within} GROUP BY key"
         one = f"SELECT {_COLUMNS} FROM changes WHERE key = ? AND revision = ?"
@@ -354,7 +366,7 @@ class ArchiveFile:
             "WHERE key >= ? AND key < ? AND revision > ? GROUP BY key ORDER BY key LIMIT ?"
         )
         one = f"SELECT {_COLUMNS} FROM changes WHERE key = ? AND revision = ? AND is_deletion"
-        changed = self._sql.execute(lasts, (start, end or _LAST_KEY, self.state.span.after, limit)).fetchall()
+        changed = self._sql.execute(lasts, (start, _bound(end), self.state.span.after, limit)).fetchall()
         records = _within_a_page(record for last in changed for record in self._records(one, *last))
         if _size_of(records) >= _PAGE_BYTES:
             return Former(records, [], records[-1].key + b"\0")
@@ -366,7 +378,7 @@ class ArchiveFile:
         """The next changes of a range, each with the row that the key's next change has replaced, and the
         revision up to which they are all. Or a gap that is in the way. ``after`` must be within the span.
         """
-        bounds = start, end or _LAST_KEY, after
+        bounds = start, _bound(end), after
         query = (
             "SELECT * FROM gaps WHERE key >= ? AND key < ? AND revision > ? ORDER BY revision DESC LIMIT 1"
         )
@@ -391,6 +403,11 @@ class ArchiveFile:
                 found.append((record, new))
                 size_bytes += _size_of([record]) + len(new or b"")
         return found, until
+
+
+def _bound(end: bytes | None) -> bytes:
+    """NB: no key is before ``b""``, so any user who may read ``start`` may ask for that range."""
+    return _LAST_KEY if end is None else end
 
 
 def _size_of(records: Iterable[Record]) -> int:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 from collections.abc import Iterator
 from dataclasses import replace
@@ -12,7 +13,9 @@ from urllib.parse import urlencode
 
 import pytest
 
+from raftkv.api.rest.cursors import Cursor
 from raftkv.base.moments import as_text
+from raftkv.database.past.moments import Moment
 from raftkv.kv.commands.commands import Compact, Trim, encode
 from tests.api.accounts import ROOT_TOKEN, bearer, create_accounts
 from tests.api.client import Connection, Headers, Reply
@@ -275,6 +278,45 @@ def test_permissions(store: Store) -> None:
         ):
             assert store.ask(route, None, users[user], **query).status == status
     assert store.ask("POST /v1/rollback", None, users["elsewhere"], prefix="", to=time).status == 403
+
+
+@single
+def test_a_made_up_cursor_reveals_no_other_keys(store: Store) -> None:
+    user = create_accounts(store.nodes[0]).headers["elsewhere"]
+    store.set("secret", "hunter2")
+    cursor = Cursor(b"", reverse=True, moments=(Moment(store.now_ms),)).encode()
+    store.set("secret", None)
+    reply = store.ask("GET /v1/kv", None, user, prefix="other/", reverse=1, cursor=cursor)
+    assert (reply.status, reply.json["items"]) == (200, [])
+
+
+@sharded
+@pytest.mark.parametrize("method", ["window", "key_changes"])
+def test_a_shard_that_comes_and_goes_during_a_read_is_noticed(
+    store: Store, monkeypatch: pytest.MonkeyPatch, method: str
+) -> None:
+    time, database = store.set("k", "1"), store.nodes[1].service.database
+    read = getattr(database, method)
+
+    def come_and_go() -> None:
+        store.move("g2")
+        store.set("k", "2")
+        store.move("g1")
+
+    async def read_slowly(*arguments: Any) -> Any:
+        monkeypatch.undo()
+        part = await read(*arguments)
+        await asyncio.to_thread(come_and_go)
+        return part
+
+    monkeypatch.setattr(database, method, read_slowly)
+    path = f"/v1/kv?prefix=k&at={time}" if method == "window" else "/v1/history?key=k"
+    with Connection(store.nodes[1]) as client:
+        page = client.request("GET", path, bearer(ROOT_TOKEN), None).json
+    if method == "window":
+        assert [each["value"] for each in page["items"]] == ["1"]
+    else:
+        assert [each["item"]["value"] for each in page["versions"]] == ["2", "1"]
 
 
 @single

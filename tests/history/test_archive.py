@@ -250,3 +250,92 @@ async def test_a_disk_that_hangs_costs_no_memory(node: Archived, monkeypatch: py
     node.trim()
     with pytest.raises(RevisionCompacted):
         await node.values(1)
+
+
+async def test_a_large_deletion_is_not_taken_for_a_slow_disk(
+    node: Archived, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Else all members would drop it at once, and with it all earlier history."""
+    monkeypatch.setattr(archive, "_MAX_WAITING_BYTES", 20_000)
+    monkeypatch.setattr(file, "_INSERTED_BYTES", 12_000)
+    values = {b"k%d" % number: bytes(5000) for number in range(10)}
+    before = node.run(*(Put(*each) for each in values.items()))
+    await node.archive.flush()
+    node.run(DeleteRange(b"k", b"l"))
+    node.trim()
+    assert await node.values(before) == values
+
+
+async def test_an_empty_end_is_not_an_open_one(node: Archived) -> None:
+    node.run(Put(b"k", b"1"), Delete(b"k"))
+    assert not (await node.archive.former(b"a", b"", 1, 9)).records
+    assert not (await node.archive.deletions(b"a", b"", 9, NEVER)).records
+    assert await node.archive.changes(b"a", b"", 0) == ([], 2)
+
+
+async def test_deleted_keys_are_listed_once_they_are_fetched(node: Archived, tmp_path: Path) -> None:
+    node.run(Put(b"k", b"1"), Delete(b"k"))
+    late = Archived(tmp_path / "late", restored(node.machine))
+    with pytest.raises(TimedOut, match="still fetching"):
+        await late.archive.deletions(b"k", None, 9, 0)
+    task = fetching(late, node)
+    assert [each.key for each in (await late.archive.deletions(b"k", None, 9, NEVER)).records] == [b"k"]
+    task.cancel()
+
+
+async def test_a_read_asks_again_before_it_says_that_history_is_gone(
+    node: Archived, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """As after a start, when the first attempt found no member connected."""
+    monkeypatch.setattr(backfill, "_RETRY_S", 1e6)
+    node.run(Put(b"k", b"1"), Put(b"k", b"2"))
+    late, is_up = Archived(tmp_path / "late", restored(node.machine)), False
+
+    async def ask(_: NodeId, question: bytes) -> bytes:
+        if not is_up:
+            raise OSError("it isn't connected")
+        return await backfill.answer(node.archive, question) or b""
+
+    await late.archive.flush()
+    task = asyncio.create_task(backfill.backfill(late.archive, lambda: [NodeId("0")], ask))
+    with pytest.raises(RevisionCompacted):
+        await late.archive.revision_at(START_MS - 1, NEVER)
+    is_up = True
+    assert await late.archive.revision_at(START_MS - 1, NEVER) == 0
+    task.cancel()
+
+
+@pytest.mark.parametrize("has_donor", [True, False])
+async def test_a_member_that_has_skipped_only_a_purge_erases_the_secret(
+    node: Archived, tmp_path: Path, has_donor: bool
+) -> None:
+    path = tmp_path / "other" / "archive"
+    path.parent.mkdir()
+    node.run(Put(b"secret", b"hunter2"), Put(b"secret", b"new"))
+    early = Archived(path)
+    for time_ms, data in node.log:
+        early.machine.apply(time_ms, data)
+    await early.archive.close()
+    node.run(Purge(b"secret"))
+    late = Archived(path, restored(node.machine))
+    await late.archive.flush()
+    task = fetching(late, *[node] * has_donor)
+    await late.archive.deletions(b"a", None, 1, NEVER)  # waits for the backfill
+    assert not any(b"hunter2" in each.read_bytes() for each in path.parent.iterdir())
+    task.cancel()
+    late.file.close()
+
+
+async def test_a_new_member_of_a_restored_cluster_reaches_back_to_the_restore(
+    node: Archived, tmp_path: Path
+) -> None:
+    founded = node.store.restored_revision = node.run(Put(b"k", b"1"))
+    await node.archive.flush()
+    node.run(Tick(), Delete(b"k"))
+    late = Archived(tmp_path / "late", restored(node.machine))
+    late.wall_ms += DAY_MS
+    await late.archive.flush()
+    task = fetching(late, node)
+    await late.archive.deletions(b"a", None, 1, NEVER)  # waits for the backfill
+    assert await late.archive.revision_at(START_MS + 2000, NEVER) == founded
+    task.cancel()

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from operator import le
 from typing import TypeVar
 
 import msgspec
@@ -33,15 +34,19 @@ async def _ask_all(
     read: Callable[[], Awaitable[Part]],
     question_for: Callable[[Part], WindowQuestion | KeyQuestion],
 ) -> list[Part]:
-    """The part of each group, the own one first. They are read again unless every shard is in exactly one."""
+    """The part of each group, the own one first. They are read again unless every shard is in exactly one,
+    and has moved at most once meanwhile. Else a group may have had it, and changed it, after it was asked.
+    """
     database, attempts = request.database, Attempts(request.deadline)
+    seen = [0] * SHARDS  # the epochs of moves that have begun
     while True:
+        before = database.sharding.table
         request.freshness = await database.refresh(LINEARIZABLE, request.deadline)
         parts = [own := await read()]
         table, shards = database.sharding.table, database.sharding.shards
         if shards is None:
             return parts
-        if table is not None and own.serving:
+        if before is not None and table is not None and own.serving:
             asked = (
                 request.context.forwarding.ask(request, name, question_for(own), route=PART_ROUTE)
                 for name in table.groups
@@ -53,8 +58,12 @@ async def _ask_all(
                 elif not isinstance(found, ShardMoved | NotInStore):  # else it is joining or leaving
                     raise found
             served = list(map(sum, zip(*(each.serving for each in parts), strict=True)))
-            if len(parts) == len(table.groups) and served == [1] * SHARDS:
+            # The move that was under way, or else the next one.
+            allowed = map(max, seen, (owner.epoch + (not owner.target) for owner in before.owners))
+            epochs = list(map(max, zip(*(each.epochs for each in parts), strict=True)))
+            if len(parts) == len(table.groups) and served == [1] * SHARDS and all(map(le, epochs, allowed)):
                 return parts
+            seen = epochs
         if not await attempts.maybe_pause():
             detail = "the history needs all groups, but shards are moving, or a group isn't confirmed"
             raise NoQuorum(detail, retry_after_ms=100)

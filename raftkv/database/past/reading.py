@@ -43,6 +43,7 @@ class Window(Struct):
     """
 
     serving: bytes  # see ``Shards``; empty without shards
+    epochs: list[int]  # for each shard, of the last move in which this group took part
     cluster_id: str
     now_ms: int
     moments: list[Moment]  # without ages
@@ -64,6 +65,7 @@ class KeyChanges(Struct):
     """``records``: the newest first. If ``has_more``, there are at least two."""
 
     serving: bytes
+    epochs: list[int]
     row: bytes | None
     records: list[Record]
     has_more: bool
@@ -90,6 +92,11 @@ class PastReader:
         table = self._sharding.table
         return 0 if table is None else table.lost_ms
 
+    @property
+    def _epochs(self) -> list[int]:
+        shards = self._sharding.shards
+        return [] if shards is None else [each.epoch for each in shards.held]
+
     async def window(self, question: WindowQuestion, deadline: float) -> Window:
         """Also raises ``BadRequest``, ``FutureRevision`` and ``CrossShard`` for a moment that isn't valid."""
         archive, store, now_ms = self._archive, self._store, self._machine.wall_clock()
@@ -97,7 +104,7 @@ class PastReader:
         moments = [each.without_age(now_ms) for each in question.moments]
         revisions = [await self._revision_of(each, start, end, deadline) for each in moments]
         cluster_id, serving = self._sharding.identity.incarnation, self._sharding.layout.serving
-        window = Window(serving, cluster_id, now_ms, moments, revisions, [], [], None)
+        window = Window(serving, self._epochs, cluster_id, now_ms, moments, revisions, [], [], None)
         is_sparse = question.changed_only and not serving  # else other groups may have changed any row
         if not is_sparse:
             window.rows, window.rest = self._rows(start, end, question.limit, reverse=reverse)
@@ -106,7 +113,7 @@ class PastReader:
         for revision in sorted(set(revisions)) or [-1]:
             low, high = (window.rest or start, end) if reverse else (start, window.rest or end)
             if not moments:
-                former = await archive.deletions(low, high, question.limit)
+                former = await archive.deletions(low, high, question.limit, deadline)
             elif revision < store.revision:
                 former = await archive.former(low, high, revision, question.limit, reverse=reverse)
             else:
@@ -175,7 +182,8 @@ class PastReader:
     async def key_changes(self, question: KeyQuestion, deadline: float) -> KeyChanges:
         archive, key, hides = self._archive, question.key, self._sharding.hides()
         row = None if hides is not None and hides(key) else self._store.row(key)
-        found = KeyChanges(self._sharding.layout.serving, row, [], has_more=True, gap=None, since_ms=0)
+        serving = self._sharding.layout.serving
+        found = KeyChanges(serving, self._epochs, row, [], has_more=True, gap=None, since_ms=0)
         before = (self._store.revision if question.until is None else question.until) + 1
         size_bytes = 0
         while found.has_more and len(found.records) < (question.limit if size_bytes < _WINDOW_BYTES else 2):

@@ -76,7 +76,9 @@ class Trim(Keyless, frozen=True, tag=21):
 
 
 class Purge(Keyless, frozen=True, tag=22):
-    """Erase the old versions of a key from the nodes' archives, and trim all history in memory."""
+    """Erase the old versions of a key from the nodes' archives, and trim all history in memory. It takes a
+    revision, which has no changes.
+    """
 
     key: bytes
 

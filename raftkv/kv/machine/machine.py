@@ -389,6 +389,7 @@ class KvMachine(State):
         self.store.history.compact(self.store.revision)
         if self.recorder is not None:
             self.recorder.note_purge(key)
+        self.store.revision += 1  # so a member whose snapshot skips this notices it, and fetches the gap
         return Done(self.store.revision)
 
     def _rejected(self, reason: Reason, detail: str) -> Rejected:

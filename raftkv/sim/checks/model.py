@@ -207,6 +207,7 @@ class StoreModel:
                 return result
             case Purge():
                 self._compacted = self.keys.revision
+                self.keys.change({})
                 return Done(self.keys.revision)
             case Compact(upto) | Trim(upto):
                 if upto > revision:
