@@ -44,6 +44,7 @@ _MAX_WAITING_BYTES = 64 << 20  # of added memory: the disk is too slow, and they
 _CHANGE_BYTES = 200  # in memory, besides its rows
 _KEPT_SHARE = 0.9  # of the size limit, after making room
 _ATTEMPTS = 5
+_SCRUB_PAUSE_S = 0.25  # after each MiB
 _FETCH_WAIT_S = 2.0
 
 
@@ -162,6 +163,20 @@ class Archive:
             await asyncio.sleep(WRITE_EVERY_S)
             with suppress(RevisionCompacted):
                 await self.make_room()
+
+    async def scrub_for_ever(self, interval_s: float) -> None:
+        """Find damage while the other members still have good copies."""
+        while True:
+            await asyncio.sleep(interval_s)
+            await self.scrub()
+
+    async def scrub(self) -> None:
+        after: int | None = 0
+        end = self.state.span.until
+        with suppress(RevisionCompacted):
+            while after is not None and after < end:
+                after = await self._do(partial(self._file.scrub, after))
+                await asyncio.sleep(_SCRUB_PAUSE_S)
 
     @property
     def limit_bytes(self) -> float:

@@ -9,9 +9,9 @@ from __future__ import annotations
 import sqlite3
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import closing, contextmanager
-from itertools import chain
 from pathlib import Path
 from typing import Any, NamedTuple, assert_never
+from zlib import crc32
 
 import msgspec
 
@@ -37,7 +37,7 @@ _PAGE_BYTES = 1 << 20  # of keys and rows in one answer, plus the rest of its la
 _INSERTED_ROWS, _INSERTED_BYTES = 1_000, 8 << 20  # in one statement, for which SQLite copies them
 _BUSY_KEYS = 10_000
 _LAST_KEY = b"\xff" * (16 << 10)  # after any key
-_COLUMNS = ", ".join(Record._fields)
+_COLUMNS = ", ".join([*Record._fields, "checksum"])
 
 _SCHEMA = """
 PRAGMA auto_vacuum = INCREMENTAL;
@@ -50,7 +50,7 @@ PRAGMA cache_size = -8192;
 CREATE TABLE IF NOT EXISTS state (json BLOB NOT NULL);
 CREATE TABLE IF NOT EXISTS changes (
     revision INTEGER NOT NULL, key BLOB NOT NULL, is_deletion INTEGER NOT NULL, wall_ms INTEGER NOT NULL,
-    cluster_ms INTEGER NOT NULL, user TEXT NOT NULL, old BLOB
+    cluster_ms INTEGER NOT NULL, user TEXT NOT NULL, checksum INTEGER NOT NULL, old BLOB
 );
 CREATE UNIQUE INDEX IF NOT EXISTS by_key ON changes (key, revision);
 CREATE INDEX IF NOT EXISTS by_revision ON changes (revision);
@@ -154,15 +154,15 @@ class ArchiveFile:
 
     def _insert(self, rows: Sequence[tuple[Any, ...]], until: int) -> None:
         """NB: not ``executemany``, which waits for the interpreter's lock after each row."""
-        most = min(_INSERTED_ROWS, self._sql.getlimit(sqlite3.SQLITE_LIMIT_VARIABLE_NUMBER) // 7)
+        most = min(_INSERTED_ROWS, self._sql.getlimit(sqlite3.SQLITE_LIMIT_VARIABLE_NUMBER) // 8)
         start = 0
         while some := rows[start : start + most]:
             while len(some) > 1 and sum([len(row[2] or b"") for row in some]) > _INSERTED_BYTES:
                 some = some[: len(some) // 2]
             start += len(some)
-            places = ",".join(["(?,?,?,?,?,?,?)"] * len(some))
+            places = ",".join(["(?,?,?,?,?,?,?,?)"] * len(some))
             query = f"INSERT OR IGNORE INTO changes ({_COLUMNS}) VALUES {places}"
-            self._sql.execute(query, list(chain.from_iterable(some)))
+            self._sql.execute(query, [value for row in some for value in (*row, _checksum(row[1], row[2]))])
         self.state = self.state.with_span(until=max(until, self.state.span.until))
 
     def _take(self, note: Skipped | Founded | CompactedTo | Purged) -> None:
@@ -318,8 +318,13 @@ class ArchiveFile:
 
     def _records(self, query: str, *values: object) -> Iterator[Record]:
         with closing(self._sql.execute(query, values)) as rows:
-            for revision, key, old, is_deletion, *stamp in rows:
-                yield Record(revision, key, old, bool(is_deletion), *stamp)
+            yield from map(_checked, rows)
+
+    def scrub(self, after: int) -> int | None:
+        """Check the next changes after a revision. Returns where to continue; None: at the beginning."""
+        query = f"SELECT {_COLUMNS} FROM changes WHERE revision > ? ORDER BY revision LIMIT ?"
+        checked = _within_a_page(self._records(query, after, _STEP_ROWS))
+        return checked[-1].revision if checked else None
 
     def revision_at(self, wall_ms: int) -> int | None:
         """The revision of the last change up to that time. None: it is before the span."""
@@ -386,23 +391,36 @@ class ArchiveFile:
             return Gap(*gap)
         query = "SELECT revision FROM changes WHERE revision > ? ORDER BY revision LIMIT 1 OFFSET ?"
         until = self._one(query, after, _STEP_ROWS) or self.state.span.until
-        following = (
-            "SELECT old FROM changes WHERE key = c.key AND revision > c.revision ORDER BY revision LIMIT 1"
-        )
+        following = "FROM changes WHERE key = c.key AND revision > c.revision ORDER BY revision LIMIT 1"
         query = (
-            f"SELECT {_COLUMNS}, ({following}) FROM changes AS c INDEXED BY by_revision "
+            f"SELECT {_COLUMNS}, (SELECT old {following}), (SELECT checksum {following}) "
+            "FROM changes AS c INDEXED BY by_revision "
             "WHERE key >= ? AND key < ? AND revision > ? AND revision <= ? ORDER BY revision, rowid"
         )
         found: list[tuple[Record, bytes | None]] = []
         size_bytes = 0
         with closing(self._sql.execute(query, (*bounds, until))) as rows:
-            for *columns, new in rows:
-                record = Record(*columns)
+            for *columns, new, checksum in rows:
+                record = _checked(columns)
+                if checksum is not None:
+                    _checked((record.revision, record.key, new, *record[3:], checksum))
                 if size_bytes >= _PAGE_BYTES and record.revision != found[-1][0].revision:
                     return found, record.revision - 1
                 found.append((record, new))
                 size_bytes += _size_of([record]) + len(new or b"")
         return found, until
+
+
+def _checksum(key: bytes, old: bytes | None) -> int:
+    return crc32(old or b"", crc32(key))
+
+
+def _checked(columns: Sequence[Any]) -> Record:
+    """NB: SQLite doesn't notice damage within a value."""
+    revision, key, old, is_deletion, wall_ms, cluster_ms, user, checksum = columns
+    if type(key) is not bytes or not isinstance(old, bytes | None) or _checksum(key, old) != checksum:
+        raise sqlite3.DatabaseError(f"a change near revision {revision} is damaged")
+    return Record(revision, key, old, bool(is_deletion), wall_ms, cluster_ms, user)
 
 
 def _bound(end: bytes | None) -> bytes:

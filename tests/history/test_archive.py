@@ -339,3 +339,17 @@ async def test_a_new_member_of_a_restored_cluster_reaches_back_to_the_restore(
     await late.archive.deletions(b"a", None, 1, NEVER)  # waits for the backfill
     assert await late.archive.revision_at(START_MS + 2000, NEVER) == founded
     task.cancel()
+
+
+@pytest.mark.parametrize("is_scrubbed", [False, True])
+async def test_a_flipped_bit_is_never_served(node: Archived, is_scrubbed: bool) -> None:
+    node.run(Put(b"k", b"precious"), Put(b"k", b"2"))
+    node.trim()
+    await node.archive.close()
+    node.file.path.write_bytes(node.file.path.read_bytes().replace(b"precious", b"precioux"))
+    if is_scrubbed:
+        await node.archive.scrub()
+    else:
+        with pytest.raises(RevisionCompacted, match="damaged"):
+            await node.values(1)
+    assert node.archive.failures == 1

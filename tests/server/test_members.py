@@ -63,6 +63,7 @@ class Process:
             node_id=N1,
             membership=membership,
             membership_since=Index(0),
+            is_repairing=False,
             possible_memberships=[membership],
             leader=N2,
             commit_index=Index(0),

@@ -63,11 +63,14 @@ class Past:
     def background_work(self) -> dict[str, Callable[[], Awaitable[object]]]:
         if self.archive is None:
             return {}
-        return {
+        work: dict[str, Callable[[], Awaitable[object]]] = {
             "write_archive": self.archive.write_for_ever,
             "shrink_archive": self.archive.remove_for_ever,
             "fetch_archive": partial(backfill.backfill, self.archive, self._others, self._ask),
         }
+        if interval_s := self._core.config.scrub_interval_s:
+            work["scrub_archive"] = partial(self.archive.scrub_for_ever, interval_s)
+        return work
 
     def _others(self) -> list[NodeId]:
         """Those that are connected come first."""
