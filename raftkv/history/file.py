@@ -193,7 +193,8 @@ class ArchiveFile:
         """Of a purged key, the time and the user of its last change stay: they date its current state."""
         removed = gap.revision - bool(gap.is_purged)
         self._sql.execute("DELETE FROM changes WHERE key = ? AND revision <= ?", (gap.key, removed))
-        self._sql.execute("UPDATE changes SET old = NULL WHERE key = ? AND revision = ?", gap[:2])
+        erase = "UPDATE changes SET old = NULL, checksum = ? WHERE key = ? AND revision = ?"
+        self._sql.execute(erase, (_checksum(gap.key, None), *gap[:2]))
         self._sql.execute(
             "INSERT INTO gaps VALUES (?, ?, ?) ON CONFLICT (key) DO UPDATE SET "
             "revision = max(revision, excluded.revision), is_purged = is_purged OR excluded.is_purged",

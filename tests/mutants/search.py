@@ -11,12 +11,14 @@ from functools import partial
 from multiprocessing import get_context
 
 from tests.mutants.mutant import Catch, find_seed
+from tests.mutants.seeds import SEEDS
 from tests.mutants.table import MUTANTS
 
 
-def find_seed_for(max_seeds: int, first_seed: int, number: int) -> Catch:
+def find_seed_for(max_seeds: int, first_seed: int | None, number: int) -> Catch:
     """``number``: of the mutant, which can't be pickled."""
-    return find_seed(MUTANTS[number], max_seeds, first_seed)
+    mutant = MUTANTS[number]
+    return find_seed(mutant, max_seeds, SEEDS.get(mutant.name, 0) if first_seed is None else first_seed)
 
 
 def main() -> int:
@@ -24,7 +26,9 @@ def main() -> int:
         prog="test --mutants", description="Remove one safeguard after the other: does the simulator notice?"
     )
     parser.add_argument("--seeds", type=int, default=1000, help="maximum for each safeguard (default: 1000)")
-    parser.add_argument("--from", dest="first", metavar="SEED", type=int, default=0, help="the first seed")
+    parser.add_argument(
+        "--from", dest="first", metavar="SEED", type=int, help="the first seed (default: the one in seeds.py)"
+    )
     parser.add_argument("--only", metavar="TEXT", default="", help="only mutants with TEXT in their name")
     parser.add_argument("--trace", action="store_true", help="show the end of the failing run's trace")
     options = parser.parse_args()
