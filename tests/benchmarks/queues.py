@@ -51,7 +51,7 @@ def raftkv_queue(endpoints: str, name: str) -> Iterator[Queue]:
             return job.value
 
     with Client(endpoints) as client:
-        queue = client.queue(name, ttl=DEADLINE_S)  # so no renewal is counted as a write of a job
+        queue = client.queue(name, ttl=DEADLINE_S)  # so that the log has no renewals
         jobs = iter(queue)
         yield Queue(queue.put, finish_next)
 
@@ -126,13 +126,16 @@ def jobs_per_second(opener: Opener, addresses: str, workers: int, jobs: int, *, 
             process.kill()
 
 
-def count_commands(cluster: LocalCluster) -> float:
-    """Everything that the nodes have written to the log."""
+def count_writes(cluster: LocalCluster) -> tuple[float, float]:
+    """The transactions that the nodes have answered, and the commands that they have written to the log."""
     pages = [urllib3.request("GET", f"{url}/metrics").data.decode() for url in cluster.endpoints.split(",")]
-    samples = (
-        each for page in pages for family in text_string_to_metric_families(page) for each in family.samples
+    families = [family for page in pages for family in text_string_to_metric_families(page)]
+    samples = [each for family in families for each in family.samples]
+    requests = [each for each in samples if each.name == "raftkv_request_seconds_count"]
+    return (
+        sum(each.value for each in requests if each.labels["route"] == "/v1/txn"),
+        sum(each.value for each in samples if each.name == "raftkv_batch_commands_sum"),
     )
-    return sum(each.value for each in samples if each.name == "raftkv_batch_commands_sum")
 
 
 def when(has_backlog: bool) -> str:
@@ -140,14 +143,20 @@ def when(has_backlog: bool) -> str:
 
 
 def measure_writes(cluster: LocalCluster, jobs: int) -> list[str]:
-    """Returns the missed goals."""
+    """Returns the missed goals. The log also has the workers' leases, and commands that were postponed."""
     missed = []
-    say("| workers | jobs are put | jobs/s | writes per job |\n|---|---|---|---|")
+    say(
+        "| workers | jobs are put | jobs/s | writes per job | commands in the log per job |\n"
+        + "|---" * 5
+        + "|"
+    )
     for workers, has_backlog in itertools.product((1, 8, 32), (True, False)):
-        before = count_commands(cluster)
+        before = count_writes(cluster)
         rate = jobs_per_second(raftkv_queue, cluster.endpoints, workers, jobs, has_backlog=has_backlog)
-        writes = (count_commands(cluster) - before - 2 * workers) / jobs  # each has a lease
-        say(f"| {workers} | {when(has_backlog)} | {rate:,.0f} | {writes:.2f} |")
+        writes, commands = (
+            (now - then) / jobs for now, then in zip(count_writes(cluster), before, strict=True)
+        )
+        say(f"| {workers} | {when(has_backlog)} | {rate:,.0f} | {writes:.2f} | {commands:.2f} |")
         if round(writes, 1) > MOST_WRITES:
             missed.append(f"{writes:.2f} writes per job with {workers} workers")
     return missed

@@ -213,3 +213,26 @@ def test_a_planted_bug_is_found(program: Program, monkeypatch: pytest.MonkeyPatc
     monkeypatch.setattr(*PLANTED_BUGS[program])
     with pytest.raises(SimulationFailed):
         simulate(seeds=100, duration=FAULTS_S)(program)()
+
+
+@pytest.mark.deep
+@simulate(replay="0:none", duration="2h")
+async def test_waits_of_hours_end_in_order(sim: Sim) -> None:
+    client, wait_s, ttl_s = sim.client(), 4000, 3000  # longer than one request may wait
+    mail, permit = client.queue("mail", ttl=ttl_s), client.semaphore("pool", 1, ttl=ttl_s)
+    await permit.acquire()
+    workers = []
+    for _ in range(3):
+        workers.append(asyncio.create_task(mail.get()))
+        await asyncio.sleep(1)
+    second = asyncio.create_task(client.semaphore("pool", 1, ttl=ttl_s).acquire())
+    party = asyncio.create_task(client.barrier("step", 2, ttl=ttl_s).wait())
+    await mail.put("a", delay=wait_s)
+    await asyncio.sleep(wait_s + 10)
+    await mail.put("b")
+    await mail.put("c")
+    assert [job.text for job in await asyncio.gather(*workers)] == ["a", "b", "c"]
+    assert await client.barrier("step", 2).wait() == await party == 1
+    token = permit.fencing_token
+    await permit.release()
+    assert await second > token
