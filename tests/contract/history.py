@@ -89,8 +89,11 @@ async def every_node_has_each_version(store: Store) -> None:
     assert await history.at(store.key(), first) == {key: "1"}
     versions = await history.versions(key)
     assert abs((datetime.fromisoformat(first) - began).total_seconds()) < 600
-    is_known = store.configuration.is_secured and store.configuration.api != Api.EMBEDDED
-    assert {each["user"] for each in versions} == {"app" if is_known else None}
+    configuration = store.configuration
+    users = {"app" if configuration.is_secured else None}
+    if configuration.api == Api.EMBEDDED:  # the program is no user, but a client writes other groups' keys
+        users = {None, *users} if configuration.is_sharded else {None}
+    assert {each["user"] for each in versions} <= users
     for node in store.nodes:
         page = await store.rest(store.app, node).request("GET", "/v1/history", {"key": key})
         assert [each["revision"] for each in page["versions"]] == [each["revision"] for each in versions]
