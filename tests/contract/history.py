@@ -104,7 +104,7 @@ async def earlier_versions_are_there(store: Store) -> None:
     assert await History(store).values(f"{EARLIER}deleted") == [None, "4"]
 
 
-@promise("A restore or an import of etcd begins a new history", when=lambda c: c.past == Past.RESTORED)
+@promise("an import of etcd begins a new history", when=lambda c: c.past == Past.RESTORED)
 async def the_time_before_a_restore_is_gone(store: Store) -> None:
     with refused("compacted"):
         await History(store).at(EARLIER, "1d")
