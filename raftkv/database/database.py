@@ -359,7 +359,7 @@ class NodeDatabase:
     ) -> Any:
         if deletes:
             await check_deletion(self, self._machine, deletes, deadline, idempotency_key, user=user)
-        if self._store.size_bytes + adds_bytes > self.quota_bytes:  # so a full store can still move a value
+        if self._used_bytes + adds_bytes > self.quota_bytes:  # so a full store can still move a value
             adds_bytes = max(0, adds_bytes - freed_bytes(self._store, command))
         return await self.execute(
             command,

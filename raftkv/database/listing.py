@@ -112,7 +112,9 @@ class RangeView:
     async def _step(self, limit: int, *, bound: bytes | None, reverse: bool, **options: Any) -> Listing:
         if await self._catch_up():
             return self._view.page(limit, bound=bound, reverse=reverse, **options)
-        start, end = (self._start, bound or self._end) if reverse else (bound or self._start, self._end)
+        start, end = self._start, self._end
+        if bound is not None:
+            start, end = (start, bound) if reverse else (bound, end)
         reader, rest = await self._from_archive(start, end, min(_ITEMS, limit + 1), reverse=reverse)
         part = reader.page(limit, bound=end if reverse else start, reverse=reverse, **options)
         if part.rest is not None or rest is None:

@@ -142,7 +142,11 @@ class Archive:
             except (sqlite3.Error, OSError) as error:
                 if not self._has_failed:
                     path = str(self._file.path)
-                    logger.warning("The archive has failed, and begins anew", file=path, reason=str(error))
+                    logger.warning(
+                        "Can't use the archive: erasing it, and fetching it from the other members",
+                        file=path,
+                        reason=str(error),
+                    )
                 self._has_failed, self.failures = True, self.failures + 1
                 with suppress(sqlite3.Error, OSError):
                     self._file.erase()

@@ -424,8 +424,10 @@ async def test_closing_its_client_ends_a_wait(cluster: LocalCluster, client: Asy
             await asyncio.wait_for(waiting, 20)  # less than the time after which a silent node is left
 
 
-def test_a_failing_job_does_not_block_a_queue_that_has_filled_the_store() -> None:
-    with LocalCluster(nodes=1, options=("--quota-bytes", "20000")) as cluster, cluster.client() as client:
+@pytest.mark.parametrize("option", [("--quota-bytes", "20000"), ("--memory-bytes", "1MiB")], ids=" ".join)
+def test_a_failing_job_does_not_block_a_queue_that_has_filled_the_store(option: tuple[str, str]) -> None:
+    """The quota that follows from the memory also counts some bytes for each key."""
+    with LocalCluster(nodes=1, options=option) as cluster, cluster.client() as client:
         queue, count = client.queue("full", max_attempts=2), 0
         with suppress(QuotaExceeded):
             while queue.put(bytes(3000)):

@@ -8,7 +8,7 @@ from typing import Any
 
 from tests.cluster.harness import until
 from tests.contract import front_ends
-from tests.contract.configurations import Api, Past
+from tests.contract.configurations import Api, Past, Topology
 from tests.contract.deployment import may
 from tests.contract.front_ends import LONG_TTL_S, Change, User
 from tests.contract.past import EARLIER, Store
@@ -90,10 +90,14 @@ async def every_node_has_each_version(store: Store) -> None:
     versions = await history.versions(key)
     assert abs((datetime.fromisoformat(first) - began).total_seconds()) < 600
     configuration = store.configuration
-    users = {"app" if configuration.is_secured else None}
-    if configuration.api == Api.EMBEDDED:  # the program is no user, but a client writes other groups' keys
-        users = {None, *users} if configuration.is_sharded else {None}
-    assert {each["user"] for each in versions} <= users
+    users = {each["user"] for each in versions}
+    client_user = "app" if configuration.is_secured else None
+    if configuration.api != Api.EMBEDDED or configuration.topology == Topology.THROUGH:
+        assert users == {client_user}  # an embedding program uses a client for the keys of other groups
+    elif configuration.topology == Topology.MOVING:
+        assert users <= {client_user, None}
+    else:
+        assert users == {None}
     for node in store.nodes:
         page = await store.rest(store.app, node).request("GET", "/v1/history", {"key": key})
         assert [each["revision"] for each in page["versions"]] == [each["revision"] for each in versions]

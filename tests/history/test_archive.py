@@ -353,3 +353,10 @@ async def test_a_flipped_bit_is_never_served(node: Archived, is_scrubbed: bool) 
         with pytest.raises(RevisionCompacted, match="damaged"):
             await node.values(1)
     assert node.archive.failures == 1
+
+
+async def test_a_reverse_page_before_the_first_key_is_empty(node: Archived) -> None:
+    revision = node.run(Put(b"k", b"1"))
+    node.run(Put(b"k", b"2"))
+    node.trim()
+    assert (await node.view(revision).page(5, bound=b"", reverse=True)).items == []

@@ -23,6 +23,7 @@ import click
 
 from raftkv import Client, SnapshotDownload, Unreachable
 from raftkv.base.cluster_id import SNAPSHOT_GROUP
+from raftkv.cli.backup.copied_download import CopiedDownload
 from raftkv.cli.backup.group_reader import GroupReader
 from raftkv.cli.backup.parts import (
     BackupPart,
@@ -128,7 +129,7 @@ def _private(path: str, flags: int) -> int:
 def _save_snapshot(download: SnapshotDownload, path: Path, sink: _Sink, output: str) -> dict[str, Any]:
     """Copy the snapshot to ``sink``, and check it on the way. Returns its description."""
     try:
-        checked = check_snapshot(path, _Copied(download, sink), download.keys, output)
+        checked = check_snapshot(path, CopiedDownload(download, sink.write), download.keys, output)
     except Unreachable as error:
         raise Failure(f"{error}. No backup was made. Try again") from error
     except StartError as error:
@@ -139,22 +140,6 @@ def _save_snapshot(download: SnapshotDownload, path: Path, sink: _Sink, output: 
             f"{SNAPSHOT_GROUP}. No backup was made. Check that no proxy removes this header"
         )
     return checked.describe()
-
-
-class _Copied:
-    """A download whose bytes go to ``sink`` as they are read (``storage.files.ReadFile``)."""
-
-    def __init__(self, download: SnapshotDownload, sink: _Sink) -> None:
-        self._download = download
-        self._sink = sink
-
-    def read(self, size_bytes: int) -> bytes:
-        data = self._download.read(size_bytes)
-        self._sink.write(data)
-        return data
-
-    def close(self) -> None:
-        self._download.close()
 
 
 # -- a sharded store -----------------------------------------------------------------------------------------

@@ -13,11 +13,12 @@ from concurrent.futures import Future
 from contextlib import AbstractContextManager, ExitStack, suppress
 from math import inf
 from pathlib import Path
-from typing import IO, Protocol
+from typing import Protocol
 
 from raftkv.cli.backup.continuous.bucket import Bucket, Unusable
 from raftkv.cli.backup.continuous.catalog import Chain
 from raftkv.cli.backup.continuous.objects import PIECE_BYTES, read_segments, write_segment, write_snapshot
+from raftkv.cli.backup.copied_download import CopiedDownload
 from raftkv.cli.output import Failure, os_errors_reported, start_errors_reported
 from raftkv.cli.threads import in_background
 from raftkv.consensus.types import SnapshotMeta
@@ -144,7 +145,7 @@ class Copier:
                 stack.enter_context(os_errors_reported("a snapshot can't be written to TMPDIR"))
                 file = stack.enter_context(tempfile.TemporaryFile())
                 with self._source.snapshot() as download:
-                    reader = SnapshotReader(_Copied(download, file), Path("the node's snapshot"))
+                    reader = SnapshotReader(CopiedDownload(download, file.write), Path("the node's snapshot"))
                     begun.set_result(reader.meta)
                     for _ in reader:  # it checks each chunk
                         pass
@@ -155,21 +156,6 @@ class Copier:
             if not begun.done():
                 begun.set_exception(error)
             raise
-
-
-class _Copied:
-    """A download whose bytes go to ``file`` as they are read."""
-
-    def __init__(self, download: ReadFile, file: IO[bytes]) -> None:
-        self._download, self._file = download, file
-
-    def read(self, size_bytes: int) -> bytes:
-        data = self._download.read(size_bytes)
-        self._file.write(data)
-        return data
-
-    def close(self) -> None:
-        self._download.close()
 
 
 def _last_readable(bucket: Bucket, chain: Chain) -> SnapshotMeta | None:

@@ -1,0 +1,22 @@
+"""Lets a snapshot be checked and saved in one pass."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from raftkv.storage.files import ReadFile
+
+
+class CopiedDownload:
+    """A ``ReadFile`` whose bytes also go to ``write`` as they are read."""
+
+    def __init__(self, download: ReadFile, write: Callable[[bytes], object]) -> None:
+        self._download, self._write = download, write
+
+    def read(self, size_bytes: int) -> bytes:
+        data = self._download.read(size_bytes)
+        self._write(data)
+        return data
+
+    def close(self) -> None:
+        self._download.close()
