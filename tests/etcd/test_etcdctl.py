@@ -19,7 +19,7 @@ IGNORED = {
     r"127\.0\.0\.1:\d+": "ADDRESS",
     r"\b[0-9a-f]{13,16}\b": "ID",
     r"took = \S+|remaining\(\d+s\)": "TIME",
-    r"3\.5\.\d+, [\d.]+ kB, (\w+, \w+), \d+, \d+, \d+": r"VERSION, SIZE, \1, TERM, INDEXES",
+    r"3\.[56]\.\d+, [\d.]+ kB, (\w+, \w+), \d+, \d+, \d+": r"VERSION, SIZE, \1, TERM, INDEXES",
 }
 
 

@@ -20,7 +20,7 @@ from raftkv.api.http.formats import check_document_type
 from raftkv.database.large_requests import LARGE_BYTES
 from raftkv.errors import BadRequest, Outcome, RaftkvError
 from raftkv.etcd.api.calls import JSON_METHODS, EtcdCall, Method
-from raftkv.etcd.api.maintenance import ALARMS, VERSION
+from raftkv.etcd.api.maintenance import ALARMS, MINOR_VERSION, VERSION
 from raftkv.etcd.api.server import EtcdServer
 from raftkv.etcd.api.status import Code, Status, status_of, too_large
 from raftkv.etcd.formats.json_format import Json, Splitter
@@ -68,9 +68,8 @@ class Gateway:
 
     async def _probe(self, http: web.BaseRequest) -> web.Response:
         if http.path == "/version":
-            return web.Response(
-                headers=_JSON, body=msgspec.json.encode({"etcdserver": VERSION, "etcdcluster": VERSION})
-            )
+            versions = {"etcdserver": VERSION, "etcdcluster": MINOR_VERSION, "storage": MINOR_VERSION}
+            return web.Response(headers=_JSON, body=msgspec.json.encode(versions))
         reason, context = "", self.server.context
         try:
             if http.query.get("serializable") != "true":

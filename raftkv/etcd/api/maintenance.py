@@ -16,11 +16,13 @@ from raftkv.etcd.api.status import Code, Status
 from raftkv.etcd.formats import bolt, snapshot_file
 from raftkv.etcd.formats.messages import Fields, Message
 
-VERSION = "3.5.13"  # below this, Kubernetes doesn't use progress requests
+VERSION = "3.6.14"  # programs choose features by it, and kubeadm rejects old ones
+MINOR_VERSION = "3.6.0"  # of the cluster and its storage
 _NO_SPACE, _CORRUPT = 1, 2
 ALARMS = {_NO_SPACE: "NOSPACE", _CORRUPT: "CORRUPT"}
 _ACTIVATE, _DEACTIVATE = 1, 2
 _BLOB_BYTES = 32 << 10
+_NO_QUOTA_BYTES = (1 << 63) - 1
 
 
 @method("etcdserverpb.Maintenance.Status", "maintenance/status", is_read=True, shows_state=True)
@@ -43,6 +45,9 @@ async def status(call: EtcdCall, request: Message) -> Fields:
         "errors": errors,
         "dbSizeInUse": size_bytes,
         "isLearner": service.node_id in own["learners"],
+        "storageVersion": MINOR_VERSION,
+        "dbSizeQuota": int(min(database.quota_bytes, _NO_QUOTA_BYTES)),
+        "downgradeInfo": {},
     }
 
 
@@ -98,7 +103,7 @@ async def raise_no_space(call: EtcdCall) -> None:
 @method("etcdserverpb.Maintenance.Hash", "maintenance/hash", is_read=True)
 async def hash_all(call: EtcdCall, request: Message) -> Fields:
     """etcd's is of its whole file, and can't be compared between members. This is that of the keys."""
-    return await _hashed(call, 0) | {"compact_revision": 0}
+    return await _hashed(call, 0) | {"compact_revision": 0, "hash_revision": 0}
 
 
 @method("etcdserverpb.Maintenance.HashKV", "maintenance/hashkv", is_read=True)
@@ -134,6 +139,7 @@ async def _hashed(call: EtcdCall, revision: int) -> Fields:
         "header": call.header(versions.revision),
         "hash": checksum,
         "compact_revision": versions.compacted or -1,
+        "hash_revision": revision,
     }
 
 
@@ -154,6 +160,6 @@ async def snapshot(call: EtcdCall, request: Message) -> None:
                 blob = bytes(pending[:_BLOB_BYTES])
                 del pending[:_BLOB_BYTES]
                 left_bytes -= len(blob)
-                await call.send({"remaining_bytes": left_bytes, "blob": blob})
+                await call.send({"remaining_bytes": left_bytes, "blob": blob, "version": MINOR_VERSION})
                 await pace.step()
-        await call.send({"blob": digest.digest()})
+        await call.send({"blob": digest.digest(), "version": MINOR_VERSION})
