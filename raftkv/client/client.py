@@ -405,7 +405,7 @@ class AsyncClient(BaseClient):
         """Set the value of a key. When the call returns, a majority of the nodes has the value on disk.
 
         Args:
-            key: The key, as text or bytes. It can't be empty or begin with a NUL byte. By default, nodes
+            key: The key, as text or bytes. It can't be empty. By default, nodes
                 accept up to 4 KiB.
             value: The value, as bytes, or as text that is stored in UTF-8. By default, nodes accept up to 1
                 MiB.

@@ -37,7 +37,7 @@ from raftkv.kv.commands.operations import Put
 from raftkv.kv.commands.results import CompactResult, DeleteResult, LeaseResult, PutResult, RevokeResult
 from raftkv.kv.store.claims import Place, Places, Queue
 from raftkv.kv.store.fair_share import NO_USER, FairShares
-from raftkv.kv.store.row import Item
+from raftkv.kv.store.row import FIRST_KEY, Item
 from raftkv.replica.interfaces import PeerView
 
 READ, WRITE, WATCH = Action.READ, Action.WRITE, Action.WATCH
@@ -141,7 +141,7 @@ class UserDatabase:
 
         def check() -> None:
             session.require(WATCH, start, end)
-            if start.startswith(b"\0"):
+            if start < FIRST_KEY:
                 session.require(READ, start, end)
 
         check()
@@ -209,7 +209,7 @@ class UserDatabase:
         shards = sharding.shards
         is_elsewhere = shards is not None and shards.shard_of_lease(lease) is None and not sharding.is_home
         keys = database.leased_keys(lease)
-        is_covered = keys and keys[0][0] and access.permits(action, keys[0], keys[-1] + b"\0")
+        is_covered = keys and keys[0] >= FIRST_KEY and access.permits(action, keys[0], keys[-1] + b"\0")
         if is_elsewhere or not (is_covered or all(access.permits_key(action, key) for key in keys)):
             raise session.denied(f"{action} on all keys of lease {lease}")  # NB: without their names
 

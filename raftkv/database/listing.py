@@ -14,11 +14,11 @@ from raftkv.database.large_requests import let_others_run
 from raftkv.errors import RevisionCompacted
 from raftkv.history.archive import Archive, gone
 from raftkv.kv.store.history import Compacted
-from raftkv.kv.store.range_reader import Listing, RangeReader
+from raftkv.kv.store.range_reader import Listing, RangeReader, folder_of
 from raftkv.kv.store.row import FIRST_KEY, Item
 from raftkv.kv.store.store import Store, prefix_end
 
-__all__ = ["Listing", "RangeView", "item_at", "merged", "oldest_revision"]
+__all__ = ["Listing", "RangeView", "folder_of", "item_at", "merged", "oldest_revision"]
 
 _FOLDERS = 40  # at a time: each may be in a bucket that is still to be put in order
 _ITEMS = 1_000

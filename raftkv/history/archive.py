@@ -32,7 +32,7 @@ from raftkv.history.records import (
 )
 from raftkv.kv.machine.machine import KvMachine
 from raftkv.kv.store.history import Change
-from raftkv.kv.store.row import MAX_REVISION, mod_revision_of
+from raftkv.kv.store.row import MAX_REVISION, key_text, mod_revision_of
 
 logger = get_logger(__name__)
 
@@ -366,6 +366,6 @@ class Archive:
 
 def gone(key: bytes, revision: int | None = None) -> RevisionCompacted:
     """The error for a key whose old versions were removed, up to ``revision``."""
-    name = key[:200].decode(errors="backslashreplace")
+    name = key_text(key[:200])
     detail = f"the old versions of the key {name!r} were purged, or removed to make room"
     return RevisionCompacted(detail, extra={} if revision is None else {"oldest": revision})

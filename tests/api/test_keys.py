@@ -6,6 +6,7 @@ from base64 import b64encode
 
 import pytest
 
+from raftkv.kv.store.row import client_key
 from tests.api.client import Connection, chunked, quote
 from tests.api.node import RestNode
 
@@ -216,13 +217,12 @@ def test_what_is_not_text_is_base64(client: Connection) -> None:
 # -- keys ------------------------------------------------------------------------------------------------
 
 
-def test_a_key_is_any_bytes_but_for_a_nul_at_its_beginning(node: RestNode, client: Connection) -> None:
-    assert client.request("PUT", "/v1/kv/%00", body=b"").status == 400
-    for byte in range(1, 256):
+def test_a_key_is_any_bytes(node: RestNode, client: Connection) -> None:
+    for byte in range(256):
         key = bytes([byte])
         assert client.request("PUT", f"/v1/kv/{quote(key)}", body=key).status == 201
         assert client.request("GET", f"/v1/kv/%{byte:02x}").body == key
-    assert [key for key, _ in node.store.page(b"", None, 1000).items] == [bytes([b]) for b in range(1, 256)]
+    assert [client_key(key) for key, _ in node.store.rows(b"", None)] == [bytes([b]) for b in range(256)]
     assert client.request("PUT", "/v1/kv/a%00", body=b"").status == 201
 
 

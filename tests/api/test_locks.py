@@ -181,7 +181,7 @@ def test_locks_elections_and_keys_are_apart(client: Connection) -> None:
 @PATHS
 def test_a_transaction_may_depend_on_who_holds_it(client: Connection, path: str) -> None:
     held = acquire(client, f"{path}/x")
-    there = {"key": held["key"], "target": "create_revision", "value": held["fencing_token"]}
+    there = {"key": held["key"], "target": "fencing_token", "value": held["fencing_token"]}
     put = {"put": {"key": "k", "value": "v"}}
 
     def transact(**parts: Any) -> Reply:
@@ -189,9 +189,10 @@ def test_a_transaction_may_depend_on_who_holds_it(client: Connection, path: str)
 
     assert transact(**{"if": [there], "then": [put]}).json["succeeded"]
     assert not transact(**{"if": [{**there, "value": 9}], "then": [put]}).json["succeeded"]
-    check_refused(transact(then=[{"put": {"key": held["key"], "value": "v"}}]))  # and no more than that
-    check_refused(transact(then=[{"delete": {"key": held["key"]}}]))
-    check_refused(transact(**{"if": [{"key": "\0service/x\0i", "target": "exists"}]}))
+    assert not transact(**{"if": [{**there, "target": "create_revision"}]}).json["succeeded"]  # another key
+    assert transact(then=[{"delete": {"key": held["key"]}}]).json["results"] == [{"delete": {"deleted": 0}}]
+    for other in ({"key": "\0service/x\0i"}, {"key": "\0auth/changed"}, {"key": "k"}, {"end": "z"}):
+        check_refused(transact(**{"if": [there | other]}))
     everything = {"key": held["key"], "end": "", "target": "exists", "value": False}
     assert client.request("DELETE", "/v1/kv/k").status == 200
     assert transact(**{"if": [everything]}).json["succeeded"]  # no range has it

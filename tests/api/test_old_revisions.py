@@ -144,9 +144,7 @@ def test_a_range_is_deleted_at_one_revision(client: Connection, query: str, left
     assert keys_of(client.request("GET", "/v1/kv")) == left
 
 
-@pytest.mark.parametrize(
-    "query", ["", "?timeout=5s", "?prefix=a&start=b", "?prefix=%00", "?prefix=a&limit=0"]
-)
+@pytest.mark.parametrize("query", ["", "?timeout=5s", "?prefix=a&start=b", "?prefix=a&limit=0"])
 def test_a_range_deletion_must_say_what(node: RestNode, client: Connection, query: str) -> None:
     reply = client.request("DELETE", f"/v1/kv{query}")
     assert (reply.status, reply.json["code"]) == (400, "bad_request")
@@ -156,9 +154,8 @@ def test_a_range_deletion_must_say_what(node: RestNode, client: Connection, quer
 def test_the_stores_own_keys_are_nobody_elses(node: RestNode, client: Connection) -> None:
     node.store.put(b"\0lock/x", b"mine", None)
     put(client, "a")
-    for method in ("GET", "PUT", "DELETE"):
-        reply = client.request(method, "/v1/kv/%00lock/x", body=b"")
-        assert (reply.status, reply.json["code"]) == (400, "bad_request")
+    for method, status in (("GET", 404), ("PUT", 201), ("DELETE", 200)):
+        assert client.request(method, "/v1/kv/%00lock/x", body=b"").status == status
     for query in ("", "start=", "start=%00", "prefix="):
         assert keys_of(client.request("GET", f"/v1/kv?{query}")) == ["a"]
         assert keys_of(client.request("GET", f"/v1/kv?{query}&reverse=true")) == ["a"]

@@ -38,7 +38,6 @@ def test_keys_and_values_may_be_as_long_as_their_limits() -> None:
     [
         put("", "1"),
         put("12345", "1"),
-        put("\0a", "1"),
         put("a", "1234567"),
         put("\ud800", "1"),
         put("a", "\ud800"),

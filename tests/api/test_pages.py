@@ -176,7 +176,6 @@ def test_a_plus_is_a_space_in_a_query_as_curl_sends_it(node: RestNode, client: C
         "keys_only=TRUE",
         "prefix=a&start=b",
         "prefix=a&end=b",
-        "prefix=%00",
         "revision=0",
         "revision=x",
         "revision=99&revision=98",

@@ -341,8 +341,6 @@ def test_a_mistake_cuts_it_off(
         "?key=a&start=a",
         "?prefix=a&end=b",
         "?key=",
-        "?key=%00a",
-        "?prefix=%00",
         "?key=a&from=0",
         "?key=a&from=x",
         "?key=a&prev=yes",

@@ -21,6 +21,7 @@ from raftkv.database.auth.permissions import (
 )
 from raftkv.kv.commands.commands import decode
 from raftkv.kv.commands.operations import Compare, Relation, Target
+from raftkv.kv.store.row import FIRST_KEY
 from tests.kv import encoded
 from tests.scale import examples
 
@@ -50,14 +51,14 @@ def test_a_range_is_covered_if_all_its_keys_are(ranges: Sequence[Range], asked: 
     ("start", "end", "governing"),
     [
         (b"a", b"b", (b"a", b"b")),
-        (b"\x01", None, (b"\x01", None)),
+        (FIRST_KEY, None, (FIRST_KEY, None)),
         (b"\0lock/job\0", b"\0lock/job\x01", (b"job", b"job\0")),
         (b"\0lock/job\0r12", b"\0lock/job\0r12\0", (b"job", b"job\0")),
         (b"\0election/a/b\0", b"\0election/a/b\x01", (b"a/b", b"a/b\0")),
-        (b"\0service/", b"\0service0", (b"\x01", None)),
+        (b"\0service/", b"\0service0", (FIRST_KEY, None)),
         # For administrators only:
         (b"", None, None),
-        (b"\0", b"\x01", None),
+        (b"\0", FIRST_KEY, None),
         (b"\0lock/job\0", None, None),
         (b"\0lock/job\0", b"\0lock/joc", None),
         (b"\0lock/a", b"\0lock/b", None),
@@ -103,7 +104,7 @@ def test_an_administrator_may_do_everything() -> None:
 def test_permissions_as_text() -> None:
     assert permission_text([Action.ADMIN]) == "admin"
     assert permission_text([WRITE, READ], b"app/", b"app0") == "read,write:app/*"
-    assert permission_text([READ], b"\x01", None) == "read:*"
+    assert permission_text([READ], FIRST_KEY, None) == "read:*"
     assert permission_text([READ], b"k", b"k\0") == "read:k"
     assert permission_text([WATCH], b"a", b"c") == "watch:a..c"
 

@@ -52,8 +52,6 @@ def test_one_store(node: RestNode, gateway: Server, rpc: Grpc, chosen: int) -> N
     assert gateway.send("/v1/kv/k", method="GET") == (200, "grpc")
     assert gateway.call("/v1/leases", ttl=1)["lease"] == 1
     assert rpc("DeleteRange", **ALL).deleted == len(node.store) == 1
-    with fails("INVALID_ARGUMENT", "NUL byte"):
-        rpc("Put", key=b"\0lock/x")
 
 
 @pytest.mark.parametrize(

@@ -13,13 +13,12 @@ from raftkv.api.http.parameters import READ, TIMEOUT, WRITE_ERRORS
 from raftkv.api.http.request import Request
 from raftkv.api.http.routes import Routes, fields, structured
 from raftkv.api.rest.key_ranges import SELECTIONS, Keys
-from raftkv.database import prefix_end
 from raftkv.database.auth import account_rows, permissions
 from raftkv.database.auth.accounts import MAX_ROLE_PERMISSIONS
 from raftkv.database.auth.permissions import Action
 from raftkv.database.large_requests import TimeSlice
 from raftkv.errors import BadRequest, NotFound
-from raftkv.kv.store.row import FIRST_KEY
+from raftkv.kv.store.row import stored_key
 
 routes = Routes("accounts")
 
@@ -131,9 +130,9 @@ def _parse_permission(given: NewPermission) -> permissions.Permission:
         return permissions.Permission(allowed)
     selection = given.selection
     if isinstance(selection, bytes):
-        if selection[:1] in (b"", b"\0"):
-            raise BadRequest("a key can't be empty, or begin with a NUL byte")
-        return permissions.Permission(allowed, selection, selection + b"\0")
+        if not selection:
+            raise BadRequest("a key can't be empty: for all keys, give an empty prefix")
+        return permissions.Permission(allowed, stored_key(selection), stored_key(selection) + b"\0")
     start, end = selection
     if end is not None and end <= start:
         raise BadRequest("a permission's range contains no key: start must be before end")
@@ -148,9 +147,4 @@ def _permission(permission: permissions.Permission) -> Permission:
     actions, start, end = sorted(permission.actions), permission.start, permission.end
     if Action.ADMIN in actions:
         return Permission(actions)
-    first = b"" if start == FIRST_KEY else start
-    if end == start + b"\0":
-        return Permission(actions, key=start)
-    if end == prefix_end(first):
-        return Permission(actions, prefix=first)
-    return Permission(actions, start=first, end=UNSET if end is None else end)
+    return Permission(actions, **permissions.selection_of(start, end))

@@ -18,7 +18,7 @@ from raftkv import errors
 from raftkv.base.durations import PATTERN
 from raftkv.errors import BadRequest, RaftkvError
 from raftkv.kv.store.lease import MAX_ID, MIN_ID, MIN_TTL_MS
-from raftkv.kv.store.row import Item
+from raftkv.kv.store.row import Item, client_key, stored_key
 
 Schema = dict[str, Any]
 """A JSON schema. A ``Document`` class may stand for a part of it."""
@@ -58,7 +58,7 @@ BASE64: Schema = {
     "contentEncoding": "base64",
     "pattern": "^(?:[A-Za-z0-9+/]{4})*(?:[A-Za-z0-9+/]{2}==|[A-Za-z0-9+/]{3}=)?$",
 }
-KEY_SCHEMA: Schema = {"type": "string", "minLength": 1, "pattern": "^[^\\x00]"}
+KEY_SCHEMA: Schema = {"type": "string", "minLength": 1}
 NODE_SCHEMA: Schema = {"type": "string", "pattern": "^[A-Za-z0-9._-]{1,64}$"}
 LEASE_SCHEMA: Schema = {"type": "integer", "minimum": MIN_ID, "maximum": MAX_ID, "not": {"const": 0}}
 _ERROR_CODES = {
@@ -124,7 +124,9 @@ class Envelope(Document):
 
     @staticmethod
     def of(key: bytes, item: Item) -> Envelope:
+        """``key``: as it is stored."""
         value, created, modified, version, content_type, lease = item
+        key = key if key[0] else client_key(key)
         return Envelope(key, value, created, modified, version, lease or None, content_type)
 
 
@@ -132,14 +134,15 @@ Listed = Annotated[Any, any_of(Envelope, KeyOnly)]
 
 
 def listed(key: bytes, item: Item, *, keys_only: bool) -> Envelope | KeyOnly:
-    return KeyOnly(key) if keys_only else Envelope.of(key, item)
+    return KeyOnly(key if key[0] else client_key(key)) if keys_only else Envelope.of(key, item)
 
 
-def item_in(fields: dict[str, Any]) -> Item:
-    """The item in what another group has ``listed``. Of a key without its value, an empty one."""
+def pair_in(fields: dict[str, Any]) -> tuple[bytes, Item]:
+    """The stored key and the item that another group has ``listed``. Without a value, the item is empty."""
     get = fields.get
     revisions = get("create_revision", 0), get("mod_revision", 0), get("version", 0)
-    return Item(get("value", b""), *revisions, get("content_type"), get("lease") or 0)
+    item = Item(get("value", b""), *revisions, get("content_type"), get("lease") or 0)
+    return stored_key(fields["key"]), item
 
 
 class Deleted(Document):

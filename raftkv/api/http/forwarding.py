@@ -49,6 +49,7 @@ from raftkv.database.terraform import PART_BYTES
 from raftkv.errors import NoQuorum, Outcome, Overloaded, RaftkvError, ShardMoved
 from raftkv.kv.store.fair_share import FairShares
 from raftkv.kv.store.ring import shard_of
+from raftkv.kv.store.row import client_key
 
 _NAMES = (KEY, LOCK_NAME, ELECTION_NAME, SERVICE_NAME)
 OF_THE_HOME_CLUSTER = frozenset({"accounts", "groups"})  # the tags of routes for what it manages
@@ -158,7 +159,7 @@ class Forwarding:
         if self._sharding.shards is not None and request.signature.in_path:
             first = request.signature.in_path[0]
             if first in _NAMES and request.past_moment() is None:  # else all groups are asked, from here
-                self._sharding.require(shard_of(request[first]))
+                self._sharding.require(shard_of(client_key(request[first])))
             elif first is LEASE_ID:
                 self._sharding.require_lease(request[LEASE_ID])
         return route.handler(request)
@@ -208,7 +209,7 @@ class Forwarding:
         """
         path = f"{request.http.rel_url.raw_path}?lease={place['lease']}&if_revision={place['mod_revision']}"
         leave = Forwarded("DELETE", path, user, b"", is_repeatable=True)
-        shard = shard_of(request[request.signature.in_path[0]])
+        shard = shard_of(client_key(request[request.signature.in_path[0]]))
 
         async def deliver() -> None:
             attempts = Attempts(deadline := asyncio.get_running_loop().time() + _LEAVE_S)

@@ -41,6 +41,7 @@ from raftkv.errors import (
     UpgradeUnfinished,
 )
 from raftkv.kv.store.lease import MAX_ID, MAX_TTL_MS, MIN_ID, MIN_TTL_MS
+from raftkv.kv.store.row import stored_key
 
 T = TypeVar("T")
 C = TypeVar("C", bound=str)
@@ -176,15 +177,13 @@ def decoded(data: bytes) -> str:
 
 
 def parse_key(key: bytes, limits: ApiLimits) -> bytes:
-    """Raises unless clients may use ``key``: those that begin with a NUL byte are reserved."""
+    """The stored form of a client's key. Raises ``BadRequest`` and ``TooLarge``."""
     if len(key) > limits.max_key_bytes:
         most = limits.max_key_bytes
         raise TooLarge(f"the key has {len(key)} bytes; at most {most} are allowed (--max-key-bytes)")
     if not key:
         raise BadRequest("the key is empty. To see all keys, list them (with REST: GET /v1/kv)")
-    if not key[0]:
-        raise BadRequest("a key can't begin with a NUL byte")
-    return key
+    return key if key[0] else stored_key(key)
 
 
 def parse_name(name: bytes, limits: ApiLimits) -> bytes:
@@ -211,7 +210,7 @@ def _name(name: str, of: str, component: str) -> Parameter[bytes]:
 
 KEY = Parameter(
     "key",
-    "The key. Any bytes, percent-encoded except `/`. It can't begin with a NUL byte",
+    "The key. Any bytes, percent-encoded except `/`",
     KEY_SCHEMA,
     parse_key,
     b"",

@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 
 import msgspec
 
-from raftkv.api.http.documents import item_in
+from raftkv.api.http.documents import pair_in
 from raftkv.api.http.forwarding import Attempts
 from raftkv.api.http.request import Request
 from raftkv.api.rest import txn_results
@@ -239,11 +239,11 @@ def _result_in(outcome: Any) -> Any:
     """The result of an operation that has read something, from its document; for others, the document."""
     match outcome:
         case {"get": {"item": item}}:
-            return GetResult(item and item_in(item), 0)
+            return GetResult(item and pair_in(item)[1], 0)
         case {"get": {"items": items, "more": more}}:
-            return RangeResult(tuple((each["key"], item_in(each)) for each in items), more, 0)
+            return RangeResult(tuple(map(pair_in, items)), more, 0)
         case {"claim": {"item": item}}:
-            return ClaimResult(item and (item["key"], item_in(item)), 0)
+            return ClaimResult(item and pair_in(item), 0)
         case {"txn": {"succeeded": succeeded, "results": results}}:
             return TxnResult(succeeded, results and tuple(map(_result_in, results)), 0)
         case None:

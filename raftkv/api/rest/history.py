@@ -35,7 +35,7 @@ from raftkv.database.past.moments import NOW, Moment
 from raftkv.database.past.reading import MAX_KEYS, KeyQuestion, WindowQuestion
 from raftkv.errors import BadRequest, DiskFull, NoQuorum, Outcome, QuotaExceeded, RaftkvError, TooLarge
 from raftkv.kv.commands.commands import Purge
-from raftkv.kv.store.row import FIRST_KEY
+from raftkv.kv.store.row import FIRST_KEY, client_key
 
 routes = Routes("history", are_large=True)
 
@@ -202,7 +202,7 @@ async def list_deleted_keys(request: Request) -> Response:
             if len(found) == request[_LIMIT]:
                 past.stop_before(key)
                 break
-            found.append(DeletedKey(key, last.revision, as_text(last.wall_ms), last.user or None))
+            found.append(DeletedKey(client_key(key), last.revision, as_text(last.wall_ms), last.user or None))
     return request.respond(DeletedKeyPage(found, past.cursor))
 
 
@@ -240,11 +240,11 @@ async def list_differences(request: Request) -> StreamResponse:
 
 def _difference(key: bytes, before: Then, after: Then) -> Difference:
     if before.is_gone or after.is_gone:
-        return Difference(key, "unknown", reversible=False)
+        return Difference(client_key(key), "unknown", reversible=False)
     reversible = is_reversible(key, before.item, after.item)
     if before.item is None:
-        return Difference(key, "created", reversible)
-    return Difference(key, "deleted" if after.item is None else "changed", reversible)
+        return Difference(client_key(key), "created", reversible)
+    return Difference(client_key(key), "deleted" if after.item is None else "changed", reversible)
 
 
 @routes.add(

@@ -7,7 +7,7 @@ from msgspec import UNSET
 from raftkv.api.http.documents import Base64, Data, Document, KeyData, bytes_of, has_bytes
 from raftkv.database import prefix_end
 from raftkv.errors import BadRequest
-from raftkv.kv.store.row import FIRST_KEY
+from raftkv.kv.store.row import stored_key
 
 
 class OneKey(Document, kw_only=True):
@@ -34,7 +34,7 @@ class Keys(OneKey, kw_only=True):
 
     @property
     def selection(self) -> bytes | tuple[bytes, bytes | None]:
-        """The key, or the ``key_range``. Raises ``BadRequest``."""
+        """The key as it was given, or the ``key_range``. Raises ``BadRequest``."""
         prefix = bytes_of("prefix", self.prefix, self.prefix_base64)
         start, end = (
             bytes_of("start", self.start, self.start_base64),
@@ -52,7 +52,7 @@ SELECTIONS = [has_bytes("key"), has_bytes("prefix"), {"anyOf": [has_bytes("start
 
 
 def key_range(prefix: bytes | None, start: bytes | None, end: bytes | None) -> tuple[bytes, bytes | None]:
-    """The first key of a range, and the first one after it (None: no end), without reserved keys. Requires
+    """The first key of a range, and the first one after it (None: no end), as they are stored. Requires
     ``prefix``, ``start`` or ``end``.
     """
     if prefix is None and start is None and end is None:
@@ -62,7 +62,5 @@ def key_range(prefix: bytes | None, start: bytes | None, end: bytes | None) -> t
     if prefix is not None:
         if start is not None or end is not None:
             raise BadRequest("give either prefix, or start and end")
-        if prefix.startswith(b"\0"):
-            raise BadRequest("a key can't begin with a NUL byte")
-        return max(FIRST_KEY, prefix), prefix_end(prefix)
-    return max(FIRST_KEY, start or b""), end
+        start, end = prefix, prefix_end(prefix)
+    return stored_key(start or b""), end and stored_key(end)

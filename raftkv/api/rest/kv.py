@@ -41,6 +41,7 @@ from raftkv.database.listing import item_at
 from raftkv.database.rejections import condition_failed
 from raftkv.errors import BadRequest, DiskFull, KeyNotFound, QuotaExceeded, UpgradeUnfinished
 from raftkv.kv.commands.operations import ConditionKind
+from raftkv.kv.store.row import client_key
 
 routes = Routes("keys", are_large=True)
 
@@ -90,8 +91,9 @@ async def put_key(request: Request) -> Response:
     if request[LEASE] is not None and request[TTL] is not None:
         raise BadRequest("give lease or ttl, not both")
     condition, content_type = write_condition(request), _content_type_of(request.headers)
+    key = request[KEY]
     result = await request.database.put(
-        request[KEY],
+        key,
         await request.body(request.limits.max_value_bytes, "the value", "--max-value-bytes"),
         content_type=content_type,
         if_revision=condition,
@@ -99,7 +101,8 @@ async def put_key(request: Request) -> Response:
         ttl_ms=request[TTL] or 0,
         **request.write_options,
     )
-    put = Put(request[KEY], result.revision, result.version, result.version == 1, result.lease or UNSET)
+    key = key if key[0] else client_key(key)
+    put = Put(key, result.revision, result.version, result.version == 1, result.lease or UNSET)
     headers = common_headers(request.database.service, put.revision, JSON) | {"ETag": f'"{put.revision}"'}
     return Response(headers=headers, body=IN_JSON.dump(put), status=201 if put.created else 200)
 

@@ -35,6 +35,7 @@ from raftkv.api.rest.parts import read_parts
 from raftkv.database.large_requests import TimeSlice, pause_if_large
 from raftkv.errors import LeaseExists, NoSuchLease, TooManyLeases
 from raftkv.kv.store.lease import MAX_CHOSEN_ID, MAX_ID, MIN_ID
+from raftkv.kv.store.row import FIRST_KEY, client_key
 
 routes = Routes("leases")
 
@@ -147,7 +148,7 @@ async def get_lease(request: Request) -> StreamResponse:
         raise NoSuchLease(f"there is no lease {lease}; it may have expired or been revoked")
     leased = database.leased_keys(lease)
     await pause_if_large(size_bytes := sum(map(len, leased)))
-    keys = await TimeSlice().collect(map(KeyOnly, leased))
+    keys = await TimeSlice().collect(KeyOnly(client_key(key)) for key in leased if key >= FIRST_KEY)
     return await request.respond_large(LeaseWithKeys(*state, keys), database.revision, size_bytes)
 
 

@@ -130,7 +130,7 @@ class Proclamation(Document):
 
 
 class Held(Document):
-    """A lock or leadership, for its holder. `key` exists as long as it is held."""
+    """A lock or leadership, for its holder. With `key`, a transaction can compare its `fencing_token`."""
 
     name: bytes
     lease: LeaseId

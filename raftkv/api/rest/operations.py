@@ -49,7 +49,7 @@ from raftkv.kv.commands.operations import (
 )
 from raftkv.kv.store.claims import ELECTION, LOCK
 from raftkv.kv.store.lease import MIN_ID
-from raftkv.kv.store.row import FIRST_KEY
+from raftkv.kv.store.row import client_key, stored_key
 
 _RELATIONS = {"==": Relation.EQUAL, "!=": Relation.NOT_EQUAL, "<": Relation.LESS, ">": Relation.GREATER}
 _DEFAULT_ITEMS, _MAX_ITEMS = 100, 1_000
@@ -98,11 +98,16 @@ class ClaimFields(Keys, kw_only=True):
 
 
 class Comparison(OneKey):
-    """Compares `target` of a key with `value`. With `end`, all keys from `key` to before `end` must pass."""
+    """Compares `target` of a key with `value`. With `end`, all keys from `key` to before `end` must pass.
+
+    For the target `fencing_token`, `key` is the one that came with a lock or leadership.
+    """
 
     end: Data = UNSET
     end_base64: Base64 = UNSET
-    target: Literal["value", "version", "create_revision", "mod_revision", "lease", "exists"] = "value"
+    target: Literal[
+        "value", "version", "create_revision", "mod_revision", "lease", "exists", "fencing_token"
+    ] = "value"
     op: Literal["==", "!=", "<", ">"] = "=="
     value: Annotated[Data, described(type=["string", "integer", "boolean"])] = UNSET
     value_base64: Base64 = UNSET
@@ -251,17 +256,21 @@ class Parser:
         except ValueError as error:
             raise BadRequest(str(error)) from None
         if claim.waiter:
-            parse_key(claim.waiters + claim.waiter, self._limits)
+            parse_key(client_key(claim.waiters) + claim.waiter, self._limits)
         return claim
 
     def _compare(self, document: Comparison) -> Compare:
         self._count()
         key, end = document.given_key or b"", bytes_of("end", document.end, document.end_base64)
-        if end is not None:
-            key = max(FIRST_KEY, key)
-        elif not key.startswith((LOCK, ELECTION)):  # the key that was returned with a lock is allowed, too
-            key = self._key(document)
-        target = Target[document.target.upper()]
+        if document.target == "fencing_token":
+            if end is not None or not key.startswith((LOCK, ELECTION)):
+                raise BadRequest(
+                    "only locks and elections have a fencing_token: give the key that came with it, no end"
+                )
+            target = Target.CREATE_REVISION
+        else:
+            key, end = self._key(document) if end is None else stored_key(key), end and stored_key(end)
+            target = Target[document.target.upper()]
         return Compare(key, target, _RELATIONS[document.op], _operand(document, target), end)
 
     def _key(self, fields: OneKey) -> bytes:

@@ -14,7 +14,7 @@ from raftkv.api.http.request import Request
 from raftkv.api.rest.cursors import Cursor
 from raftkv.database import LINEARIZABLE, prefix_end
 from raftkv.database.large_requests import let_others_run
-from raftkv.database.listing import Listing
+from raftkv.database.listing import Listing, folder_of
 from raftkv.database.past.merging import KeyStates, key_states, pinned
 from raftkv.database.past.moments import Moment
 from raftkv.database.past.reading import MAX_KEYS, KeyChanges, KeyQuestion, Window, WindowQuestion
@@ -172,8 +172,8 @@ class PastRange:
                     return Listing(items, folders, self.rest, size_bytes)
                 if then.item is None:
                     raise gone(key)
-                if delimiter and (at := key.find(delimiter, len(prefix))) >= 0:
-                    folders.append(key[: at + len(delimiter)])
+                if delimiter and (folder := folder_of(key, prefix, delimiter)):
+                    folders.append(folder)
                 else:
                     items.append((key, without_value(then.item) if max_bytes is None else then.item))
                     size_bytes += len(items[-1][1].value)

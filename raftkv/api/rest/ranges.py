@@ -15,8 +15,8 @@ from raftkv.api.http.documents import (
     Natural,
     any_of,
     described,
-    item_in,
     listed,
+    pair_in,
 )
 from raftkv.api.http.formats import IN_JSON, Form
 from raftkv.api.http.limits import ApiLimits
@@ -43,6 +43,7 @@ from raftkv.database.past.moments import Moment
 from raftkv.database.rejections import text_or_base64
 from raftkv.errors import BadRequest, TooLarge
 from raftkv.kv.commands.cost import MAX_DELETED
+from raftkv.kv.store.row import client_key, stored_key
 
 routes = Routes("keys", are_large=True)
 
@@ -173,7 +174,7 @@ async def list_keys(request: Request) -> StreamResponse:
         [listed(key, item, keys_only=keys_only) for key, item in found.items], next_cursor, whole.revision
     )
     if request[_DELIMITER] is not None:
-        page.prefixes = [_prefix(folder, request.form) for folder in found.folders]
+        page.prefixes = [_prefix(client_key(folder), request.form) for folder in found.folders]
     if request[_COUNT]:
         page.count = whole.keys
     return await request.respond_large(page, request.database.revision, found.size_bytes)
@@ -218,9 +219,9 @@ async def _read_past(
 
 def _part_in(page: dict[str, Any], limits: ApiLimits) -> _Part:
     """Of another group's response."""
-    items = [(each["key"], item_in(each)) for each in page["items"]]
+    items = [pair_in(each) for each in page["items"]]
     rest = None if page["cursor"] is None else Cursor.parse(page["cursor"].encode(), limits).bound
-    found = Listing(items, page.get("prefixes", []), rest)
+    found = Listing(items, [stored_key(each) for each in page.get("prefixes", [])], rest)
     return _Part(found, page.get("count", 0), page["revision"], is_kept=False)
 
 

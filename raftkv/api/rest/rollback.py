@@ -22,7 +22,7 @@ from raftkv.database.terraform import is_lock_key
 from raftkv.errors import Outcome, RaftkvError, TimedOut
 from raftkv.kv.commands.operations import DeleteRange
 from raftkv.kv.commands.results import TxnResult
-from raftkv.kv.store.row import Item
+from raftkv.kv.store.row import Item, client_key
 
 _PAGE_KEYS = MAX_KEYS // 2
 _PAGE_BYTES = 2 << 20
@@ -116,17 +116,17 @@ def _settle(states: KeyStates, done: RolledBack) -> bool:
     """Add a key to ``done``, unless it needs a write. Returns False then."""
     key, now, (target, previewed) = states
     if target.is_gone or previewed.is_gone:
-        done.skipped.append(SkippedKey(key, "gone"))
+        done.skipped.append(SkippedKey(client_key(key), "gone"))
     elif is_same(target.item, previewed.item):
         pass
     elif not is_reversible(key, target.item, previewed.item):
-        done.skipped.append(SkippedKey(key, "leased"))
+        done.skipped.append(SkippedKey(client_key(key), "leased"))
     elif previewed.change is None:
         return False
     elif is_same(target.item, now):
         _count(states, done)
     else:
-        done.skipped.append(SkippedKey(key, "changed"))
+        done.skipped.append(SkippedKey(client_key(key), "changed"))
     return True
 
 
@@ -139,6 +139,7 @@ def _count(states: KeyStates, done: RolledBack) -> None:
 
 def _operation(states: KeyStates) -> OneOperation:
     key, now, ((target, *_), _) = states
+    key = client_key(key)
     unchanged = Comparison(key=key, target="mod_revision", value=now.mod_revision if now else 0)
     write = OneOperation(delete=DeleteFields(key=key))
     if target is not None:

@@ -35,6 +35,7 @@ from raftkv.kv.commands.results import (
     Rejected,
     TxnResult,
 )
+from raftkv.kv.store.row import stored_key
 
 _NAMED_KEYS = 5  # in an error
 
@@ -116,7 +117,7 @@ def _outcome(
             return result
         case GetResult(item=item):
             assert isinstance(operation.get, GetFields)
-            key = operation.get.given_key or b""
+            key = stored_key(operation.get.given_key or b"")
             return Outcome(get=FoundItem(None if item is None else Envelope.of(key, item)))
         case RangeResult(items=items, more=more):
             assert isinstance(operation.get, GetFields)

@@ -37,7 +37,7 @@ from raftkv.api.http.streams import CompactedEvent, Progress, TakenEvents, event
 from raftkv.api.rest.key_ranges import key_range
 from raftkv.database.watching import Change, Compacted, Watch
 from raftkv.errors import BadRequest, RevisionCompacted, TooLarge, UpgradeUnfinished
-from raftkv.kv.store.row import item_of
+from raftkv.kv.store.row import client_key, item_of
 
 routes = Routes("keys", are_large=True)
 
@@ -207,7 +207,7 @@ def _event(event_id: str, change: Change, *, with_prev: bool) -> StreamEvent:
     revision, key, old, new = change
     data: PutEvent | DeleteEvent
     if new is None:
-        data = DeleteEvent(revision, key)
+        data = DeleteEvent(revision, client_key(key))
     else:
         data = PutEvent(revision, *msgspec.structs.astuple(Envelope.of(key, item_of(new))))
     if with_prev:

@@ -15,7 +15,7 @@ import click
 from raftkv import Client
 from raftkv.cli.admin.key_files import import_keys
 from raftkv.cli.options import endpoint_list, with_client
-from raftkv.cli.output import Failure, counted, printable, reported, show
+from raftkv.cli.output import Failure, counted, reported, show
 from raftkv.cli.progress import bar
 from raftkv.client.http.tls import TlsSettings
 
@@ -120,13 +120,11 @@ def finish(client: Client, output: str) -> None:
 def _copying(client: Client, output: str) -> Iterator[Copy]:
     """An import whose progress, warnings and errors are shown."""
     from raftkv.etcd.importing.copy import Copy  # noqa: PLC0415 - needs an extra
-    from raftkv.etcd.importing.errors import ImportFailed, ReservedKey  # noqa: PLC0415
+    from raftkv.etcd.importing.errors import ImportFailed  # noqa: PLC0415
 
     try:
         with reported(client.endpoints, _AGAIN, writes=True):
             yield Copy(client, lambda unit, total: bar(unit, total, output), partial(click.echo, err=True))
-    except ReservedKey as error:
-        raise Failure(f"{error}: {printable(error.key[:100])}. Delete it in etcd, and compact") from None
     except ImportFailed as error:
         raise Failure(str(error)) from None
 

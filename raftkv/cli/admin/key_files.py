@@ -101,8 +101,8 @@ def _text(fields: Any, name: str) -> bytes:
 
 
 def _checked(entry: Entry) -> Entry:
-    if entry.key[:1] in (b"", b"\0"):
-        raise ValueError("a key must not be empty, or begin with a NUL byte")
+    if not entry.key:
+        raise ValueError("a key must not be empty")
     if not isinstance(entry.content_type, str | None):
         raise TypeError("a content type must be text")
     return entry

@@ -29,7 +29,7 @@ from raftkv.kv.machine.shards import STATE_KEY, Holding, Shards, Stage
 from raftkv.kv.machine.snapshot import SnapshotChecker
 from raftkv.kv.store.claims import shard_of_row
 from raftkv.kv.store.ring import SHARDS
-from raftkv.kv.store.row import FIRST_KEY, item_of
+from raftkv.kv.store.row import FIRST_KEY, client_key, item_of
 from raftkv.storage.backup import BackupSummary, BadBackup, backup_chunks, check_backup
 from raftkv.storage.files import ReadFile
 from raftkv.storage.segment import FORMAT_VERSION, disk_errors
@@ -287,7 +287,7 @@ class _Rows(SnapshotChecker):
 
     def _append(self, key: bytes, row: bytes) -> None:
         if key >= FIRST_KEY and shard_of_row(key) in self._shards:
-            self._on_row(key, row)
+            self._on_row(client_key(key), row)
 
 
 def read_keys(path: Path, file: IO[bytes], take: Callable[[bytes, bytes], None], output: str) -> None:

@@ -21,7 +21,7 @@ from raftkv.client.calls.queues import acquired, proclamation
 from raftkv.client.encoding import Data, data_bytes, field, name_path, read_field
 from raftkv.client.errors import LockLost
 from raftkv.client.http.caller import Caller
-from raftkv.client.operations import Compare, CreateRevision
+from raftkv.client.operations import Compare
 from raftkv.client.runtime.interface import Signal, Task, Timeout, cut_short
 
 
@@ -103,7 +103,7 @@ class Held:
         Raises:
             LockLost: It was not acquired.
         """
-        return CreateRevision(self._key) == self.fencing_token
+        return Compare(self._key, "fencing_token", "==", self.fencing_token)
 
     def _error(self) -> LockLost:
         """The reason why it isn't held."""

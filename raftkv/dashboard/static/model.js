@@ -64,7 +64,7 @@ export const permitted = (action) =>
   cluster.user.permissions[action].map((each) => [bytesOf(each, "start"), bytesOf(each, "end") ?? END]);
 
 export const may = (action, start, end = `${start}\0`) =>
-  permitted(action).some(([from, to]) => from <= (start || "\x01") && end <= to);
+  permitted(action).some(([from, to]) => from <= (start || "\0") && end <= to);
 
 /** Where to send a request, best first. Last come the nodes that the page has heard of, but not yet from. */
 export async function* nodeUrls() {

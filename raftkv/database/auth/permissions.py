@@ -20,7 +20,7 @@ from typing import NamedTuple
 from raftkv.kv.commands.base import NotAboutKeys
 from raftkv.kv.commands.commands import UserCommand
 from raftkv.kv.store.claims import governing_keys
-from raftkv.kv.store.row import FIRST_KEY
+from raftkv.kv.store.row import FIRST_KEY, client_key
 from raftkv.kv.store.store import prefix_end
 
 
@@ -144,16 +144,28 @@ def needs_of(command: UserCommand) -> Iterator[Need]:
         yield ADMIN
 
 
+def selection_of(start: bytes, end: bytes | None) -> dict[str, bytes]:
+    """A range of stored keys as a client selects it: by ``key``, ``prefix``, or ``start`` and ``end``."""
+    if end == start + b"\0":
+        return {"key": client_key(start)}
+    if end == prefix_end(start):
+        return {"prefix": client_key(start)}
+    first = b"" if start == FIRST_KEY else client_key(start)
+    if end is None:
+        return {"start" if first else "prefix": first}
+    return {"start": first, "end": client_key(end)}
+
+
 def permission_text(actions: Iterable[Action], start: bytes = FIRST_KEY, end: bytes | None = None) -> str:
     """As the command line takes it: ``admin``, ``read,write:app/*``, ``read:key`` or ``read:a..b``."""
     names = sorted(actions, key=list(Action).index)
-    if Action.ADMIN in names:
+    if Action.ADMIN in names or (governing := governing_keys(start, end)) is None:
         return Action.ADMIN
-    first, last = (b"" if key in (None, FIRST_KEY) else key for key in (start, end))
-    if end == start + b"\0":
-        keys = first
-    elif end == prefix_end(first):
-        keys = first + b"*"
-    else:
-        keys = first + b".." + last
+    match selection_of(*governing):
+        case {"key": key}:
+            keys = key
+        case {"prefix": prefix}:
+            keys = prefix + b"*"
+        case bounds:
+            keys = bounds["start"] + b".." + bounds.get("end", b"")
     return f"{','.join(names)}:{keys.decode('utf-8', 'backslashreplace')}"

@@ -11,7 +11,7 @@ from itertools import chain
 from raftkv.database.large_requests import TimeSlice
 from raftkv.errors import TooManyRequests
 from raftkv.kv.machine.machine import KvMachine
-from raftkv.kv.store.row import revisions_of
+from raftkv.kv.store.row import FIRST_KEY, client_key, revisions_of
 
 _RUN_ROWS = 1_500  # sorted at once
 
@@ -63,7 +63,7 @@ class Versions:
 
     def _maybe_add(self, key: bytes, row: bytes) -> bool:
         revision, sub_revision = revisions_of(row)
-        if revision > self.compacted or not key[0]:
+        if revision > self.compacted or key < FIRST_KEY:
             return False
         run = self._runs[-1]
         run.append((revision, sub_revision, key, row))
@@ -77,25 +77,31 @@ class Versions:
         if keys > len(self._replaced):
             return True
         for changes in self._blocks:
-            keys += sum([bool(new) - bool(old) for at, key, old, new in changes if at <= revision and key[0]])
+            keys += sum(
+                [
+                    bool(new) - bool(old)
+                    for at, key, old, new in changes
+                    if at <= revision and key >= FIRST_KEY
+                ]
+            )
             await pace.step()
         return keys > 0
 
     def until(
         self, revision: int, *, is_pruned: bool = False
     ) -> Iterator[tuple[int, int, bytes, bytes | None]]:
-        """(revision, sub-revision, key, row or None) up to ``revision``. ``is_pruned``: without the rows from
-        before the compaction that have changed by then.
+        """(revision, sub-revision, the client's key, row or None) up to ``revision``. ``is_pruned``: without
+        the rows from before the compaction that have changed by then.
         """
         last = position = 0
         for at, sub_revision, key, row in merge(*self._runs):
             # NB: transactions of the REST API record no sub-revisions.
             last, position = at, max(sub_revision, position + 1 if at == last else 0)
             if not is_pruned or self._replaced.get(key, revision + 1) > revision:
-                yield at, position, key, row
+                yield at, position, key if key[0] else client_key(key), row
         for at, key, _, new in chain(*self._blocks):
             if at > revision:
                 return
-            if key[0]:
+            if key >= FIRST_KEY:
                 last, position = at, position + 1 if at == last else 0
-                yield at, position, key, new
+                yield at, position, key if key[0] else client_key(key), new

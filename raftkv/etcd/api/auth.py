@@ -19,7 +19,7 @@ from raftkv.etcd.api.calls import EtcdCall, method
 from raftkv.etcd.api.keys import span_of
 from raftkv.etcd.api.status import Code, Status, impossible, invalid
 from raftkv.etcd.formats.messages import Fields, Message
-from raftkv.kv.store.row import FIRST_KEY
+from raftkv.kv.store.row import client_key
 
 _AUTH = "etcdserverpb.Auth"
 _READ, _WRITE = frozenset({Action.READ, Action.WATCH}), frozenset({Action.WRITE})
@@ -220,6 +220,8 @@ async def grant_permission(call: EtcdCall, request: Message) -> Fields:
     accounts, given = call.database.accounts, request.perm
     if not request.HasField("perm") or given.permType not in _ACTIONS:
         raise invalid("permission not given")
+    if not (given.key or given.range_end):
+        raise invalid("invalid auth management")
     new = Permission(_ACTIONS[given.permType], *span_of(given.key or b"\0", given.range_end))
 
     def granted(role: Role | None) -> list[Permission]:
@@ -256,6 +258,6 @@ def _fields(permission: Permission) -> Fields:
     actions, start, end = permission
     return {
         "permType": 0 if actions <= _READ else 1 if actions == _WRITE else 2,
-        "key": b"\0" if start == FIRST_KEY else start,
-        "range_end": b"" if end == start + b"\0" else end or b"\0",
+        "key": client_key(start),
+        "range_end": b"" if end == start + b"\0" else client_key(end) if end else b"\0",
     }

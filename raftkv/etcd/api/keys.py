@@ -28,7 +28,7 @@ from raftkv.kv.commands.etcd import (
 )
 from raftkv.kv.commands.operations import Compare, Relation, Target
 from raftkv.kv.commands.results import Pairs
-from raftkv.kv.store.row import FIRST_KEY
+from raftkv.kv.store.row import stored_key
 
 Span = tuple[bytes, bytes | None]
 
@@ -120,15 +120,17 @@ def _refresh(call: EtcdCall, *, is_serializable: bool) -> Awaitable[Any]:
 
 
 def span_of(key: bytes, range_end: bytes) -> Span:
-    """The first key and the end of a range, without raftkv's reserved keys."""
+    """The first key and the end of a range, as they are stored."""
     if not key:
         raise invalid("key is not provided")
-    start = key if key[0] else FIRST_KEY
-    return start, None if range_end == b"\0" else max(start, range_end or key + b"\0")
+    start = key if key[0] else stored_key(key)
+    if not range_end:
+        return start, start + b"\0"
+    return start, None if range_end == b"\0" else max(start, stored_key(range_end))
 
 
 def check_key(call: EtcdCall, key: bytes) -> bytes:
-    """Raises an error unless it can be written."""
+    """The stored form of a client's key. Raises an error unless it can be written."""
     if not key:
         raise invalid("key is not provided")
     return parse_key(key, call.context.limits)

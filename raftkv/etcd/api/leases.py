@@ -11,6 +11,7 @@ from raftkv.etcd.api.maintenance import check_alarms
 from raftkv.etcd.api.status import Code, Status
 from raftkv.etcd.formats.messages import Fields, Message
 from raftkv.kv.store.lease import MAX_ETCD_TTL_MS
+from raftkv.kv.store.row import FIRST_KEY, client_key
 
 _MIN_TTL_S = 2
 _AT_ONCE = 200  # renewals of one stream
@@ -69,7 +70,7 @@ async def time_to_live(call: EtcdCall, request: Message) -> Fields:
         "ID": request.ID,
         "TTL": max(0, found.remaining_ms - 1) // 1000,  # rounded down, and some time has always passed
         "grantedTTL": _seconds(found.ttl_ms),
-        "keys": [key for key in keys if key[0]],
+        "keys": [client_key(key) for key in keys if key >= FIRST_KEY],
     }
 
 

@@ -19,6 +19,7 @@ from raftkv.etcd.formats.messages import Fields, Message, key_value
 from raftkv.kv.commands.etcd import EtcdDelete, EtcdOperation, EtcdPut, EtcdRange, EtcdTxn, Order, SortBy
 from raftkv.kv.commands.operations import Compare, Relation, Target
 from raftkv.kv.machine.etcd.ranges import Pair
+from raftkv.kv.store.row import client_key
 
 _TTL_MS = 60_000  # of the lease for a candidate that has none. Nothing renews it
 
@@ -26,19 +27,19 @@ _TTL_MS = 60_000  # of the lease for a candidate that has none. Nothing renews i
 @method("v3lockpb.Lock.Lock", "lock/lock", waits=True)
 async def lock(call: EtcdCall, request: Message) -> Fields:
     key, _ = await _acquire(call, request.name, request.lease, None)
-    return {"header": call.header(), "key": key}
+    return {"header": call.header(), "key": client_key(key)}
 
 
 @method("v3lockpb.Lock.Unlock", "lock/unlock")
 async def unlock(call: EtcdCall, request: Message) -> Fields:
-    deleted = await write(call, EtcdTxn([], [_delete(request.key)], []), 0)
+    deleted = await write(call, EtcdTxn([], [EtcdDelete(*span_of(request.key, b""))], []), 0)
     return {"header": call.header(deleted.revision)}
 
 
 @method("v3electionpb.Election.Campaign", "election/campaign", waits=True)
 async def campaign(call: EtcdCall, request: Message) -> Fields:
     key, item = await _acquire(call, request.name, request.lease, request.value)
-    leader = {"name": request.name, "key": key, "rev": item.create_revision, "lease": item.lease}
+    leader = {"name": request.name, "key": client_key(key), "rev": item.create_revision, "lease": item.lease}
     return {"header": call.header(), "leader": leader}
 
 
@@ -94,7 +95,7 @@ async def _acquire(call: EtcdCall, name: bytes, lease: int, value: bytes | None)
     call.database.view(query.start, query.end)  # NB: a user who can't wait must not get a place
     has_lease = bool(lease)
     lease = lease or (await call.database.etcd.grant_lease(_TTL_MS, 0, call.deadline)).lease
-    key = check_key(call, b"%b%x" % (query.start, lease))
+    key = check_key(call, b"%b/%x" % (name, lease))
     target, operand = (Target.EXISTS, 1) if value is None else (Target.VALUE, value)
     is_there = Compare(key, target, Relation.EQUAL, operand)
     join = EtcdTxn([is_there], [], [EtcdPut(key, value or b"", lease)])
@@ -134,7 +135,7 @@ async def _wait_for_turn(call: EtcdCall, query: EtcdRange, key: bytes) -> Pair:
             if database.item(key) == own:
                 return key, own
             continue
-        with _watch(call, *span_of(ahead[0], b"")) as its, _watch(call, *span_of(key, b"")) as mine:
+        with _watch(call, ahead[0], ahead[0] + b"\0") as its, _watch(call, key, key + b"\0") as mine:
             its.call_back(call.wake)
             mine.call_back(call.wake)
             while database.item(ahead[0]) == ahead[1] and database.item(key) == own:
@@ -170,4 +171,4 @@ def _if_created(key: bytes, revision: int, then: EtcdOperation) -> EtcdTxn:
 
 
 def _delete(key: bytes) -> EtcdDelete:
-    return EtcdDelete(*span_of(key, b""))
+    return EtcdDelete(key, key + b"\0")

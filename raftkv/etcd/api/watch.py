@@ -23,7 +23,7 @@ from raftkv.etcd.api.keys import span_of
 from raftkv.etcd.api.status import Status, status_of
 from raftkv.etcd.formats.messages import Fields, Message, Protobuf, key_value
 from raftkv.kv.commands.etcd import EtcdRange
-from raftkv.kv.store.row import MAX_REVISION, item_of
+from raftkv.kv.store.row import MAX_REVISION, client_key, item_of
 
 _NO_WATCH = -1
 _PUT, _DELETE = 0, 1  # types of events, and the filters that leave them out
@@ -238,7 +238,7 @@ class _Stream:
 
 def _encoded(call: EtcdCall, change: Change) -> bytes:
     revision, key, old, new = change
-    event: Fields = {"type": _DELETE, "kv": {"key": key, "mod_revision": revision}}
+    event: Fields = {"type": _DELETE, "kv": {"key": client_key(key), "mod_revision": revision}}
     if new is not None:
         event = {"kv": key_value(key, item_of(new))}
     event["prev_kv"] = None if old is None else key_value(key, item_of(old))

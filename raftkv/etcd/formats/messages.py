@@ -13,7 +13,7 @@ from typing import Any, Protocol
 from google.protobuf import descriptor_pb2, descriptor_pool, message_factory
 from google.protobuf.message import DecodeError
 
-from raftkv.kv.store.row import Item
+from raftkv.kv.store.row import Item, client_key
 
 Message = Any
 Descriptor = Any
@@ -38,10 +38,10 @@ def named(name: str) -> Any:
 
 
 def key_value(key: bytes, item: Item) -> Fields:
-    """A ``KeyValue``."""
+    """A ``KeyValue``. ``key``: as it is stored."""
     value, created, modified, version, _, lease = item
     return {
-        "key": key,
+        "key": key if key[0] else client_key(key),
         "create_revision": created,
         "mod_revision": modified,
         "version": version,

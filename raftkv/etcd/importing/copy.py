@@ -19,7 +19,7 @@ from raftkv.errors import BadRequest
 from raftkv.etcd.formats.json_format import Json
 from raftkv.etcd.formats.messages import named
 from raftkv.etcd.formats.snapshot_file import EtcdSnapshot, Version
-from raftkv.etcd.importing.errors import ImportFailed, ReservedKey, SourceError
+from raftkv.etcd.importing.errors import ImportFailed, SourceError
 from raftkv.etcd.importing.protection import Protection, lost_protection, protection_of
 from raftkv.etcd.importing.source import Source
 from raftkv.kv.commands.commands import encode
@@ -36,6 +36,7 @@ from raftkv.kv.commands.etcd import (
     ImportPart,
 )
 from raftkv.kv.store.lease import MIN_TTL_MS
+from raftkv.kv.store.row import stored_key
 
 _PART_CHANGES = MAX_WORK // 2
 _REVISION_CHANGES = MAX_WORK  # in a part that has only one
@@ -248,8 +249,8 @@ def _parts(versions: Iterable[Version]) -> Iterator[list[tuple[int, bytes, bytes
     part: list[tuple[int, bytes, bytes | None]] = []
     size_bytes = whole = whole_bytes = 0  # ``whole``: how much of it is complete revisions
     for revision, _, key, row in versions:
-        if key[:1] <= b"\0":
-            raise ReservedKey(key)
+        if not key:
+            raise ImportFailed(f"etcd's data is damaged: revision {revision} has an empty key")
         if part and part[-1][0] != revision:
             whole, whole_bytes = len(part), size_bytes
         more_bytes = len(key) + len(row or b"") + _CHANGE_BYTES
@@ -260,7 +261,7 @@ def _parts(versions: Iterable[Version]) -> Iterator[list[tuple[int, bytes, bytes
             yield part[: whole or None]
             part, size_bytes = (part[whole:], size_bytes - whole_bytes) if whole else ([], 0)
             whole = 0
-        part.append((revision, key, row))
+        part.append((revision, stored_key(key), row))
         size_bytes += more_bytes
     if part:
         yield part

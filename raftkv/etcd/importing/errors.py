@@ -7,14 +7,6 @@ class ImportFailed(Exception):
     """The message says what is wrong with etcd or its data, and what to do."""
 
 
-class ReservedKey(ImportFailed):
-    """etcd has a ``key`` that raftkv can't store."""
-
-    def __init__(self, key: bytes) -> None:
-        super().__init__("raftkv reserves keys that begin with a NUL byte")
-        self.key = key
-
-
 class SourceError(ImportFailed):
     """etcd has rejected a request with this gRPC ``code``; 0: it hasn't responded."""
 

@@ -21,7 +21,7 @@ from raftkv.kv.machine.shards import Stage
 from raftkv.kv.machine.state import State
 from raftkv.kv.store.claims import shard_of_row
 from raftkv.kv.store.lease import HELD_MS, MAX_TIME_MS
-from raftkv.kv.store.row import lease_of, mod_revision_of
+from raftkv.kv.store.row import key_text, lease_of, mod_revision_of
 
 PIECE_BYTES = 256 << 10
 _VISITED = 2_000  # rows or changes per piece: about a millisecond
@@ -187,7 +187,9 @@ def _piece(state: State, found: Iterable[tuple[bytes, bytes | None]], then: Any,
         rows.setdefault(shard, []).append((key, row))
         if row is not None and (lease := lease_of(row)):
             if lease < first:
-                raise Pinned(f"{key!r} is attached to lease {lease}, which is older than the shards")
+                raise Pinned(
+                    f"{key_text(key)!r} is attached to lease {lease}, which is older than the shards"
+                )
             used.setdefault(shard, set()).add(lease)
     leased = {
         shard: [_lease_values(state, lease) for lease in sorted(leases)] for shard, leases in used.items()

@@ -28,7 +28,7 @@ from raftkv.kv.commands.operations import Put
 from raftkv.kv.commands.results import Objection, Reason
 from raftkv.kv.store.claims import ELECTION, LOCK, SERVICE, governing_keys
 from raftkv.kv.store.ring import SHARDS, shard_of, tag_of
-from raftkv.kv.store.row import FIRST_KEY
+from raftkv.kv.store.row import FIRST_KEY, client_key, key_text
 from raftkv.kv.store.store import prefix_end
 
 STATE_KEY = b"\x00shards/held"  # a row of the store, so that it is part of snapshots and backups
@@ -260,7 +260,7 @@ class SeveralShards(Exception):
 
 
 def _cross_shard(one: bytes, other: bytes) -> SeveralShards:
-    names = " and ".join(repr(each.decode("utf-8", "backslashreplace"))[:100] for each in (one, other))
+    names = " and ".join(repr(key_text(each))[:100] for each in (one, other))
     return SeveralShards(
         f"{names} are in different shards. Give keys that belong together the same tag, such as "
         "{user:7}/cart and {user:7}/name"
@@ -268,7 +268,7 @@ def _cross_shard(one: bytes, other: bytes) -> SeveralShards:
 
 
 def _spread(start: bytes) -> SeveralShards:
-    name = repr(start.removeprefix(FIRST_KEY).decode("utf-8", "backslashreplace"))[:100]
+    name = repr("" if start == FIRST_KEY else key_text(start))[:100]
     return SeveralShards(
         f"the keys from {name} on are in different shards. Use a prefix with a tag, such as {{user:7}}/, or "
         "list the keys and handle them one by one"
@@ -287,7 +287,7 @@ def shard_of_range(start: bytes, end: bytes | None) -> int | None:
         raise _spread(start)
     start, end = governing
     if end == start + b"\0":
-        return shard_of(start)
+        return shard_of(start if start[0] else client_key(start))
     tag = tag_of(start)
     if tag != start:  # all keys of the range begin with the tag, if they begin with ``common``
         common = start[: start.index(b"{" + tag + b"}") + len(tag) + 2]

@@ -1,8 +1,8 @@
 """Locks, elections and services, stored as keys that are attached to a lease: each is a *place* that ends
 when its lease does.
 
-They have a reserved part of the key space, which begins with a NUL byte and which key-value requests can't
-access: ``kind NAME 00 SUFFIX``. A name has no NUL, so the places of different names never mix.
+They have reserved keys (``row.py``), which key-value requests can't access: ``kind NAME 00 SUFFIX``.
+A name has no NUL, so the places of different names never mix.
 
 The places of a lock are its queue, ordered by creation: the one with the smallest ``create_revision`` holds
 the lock, and that revision is its fencing token. An election is such a queue, too. The places of a service
@@ -20,7 +20,7 @@ from dataclasses import dataclass
 from itertools import islice
 
 from raftkv.kv.store.ring import shard_of
-from raftkv.kv.store.row import FIRST_KEY, MAX_REVISION
+from raftkv.kv.store.row import FIRST_KEY, MAX_REVISION, client_key
 from raftkv.kv.store.store import Store, prefix_end
 
 LOCK, ELECTION, SERVICE = b"\x00lock/", b"\x00election/", b"\x00service/"
@@ -141,7 +141,7 @@ def governing_keys(start: bytes, end: bytes | None) -> tuple[bytes, bytes | None
     """The keys that a range stands for. They are others only for reserved keys: those of a lock stand for the
     key that has its name. Permissions and shards follow from them. None: for what is no client's data.
     """
-    if start and start[0]:
+    if start >= FIRST_KEY:
         return start, end
     for kind in (LOCK, ELECTION, SERVICE):
         if not start.startswith(kind) or end is None or end > (kind_end := prefix_end(kind) or b""):
@@ -149,7 +149,7 @@ def governing_keys(start: bytes, end: bytes | None) -> tuple[bytes, bytes | None
         if (start, end) == (kind, kind_end):
             return FIRST_KEY, None
         name, separator, _ = start[len(kind) :].partition(b"\0")
-        if separator and end <= kind + name + b"\x01":
+        if name and separator and end <= kind + name + b"\x01":
             return name, name + b"\0"
     return None
 
@@ -161,4 +161,4 @@ def shard_of_row(key: bytes) -> int | None:
     if key[:1] != b"\0":
         return shard_of(key)
     governing = governing_keys(key, key + b"\0")
-    return None if governing is None else shard_of(governing[0])
+    return None if governing is None else shard_of(client_key(governing[0]))

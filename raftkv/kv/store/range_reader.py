@@ -13,7 +13,7 @@ from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
 
 from raftkv.kv.store.ordered import OrderedRows
-from raftkv.kv.store.row import Item, item_of
+from raftkv.kv.store.row import FIRST_KEY, Item, client_key, item_of
 from raftkv.kv.store.store import Store, prefix_end
 
 _CHANGES = 2_000  # per call of ``catch_up``; some milliseconds
@@ -94,8 +94,8 @@ class RangeReader:
         page ends early when its keys and values reach ``max_bytes``, but has at least one element unless it
         is paused.
 
-        A folder is the common beginning of keys up to the first ``delimiter`` after ``prefix``, with which
-        all keys of the range begin. The content of a folder is skipped at no cost.
+        A folder is the common beginning of keys up to the first ``delimiter`` after ``prefix``, as in
+        ``folder_of``. The content of a folder is skipped at no cost.
         """
         items: list[tuple[bytes, Item]] = []
         folders: list[bytes] = []
@@ -112,8 +112,7 @@ class RangeReader:
                 if skipped == _SKIPPED:
                     return Listing(items, folders, rest, size_bytes, is_paused=True)
                 continue
-            at = key.find(delimiter, len(prefix)) if delimiter else -1
-            folder = key[: at + len(delimiter)] if at >= 0 else None
+            folder = folder_of(key, prefix, delimiter) if delimiter else None
             item = _WITHOUT_VALUE if keys_only or folder is not None else item_of(row)
             more_bytes = len(key) + len(item.value) if folder is None else len(folder)
             some = len(items) + len(folders)
@@ -143,6 +142,15 @@ class RangeReader:
         return _replaced(
             rows, self._former.descending(bound) if reverse else self._former.ascending(start), reverse
         )
+
+
+def folder_of(key: bytes, prefix: bytes, delimiter: bytes) -> bytes | None:
+    """A stored key up to the first ``delimiter`` after ``prefix``; None if it has none. Those two apply to
+    the key as its client knows it, which begins with ``prefix``.
+    """
+    name = client_key(key) if key.startswith(FIRST_KEY) else key
+    at = name.find(delimiter, len(prefix))
+    return None if at < 0 else key[: at + len(delimiter) + len(key) - len(name)]
 
 
 def _replaced(

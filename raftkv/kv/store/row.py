@@ -16,6 +16,10 @@ bytes  field
 ..     content type          UTF-8
 ..     value                 the rest
 =====  ====================  =======================================================
+
+Rows have two key spaces (decision 70). Those before ``FIRST_KEY`` are *reserved* for accounts, locks,
+elections, services and shards. Clients' keys fill all the rest. The APIs translate with ``stored_key`` and
+``client_key``, and everything below them uses stored keys.
 """
 
 from __future__ import annotations
@@ -24,7 +28,7 @@ from collections.abc import Callable
 from struct import Struct
 from typing import NamedTuple
 
-FIRST_KEY = b"\x01"  # smaller ones are reserved
+FIRST_KEY = b"\x00\xff"  # the stored form of the smallest key of clients, a single NUL byte
 ACCOUNTS = b"\x00auth/"  # the prefix of users, roles and tokens
 MAX_REVISION = (1 << 63) - 1  # never reached; snapshots with larger ones are rejected
 
@@ -40,6 +44,29 @@ new_tuple = tuple.__new__  # NB: calling a class of named tuples takes twice as 
 pack_header = _HEADER.pack
 _unpack_lease: Callable[[bytes, int], tuple[int]] = _LEASE.unpack_from
 unpack_header: Callable[[bytes], tuple[int, int, int, int]] = _HEADER.unpack_from
+
+
+def stored_key(key: bytes) -> bytes:
+    """Where a client's key is stored: never at a reserved key. Only a key that begins with NUL changes.
+
+    Order and prefixes are preserved, so it translates the bounds of ranges, too. b"" is the first key.
+    """
+    return key if key and key[0] else FIRST_KEY + key[1:]
+
+
+def client_key(key: bytes) -> bytes:
+    """The reverse of ``stored_key``. Raises ValueError for a reserved key, so that no response shows one.
+
+    Loops over many keys save the call with ``key if key[0] else client_key(key)``.
+    """
+    if key < FIRST_KEY:
+        raise ValueError("a reserved key can't be shown to a client")
+    return key if key[0] else b"\0" + key[len(FIRST_KEY) :]
+
+
+def key_text(key: bytes) -> str:
+    """A stored key, for a message."""
+    return (key if key < FIRST_KEY else client_key(key)).decode("utf-8", "backslashreplace")
 
 
 class Item(NamedTuple):
