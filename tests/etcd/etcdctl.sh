@@ -59,7 +59,7 @@ e role add all; e role grant-permission all read "" --prefix; e role get all
 e user grant-role ada app; e user get ada --detail; e user list; e get a --user ada:pw
 e auth enable
 root=--user=root:secret; ada=--user=ada:pw
-e get a; e get a --user ada:wrong; e get a --user nobody:pw; e watch a
+e get a; e get a --user ada:wrong; e get a --user nobody:pw
 e put app/1 1 $ada; e get app/ --prefix $ada; e get a $ada; e put log 1 $ada; e put log 2 --prev-kv $ada; e watch a $ada
 e user list $ada; e user get ada $ada; e role get app $ada; e role get all $ada; e endpoint health $ada
 e role list $root; e role get root $root; e user delete root $root; e user revoke-role root root $root

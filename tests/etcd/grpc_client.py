@@ -14,7 +14,7 @@ from raftkv.etcd.api.calls import GRPC_METHODS
 from raftkv.etcd.formats.messages import class_of
 from tests.etcd.servers import DEADLINE_S
 
-METHODS = {path.decode().rpartition("/")[2]: each for path, each in GRPC_METHODS.items()}
+METHODS = {path.decode().rpartition("/")[2]: each for path, each in GRPC_METHODS.items() if not each.is_probe}
 
 
 def message_types(name: str) -> tuple[str, Any, Any]:

@@ -34,7 +34,8 @@ ROWS: list[tuple[str, dict[str, Any], str]] = [
     ("Txn", {"failure": [{"request_txn": {"compare": [KEY], "success": [{"request_put": KEY}]}}]}, "both"),
     ("LeaseGrant", {}, f"{WRITE} other"),
     ("LeaseLeases", {}, f"{READ} other"),
-    ("LeaseTimeToLive", LEASE, READ),
+    ("LeaseTimeToLive", LEASE, ANYONE),
+    ("LeaseTimeToLive", LEASE | {"keys": True}, READ),
     *[(name, LEASE, WRITE) for name in ("LeaseRevoke", "LeaseKeepAlive")],
     *[(name, NAME | {"lease": 1}, "both") for name in ("Lock", "Campaign")],
     *[(name, NAME, READ) for name in ("Leader", "Observe")],
@@ -95,7 +96,7 @@ def test_without_valid_credentials(gateway: Server, rpc: Grpc, token: str, text:
     rpc("AuthEnable")  # until now, a token is ignored
     for name in METHODS.keys() - {"Authenticate", "Watch"}:
         assert error_of(rpc, name, {}).endswith(text), name
-    assert error_of(rpc, "Watch", {"create_request": KEY}).endswith(text if token else "permission denied")
+    assert error_of(rpc, "Watch", {"create_request": KEY}).endswith(text)
     for path in JSON_METHODS:
         assert (text in str(gateway.call(path, create_request=KEY))) != path.endswith("/authenticate")
     assert [gateway.send(path, method="GET")[0] for path in ("/version", "/health")] == [200, 200]

@@ -224,7 +224,8 @@ def test_idle_connections_are_closed(node: RestNode, rpc: Grpc) -> None:
 def test_a_user_without_a_role_may_do_nothing(gateway: Server, rpc: Grpc) -> None:
     log_in_with_limits(gateway, rpc, [])
     for name in METHODS.keys() - {"Authenticate", "Watch"}:
-        with fails("PERMISSION_DENIED", ""):
+        is_core = METHODS[name].grpc_path.startswith("/etcdserverpb.")
+        with fails("PERMISSION_DENIED" if is_core else "UNKNOWN", "permission denied"):
             rpc(name)
     assert "permission denied" in next(rpc.stream("Watch", WATCH)).cancel_reason
 

@@ -9,7 +9,7 @@ from base64 import b64decode
 from collections.abc import Callable
 from contextlib import suppress
 
-from raftkv.database.auth.account_rows import Role, User
+from raftkv.database.auth.account_rows import Role, User, is_name
 from raftkv.database.auth.accounts import ROOT, Accounts
 from raftkv.database.auth.passwords import MAX_CHARS, hashed, is_bcrypt
 from raftkv.database.auth.permissions import Action, Permission
@@ -153,7 +153,10 @@ async def revoke_role(call: EtcdCall, request: Message) -> Fields:
 
 
 async def _change_user(call: EtcdCall, name: str, changed: Callable[[User], User]) -> Fields:
-    await call.database.accounts.update_user(name, lambda user: changed(_user(user)), deadline=call.deadline)
+    accounts = call.database.accounts
+    if not is_name(name):
+        raise impossible("user name not found")
+    await accounts.update_user(name, lambda user: changed(_user(user)), deadline=call.deadline)
     return {"header": call.header()}
 
 
@@ -217,7 +220,8 @@ async def delete_role(call: EtcdCall, request: Message) -> Fields:
 
 @method(f"{_AUTH}.RoleGrantPermission", "auth/role/grant")
 async def grant_permission(call: EtcdCall, request: Message) -> Fields:
-    accounts, given = call.database.accounts, request.perm
+    call.database.etcd.require_admin()
+    given = request.perm
     if not request.HasField("perm") or given.permType not in _ACTIONS:
         raise invalid("permission not given")
     if not (given.key or given.range_end):
@@ -227,8 +231,7 @@ async def grant_permission(call: EtcdCall, request: Message) -> Fields:
     def granted(role: Role | None) -> list[Permission]:
         return sorted([*_without(role, given), new], key=lambda each: each.start)
 
-    await accounts.update_role(request.name, granted, deadline=call.deadline)
-    return {"header": call.header()}
+    return await _change_role(call, request.name, granted)
 
 
 @method(f"{_AUTH}.RoleRevokePermission", "auth/role/revoke")
@@ -238,7 +241,16 @@ async def revoke_permission(call: EtcdCall, request: Message) -> Fields:
             raise impossible("permission is not granted to the role")
         return left
 
-    await call.database.accounts.update_role(request.role, revoked, deadline=call.deadline)
+    return await _change_role(call, request.role, revoked)
+
+
+async def _change_role(
+    call: EtcdCall, name: str, changed: Callable[[Role | None], list[Permission]]
+) -> Fields:
+    accounts = call.database.accounts
+    if not is_name(name):
+        raise impossible("role name not found")
+    await accounts.update_role(name, changed, deadline=call.deadline)
     return {"header": call.header()}
 
 

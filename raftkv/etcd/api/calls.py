@@ -24,7 +24,7 @@ from raftkv.api.http.events import SharedEvents
 from raftkv.api.http.logins import count
 from raftkv.database import Database
 from raftkv.database.auth.usage import Usage
-from raftkv.database.large_requests import TimeSlice
+from raftkv.database.large_requests import TimeSlice, next_slice
 from raftkv.errors import Outcome, RaftkvError, UserLimit
 from raftkv.etcd.api.status import Code, Status
 from raftkv.etcd.formats.messages import POOL, Descriptor, Fields, Format, Message
@@ -44,7 +44,8 @@ _MAX_WAITING_BYTES = 8 << 20  # of the requests in one stream
 @dataclass(slots=True)
 class Method:
     """``is_read``: it changes nothing. ``is_open``: it needs no credentials. ``shows_state``: of the node or
-    its cluster, also without a quorum. ``waits``: it may take any time.
+    its cluster, also without a quorum. ``waits``: it may take any time. ``is_probe``: it doesn't use the
+    store, and isn't audited.
     """
 
     grpc_path: str
@@ -57,6 +58,7 @@ class Method:
     is_open: bool = False
     shows_state: bool = False
     waits: bool = False
+    is_probe: bool = False
 
 
 GRPC_METHODS: dict[bytes, Method] = {}
@@ -92,6 +94,8 @@ class CallContext:
         self.max_stream_message_bytes = 2 * self.limits.max_key_bytes + _FIELDS_BYTES
         self.events = SharedEvents[bytes]()
         self.whole_store = asyncio.Semaphore(self.limits.max_backups)  # for calls that read all of it
+        self.health_watches = 0
+        self.draining = asyncio.Event()
         self.time = asyncio.get_running_loop().time
 
 
@@ -101,6 +105,7 @@ class EtcdCall:
     format: Format
     token = ""
     needs_leader = False  # its client wants an error as soon as there is none
+    is_compressed = False  # its requests may be
     has_ended = False  # no more requests will come
     request_bytes = 0  # of the last request
     operation: EtcdOperation | None = None  # for the audit log
@@ -146,7 +151,7 @@ class EtcdCall:
 
     def record(self, error: Status | None = None) -> None:
         """Write the call, with its ``operation``, to the audit log if there is one."""
-        if self.context.audit is not None:
+        if self.context.audit is not None and not self.method.is_probe:
             database = None if self.method.is_open and error else getattr(self, "database", None)
             commands: list[UserCommand] = [] if self.operation is None else [Etcd(self.operation)]
             record = AuditRecord(
@@ -197,6 +202,8 @@ class EtcdCall:
         """The next request; None: there are no more."""
         while not (self.requests or self.has_ended):
             await self.wait()
+        if self.is_compressed:
+            await next_slice()  # a few bytes can take milliseconds, and thousands of calls can arrive at once
         return self.take() if self.requests else None
 
     def take(self) -> Message:
@@ -204,11 +211,17 @@ class EtcdCall:
         data, is_stream = self.requests.popleft(), self.method.takes_stream
         if is_stream:
             self._count_waiting(-len(data) - _MESSAGE_BYTES)
+        if self.is_compressed:
+            data = self.decompress(data)
         self.request_bytes = len(data)
         try:
             return self.format.decode(self.method.request, data)
         except ValueError as error:
             raise Status(Code.UNKNOWN if is_stream else Code.INVALID_ARGUMENT, str(error)) from None
+
+    def decompress(self, request: bytes) -> bytes:
+        """For a transport that sets ``is_compressed``. The result has at most ``max_message_bytes``."""
+        raise NotImplementedError
 
     def admit(self, most: int) -> int:
         """How many of a stream's next requests may be taken now, up to ``most``. Beyond its user's rate, they

@@ -8,6 +8,7 @@ docs/decisions.
 from __future__ import annotations
 
 import asyncio
+import zlib
 from contextlib import suppress
 from struct import Struct
 from typing import Any
@@ -30,6 +31,7 @@ _PREFIX = Struct(">?I")  # is compressed, size
 _HEAD = ((b":status", b"200"), (b"content-type", b"application/grpc"))
 _OK = ((b"grpc-status", b"0"),)
 _PRINTABLE = bytes(range(0x20, 0x7F)).replace(b"%", b"")
+_GZIP = 16 + zlib.MAX_WBITS
 _WINDOW_BYTES = 4 << 20
 _READ_BYTES = 4 << 10  # between two looks at the clock
 _WRITE_BYTES = 1 << 20  # in one pass of the event loop
@@ -135,6 +137,7 @@ class GrpcConnection(asyncio.Protocol):
             call.stream, call.has_ended = stream, has_ended
             call.token = (headers.get(b"token") or headers.get(b"authorization", b"")).decode("latin-1")
             call.needs_leader = headers.get(b"hasleader") == b"true"
+            call.is_compressed = headers.get(b"grpc-encoding") == b"gzip"
             call.count_requests(0 if method.waits else _CALL_BYTES)
             self._loop.create_task(server.run(call))
 
@@ -221,6 +224,10 @@ class GrpcConnection(asyncio.Protocol):
         in_batches(_GrpcCall.cancel, self.calls.values())
 
 
+class _Gzipped(bytes):
+    """A request that is decompressed when it is taken, after the credentials were checked."""
+
+
 class _GrpcCall(EtcdCall):
     format = Protobuf()
     connection: GrpcConnection
@@ -248,19 +255,36 @@ class _GrpcCall(EtcdCall):
         at = 0
         while len(data) - at >= _PREFIX.size and not self.has_ended:
             is_compressed, size_bytes = _PREFIX.unpack_from(data, at)
-            if is_compressed:
-                raise Status(Code.UNIMPLEMENTED, "grpc: compressed requests aren't supported")
+            if is_compressed and not self.is_compressed:
+                raise Status(Code.UNIMPLEMENTED, "grpc: this compression isn't supported: use gzip, or none")
             if size_bytes > self.max_message_bytes:
                 raise too_large(size_bytes, self.max_message_bytes)
             if (end := at + _PREFIX.size + size_bytes) > len(data):
                 break
-            self.feed(bytes(data[at + _PREFIX.size : end]))
+            self.feed((_Gzipped if is_compressed else bytes)(data[at + _PREFIX.size : end]))
             at, self.has_ended = end, not self.method.takes_stream
         if at or self._partial is None:
             self._partial = bytearray(data[at:]) if at < len(data) else None
-        if len(data) > max(self._counted_bytes, _CALL_BYTES) and not self.method.waits:
+        self._hold_request(len(data))
+
+    def _hold_request(self, size_bytes: int) -> None:
+        if size_bytes > max(self._counted_bytes, _CALL_BYTES) and not self.method.waits:
             self.context.budget.check()
-            self.count_requests(len(data))
+            self.count_requests(size_bytes)
+
+    def decompress(self, request: bytes) -> bytes:
+        if type(request) is not _Gzipped:
+            return request
+        decompressor, most_bytes = zlib.decompressobj(_GZIP), self.max_message_bytes
+        with suppress(zlib.error):
+            message = decompressor.decompress(request, most_bytes + 1)
+            if len(message) > most_bytes:
+                text = f"grpc: received message after decompression larger than max {most_bytes}"
+                raise Status(Code.RESOURCE_EXHAUSTED, text)
+            if decompressor.eof and not decompressor.unused_data:
+                self._hold_request(len(message))
+                return message
+        raise Status(Code.INTERNAL, "grpc: failed to decompress the received message: it isn't valid gzip")
 
     def cancel(self) -> None:
         if self.task is None:

@@ -60,7 +60,7 @@ async def keep_alive(call: EtcdCall) -> None:
 @method("etcdserverpb.Lease.LeaseTimeToLive", "lease/timetolive", "kv/lease/timetolive", is_read=True)
 async def time_to_live(call: EtcdCall, request: Message) -> Fields:
     await call.database.service.barrier(call.deadline)
-    found = call.database.lease(request.ID)
+    found = call.context.database.lease(request.ID)  # as in etcd, only its keys need a permission
     if found is None:
         return {"header": call.header(), "ID": request.ID, "TTL": -1}
     keys = call.database.leased_keys(request.ID) if request.keys else []

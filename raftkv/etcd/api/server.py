@@ -13,9 +13,10 @@ from raftkv.api.http.client_certificates import CERTIFICATE_REQUIRED
 from raftkv.api.http.logins import STATE_TIMEOUT_S, count
 from raftkv.base.logs import get_logger
 from raftkv.database import Database
+from raftkv.database.authorized import UserDatabase
 from raftkv.database.large_requests import LARGE_BYTES, in_batches, pause_if_large
 from raftkv.errors import Outcome, PermissionDenied, RaftkvError, TooManyRequests, Unauthenticated
-from raftkv.etcd.api import auth, keys, leases, locks, maintenance, members, watch
+from raftkv.etcd.api import auth, health, keys, leases, locks, maintenance, members, watch
 from raftkv.etcd.api.calls import CallContext, EtcdCall
 from raftkv.etcd.api.status import NO_LEADER, STOPPED, Code, Status, invalid, status_of, too_large
 from raftkv.etcd.formats.messages import Fields, Message
@@ -23,7 +24,7 @@ from raftkv.kv.store.fair_share import FairShares, share_used_up
 
 logger = get_logger(__name__)
 
-SERVICES = (keys, watch, leases, members, maintenance, auth, locks)  # they declare the methods
+SERVICES = (keys, watch, leases, members, maintenance, auth, locks, health)  # they declare the methods
 
 _MAX_STRANGERS, _MAX_STRANGE_BYTES = 100, 16 << 10
 # The fields of requests that the audit log shows. Never values or passwords.
@@ -34,6 +35,11 @@ _AUDITED_RANGE = frozenset({"key", "range_end"})  # of a permission
 _MAX_AUDITED_CHARS = 4 << 10
 _WAITING_BYTES = 1 << 10  # for each request per second that a user may send
 _AUTH = "/etcdserverpb.Auth/"  # it also works during an import: credentials can always be revoked
+# etcd's locks and elections are clients of its other services, and pass on only the text of their errors.
+_RECIPES = ("/v3lockpb.", "/v3electionpb.")
+_AUTH_ERRORS = {
+    f"etcdserver: {text}" for text in ("user name is empty", "invalid auth token", "permission denied")
+}
 _CHECK_S = 0.5
 _NO_LEADER_MS = 3_000  # as in etcd
 
@@ -79,6 +85,8 @@ class EtcdServer:
             self._forget_waiting(call)
         self._strangers.pop(call, None)
         call.record(status)
+        if status is not None and status.detail in _AUTH_ERRORS and method.grpc_path.startswith(_RECIPES):
+            status = Status(Code.UNKNOWN, status.detail)
         call.finish(encoded, status)
 
     async def _handle(self, call: EtcdCall) -> Fields | None:
@@ -91,7 +99,7 @@ class EtcdServer:
             return None
         if call.needs_leader and self._lacks_leader(_NO_LEADER_MS):
             raise Status(Code.UNAVAILABLE, NO_LEADER)
-        if not database.etcd.is_ready() and not method.shows_state:
+        if not (method.is_probe or database.etcd.is_ready() or method.shows_state):
             await database.etcd.prepare(call.deadline)
             if database.etcd.is_loading and not method.grpc_path.startswith(_AUTH):
                 raise Status(Code.UNAVAILABLE, "raftkv: the import from etcd isn't complete yet")
@@ -99,7 +107,7 @@ class EtcdServer:
             self._admit_waiting(call)
         if method.takes_stream:
             return await method.handler(call)
-        request = call.take() if call.requests else await self._receive(call)
+        request = call.take() if call.requests and not call.is_compressed else await self._receive(call)
         if call.request_bytes > self._limits.max_request_bytes:
             self._check_size(request.ByteSize())
         if call.request_bytes > LARGE_BYTES:
@@ -181,15 +189,22 @@ class EtcdServer:
             return self._database
         if call.token:
             database = await self._logins.of_etcd_token(call.token, deadline)
-        elif (certified := self._logins.of_certificate(transport)) is not None:
-            database = certified
         else:
-            raise invalid("user name is empty")
+            database = self._database_of_certificate(transport)
         call.database = database  # for the audit log, also if it is rejected now
         database.session.require_role()
         call.usage = database.session.usage
         if call.usage is not None and call.connection.transport is not None:
             count(call.usage, call.connection)
+        return database
+
+    def _database_of_certificate(self, transport: Any) -> UserDatabase:
+        try:
+            database = self._logins.of_certificate(transport)
+        except Unauthenticated as error:  # for etcd, it names a user without permissions
+            raise PermissionDenied(error.detail) from None
+        if database is None:
+            raise invalid("user name is empty")
         return database
 
     # -- calls that wait -----------------------------------------------------------------------------------
@@ -241,6 +256,7 @@ class EtcdServer:
 
     def drain(self) -> None:
         """The node is stopping."""
+        self.context.draining.set()
         in_batches(lambda call: call.abort(Status(Code.UNAVAILABLE, STOPPED)), self._waiting)
 
 

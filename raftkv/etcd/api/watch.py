@@ -21,7 +21,7 @@ from raftkv.errors import PermissionDenied, TooManyRequests, Unauthenticated, Us
 from raftkv.etcd.api.calls import EtcdCall, method
 from raftkv.etcd.api.keys import span_of
 from raftkv.etcd.api.status import Status, status_of
-from raftkv.etcd.formats.messages import Fields, Message, Protobuf, key_value
+from raftkv.etcd.formats.messages import Fields, Message, key_value
 from raftkv.kv.commands.etcd import EtcdRange
 from raftkv.kv.store.row import MAX_REVISION, client_key, item_of
 
@@ -44,8 +44,6 @@ async def watch(call: EtcdCall) -> None:
 
 async def reject(call: EtcdCall, error: Status) -> None:
     """Answer a stream without valid credentials, for a moment."""
-    if not call.token and isinstance(call.format, Protobuf):
-        error = status_of(PermissionDenied("as etcdctl shows it with etcd 3.5.1"))
     with suppress(TimeoutError):
         async with asyncio.timeout_at(call.deadline):
             while (request := await call.receive()) is not None:
