@@ -16,6 +16,7 @@ from raftkv.client.client import AsyncClient
 from raftkv.config import EXIT_CONFIG, Address, Config, parse_cluster
 from raftkv.consensus.types import NodeId
 from raftkv.database import Database
+from raftkv.database.embedded import EmbeddedDatabase
 from raftkv.errors import NoQuorum, StartError
 from raftkv.kv.commands.commands import Custom
 from raftkv.kv.commands.results import CustomResult
@@ -136,13 +137,13 @@ class Node:
         return AsyncClient(self.url, **own | options)
 
     @property
-    def database(self) -> Database:
+    def database(self) -> EmbeddedDatabase:
         """The keys, without HTTP, as in ``await node.database.put(b"k", b"v", deadline=loop.time() + 5)``.
 
-        This is ``raftkv.database.Database``, the low-level interface of the node's own APIs. Most programs
-        use ``client`` instead. Reading this raises ``RuntimeError`` until the cluster is created.
+        It has ``get``, ``put``, ``delete``, ``grant_lease``, ``renew_lease`` and ``revoke_lease``. For the
+        rest, use ``client``. Reading this raises ``RuntimeError`` until the cluster is created.
         """
-        return self._started.database
+        return EmbeddedDatabase(self._started.database)
 
     # -- the program's own machine -------------------------------------------------------------------------
 

@@ -15,14 +15,14 @@ import raftkv.testing
 from raftkv.client import blocking, blocking_recipes
 from raftkv.client import operations as client_operations
 from raftkv.consensus.types import Timing
-from raftkv.database import Database
+from raftkv.database.embedded import EmbeddedDatabase
 from raftkv.kv.commands import operations
 from raftkv.verify.history import Operation
 
 EXPORTS = [getattr(package, name) for package in (raftkv, raftkv.testing) for name in package.__all__]
 CLASSES = [each for each in EXPORTS if inspect.isclass(each)]
 # ``Node.database`` and ``Config.timing`` lead into the node, and ``Sim.history`` to ``raftkv.verify``.
-OF_OTHER_PACKAGES = {Database, Timing, Operation}
+OF_OTHER_PACKAGES = {EmbeddedDatabase, Timing, Operation}
 
 
 def is_ours(thing: object) -> bool:

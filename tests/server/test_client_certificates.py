@@ -149,7 +149,9 @@ async def test_groups_reach_each_other(tmp_path: Path) -> None:
         call = clients[0]._caller.call
         await call(json_request("POST", "/v1/groups", {"name": "g2", "urls": [other.url]}), DEADLINE_S)
         await call(Request("POST", "/v1/moves"), DEADLINE_S)
-        while not other.database.sharding.shards or not any(other.database.sharding.shards.serving):
+        while not other._started.database.sharding.shards or not any(
+            other._started.database.sharding.shards.serving
+        ):
             await call(Request("GET", "/v1/shards"), DEADLINE_S)
         for number in range(20):
             await clients[0].put(f"k{number}", "v", timeout=DEADLINE_S)

@@ -24,7 +24,7 @@ def deadline() -> float:
 
 
 async def enter(state: str, node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
-    database = node.database
+    database = node._started.database
     if state in ("loading", "following"):
         await database.delete(b"k", deadline=deadline())
         parts: list[ImportPart] = [BeginImport(), FollowImport()]
@@ -77,14 +77,14 @@ async def test_while_no_key_can_be_written(
                     await client.get("k")
                 with pytest.raises(Unauthenticated):
                     await anext(aiter(watch))
-        assert (node.database.revision == revision) is node.database.etcd.is_importing
+        assert (node.database.revision == revision) is node._started.database.etcd.is_importing
 
 
 async def test_concurrent_changes_during_an_import_do_not_undo_each_other(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with running(with_token(tmp_path)[0]) as node:
-        accounts = node.database.accounts
+        accounts = node._started.database.accounts
         await enter("following", node, monkeypatch)
         await accounts.update_user("ada", lambda _: User("ada", ("a", "b", "c")), deadline=deadline())
 

@@ -109,11 +109,11 @@ async def test_a_waiter_keeps_its_place_while_its_token_is_replaced(tmp_path: Pa
     """Else the end of an old request could even delete a place that a newer one was granted."""
     config, file = with_token(tmp_path)
     async with running(config) as node, node.client(learn=False) as client:
-        places = partial(node.database.queues.places, Queue(LOCK, b"job"))
+        places = partial(node._started.database.queues.places, Queue(LOCK, b"job"))
         first, second = client.lock("job", ttl=3600), client.lock("job", ttl=3600)
         await first.acquire()
         waiting = asyncio.create_task(second.acquire())
-        await until(lambda: len(places()) == 2 and node.database._hub.for_queues > 0)
+        await until(lambda: len(places()) == 2 and node._started.database._hub.for_queues > 0)
         _, place = places()
         await rotate(node, file, NEW)
         await first.release()
@@ -169,8 +169,8 @@ async def test_a_forwarded_watch_ends_with_the_root_token_of_its_node(tmp_path: 
     ):
         await add_group(other, client)
         groups = {
-            SENDER: str(other.database.sharding.identity),
-            RECEIVER: str(home.database.sharding.identity),
+            SENDER: str(other._started.database.sharding.identity),
+            RECEIVER: str(home._started.database.sharding.identity),
         }
         await watch_until_rotation(
             home, file, "k", {FORWARDED: HOST, NODE_TOKEN: OLD, CERTIFIED: NODE_URI, **groups}
@@ -239,7 +239,10 @@ async def shard(other: Node, client: AsyncClient) -> None:
     call = client._caller.call
     await add_group(other, client)
     await call(Request("POST", "/v1/moves"))
-    while not other.database.sharding.shards or sum(map(bool, other.database.sharding.shards.serving)) < 8:
+    while (
+        not other._started.database.sharding.shards
+        or sum(map(bool, other._started.database.sharding.shards.serving)) < 8
+    ):
         await call(Request("GET", "/v1/shards"))
 
 

@@ -35,7 +35,7 @@ from raftkv.api.rest.parts import read_parts
 from raftkv.database.large_requests import TimeSlice, pause_if_large
 from raftkv.errors import LeaseExists, NoSuchLease, TooManyLeases
 from raftkv.kv.store.lease import MAX_CHOSEN_ID, MAX_ID, MIN_ID
-from raftkv.kv.store.row import FIRST_KEY, client_key
+from raftkv.kv.store.row import FIRST_KEY, client_key, stored_key
 
 routes = Routes("leases")
 
@@ -128,7 +128,7 @@ async def grant_lease(request: Request) -> Response:
     body = await request.document(Grant)
     key = bytes_of("key", body.key, body.key_base64)
     result = await request.database.grant_lease(
-        ttl_ms(body.ttl), lease=body.id or 0, key=key, **request.write_options
+        ttl_ms(body.ttl), lease=body.id or 0, key=key and stored_key(key), **request.write_options
     )
     return request.respond(Granted(result.lease, result.ttl_ms, request.database.revision), status=201)
 
