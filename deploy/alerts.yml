@@ -60,6 +60,11 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: The store of {{ $labels.instance }} uses {{ $value | humanize1024 }}B, more than 90 % of its quota.
+      - alert: RaftkvEtcdAlarm
+        expr: max by (job, alarm) (raftkv_etcd_alarm) == 1
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.job }} has the alarm {{ $labels.alarm }}. Writes through etcd's API fail until it is disarmed."
       - alert: RaftkvCertificateExpires
         expr: raftkv_certificate_expiry_timestamp_seconds - time() < 7 * 86400
         labels: {severity: warning}

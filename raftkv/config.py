@@ -107,6 +107,9 @@ class Config:
     advertise_peer: Address | None = None
     """Address at which the other nodes reach this one; None: as in ``cluster``, else ``peer_listen``."""
 
+    metrics_listen: Address | None = None
+    """Another address for ``/metrics`` and the health checks, without TLS and credentials; None: none."""
+
     tls_cert: Path | None = None
     """Certificate of this node, in PEM format. With it, clients and other nodes must use TLS."""
 
@@ -397,7 +400,13 @@ class Config:
     @property
     def known_hosts(self) -> tuple[str, ...]:
         """``allow_host``, and the hosts in other options."""
-        named = (self.listen, self.peer_listen, self.advertise_peer, *self.cluster.values())
+        named = (
+            self.listen,
+            self.peer_listen,
+            self.metrics_listen,
+            self.advertise_peer,
+            *self.cluster.values(),
+        )
         hosts = (address.host.lower().rstrip(".") for address in named if address and not address.is_anywhere)
         return tuple(dict.fromkeys((*self.allow_host, *hosts)))
 

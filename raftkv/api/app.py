@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Sequence
 from functools import cache
 from time import perf_counter
 
@@ -16,6 +17,7 @@ from raftkv.api.admin import (
     imports,
     members,
     metrics,
+    probes,
     roles,
     shards,
     snapshot,
@@ -73,7 +75,7 @@ def _encoded_document() -> bytes:
 
 _MODULES = (
     *(kv, ranges, watch, txn, history, leases, locks, services, terraform, imports),
-    *(cluster, members, metrics, snapshot, users, roles, tokens, shards, groups, dashboard),
+    *(cluster, probes, members, metrics, snapshot, users, roles, tokens, shards, groups, dashboard),
 )
 ROUTES = [
     *routes.all,
@@ -84,6 +86,8 @@ ROUTES = [
 
 class Dispatcher:
     """Calls the handler of each request, and turns what it raises into a response."""
+
+    routes: Sequence[Route] = ROUTES
 
     def __init__(self, port: ClientPort, forwarding: Forwarding, extension: Extension | None) -> None:
         self._database, self._service = port.database, port.database.service
@@ -96,7 +100,7 @@ class Dispatcher:
         self._forwarding = forwarding
         self._extension = extension
         self._context = Context(port.limits, forwarding, port.audit)
-        self._router = Router(ROUTES)
+        self._router = Router(self.routes)
         self._in_progress = FairShares()  # requests. A connection with one is never closed to make room
 
     async def handle(self, http: web.BaseRequest, connection: Connection) -> web.StreamResponse:
@@ -306,6 +310,30 @@ class Dispatcher:
         location = f"{url.rstrip('/')}{http.rel_url.raw_path}{'?' if query else ''}{query}"
         headers = {"Location": location, "Raftkv-Node": service.node_id, "Raftkv-Leader": str(leader)}
         return web.Response(headers=headers, status=307)
+
+
+class MonitoringDispatcher(Dispatcher):
+    """For ``--metrics-listen``: only metrics and health checks, which need no credentials there."""
+
+    routes = tuple(each for each in ROUTES if each.path.startswith(("/metrics", "/livez", "/readyz")))
+
+    async def _respond(
+        self, exchange: Exchange, match: Match, extension: Extension | None
+    ) -> web.StreamResponse:
+        if (refusal := refusal_at_metrics_port(exchange.http)) is not None:
+            return refusal
+        return await super()._respond(exchange, match, extension)
+
+    async def _database_for(self, exchange: Exchange, route: Route | None) -> Database:
+        return self._database
+
+
+def refusal_at_metrics_port(http: web.BaseRequest) -> web.Response | None:
+    """None if the request is served there."""
+    if is_probe(http) or http.rel_url.raw_path == "/metrics":
+        return None
+    detail = "this port only has /metrics, /health, /livez and /readyz: use the node's client port"
+    return _closed_if_body_may_follow(http, problem(NotFound(detail)))
 
 
 def _not_found(http: web.BaseRequest) -> NotFound:

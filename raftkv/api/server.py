@@ -8,8 +8,9 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
+from dataclasses import replace
 
-from raftkv.api.app import Dispatcher
+from raftkv.api.app import Dispatcher, MonitoringDispatcher
 from raftkv.api.extension import ClientPort, Extension
 from raftkv.api.http.audit import AuditLog
 from raftkv.api.http.connection import Connection, http_server
@@ -23,6 +24,7 @@ from raftkv.database import Database
 
 _QUIET_S = 0.25  # while draining, connections that were idle for so long may be closed
 _POLL_S = 0.01
+_MONITORING_CONNECTIONS = 32  # they use reserved file descriptors
 _PASSES = 10  # of the event loop, in which errors reach the requests that wait
 
 
@@ -46,12 +48,22 @@ class RestServer:
         self._forwarding = Forwarding(database, self.traffic)
         self._dispatcher = Dispatcher(port, self._forwarding, self.extension)
         self._http = http_server(self._dispatcher.handle)
+        limits = replace(limits, max_connections=_MONITORING_CONNECTIONS, client_cert_auth=False)
+        self._monitors = Clients(limits, service.cluster_id)
+        port = replace(port, limits=limits, clients=self._monitors, audit=None)
+        self._monitoring = http_server(MonitoringDispatcher(port, self._forwarding, self.extension).handle)
 
     def __call__(self) -> asyncio.Protocol:
         """The protocol of a new connection."""
         if not self.clients.has_room():
             return Refusal(self.clients)
         return Connection(self._http, self.clients, None if self.extension is None else self.extension.http2)
+
+    def monitoring(self) -> asyncio.Protocol:
+        """The protocol of a new connection to ``--metrics-listen``. Clients can't use up its limits."""
+        if not self._monitors.has_room():
+            return Refusal(self._monitors)
+        return Connection(self._monitoring, self._monitors, None)
 
     async def drain(self, within_s: float) -> None:
         """Answer requests with ``Connection: close``, until no connection is left, or the others have been
@@ -81,12 +93,13 @@ class RestServer:
         self.traffic.is_draining = True
         for _ in range(_PASSES):
             await asyncio.sleep(0)
-        for connection in self.clients.all():
+        for connection in self.clients.all() + self._monitors.all():
             connection.cut_short()
         loop = asyncio.get_running_loop()
         deadline_s = loop.time() + within_s
-        while (left := self.clients.all()) and loop.time() < deadline_s:
+        while (left := self.clients.all() + self._monitors.all()) and loop.time() < deadline_s:
             for connection in left:
                 connection.close_idle()
             await asyncio.sleep(_POLL_S)
         await self._http.shutdown(_POLL_S)
+        await self._monitoring.shutdown(_POLL_S)

@@ -57,6 +57,10 @@ class NodeHistograms:
     """
     errors: defaultdict[str, int] = field(default_factory=lambda: defaultdict(int))
     """Error responses, by code."""
+    etcd_calls: defaultdict[tuple[str, str, str], int] = field(default_factory=lambda: defaultdict(int))
+    """Finished calls of etcd's API, by gRPC's path, type and code."""
+    etcd_failed_writes: int = 0
+    """Writes through etcd's API that weren't committed in time."""
     batch: Histogram = field(default_factory=commands)
     """Commands per batch of this node's clients."""
     commit: Histogram = field(default_factory=seconds)

@@ -98,13 +98,13 @@ def client_acceptor(
     return TcpAcceptor(protocol, on_shortage, tls=tls)
 
 
-async def listen(acceptor: TcpAcceptor, address: Address) -> None:
+async def listen(acceptor: TcpAcceptor, address: Address, option: str = "--listen") -> None:
     """Accept clients at ``address``. Raises ``StartError`` (73) if the port can't be used."""
     try:
         await acceptor.open(address.host, address.port)
     except OSError as error:
         reason = error.strerror or str(error)
-        detail = f"cannot listen for clients on {address}: {reason}. Choose another address with --listen"
+        detail = f"cannot listen for clients on {address}: {reason}. Choose another address with {option}"
         raise StartError(detail, EXIT_UNUSABLE) from None
 
 
@@ -114,10 +114,11 @@ class RestFrontEnd:
     def __init__(
         self, config: Config, database: Database, limits: ApiLimits, certificates: Certificates | None
     ) -> None:
-        self._listen = config.listen
+        self._listen, self._metrics_listen = config.listen, config.metrics_listen
         self._audit = None if config.audit_log is None else AuditLog(config.audit_log, config.node_id)
         self._api = RestServer(database, limits, self._audit, EtcdApi)
         self._acceptor = client_acceptor(self._api, certificates, self._api.clients.make_room)
+        self._monitoring = TcpAcceptor(self._api.monitoring)
 
     async def open(self) -> None:
         try:
@@ -126,6 +127,8 @@ class RestFrontEnd:
         except OSError as error:
             raise StartError(f"cannot write the audit log: {error}", EXIT_UNUSABLE) from None
         await listen(self._acceptor, self._listen)
+        if self._metrics_listen is not None:
+            await listen(self._monitoring, self._metrics_listen, "--metrics-listen")
 
     async def close(self) -> None:
         await self._acceptor.close()
@@ -134,6 +137,7 @@ class RestFrontEnd:
         await self._api.drain(within_s)
 
     async def shutdown(self) -> None:
+        await self._monitoring.close()
         await self._api.close(_GOODBYE_S)
         if self._audit is not None:
             await self._audit.close()

@@ -27,6 +27,7 @@ from raftkv.server.bootstrap import start
 from raftkv.server.bootstrap.rules import InitialMember, admission, decode_answer, encode_answer
 from raftkv.server.driver import Driver
 from raftkv.server.environment import Environment, FrontEnd, Intervals, NodeCore, Peers
+from raftkv.server.monitors.alarms import AlarmMonitor
 from raftkv.server.monitors.damage import DamageMonitor
 from raftkv.server.monitors.disk_space import DiskSpace, OwnSpace, majority_free_bytes
 from raftkv.server.monitors.eviction import RejectionMonitor
@@ -156,6 +157,7 @@ class NodeRuntime:
         self._memory = MemoryMonitor(core, self._snapshots.own, self._housekeeping)
         self._comparison = StateComparison(core, self._on_fatal)
         self._log_monitor = LogMonitor(core)
+        self._alarms = AlarmMonitor(core.machine)
         self.service = NodeService(
             core,
             members=self._members,
@@ -256,6 +258,7 @@ class NodeRuntime:
             self._note_links()
             self._members.check()
             self._memory.check()
+            self._alarms.check()
             self._rejection.check()
             self._comparison.compare(self._network.views())
             await asyncio.sleep(self._intervals.status_s)

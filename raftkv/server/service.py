@@ -8,6 +8,7 @@ from typing import Any
 
 from raftkv.consensus.roles import Leader
 from raftkv.consensus.types import Index, NodeId
+from raftkv.database.etcd import alarms
 from raftkv.errors import Outcome, TimedOut
 from raftkv.history.archive import Archive
 from raftkv.server.environment import NodeCore
@@ -148,6 +149,7 @@ class NodeService:
             **self.summary(),
             "consensus": self._config.consensus,
             "alarm": self._comparison.alarm,
+            "etcd_alarms": alarms.explained(self._machine),
             "repairing": node.is_repairing,
             "damage": self._damage.status(),
             "cluster_id": self.cluster_id,

@@ -89,7 +89,9 @@ ROWS: Mapping[str, Row] = {
     # -- the cluster. For etcd's API, see tests/etcd/test_access.py
     "POST /v1/import": Row("", body=encode(EtcdImport(1, 1, FinishImport())), status=409),
     "GET /livez": Row("open"),
+    "GET /livez/serializable_read": Row("open"),
     "GET /readyz": Row("open"),
+    "GET /readyz/{check}": Row("open", "/readyz/linearizable_read"),
     "GET /ui": Row("open"),
     "GET /ui/{file}": Row("open", "/ui/style.css"),
     "GET /v1/overview": Row(ANYONE),
@@ -176,7 +178,9 @@ def test_every_route_has_a_row() -> None:
     assert {route.name for route in ROUTES} == set(ROWS)
     assert {route.name for route in ROUTES if route.is_open} == {
         "GET /livez",
+        "GET /livez/serializable_read",
         "GET /readyz",
+        "GET /readyz/{check}",
         "GET /ui",
         "GET /ui/{file}",
     }

@@ -102,3 +102,19 @@ def test_a_node_that_stops_is_not_ready(node: RestNode, client: Connection) -> N
     node.service.barrier_error = ShuttingDown("going")
     reply = client.request("GET", "/readyz")
     assert (reply.status, reply.json["code"]) == (503, "shutting_down")
+
+
+@pytest.mark.parametrize("failing", ["", "linearizable_read", "data_corruption", "non_learner"])
+def test_the_checks_of_etcd(node: RestNode, client: Connection, failing: str) -> None:
+    service = node.service
+    service.status_report = {"learners": ["n1"] * (failing == "non_learner")}
+    service.barrier_error = NoQuorum("there is none") if failing == "linearizable_read" else None
+    service.machine.etcd.alarms = [(7, 2 if failing == "data_corruption" else 1)]
+    is_ready = failing in ("", "non_learner")  # a learner serves all requests
+    expected = {"/readyz": is_ready, "/livez/serializable_read?verbose": True, "/livez?exclude=x": True}
+    for check in ("linearizable_read", "serializable_read", "data_corruption", "non_learner"):
+        expected[f"/readyz/{check}?verbose"] = check != failing
+        expected[f"/readyz?exclude={check}&exclude=unknown"] = is_ready or check == failing
+    for target, passes in expected.items():
+        assert client.request("GET", target).status == (200 if passes else 503), target
+    assert client.request("GET", "/readyz/unknown").status == 404

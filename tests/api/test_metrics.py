@@ -146,5 +146,5 @@ def test_every_metric_is_explained(node: RestNode, client: Connection) -> None:
     client.request("GET", "/nowhere")
     text = (Path(__file__).parents[2] / "docs" / "reference" / "metrics.md").read_text()
     names = {re.sub("_(bucket|count|sum|created)$", "", key[0]) for key in scraped(node, client)}
-    ours = {name for name in names if name.startswith("raftkv_")} - {"raftkv_node_info"}
+    ours = {name for name in names if name.startswith(("raftkv_", "etcd_", "grpc_"))} - {"raftkv_node_info"}
     assert not {name for name in ours if f"`{name}" not in text}

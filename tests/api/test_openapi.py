@@ -35,7 +35,12 @@ TAKES = re.compile(r"unknown query parameter 'nonsense'; this request takes (.*)
 def filled(path: str) -> str:
     """A path that the template stands for."""
     return path.format(
-        key="k", file="style.css", name="n", shard="1", id="a~0123456789ab" if "tokens" in path else "1"
+        check="linearizable_read",
+        key="k",
+        file="style.css",
+        name="n",
+        shard="1",
+        id="a~0123456789ab" if "tokens" in path else "1",
     )
 
 
@@ -93,7 +98,7 @@ def test_no_other_method_is_answered(client: Connection, path: str) -> None:
 
 @pytest.mark.parametrize(("method", "path"), OPERATIONS)
 def test_the_query_parameters_are_those_that_are_taken(client: Connection, method: str, path: str) -> None:
-    if path in ("/livez", "/ui", "/ui/{file}"):  # probes and links have habits of their own
+    if path.startswith(("/livez", "/ui")):  # probes and links have habits of their own
         assert client.request(method, f"{filled(path)}?nonsense=1").status == 200
         return
     reply = client.request(method, f"{filled(path)}?nonsense=1")

@@ -12,6 +12,7 @@ tests:
       - {series: 'raftkv_peer_connected{job="raftkv", instance="n1", peer="n2"}', values: "1x60 0x4 1x60"}
       - {series: 'raftkv_data_differs{job="raftkv", instance="n1"}', values: "0x120"}
       - {series: 'raftkv_disk_full{job="raftkv", instance="n1"}', values: "0x120"}
+      - {series: 'raftkv_etcd_alarm{job="raftkv", instance="n1", alarm="NOSPACE"}', values: "0x120"}
       - {series: 'raftkv_log_stuck{job="raftkv", instance="n1"}', values: "0x120"}
       - {series: 'raftkv_damage_found_total{job="raftkv", instance="n1"}', values: "0x120"}
       - {series: 'raftkv_repairing{job="raftkv", instance="n1"}', values: "0x120"}
@@ -38,6 +39,7 @@ tests:
       - {series: 'raftkv_peer_connected{job="raftkv", instance="n1", peer="n2"}', values: "0x120"}
       - {series: 'raftkv_data_differs{job="raftkv", instance="n1"}', values: "1x120"}
       - {series: 'raftkv_disk_full{job="raftkv", instance="n1"}', values: "1x120"}
+      - {series: 'raftkv_etcd_alarm{job="raftkv", instance="n1", alarm="NOSPACE"}', values: "1x120"}
       - {series: 'raftkv_log_stuck{job="raftkv", instance="n1"}', values: "1x120"}
       - {series: 'raftkv_damage_found_total{job="raftkv", instance="n1"}', values: "1x120"}
       - {series: 'raftkv_repairing{job="raftkv", instance="n1"}', values: "1x120"}
@@ -64,6 +66,7 @@ tests:
           - {labels: '{alertname="RaftkvDataDiffers"}', value: 1}
           - {labels: '{alertname="RaftkvDiskFull"}', value: 1}
           - {labels: '{alertname="RaftkvErrors"}', value: 1}
+          - {labels: '{alertname="RaftkvEtcdAlarm"}', value: 1}
           - {labels: '{alertname="RaftkvLeaderChanges"}', value: 1}
           - {labels: '{alertname="RaftkvLogStuck"}', value: 1}
           - {labels: '{alertname="RaftkvNoQuorum"}', value: 1}

@@ -28,6 +28,7 @@ assert SERVICES  # importing them fills the tables of methods
 
 ADVICE = "requires a client certificate"
 PROBES = [("GET", "/livez"), ("HEAD", "/livez"), ("GET", "/readyz"), ("GET", "/health"), ("OPTIONS", "/")]
+PROBES += [("GET", "/livez/serializable_read"), ("GET", "/readyz/linearizable_read")]
 
 
 def requiring(directory: Path, size: int = 1, **more: Any) -> list[Config]:
@@ -64,7 +65,7 @@ async def test_only_probes_need_no_certificate(node: Node) -> None:
     asked |= {("POST", path) for path in JSON_METHODS} | {("GET", "/version"), ("GET", "/unknown")}
     async with http_client(node.url, has_certificate=False) as stranger:
         for method, path in sorted(asked.difference(PROBES)):
-            if (method, path) != ("HEAD", "/readyz"):
+            if (method, path) != ("GET", "/readyz/check"):
                 assert await status_of(stranger, method, path) == 401, path
         for method, path in PROBES:
             assert await status_of(stranger, method, path) == 200, path

@@ -1,26 +1,22 @@
-"""The state of a node and its cluster: status, members, leadership, liveness and readiness."""
+"""The state of a node and its cluster: status, members and leadership."""
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Mapping
-from typing import Annotated, Any, Literal, TypeVar
+from typing import Any, Literal, TypeVar
 
 from aiohttp.web import Response
 from msgspec import UNSET, Struct, UnsetType
 
-from raftkv.api.http.documents import Document, Natural, Positive, described
-from raftkv.api.http.parameters import CLUSTER_ERRORS, TIMEOUT, flag
+from raftkv.api.http.documents import Document, Natural, Positive
+from raftkv.api.http.parameters import CLUSTER_ERRORS, TIMEOUT
 from raftkv.api.http.request import Request
 from raftkv.api.http.response import json_response
 from raftkv.api.http.routes import Routes, fields, json_only
 from raftkv.consensus.types import NodeId
-from raftkv.errors import NoQuorum, NoSuccessor, ShuttingDown, TooManyRequests
+from raftkv.errors import NoSuccessor
 
 routes = Routes("nodes")
-
-_READY_TIMEOUT_S = 1.0
-_VERBOSE = flag("verbose", "Include the individual checks")
 
 T = TypeVar("T")
 
@@ -109,23 +105,6 @@ class Transfer(Document):
 class Transferred(Document):
     leader: str
     term: Natural
-
-
-class Liveness(Document):
-    status: Literal["ok"]
-    node: str
-
-
-class Checks(Document):
-    quorum: bool
-    leader: str | None
-    links: dict[str, bool]
-
-
-class Readiness(Document):
-    status: Annotated[str, described(enum=["ready", "stopping", "no quorum", "log stuck", "not in store"])]
-    node: str
-    checks: Checks | UnsetType = UNSET
 
 
 @routes.add("GET /v1/status", returns=json_only("The state", Status), shows_state=True)
@@ -222,50 +201,3 @@ async def transfer_leadership(request: Request) -> Response:
         None if target is None else NodeId(target), request.deadline
     )
     return json_response(Transferred(leader, term))
-
-
-@routes.add(
-    "GET /livez",
-    returns=json_only("It is", Liveness),
-    ignores_query=True,
-    is_open=True,
-)
-async def get_liveness(request: Request) -> Response:
-    """Check whether the process is running.
-
-    Query parameters are ignored.
-    """
-    # NB: doesn't depend on a quorum, or an orchestrator would kill nodes that are only disconnected.
-    return json_response(Liveness("ok", request.database.service.node_id))
-
-
-@routes.add(
-    "GET /readyz",
-    _VERBOSE,
-    returns=(json_only("It can", Readiness), json_only("It can't", Readiness, 503)),
-    errors=(TooManyRequests, ShuttingDown),
-    is_open=True,
-)
-async def get_readiness(request: Request) -> Response:
-    """Check whether this node can serve requests.
-
-    It can't without a quorum, or while the log is stuck: the leader has committed none of its new entries for
-    five seconds. Nor if its group was removed or replaced. A restored group is ready, so that it can be
-    confirmed through a load balancer.
-    """
-    service = request.database.service
-    try:
-        await service.barrier(asyncio.get_running_loop().time() + _READY_TIMEOUT_S)
-        has_quorum = True
-    except NoQuorum:
-        has_quorum = False
-    # It still serves while it stops, but should get no new requests.
-    problems = {"stopping": service.stopping, "no quorum": not has_quorum, "log stuck": service.is_log_stuck}
-    problems["not in store"] = request.database.sharding.has_left
-    status = next((problem for problem, holds in problems.items() if holds), "ready")
-    body = Readiness(status, service.node_id)
-    if request[_VERBOSE]:
-        body.checks = Checks(
-            has_quorum, service.leader, {peer.node: peer.connected for peer in service.peers()}
-        )
-    return json_response(body, 200 if status == "ready" else 503)

@@ -25,6 +25,7 @@ from raftkv.api.http.request import Request
 from raftkv.api.http.routes import Returns, Routes
 from raftkv.base.metrics import Histogram, NodeHistograms
 from raftkv.database import Database
+from raftkv.database.etcd.alarms import ALARMS
 from raftkv.database.sharding.shard_load import Load
 from raftkv.database.types import Statistics
 
@@ -62,8 +63,11 @@ class _NodeCollector(Collector):
             PREFIX + "node", "This node.", {"node": service.node_id, "version": __version__}
         )
         yield from _of_histograms(service.histograms)
-        yield from _of_status(service.status())
-        yield from _of_store(self._database.statistics(), self._database.quota_bytes)
+        status, store, quota_bytes = service.status(), self._database.statistics(), self._database.quota_bytes
+        yield from _of_status(status)
+        yield from _of_store(store, quota_bytes)
+        yield from _of_etcd(service.histograms, status, store, quota_bytes)
+        yield from _of_grpc(service.histograms)
         if self._shards is not None:
             yield from _of_shards(self._shards)
 
@@ -123,6 +127,9 @@ def _of_status(status: Mapping[str, Any]) -> Iterator[Metric]:
     yield _counter("scrubbed_bytes", "Data that was checked for damage.", damage["scrubbed_bytes"])
     differs = status["alarm"] is not None
     yield _gauge("data_differs", "1 if this node's data differs from another member's.", differs)
+    alarms = {name: name in status.get("etcd_alarms", ()) for name in ALARMS.values()}
+    advice = "1 if etcd's API rejects writes. Remove the cause, then run: etcdctl alarm disarm"
+    yield _gauge("etcd_alarm", advice, alarms, by="alarm")
     memory_bytes = status.get("memory_bytes") or float("inf")
     yield _gauge("memory_limit_bytes", "How much memory this node may use.", memory_bytes)
     yield _gauge("log_full", "1 if writes wait for this node's snapshot.", status.get("log_full", False))
@@ -164,6 +171,42 @@ def _of_store(store: Statistics, quota_bytes: float) -> Iterator[Metric]:
     yield _gauge("watchers", "Watches on this node.", store.watchers)
 
 
+def _of_etcd(
+    histograms: NodeHistograms, status: Mapping[str, Any], store: Statistics, quota_bytes: float
+) -> Iterator[Metric]:
+    """What etcd's standard alert rules use, if it means the same here (decision 71)."""
+    gauge, counter = partial(_gauge, prefix="etcd_"), partial(_counter, prefix="etcd_")
+    yield gauge("server_has_leader", "1 if this node knows a leader.", status["leader"] is not None)
+    yield gauge("server_is_leader", "1 if this node is the leader.", status["role"] == "leader")
+    yield counter("server_leader_changes_seen", "Changes of the leader.", histograms.leader_changes)
+    failed, dropped, fsync = histograms.etcd_failed_writes, status["dropped_messages"], histograms.fsync
+    yield counter("server_proposals_failed", "Writes of etcd's API that weren't committed in time.", failed)
+    yield counter("network_peer_sent_failures", "Messages that couldn't be sent.", dropped, by="To")
+    yield gauge("server_quota_backend_bytes", "How large the store may become.", quota_bytes)
+    for name in ("mvcc_db_total_size_in_bytes", "mvcc_db_total_size_in_use_in_bytes"):
+        yield gauge(name, "Size of the store, as the quota counts it.", store.size_bytes)
+    yield HistogramMetricFamily(
+        "etcd_disk_wal_fsync_duration_seconds",
+        "Duration of fdatasync of the log.",
+        _buckets(fsync),
+        fsync.sum,
+    )
+
+
+def _of_grpc(histograms: NodeHistograms) -> Iterator[Metric]:
+    """As in etcd, calls of the JSON gateway count, too."""
+    labels = ("grpc_service", "grpc_method", "grpc_type", "grpc_code")
+    handled = CounterMetricFamily("grpc_server_handled", "Finished calls of etcd's API.", labels=labels)
+    for (path, kind, code), count in sorted(histograms.etcd_calls.items()):
+        handled.add_metric((*path[1:].split("/"), kind, code), count)
+    yield handled
+    durations = HistogramMetricFamily("grpc_server_handling_seconds", "Duration of calls.", labels=labels[:3])
+    for path, kind in sorted({each[:2] for each in histograms.etcd_calls}):
+        if (histogram := histograms.requests.get(("POST", path))) is not None:
+            durations.add_metric((*path[1:].split("/"), kind), _buckets(histogram), histogram.sum)
+    yield durations
+
+
 def _of_shards(loads: Sequence[Load]) -> Iterator[Metric]:
     """Only shards that this node has something to tell about."""
     by_shard = {str(shard): load for shard, load in enumerate(loads) if any(load)}
@@ -184,11 +227,12 @@ def _metric(
     value: float | Mapping[str, float],
     *,
     by: str = "",
+    prefix: str = PREFIX,
 ) -> Metric:
     """``value``: one number, or one for each value of the label ``by``."""
     if not isinstance(value, Mapping):
-        return family(PREFIX + name, description, value)
-    metric = family(PREFIX + name, description, labels=(by,))
+        return family(prefix + name, description, value)
+    metric = family(prefix + name, description, labels=(by,))
     for label, number in sorted(value.items()):
         metric.add_metric((label,), number)
     return metric

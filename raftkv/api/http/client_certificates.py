@@ -7,6 +7,7 @@ looks at any other credentials.
 
 from __future__ import annotations
 
+import re
 from typing import Any
 
 from aiohttp import web
@@ -17,11 +18,7 @@ CERTIFICATE_REQUIRED = (
     "this node requires a client certificate of its CA (--client-cert-auth): use --cert and --cert-key, or "
     "cert= and key= in Python"
 )
-_PROBES = {
-    "GET": ("/livez", "/readyz", "/health"),
-    "HEAD": ("/livez", "/readyz", "/health"),
-    "OPTIONS": ("/", "*"),  # of HAProxy
-}
+_HEALTH = re.compile(r"/health|/livez(/serializable_read)?|/readyz(/\w+)?")
 
 
 def has_certificate(transport: Any) -> bool:
@@ -30,7 +27,9 @@ def has_certificate(transport: Any) -> bool:
 
 
 def is_probe(http: web.BaseRequest) -> bool:
-    return http.rel_url.raw_path in _PROBES.get(http.method, ())
+    if http.method == "OPTIONS":  # of HAProxy
+        return http.rel_url.raw_path in ("/", "*")
+    return http.method in ("GET", "HEAD") and _HEALTH.fullmatch(http.rel_url.raw_path) is not None
 
 
 def certificate_required() -> Unauthenticated:

@@ -59,6 +59,7 @@ class Parameter(Generic[T]):
     """``parse`` returns the value of its decoded bytes, and raises ``BadRequest`` or ``TooLarge``.
     ``default``: the value if a request doesn't have the parameter. ``errors``: what it may lead to.
     ``component``: its name in the OpenAPI document, if another parameter has the same ``name``.
+    ``is_repeated``: a query may have it several times. Its value is a tuple, which each of them extends.
     """
 
     name: str
@@ -69,6 +70,7 @@ class Parameter(Generic[T]):
     location: Literal["query", "path", "header"] = "query"
     errors: Errors = ()
     component: str = ""
+    is_repeated: bool = False
 
 
 def number(low: int = 0, high: int = MAX_ID) -> Schema:
@@ -163,6 +165,12 @@ def raw(name: str, description: str, schema: Schema | None = None, **options: An
 def string(name: str, description: str, schema: Schema, **options: Any) -> Parameter[str]:
     """Any text. Default: an empty one."""
     return Parameter(name, description, schema, lambda data, _: decoded(data), "", **options)
+
+
+def strings(name: str, description: str) -> Parameter[tuple[str, ...]]:
+    """Any text, any number of times."""
+    schema = {"type": "array", "items": text()}
+    return Parameter(name, description, schema, lambda data, _: (decoded(data),), (), is_repeated=True)
 
 
 def header(name: str, description: str, schema: Schema, errors: Errors = ()) -> Parameter[str | None]:

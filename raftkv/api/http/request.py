@@ -185,7 +185,7 @@ class Request:
             if name not in known:
                 names = ", ".join(known) or "none"
                 raise BadRequest(f"unknown query parameter {name!r}; this request takes {names}")
-            if name in seen:
+            if name in seen and not known[name].is_repeated:
                 raise BadRequest(f"query parameter {name!r} is given twice")
             seen.add(name)
             self._parse(known[name], value.replace("+", " "))
@@ -197,7 +197,8 @@ class Request:
             if _BAD_PERCENT.search(data):
                 raise BadRequest(f"{parameter.name} has a % without two hex digits; write a literal % as %25")
             data = unquote_to_bytes(data)
-        self._values[parameter.name] = parameter.parse(data, self.limits)
+        parsed = parameter.parse(data, self.limits)
+        self._values[parameter.name] = self[parameter] + parsed if parameter.is_repeated else parsed
 
     def __getitem__(self, parameter: Parameter[T]) -> T:
         value: T = self._values[parameter.name]

@@ -145,7 +145,7 @@ class Router:
         ]
 
     def find(self, path: str) -> Match:
-        if path.startswith(KEY_PATH):
+        if path.startswith(KEY_PATH) and KEY_ROUTE in self.paths:
             return Match(KEY_ROUTE, self.paths[KEY_ROUTE], (path[len(KEY_PATH) :],))
         if "{" not in path and path in self.paths:
             return Match(path, self.paths[path], ())

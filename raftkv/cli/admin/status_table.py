@@ -99,9 +99,15 @@ def summary(views: Sequence[NodeView]) -> Text:
 
 
 def obstacles(views: Sequence[NodeView]) -> list[Text]:
-    """Why nodes aren't working members, which have found damage, and whether the store is nearly full."""
+    """Why nodes don't work, which have found damage, alarms, and whether the store is nearly full."""
     lines = [line for view in _sorted(views) for line in (*view.obstacles, *_damage(view))]
+    lines += dict.fromkeys(line for view in _sorted(views) for line in _alarms(view))
     return [Text(line, style="yellow") for line in (*lines, *_fullness(leader_of(views)))]
+
+
+def _alarms(view: NodeView) -> list[str]:
+    alarms = None if view.report is None else view.report.get("etcd_alarms")
+    return list(map(str, alarms.values())) if isinstance(alarms, Mapping) else []
 
 
 def _damage(view: NodeView) -> list[str]:

@@ -67,6 +67,11 @@ def _memory(ctx: click.Context, parameter: click.Parameter, value: int) -> int:
     help="HOST:PORT for the other nodes.",
 )
 @click.option(
+    "--metrics-listen",
+    metavar="HOST:PORT",
+    help="Also serve /metrics and the health checks here, without TLS and credentials.",
+)
+@click.option(
     "--cluster",
     default="",
     show_default=False,
@@ -302,6 +307,7 @@ def _serve(options: dict[str, Any], end_if_told: Callable[[], None]) -> None:
 
     try:
         advertised, cluster = options["advertise_peer"], parse_cluster(options["cluster"])
+        metrics = options["metrics_listen"]
         if options["peer_listen"] is None:
             # NB: not the host in --cluster: the peer port is opened to other machines only on request.
             own = cluster.get(options["node_id"])
@@ -309,6 +315,7 @@ def _serve(options: dict[str, Any], end_if_told: Callable[[], None]) -> None:
         options.update(
             listen=Address.parse(options["listen"], "--listen"),
             peer_listen=Address.parse(options["peer_listen"], "--peer-listen"),
+            metrics_listen=Address.parse(metrics, "--metrics-listen") if metrics else None,
             cluster=cluster,
             join=parse_join(options["join"]),
             allow_host=parse_allowed(options["allow_host"]),

@@ -71,6 +71,7 @@ function verdict() {
       (name) => `Group ${name} has no leader that responds: its keys are unavailable.`,
     ),
     ...new Set(nodes.map((node) => node.isUp && node.alarm)),
+    ...new Set(nodes.flatMap((node) => (node.isUp ? Object.values(node.etcd_alarms ?? {}) : []))),
   ].filter(Boolean);
   if (spare < 0) return ["bad", "No leader.", "Writes wait for an election.", ...problems];
   if (leader.log_stuck) {

@@ -14,6 +14,7 @@ from msgspec.structs import replace
 
 from raftkv.database.auth.permissions import Action
 from raftkv.database.auth.sessions import Session
+from raftkv.database.etcd import alarms
 from raftkv.database.etcd.versions import Versions
 from raftkv.database.executor import Executor
 from raftkv.database.large_requests import TimeSlice
@@ -139,7 +140,7 @@ class EtcdOperations:
     @property
     def alarms(self) -> Sequence[tuple[int, int]]:
         """(member, kind)"""
-        return self._machine.etcd.alarms
+        return alarms.active(self._machine)
 
     # -- keys ----------------------------------------------------------------------------------------------
 

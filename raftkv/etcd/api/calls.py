@@ -60,6 +60,11 @@ class Method:
     waits: bool = False
     is_probe: bool = False
 
+    @property
+    def grpc_type(self) -> str:
+        """As in the metrics of Go's gRPC."""
+        return "bidi_stream" if self.takes_stream else "server_stream" if self.returns_stream else "unary"
+
 
 GRPC_METHODS: dict[bytes, Method] = {}
 JSON_METHODS: dict[str, Method] = {}

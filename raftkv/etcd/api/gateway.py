@@ -17,10 +17,11 @@ from aiohttp import WSMsgType, web
 from raftkv.api.extension import ClientPort
 from raftkv.api.http.exchange import Exchange
 from raftkv.api.http.formats import check_document_type
+from raftkv.database.etcd.alarms import ALARMS
 from raftkv.database.large_requests import LARGE_BYTES
 from raftkv.errors import BadRequest, Outcome, RaftkvError
 from raftkv.etcd.api.calls import JSON_METHODS, EtcdCall, Method
-from raftkv.etcd.api.maintenance import ALARMS, MINOR_VERSION, VERSION
+from raftkv.etcd.api.maintenance import MINOR_VERSION, VERSION
 from raftkv.etcd.api.server import EtcdServer
 from raftkv.etcd.api.status import Code, Status, status_of, too_large
 from raftkv.etcd.formats.json_format import Json, Splitter

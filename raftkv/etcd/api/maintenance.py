@@ -8,6 +8,7 @@ from hashlib import sha256
 
 import google_crc32c
 
+from raftkv.database.etcd.alarms import ALARMS, CORRUPT, NO_SPACE
 from raftkv.database.etcd.versions import Versions
 from raftkv.database.large_requests import TimeSlice
 from raftkv.errors import FutureRevision, QuotaExceeded, RaftkvError, RevisionCompacted
@@ -18,8 +19,6 @@ from raftkv.etcd.formats.messages import Fields, Message
 
 VERSION = "3.6.14"  # programs choose features by it, and kubeadm rejects old ones
 MINOR_VERSION = "3.6.0"  # of the cluster and its storage
-_NO_SPACE, _CORRUPT = 1, 2
-ALARMS = {_NO_SPACE: "NOSPACE", _CORRUPT: "CORRUPT"}
 _ACTIVATE, _DEACTIVATE = 1, 2
 _BLOB_BYTES = 32 << 10
 _NO_QUOTA_BYTES = (1 << 63) - 1
@@ -84,9 +83,9 @@ async def check_alarms(call: EtcdCall, *, adds: bool) -> None:
     if call.database.etcd.alarms:
         await call.database.service.barrier(call.deadline)  # it may have been disarmed through another node
     kinds = {kind for _, kind in call.database.etcd.alarms}
-    if _CORRUPT in kinds:
+    if CORRUPT in kinds:
         raise Status(Code.DATA_LOSS, "etcdserver: corrupt cluster")
-    if _NO_SPACE in kinds and adds:
+    if NO_SPACE in kinds and adds:
         raise QuotaExceeded("there is an alarm")
 
 
@@ -94,7 +93,7 @@ async def raise_no_space(call: EtcdCall) -> None:
     """A write has exceeded the quota."""
     context = call.context
     with suppress(RaftkvError):  # the next write tries again
-        await context.database.etcd.set_alarm(context.member_id, _NO_SPACE, call.deadline, is_raised=True)
+        await context.database.etcd.set_alarm(context.member_id, NO_SPACE, call.deadline, is_raised=True)
 
 
 # -- the whole store ---------------------------------------------------------------------------------------

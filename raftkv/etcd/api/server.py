@@ -15,7 +15,15 @@ from raftkv.base.logs import get_logger
 from raftkv.database import Database
 from raftkv.database.authorized import UserDatabase
 from raftkv.database.large_requests import LARGE_BYTES, in_batches, pause_if_large
-from raftkv.errors import Outcome, PermissionDenied, RaftkvError, TooManyRequests, Unauthenticated
+from raftkv.errors import (
+    NoQuorum,
+    Outcome,
+    PermissionDenied,
+    RaftkvError,
+    TimedOut,
+    TooManyRequests,
+    Unauthenticated,
+)
 from raftkv.etcd.api import auth, health, keys, leases, locks, maintenance, members, watch
 from raftkv.etcd.api.calls import CallContext, EtcdCall
 from raftkv.etcd.api.status import NO_LEADER, STOPPED, Code, Status, invalid, status_of, too_large
@@ -87,6 +95,8 @@ class EtcdServer:
         call.record(status)
         if status is not None and status.detail in _AUTH_ERRORS and method.grpc_path.startswith(_RECIPES):
             status = Status(Code.UNKNOWN, status.detail)
+        code = "OK" if status is None else status.code_name
+        self._service.histograms.etcd_calls[method.grpc_path, method.grpc_type, code] += 1
         call.finish(encoded, status)
 
     async def _handle(self, call: EtcdCall) -> Fields | None:
@@ -161,6 +171,8 @@ class EtcdServer:
         else:
             return Status(Code.CANCELED, "context canceled", outcome)
         self._service.histograms.errors[status.code] += 1
+        if isinstance(error, NoQuorum | TimedOut) and not call.method.is_read:
+            self._service.histograms.etcd_failed_writes += 1
         return status
 
     # -- users ---------------------------------------------------------------------------------------------

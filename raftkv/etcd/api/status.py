@@ -40,9 +40,14 @@ class Status(RaftkvError):
         self.status, self.code = _HTTP.get(number, 500), f"etcd_{number.name.lower()}"
 
     @property
+    def code_name(self) -> str:
+        """As Go prints it."""
+        return self.number.name.title().replace("_", "")
+
+    @property
     def as_reason(self) -> str:
         """As Go prints it."""
-        return f"rpc error: code = {self.number.name.title().replace('_', '')} desc = {self.detail}"
+        return f"rpc error: code = {self.code_name} desc = {self.detail}"
 
 
 def invalid(text: str) -> Status:

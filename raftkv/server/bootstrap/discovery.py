@@ -16,6 +16,7 @@ import msgspec
 from aiohttp import web
 
 from raftkv import __version__
+from raftkv.api.app import refusal_at_metrics_port
 from raftkv.api.http.client_certificates import certificate_required, has_certificate, is_probe
 from raftkv.api.http.response import problem
 from raftkv.base.tls_contexts import new_context
@@ -97,17 +98,22 @@ class _HttpDiscovery:
     @asynccontextmanager
     async def open_to(self, bootstrap: Bootstrap) -> AsyncIterator[None]:
         port = PeerPort(bootstrap.answer, self._certificates)
-        server = web.Server(_WaitingApi(self._config, self._secrets, bootstrap).answer, access_log=None)
-        clients = client_acceptor(server, self._certificates)
+        api = _WaitingApi(self._config, self._secrets, bootstrap)
+        servers = [web.Server(handler, access_log=None) for handler in (api.answer, api.probe)]
+        clients, monitors = client_acceptor(servers[0], self._certificates), client_acceptor(servers[1], None)
         address = self._config.peer_listen
         await port.open(address.host, address.port, shutdown_timeout_s=_GOODBYE_S)
         try:
             await listen(clients, self._config.listen)
+            if self._config.metrics_listen is not None:
+                await listen(monitors, self._config.metrics_listen, "--metrics-listen")
             yield
         finally:
             await clients.close()
-            server.pre_shutdown()
-            await server.shutdown(_GOODBYE_S)
+            await monitors.close()
+            for server in servers:
+                server.pre_shutdown()
+                await server.shutdown(_GOODBYE_S)
             await port.close()
 
 
@@ -122,7 +128,7 @@ def _as_os_errors(certificate_advice: str = "") -> Iterator[None]:
 
 
 class _WaitingApi:
-    """Answers at the client port until the node starts."""
+    """Answers clients and probes until the node starts."""
 
     def __init__(self, config: Config, secrets: Secrets, bootstrap: Bootstrap) -> None:
         self._config = config
@@ -134,14 +140,12 @@ class _WaitingApi:
         is_admitted = not self._config.client_cert_auth or has_certificate(request.transport)
         if not (is_admitted or is_probe(request)):
             return problem(certificate_required())
-        if path == "/livez":
-            return _json({"status": "ok", "node": self._config.node_id})
-        if path == "/readyz":
-            is_root = is_admitted and self._is_root(request)  # others needn't know the members' addresses
-            details = (
-                waiting_status(self._config, self._bootstrap) if is_root else {"node": self._config.node_id}
+        if path == "/readyz" and is_admitted and self._is_root(request):  # only root sees the addresses
+            return _json(
+                {"status": "waiting for members", **waiting_status(self._config, self._bootstrap)}, 503
             )
-            return _json({"status": "waiting for members", **details}, 503)
+        if is_probe(request) and request.method != "OPTIONS":
+            return await self.probe(request)
         if request.method != "OPTIONS" and not self._is_root(request):
             detail = "The cluster isn't created yet: until then, only the root token is valid"
             if path == "/v1/status":
@@ -153,6 +157,13 @@ class _WaitingApi:
         missing = ", ".join(self._bootstrap.waiting_for) or "the others"
         detail = f"The cluster isn't created yet: this node is waiting for {missing}. Start all its members"
         return problem(NoQuorum(detail, retry_after_ms=1000))
+
+    async def probe(self, request: web.BaseRequest) -> web.StreamResponse:
+        if (refusal := refusal_at_metrics_port(request)) is not None:
+            return refusal
+        if request.path.startswith("/livez"):
+            return _json({"status": "ok", "node": self._config.node_id})
+        return _json({"status": "waiting for members", "node": self._config.node_id}, 503)
 
     def _is_root(self, request: web.BaseRequest) -> bool:
         """Whether the request has the root token, or needs none."""

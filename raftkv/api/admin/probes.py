@@ -1,0 +1,134 @@
+"""Liveness and readiness. The individual checks have etcd's names, so that its probes work unchanged."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Collection
+from typing import Annotated, Literal
+
+from aiohttp.web import Response
+from msgspec import UNSET, UnsetType
+
+from raftkv.api.http.documents import Document, described
+from raftkv.api.http.parameters import flag, string, strings, text
+from raftkv.api.http.request import Request
+from raftkv.api.http.response import json_response
+from raftkv.api.http.routes import Routes, json_only
+from raftkv.database.etcd.alarms import CORRUPT
+from raftkv.errors import NoQuorum, NotFound, ShuttingDown, TooManyRequests
+
+routes = Routes("nodes")
+
+_READY_TIMEOUT_S = 1.0
+_VERBOSE = flag("verbose", "Include the individual checks")
+_USUAL_CHECKS = ("serializable_read", "linearizable_read", "data_corruption")
+_CHECKS = (*_USUAL_CHECKS, "non_learner")  # unlike in etcd, a learner serves all requests
+_CHECK = string("check", "The name of a check", text(enum=list(_CHECKS)), location="path")
+_EXCLUDE = strings("exclude", "A check to leave out. Unknown names are ignored")
+
+
+class Liveness(Document):
+    status: Literal["ok"]
+    node: str
+
+
+class Checks(Document):
+    """`quorum` is `null` if it wasn't checked."""
+
+    quorum: bool | None
+    leader: str | None
+    links: dict[str, bool]
+
+
+class Readiness(Document):
+    status: Annotated[
+        str,
+        described(enum=["ready", "stopping", "no quorum", "log stuck", "corrupt", "learner", "not in store"]),
+    ]
+    node: str
+    checks: Checks | UnsetType = UNSET
+
+
+@routes.add(
+    "GET /livez",
+    returns=json_only("It is", Liveness),
+    ignores_query=True,
+    is_open=True,
+)
+async def get_liveness(request: Request) -> Response:
+    """Check whether the process is running.
+
+    Query parameters are ignored.
+    """
+    # NB: doesn't depend on a quorum, or an orchestrator would kill nodes that are only disconnected.
+    return json_response(Liveness("ok", request.database.service.node_id))
+
+
+@routes.add(
+    "GET /livez/serializable_read", returns=json_only("It is", Liveness), ignores_query=True, is_open=True
+)
+async def get_liveness_check(request: Request) -> Response:
+    """Check whether the process is running, by etcd's name for this check."""
+    return json_response(Liveness("ok", request.database.service.node_id))
+
+
+@routes.add(
+    "GET /readyz",
+    _VERBOSE,
+    _EXCLUDE,
+    returns=(json_only("It can", Readiness), json_only("It can't", Readiness, 503)),
+    errors=(TooManyRequests, ShuttingDown),
+    is_open=True,
+)
+async def get_readiness(request: Request) -> Response:
+    """Check whether this node can serve requests.
+
+    It can't without a quorum, or while the log is stuck: the leader has committed none of its new entries for
+    five seconds. Nor if its group was removed or replaced. A restored group is ready, so that it can be
+    confirmed through a load balancer.
+    """
+    return await _readiness(request, set(_USUAL_CHECKS).difference(request[_EXCLUDE]))
+
+
+@routes.add(
+    "GET /readyz/{check}",
+    _CHECK,
+    _VERBOSE,
+    returns=(json_only("It passes", Readiness), json_only("It fails", Readiness, 503)),
+    errors=(NotFound, TooManyRequests, ShuttingDown),
+    is_open=True,
+)
+async def get_readiness_check(request: Request) -> Response:
+    """Run one check of readiness.
+
+    Each of them fails while the node is stopping, and if its group was removed or replaced.
+    """
+    if request[_CHECK] not in _CHECKS:
+        raise NotFound(f"there is no such check: use one of {', '.join(_CHECKS)}")
+    return await _readiness(request, [request[_CHECK]])
+
+
+async def _readiness(request: Request, checks: Collection[str]) -> Response:
+    database, service = request.database, request.database.service
+    has_quorum = None
+    if "linearizable_read" in checks:
+        try:
+            await service.barrier(asyncio.get_running_loop().time() + _READY_TIMEOUT_S)
+            has_quorum = True
+        except NoQuorum:
+            has_quorum = False
+    problems = {
+        "stopping": service.stopping,  # it still serves, but should get no new requests
+        "no quorum": has_quorum is False,
+        "log stuck": has_quorum and service.is_log_stuck,
+        "corrupt": "data_corruption" in checks and any(kind == CORRUPT for _, kind in database.etcd.alarms),
+        "learner": "non_learner" in checks and service.node_id in service.status()["learners"],
+        "not in store": database.sharding.has_left,
+    }
+    status = next((problem for problem, holds in problems.items() if holds), "ready")
+    body = Readiness(status, service.node_id)
+    if request[_VERBOSE]:
+        body.checks = Checks(
+            has_quorum, service.leader, {peer.node: peer.connected for peer in service.peers()}
+        )
+    return json_response(body, 200 if status == "ready" else 503)
