@@ -99,6 +99,22 @@ class RangeView:
                 return Listing(items, folders, bound, size_bytes)
             await let_others_run()
 
+    async def rows(
+        self, limit: int, bound: bytes | None, *, reverse: bool
+    ) -> tuple[list[tuple[bytes, bytes]], bytes | None]:
+        """As ``kv.store.range_reader.RangeReader.rows``."""
+        if await self._catch_up():
+            return self._view.rows(limit, bound, reverse=reverse)
+        start, end = self._remaining(bound, reverse=reverse)
+        reader, beyond = await self._from_archive(start, end, limit, reverse=reverse)
+        rows, rest = reader.rows(limit, None, reverse=reverse)
+        return rows, rest or beyond
+
+    def _remaining(self, bound: bytes | None, *, reverse: bool) -> tuple[bytes, bytes | None]:
+        if bound is None:
+            return self._start, self._end
+        return (self._start, bound) if reverse else (bound, self._end)
+
     async def _catch_up(self) -> bool:
         """Take into account what has changed since the last step. False: that is no longer in memory."""
         try:
@@ -112,9 +128,7 @@ class RangeView:
     async def _step(self, limit: int, *, bound: bytes | None, reverse: bool, **options: Any) -> Listing:
         if await self._catch_up():
             return self._view.page(limit, bound=bound, reverse=reverse, **options)
-        start, end = self._start, self._end
-        if bound is not None:
-            start, end = (start, bound) if reverse else (bound, end)
+        start, end = self._remaining(bound, reverse=reverse)
         reader, rest = await self._from_archive(start, end, min(_ITEMS, limit + 1), reverse=reverse)
         part = reader.page(limit, bound=end if reverse else start, reverse=reverse, **options)
         if part.rest is not None or rest is None:

@@ -25,6 +25,7 @@ KEY, NAME, LEASE, LEADER = {"key": b"k"}, {"name": b"k"}, {"ID": 1}, {"leader": 
 # All other methods are for administrators, except Authenticate. Lease 1 has the key k.
 ROWS: list[tuple[str, dict[str, Any], str]] = [
     ("Range", KEY, READ),
+    ("RangeStream", KEY, READ),
     ("Range", KEY | {"range_end": b"\0", "count_only": True}, ""),
     ("Watch", {"create_request": KEY}, READ),
     *[(name, KEY, WRITE) for name in ("Put", "DeleteRange", "Unlock")],

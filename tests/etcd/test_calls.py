@@ -10,6 +10,7 @@ import ngh2
 import pytest
 
 from raftkv.errors import NoQuorum, Outcome, RaftkvError, ShuttingDown, TimedOut
+from raftkv.etcd.api.calls import PART_BYTES
 from raftkv.etcd.formats.messages import POOL
 from raftkv.kv.commands import steps
 from tests.api.node import RestNode
@@ -31,8 +32,8 @@ def test_every_method_has_a_handler(rpc: Grpc) -> None:
     ]
     services = [service for file in files for service in file.services_by_name.values()]
     assert {method.name for service in services for method in service.methods} == set(METHODS)
-    with fails("UNIMPLEMENTED", "unknown method RangeStream for service etcdserverpb.KV"):
-        rpc.channel.unary_unary("/etcdserverpb.KV/RangeStream")(b"")
+    with fails("UNIMPLEMENTED", "unknown method Rename for service etcdserverpb.KV"):
+        rpc.channel.unary_unary("/etcdserverpb.KV/Rename")(b"")
 
 
 @pytest.mark.parametrize("chosen", [0, -5])
@@ -174,20 +175,16 @@ def test_large_ranges(node: RestNode, gateway: Server, rpc: Grpc, keys: int, rev
     assert (deleted.deleted, deleted.header.revision) == (keys, found.header.revision + revisions)
 
 
-@pytest.mark.parametrize("node", [{"max_buffer_bytes": 4 << 20}], indirect=True)
-def test_memory_is_limited(node: RestNode, rpc: Grpc) -> None:
-    fill(node, 10, bytes(1 << 20))
-    with fails("RESOURCE_EXHAUSTED", "read in pages"):
-        rpc("Range", **ALL)
-    assert len(rpc("Range", **ALL, keys_only=True).kvs) == 10
+def test_requests_are_limited(rpc: Grpc) -> None:
     with fails("RESOURCE_EXHAUSTED", "larger than max"):
         rpc("Put", key=b"k", value=bytes(3 << 20))
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("node", [{"max_stall_ms": 1}], indirect=True)
-def test_a_client_that_opens_no_window_is_disconnected(node: RestNode) -> None:
-    node.store.put(b"k", bytes(1 << 20), None)
+@pytest.mark.parametrize("size_bytes", [PART_BYTES // 2, 2 * PART_BYTES])
+def test_a_client_that_opens_no_window_loses_its_response(node: RestNode, size_bytes: int) -> None:
+    node.store.put(b"k", bytes(size_bytes), None)
     client = ngh2.Connection(ngh2.Role.CLIENT)
     client.initiate_connection()
     head = {
@@ -205,8 +202,12 @@ def test_a_client_that_opens_no_window_is_disconnected(node: RestNode) -> None:
             connection.send(bytes([byte]))
             node.wait(lambda: True)
         connection.sendall(client.data_to_send())
-        with pytest.raises(ConnectionResetError), connection.makefile("rb") as file:
-            file.read()
+        if size_bytes > PART_BYTES:  # the call is still running, so only its stream is reset
+            while not any(type(each) is ngh2.StreamClosed for each in client.events()):
+                client.receive_data(connection.recv(1 << 16))
+        else:
+            with pytest.raises(ConnectionResetError), connection.makefile("rb") as file:
+                file.read()
 
 
 def test_the_quota_raises_an_alarm(node: RestNode, rpc: Grpc) -> None:

@@ -2,56 +2,128 @@
 
 from __future__ import annotations
 
+import tracemalloc
 from base64 import b64decode
+from http.client import IncompleteRead
+from operator import attrgetter
 from typing import Any
-from unittest.mock import Mock
 
 import aiohttp
 import msgspec
 import pytest
 
-from raftkv.database.etcd import operations
-from raftkv.etcd.formats.messages import joined
+from raftkv.database.etcd import held_rows
 from tests.api.node import RestNode
-from tests.etcd.grpc_client import Grpc
+from tests.etcd.grpc_client import Grpc, fails
 from tests.etcd.servers import Server, encoded
 from tests.kv.encoded import encode_puts
 
 ALL = {"key": b"\0", "range_end": b"\0"}
-KEYS = 1_200
+MIB = 1 << 20
+COLUMNS = {"KEY": "key", "VALUE": "value", "MOD": "mod_revision"}
+
+with_little_memory = pytest.mark.parametrize("node", [{"max_buffer_bytes": 2 * MIB}], indirect=True)
 
 
+def fill(node: RestNode, values: list[bytes]) -> list[tuple[bytes, bytes]]:
+    puts = [(b"k%d" % number, value) for number, value in enumerate(values)]
+    node.run(node.service.propose(encode_puts(puts)))
+    return sorted(puts)
+
+
+@with_little_memory
 @pytest.mark.parametrize(
     "query",
     [
         {},
         {"limit": 1_100, "sort_order": "DESCEND"},
+        {"limit": 1_000, "min_mod_revision": 100},
         {"sort_target": "VALUE", "sort_order": "ASCEND", "keys_only": True},
+        {"sort_target": "VALUE", "sort_order": "DESCEND"},
         {"sort_target": "MOD", "sort_order": "DESCEND", "limit": 5},
     ],
 )
-def test_a_range_whose_pages_are_packed(
-    node: RestNode, gateway: Server, rpc: Grpc, monkeypatch: pytest.MonkeyPatch, query: dict[str, Any]
+def test_a_range_that_is_larger_than_the_byte_budget(
+    node: RestNode, gateway: Server, rpc: Grpc, query: dict[str, Any]
 ) -> None:
-    puts = [(b"k%d" % number, b"v%d" % (number % 7)) for number in range(KEYS)]
-    node.run(node.service.propose(encode_puts(puts)))
-    expected = rpc("Range", **ALL, **query)
-    assert len(expected.kvs) == query.get("limit", KEYS)
-    monkeypatch.setattr(operations, "_MAX_UNPACKED", 0)
-    monkeypatch.setattr(operations, "_Packed", packed := Mock(wraps=operations._Packed))
-    assert rpc("Range", **ALL, **query) == expected
-    assert packed.called
-    (within,) = rpc("Txn", success=[{"request_range": ALL | query}]).responses
-    assert within.response_range.kvs == expected.kvs
+    sizes = 0, 1, 127, 128, 15_000
+    puts = fill(node, [bytes(sizes[at % 5]) + bytes([at % 7]) * (at % 3) for at in range(1_200)])
+    stored = rpc("Range", **ALL).kvs
+    assert [(each.key, each.value) for each in stored] == puts
+    expected = sorted(
+        (each for each in stored if each.mod_revision >= query.get("min_mod_revision", 0)),
+        key=attrgetter(COLUMNS[query.get("sort_target", "KEY")]),
+        reverse=query.get("sort_order") == "DESCEND",
+    )[: query.get("limit")]
+    for each in expected if "keys_only" in query else ():
+        each.value = b""
+
+    found = rpc("Range", **ALL, **query)
+    assert (list(found.kvs), found.count, found.more) == (expected, len(puts), "limit" in query)
+    (outer,) = rpc("Txn", success=[{"request_txn": {"success": [{"request_range": ALL | query}]}}]).responses
+    assert outer.response_txn.responses[0].response_range.kvs == found.kvs
     in_json = gateway.call("kv/range", **ALL, **query)["kvs"]
-    assert [b64decode(each["key"]) for each in in_json] == [each.key for each in expected.kvs]
+    assert [(b64decode(each["key"]), b64decode(each.get("value", ""))) for each in in_json] == [
+        (each.key, each.value) for each in expected
+    ]
+
+    chunks, merged = [each.range_response for each in rpc.stream("RangeStream", ALL | query)], type(found)()
+    for chunk in chunks:
+        assert not any((merged.HasField("header"), merged.more, merged.count)), "only the last one has them"
+        assert chunk.ByteSize() < MIB
+        merged.MergeFrom(chunk)
+    assert merged == found
 
 
+def test_a_small_range_is_one_chunk(node: RestNode, rpc: Grpc) -> None:
+    fill(node, [b"a", b"b"])
+    for query in (ALL, ALL | {"count_only": True}, ALL | {"revision": 2}, {"key": b"k0"}, {"key": b"none"}):
+        assert rpc("RangeStream", **query).range_response == rpc("Range", **query)
+    with fails("OUT_OF_RANGE", "future revision"):
+        rpc("RangeStream", **ALL, revision=99)
+
+
+@with_little_memory
+@pytest.mark.parametrize("ranges", [[ALL], [{"key": b"k0"}] * 200], ids=["range", "keys"])
+def test_a_response_is_not_in_memory_at_once(node: RestNode, gateway: Server, ranges: list[Any]) -> None:
+    fill(node, [bytes(150_000)] * 200)
+    tracemalloc.start()
+    try:
+        with gateway.open("kv/txn", {"success": [{"request_range": each} for each in ranges]}) as response:
+            assert sum(map(len, iter(lambda: response.read(1 << 16), b""))) > 40_000_000
+        assert tracemalloc.get_traced_memory()[1] < 8 * MIB
+    finally:
+        tracemalloc.stop()
+
+
+def test_a_response_outlasts_writes_and_a_compaction(node: RestNode, gateway: Server, rpc: Grpc) -> None:
+    puts = fill(node, [bytes(150_000)] * 200)
+    with gateway.open("kv/range", ALL) as response:
+        rpc("Compact", revision=rpc("DeleteRange", **ALL).header.revision)
+        found = msgspec.json.decode(response.read())["kvs"]
+    assert [(b64decode(each["key"]), b64decode(each["value"])) for each in found] == puts
+
+
+@with_little_memory
+def test_a_slow_client_cannot_keep_replaced_values_in_memory(
+    node: RestNode, gateway: Server, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(held_rows, "_RECOUNT_S", 0.01)
+    monkeypatch.setattr(held_rows, "_RECOUNT_S_PER_PAGE", 0)
+    fill(node, [bytes(150_000)] * 200)
+    with gateway.open("kv/range", ALL) as response:
+        fill(node, [b""] * 200)
+        node.wait(lambda: any(node.service.histograms.errors.values()))
+        with pytest.raises((IncompleteRead, ConnectionError)):
+            response.read()
+
+
+@with_little_memory
 @pytest.mark.parametrize("transport", ["chunks", "websocket"])
 async def test_a_revision_with_large_previous_values_is_one_message(
     gateway: Server, rpc: Grpc, transport: str
 ) -> None:
-    values = [bytes([number]) * 200_000 for number in range(3)]
+    values = [bytes([number]) * 200_000 for number in range(10)]
     for number, value in enumerate(values):
         rpc("Put", key=b"k%d" % number, value=value)
     revision = rpc("DeleteRange", **ALL).header.revision
@@ -69,11 +141,3 @@ async def test_a_revision_with_large_previous_values_is_one_message(
                     chunks[-1:] = [chunks[-1] + data, *[b""] * is_end]
                 message = msgspec.json.decode(chunks[1])
     assert [b64decode(each["prev_kv"]["value"]) for each in message["result"]["events"]] == values
-
-
-@pytest.mark.parametrize("separator", [b"", b","])
-def test_large_events_are_not_copied(separator: bytes) -> None:
-    events = [bytes([number]) * 200_000 for number in range(3)]
-    pieces = joined(events, separator)
-    assert b"".join(pieces) == separator.join(events)
-    assert max(map(len, pieces)) == len(events[0])

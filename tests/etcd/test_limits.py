@@ -102,7 +102,7 @@ def test_nested_responses_are_encoded_in_few_steps() -> None:
     kind, response = METHODS["Txn"].response, {"succeeded": True}
     for _ in range(6):
         response = {"responses": [{"response_txn": response}]}
-    pieces = list(Protobuf().pieces(kind, response))
+    pieces = list(Protobuf().pieces(kind, response, lambda encode: encode()))
     assert class_of(kind).FromString(b"".join(pieces)) == class_of(kind)(**response)
     assert len(pieces) < 200
 

@@ -144,6 +144,7 @@ class Connection(asyncio.Protocol):
 
     def resume_writing(self) -> None:
         self._writable.set()
+        self._clients.note_progress(self)
         self._clients.count(self, self.queued_bytes)
         if self._protocol is not None:
             self._protocol.resume_writing()

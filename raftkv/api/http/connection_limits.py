@@ -142,6 +142,10 @@ class Clients:
         self.budget.add(unread_bytes - connection.unread_bytes)
         connection.unread_bytes = unread_bytes
 
+    def note_progress(self, connection: ClientConnection) -> None:
+        """Its client has read a part of a response. The next part may leave as many bytes unread."""
+        self._stalls.pop(connection, None)
+
     def _check(self) -> None:
         loop = asyncio.get_running_loop()
         now_s = loop.time()

@@ -103,18 +103,21 @@ class Exchange:
             connection.queued_bytes = 0
             connection.count_unread()
 
-    async def write_chunk(self, stream: web.StreamResponse, pieces: list[bytes]) -> None:
+    async def write_chunk(
+        self, stream: web.StreamResponse, pieces: list[bytes], left_bytes: int = 0, *, has_begun: bool = False
+    ) -> None:
         """Send ``pieces`` as one chunk of ``stream``, and return when the client has read nearly all. Raises
-        ``ConnectionError``.
+        ``ConnectionError``. ``left_bytes``: of the same chunk, for later calls with ``has_begun``.
 
         aiohttp would copy a chunk for each client. But thousands of them may share an event, and a revision
         can have gigabytes. So a large chunk is written to the transport (decision 12).
         """
         size_bytes = sum(map(len, pieces))
-        if size_bytes <= JOINED_BYTES:
+        if size_bytes <= JOINED_BYTES and not (left_bytes or has_begun):
             await stream.write(b"".join(pieces))
         elif self.http.version >= HttpVersion11:
-            self.connection.open_transport().writelines([b"%x\r\n" % size_bytes, *pieces, b"\r\n"])
+            head = [] if has_begun else [b"%x\r\n" % (size_bytes + left_bytes)]
+            self.connection.open_transport().writelines(head + pieces + ([] if left_bytes else [b"\r\n"]))
         else:  # the response ends with the connection
             self.connection.open_transport().writelines(pieces)
         await self.connection.until_writable()

@@ -3,18 +3,17 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Sequence
 from contextlib import suppress
-from io import BytesIO
 from secrets import randbits
 from typing import Any, Protocol
 
-import msgpack
 from msgspec.structs import replace
 
 from raftkv.database.auth.permissions import Action
 from raftkv.database.auth.sessions import Session
 from raftkv.database.etcd import alarms
+from raftkv.database.etcd.held_rows import HeldRows, Hold
 from raftkv.database.etcd.versions import Versions
 from raftkv.database.executor import Executor
 from raftkv.database.large_requests import TimeSlice
@@ -35,7 +34,7 @@ from raftkv.kv.commands.etcd import (
 )
 from raftkv.kv.commands.results import EtcdResult, LeaseResult, TxnResult
 from raftkv.kv.machine.etcd.execution import SHARDED
-from raftkv.kv.machine.etcd.ranges import Pair, Selection
+from raftkv.kv.machine.etcd.ranges import PAGE_ROWS, Pair, Selection, in_pages
 from raftkv.kv.machine.etcd.txn import Branch, Chosen, OpenEtcdTxn
 from raftkv.kv.machine.etcd_state import Phase
 from raftkv.kv.machine.machine import KvMachine
@@ -43,31 +42,10 @@ from raftkv.kv.machine.txn import TxnFailed
 from raftkv.kv.store.history import Change
 from raftkv.kv.store.row import Item
 
-Hold = Callable[[int, int], None]
-"""Is told how many more items and bytes a result has. Raises an error if there is no memory for them."""
-
-_PAGE_ROWS, _PAGE_BYTES = 500, 1 << 20
-_MAX_UNPACKED = 20_000  # keys in a range
 _MAX_SORTED = 10_000
 _MAX_PAGE_S, _MAX_PAUSE_S = 5.0, 0.02  # of a large deletion
 # Set in each lease id that a node chooses. CoreDNS takes the low 32 bits for the maximum TTL of a record.
 _LARGE_ID = 1 << 62 | 1 << 30
-
-
-class _Packed:
-    """A page of a large range as one object. A million tuples would hold up each full garbage collection,
-    and take 100 ms to free.
-    """
-
-    def __init__(self, page: list[Pair]) -> None:
-        self._first = page[:1]  # a merge begins with that of each page
-        self._rest: bytes = msgpack.packb(page[1:])
-
-    def __iter__(self) -> Iterator[Pair]:
-        yield from self._first
-        pairs = msgpack.Unpacker(BytesIO(self._rest), read_size=4096)
-        pairs.read_array_header()
-        yield from ((key, Item(*item)) for key, item in pairs)
 
 
 class Keys(Executor, Protocol):
@@ -144,33 +122,36 @@ class EtcdOperations:
 
     # -- keys ----------------------------------------------------------------------------------------------
 
-    async def read(self, query: EtcdRange, hold: Hold) -> EtcdResult:
-        """From this node's state: see ``Database.refresh``."""
+    async def read(self, query: EtcdRange, held: HeldRows | None = None) -> EtcdResult:
+        """From this node's state: see ``Database.refresh``. ``held``: counts the result's memory."""
         now, revision, start, end = (
             self._machine.store.revision,
             max(0, query.revision),
             query.start,
             query.end,
         )
-        if end == start + b"\0":
+        if end == start + b"\0" and held is not None and held.may_copy:
             item = await item_at(self._keys, start, revision)
             if item is None:
                 return EtcdResult(now)
             if not (query.keys_only or query.count_only or query.has_filters):
-                hold(1, len(item.value))
+                held.add_copies(1, len(item.value))
                 return EtcdResult(now, ((start, item),), 1)
         view, pace = self._keys.view(start, end, revision), TimeSlice()
         count, bound = await view.count(), None
-        selection = Selection(query, _Packed if count > _MAX_UNPACKED else list)
-        while wanted := min(selection.wanted, _PAGE_ROWS):
-            page = await view.page(wanted, bound=bound, reverse=selection.is_reversed, max_bytes=_PAGE_BYTES)
-            hold(*selection.add(page.items))
-            if (bound := page.rest) is None:
+        selection = Selection(query)
+        while wanted := min(selection.wanted, PAGE_ROWS):
+            rows, bound = await view.rows(wanted, bound, reverse=selection.is_reversed)
+            for page in map(selection.add, in_pages(rows)):
+                if held is not None:
+                    held.add(page, self._machine.store, view.revision)
+                await pace.step()
+            if bound is None:
                 break
             await pace.step()
         return EtcdResult(now, selection, count, selection.has_more)
 
-    async def read_txn(self, txn: EtcdTxn, hold: Hold) -> Any:
+    async def read_txn(self, txn: EtcdTxn, held: HeldRows) -> Any:
         """The result of a transaction without writes, from this node's state."""
         self._keys.authorize(Etcd(txn))
         machine, now, pace = self._machine, self._machine.store.revision, TimeSlice()
@@ -189,7 +170,7 @@ class EtcdOperations:
                 )
             assert isinstance(operation, EtcdRange)
             found = await self.read(
-                operation if operation.revision > 0 else replace(operation, revision=now), hold
+                operation if operation.revision > 0 else replace(operation, revision=now), held
             )
             await pace.step()
             return replace(found, revision=now)

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import deque
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
 from functools import lru_cache
 from hashlib import sha256
@@ -24,10 +24,11 @@ from raftkv.api.http.events import SharedEvents
 from raftkv.api.http.logins import count
 from raftkv.database import Database
 from raftkv.database.auth.usage import Usage
+from raftkv.database.etcd.held_rows import HeldRows
 from raftkv.database.large_requests import TimeSlice, next_slice
 from raftkv.errors import Outcome, RaftkvError, UserLimit
 from raftkv.etcd.api.status import Code, Status
-from raftkv.etcd.formats.messages import POOL, Descriptor, Fields, Format, Message
+from raftkv.etcd.formats.messages import POOL, Deferred, Descriptor, Fields, Format, Message, Piece
 from raftkv.kv.commands.commands import Etcd, UserCommand
 from raftkv.kv.commands.etcd import EtcdOperation
 
@@ -38,6 +39,8 @@ _FIELDS_BYTES = 4 << 10  # of a request in a stream, besides its two keys
 _ITEM_BYTES = 400  # of memory for a key in a response, besides its own bytes
 _MESSAGE_BYTES = 64  # the same for a request that waits
 _TINY_BYTES = 4 << 10  # instead of ``SMALL_BYTES``, if the client hasn't read earlier responses
+PART_BYTES = 512 << 10  # of a large message, between two waits for its client
+_KEPT_SHARE = 8  # a message keeps encoded pieces up to an eighth of the byte budget
 _MAX_WAITING_BYTES = 8 << 20  # of the requests in one stream
 
 
@@ -105,7 +108,7 @@ class CallContext:
 
 
 class EtcdCall:
-    """A transport passes on what arrives (``feed``, ``end``), and implements ``write`` and ``finish``."""
+    """A transport passes on requests (``feed``, ``end``), and implements ``write_part`` and ``finish``."""
 
     format: Format
     token = ""
@@ -121,6 +124,8 @@ class EtcdCall:
     failure: RaftkvError | None = None  # why it was aborted
     task: asyncio.Task[Any] | None = None  # while its handler runs
     database: Database  # as its user may use it, once that is known
+    is_within_message = False  # a part of a response is sent: nothing but its rest may follow
+    _rows: HeldRows | None = None
     _held_bytes = _waiting_bytes = 0
     _waiter: asyncio.Future[None] | None = None
 
@@ -267,9 +272,17 @@ class EtcdCall:
         self.count(items, size_bytes)
         if self.context.budget.is_used_up and self._is_large:
             if self._held_bytes > self.context.limits.max_buffer_bytes // 2:
-                text = "raftkv: the response is too large: read in pages (limit), or raise --max-buffer-bytes"
+                text = (
+                    "raftkv: the response needs too much memory, for its number of keys or for values that "
+                    "have been replaced: read in pages (limit), or raise --max-buffer-bytes"
+                )
                 raise Status(Code.RESOURCE_EXHAUSTED, text)
             self.context.budget.check()
+
+    def held_rows(self) -> HeldRows:
+        """For the ranges that the call reads."""
+        self._rows = self._rows or HeldRows(self.hold, self.abort)
+        return self._rows
 
     def check_written(self) -> None:
         """A write was applied. Raises an error if other requests have left no memory for its response."""
@@ -283,30 +296,67 @@ class EtcdCall:
 
     def release(self) -> None:
         """It has ended."""
+        if self._rows is not None:
+            self._rows.close()
+            self._rows = None
         self.context.budget.add(-self._held_bytes - self._waiting_bytes)
         self._held_bytes = self._waiting_bytes = 0
 
-    async def encode(self, response: Fields) -> list[bytes]:
-        if self._held_bytes <= SMALL_BYTES:
+    @property
+    def is_in_pieces(self) -> bool:
+        """Whether the next response is encoded in pieces, so that its fields may be ``Repeated``."""
+        return self._held_bytes > SMALL_BYTES
+
+    async def encode(self, response: Fields) -> list[Piece]:
+        if not self.is_in_pieces:
             return [self.format.encode(self.method.response, response)]
-        return list(
-            filter(None, await TimeSlice().collect(self.format.pieces(self.method.response, response)))
-        )
+        pieces = self.format.pieces(self.method.response, response, self.make_piece)
+        return list(filter(None, await TimeSlice().collect(pieces)))
+
+    def make_piece(self, encode: Callable[[], bytes]) -> Piece:
+        """A message begins with its length, so all pieces are encoded before the first one is sent. Their
+        bytes are only kept while there is plenty of memory.
+        """
+        data, most_bytes = encode(), self.context.limits.max_buffer_bytes
+        has_room = self.context.budget.used_bytes < most_bytes // 2
+        if self._held_bytes <= SMALL_BYTES or (has_room and self._held_bytes < most_bytes // _KEPT_SHARE):
+            self.count(0, len(data))
+            return data
+        self.count(1, 0)
+        return Deferred(len(data), encode)
 
     async def send(self, response: Fields) -> None:
         """One message of a stream. Returns when the client has read nearly all."""
         await self.send_encoded(await self.encode(response))
 
-    async def send_encoded(self, pieces: list[bytes]) -> None:
+    async def send_encoded(self, pieces: Sequence[Piece]) -> None:
         await self.write(pieces)
         self.count(0, -self._held_bytes)
 
-    async def write(self, pieces: list[bytes]) -> None:
-        """One encoded message of a stream. Raises ConnectionError if the client is gone."""
+    async def write(self, pieces: Sequence[Piece]) -> None:
+        """One encoded message, as fast as the client reads it. Raises ConnectionError if it is gone."""
+        left_bytes, pace = sum(map(len, pieces)), TimeSlice()
+        part: list[bytes] = []
+        size_bytes = 0
+        for piece in pieces:
+            if size_bytes >= PART_BYTES and piece:
+                left_bytes -= size_bytes
+                await self.write_part(part, left_bytes)
+                part, size_bytes = [], 0
+            if pace.is_due:
+                await pace.step()
+            part.append(bytes(piece))
+            size_bytes += len(piece)
+        await self.write_part(part, 0)
+
+    async def write_part(self, pieces: list[bytes], left_bytes: int) -> None:
+        """The next pieces of a message, of which ``left_bytes`` follow. Sets ``is_within_message``, and
+        returns when the client has read nearly all.
+        """
         raise NotImplementedError
 
     def finish(self, response: list[bytes], error: Status | None) -> None:
-        """End it. ``response``: encoded; [] after an ``error``, and at the end of a stream."""
+        """End it. ``response``: encoded; [] after an ``error``, and after ``write``."""
         raise NotImplementedError
 
 

@@ -1,13 +1,14 @@
 """etcd's JSON gateway: ``POST /v3/...``, ``/version`` and ``/health``.
 
-In a stream, each message is one line and exactly one HTTP chunk, or one WebSocket frame. Clients rely on
-that.
+In a stream, each message is one line and exactly one HTTP chunk, or one WebSocket message. Clients rely
+on that.
 """
 
 from __future__ import annotations
 
 import asyncio
 import re
+from collections.abc import Sequence
 from contextlib import suppress
 from http import HTTPStatus
 
@@ -25,8 +26,8 @@ from raftkv.etcd.api.maintenance import MINOR_VERSION, VERSION
 from raftkv.etcd.api.server import EtcdServer
 from raftkv.etcd.api.status import Code, Status, status_of, too_large
 from raftkv.etcd.formats.json_format import Json, Splitter
+from raftkv.etcd.formats.messages import Piece
 
-_LARGE_TEXT_FRAME = b"\x81\x7f"  # its length follows (RFC 6455 section 5.2)
 _JSON = {"Content-Type": "application/json"}
 _TEXT = {"Content-Type": "text/plain; charset=utf-8", "X-Content-Type-Options": "nosniff"}
 _MAX_TIMEOUT_S = 3.0  # Patroni gives each of three nodes 3.3 s
@@ -91,6 +92,7 @@ class Gateway:
 
 class _HttpCall(EtcdCall):
     format = Json()
+    _end = b"}\n"  # of a message in a stream
 
     def __init__(self, server: EtcdServer, method: Method, exchange: Exchange, timeout_s: float) -> None:
         super().__init__(server.context, method, exchange.connection, timeout_s)
@@ -111,17 +113,22 @@ class _HttpCall(EtcdCall):
             if not self.has_ended:
                 response.force_close()
             return response
-        if self._error is not None:
+        if self.is_within_message:
+            self._cut_off()
+        elif self._error is not None and self.method.returns_stream:
             self._stream.force_close()
             with suppress(ConnectionError):
                 await self._stream.write(_last_message(self._error) + b"\n")
         return self._stream
 
+    def _cut_off(self) -> None:
+        """The only way to tell the client that the rest of a message won't come."""
+        if self.connection.transport is not None:
+            self.connection.transport.abort()
+
     def _complete_response(self) -> web.StreamResponse:
         if self._error is not None:
             return _failure(self._error)
-        if len(self._response) > 1:
-            return self._exchange.in_pieces(_JSON, self._response)
         return web.Response(headers=_JSON, body=b"".join(self._response))
 
     async def _run(self) -> None:
@@ -170,18 +177,29 @@ class _HttpCall(EtcdCall):
         if body.rest.strip() or not is_stream:
             self.feed(bytes(body.rest))
 
-    async def write(self, pieces: list[bytes]) -> None:
+    async def write(self, pieces: Sequence[Piece]) -> None:
+        await super().write([b'{"result":', *pieces, self._end] if self.method.returns_stream else pieces)
+
+    async def write_part(self, pieces: list[bytes], left_bytes: int) -> None:
+        has_begun, self.is_within_message = self.is_within_message, left_bytes > 0
         if self._stream is None:
             self.connection.is_watcher = self.method.waits
             self._stream = web.StreamResponse(headers=_JSON | {"X-Accel-Buffering": "no"})
+            if not self.method.returns_stream:
+                self._stream.content_length = sum(map(len, pieces)) + left_bytes
             await self._exchange.begin(self._stream)
-        await self._exchange.write_chunk(self._stream, [b'{"result":', *pieces, b"}\n"])
+        if self.method.returns_stream:
+            await self._exchange.write_chunk(self._stream, pieces, left_bytes, has_begun=has_begun)
+        else:
+            await self._stream.write(b"".join(pieces))
 
     def finish(self, response: list[bytes], error: Status | None) -> None:
         self._response, self._error = response, error
 
 
 class _SocketCall(_HttpCall):
+    _end = b"}"
+
     async def serve(self) -> web.StreamResponse:
         most_bytes = 2 * self.max_message_bytes  # in base64
         self._socket = web.WebSocketResponse(max_msg_size=most_bytes, compress=False, timeout=1.0)
@@ -191,7 +209,9 @@ class _SocketCall(_HttpCall):
         self.connection.is_watcher = self.connection.is_websocket = True
         await self._run()
         with suppress(ConnectionError):
-            if self._error is not None:
+            if self.is_within_message:
+                self._cut_off()
+            elif self._error is not None:
                 await self._socket.send_frame(_last_message(self._error), WSMsgType.TEXT)
         return self._socket
 
@@ -202,13 +222,24 @@ class _SocketCall(_HttpCall):
                 self.has_ended = not self.method.takes_stream
         raise Status(Code.CANCELED, "context canceled")
 
-    async def write(self, pieces: list[bytes]) -> None:
-        pieces = [b'{"result":', *pieces, b"}"]
-        if (size_bytes := sum(map(len, pieces))) <= LARGE_BYTES or self._socket.closed:
+    async def write_part(self, pieces: list[bytes], left_bytes: int) -> None:
+        has_begun, self.is_within_message = self.is_within_message, left_bytes > 0
+        size_bytes = sum(map(len, pieces))
+        if (size_bytes <= LARGE_BYTES and not (has_begun or left_bytes)) or self._socket.closed:
             await self._socket.send_frame(b"".join(pieces), WSMsgType.TEXT)
-        else:  # aiohttp would need them joined, and a revision with previous values can have gigabytes
-            self.connection.open_transport().writelines([_LARGE_TEXT_FRAME + size_bytes.to_bytes(8), *pieces])
+        else:  # aiohttp only sends whole messages. NB: a frame for each part, as it sends pongs at any time
+            head = _frame_head(size_bytes, is_first=not has_begun, is_last=not left_bytes)
+            self.connection.open_transport().writelines([head, *pieces])
             await self.connection.until_writable()
+
+
+def _frame_head(size_bytes: int, *, is_first: bool, is_last: bool) -> bytes:
+    """Of a fragment of a WebSocket's text message (RFC 6455 section 5.2)."""
+    flags = is_last << 7 | (WSMsgType.TEXT if is_first else WSMsgType.CONTINUATION)
+    if size_bytes < 126:
+        return bytes([flags, size_bytes])
+    marker, width = (126, 2) if size_bytes < 1 << 16 else (127, 8)
+    return bytes([flags, marker]) + size_bytes.to_bytes(width)
 
 
 def _failure(error: Status) -> web.Response:

@@ -28,6 +28,7 @@ from raftkv.etcd.api.status import NO_LEADER, TRY_ANOTHER, Code, Status, too_lar
 from raftkv.etcd.formats.messages import Protobuf
 
 _PREFIX = Struct(">?I")  # is compressed, size
+_MAX_RESPONSE_BYTES = (1 << 32) - 1
 _HEAD = ((b":status", b"200"), (b"content-type", b"application/grpc"))
 _OK = ((b"grpc-status", b"0"),)
 _PRINTABLE = bytes(range(0x20, 0x7F)).replace(b"%", b"")
@@ -176,6 +177,9 @@ class GrpcConnection(asyncio.Protocol):
         if self.transport is not None and not self.transport.is_closing():
             self._clients.count(self, self.queued_bytes + self.transport.get_write_buffer_size())
 
+    def note_progress(self) -> None:
+        self._clients.note_progress(self)
+
     def pause_writing(self) -> None:
         self._is_paused = True
 
@@ -293,25 +297,31 @@ class _GrpcCall(EtcdCall):
             self._is_cancelled = True
             self.task.cancel()
 
-    def _queue(self, pieces: list[bytes]) -> None:
+    def _queue(self, pieces: list[bytes], left_bytes: int = 0) -> None:
         http2, size_bytes = self.connection.http2, sum(map(len, pieces))
+        if size_bytes + left_bytes > _MAX_RESPONSE_BYTES:
+            text = "raftkv: a message of gRPC is limited to 4 GiB: use limit, RangeStream or fragment"
+            raise Status(Code.RESOURCE_EXHAUSTED, text)
         if not self._has_head:
             self._has_head = True
             http2.send_response(self.stream, _HEAD)
-        http2.send_data(self.stream, b"".join([_PREFIX.pack(False, size_bytes), *pieces[:1]]))
+        prefix = b"" if self.is_within_message else _PREFIX.pack(False, size_bytes + left_bytes)
+        self.is_within_message = left_bytes > 0
+        http2.send_data(self.stream, prefix + pieces[0])
         for piece in pieces[1:]:
             http2.send_data(self.stream, piece)
         if size_bytes > _CALL_BYTES:
             self.connection.count_unread()
 
-    async def write(self, pieces: list[bytes]) -> None:
+    async def write_part(self, pieces: list[bytes], left_bytes: int) -> None:
         connection = self.connection
         try:
-            self._queue(pieces)
+            self._queue(pieces, left_bytes)
             connection.flush_soon()
-            while (left_bytes := connection.http2.queued_body_size(self.stream)) > _QUEUED_BYTES:
+            while (queued_bytes := connection.http2.queued_body_size(self.stream)) > _QUEUED_BYTES:
                 connection.blocked.add(self)
-                await self._until_read(left_bytes)
+                await self._until_read(queued_bytes)
+                connection.note_progress()
         except ngh2.NGH2Error:
             raise ConnectionResetError("the client is gone") from None
         finally:
@@ -319,9 +329,10 @@ class _GrpcCall(EtcdCall):
 
     async def _until_read(self, left_bytes: int) -> None:
         """A stream that isn't read is reset, so that the others of its connection can continue."""
-        http2 = self.connection.http2
+        http2, limits = self.connection.http2, self.context.limits
+        stall_ms = limits.max_watch_stall_ms if self.method.waits else limits.max_stall_ms
         try:
-            async with asyncio.timeout(self.context.limits.max_watch_stall_ms / 1000):
+            async with asyncio.timeout(stall_ms / 1000):
                 while http2.queued_body_size(self.stream) >= left_bytes:
                     await self.wait()
         except TimeoutError:
@@ -337,7 +348,9 @@ class _GrpcCall(EtcdCall):
         try:
             if response:
                 self._queue(response)
-            if self._has_head:
+            if self.is_within_message:
+                http2.reset_stream(self.stream, ngh2.ErrorCode.INTERNAL_ERROR)
+            elif self._has_head:
                 http2.send_trailers(self.stream, trailers)
             else:
                 http2.send_response(self.stream, _HEAD + trailers, end_stream=True)

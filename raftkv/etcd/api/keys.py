@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from bisect import bisect_left
-from collections.abc import Awaitable, Iterable, Sequence
+from collections.abc import Awaitable, Iterable, Iterator, Sequence
 from itertools import starmap
 from typing import Any, assert_never
 
@@ -14,7 +14,7 @@ from raftkv.errors import QuotaExceeded, RevisionCompacted, TooCostly
 from raftkv.etcd.api.calls import EtcdCall, method
 from raftkv.etcd.api.maintenance import check_alarms, raise_no_space
 from raftkv.etcd.api.status import invalid
-from raftkv.etcd.formats.messages import Fields, Message, key_value
+from raftkv.etcd.formats.messages import Fields, Message, Repeated, key_value, slices
 from raftkv.kv.commands import cost
 from raftkv.kv.commands.etcd import (
     MAX_DEPTH,
@@ -27,7 +27,8 @@ from raftkv.kv.commands.etcd import (
     SortBy,
 )
 from raftkv.kv.commands.operations import Compare, Relation, Target
-from raftkv.kv.commands.results import Pairs
+from raftkv.kv.commands.results import EtcdResult, Pairs
+from raftkv.kv.machine.etcd.ranges import Pair, Selection
 from raftkv.kv.store.row import stored_key
 
 Span = tuple[bytes, bytes | None]
@@ -41,12 +42,33 @@ _TARGETS = dict(
 
 @method("etcdserverpb.KV.Range", "kv/range", is_read=True)
 async def get(call: EtcdCall, request: Message) -> Fields:
-    query = _query(request)
-    call.operation = query
-    await _refresh(call, is_serializable=request.serializable)
-    found = await call.database.etcd.read(query, call.hold)
-    kvs = await _key_values(found.items)
+    found = await _read(call, request)
+    kvs = await _key_values(call, found.items)
     return {"header": call.header(found.revision), "kvs": kvs, "more": found.more, "count": found.count}
+
+
+@method("etcdserverpb.KV.RangeStream", is_read=True)
+async def get_in_chunks(call: EtcdCall, request: Message) -> None:
+    """The keys of ``Range`` in several messages. As in etcd, only the last one has the other fields."""
+
+    async def send(page: Iterable[Pair], **others: Any) -> None:
+        response = {"range_response": {"kvs": _converted(page), **others}}
+        await call.write([call.format.encode(call.method.response, response)])
+
+    found, pace = await _read(call, request), TimeSlice()
+    pages = _pages(found.items)
+    last = next(pages, ())
+    for page in pages:
+        await send(last)
+        await pace.step()
+        last = page
+    await send(last, header=call.header(found.revision), more=found.more, count=found.count)
+
+
+async def _read(call: EtcdCall, request: Message) -> EtcdResult:
+    query = call.operation = _query(request)
+    await _refresh(call, is_serializable=request.serializable)
+    return await call.database.etcd.read(query, call.held_rows())
 
 
 @method("etcdserverpb.KV.Put", "kv/put")
@@ -78,7 +100,7 @@ async def transact(call: EtcdCall, request: Message) -> Fields:
         result = await write(call, operation, parsed.adds_bytes)
     else:
         await _refresh(call, is_serializable=parsed.serializable == {True})
-        result = await call.database.etcd.read_txn(operation, call.hold)
+        result = await call.database.etcd.read_txn(operation, call.held_rows())
     return await _response(call, operation, result, call.header(result.revision))
 
 
@@ -278,13 +300,16 @@ async def _response(call: EtcdCall, operation: EtcdOperation, result: Any, heade
             inner = {} if isinstance(each, EtcdTxn) else {"revision": its.revision}
             responses.append({_RESPONSES[type(each)]: await _response(call, each, its, inner)})
         return {"header": header, "succeeded": result.succeeded, "responses": responses}
-    is_held = not isinstance(result.items, tuple)  # as it was read
-    if not is_held:
-        call.count(1 + len(result.items), sum([len(item.value) for _, item in result.items]))
-    kvs = await _key_values(result.items)
+    items = result.items
+    if items and not isinstance(items, Selection):  # which was counted as it was read
+        call.count(
+            len(items), sum(await TimeSlice().collect(sum(map(_size_of, each)) for each in _pages(items)))
+        )
+    call.count(1, 0)
+    kvs = await _key_values(call, items)
     match operation:
         case EtcdPut():
-            return {"header": header, "prev_kv": next(iter(kvs), None)}
+            return {"header": header, "prev_kv": next(starmap(key_value, items), None)}
         case EtcdDelete():
             return {"header": header, "deleted": result.count, "prev_kvs": kvs}
         case EtcdRange():
@@ -293,10 +318,19 @@ async def _response(call: EtcdCall, operation: EtcdOperation, result: Any, heade
             assert_never(operation)
 
 
-async def _key_values(items: Pairs) -> Iterable[Fields]:
-    if len(items) < 100:
-        return [key_value(*each) for each in items]
-    if len(items) > 1_000:  # it is held, and so encoded in pieces (``EtcdCall.encode``)
-        return starmap(key_value, items)
-    await let_others_run()  # they may have waited for the same command
-    return await TimeSlice().collect(key_value(*each) for each in items)
+async def _key_values(call: EtcdCall, items: Pairs) -> list[Fields] | Repeated:
+    if len(items) >= 100:
+        await let_others_run()  # they may have waited for the same command
+    return Repeated(_pages(items), _converted) if call.is_in_pieces and items else _converted(items)
+
+
+def _pages(items: Pairs) -> Iterator[Iterable[Pair]]:
+    return items.pages() if isinstance(items, Selection) else slices(items, _size_of)
+
+
+def _size_of(pair: Pair) -> int:
+    return len(pair[0]) + len(pair[1].value)
+
+
+def _converted(pairs: Iterable[Pair]) -> list[Fields]:
+    return list(starmap(key_value, pairs))

@@ -151,7 +151,7 @@ def _candidates(call: EtcdCall, name: bytes) -> EtcdRange:
 
 
 async def _first(call: EtcdCall, query: EtcdRange) -> Pair | None:
-    found = await call.database.etcd.read(query, lambda *_: None)
+    found = await call.database.etcd.read(query)
     return next(iter(found.items), None)
 
 

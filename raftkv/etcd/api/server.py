@@ -25,7 +25,7 @@ from raftkv.errors import (
     Unauthenticated,
 )
 from raftkv.etcd.api import auth, health, keys, leases, locks, maintenance, members, watch
-from raftkv.etcd.api.calls import CallContext, EtcdCall
+from raftkv.etcd.api.calls import PART_BYTES, CallContext, EtcdCall
 from raftkv.etcd.api.status import NO_LEADER, STOPPED, Code, Status, invalid, status_of, too_large
 from raftkv.etcd.formats.messages import Fields, Message
 from raftkv.kv.store.fair_share import FairShares, share_used_up
@@ -73,6 +73,7 @@ class EtcdServer:
         self._traffic.begun += 1
         encoded: list[bytes] = []
         status: Status | None = None
+        is_recorded = False
         try:
             if call.failure is not None:
                 raise call.failure
@@ -80,7 +81,13 @@ class EtcdServer:
             response = await self._handle(call)
             if not method.is_read:
                 call.check_written()
-            encoded = [] if response is None else await call.encode(response)
+            pieces = [] if response is None else await call.encode(response)
+            if sum(map(len, pieces)) > PART_BYTES:
+                call.record()  # before the client has any of it
+                is_recorded = True
+                await call.write(pieces)
+            else:
+                encoded = list(map(bytes, pieces))
         except (Exception, asyncio.CancelledError) as error:
             status = self._failed(call, error)
             error.__traceback__ = None  # NB: a cycle, which would keep a large response until a collection
@@ -92,7 +99,8 @@ class EtcdServer:
         elif call in self._waiting:
             self._forget_waiting(call)
         self._strangers.pop(call, None)
-        call.record(status)
+        if not is_recorded:
+            call.record(status)
         if status is not None and status.detail in _AUTH_ERRORS and method.grpc_path.startswith(_RECIPES):
             status = Status(Code.UNKNOWN, status.detail)
         code = "OK" if status is None else status.code_name

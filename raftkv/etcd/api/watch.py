@@ -21,7 +21,7 @@ from raftkv.errors import PermissionDenied, TooManyRequests, Unauthenticated, Us
 from raftkv.etcd.api.calls import EtcdCall, method
 from raftkv.etcd.api.keys import span_of
 from raftkv.etcd.api.status import Status, status_of
-from raftkv.etcd.formats.messages import Fields, Message, key_value
+from raftkv.etcd.formats.messages import Fields, Message, key_value, slices
 from raftkv.kv.commands.etcd import EtcdRange
 from raftkv.kv.store.row import MAX_REVISION, client_key, item_of
 
@@ -30,6 +30,7 @@ _PUT, _DELETE = 0, 1  # types of events, and the filters that leave them out
 _MAX_REVISIONS = 1_000  # in a message
 _MESSAGE_BYTES = 1 << 20  # after so many, the next revision begins another one
 _EVENT_BYTES = 100  # at most, besides keys and rows
+_REFERENCE_BYTES = 32  # of memory for a change that waits to be encoded
 _MAX_REQUESTS = 1_000  # handled before events are sent again
 _MAX_PULLS = 16  # for one message, after the first
 _SMALL_BYTES = 16 << 10  # of a message that is sent even if the byte budget is used up
@@ -193,45 +194,63 @@ class _Stream:
         """
         call, filters, with_previous = self._call, watched.filters, watched.with_previous
         context = call.context
-        total_bytes = sum(len(old or b"") + len(new or b"") for *_, old, new in changes)
+        total_bytes = sum(map(_size_of, changes[: LARGE_BYTES // _EVENT_BYTES + 1]))  # more are large anyway
         if total_bytes > LARGE_BYTES:
             await next_slice()
         while total_bytes > _SMALL_BYTES and context.budget.is_used_up:
             await asyncio.sleep(_PAUSE_S)
             await next_slice()
         max_bytes = context.limits.max_request_bytes if watched.in_fragments else float("inf")
-        events: list[bytes] = []
+        events: list[Change] = []
         last = revisions = size_bytes = 0
-        for revision, key, old, new in changes:
+        for change in changes:
+            if self._pace.is_due:
+                await self._pace.step()
+            revision, _, _, new = change
             if (_DELETE if new is None else _PUT) in filters:
                 continue
-            previous = old if with_previous else None
-            more_bytes = 2 * len(key) + len(previous or b"") + len(new or b"") + _EVENT_BYTES
+            more_bytes = _size_of(change, with_previous=with_previous)
             is_full = revision != last and (revisions == _MAX_REVISIONS or size_bytes >= _MESSAGE_BYTES)
             if is_full or (events and size_bytes + more_bytes > max_bytes):
                 await self._send_events(
                     watched, events, last * (revisions < _MAX_REVISIONS), is_fragment=revision == last
                 )
                 events, revisions, size_bytes = [], 0, 0
-            call.count(1, more_bytes)
-            encode = partial(_encoded, call, (revision, key, previous, new))
-            name = type(call.format), revision, key, previous is None
-            events.append(context.events.get(name, encode, more_bytes))
+            events.append(change)
             last, revisions, size_bytes = revision, revisions + (revision != last), size_bytes + more_bytes
-            if self._pace.is_due:
-                await self._pace.step()
         if events:
             await self._send_events(watched, events, position, is_fragment=False)
 
     async def _send_events(
-        self, watched: _Watched, events: list[bytes], revision: int, *, is_fragment: bool
+        self, watched: _Watched, events: list[Change], revision: int, *, is_fragment: bool
     ) -> None:
         """``revision``: for the header; 0: the current one. NB: npm's etcd3 resumes after it. So it is only
         ahead of what was sent where etcd's is, too: after a message with a thousand revisions.
         """
         watched.is_quiet, call = False, self._call
         fields = {"header": call.header(revision), "watch_id": watched.id, "fragment": is_fragment}
-        await call.send_encoded(call.format.with_elements(call.method.response, fields, "events", events))
+        with_previous = watched.with_previous
+        call.count(1, _REFERENCE_BYTES * len(events))
+        pieces = await self._pace.collect(
+            call.make_piece(partial(_joined, call, tuple(part), with_previous=with_previous))
+            for part in slices(events, partial(_size_of, with_previous=with_previous))
+        )
+        await call.send_encoded(call.format.with_elements(call.method.response, fields, "events", pieces))
+
+
+def _size_of(change: Change, *, with_previous: bool = True) -> int:
+    """At most, of its event."""
+    _, key, old, new = change
+    return 2 * len(key) + len(old or b"") * with_previous + len(new or b"") + _EVENT_BYTES
+
+
+def _joined(call: EtcdCall, changes: Sequence[Change], *, with_previous: bool) -> bytes:
+    events = []
+    for revision, key, old, new in changes:
+        change = revision, key, old if with_previous else None, new
+        name = type(call.format), revision, key, change[2] is None
+        events.append(call.context.events.get(name, partial(_encoded, call, change), _size_of(change)))
+    return call.format.separator.join(events)
 
 
 def _encoded(call: EtcdCall, change: Change) -> bytes:

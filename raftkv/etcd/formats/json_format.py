@@ -17,7 +17,16 @@ from typing import Any
 import msgspec
 from google.protobuf.descriptor import FieldDescriptor as Field
 
-from raftkv.etcd.formats.messages import Descriptor, Fields, Message, class_of, is_nested, joined, slices
+from raftkv.etcd.formats.messages import (
+    Descriptor,
+    Fields,
+    MakePiece,
+    Message,
+    Piece,
+    Repeated,
+    class_of,
+    is_nested,
+)
 
 Convert = Callable[[Any], Any]
 
@@ -50,6 +59,8 @@ _read = json.JSONDecoder(parse_float=_Fraction).raw_decode
 class Json:
     """The ``messages.Format`` of the gateway."""
 
+    separator = b","
+
     def decode(self, kind: Descriptor, data: bytes) -> Message:
         """Text after the first value is ignored, and none at all is an empty message."""
         if len(data) > _MAX_VALUES and len(data) - len(data.translate(None, b",[{")) > _MAX_VALUES:
@@ -69,7 +80,7 @@ class Json:
     def encode(self, kind: Descriptor, fields: Fields) -> bytes:
         return msgspec.json.encode(_write_message(kind, fields))
 
-    def pieces(self, kind: Descriptor, fields: Fields) -> Iterator[bytes]:
+    def pieces(self, kind: Descriptor, fields: Fields, make: MakePiece) -> Iterator[Piece]:
         yield b"{"
         present: list[Any] = [(name, value) for name, value in fields.items() if value or type(value) is dict]
         for at, (name, value) in enumerate(present):
@@ -78,10 +89,12 @@ class Json:
             if is_nested(field, value):
                 for index, each in enumerate(value if field.is_repeated else [value]):
                     yield b"," * bool(index)
-                    yield from self.pieces(field.message_type, each)
+                    yield from self.pieces(field.message_type, each, make)
             elif field.is_repeated:
-                for index, part in enumerate(slices(value)):
-                    yield b"," * bool(index) + msgspec.json.encode(write(part))[1:-1]
+                repeated = Repeated.of(value)
+                for index, part in enumerate(repeated.parts):
+                    yield b"," * bool(index)
+                    yield make(partial(_encode_part, write, repeated, part))
             else:
                 yield msgspec.json.encode(write(value))
             yield b"]" * field.is_repeated
@@ -91,10 +104,10 @@ class Json:
         return self.encode(kind.fields_by_name[name].message_type, fields)
 
     def with_elements(
-        self, kind: Descriptor, fields: Fields, name: str, elements: list[bytes]
-    ) -> list[bytes]:
+        self, kind: Descriptor, fields: Fields, name: str, elements: list[Piece]
+    ) -> list[Piece]:
         head = b'%b,"%b":[' % (self.encode(kind, fields)[:-1], name.encode())
-        return [head, *joined(elements, b","), b"]}"]
+        return [head, *[piece for each in elements for piece in (self.separator, each)][1:], b"]}"]
 
 
 class Splitter:
@@ -128,6 +141,10 @@ class Splitter:
 # -- writing -----------------------------------------------------------------------------------------------
 
 
+def _encode_part(write: Convert, repeated: Repeated, part: Any) -> bytes:
+    return msgspec.json.encode(write(repeated.convert(part)))[1:-1]
+
+
 def _write_message(kind: Descriptor, fields: Fields) -> dict[str, Any]:
     writers = _writers(kind)
     return {name: writers[name](value) for name, value in fields.items() if value or type(value) is dict}
@@ -143,7 +160,7 @@ def _writer(field: Descriptor) -> Convert:
         case Field.TYPE_MESSAGE:
             return partial(_write_message, field.message_type)
         case Field.TYPE_BYTES:
-            return lambda data: binascii.b2a_base64(data, newline=False).decode()
+            return bytes  # msgspec writes them in base64
         case Field.TYPE_ENUM:
             names = {each.number: each.name for each in field.enum_type.values}
             return lambda number: names.get(number, number)

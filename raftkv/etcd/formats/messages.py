@@ -5,8 +5,9 @@ A message that is read is a protobuf object. One that is written is a dict of it
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
-from functools import cache
+from collections.abc import Callable, Iterable, Iterator
+from dataclasses import dataclass
+from functools import cache, partial
 from pathlib import Path
 from typing import Any, Protocol
 
@@ -50,8 +51,41 @@ def key_value(key: bytes, item: Item) -> Fields:
     }
 
 
+@dataclass(frozen=True, slots=True)
+class Deferred:
+    """A piece of a large message that was only measured. It is encoded again when it is sent."""
+
+    size_bytes: int
+    encode: Callable[[], bytes]
+
+    def __len__(self) -> int:
+        return self.size_bytes
+
+    def __bytes__(self) -> bytes:
+        return self.encode()
+
+
+Piece = bytes | Deferred
+MakePiece = Callable[[Callable[[], bytes]], Piece]
+"""Calls the function that encodes a piece, and decides whether to keep the bytes."""
+
+
+@dataclass(frozen=True, slots=True)
+class Repeated:
+    """A large repeated field. ``convert`` returns the elements of one of its ``parts``: at least one."""
+
+    parts: Iterable[Any]
+    convert: Callable[[Any], list[Any]] = list
+
+    @staticmethod
+    def of(value: Repeated | Iterable[Any] | None) -> Repeated:
+        return value if isinstance(value, Repeated) else Repeated(slices(value or (), _size_of))
+
+
 class Format(Protocol):
     """An encoding of messages."""
+
+    separator: bytes  # between elements
 
     def decode(self, kind: Descriptor, data: bytes) -> Message:
         """Raises ValueError."""
@@ -59,9 +93,9 @@ class Format(Protocol):
 
     def encode(self, kind: Descriptor, fields: Fields) -> bytes: ...
 
-    def pieces(self, kind: Descriptor, fields: Fields) -> Iterator[bytes]:
+    def pieces(self, kind: Descriptor, fields: Fields, make: MakePiece) -> Iterator[Piece]:
         """``encode`` for a large message: each piece takes about a millisecond, and may be empty. A
-        repeated field may be an iterator.
+        repeated field may be ``Repeated``.
         """
         ...
 
@@ -70,14 +104,16 @@ class Format(Protocol):
         ...
 
     def with_elements(
-        self, kind: Descriptor, fields: Fields, name: str, elements: list[bytes]
-    ) -> list[bytes]:
+        self, kind: Descriptor, fields: Fields, name: str, elements: list[Piece]
+    ) -> list[Piece]:
         """The pieces of a message with ``fields``, followed by the field ``name``. Neither may be empty."""
         ...
 
 
 class Protobuf:
     """The ``Format`` of gRPC."""
+
+    separator = b""
 
     def decode(self, kind: Descriptor, data: bytes) -> Message:
         try:
@@ -89,30 +125,37 @@ class Protobuf:
         encoded: bytes = class_of(kind)(**fields).SerializeToString()
         return encoded
 
-    def pieces(self, kind: Descriptor, fields: Fields) -> Iterator[bytes]:
+    def pieces(self, kind: Descriptor, fields: Fields, make: MakePiece) -> Iterator[Piece]:
         """Encoded messages, one after the other, are one message with the fields of all."""
         for name, value in fields.items():
             field = kind.fields_by_name[name]
             if not is_nested(field, value):
-                for part in slices(value or ()) if field.is_repeated else [value]:
-                    yield self.encode(kind, {name: part})
+                if field.is_repeated:
+                    repeated = Repeated.of(value)
+                    for part in repeated.parts:
+                        yield make(partial(self._encode_part, kind, name, repeated, part))
+                else:
+                    yield self.encode(kind, {name: value})
                 continue
             for each in value if field.is_repeated else [value]:
                 inner = []
-                for piece in self.pieces(field.message_type, each):
+                for piece in self.pieces(field.message_type, each, make):
                     if piece:  # NB: the empty ones would double with each level
                         inner.append(piece)
                     yield b""
                 yield _varint(field.number << 3 | 2) + _varint(sum(map(len, inner)))
                 yield from inner
 
+    def _encode_part(self, kind: Descriptor, name: str, repeated: Repeated, part: Any) -> bytes:
+        return self.encode(kind, {name: repeated.convert(part)})
+
     def element(self, kind: Descriptor, name: str, fields: Fields) -> bytes:
         return self.encode(kind, {name: [fields]})
 
     def with_elements(
-        self, kind: Descriptor, fields: Fields, name: str, elements: list[bytes]
-    ) -> list[bytes]:
-        return [self.encode(kind, fields), *joined(elements, b"")]
+        self, kind: Descriptor, fields: Fields, name: str, elements: list[Piece]
+    ) -> list[Piece]:
+        return [self.encode(kind, fields), *elements]
 
 
 def is_nested(field: Descriptor, value: Any) -> bool:
@@ -120,17 +163,7 @@ def is_nested(field: Descriptor, value: Any) -> bool:
     return bool(value) and field.name.startswith("response")
 
 
-def joined(elements: list[bytes], separator: bytes) -> list[bytes]:
-    """As one piece, unless copying them would take long."""
-    if sum(map(len, elements)) <= _SLICE_BYTES:
-        return [separator.join(elements)]
-    pieces = elements[:1]
-    for each in elements[1:]:
-        pieces += (separator, each) if separator else (each,)
-    return pieces
-
-
-def slices(values: Iterable[Any]) -> Iterator[list[Any]]:
+def slices(values: Iterable[Any], size_of: Callable[[Any], int]) -> Iterator[list[Any]]:
     """A repeated field in parts that are quickly encoded."""
     part: list[Any] = []
     size_bytes = 0
@@ -144,7 +177,7 @@ def slices(values: Iterable[Any]) -> Iterator[list[Any]]:
         yield part
 
 
-def size_of(value: Any) -> int:
+def _size_of(value: Any) -> int:
     """The bytes of a key, or of the key and value in a ``KeyValue``."""
     if type(value) is not dict:
         return len(value or b"")

@@ -11,6 +11,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
+from itertools import islice
 
 from raftkv.kv.store.ordered import OrderedRows
 from raftkv.kv.store.row import FIRST_KEY, Item, client_key, item_of
@@ -129,6 +130,21 @@ class RangeReader:
                 break
             rows = self._rows(rest, reverse=reverse)
         return Listing(items, folders, None, size_bytes)
+
+    def rows(
+        self, limit: int, bound: bytes | None, *, reverse: bool
+    ) -> tuple[list[tuple[bytes, bytes]], bytes | None]:
+        """As ``page``, in bulk and without copies: up to ``limit`` keys with their rows, and the ``rest``.
+        There may be a rest even if there are no rows.
+        """
+        if bound is None:
+            bound = self._end if reverse else self._start
+        rows, rest = list(islice(self._rows(bound, reverse=reverse), limit)), None
+        if len(rows) == limit:
+            rest = rows[-1][0] if reverse else rows[-1][0] + b"\0"
+        if self._former or self._hides is not None:
+            rows = [pair for pair in rows if pair[1] != _ABSENT]
+        return rows, rest
 
     def _rows(self, bound: bytes | None, *, reverse: bool) -> Iterator[tuple[bytes, bytes]]:
         """The rows from ``bound`` on; in reverse order, those before ``bound`` (None: from the end)."""

@@ -114,6 +114,14 @@ def item_of(row: bytes) -> Item:
     return new_tuple(Item, (row[value_at:], create_revision, mod_revision, version, content_type, lease))
 
 
+def value_offset(row: bytes) -> int:
+    """Where the value begins. The bytes before it are the same row with an empty value."""
+    if not (size := unpack_header(row)[3]):
+        return _HEADER_BYTES
+    _, start, size = _lease_of(row, size)
+    return start + max(0, size - 1)
+
+
 def without_value(item: Item) -> Item:
     """``item`` with an empty value, for a range that returns only keys."""
     return new_tuple(Item, (b"", *item[1:]))

@@ -30,7 +30,7 @@ from raftkv.kv.store.history import Compacted
 from raftkv.kv.store.row import item_of, with_sub_revision
 from raftkv.kv.store.store import Overlay, Row
 
-_PAGE_ROWS = 16  # their values are copied before their cost is known
+_PAGE_ROWS = 16  # they are read before their cost is known
 _PAGE_CHANGES = 512
 _ROUNDED_CHANGES = 16  # they are paid for in multiples of this
 
@@ -142,7 +142,7 @@ class OpenEtcdTxn(OpenTxn):
             rows = store.rows(start, end, reverse=selection.is_reversed, overlay=overlay)
         while page := list(islice(rows, min(selection.wanted, _PAGE_ROWS))):
             self._work.spend((VISITED + TAKEN) * len(page) + steps_of(sum([len(row) for _, row in page])))
-            self._take_room(selection.add([(key, item_of(row)) for key, row in page])[1])
+            self._take_room(selection.size_of(selection.add(page)))
         return EtcdResult(self.revision, tuple(selection), count, selection.has_more)
 
     def _rows_at(self, query: EtcdRange) -> Overlay:

@@ -1,0 +1,74 @@
+"""Counts the memory of the rows that a response refers to until it is sent (decision 72)."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+
+from raftkv.database.large_requests import LARGE_BYTES, TimeSlice
+from raftkv.errors import RaftkvError
+from raftkv.kv.machine.etcd.ranges import RowPage
+from raftkv.kv.store.store import Store
+
+Hold = Callable[[int, int], None]
+"""Is told how many more items and bytes a result has. Raises an error if there is no memory for them."""
+
+_REFERENCE_BYTES = 16  # to a key and its row
+_RECOUNT_S = 1.0
+_RECOUNT_S_PER_PAGE = 0.002  # about ten times as long as it takes
+
+
+class HeldRows:
+    """The first rows count in full, because they are encoded at once. Each of the others only costs a
+    reference, as long as the store has the same row. ``abort`` is called if it has replaced too many.
+    """
+
+    __slots__ = ("_abort", "_copied_bytes", "_hold", "_own_bytes", "_pages", "_task")
+
+    def __init__(self, hold: Hold, abort: Callable[[RaftkvError], None]) -> None:
+        self._hold, self._abort = hold, abort
+        self._copied_bytes = 0
+        self._own_bytes = 0  # of the rows in ``_pages`` that the store doesn't have
+        self._pages: list[RowPage] = []
+        self._task: asyncio.Task[None] | None = None
+
+    @property
+    def may_copy(self) -> bool:
+        return self._copied_bytes <= LARGE_BYTES
+
+    def add_copies(self, items: int, size_bytes: int) -> None:
+        self._copied_bytes += size_bytes
+        self._hold(items, size_bytes)
+
+    def add(self, page: RowPage, store: Store, revision: int) -> None:
+        """``page`` was read at ``revision``."""
+        if self.may_copy:
+            self.add_copies(len(page.keys), sum(map(len, page.keys + page.rows)))
+            return
+        is_from_archive = revision < store.history.compacted
+        own_bytes = _own_bytes(page, store) if is_from_archive else 0
+        self._own_bytes += own_bytes
+        self._hold(1, _REFERENCE_BYTES * len(page.keys) + own_bytes)
+        self._pages.append(page)
+        self._task = self._task or asyncio.create_task(self._recount(store))
+
+    async def _recount(self, store: Store) -> None:
+        try:
+            while True:
+                await asyncio.sleep(max(_RECOUNT_S, _RECOUNT_S_PER_PAGE * len(self._pages)))
+                own_bytes = sum(await TimeSlice().collect(_own_bytes(each, store) for each in self._pages))
+                if own_bytes > self._own_bytes + LARGE_BYTES:
+                    self._hold(0, own_bytes - self._own_bytes)
+                    self._own_bytes = own_bytes
+        except RaftkvError as error:
+            self._abort(error.with_traceback(None))
+
+    def close(self) -> None:
+        self._pages.clear()
+        if self._task is not None:
+            self._task.cancel()
+
+
+def _own_bytes(page: RowPage, store: Store) -> int:
+    rows = zip(page.keys, page.rows, strict=True)
+    return sum([len(key) + len(row) for key, row in rows if store.row(key) is not row])
