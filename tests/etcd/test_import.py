@@ -11,7 +11,8 @@ from pathlib import Path
 import pytest
 
 from raftkv.testing import LocalCluster
-from raftkv.testing.launcher import PROGRAM
+from raftkv.testing.launcher import PROGRAM, free_ports
+from tests.certificates import node_files, user_files
 from tests.etcd.servers import DEADLINE_S, VERSIONS, Server, etcd, program, raftkv, until
 from tests.etcd.workload import LEASES, Workload
 
@@ -159,3 +160,35 @@ def test_users_keep_their_passwords_and_permissions(tmp_path: Path) -> None:
         assert new.call("auth/authenticate", name="ada", password="wrong")["code"] == 3
         new.token = new.call("auth/authenticate", name="ada", password="x" * 80)["token"]
         assert [new.call("kv/put", key=key).get("code") for key in (b"a", b"b")] == [None, 7]
+
+
+def test_from_an_etcd_with_certificate_users(tmp_path: Path) -> None:
+    """Its JSON gateway would reject their certificates."""
+    (ca, cert, key), (plain, secure, peer) = node_files(), free_ports(3)
+    old, url = Server(plain), f"https://127.0.0.1:{secure}"
+    options = (
+        f"--listen-client-urls={old.url},{url} --advertise-client-urls={url} --bcrypt-cost=4 "
+        f"--listen-peer-urls=http://127.0.0.1:{peer} --client-cert-auth --unsafe-no-fsync"
+    )
+    files = [f"--trusted-ca-file={ca}", f"--cert-file={cert}", f"--key-file={key}"]
+
+    def as_user(name: str) -> list[str]:
+        return [
+            f"--etcd-{option}={file}"
+            for option, file in zip(("ca", "cert", "key"), user_files(name), strict=True)
+        ]
+
+    with subprocess.Popen([program("etcd"), *options.split(), *files], cwd=tmp_path) as process:
+        try:
+            until(old.is_healthy)
+            for line in ("put a 1", "user add root:secret", "user add ada --no-password", "auth enable"):
+                old.etcdctl(*line.split())
+            with raftkv(tmp_path / "new") as new:
+                assert "with the role root" in run_import(new, "etcd", url, *as_user("ada")).stderr
+                done = run_import(new, "etcd", url, "--no-follow", *as_user("root"))
+                assert done.returncode == 0, done.stderr
+                assert "etcd requires client certificates" in done.stderr
+                assert new.hash("--user=root:secret") == old.hash("--user=root:secret")
+                assert new.etcdctl("--user=root:secret", "user", "list").split() == ["ada", "root"]
+        finally:
+            process.kill()

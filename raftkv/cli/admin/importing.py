@@ -64,7 +64,7 @@ def from_snapshot(*, file: Path, only_users: bool, client: Client, output: str) 
 @click.argument("urls", metavar="URL[,URL...]", callback=endpoint_list)
 @click.option("--etcd-user", metavar="NAME[:PASSWORD]", help="A user of etcd with the role root.")
 @click.option("--etcd-ca", type=_FILE, help="For https: the CA that signs etcd's certificates.")
-@click.option("--etcd-cert", type=_FILE, help="For https: your certificate for etcd.")
+@click.option("--etcd-cert", type=_FILE, help="For https: your certificate, which may name a user of etcd.")
 @click.option("--etcd-key", type=_FILE, help="The private key of --etcd-cert.")
 @click.option("--follow/--no-follow", default=True, help="Copy further changes until Ctrl-C.")
 @_only_users_option

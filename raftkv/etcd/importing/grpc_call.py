@@ -1,0 +1,81 @@
+"""A blocking gRPC call with one request, on a connection of its own (decision 71)."""
+
+from __future__ import annotations
+
+import socket
+from collections.abc import Iterator
+from contextlib import ExitStack
+from typing import Any
+from urllib.parse import unquote, urlsplit
+
+from raftkv.client.http.tls import Tls
+from raftkv.errors import NotInstalled
+from raftkv.etcd.importing.errors import SourceError
+
+try:
+    import ngh2
+except ImportError:
+    raise NotInstalled("Reading a running etcd needs gRPC. Run: pip install 'raftkv[etcd]'") from None
+
+_TIMEOUT_S = 10.0  # without any data
+_WINDOW_BYTES = 4 << 20
+_READ_BYTES = 256 << 10
+_PREFIX_BYTES = 5  # of a message: whether it is compressed, and its size
+
+
+def call(url: str, tls: Tls, path: str, request: bytes, token: str) -> Iterator[bytes]:
+    """The encoded responses, as they arrive. Raises ``SourceError`` if the server rejects the call,
+    ``OSError`` if the connection fails, and ``ValueError`` if the server doesn't speak gRPC.
+    """
+    target, http2 = urlsplit(url), ngh2.Connection(ngh2.Role.CLIENT)
+    headers = {":method": "POST", ":scheme": target.scheme, ":authority": target.netloc, ":path": path}
+    headers |= {"content-type": "application/grpc", "te": "trailers"} | ({"token": token} if token else {})
+    http2.initiate_connection({ngh2.Setting.INITIAL_WINDOW_SIZE: _WINDOW_BYTES})
+    http2.set_local_window_size(_WINDOW_BYTES)
+    stream = http2.send_request([(name.encode(), value.encode()) for name, value in headers.items()])
+    http2.send_data(stream, len(request).to_bytes(_PREFIX_BYTES) + request, end_stream=True)
+    with ExitStack() as stack:
+        address = target.hostname, target.port or (443 if target.scheme == "https" else 80)
+        connection = stack.enter_context(socket.create_connection(address, _TIMEOUT_S))
+        connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        if target.scheme == "https":
+            context = tls.context()
+            context.set_alpn_protocols(["h2"])
+            connection = stack.enter_context(context.wrap_socket(connection, server_hostname=target.hostname))
+        yield from _responses(url, _events(connection, http2))
+
+
+def _events(connection: socket.socket, http2: ngh2.Connection) -> Iterator[Any]:
+    try:
+        connection.sendall(http2.data_to_send())
+        data = connection.recv(_READ_BYTES)
+        if data.startswith(b"HTTP/") or not data:
+            raise ValueError("it doesn't speak HTTP/2")
+        while data:
+            http2.receive_data(data)
+            yield from http2.events()
+            connection.sendall(http2.data_to_send())
+            data = connection.recv(_READ_BYTES)
+    except ngh2.NGH2Error as error:
+        raise ValueError(str(error)) from None
+
+
+def _responses(url: str, events: Iterator[Any]) -> Iterator[bytes]:
+    pending = bytearray()
+    for event in events:
+        if isinstance(event, ngh2.DataReceived):
+            pending += event.data
+            while len(pending) >= (end := _PREFIX_BYTES + int.from_bytes(pending[1:_PREFIX_BYTES])):
+                yield bytes(pending[_PREFIX_BYTES:end])
+                del pending[:end]
+        elif isinstance(event, ngh2.ResponseReceived | ngh2.TrailersReceived):
+            headers: dict[Any, Any] = dict(event.headers)
+            if not headers.get(b"content-type", b"application/grpc").startswith(b"application/grpc"):
+                raise ValueError("it doesn't speak gRPC")
+            if code := int(headers.get(b"grpc-status", 0)):
+                raise SourceError(f"etcd at {url}: {unquote(headers.get(b'grpc-message', b''))}", code)
+            if b"grpc-status" in headers and not pending:
+                return
+        elif isinstance(event, ngh2.StreamClosed):
+            break
+    raise ConnectionResetError("its response ended early")
