@@ -18,7 +18,7 @@ from raftkv.api.http.parameters import READ, TIMEOUT, WRITE_ERRORS, Parameter, d
 from raftkv.api.http.request import Request
 from raftkv.api.http.routes import Routes, fields, structured
 from raftkv.database.auth import account_rows
-from raftkv.database.auth.account_rows import NAME
+from raftkv.database.auth.account_rows import NAME, NAME_FORM
 from raftkv.database.auth.passwords import MAX_CHARS, hashed
 from raftkv.database.large_requests import TimeSlice
 from raftkv.errors import BadRequest, NotFound, TimedOut
@@ -34,12 +34,12 @@ def account_name(
     component: str,
     of: str,
     pattern: str = NAME,
-    form: str = "has 1 to 64 letters, digits, dots, underscores and hyphens",
+    form: str = NAME_FORM,
 ) -> Parameter[str]:
     """A part of the path that names a user, role or token. ``form``: ``pattern`` in words."""
 
     def parse(data: bytes, _: ApiLimits) -> str:
-        if re.fullmatch(pattern, decoded(data)) is None:
+        if re.fullmatch(pattern, decoded(data)) is None or decoded(data).encode() != data:
             raise BadRequest(f"{of} {form}, got {decoded(data)[:100]!r}")
         return decoded(data)
 

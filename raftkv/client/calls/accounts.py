@@ -170,7 +170,7 @@ class AsyncUsers(Calls):
         """Create a user, or change it. What isn't given stays as it is.
 
         Args:
-            name: 1 to 64 letters, digits, dots, underscores and hyphens.
+            name: 1 to 256 characters, without control characters.
             roles: The names of all its roles.
             password: At least 8 characters. A user needs none: programs use tokens.
             remove_password: Whether to remove its password. It takes precedence over ``password``.
@@ -266,7 +266,7 @@ class AsyncRoles(Calls):
         """Create a role, or replace its permissions.
 
         Args:
-            name: 1 to 64 letters, digits, dots, underscores and hyphens.
+            name: 1 to 256 characters, without control characters.
             permissions: All that it allows. Without any, its users can only see the state of the cluster.
             timeout: The time limit in seconds. None means the client's.
 

@@ -35,6 +35,10 @@ class Credentials:
         """
         if (user is None) != (password is None) or (token is not None and user is not None):
             raise ValueError("give a token, or a user and a password")
+        if ":" in (user or ""):  # RFC 7617
+            raise ValueError(
+                "HTTP can't send a password for a name with a colon: use a token or a certificate"
+            )
         self.given: dict[str, Any] = {"token": token, "user": user, "password": password}
         self._source: Callable[[], Sequence[str]] | None = None  # of tokens that may change
         self._tokens: Sequence[str] = ()

@@ -4,14 +4,18 @@ from __future__ import annotations
 
 import re
 from functools import cache
+from hashlib import sha256
 from typing import Any, NamedTuple
 
 from raftkv.database.auth.permissions import Action, Permission
 from raftkv.database.auth.usage import UserLimits
 from raftkv.errors import BadRequest
 
-NAME = r"[A-Za-z0-9._-]{1,64}"  # of a user or role
-TOKEN_ID = rf"{NAME}~[0-9a-f]{{12}}"
+# Of a user or role. Control characters separate it from idempotency keys, and could forge lines of output.
+NAME = r"[^\x00-\x1f\x7f-\x9f]{1,256}"
+NAME_FORM = "has 1 to 256 characters, and no control characters"
+_PLAIN_NAME = r"[A-Za-z0-9._-]{1,64}"
+TOKEN_ID = rf"\+?{_PLAIN_NAME}~[0-9a-f]{{12}}"
 _NAME = re.compile(NAME)
 
 
@@ -28,17 +32,19 @@ class Role(NamedTuple):
 
 
 class Token(NamedTuple):
-    """``id`` begins with the user's name, so that a user's tokens are deleted together with the user."""
+    """``id`` begins with the ``token_prefix`` of its user, so that it is deleted together with the user."""
 
     id: str
+    user: str
     digest: bytes  # SHA-256 of its secret, which has 256 random bits
     description: str = ""
     created_s: int = 0  # Unix time
     expires_s: int = 0  # 0: never
 
-    @property
-    def user(self) -> str:
-        return self.id.partition("~")[0]
+
+def token_prefix(user: str) -> str:
+    """With the user's name if a header can have it, or else with its hash."""
+    return f"{user}~" if re.fullmatch(_PLAIN_NAME, user) else f"+{sha256(user.encode()).hexdigest()[:32]}~"
 
 
 def is_name(name: str) -> bool:
@@ -49,7 +55,7 @@ def is_name(name: str) -> bool:
 def check_name(name: str) -> None:
     """Raises ``BadRequest`` unless ``is_name``."""
     if not is_name(name):
-        raise BadRequest("the name of a user or role has 1 to 64 characters of A-Z a-z 0-9 . _ -")
+        raise BadRequest(f"the name of a user or role {NAME_FORM}")
 
 
 def user_of(name: str, row: dict[str, Any]) -> User:
@@ -68,4 +74,5 @@ def _actions(*names: str) -> frozenset[Action]:
 
 
 def token_of(token_id: str, row: dict[str, Any]) -> Token:
-    return Token(token_id, row["digest"], row["description"], row["created_s"], row["expires_s"])
+    user = row.get("user") or token_id.partition("~")[0]  # older rows have it only there
+    return Token(token_id, user, row["digest"], row["description"], row["created_s"], row["expires_s"])

@@ -1,8 +1,8 @@
 """Users, roles and tokens: rows under a reserved prefix, which only this module reads and writes. So they are
 replicated, and part of snapshots and backups.
 
-Each change also writes the row ``CHANGED``. So one revision tells whether permissions that were read before
-are still valid, on any node and after a restore.
+Each change is counted in the row ``CHANGES``, and writes the row ``CHANGED``. It takes a revision only in a
+sharded store, where that of ``CHANGED`` tells which copy of the accounts is newer, also after a restore.
 """
 
 from __future__ import annotations
@@ -17,7 +17,16 @@ from typing import Any
 
 import msgpack
 
-from raftkv.database.auth.account_rows import Role, Token, User, check_name, role_of, token_of, user_of
+from raftkv.database.auth.account_rows import (
+    Role,
+    Token,
+    User,
+    check_name,
+    role_of,
+    token_of,
+    token_prefix,
+    user_of,
+)
 from raftkv.database.auth.permissions import ADMINISTRATOR, NOTHING, Access, Permission
 from raftkv.database.auth.usage import Usage
 from raftkv.database.executor import Executor
@@ -36,6 +45,7 @@ from raftkv.kv.commands.operations import (
     Txn,
 )
 from raftkv.kv.commands.results import TxnResult
+from raftkv.kv.machine.etcd_state import ACCOUNTS_CHANGED
 from raftkv.kv.machine.machine import KvMachine
 from raftkv.kv.store.row import ACCOUNTS, item_of
 from raftkv.kv.store.store import prefix_end
@@ -43,11 +53,12 @@ from raftkv.kv.store.watch import Hub
 
 USER, ROLE, TOKEN = ACCOUNTS + b"user/", ACCOUNTS + b"role/", ACCOUNTS + b"token/"
 REQUIRED = ACCOUNTS + b"required"  # exists if all nodes must authenticate clients
-CHANGED = ACCOUNTS + b"changed"
+CHANGED = ACCOUNTS_CHANGED.key
 CHANGES = ACCOUNTS + b"changes"  # their number
 
 MAX_ROLE_PERMISSIONS = 1_000
 MAX_USER_PERMISSIONS = 3_000  # in all roles. They are merged at the user's first request after any change
+_MAX_COMPARED_BYTES = 1 << 10  # of a row that a command repeats as its condition
 _MAX_SPREAD_S = 2.0
 _USERS_AT_ONCE = 100  # are changed by one command, within the work budget
 _LOOK_S = 0.05  # nodes report four times a second what they have applied
@@ -67,7 +78,6 @@ class Accounts:
         self.version = 0  # changes with every change
         self._is_settled = False
         self._executor = executor
-        self._machine = machine
         self._store = machine.store
         self._hub = hub
         self._access: dict[str, Access] = {}  # by user
@@ -229,6 +239,9 @@ class Accounts:
         while True:
             before = self.user(name)
             _, roles, password, limits = user = changed(before)
+            if before == user._replace(roles=tuple(sorted(set(roles)))):  # as in etcd, it isn't counted
+                await self.reach_all(deadline)
+                return False
             compares = [self._unchanged(USER, name), *(self._unchanged(ROLE, role) for role in roles)]
             if not set(roles).issubset(before.roles if before else ()):
                 await self._limit_permissions([user], {})
@@ -279,7 +292,7 @@ class Accounts:
         """
         now_s, secret = int(time.time()), token_urlsafe(32)
         expires_s = 0 if ttl_s is None else int(now_s + ttl_s) + 1
-        made = Token(f"{user}~{token_hex(6)}", _digest(secret), description, now_s, expires_s)
+        made = Token(token_prefix(user) + token_hex(6), user, _digest(secret), description, now_s, expires_s)
         fields = made._asdict()
         del fields["id"]
         if not await self._change([_put(TOKEN, made.id, fields)], deadline, [_exists(USER, user)]):
@@ -288,7 +301,7 @@ class Accounts:
 
     async def delete_user(self, name: str, *, deadline: float) -> bool:
         """Also deletes the user's tokens. Returns whether the user existed."""
-        tokens = TOKEN + name.encode() + b"~"
+        tokens = TOKEN + token_prefix(name).encode()
         end = prefix_end(tokens)
         await self._executor.service.barrier(deadline)
         while self._store.count(tokens, end) > MAX_DELETED:
@@ -330,21 +343,22 @@ class Accounts:
         return await self._change([delete, *more], deadline, [_exists(kind, name)])
 
     def _unchanged(self, kind: bytes, name: str) -> Compare:
-        if self._machine.etcd.last_import.is_running:  # changes take no revision then, but they are counted
-            if counted := self._store.get(CHANGES):
-                return Compare(CHANGES, Target.VALUE, Relation.EQUAL, counted.value)
-            kind, name = CHANGES, ""
+        """By its value, because a change may take no revision."""
         key = kind + name.encode()
-        return Compare(key, Target.MOD_REVISION, Relation.EQUAL, self._store.mod_revision(key))
+        if (item := self._store.get(key)) is None:
+            return Compare(key, Target.EXISTS, Relation.EQUAL, 0)
+        if len(item.value) > _MAX_COMPARED_BYTES:
+            return self._all_unchanged()
+        return Compare(key, Target.VALUE, Relation.EQUAL, item.value)
 
     def _all_unchanged(self) -> Compare:
-        return self._unchanged(CHANGED, "")
+        return self._unchanged(CHANGES, "")
 
     async def _change(
         self, then: Sequence[Operation], deadline: float, compares: Sequence[Compare] = ()
     ) -> bool:
         """Whether ``compares`` held, and so ``then`` was done."""
-        command = Txn(compares, [*then, Increment(CHANGES, 1), Put(CHANGED, b"")], [])
+        command = Txn(compares, [*then, Increment(CHANGES, 1), ACCOUNTS_CHANGED], [])
         result: TxnResult = await self._executor.execute(command, deadline=deadline)
         if result.succeeded:
             await self.reach_all(deadline)

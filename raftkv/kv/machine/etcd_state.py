@@ -15,6 +15,8 @@ from raftkv.kv.store.row import ACCOUNTS
 
 MAX_ALARMS = 100
 MAX_LOGINS = 100_000
+# The last operation of a change of accounts. NB: in older logs it has no value, and those took a revision.
+ACCOUNTS_CHANGED = Put(ACCOUNTS + b"changed", b"1")
 
 
 class Phase(IntEnum):

@@ -48,7 +48,7 @@ from raftkv.kv.commands.cost import (
 from raftkv.kv.commands.features import FEATURE_LEVEL
 from raftkv.kv.commands.idempotency_numbers import ClientToken
 from raftkv.kv.commands.interface import Applied
-from raftkv.kv.commands.operations import Delete, Get, Operation, Put
+from raftkv.kv.commands.operations import Delete, Get, Operation, Put, Txn
 from raftkv.kv.commands.results import (
     BatchResult,
     CompactResult,
@@ -67,7 +67,7 @@ from raftkv.kv.commands.results import (
 )
 from raftkv.kv.machine import moves
 from raftkv.kv.machine.etcd import execution, importing
-from raftkv.kv.machine.etcd_state import Import
+from raftkv.kv.machine.etcd_state import ACCOUNTS_CHANGED, Import
 from raftkv.kv.machine.idempotency import execute_once
 from raftkv.kv.machine.shards import Shards
 from raftkv.kv.machine.snapshot import Export, Restore
@@ -361,7 +361,7 @@ class KvMachine(State):
             if isinstance(command, Etcd):
                 return execution.execute(self, command.command, work)
             result = txn.execute(command)
-            if self.etcd.last_import.is_running:
+            if self.etcd.last_import.is_running or self._needs_no_revision(command):
                 txn.commit_without_revision()
             else:
                 txn.commit()
@@ -372,6 +372,13 @@ class KvMachine(State):
             txn.roll_back()
             return self._too_costly()
         return result
+
+    def _needs_no_revision(self, command: Operation) -> bool:
+        """As in etcd, a change of accounts takes none. But groups tell by its revision whose copy is newer,
+        and the first row of a store needs revision 1, at which etcd begins.
+        """
+        changes_accounts = type(command) is Txn and ACCOUNTS_CHANGED in command.then[-1:]
+        return changes_accounts and self.shards is None and self.store.revision > 0
 
     def _too_costly(self) -> Rejected:
         return self._rejected(Reason.TOO_COSTLY, too_costly(self._limit))

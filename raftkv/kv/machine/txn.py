@@ -124,9 +124,7 @@ class OpenTxn:
             self._store.take(self._changes)
 
     def commit_without_revision(self) -> None:
-        """For accounts during an import, when all revisions are etcd's. Its rows seem to be created at the
-        current one.
-        """
+        """For accounts. Its rows seem to be created at the current revision."""
         store = self._store
         store.adopt(
             (key, row and pack_row(item_of(row).value, store.revision, store.revision, 1, None))
