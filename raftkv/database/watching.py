@@ -82,6 +82,13 @@ class Watch:
     def _is_behind(self) -> bool:
         return self.position < self._hub.store.history.compacted
 
+    def can_load(self, revision: int) -> bool:
+        """After ``Compacted``: whether the archive has the changes of a later revision than the next one."""
+        if self._archive is None:
+            return False
+        span = self._archive.state.span
+        return max(span.after, self.position + 1) < revision <= span.until
+
     def pull(self, until: int = MAX_REVISION) -> Pulled:
         """See ``kv.store.watch.Watcher``."""
         self._check()

@@ -7,7 +7,9 @@ import json
 import socket
 import threading
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
+from functools import partial
 from itertools import pairwise
 from typing import Any
 
@@ -178,7 +180,7 @@ def test_messages_of_streams_are_small(gateway: Server, rpc: Grpc) -> None:
     with fails("RESOURCE_EXHAUSTED", "larger than max"):
         rpc("Watch", create_request={"key": b"k", "filters": [0] * 10_000})
     with fails("RESOURCE_EXHAUSTED", "larger than max"):  # it may wait for hours
-        rpc("Campaign", name=b"job", value=bytes(10_000))
+        rpc("Lock", name=bytes(10_000))
 
     async def over_websocket() -> int | None:
         async with aiohttp.ClientSession() as http, http.ws_connect(f"{gateway.url}/v3/watch") as stream:
@@ -208,14 +210,45 @@ def test_states_count_while_they_are_read(node: RestNode, gateway: Server) -> No
     assert counted[-4:] == [2 * MIB] * 4
 
 
-@pytest.mark.parametrize("node", [{"keep_alive_s": 0.05}], indirect=True)
-def test_idle_connections_are_closed(node: RestNode, rpc: Grpc) -> None:
+@pytest.mark.parametrize("node", [{"max_connections": 2}], indirect=True)
+def test_idle_connections_are_only_closed_to_make_room(node: RestNode, gateway: Server, rpc: Grpc) -> None:
     events = rpc.stream("Watch", WATCH)
     assert next(events).created
+    node.wait(lambda: len(node.connections) == 1)
     with open_streams(node, "Range", 0, b"") as idle, idle.makefile("rb") as file:
+        assert file.read(1)
+        node._thread.skip(3600)
+        rpc("Range", key=b"k")
+        assert len(node.connections) == 2
+        gateway.call("kv/put", key=b"k")
         file.read()
-    rpc("Put", key=b"k")
     assert next(events).events, "a connection with a call isn't idle"
+
+
+@pytest.mark.parametrize("is_json", [False, True])
+def test_a_campaign_waits_without_its_value(
+    node: RestNode, gateway: Server, rpc: Grpc, is_json: bool
+) -> None:
+    first = rpc("Campaign", name=b"job", value=bytes(MIB))
+    request = {"name": b"job", "value": b"v" * MIB, "lease": rpc("LeaseGrant", TTL=600).ID}
+    call = partial(gateway.call, "election/campaign") if is_json else partial(rpc, "Campaign")
+    with ThreadPoolExecutor() as pool:
+        second = pool.submit(call, **request)
+        node.wait(lambda: second.done() or (len(node.service.hub) == 2 and not node.budget.used_bytes))
+        (waiting,) = node._server.extension.gateway.server._waiting
+        kept, step = [waiting.operation], waiting.task.get_coro()
+        while hasattr(step, "cr_frame"):
+            kept += step.cr_frame.f_locals.values()
+            step = step.cr_await
+        rpc("Resign", leader=first.leader)
+        assert "leader" in str(second.result())
+    assert len(repr(kept)) < MIB
+    assert rpc("Leader", name=b"job").kv.value == request["value"]
+
+
+def test_a_campaign_counts_while_it_arrives(node: RestNode, gateway: Server) -> None:
+    with open_streams(node, "Campaign", 1, b"\0" + MIB.to_bytes(4) + bytes(50_000)):
+        node.wait(lambda: node.budget.used_bytes >= 50_000)
 
 
 # -- users -------------------------------------------------------------------------------------------------

@@ -27,7 +27,7 @@ from raftkv.database.auth.usage import Usage
 from raftkv.database.etcd.held_rows import HeldRows
 from raftkv.database.large_requests import TimeSlice, next_slice
 from raftkv.errors import Outcome, RaftkvError, UserLimit
-from raftkv.etcd.api.status import Code, Status
+from raftkv.etcd.api.status import Code, Status, invalid
 from raftkv.etcd.formats.messages import POOL, Deferred, Descriptor, Fields, Format, Message, Piece
 from raftkv.kv.commands.commands import Etcd, UserCommand
 from raftkv.kv.commands.etcd import EtcdOperation
@@ -48,7 +48,8 @@ _MAX_WAITING_BYTES = 8 << 20  # of the requests in one stream
 class Method:
     """``is_read``: it changes nothing. ``is_open``: it needs no credentials. ``shows_state``: of the node or
     its cluster, also without a quorum. ``waits``: it may take any time. ``is_probe``: it doesn't use the
-    store, and isn't audited.
+    store, and isn't audited. ``has_value``: it waits, but its request may be large, so its handler calls
+    ``release_request`` first.
     """
 
     grpc_path: str
@@ -62,6 +63,12 @@ class Method:
     shows_state: bool = False
     waits: bool = False
     is_probe: bool = False
+    has_value: bool = False
+
+    @property
+    def has_small_requests(self) -> bool:
+        """Those don't count towards the byte budget."""
+        return self.waits and not self.has_value
 
     @property
     def grpc_type(self) -> str:
@@ -134,7 +141,7 @@ class EtcdCall:
         self.method = called
         self.connection = connection
         self.timeout_s = timeout_s
-        is_long = called.waits or called.returns_stream
+        is_long = called.has_small_requests or called.returns_stream
         self.max_message_bytes = context.max_stream_message_bytes if is_long else context.max_message_bytes
         self.requests = deque[bytes]()
 
@@ -231,6 +238,15 @@ class EtcdCall:
 
     def decompress(self, request: bytes) -> bytes:
         """For a transport that sets ``is_compressed``. The result has at most ``max_message_bytes``."""
+        raise NotImplementedError
+
+    def check_write_size(self) -> None:
+        """As in etcd, only a request that writes must be within ``--max-request-bytes``."""
+        if self.request_bytes > self.context.limits.max_request_bytes:
+            raise invalid("request is too large")
+
+    def release_request(self) -> None:
+        """Nothing refers to the request any more, so it no longer counts towards the byte budget."""
         raise NotImplementedError
 
     def admit(self, most: int) -> int:

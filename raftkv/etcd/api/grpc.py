@@ -47,7 +47,10 @@ _CONFIGURATION = ngh2.Configuration(
 
 
 class GrpcConnection(asyncio.Protocol):
-    """A ``connection_limits.ClientConnection``. ``client``: its address."""
+    """A ``connection_limits.ClientConnection``. ``client``: its address.
+
+    As in etcd, it may be idle for any time, unless other clients need room (``Clients.make_room``).
+    """
 
     has_sent_nothing = is_watcher = lacks_certificate = False
 
@@ -71,13 +74,11 @@ class GrpcConnection(asyncio.Protocol):
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self.transport = transport
         self._clients.opened(self, transport)
-        self._idle_timer = self._loop.call_later(self._clients.keep_alive_s, self._close_if_idle)
         self.http2.initiate_connection(_SETTINGS)
         self.http2.set_local_window_size(_WINDOW_BYTES)
 
     def connection_lost(self, exc: Exception | None) -> None:
         self.transport = None
-        self._idle_timer.cancel()
         self._clients.closed(self)
         if self.usage is not None:
             self.usage.disconnected(self)
@@ -215,15 +216,6 @@ class GrpcConnection(asyncio.Protocol):
 
     close_unused = close_idle
 
-    def _close_if_idle(self) -> None:
-        """After ``--keep-alive``. NB: a ping counts as a use."""
-        now_s = self._loop.time()
-        due_s = (self.unused_since_s or now_s) + self._clients.keep_alive_s
-        if due_s > now_s:
-            self._idle_timer = self._loop.call_at(due_s, self._close_if_idle)
-        else:
-            self.close_idle()
-
     def cut_short(self) -> None:
         in_batches(_GrpcCall.cancel, self.calls.values())
 
@@ -243,6 +235,10 @@ class _GrpcCall(EtcdCall):
     def count_requests(self, size_bytes: int) -> None:
         self.context.budget.add(size_bytes - self._counted_bytes)
         self._counted_bytes = size_bytes
+
+    def release_request(self) -> None:
+        self._partial = None
+        self.count_requests(0)
 
     def arrived(self, data: bytes, *, is_last: bool) -> None:
         if self.failure is None and not self.has_ended:
@@ -272,7 +268,7 @@ class _GrpcCall(EtcdCall):
         self._hold_request(len(data))
 
     def _hold_request(self, size_bytes: int) -> None:
-        if size_bytes > max(self._counted_bytes, _CALL_BYTES) and not self.method.waits:
+        if size_bytes > max(self._counted_bytes, _CALL_BYTES) and not self.method.has_small_requests:
             self.context.budget.check()
             self.count_requests(size_bytes)
 

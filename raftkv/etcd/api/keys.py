@@ -92,6 +92,7 @@ async def transact(call: EtcdCall, request: Message) -> Fields:
     parsed = _Parser(call)
     operation = call.operation = parsed.txn(request)
     if parsed.writes:
+        call.check_write_size()
         if parsed.writes > 1:
             if (steps := operation.least_cost) > (budget := call.context.limits.work_budget):
                 raise TooCostly(cost.too_costly(budget, steps))

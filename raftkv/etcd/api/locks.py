@@ -19,7 +19,7 @@ from raftkv.etcd.formats.messages import Fields, Message, key_value
 from raftkv.kv.commands.etcd import EtcdDelete, EtcdOperation, EtcdPut, EtcdRange, EtcdTxn, Order, SortBy
 from raftkv.kv.commands.operations import Compare, Relation, Target
 from raftkv.kv.machine.etcd.ranges import Pair
-from raftkv.kv.store.row import client_key
+from raftkv.kv.store.row import Item, client_key, without_value
 
 _TTL_MS = 60_000  # of the lease for a candidate that has none. Nothing renews it
 
@@ -36,10 +36,12 @@ async def unlock(call: EtcdCall, request: Message) -> Fields:
     return {"header": call.header(deleted.revision)}
 
 
-@method("v3electionpb.Election.Campaign", "election/campaign", waits=True)
+@method("v3electionpb.Election.Campaign", "election/campaign", waits=True, has_value=True)
 async def campaign(call: EtcdCall, request: Message) -> Fields:
-    key, item = await _acquire(call, request.name, request.lease, request.value)
-    leader = {"name": request.name, "key": client_key(key), "rev": item.create_revision, "lease": item.lease}
+    name, acquiring = request.name, _acquire(call, request.name, request.lease, request.value)
+    del request
+    key, item = await acquiring
+    leader = {"name": name, "key": client_key(key), "rev": item.create_revision, "lease": item.lease}
     return {"header": call.header(), "leader": leader}
 
 
@@ -96,12 +98,12 @@ async def _acquire(call: EtcdCall, name: bytes, lease: int, value: bytes | None)
     has_lease = bool(lease)
     lease = lease or (await call.database.etcd.grant_lease(_TTL_MS, 0, call.deadline)).lease
     key = check_key(call, b"%b/%x" % (name, lease))
-    target, operand = (Target.EXISTS, 1) if value is None else (Target.VALUE, value)
-    is_there = Compare(key, target, Relation.EQUAL, operand)
-    join = EtcdTxn([is_there], [], [EtcdPut(key, value or b"", lease)])
-    joining = asyncio.ensure_future(write(call, join, len(key) + len(value or b"")))
+    joining = asyncio.ensure_future(write(call, _join(key, lease, value), len(key) + len(value or b"")))
+    del value
     try:
         await asyncio.shield(joining)
+        call.operation = _join(key, lease, None)
+        call.release_request()
         return await _wait_for_turn(call, query, key)
     except NoSuchLease as error:
         raise Status(Code.UNKNOWN, status_of(error).detail) from None
@@ -113,6 +115,11 @@ async def _acquire(call: EtcdCall, name: bytes, lease: int, value: bytes | None)
             elif call.failure is None and not call.context.traffic.is_draining:  # else it tries another node
                 await _leave(call, query, key)
         raise
+
+
+def _join(key: bytes, lease: int, value: bytes | None) -> EtcdTxn:
+    target, operand = (Target.EXISTS, 1) if value is None else (Target.VALUE, value)
+    return EtcdTxn([Compare(key, target, Relation.EQUAL, operand)], [], [EtcdPut(key, value or b"", lease)])
 
 
 async def _leave(call: EtcdCall, query: EtcdRange, key: bytes) -> None:
@@ -127,18 +134,24 @@ async def _leave(call: EtcdCall, query: EtcdRange, key: bytes) -> None:
 
 
 async def _wait_for_turn(call: EtcdCall, query: EtcdRange, key: bytes) -> Pair:
+    """NB: it keeps no values. They may be large, and it may wait for hours."""
     database = call.database
-    while (own := database.item(key)) is not None:
-        earlier = replace(query, order=Order.DESCEND, max_create=own.create_revision - 1)
+
+    def item(key: bytes) -> Item | None:
+        found = database.item(key)
+        return found and without_value(found)
+
+    while (own := item(key)) is not None:
+        earlier = replace(query, order=Order.DESCEND, max_create=own.create_revision - 1, keys_only=True)
         if (ahead := await _first(call, earlier)) is None:
             await database.service.barrier(call.deadline)  # its lease may have ended
-            if database.item(key) == own:
+            if item(key) == own:
                 return key, own
             continue
         with _watch(call, ahead[0], ahead[0] + b"\0") as its, _watch(call, key, key + b"\0") as mine:
             its.call_back(call.wake)
             mine.call_back(call.wake)
-            while database.item(ahead[0]) == ahead[1] and database.item(key) == own:
+            while item(ahead[0]) == ahead[1] and item(key) == own:
                 await call.wait()
                 its.skip()
                 mine.skip()

@@ -127,12 +127,14 @@ class EtcdServer:
             return await method.handler(call)
         request = call.take() if call.requests and not call.is_compressed else await self._receive(call)
         if call.request_bytes > self._limits.max_request_bytes:
-            self._check_size(request.ByteSize())
+            self._check_size(call, request)
         if call.request_bytes > LARGE_BYTES:
             await pause_if_large(call.request_bytes)
         if self._audit is not None and not method.is_open:
             call.query = urlencode(_audited(request))[:_MAX_AUDITED_CHARS]
-        return await method.handler(call, request)
+        handling = method.handler(call, request)
+        del request  # see ``Method.has_value``
+        return await handling
 
     async def _receive(self, call: EtcdCall) -> Message:
         if call.method.is_open:
@@ -159,11 +161,12 @@ class EtcdServer:
             del self._strangers[oldest]
             oldest.abort(TooManyRequests("too many calls without credentials"))
 
-    def _check_size(self, size_bytes: int) -> None:
+    def _check_size(self, call: EtcdCall, request: Message) -> None:
+        size_bytes = call.request_bytes = request.ByteSize()  # its JSON is larger
         if size_bytes > self.context.max_message_bytes:
             raise too_large(size_bytes, self.context.max_message_bytes)
-        if size_bytes > self._limits.max_request_bytes:
-            raise invalid("request is too large")
+        if not call.method.is_read and call.method.handler is not keys.transact:  # which may only read
+            call.check_write_size()
 
     def _failed(self, call: EtcdCall, error: BaseException) -> Status:
         outcome = Outcome.NOT_APPLIED if call.method.is_read else Outcome.UNKNOWN

@@ -10,6 +10,7 @@ Rules:
 from __future__ import annotations
 
 import asyncio
+from collections import deque
 from collections.abc import Sequence
 from contextlib import closing, suppress
 from dataclasses import dataclass
@@ -34,6 +35,7 @@ _REFERENCE_BYTES = 32  # of memory for a change that waits to be encoded
 _MAX_REQUESTS = 1_000  # handled before events are sent again
 _MAX_PULLS = 16  # for one message, after the first
 _SMALL_BYTES = 16 << 10  # of a message that is sent even if the byte budget is used up
+_MAX_COMPACTED = 100
 _PAUSE_S = 0.05
 
 
@@ -71,6 +73,7 @@ class _Watched:
     with_previous: bool
     with_progress: bool
     in_fragments: bool
+    compacted: int  # when it began. As in etcd, the events of that revision have no previous values
     is_quiet: bool = True  # it had no event since the last heartbeat
 
 
@@ -79,6 +82,8 @@ class _Stream:
         self._call = call
         self._watches: dict[int, _Watched] = {}
         self._woken: dict[int, None] = {}
+        # As in etcd, a watch that compaction has ended keeps its id until its client cancels it.
+        self._compacted = deque[int](maxlen=_MAX_COMPACTED)
         self._next_id = 0
         self._pace = TimeSlice()
 
@@ -113,6 +118,9 @@ class _Stream:
                 await self._create(request.create_request)
             case "cancel_request" if watched := self._watches.get(request.cancel_request.watch_id):
                 await self._cancel(watched, self._call.header())
+            case "cancel_request" if (watch_id := request.cancel_request.watch_id) in self._compacted:
+                self._compacted.remove(watch_id)
+                await self._call.send({"header": self._call.header(), "watch_id": watch_id, "canceled": True})
             case "progress_request":
                 revision = self._call.database.revision
                 for each in list(self._watches.values()):
@@ -124,7 +132,7 @@ class _Stream:
         call, database, key = self._call, self._call.database, request.key or b"\0"
         if request.range_end not in (b"", b"\0") and request.range_end <= key:
             return await call.send(_rejection(call, "mvcc: watcher range is empty"))
-        if request.watch_id and request.watch_id in self._watches:
+        if request.watch_id and self._is_taken(request.watch_id):
             return await call.send(_rejection(call, "mvcc: duplicate watch ID provided on the WatchStream"))
         if max(len(key), len(request.range_end) - 1) > call.context.limits.max_key_bytes:
             return await call.send(_rejection(call, "raftkv: the key is longer than --max-key-bytes"))
@@ -141,15 +149,24 @@ class _Stream:
         call.record()
         watch_id, filters = request.watch_id or self._free_id(), {_PUT, _DELETE}.intersection(request.filters)
         watched = _Watched(
-            watch_id, opened, filters, request.prev_kv, request.progress_notify, request.fragment
+            watch_id,
+            opened,
+            filters,
+            request.prev_kv,
+            request.progress_notify,
+            request.fragment,
+            database.etcd.compacted,
         )
         self._watches[watched.id] = watched
         opened.call_back(partial(self._wake, watched.id))
         await call.send({"header": call.header(), "watch_id": watched.id, "created": True})
         return await self._pull(watched, earliest) if earliest else None
 
+    def _is_taken(self, watch_id: int) -> bool:
+        return watch_id in self._watches or watch_id in self._compacted
+
     def _free_id(self) -> int:
-        while self._next_id in self._watches:
+        while self._is_taken(self._next_id):
             self._next_id += 1
         self._next_id += 1
         return self._next_id - 1
@@ -175,7 +192,9 @@ class _Stream:
                     changes += later
         except Compacted as error:
             # The client may watch again from there.
-            oldest = error.oldest + (call.database.etcd.last_compacted(opened.start, opened.end) is None)
+            is_in_memory = call.database.etcd.last_compacted(opened.start, opened.end) is not None
+            oldest = error.oldest if is_in_memory or opened.can_load(error.oldest) else error.oldest + 1
+            self._compacted.append(watched.id)
             return await self._cancel(watched, call.header() | {"revision": 0}, compact_revision=oldest)
         except (PermissionDenied, Unauthenticated) as error:
             return await self._cancel(watched, call.header(), cancel_reason=status_of(error).as_reason)
@@ -206,7 +225,7 @@ class _Stream:
         for change in changes:
             if self._pace.is_due:
                 await self._pace.step()
-            revision, _, _, new = change
+            revision, key, _, new = change
             if (_DELETE if new is None else _PUT) in filters:
                 continue
             more_bytes = _size_of(change, with_previous=with_previous)
@@ -216,7 +235,7 @@ class _Stream:
                     watched, events, last * (revisions < _MAX_REVISIONS), is_fragment=revision == last
                 )
                 events, revisions, size_bytes = [], 0, 0
-            events.append(change)
+            events.append(change if revision > watched.compacted else (revision, key, None, new))
             last, revisions, size_bytes = revision, revisions + (revision != last), size_bytes + more_bytes
         if events:
             await self._send_events(watched, events, position, is_fragment=False)
