@@ -15,6 +15,7 @@ from raftkv.etcd.formats.messages import class_of
 from tests.etcd.servers import DEADLINE_S
 
 METHODS = {path.decode().rpartition("/")[2]: each for path, each in GRPC_METHODS.items() if not each.is_probe}
+_PHYSICAL = b"\x10\x01"  # a field that raftkv doesn't declare: etcd responds when its compaction is complete
 
 
 def message_types(name: str) -> tuple[str, Any, Any]:
@@ -30,7 +31,7 @@ class Grpc:
 
     def stream(self, name: str, *requests: dict[str, Any]) -> Any:
         path, request, response = message_types(name)
-        sent = [request(**each).SerializeToString() for each in requests]
+        sent = [request(**each).SerializeToString() + _PHYSICAL * (name == "Compact") for each in requests]
         call = self.channel.stream_stream(path, None, response.FromString)
         return call(iter(sent), timeout=DEADLINE_S, metadata=list(self.metadata.items()))
 

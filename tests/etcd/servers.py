@@ -116,7 +116,7 @@ def etcd(directory: Path, version: str = "3.5") -> Iterator[Server]:
             until(server.is_healthy)
             yield server
         finally:
-            process.kill()
+            process.terminate()
 
 
 @contextmanager

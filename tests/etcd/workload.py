@@ -6,7 +6,7 @@ from random import Random
 from typing import Any
 
 # NB: at most six. The order of equal elements in longer lists depends on Go's sorting algorithm.
-KEYS = (b"a", b"a/1", b"a/2", b"b", b"c\xff", b"\xff\xff")
+KEYS = (b"\0a", b"a", b"a/1", b"b", b"c\xff", b"\xff\xff")
 LEASES = (7, -7, (1 << 63) - 1)
 _TARGETS = ("version", "create_revision", "mod_revision", "value", "lease")
 
@@ -14,12 +14,13 @@ _TARGETS = ("version", "create_revision", "mod_revision", "value", "lease")
 class Workload:
     """Set ``revision`` to the store's."""
 
-    def __init__(self, seed: int) -> None:
+    def __init__(self, seed: int, leases: tuple[int, ...] = LEASES) -> None:
+        self.leases = leases
         self.random = Random(seed)
         self.revision = 1
 
     def request(self, *, compacts: bool = True) -> tuple[str, dict[str, Any]]:
-        lease = self.random.choice(LEASES)
+        lease = self.random.choice(self.leases)
         kinds = [
             (8, "kv/put", self._put),
             (6, "kv/range", self._range),
@@ -52,7 +53,7 @@ class Workload:
         return {
             "key": self.random.choice(KEYS),
             **self._some(0.7, value=self._value()),
-            **self._some(0.2, lease=self.random.choice(LEASES), prev_kv=True),
+            **self._some(0.2, lease=self.random.choice(self.leases), prev_kv=True),
             **self._some(0.05, ignore_value=True, ignore_lease=True),
         }
 
@@ -75,7 +76,13 @@ class Workload:
 
     def _compare(self) -> dict[str, Any]:
         number, target = self.random.randrange, self.random.randrange(5)
-        operands = (number(3), self._revision(), self._revision(), self._value(), self.random.choice(LEASES))
+        operands = (
+            number(3),
+            self._revision(),
+            self._revision(),
+            self._value(),
+            self.random.choice(self.leases),
+        )
         return {
             **self._span(),
             "target": target,
