@@ -77,7 +77,7 @@ async def test_while_no_key_can_be_written(
                     await client.get("k")
                 with pytest.raises(Unauthenticated):
                     await anext(aiter(watch))
-        assert (node.database.revision == revision) is node._started.database.etcd.is_importing
+        assert node.database.revision == revision
 
 
 async def test_concurrent_changes_during_an_import_do_not_undo_each_other(
