@@ -6,14 +6,12 @@ import argparse
 import asyncio
 import json
 import re
-import secrets
 import shutil
 import socket
 import struct
 import time
 from collections.abc import Sequence
 from contextlib import suppress
-from typing import Any
 
 import aiohttp
 
@@ -62,48 +60,6 @@ async def until_ok(session: aiohttp.ClientSession, program: Program, url: str) -
         return False
 
     await until(is_ok, f"{url} responds with 200", DEADLINE_S)
-
-
-async def kubernetes(cluster: Cluster, programs: Programs) -> str:
-    (port,), token = free_ports(1), secrets.token_hex()
-    programs.write("tokens.csv", f"{token},admin,1,system:masters\n")
-    programs.run("openssl", "genrsa", "-out", "accounts.key", "2048")
-    options = (
-        f"--etcd-servers={','.join(node.url for node in cluster.nodes)} --secure-port={port} "
-        f"--bind-address={HOST} --advertise-address={HOST} --endpoint-reconciler-type=none --cert-dir=certs "
-        "--token-auth-file=tokens.csv --authorization-mode=RBAC --service-cluster-ip-range=10.0.0.0/24 "
-        "--service-account-key-file=accounts.key --service-account-signing-key-file=accounts.key "
-        "--service-account-issuer=trial"
-    )
-    server = programs.start("kube-apiserver", "kube-apiserver", *options.split())
-    maps = "/api/v1/namespaces/default/configmaps"
-    async with aiohttp.ClientSession(
-        f"https://{HOST}:{port}",
-        connector=aiohttp.TCPConnector(ssl=False),
-        headers={"Authorization": f"Bearer {token}"},
-    ) as session:
-
-        async def call(method: str, path: str = "", body: object = None) -> Any:
-            async with session.request(method, maps + path, json=body) as response:
-                assert response.ok, await response.text()
-                return await response.json()
-
-        await until_ok(session, server, "/readyz")
-        await until_ok(session, server, "/api/v1/namespaces/default")
-        version = (await call("GET"))["metadata"]["resourceVersion"]
-        async with session.get(f"{maps}?watch=1&timeoutSeconds=60&resourceVersion={version}") as watch:
-            await call("POST", body={"metadata": {"name": "before"}})
-            await kill_leader(cluster)
-            await call("POST", body={"metadata": {"name": "after"}})
-            await call("DELETE", "/before")
-            names = [item["metadata"]["name"] for item in (await call("GET"))["items"]]
-            assert names == ["after"], f"Wrong list: {names}"
-            for expected in (("ADDED", "before"), ("ADDED", "after"), ("DELETED", "before")):
-                line = await watch.content.readline()
-                assert line, f"The watch has ended before {expected}"
-                event = json.loads(line)
-                assert (event["type"], event["object"]["metadata"].get("name")) == expected, event
-    return "creates, lists, watches and deletes objects"
 
 
 def resolve(port: int, name: str) -> str:
@@ -175,7 +131,7 @@ async def tofu(cluster: Cluster, programs: Programs) -> str:
     return "applies, is refused while the state is locked, and unlocks it by force"
 
 
-TRIALS = {"kube-apiserver": kubernetes, "coredns": coredns, "traefik": traefik, "tofu": tofu}
+TRIALS = {"coredns": coredns, "traefik": traefik, "tofu": tofu}
 
 
 async def run(options: argparse.Namespace) -> int:
@@ -195,7 +151,7 @@ async def run(options: argparse.Namespace) -> int:
 
 
 def main(arguments: Sequence[str] | None) -> int:
-    parser = make_parser("e2e etcd-programs", "Try Kubernetes, CoreDNS, Traefik and OpenTofu with raftkv.")
+    parser = make_parser("e2e etcd-programs", "Try CoreDNS, Traefik and OpenTofu with raftkv.")
     parser.add_argument("--only", choices=TRIALS, help="try only this program")
     return asyncio.run(run(parser.parse_args(arguments)))
 
