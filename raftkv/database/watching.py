@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+from bisect import bisect_right
 from collections.abc import Callable
+from operator import itemgetter
 
 from raftkv.errors import RevisionCompacted
 from raftkv.history.archive import Archive
@@ -64,7 +66,7 @@ class Watch:
         which from then on says that there are more, instead of raising ``Compacted``.
         """
         self._uses_archive = self._archive is not None
-        if self._archive is None or self._loaded is not None or not self._is_behind:
+        if self._archive is None or self._loaded is not None or not self._watcher.is_behind:
             return
         try:
             # NB: as in etcd, a watch may begin with the changes of the compacted revision.
@@ -77,10 +79,6 @@ class Watch:
             oldest = known if isinstance(known, int) else self._archive.oldest_revision
             in_memory = self._hub.store.history.compacted
             self._loaded = Compacted(min(oldest, in_memory) if oldest > self.position else in_memory)
-
-    @property
-    def _is_behind(self) -> bool:
-        return self.position < self._hub.store.history.compacted
 
     def can_load(self, revision: int) -> bool:
         """After ``Compacted``: whether the archive has the changes of a later revision than the next one."""
@@ -97,9 +95,11 @@ class Watch:
             raise loaded
         if loaded is not None:
             self._watcher.move_to(max(self.position, min(loaded[1], until)))
-            return Pulled([each for each in loaded[0] if each[0] <= until], more=True)
+            return Pulled(loaded[0][: bisect_right(loaded[0], until, key=itemgetter(0))], more=True)
         self._hub.look()
-        return Pulled([], more=True) if self._uses_archive and self._is_behind else self._watcher.pull(until)
+        if self._uses_archive and self._watcher.is_behind:
+            return Pulled([], more=True)
+        return self._watcher.pull(until)
 
     def skip(self) -> None:
         """Skip all changes that weren't pulled yet."""

@@ -43,6 +43,7 @@ _EARLY_BYTES = 4 << 20  # of waiting changes: they are written at once
 _MAX_WAITING_BYTES = 64 << 20  # of added memory: the disk is too slow, and they are left to the backfill
 _CHANGE_BYTES = 200  # in memory, besides its rows
 _KEPT_SHARE = 0.9  # of the size limit, after making room
+_STEP_CHANGES = 2_000  # of a large revision, in one pass of the event loop
 _ATTEMPTS = 5
 _SCRUB_PAUSE_S = 0.25  # after each MiB
 _FETCH_WAIT_S = 2.0
@@ -335,12 +336,12 @@ class Archive:
             found = await self._read(partial(self._file.since, start, end, after), after)
             if isinstance(found, Gap):
                 raise gone(found.key, found.revision)
-            changes, until = self._with_new_rows(*found)
+            changes, until = await self._with_new_rows(*found)
             if until > after:
                 return changes, until
         raise RevisionCompacted(f"the changes after revision {after} are no longer in this group")
 
-    def _with_new_rows(
+    async def _with_new_rows(
         self, found: list[tuple[Record, bytes | None]], until: int
     ) -> tuple[list[Change], int]:
         changes: list[Change] = []
@@ -350,6 +351,8 @@ class Archive:
             if not record.is_deletion and (new is None or mod_revision_of(new) != revision):
                 return [each for each in changes if each[0] < revision], revision - 1
             changes.append((revision, key, record.old, new))
+            if len(changes) % _STEP_CHANGES == 0:
+                await asyncio.sleep(0)
         return changes, until
 
     def status(self) -> dict[str, Any]:

@@ -10,6 +10,7 @@ import msgspec
 import pytest
 
 from raftkv import AsyncClient, BadRequest, Event, RevisionCompacted, Unreachable
+from raftkv.client.calls import watching
 from raftkv.client.errors import BadAnswer
 from tests.client.stub import DEADLINE_S, LOST, Answer, Step, Stream, Stub, problem, until
 
@@ -160,3 +161,26 @@ async def test_a_node_gives_up_before_the_client_does_and_so_can_say_that_there_
     async with Stub([Stream(sent("1", 1, "a"), ends=False)]) as node, AsyncClient(node.url) as client:
         await read(client, 1, prefix="")
         assert int(node.requests[0].query["timeout"].removesuffix("ms")) < 5_000, "the client waits so long"
+
+
+async def test_other_tasks_run_while_a_large_revision_is_read(monkeypatch: pytest.MonkeyPatch) -> None:
+    loop, convert, size = asyncio.get_running_loop(), watching._event, 2_000
+    in_this_pass, counts = list[object](), list[int]()
+
+    def counted(event: Any) -> Any:
+        in_this_pass.append(event)
+        counts.append(len(in_this_pass))
+        loop.call_soon(in_this_pass.clear)
+        return event
+
+    monkeypatch.setattr(watching, "_event", lambda given: counted(convert(given)))
+    text = "".join(sent(f"4.{number}", 4, "a") for number in range(1, size)) + sent("4", 4, "last")
+    async with (
+        Stub([Stream(text, ends=False)]) as one,
+        AsyncClient(one.url, learn=False) as client,
+        client.watch(prefix="") as watch,
+    ):
+        async for event in watch:
+            if counted(event).key == "last":
+                break
+    assert (len(counts), max(counts) <= size // 2) == (2 * size, True)

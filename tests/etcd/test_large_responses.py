@@ -27,7 +27,8 @@ with_little_memory = pytest.mark.parametrize("node", [{"max_buffer_bytes": 2 * M
 
 def fill(node: RestNode, values: list[bytes]) -> list[tuple[bytes, bytes]]:
     puts = [(b"k%d" % number, value) for number, value in enumerate(values)]
-    node.run(node.service.propose(encode_puts(puts)))
+    for at in range(0, len(puts), 1_000):
+        node.run(node.service.propose(encode_puts(puts[at : at + 1_000])))
     return sorted(puts)
 
 
@@ -141,3 +142,22 @@ async def test_a_revision_with_large_previous_values_is_one_message(
                     chunks[-1:] = [chunks[-1] + data, *[b""] * is_end]
                 message = msgspec.json.decode(chunks[1])
     assert [b64decode(each["prev_kv"]["value"]) for each in message["result"]["events"]] == values
+
+
+@with_little_memory
+def test_watches_get_all_changes_of_a_large_revision(node: RestNode, gateway: Server, rpc: Grpc) -> None:
+    puts = fill(node, [bytes(500)] * 5_000)
+    node.store.take(dict.fromkeys(key for key, _ in puts))
+    revision = node.store.revision
+    for fragment in (False, True):
+        request = ALL | {"start_revision": revision, "prev_kv": True, "fragment": fragment}
+        stream = rpc.stream("Watch", {"create_request": request})
+        _, *messages = next(stream), next(stream)
+        while messages[-1].fragment:
+            messages.append(next(stream))
+        assert (len(messages) > 1) == fragment
+        assert [(event.kv.key, event.prev_kv.value) for each in messages for event in each.events] == puts
+    with gateway.open(f"/v1/watch?prefix=&from={revision}", method="GET") as response:
+        ids = (line.split()[1].decode() for line in response if line.startswith(b"id: "))
+        expected = [str(revision - 1), *(f"{revision}.{at}" for at in range(1, len(puts))), str(revision)]
+        assert [next(ids) for _ in expected] == expected

@@ -19,7 +19,7 @@ from raftkv.kv.store.watch import Hub, Watcher
 from tests.scale import examples
 
 KEYS = [b"a", b"ab", b"abc", b"b", b"ba", b"c", b"a\xff", b"\xff"]
-CHANGES = st.dictionaries(st.sampled_from(KEYS), st.none() | st.binary(max_size=3), min_size=1, max_size=4)
+CHANGES = st.dictionaries(st.sampled_from(KEYS), st.none() | st.binary(max_size=3), min_size=1, max_size=8)
 Event = tuple[int, bytes, bool]  # revision, key, whether it was put
 
 
@@ -188,7 +188,7 @@ class HubAgainstList(RuleBasedStateMachine):
 def _small_pieces(monkeypatch: pytest.MonkeyPatch) -> None:
     """So that a few changes are cut into several."""
     monkeypatch.setattr(watch, "_LOOKED_AT", 5)
-    monkeypatch.setattr(watch, "_SCANNED", 4)
+    monkeypatch.setattr(watch, "_SCANNED", 2)
     monkeypatch.setattr(watch, "_PULLED_BYTES", 60)
     monkeypatch.setattr(watch, "_WOKEN", 2)
 
@@ -272,3 +272,28 @@ def test_few_are_woken_at_a_time() -> None:
         soon.pop()()
         counts.append(len(woken))
     assert counts == [2, 4, 5]
+
+
+def test_a_large_revision_is_gathered_in_steps_and_returned_whole() -> None:
+    store = Store()
+    hub = Hub(store, lambda work: None)
+    first, other, interrupted = (
+        hub.watch_range(start, None, None, lambda: None) for start in (b"k1", b"x", b"k")
+    )
+    keys = [b"k%02d" % number for number in range(100)]
+    make(store, dict.fromkeys(keys, b"v"))
+
+    def pulls(watcher: Watcher) -> list[list[bytes]]:
+        found = []
+        while watcher.position < store.revision:
+            found.append([change[1] for change in watcher.pull().changes])
+        return found
+
+    *steps, last = pulls(first)
+    assert (len(steps) >= len(keys) // watch._SCANNED, any(steps), last) == (True, False, keys[10:])
+    assert pulls(other) == [[], []], "the first one has found out where the keys are"
+    interrupted.pull()
+    store.history.compact(store.revision)
+    assert not interrupted.is_behind
+    assert pulls(interrupted)[-1] == keys
+    assert hub.large is None

@@ -8,9 +8,10 @@ also if the connection broke within a revision.
 from __future__ import annotations
 
 import re
+from bisect import bisect_right
 from collections.abc import Iterator, Sequence
 from functools import partial
-from itertools import groupby
+from operator import itemgetter
 from typing import NamedTuple
 
 import msgspec
@@ -190,14 +191,18 @@ class Changes:
         return TakenEvents(events, pulled.more and position < until)
 
     def _events_after(self, point: Point, changes: Sequence[Change]) -> Iterator[StreamEvent]:
-        for revision, together in groupby(changes, key=lambda change: change[0]):
+        end = 0
+        while end < len(changes):  # NB: no step visits all changes of a revision
+            first, revision = end, changes[end][0]
+            end = bisect_right(changes, revision, first, key=itemgetter(0))
             skipped = point.events if revision == point.revision + 1 else 0
-            yield from self._events_of(revision, list(together), skipped)
+            yield from self._events_of(changes, range(first, end), skipped)
 
-    def _events_of(self, revision: int, changes: Sequence[Change], skipped: int) -> Iterator[StreamEvent]:
-        for count, change in enumerate(changes[skipped:], start=skipped + 1):
-            point = Point(revision) if count == len(changes) else Point(revision - 1, count)
-            _, key, old, new = change
+    def _events_of(self, changes: Sequence[Change], indexes: range, skipped: int) -> Iterator[StreamEvent]:
+        """``indexes``: of the changes of one revision."""
+        for count, at in enumerate(indexes[skipped:], start=skipped + 1):
+            revision, key, old, new = change = changes[at]
+            point = Point(revision) if count == len(indexes) else Point(revision - 1, count)
             size_bytes = len(key) + len(new or b"") + (len(old or b"") if self._with_prev else 0)
             make = partial(_event, point.id, change, with_prev=self._with_prev)
             yield self._events.get((point.id, key, self._with_prev), make, size_bytes)

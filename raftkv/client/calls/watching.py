@@ -14,6 +14,7 @@ from raftkv.client.requests import Query, query_of
 from raftkv.client.results import Event, read_item
 
 PUT, DELETE = "put", "delete"
+_EVENTS_AT_ONCE = 500  # of a large revision: the client must go on renewing its leases
 
 
 class AsyncWatch:
@@ -31,12 +32,13 @@ class AsyncWatch:
         self, caller: Caller, query: Query, from_revision: int | None, **options: Unpack[StreamOptions]
     ) -> None:
         self.revision = 0 if from_revision is None else from_revision - 1
+        self._runtime = caller.runtime
         begin = query_of(**{"from": from_revision})
         self._has_start = from_revision is not None
         self._received = self._read(follow(caller, "/v1/watch", query, start=begin, **options))
         self._first: list[tuple[Event, ...]] = []  # received by ``start``
         self._together = self._all()
-        self._events = _one_by_one(self._together)
+        self._events = self._one_by_one()
 
     async def start(self) -> None:
         """Wait until a node watches the keys, so that no later change is missed.
@@ -51,11 +53,16 @@ class AsyncWatch:
         async with aclosing(groups):
             async for group in groups:
                 self._has_start = True
-                events = tuple(_event(sent) for sent in group.events if sent.name in (PUT, DELETE))
+                events: list[Event] = []
+                for count, sent in enumerate(group.events, start=1):
+                    if sent.name in (PUT, DELETE):
+                        events.append(_event(sent))
+                    if count % _EVENTS_AT_ONCE == 0:
+                        await self._runtime.sleep(0)
                 last = group.events[-1].data.get("revision")
                 if isinstance(last, int):
                     self.revision = max(self.revision, last)
-                yield events
+                yield tuple(events)
 
     async def _all(self) -> AsyncGenerator[tuple[Event, ...]]:
         if self._first:
@@ -63,6 +70,13 @@ class AsyncWatch:
         async with aclosing(self._received):
             async for events in self._received:
                 yield events
+
+    async def _one_by_one(self) -> AsyncGenerator[Event]:
+        async for events in self._together:
+            for count, event in enumerate(events, start=1):
+                yield event
+                if count % _EVENTS_AT_ONCE == 0:
+                    await self._runtime.sleep(0)
 
     def __aiter__(self) -> AsyncIterator[Event]:
         """The changes. Raises ``RevisionCompacted`` if some of them were compacted. Its ``extra`` has the
@@ -93,12 +107,6 @@ class AsyncWatch:
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
         await self.aclose()
-
-
-async def _one_by_one(groups: AsyncGenerator[tuple[Event, ...]]) -> AsyncGenerator[Event]:
-    async for events in groups:
-        for event in events:
-            yield event
 
 
 def _event(sent: ServerEvent) -> Event:

@@ -10,6 +10,7 @@ from contextlib import suppress
 from msgspec.structs import replace
 
 from raftkv.database import prefix_end
+from raftkv.database.large_requests import TimeSlice
 from raftkv.database.watching import Compacted, Watch
 from raftkv.errors import NoSuchLease, RaftkvError
 from raftkv.etcd.api.calls import EtcdCall, method
@@ -81,12 +82,14 @@ async def observe(call: EtcdCall, request: Message) -> None:
             await call.send({"header": call.header(), "kv": key_value(*leader)})
         while not call.is_outdated:
             changes, more = watch.pull()
+            read_at, pace = 0, TimeSlice()
             for revision, key, _, _ in changes:
-                if leader is None or key == leader[0]:
+                if revision > read_at and (leader is None or key == leader[0]):
+                    read_at = revision
                     before, leader = leader, await _first(call, replace(query, revision=revision))
                     if leader is not None and leader != before:
                         await call.send({"header": call.header(revision), "kv": key_value(*leader)})
-                    await asyncio.sleep(0)
+                await pace.step()
             await (asyncio.sleep(0) if more else watch.wait())
     raise Status(Code.UNAVAILABLE, "raftkv: this stream can't continue: call again")
 

@@ -236,6 +236,13 @@ class History:
         rest = islice(block, bisect_left(block, revision, key=_REVISION), None)
         return chain(rest, chain.from_iterable(islice(self._blocks, at + 1, None)))
 
+    def changes_at(self, revision: int) -> list[Change]:
+        """The changes of one revision that isn't compacted."""
+        block = self._blocks[max(0, bisect_right(self._firsts, revision) - 1)]
+        return block[
+            bisect_left(block, revision, key=_REVISION) : bisect_right(block, revision, key=_REVISION)
+        ]
+
     def row_at(self, key: bytes, now: bytes | None, revision: int) -> bytes | None:
         """``key``'s row at ``revision``, given its current row ``now``. Raises ``Compacted``."""
         self.check(revision)

@@ -4,7 +4,7 @@
   pulls later changes from the history. So a slow watcher costs no memory. It gets an error if the changes
   that it needs next are already discarded.
 - A watcher that is up to date shares the hub's position. So a write costs nothing for watchers of other keys.
-- A pull always returns all changes of a revision together.
+- A pull always returns all changes of a revision together. It may take several to gather a large one.
 - Checking for changes, pulling and waking are done in small pieces, so that other tasks can run in between.
 
 Pure: the caller decides when to check, and schedules the callbacks.
@@ -15,7 +15,7 @@ from __future__ import annotations
 from bisect import bisect_left
 from collections import deque
 from collections.abc import Callable, Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from itertools import islice
 from typing import NamedTuple
 
@@ -39,10 +39,44 @@ class Pulled(NamedTuple):
     more: bool
 
 
+@dataclass(slots=True)
+class _LargeRevision:
+    """A revision that is searched in parts. Its watchers share the smallest and largest key of each part, so
+    that most of them needn't look at any change: the keys of a large deletion are in order.
+    """
+
+    revision: int
+    changes: list[Change]
+    bounds: dict[int, tuple[bytes, bytes]] = field(default_factory=dict)  # by the index of a part's start
+
+    def search(self, start: bytes, end: bytes | None) -> Iterator[list[Change]]:
+        """The changes of a range. Each step looks at those of one part."""
+        for at in range(0, len(self.changes), _SCANNED):
+            if at not in self.bounds:
+                keys = [change[1] for change in self.changes[at : at + _SCANNED]]
+                self.bounds[at] = min(keys), max(keys)
+                yield []
+            low, high = self.bounds[at]
+            if high >= start and (end is None or low < end):
+                part = self.changes[at : at + _SCANNED]
+                yield [each for each in part if each[1] >= start and (end is None or each[1] < end)]
+
+
+class _Gathering(NamedTuple):
+    """A watcher's way through a large revision."""
+
+    revision: int
+    steps: Iterator[list[Change]]
+    found: list[Change]
+
+
 class Watcher:
     """Watches the keys from ``start`` to before ``end`` (None: no end). Created by a hub."""
 
-    __slots__ = ("_at", "_hub", "_late_changes", "end", "group", "is_called", "is_queued", "start", "wake")
+    __slots__ = (
+        "_at", "_gathering", "_hub", "_late_changes", "end", "group", "is_called", "is_queued", "start",
+        "wake",
+    )  # fmt: skip
 
     def __init__(
         self, hub: Hub, start: bytes, end: bytes | None, after: int | None, wake: Callable[[], None]
@@ -54,6 +88,7 @@ class Watcher:
         self._hub = hub
         self._late_changes = hub.store.late_changes
         self._at = after  # None: up to date
+        self._gathering: _Gathering | None = None
         self.is_queued = False  # it will be woken
         self.is_called = False  # it was woken, and has not pulled yet
 
@@ -61,6 +96,11 @@ class Watcher:
     def position(self) -> int:
         """The revision up to which it has pulled all of its changes. It may be in the future."""
         return self._hub.revision if self._at is None else self._at
+
+    @property
+    def is_behind(self) -> bool:
+        """Whether the changes that it needs next are no longer in memory."""
+        return self._gathering is None and self.position < self._hub.store.history.compacted
 
     def touch(self, first: int, last: int) -> bool:
         """Its keys may have changed at these revisions, and between. Returns whether it must be woken."""
@@ -78,6 +118,9 @@ class Watcher:
             raise Compacted(self._hub.revision)
         if self._at is None:
             return Pulled([], more=False)
+        if self._gathering is not None:
+            return Pulled(self._gather(self._gathering, until), more=True)
+        large = 0 if self._hub.large is None else self._hub.large.revision
         changes: list[Change] = []
         size_bytes = 0
         revision = self._at
@@ -90,6 +133,10 @@ class Watcher:
                     self._at = revision
                     return Pulled(changes, more=True)
                 revision = change[0]
+            if revision == large or scanned == 2 * _SCANNED:
+                steps = self._hub.large_revision(revision).search(self.start, self.end)
+                self._at, self._gathering = revision - 1, _Gathering(revision, steps, [])
+                return Pulled([each for each in changes if each[0] < revision], more=True)
             key, row = change[1], change[3]
             if key >= self.start and (self.end is None or key < self.end):
                 changes.append(change)
@@ -98,14 +145,24 @@ class Watcher:
             self._at = None
         return Pulled(changes, more=False)
 
+    def _gather(self, gathering: _Gathering, until: int) -> list[Change]:
+        """Take one step. Returns the changes after the last one."""
+        if gathering.revision > until:
+            return []
+        if (part := next(gathering.steps, None)) is not None:
+            gathering.found.extend(part)
+            return []
+        self.move_to(gathering.revision)
+        return gathering.found
+
     def move_to(self, revision: int) -> None:
         """Its changes up to ``revision`` were found elsewhere."""
-        self.is_called, self._at = False, revision
+        self.is_called, self._at, self._gathering = False, revision, None
 
     def skip(self) -> None:
         """Skip all changes that it hasn't pulled yet."""
         self._hub.look()
-        self.is_called, self._at = False, None
+        self.is_called, self._at, self._gathering = False, None, None
 
 
 @dataclass(slots=True)
@@ -129,6 +186,7 @@ class Hub:
         self.revision = store.revision  # all changes up to here have been checked
         self._noted = _Noted()
         self._late_changes, self._unseen_changes = store.late_changes, store.unseen_changes
+        self.large: _LargeRevision | None = None  # the last one that was searched, until it is compacted
         self.beats = 0
         self.for_queues = 0  # watchers of requests that wait for locks, which have a limit of their own
         self.is_closed = False
@@ -213,13 +271,20 @@ class Hub:
         history = self.store.history
         return iter(()) if revision >= self.store.revision else history.since(revision)
 
+    def large_revision(self, revision: int) -> _LargeRevision:
+        if self.large is None or self.large.revision != revision:
+            self.large = _LargeRevision(revision, self.store.history.changes_at(revision))
+        return self.large
+
     def look(self) -> None:
         """Wake the watchers whose keys have changed since the last call."""
         # NB: runs in every turn of a node.
         revision = self.store.revision
         if self._late_changes != self.store.late_changes:
-            self._late_changes = self.store.late_changes
+            self._late_changes, self.large = self.store.late_changes, None
             self.beat()
+        if self.large is not None and self.large.revision <= self.store.history.compacted:
+            self.large = None
         if self._unseen_changes != self.store.unseen_changes:
             self._unseen_changes = self.store.unseen_changes
             self._noted.then()
