@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import tracemalloc
 from base64 import b64decode
+from contextlib import ExitStack
 from http.client import IncompleteRead
 from operator import attrgetter
 from typing import Any
@@ -12,10 +13,11 @@ import aiohttp
 import msgspec
 import pytest
 
+from raftkv.api.http import connection_limits
 from raftkv.database.etcd import held_rows
 from tests.api.node import RestNode
 from tests.etcd.grpc_client import Grpc, fails
-from tests.etcd.servers import Server, encoded
+from tests.etcd.servers import Server, encoded, until
 from tests.kv.encoded import encode_puts
 
 ALL = {"key": b"\0", "range_end": b"\0"}
@@ -95,6 +97,29 @@ def test_a_response_is_not_in_memory_at_once(node: RestNode, gateway: Server, ra
         assert tracemalloc.get_traced_memory()[1] < 8 * MIB
     finally:
         tracemalloc.stop()
+
+
+@pytest.mark.parametrize("over_grpc", [False, True])
+def test_a_client_that_reads_a_part_is_no_longer_stalled(
+    node: RestNode, monkeypatch: pytest.MonkeyPatch, over_grpc: bool
+) -> None:
+    """Each check may find as many unread bytes as the one before, but they are other ones."""
+    monkeypatch.setattr(connection_limits, "_CHECK_S", 3600)
+    fill(node, [bytes(150_000)] * 200)
+    clients, rpc = node._server.clients, Grpc(node.port)
+
+    async def is_stalled() -> bool:
+        clients._check()
+        return bool(clients._stalls)
+
+    with rpc.channel, ExitStack() as stack:
+        if over_grpc:
+            response = rpc.stream("RangeStream", ALL)
+        else:
+            response = stack.enter_context(Server(node.port).open("kv/range", ALL))
+        until(lambda: node.run(is_stalled()))
+        assert list(response)
+        assert not clients._stalls
 
 
 def test_a_response_outlasts_writes_and_a_compaction(node: RestNode, gateway: Server, rpc: Grpc) -> None:

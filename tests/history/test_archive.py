@@ -360,3 +360,19 @@ async def test_a_reverse_page_before_the_first_key_is_empty(node: Archived) -> N
     node.run(Put(b"k", b"2"))
     node.trim()
     assert (await node.view(revision).page(5, bound=b"", reverse=True)).items == []
+
+
+@pytest.mark.parametrize("reverse", [False, True])
+async def test_rows_in_bulk_are_those_of_their_revision(node: Archived, reverse: bool) -> None:
+    revision = node.run(*(Put(b"k%03d" % number, b"old") for number in range(0, 200, 2)))
+    expected = list(node.store.rows(b"k", None, reverse=reverse))
+    node.run(DeleteRange(b"k020", b"k120"), *(Put(b"k%03d" % number, b"new") for number in range(90, 260, 3)))
+    for _ in ("from memory", "from the archive"):
+        for limit in (1, 7, 50, 200):
+            view = node.view(revision)
+            found, bound = await view.rows(limit, None, reverse=reverse)
+            while bound is not None:
+                rows, bound = await view.rows(limit, bound, reverse=reverse)
+                found += rows
+            assert found == expected
+        node.trim()
