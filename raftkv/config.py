@@ -22,14 +22,14 @@ from raftkv.base.addresses import (
 )
 from raftkv.base.tokens import read_tokens
 from raftkv.consensus.types import MAX_NUMBER, NodeId, Timing
-from raftkv.kv.commands.cost import MAX_WORK, WRITTEN, steps_of
+from raftkv.kv.commands.cost import MAX_WORK, SHORT_WORK, WRITTEN, steps_of
 
 __all__ = ["EXIT_CONFIG", "Address", "Config", "parse_allowed", "parse_cluster", "parse_join"]
 
 PACE_MS = 5.0  # see ``Timing.pace_ms``
 MAX_BODY_BYTES = 16 << 20  # half of what a frame between nodes may hold
 MAX_KEY_BYTES = 8 << 10  # percent-encoded, it must fit into a request line
-MAX_WORK_BUDGET = 100_000  # a command would take about as long as an election timeout with more
+MAX_WORK_BUDGET = 10_000_000  # with more, the writes behind a command would time out
 MAX_HISTORY_CHANGES = 100_000  # the state machine keeps no more (``kv/store/history.py``)
 _NODE_ID = re.compile(r"[A-Za-z0-9._-]{1,64}")
 _ADVERTISED = re.compile(r"https?://(\[[0-9A-Fa-f:.]+\]|[^\s:/\[\]]+)(:[0-9]{1,5})?/?")
@@ -201,8 +201,8 @@ class Config:
     """Maximum size of a request body, in bytes; at most 16 MiB."""
 
     work_budget: int = MAX_WORK
-    """Maximum work of a write, in steps (``kv/commands/cost.py``); 8,000 to 100,000. More allows larger
-    transactions and deletions, which delay other requests for longer. It may differ between nodes.
+    """Maximum work of a write, in steps (``kv/commands/cost.py``); 8,000 to 10,000,000. More allows larger
+    deletions and leases, which delay other requests for longer. It may differ between nodes.
     """
 
     quota_bytes: int = 0
@@ -315,8 +315,8 @@ class Config:
             raise BadConfig(f"max_value_bytes and max_request_bytes must be at most {MAX_BODY_BYTES}")
         if self.max_key_bytes > MAX_KEY_BYTES:
             raise BadConfig(f"max_key_bytes must be at most {MAX_KEY_BYTES}")
-        if not MAX_WORK <= self.work_budget <= MAX_WORK_BUDGET:
-            raise BadConfig(f"work_budget must be from {MAX_WORK} to {MAX_WORK_BUDGET}")
+        if not SHORT_WORK <= self.work_budget <= MAX_WORK_BUDGET:
+            raise BadConfig(f"work_budget must be from {SHORT_WORK} to {MAX_WORK_BUDGET}")
         if self.archive_bytes < 0:
             raise BadConfig("archive_bytes can't be negative")
         if self.history_changes > MAX_HISTORY_CHANGES:

@@ -6,6 +6,7 @@ The methods for everyday use are all here. ``calls`` has the groups of calls for
 
 from __future__ import annotations
 
+from raftkv.errors import CrossShard, TooCostly
 import inspect
 import os
 import secrets
@@ -498,8 +499,8 @@ class AsyncClient(BaseClient):
 
         Raises:
             BadRequest: No range was given, or both a prefix and a start or end.
-            TooCostly: The range is too large for one revision. By default, the limit is about 1,300 keys, or
-                550 if they have leases or TTLs. Use ``delete_prefix`` instead.
+            TooCostly: The range is too large for one revision. By default, the limit is about 500,000 keys,
+                or 210,000 if they have leases or TTLs. Use ``delete_prefix`` instead.
             CrossShard: The store is sharded, and the keys may be in different shards.
             RaftkvError: The call failed for another reason. Its ``outcome`` says whether it may have been
                 applied.
@@ -517,9 +518,10 @@ class AsyncClient(BaseClient):
         on_page: Callable[[int], object] | None = None,
         timeout: Duration | None = None,
     ) -> DeleteResult:
-        """Delete any number of keys that begin with a prefix, in pages of up to 1,000.
+        """Delete any number of keys that begin with a prefix.
 
-        This is not atomic: other clients see the keys disappear page by page.
+        If ``delete_range`` can delete them, that takes one revision. If they are too many, or in different
+        shards, they disappear in pages of up to 1,000.
 
         Args:
             prefix: The prefix, as text or bytes. "" means all keys.
@@ -532,10 +534,15 @@ class AsyncClient(BaseClient):
         Raises:
             RaftkvError: A page failed. Earlier pages stay deleted, so repeat the call to continue.
         """
-        request = requests.delete_range(requests.key_range(prefix), limit=requests.DELETED_KEYS)
-        deleted = 0
+        keys, limit, deleted = requests.key_range(prefix), None, 0
         while True:
-            document = await self._caller.json(request, timeout)
+            try:
+                document = await self._caller.json(requests.delete_range(keys, limit=limit), timeout)
+            except (TooCostly, CrossShard):
+                if limit is not None:
+                    raise
+                limit = requests.DELETED_KEYS
+                continue
             deleted += int(document["deleted"])
             if on_page is not None:
                 on_page(int(document["deleted"]))

@@ -6,7 +6,8 @@ The leader stamps each entry with it, so every state machine gets it through the
 1. *Only time in which writes could be committed counts*, because only then could the owner of a lease renew
    it. While entries wait and nothing is committed, or while no majority confirms an idle leader, at most one
    election timeout counts. The rest, until the next commit or confirmed heartbeat, doesn't. So a slow disk
-   extends leases, but not for ever.
+   extends leases, but not for ever. Likewise, time stops while the leader is far behind in applying
+   entries, as during a large deletion, because no renewal is answered then.
 2. *A new leader continues from the time of the previous one*, even if that one had appended nothing for long:
    heartbeats carry the time, and each vote brings the latest time that the voter has heard.
 3. *Cluster time never runs faster than a real clock*, so that no lease ends before its TTL. Therefore times
@@ -44,10 +45,19 @@ class LeaderClock:
     time_ms: float  # cluster time at ``served_ms``; it doesn't advance until the leader has served
     max_gap_ms: float  # how much of the time between two calls of ``served`` counts
     served_ms: float = float("inf")  # when this leader last could commit
+    limit_ms: int | None = None  # cluster time stops there
+    stopped_ms: int = 0  # for how long earlier limits have stopped it
 
     def at(self, now_ms: float) -> int:
         """Cluster time at ``now_ms``: never decreases, and never runs faster than the node's clock."""
-        return int(self.time_ms + min(max(0.0, now_ms - self.served_ms), self.max_gap_ms))
+        running_ms = int(self.time_ms + min(max(0.0, now_ms - self.served_ms), self.max_gap_ms)) - self.stopped_ms
+        return running_ms if self.limit_ms is None else min(running_ms, self.limit_ms)
+
+    def limit(self, now_ms: float, limit_ms: int | None) -> None:
+        """Stop at the cluster time ``limit_ms``, or now if that has passed. None: continue."""
+        reached_ms, self.limit_ms = self.at(now_ms), None
+        self.stopped_ms += self.at(now_ms) - reached_ms
+        self.limit_ms = None if limit_ms is None else max(limit_ms, reached_ms)
 
     def served(self, now_ms: float) -> None:
         """At ``now_ms`` the leader committed a write, or could have committed one."""

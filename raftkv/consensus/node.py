@@ -155,6 +155,12 @@ class ConsensusNode:
         role = self._core.role
         return role.cluster_time_ms(self._core.now_ms) if isinstance(role, Leader) else None
 
+    def limit_cluster_time(self, limit_ms: int | None) -> None:
+        """See ``LeaderClock.limit``. Does nothing without leadership."""
+        role = self._core.role
+        if isinstance(role, Leader) and limit_ms != role.clock.limit_ms:
+            role.clock.limit(self._core.now_ms, limit_ms)
+
     @property
     def heard_time_ms(self) -> int:
         """The latest cluster time that this node knows; on a follower, that of the last heartbeat."""

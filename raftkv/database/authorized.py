@@ -339,9 +339,9 @@ class UserNode:
         self._session.require_admin()
         return self._all.propose(command, deadline)
 
-    def backup(self) -> Backup:
+    async def backup(self) -> Backup:
         self._session.require_admin()
-        return self._all.backup()
+        return await self._all.backup()
 
     def read_log(self, after: int, deadline: float) -> Awaitable[bytes]:
         self._session.require_admin()

@@ -196,14 +196,17 @@ class NodeDatabase:
     def lease(self, lease: int) -> LeaseState | None:
         self.sharding.require_lease(lease)
         known = self._machine.leases.get(lease)
-        return None if known is None else self._states([(lease, known)])[0]
+        return None if known is None or not self._machine.shows(lease, known) else self._states([(lease, known)])[0]
 
     def leases(self, after: int, limit: int) -> list[LeaseState]:
         shards, leases = self._machine.shards, self._machine.leases
         found: list[tuple[int, Any]] = []
         while len(found) < limit and (page := leases.page(after, limit)):
             after = page[-1][0]
-            for lease, known in page:  # those of a shard that moves are in two groups
+            for lease, known in page:
+                if not self._machine.shows(lease, known):
+                    continue
+                # Those of a shard that moves are in two groups.
                 if shards is None or (shard := shards.shard_of_lease(lease)) is None or shards.serving[shard]:
                     found.append((lease, known))
         return self._states(found[:limit])

@@ -13,6 +13,7 @@ from raftkv.kv.commands.cost import (
     MAX_DELETED,
     OPERATION,
     RANGE,
+    REMOVED,
     TAKEN,
     VISITED,
     deletion_limits,
@@ -51,11 +52,9 @@ async def check_deletion(
 
 
 def _can_delete(machine: KvMachine, ranges: Sequence[Range]) -> bool:
-    store, steps, apart = machine.store, machine.work_limit - OPERATION - RANGE, KeySet(ranges)
-    if sum(store.count(*each) for each in apart) > steps // (VISITED + TAKEN):
-        return False
-    rows = dict(chain.from_iterable(store.rows(*each) for each in apart))
-    return deletion_steps(rows) <= steps
+    """Only counts the keys. With leases, they may still cost too much."""
+    keys = sum(machine.store.count(*each) for each in KeySet(ranges))
+    return OPERATION + RANGE + (VISITED + TAKEN + REMOVED) * keys <= machine.work_limit
 
 
 def freed_bytes(store: Store, command: UserCommand) -> int:

@@ -102,7 +102,7 @@ class NodeInterface(Protocol):
         """The cluster time in ms, and whether it is exact: a follower knows that of the last heartbeat."""
         ...
 
-    def backup(self) -> Backup:
+    async def backup(self) -> Backup:
         """The state machine as it is now.
 
         Raises ``NoQuorum`` if nothing has been applied yet, ``TooManyRequests`` if too many are being read,

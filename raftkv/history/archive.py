@@ -6,6 +6,7 @@ If its file fails, it is erased and fetched from the other members again. The no
 
 from __future__ import annotations
 
+from operator import itemgetter
 import asyncio
 import sqlite3
 from collections.abc import Callable
@@ -77,7 +78,7 @@ class Archive:
         self._timeline = Timeline()
         self._notes: list[Note] = []
         self._waiting_bytes = 0
-        self._stored_bytes = self._store.size_bytes  # before the changes that wait
+        self._stored_bytes = self._memory_bytes  # before the changes that wait
         self._written = -1  # the store's revision at the last write
         self._compacted = self._skipped = 0  # NB: the file may not know them yet
         self._has_failed = False
@@ -90,6 +91,11 @@ class Archive:
 
     # -- what happens in the state machine -------------------------------------------------------------------
 
+    @property
+    def _memory_bytes(self) -> int:
+        """Of the store, counted like the changes that would delete its keys."""
+        return self._store.size_bytes + _CHANGE_BYTES * len(self._store)
+
     def _note_changes(self, changes: list[Change]) -> None:
         machine = self._machine
         wall_ms = self._timeline.advance(machine.wall_ms, machine.time_ms)
@@ -98,13 +104,13 @@ class Archive:
         if self._waiting_bytes > _EARLY_BYTES:
             self._is_due.set()
         # NB: deleted rows take no more memory than before. One deletion may exceed the limit on all members.
-        if self._waiting_bytes > _MAX_WAITING_BYTES + max(0, self._stored_bytes - self._store.size_bytes):
+        if self._waiting_bytes > _MAX_WAITING_BYTES + max(0, self._stored_bytes - self._memory_bytes):
             logger.warning("The disk is too slow for the archive: it lacks some changes")
             self._notes, self._waiting_bytes = [each for each in self._notes if type(each) is not Changed], 0
             self.note_snapshot()
 
     def note_snapshot(self) -> None:
-        self._skipped, self._stored_bytes = self._store.revision, self._store.size_bytes
+        self._skipped, self._stored_bytes = self._store.revision, self._memory_bytes
         self._notes.append(Skipped(self._skipped, self._machine.wall_clock()))
 
     def note_compaction(self, revision: int) -> None:
@@ -120,7 +126,7 @@ class Archive:
     async def flush(self) -> None:
         """Return when all changes that were applied before are on disk, or lost with the file."""
         notes, self._notes, self._waiting_bytes = self._notes, [], 0
-        self._stored_bytes = self._store.size_bytes
+        self._stored_bytes = self._memory_bytes
         founded = max(self._store.restored_revision, self._machine.etcd.last_import.revision)
         if founded > self.state.founded:
             notes.insert(0, Founded(founded, self._machine.wall_clock()))

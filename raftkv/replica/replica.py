@@ -10,6 +10,7 @@ machine's result, None for a barrier, or a ``RaftkvError`` whose outcome says wh
 
 from __future__ import annotations
 
+from raftkv.kv.store.slices import SLICE_ROWS, Sliced, at_once, batched
 from collections import deque
 from collections.abc import Callable
 from math import inf
@@ -30,7 +31,7 @@ from raftkv.consensus.types import (
     Term,
 )
 from raftkv.errors import Outcome, RaftkvError
-from raftkv.kv.commands.interface import Exporting, Restoring, StateMachine
+from raftkv.kv.commands.interface import Applied, Exporting, Restoring, StateMachine
 from raftkv.replica.membership_changes import PendingMembershipChanges
 from raftkv.replica.reads import PendingReads
 from raftkv.replica.transfers import TransferRequests
@@ -43,6 +44,9 @@ from raftkv.replica.waiting import (
     too_many,
 )
 from raftkv.replica.writes import PendingWrites, Route
+
+# Cluster time stops so far ahead of an entry that is still being applied: renewals of leases wait for it.
+MAX_APPLY_LAG_MS = 250
 
 
 class Replica:
@@ -78,6 +82,7 @@ class Replica:
             answers=self._answers,
         )
         self._committed: deque[Entry] = deque()  # left for the next turn, as this one did enough work
+        self._slices: Sliced[Applied | None] | None = None  # the rest of the first one, if it has begun
         self._reads, self._lease_reads = [
             PendingReads(node, (incarnation << 32) + by_lease, by_lease=by_lease, resend_ms=limits.resend_ms)
             for by_lease in (False, True)
@@ -136,6 +141,11 @@ class Replica:
     def has_more(self) -> bool:
         """Whether another turn is needed even without new input."""
         return self.node.has_more or self.writes.was_postponed or bool(self._committed)
+
+    @property
+    def is_within_entry(self) -> bool:
+        """Whether the entry after ``last_applied`` is applied in part. No snapshot can begin then."""
+        return self._slices is not None
 
     @property
     def waiting(self) -> dict[str, int]:
@@ -222,20 +232,15 @@ class Replica:
             came[ready.installed].finish()
             self.last_applied = ready.installed.index
             self._committed.clear()
+            self._slices = None
             self.writes.resend_large(self._now_ms)
         if ready.change_replies:
             self._members.replied(ready.change_replies)
         if ready.transfer_rejections:
             self._answers += self._transfers.rejected(ready.transfer_rejections)
         self._committed += ready.committed
-        work = 0
-        while self._committed and work < self._limits.max_turn_work:
-            entry = self._committed.popleft()
-            if entry.kind is EntryKind.BATCH:
-                work += self.writes.apply(entry.time_ms, entry.data, self._now_ms)
-            elif entry.kind is EntryKind.CONFIG:
-                self._members.applied(entry)
-            self.last_applied = entry.index
+        self._apply_committed()
+        self.node.limit_cluster_time(self._committed[0].time_ms + MAX_APPLY_LAG_MS if self._committed else None)
         self._answers += self._members.caught_up(self.last_applied)
         for reads in (self._reads, self._lease_reads):
             for grant in ready.reads:
@@ -249,6 +254,26 @@ class Replica:
                 self._leadership_confirmed_ms, self.node.leadership_confirmed_ms
             )
         return self._take_answers()
+
+    def _apply_committed(self) -> None:
+        """Each slice of a long entry ends the turn. So does its last one, to let a snapshot begin."""
+        work, was_within_entry = 0, self.is_within_entry
+        while self._committed and work < self._limits.max_turn_work:
+            entry = self._committed[0]
+            if entry.kind is EntryKind.BATCH:
+                self._slices = self._slices or self._machine.apply_in_slices(entry.time_ms, entry.data)
+                try:
+                    next(self._slices)
+                except StopIteration as done:
+                    self._slices = None
+                    work += self.writes.note_applied(entry.data, done.value, self._now_ms)
+                else:
+                    return
+            elif entry.kind is EntryKind.CONFIG:
+                self._members.applied(entry)
+            self.last_applied = self._committed.popleft().index
+            if was_within_entry:
+                return
 
     def _take_answers(self) -> list[Answer]:
         answers = self._answers.copy()

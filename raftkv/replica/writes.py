@@ -10,6 +10,7 @@ ones, and they go into another batch.
 
 from __future__ import annotations
 
+from raftkv.kv.store.slices import SLICE_ROWS, Sliced, at_once, batched
 from collections import deque
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
@@ -21,7 +22,7 @@ from raftkv.consensus.roles import Leader
 from raftkv.consensus.types import MAX_ENTRY_BYTES, NodeId
 from raftkv.errors import Outcome, RaftkvError, TimedOut, TooLarge
 from raftkv.kv.commands.commands import BatchId
-from raftkv.kv.commands.cost import MAX_WORK, PLAIN, POSTPONING_SHARE
+from raftkv.kv.commands.cost import MAX_WORK, PLAIN, entry_steps
 from raftkv.kv.commands.interface import Applied, StateMachine
 from raftkv.kv.commands.results import Postponed
 from raftkv.replica.waiting import Answer, ErrorMaker, ReplicaLimits, Waiter, too_many
@@ -29,7 +30,7 @@ from raftkv.replica.waiting import Answer, ErrorMaker, ReplicaLimits, Waiter, to
 Route = tuple[NodeId | None, int]
 """(leader, term)"""
 
-_BATCH_WORK = MAX_WORK // POSTPONING_SHARE  # steps; with a larger --work-budget, more would fit
+_BATCH_WORK = entry_steps(MAX_WORK)
 _SMALL_BYTES = 1 << 10
 MAX_COMMAND_BYTES = MAX_ENTRY_BYTES - (1 << 10)  # a large one is alone in its batch, after the batch's id
 
@@ -168,9 +169,8 @@ class PendingWrites:
                 self._propose(batch, now_ms)
         self.resend_due_ms = min((batch.due_ms for batch in self._inflight.values()), default=inf)
 
-    def apply(self, time_ms: int, data: bytes, now_ms: float) -> int:
-        """Apply a committed batch, and answer its commands if it is from here. Returns the cost in steps."""
-        applied = self._machine.apply(time_ms, data)
+    def note_applied(self, data: bytes, applied: Applied | None, now_ms: float) -> int:
+        """Answer the commands of an applied batch, if it is from here. Returns its cost in steps."""
         if applied is None:
             return 0  # not a batch
         if (applied.batch.node, applied.batch.incarnation) == (self._session, self._incarnation):

@@ -98,6 +98,13 @@ class Driver:
         self._wake()
         return ticket
 
+    async def until_between_entries(self) -> None:
+        """Return when no entry is applied in part, so that a snapshot can begin. Raises ``ShuttingDown``."""
+        while self._replica.is_within_entry:
+            if self._stopped:
+                raise ShuttingDown("this node is stopping; use another one", retry_after_ms=1000)
+            await asyncio.sleep(0)  # each pass of the event loop applies a slice
+
     def avoid_leadership(self, source: str, reason: str | None) -> None:
         """See ``ConsensusNode.avoid_leadership``. Cheap enough to repeat."""
         self._replica.node.avoid_leadership(source, reason)
@@ -216,9 +223,9 @@ class Driver:
         self._histograms.turn.observe(perf_counter() - began_s)
 
     def _apply(self, ready: Ready) -> None:
-        began_s = perf_counter()
+        began_s, applied = perf_counter(), self._replica.last_applied
         answers = self._replica.apply(ready)
-        if ready.committed:
+        if self._replica.last_applied != applied:
             self._histograms.apply.observe(perf_counter() - began_s)
             for commands, waited_ms in self._replica.writes.completed:
                 self._histograms.batch.observe(commands)

@@ -382,7 +382,7 @@ class NodeRuntime:
         self._members.after_turn(ready)
         self._snapshots.after_turn(ready)
         self._housekeeping.after_turn()
-        if ready.committed:
+        if ready.committed or self._hub.revision != self._hub.store.revision:  # it may take several turns
             self._memory.after_turn()
         self._hub.look()
         self._revisions.after_turn()

@@ -104,7 +104,8 @@ class NodeService:
     def members(self) -> dict[str, Any]:
         return self._members.view(self.summary(), self._network.views())
 
-    def backup(self) -> MachineBackup:
+    async def backup(self) -> MachineBackup:
+        await self._core.driver.until_between_entries()
         return backup_of(self._core.identity.owner, self._replica, self._machine)
 
     async def read_log(self, after: int, deadline: float) -> bytes:

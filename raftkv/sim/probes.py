@@ -42,7 +42,8 @@ PROBES = (
         f"fault {kind}"
         for kind in (*FAULTS, *GRAY_FAULTS, *DISK_REPLACEMENTS, BOOTSTRAP_FAULT, MEMBER_CHANGE)
     ),
-    *("fault compact", "fault stale_leader"),
+    *("fault compact", "fault stale_leader", "fault strike_in_slice"),
+    *("crash between slices", "snapshot requested between slices"),
     *(f"trial {kind}" for kind in TRIALS),
     *sorted(LOGGED),
     *(f"{request} answered" for request in ("change of members", "compaction", "snapshot", "transfer")),

@@ -103,6 +103,7 @@ class Simulation:
             client_host=self.client_host,
             on_ended=self._server_ended,
             on_log_created=lambda: self.faults.replacements.on_log_created(),  # noqa: PLW0108 - not created yet
+            on_slice=lambda name: self.faults.processes.on_slice(servers[name]),
             on_snapshot_step=lambda name, is_sent: self.faults.disks.on_snapshot_step(servers[name], is_sent),
             may_be_rejected=lambda name: self.faults.replacements.may_reject_initial_member(servers[name]),
         )

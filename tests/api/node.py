@@ -228,7 +228,7 @@ class FakeService:
     def client_url(self, node: NodeId) -> str | None:
         return f"http://{node}:8001"
 
-    def backup(self) -> Backup:
+    async def backup(self) -> Backup:
         if self.backup_error is not None:
             raise self.backup_error
         return MachineBackup(

@@ -2,6 +2,11 @@
 
 from __future__ import annotations
 
+from raftkv.kv.store.slices import SLICE_ROWS, Sliced, at_once, batched
+from raftkv.kv.store.ordered import DraftRows, OrderedRows
+from raftkv.server.driver import Driver
+from raftkv.kv.machine.state import State
+from raftkv.kv.store.leased_keys import LeasedKeys
 from collections.abc import Sequence
 from typing import Any
 
@@ -20,14 +25,15 @@ Patch = tuple[Any, str, Any]
 def _done_in_part() -> Patch:
     original, depth = OpenTxn.execute, 0
 
-    def execute(self: OpenTxn, command: Any) -> Result:
+    def execute(self: OpenTxn, command: Any) -> Sliced[Result]:
         nonlocal depth
+        yield from ()
         depth += 1
         try:
-            return original(self, command)
+            return at_once(original(self, command))
         except BudgetExceeded:
             if depth == 1:
-                self.commit()
+                at_once(self.commit())
             raise
         finally:
             depth -= 1
@@ -38,14 +44,14 @@ def _done_in_part() -> Patch:
 def _own_limit() -> Patch:
     original = KvMachine._pass_time
 
-    def pass_time(self: KvMachine, time_ms: int) -> None:
+    def pass_time(self: KvMachine, time_ms: int) -> Sliced[None]:
         self._limit = self.work_limit
-        original(self, time_ms)
+        return original(self, time_ms)
 
     return KvMachine, "_pass_time", pass_time
 
 
-def _never_postponed(self: KvMachine, command: Any) -> Result:
+def _never_postponed(self: KvMachine, command: Any) -> Sliced[Result]:
     return self._execute_other(command, Work(self._limit))
 
 
@@ -69,7 +75,15 @@ def _no_rows(self: ClientTokens) -> list[ClientRow]:
     return []
 
 
+async def _at_any_time(self: Driver) -> None:
+    pass
+
+
 ALL: dict[str, Patch] = {
+    "slices change the rows that readers see": (DraftRows, "bucket", OrderedRows.bucket),
+    "slices change the leases that readers see": (LeasedKeys, "draft", lambda self: self),
+    "a key's lease is visible without it": (State, "shows", lambda *_: True),
+    "a snapshot begins between two slices": (Driver, "until_between_entries", _at_any_time),
     "what costs too much is done in part": _done_in_part(),
     "each node goes by its own work limit": _own_limit(),
     "an entry may cost any amount": (KvMachine, "_execute_budgeted", _never_postponed),

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from raftkv.kv.store.slices import SLICE_ROWS, Sliced, at_once, batched
 from collections.abc import Callable, Iterator
 from copy import copy
 from typing import Any
@@ -68,9 +69,10 @@ def _new_checksum(compacted: int, checksum: int) -> History:
 # -- time --------------------------------------------------------------------------------------------------
 
 
-def _apply_by_own_clock(self: CheckedMachine, time_ms: int, data: bytes) -> Applied | None:
+def _apply_by_own_clock(self: CheckedMachine, time_ms: int, data: bytes) -> Sliced[Applied | None]:
+    self.current = time_ms, data, False
     server = self._on_applied.__self__  # type: ignore[attr-defined]
-    applied = KvMachine.apply(self, int(server.clock_ms), data)
+    applied = yield from KvMachine.apply_in_slices(self, int(server.clock_ms), data)
     self._on_applied(time_ms, data, applied)
     return applied
 
@@ -116,7 +118,7 @@ _take = Store.take
 
 
 def _commit_half(self: OpenTxn) -> None:
-    self.commit()
+    at_once(self.commit())
 
 
 def _leases_stay(self: OpenTxn) -> None:
@@ -132,22 +134,23 @@ def _same_for_all(self: KvMachine, token: Token, fingerprint: bytes, command: An
     known = self.tokens.get(token) if isinstance(token, str) else self.client_tokens.get(token)
     if known is not None:
         return unpack_result(known.result)
-    return execute_once(self, token, fingerprint, command, execute)
+    return (yield from execute_once(self, token, fingerprint, command, execute))
 
 
-def _own_leases_stay(self: KvMachine) -> None:
+def _own_leases_stay(self: KvMachine) -> Sliced[None]:
+    yield from ()
     self.store.emptied_leases.clear()
 
 
 # -- what was ----------------------------------------------------------------------------------------------
 
 
-def _since_and_then(self: History, revision: int) -> Iterator[Change]:
+def _since_and_then(self: History, revision: int, skipped: int = 0) -> Iterator[Change]:
     self.check(revision)
     return self._from(revision)
 
 
-def _since_the_next(self: History, revision: int) -> Iterator[Change]:
+def _since_the_next(self: History, revision: int, skipped: int = 0) -> Iterator[Change]:
     self.check(revision)
     return self._from(revision + 2)
 
@@ -190,7 +193,7 @@ ALL: dict[str, tuple[Patch, ...]] = {
     "leases left out of snapshots": (_leases_left_out(),),
     "history left out of snapshots": (_history_left_out(),),
     "checksum begins anew with a snapshot": ((snapshot_module, "History", _new_checksum),),
-    "leases end by a node's own clock": ((CheckedMachine, "apply", _apply_by_own_clock),),
+    "leases end by a node's own clock": ((CheckedMachine, "apply_in_slices", _apply_by_own_clock),),
     "cluster time begins anew with a leader": (_time_of_each_leader(),),
     "cluster time runs ahead of all clocks": ((Leader, "cluster_time_ms", _fast_time),),
     "time before it led counts": ((Leader, "cluster_time_ms", _time_before_it_led),),

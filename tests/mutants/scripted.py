@@ -104,7 +104,7 @@ ALL = (
     ),
     Mutant(
         "a lease may have any number of keys",
-        ((OpenTxn, "_check_leases", _nothing),),
+        ((OpenTxn, "_check_leases", lambda self: ()),),
         scenario=scenarios.too_many_keys_of_a_lease,
     ),
     Mutant(

@@ -101,7 +101,7 @@ async def download_snapshot(request: Request) -> web.StreamResponse:
         )
     context.backups += 1
     try:
-        with closing(request.database.service.backup()) as backup:
+        with closing(await request.database.service.backup()) as backup:
             return await _send(request, backup)
     finally:
         context.backups -= 1

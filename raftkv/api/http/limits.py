@@ -34,10 +34,10 @@ class ApiLimits:
 
     @property
     def max_txn_operations(self) -> int:
-        """Compares and operations of all branches. The budget may allow fewer."""
-        return self.work_budget // 16
+        """Compares and operations of all branches. They are parsed without a pause."""
+        return min(self.work_budget // 16, 5_000)
 
     @property
     def max_read_items(self) -> int:
         """Of all ranges that a transaction or batch reads."""
-        return self.work_budget // 4
+        return min(self.work_budget // 4, 10_000)

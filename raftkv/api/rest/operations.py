@@ -54,7 +54,7 @@ from raftkv.kv.store.row import client_key, stored_key
 _RELATIONS = {"==": Relation.EQUAL, "!=": Relation.NOT_EQUAL, "<": Relation.LESS, ">": Relation.GREATER}
 _DEFAULT_ITEMS, _MAX_ITEMS = 100, 1_000
 # A part of a batch is followed by the next one at once. So it may do less than a single command.
-_PART_STEPS = cost.MAX_WORK // 5
+_PART_STEPS = cost.SHORT_WORK // 5
 
 
 class PutFields(OneKey):

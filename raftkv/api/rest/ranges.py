@@ -191,8 +191,8 @@ async def list_keys(request: Request) -> StreamResponse:
 async def delete_keys(request: Request) -> Response:
     """Delete a range of keys.
 
-    Requires `prefix`, `start` or `end`. To delete more than about 1,300 keys, or 550 with leases or TTLs,
-    use `limit`.
+    Requires `prefix`, `start` or `end`. All keys are deleted in one revision. To delete more than about
+    500,000 keys, or 210,000 with leases or TTLs, use `limit`.
     """
     start, end = key_range(*(request[each] for each in RANGE))
     await request.body(request.limits.max_request_bytes, "the body")

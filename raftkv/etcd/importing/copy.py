@@ -23,7 +23,7 @@ from raftkv.etcd.importing.errors import ImportFailed, SourceError
 from raftkv.etcd.importing.protection import Protection, lost_protection, protection_of
 from raftkv.etcd.importing.source import Source
 from raftkv.kv.commands.commands import encode
-from raftkv.kv.commands.cost import MAX_WORK
+from raftkv.kv.commands.cost import SHORT_WORK
 from raftkv.kv.commands.etcd import (
     ANY_IMPORT,
     BeginImport,
@@ -38,8 +38,8 @@ from raftkv.kv.commands.etcd import (
 from raftkv.kv.store.lease import MIN_TTL_MS
 from raftkv.kv.store.row import stored_key
 
-_PART_CHANGES = MAX_WORK // 2
-_REVISION_CHANGES = MAX_WORK  # in a part that has only one
+_PART_CHANGES = SHORT_WORK // 2
+_REVISION_CHANGES = SHORT_WORK  # in a part that has only one
 _PART_BYTES = 1 << 20
 _CHANGE_BYTES = 20  # besides its key and row
 _CHECK_S = 1.0  # for leases and compactions, which no watch reports

@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+from raftkv.kv.store.slices import SLICE_ROWS, Sliced, at_once, batched
 import operator
 from collections.abc import Callable, Iterable
 from typing import Any
 
-from raftkv.kv.commands.cost import VISITED, Work, steps_of
+from raftkv.kv.commands.cost import PAGE_ROWS, VISITED, Work, steps_of
 from raftkv.kv.commands.operations import Compare, Relation, Target
 from raftkv.kv.store.row import item_of, lease_of, unpack_header
 
@@ -34,22 +35,25 @@ def row_holds(row: bytes | None, compare: Compare) -> bool:
     return _RELATIONS[relation](_COLUMNS[target](row), operand)
 
 
-def range_holds(rows: Iterable[tuple[bytes, bytes]], compare: Compare, work: Work) -> bool:
+def range_holds(pages: Iterable[list[tuple[bytes, bytes]]], compare: Compare, work: Work) -> Sliced[bool]:
     """Whether the comparison holds for all rows, or for a missing key. Raises ``BudgetExceeded``."""
     target, operand = compare.target, compare.operand
     column, stands = _COLUMNS[target], _RELATIONS[compare.relation]
     reads_values, is_same_for_all = target == Target.VALUE, target == Target.EXISTS
     affordable, visited, read_bytes, read_steps = work.left // VISITED, 0, 0, 0
-    holds = True
-    for _, row in rows:
-        visited += 1
-        if reads_values:
-            read_bytes += len(row)
-            read_steps = steps_of(read_bytes)
-        if visited + read_steps > affordable:
-            raise work.exhausted()
-        holds = stands(column(row), operand)
-        if not holds or is_same_for_all:
-            break
+    for page in pages:
+        read_before = read_steps
+        for _, row in page:
+            visited += 1
+            if reads_values:
+                read_bytes += len(row)
+                read_steps = steps_of(read_bytes)
+            if visited + read_steps > affordable:
+                raise work.exhausted()
+            holds = stands(column(row), operand)
+            if not holds or is_same_for_all:
+                work.spend(visited * VISITED + read_steps)
+                return holds
+        yield from work.pause(PAGE_ROWS + read_steps - read_before)
     work.spend(visited * VISITED + read_steps)
-    return holds if visited else row_holds(None, compare)
+    return bool(visited) or row_holds(None, compare)

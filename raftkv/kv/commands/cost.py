@@ -5,19 +5,19 @@ or written. It depends only on the command and the store, so all nodes get the s
 log has the limit of the node that created it, so that releases may have different limits. The costs below are
 part of the state machine: changing one needs a new feature level (``features``).
 
-A command that exceeds its budget changes nothing, and stops as soon as the budget is used up.
+A command that exceeds its budget changes nothing, and stops as soon as the budget is used up. A long
+one is applied in slices (``kv/store/slices.py``).
 """
 
 from __future__ import annotations
 
+from raftkv.kv.store.slices import SLICE_ROWS, Sliced, at_once, batched
 from collections.abc import Collection, Mapping
 
 from raftkv.kv.store.row import has_lease
 
-# Steps per command, unless ``--work-budget`` allows more: 5 to 15 ms. Other writes wait twice as long, as the
-# leader applies a command first, and then the followers.
-MAX_WORK = 8_000
-POSTPONING_SHARE = 4  # after this fraction of the limit (1/4), a batch's further commands are postponed
+MAX_WORK = 3_000_000  # steps per command, unless ``--work-budget`` differs: later writes wait for seconds
+SHORT_WORK = 8_000  # steps of a command that others hardly notice: 5 to 15 ms
 
 PLAIN = 4  # a put, get or delete of one key, without conditions
 OPERATION = 8  # any other operation or compare
@@ -31,12 +31,10 @@ WRITTEN = 3  # per KiB of a value, which also passes through the network and the
 _STEP_SHIFT = 10  # one step per KiB read
 _OVERLAY_SHIFT = 3  # each range of a transaction visits the keys that it has changed so far
 
+PAGE_ROWS = 32  # of a range are visited between two chances to end the slice
 MAX_READ_BYTES = 8 << 20  # keys and values that a command returns; every node has them in memory for a while
 MAX_DELETED = 1_000  # keys per page of a range deletion
-MAX_LEASE_KEYS = 2_000  # they are deleted at one revision when the lease expires
-MAX_LEASE_BYTES = 1 << 20  # of its keys. Checked only for a long key: so many others always fit
 
-MAX_REVOKED = 4_000  # keys of a lease at one revision: one that was imported from etcd may have more
 ADVICE = "Split it, use a batch if it needn't be atomic, or start the nodes with a larger --work-budget"
 
 
@@ -47,11 +45,23 @@ class BudgetExceeded(Exception):
 class Work:
     """The rest of a command's budget, which all parts of the command share."""
 
-    __slots__ = ("left", "left_bytes")
+    __slots__ = ("_pause_at", "_slice_steps", "left", "left_bytes", "limit")
 
-    def __init__(self, limit: int = MAX_WORK) -> None:
-        self.left = limit
+    def __init__(self, limit: int = MAX_WORK, slice_rows: int = SLICE_ROWS) -> None:
+        self.limit = self.left = limit
         self.left_bytes = MAX_READ_BYTES  # how much may still be returned
+        self._slice_steps = PLAIN * slice_rows
+        self._pause_at = limit - self._slice_steps  # the slice ends when no more is left
+
+    def pause(self, unpaid: int = 0) -> tuple[None, ...]:
+        """``yield from`` it to end the slice if that is long enough. ``unpaid``: steps that were done since
+        the last call, but are paid at another time.
+        """
+        self._pause_at += unpaid
+        if self.left > self._pause_at:
+            return ()
+        self._pause_at = self.left - self._slice_steps
+        return (None,)
 
     def spend(self, steps: int) -> None:
         """Call this before doing the work. Raises ``BudgetExceeded``."""
@@ -70,14 +80,20 @@ def too_costly(limit: int, needed: int = 0) -> str:
     NB: other operations of its batch may have been applied. The text is stored for retries: see ``results``.
     """
     needs = f"at least {needed} steps of work, and the limit is" if needed else "more work than the limit of"
-    read = (limit - RANGE) // (VISITED + TAKEN)
-    keys = (
-        f"reading {read} keys in ranges, or deleting {deletion_limits(limit)}; more can be deleted in pages"
-    )
     return (
-        f"the operation needs {needs} {limit} steps: about {limit // (OPERATION + CHANGED)} small puts, or "
-        f"{keys}. It was not applied. {ADVICE}"
+        f"the operation needs {needs} {limit} steps, which is enough to delete {deletion_limits(limit)}; more "
+        f"can be deleted in pages. It was not applied. {ADVICE}"
     )
+
+
+def entry_steps(limit: int) -> int:
+    """When an entry has cost more, its further commands are postponed, so that others can overtake them."""
+    return min(limit, SHORT_WORK) // 4
+
+
+def most_leased(limit: int) -> int:
+    """How many keys can be attached to one lease. Its end deletes them all, whatever the limit is by then."""
+    return max(limit, SHORT_WORK) // 4
 
 
 def most_deleted(limit: int, *, with_leases: bool = False) -> int:
@@ -107,7 +123,7 @@ def deletion_steps(rows: Mapping[bytes, bytes]) -> int:
 
 def revocation_steps(keys: Collection[bytes]) -> int:
     """The cost of deleting ``keys`` of a lease."""
-    return (VISITED + TAKEN) * len(keys) + steps_of(sum(map(len, keys)))
+    return (VISITED + TAKEN) * len(keys) + sum([len(key) >> _STEP_SHIFT for key in keys])
 
 
 def overlay_steps(changes: int) -> int:

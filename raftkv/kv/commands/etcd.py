@@ -48,14 +48,11 @@ class EtcdPut(Record, frozen=True, tag=1):
 
 
 class EtcdDelete(Record, frozen=True, tag=2):
-    """Delete the keys from ``start`` to before ``end`` (None: to the last). ``limit``: only the first so
-    many; 0: all, or none if that is too costly.
-    """
+    """Delete the keys from ``start`` to before ``end`` (None: to the last)."""
 
     start: bytes
     end: bytes | None
     with_previous: bool = False
-    limit: Annotated[int, Meta(ge=0)] = 0
 
     def spans(self) -> Iterator[Span]:
         yield Span(self.start, self.end, reads=self.with_previous, writes=True)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from raftkv.kv.store.slices import SLICE_ROWS, Sliced, at_once, batched
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from typing import Any, Protocol
@@ -50,12 +51,14 @@ class StateMachine(Protocol):
         """Encode a batch of this machine's commands for the log."""
         ...
 
-    def apply(self, time_ms: int, data: bytes) -> Applied | None:
-        """Apply an encoded batch at the cluster time ``time_ms``. Returns None if it isn't a batch."""
+    def apply_in_slices(self, time_ms: int, data: bytes) -> Sliced[Applied | None]:
+        """Apply an encoded batch at the cluster time ``time_ms``. Returns None if it isn't a batch. Between
+        two slices, no export may begin. If a snapshot is restored then, the other slices must be dropped.
+        """
         ...
 
     def export(self) -> Exporting:
-        """The current state, in chunks of about 64 KiB. ``apply`` may be called between any two of them.
+        """The current state, in chunks of about 64 KiB. Batches may be applied between any two of them.
         Equal states give equal chunks. Raises RuntimeError if too many other exports are in progress.
         """
         ...

@@ -91,7 +91,7 @@ def read_changes(state: State, shards: Collection[int], since: Sequence[int]) ->
     """
     changed: dict[bytes, bytes | None] = {}
     (complete, done), size_bytes = since, 0
-    for visited, (revision, key, _, _) in enumerate(islice(state.store.changes_since(complete), done, None)):
+    for visited, (revision, key, _, _) in enumerate(state.store.history.since(complete, done)):
         if revision != complete + 1:
             complete, done = revision - 1, 0
         if visited == _VISITED or size_bytes >= PIECE_BYTES:

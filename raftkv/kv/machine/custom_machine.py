@@ -5,6 +5,7 @@ same guest.
 
 from __future__ import annotations
 
+from raftkv.kv.store.slices import SLICE_ROWS, Sliced, at_once, batched
 from collections.abc import Callable, Iterator
 from typing import Protocol
 
@@ -74,9 +75,9 @@ class HostMachine(KvMachine):
         self.guest = guest
         self._now_ms = 0
 
-    def apply(self, time_ms: int, data: bytes) -> Applied | None:
+    def apply_in_slices(self, time_ms: int, data: bytes) -> Sliced[Applied | None]:
         self._now_ms = max(self._now_ms, time_ms)
-        return super().apply(time_ms, data)
+        return super().apply_in_slices(time_ms, data)
 
     def _execute_custom(self, command: bytes) -> Result:
         try:

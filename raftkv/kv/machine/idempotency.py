@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from raftkv.kv.store.slices import SLICE_ROWS, Sliced, at_once, batched
 from collections.abc import Callable
 from typing import Any, cast
 
@@ -17,8 +18,8 @@ def execute_once(
     token: str | ClientToken,
     fingerprint: bytes,
     command: UserCommand,
-    execute: Callable[[UserCommand], Result],
-) -> Result:
+    execute: Callable[[UserCommand], Sliced[Result]],
+) -> Sliced[Result]:
     """The result of ``command``, or the stored one if it was executed before. In a sharded store, a batch is
     executed once in each shard: see ``stored_result``.
     """
@@ -36,7 +37,7 @@ def execute_once(
             return Rejected(Reason.TOKEN_REUSED, detail, revision)
         if (stored := known.for_retry(batch_shard)) is not None:
             return cast(Result, stored)
-    result = execute(command)
+    result = yield from execute(command)
     if batch_shard is None:
         kept = pack_for_retry(result, state.store.revision)
         table.add(name, StoredResult.of_command(state.time_ms, fingerprint, shard, kept))

@@ -6,6 +6,8 @@ node.
 
 from __future__ import annotations
 
+from raftkv.kv.store.slices import SLICE_ROWS, Sliced, at_once, batched
+from raftkv.kv.commands.cost import entry_steps
 from collections.abc import Callable, Sequence
 from typing import Protocol, assert_never
 
@@ -34,11 +36,9 @@ from raftkv.kv.commands.commands import (
     is_plain,
 )
 from raftkv.kv.commands.cost import (
-    MAX_REVOKED,
     MAX_WORK,
     OPERATION,
     PLAIN,
-    POSTPONING_SHARE,
     BudgetExceeded,
     Work,
     revocation_steps,
@@ -96,8 +96,8 @@ class Recorder(Protocol):
 class KvMachine(State):
     """The key-value store with its sessions.
 
-    No entry takes long: the cost of each command is limited (``cost``), and so is that of a whole batch. If
-    too many leases have expired for one entry, the rest expires with the next ones.
+    The cost of each command is limited (``cost``), and so is that of a whole batch. A long command is applied
+    in slices, between which readers see the store as it was before that command.
     """
 
     def __init__(self) -> None:
@@ -115,6 +115,10 @@ class KvMachine(State):
         return encode_batch(batch, commands, self.work_limit, self.wall_clock())
 
     def apply(self, time_ms: int, data: bytes) -> Applied | None:
+        """``apply_in_slices`` for tools, which have nothing else to do meanwhile."""
+        return at_once(self.apply_in_slices(time_ms, data))
+
+    def apply_in_slices(self, time_ms: int, data: bytes) -> Sliced[Applied | None]:
         try:
             logged = decode_batch(data)
         except ValueError:
@@ -122,11 +126,12 @@ class KvMachine(State):
         batch, self._limit, self.wall_ms = logged.id, logged.work_limit, logged.wall_ms
         if self._former:
             del self._former[-_FREED_BUCKETS:]
-        self._worked = 0
-        self._pass_time(time_ms)
-        if not self.sessions.admit(batch):
+        self._worked, self.user = 0, NO_USER  # NB: a snapshot may have interrupted the last batch
+        is_new = self._admit(batch)
+        yield from self._pass_time(time_ms)
+        if not is_new:
             return Applied(batch, None, self._worked)
-        results = self._execute_all([_decoded(command) for command in logged.commands])
+        results = yield from self._execute_all([_decoded(command) for command in logged.commands])
         return Applied(batch, results, self._worked)
 
     # -- snapshots -----------------------------------------------------------------------------------------
@@ -153,35 +158,42 @@ class KvMachine(State):
 
     # -- commands ------------------------------------------------------------------------------------------
 
-    def _pass_time(self, time_ms: int) -> None:
+    def _admit(self, batch: BatchId) -> bool:
+        return self.sessions.admit(batch)
+
+    def _pass_time(self, time_ms: int) -> Sliced[None]:
         """Remove expired leases, each with all of its keys at one revision. If there are too many for one
         entry, the rest follows with the next ones; until then they can still be renewed. Only a lease with
         thousands of keys costs so much that expensive commands of this entry are postponed.
         """
         self.time_ms = self.store.history.time_ms = time_ms
         self.store.history.free_some()
-        while self.leases.due_ms <= time_ms and self._worked < self._limit // 8:
+        while self.leases.due_ms <= time_ms and self._worked < entry_steps(self._limit) // 2:
             lease = self.leases.first_ended(time_ms)
             if lease is None:
                 return
             self._worked += OPERATION
-            self._remove_keys(lease)
-            if not self.store.lease_size(lease):
-                self.leases.remove(lease)
+            yield from self._end_lease(lease)
 
-    def _remove_keys(self, lease: int) -> int:
-        """Delete the keys of ``lease`` at one revision. NB: one that was imported may have more."""
-        keys = self.store.leased(lease)[:MAX_REVOKED]
-        self._worked += revocation_steps(keys)
+    def _end_lease(self, lease: int) -> Sliced[int]:
+        """Remove it, and delete its keys at one revision. Returns their number. No budget limits this."""
+        store = self.store
+        keys: dict[bytes, None] = {}
+        for some in batched(store.leased_keys.of(lease), store.slice_rows):
+            if keys:
+                yield
+            keys.update(dict.fromkeys(some))
+            self._worked += revocation_steps(some)
         if keys:
-            self.store.take(dict.fromkeys(keys))
-            self.store.emptied_leases.clear()
+            yield from store.take_in_slices(keys)
+            store.emptied_leases.clear()
+        self.leases.remove(lease)
         return len(keys)
 
     def _find_gate(self) -> None:
         self._gate = self.etcd.last_import if self.etcd.last_import.is_running else self.shards
 
-    def _execute_all(self, commands: Sequence[Command | Malformed], work: Work | None = None) -> list[Result]:
+    def _execute_all(self, commands: Sequence[Command | Malformed], work: Work | None = None) -> Sliced[list[Result]]:
         """Execute ``commands`` in order. ``work``: the budget of the ``Batch`` that contains them.
 
         Adjacent plain puts and deletes without a condition go to ``Store.put_all`` together.
@@ -214,7 +226,10 @@ class KvMachine(State):
                     writes.append((command.key, None, None))
                     continue
             results += self._put_all(writes)
-            results.append(self._execute(command, work) if objection is None else self._rejected(*objection))
+            if objection is None:
+                results.append((yield from self._execute(command, work)))
+            else:
+                results.append(self._rejected(*objection))
         results += self._put_all(writes)
         self.user = outer_user
         return results
@@ -234,31 +249,34 @@ class KvMachine(State):
                 results.append(PutResult(revision, version))
         writes.clear()
         if self.store.emptied_leases:
-            self._forget_own()
+            at_once(self._forget_own())
         return results
 
-    def _execute(self, command: Command, work: Work | None = None) -> Result:
+    def _execute(self, command: Command, work: Work | None = None) -> Sliced[Result]:
         if isinstance(command, Put | Delete) and is_plain(command):
             result = self._execute_plain(command)
         elif work is None:
-            result = self._execute_budgeted(command)
+            result = yield from self._execute_budgeted(command)
         else:
-            result = self._execute_member(command, work)
+            result = yield from self._execute_member(command, work)
+            yield from work.pause()
         if self.store.emptied_leases:
-            self._forget_own()
+            yield from self._forget_own()
         return result
 
-    def _execute_budgeted(self, command: Command) -> Result:
-        """Execute a command with its own budget, or postpone it if earlier ones have cost too much."""
-        if self._worked > self._limit // POSTPONING_SHARE:
+    def _execute_budgeted(self, command: Command) -> Sliced[Result]:
+        """Execute a command with its own budget, or postpone it if earlier ones have cost too much. A
+        renewal can't wait: its lease might expire.
+        """
+        if self._worked > entry_steps(self._limit) and type(command) is not KeepAlive:
             return Postponed(command)
-        work = Work(self._limit)
-        result = self._execute_other(command, work)
+        work = Work(self._limit, self.store.slice_rows)
+        result = yield from self._execute_other(command, work)
         self._worked += self._limit - work.left
         self._find_gate()
         return result
 
-    def _execute_member(self, command: Command, work: Work) -> Result:
+    def _execute_member(self, command: Command, work: Work) -> Sliced[Result]:
         """Execute a command of a ``Batch``, which may have thousands of gets."""
         if type(command) is Get:
             row = self.store.row(command.key)
@@ -267,7 +285,7 @@ class KvMachine(State):
             if not steps_of(len(row)) and len(row) + len(command.key) <= work.left_bytes:
                 work.left_bytes -= len(row) + len(command.key)
                 return GetResult(item_of(row), self.store.revision)
-        return self._execute_other(command, work)
+        return (yield from self._execute_other(command, work))
 
     def _execute_plain(self, command: Put | Delete) -> Result:
         """Execute a plain put or delete that has a condition or an idempotency key."""
@@ -280,37 +298,39 @@ class KvMachine(State):
         version = store.put(key, command.value, command.content_type)
         return PutResult(store.revision, version)
 
-    def _forget_own(self) -> None:
+    def _forget_own(self) -> Sliced[None]:
         """Remove leases that were created for a single key, if that key is gone."""
-        emptied, used = self.store.emptied_leases, self.store.keys_by_lease
-        self.leases.remove_own([lease for lease in emptied if lease not in used])
+        emptied, used = self.store.emptied_leases, self.store.leased_keys.counts
+        for number, some in enumerate(batched(emptied, self.store.slice_rows)):
+            if number:
+                yield
+            self.leases.remove_own([lease for lease in some if lease not in used])
         emptied.clear()
 
-    def _execute_other(self, command: Command, work: Work) -> Result:
+    def _execute_other(self, command: Command, work: Work) -> Sliced[Result]:
         if isinstance(command, Operation | Grant | Etcd):
-            return self._execute_txn(command, work)
+            return (yield from self._execute_txn(command, work))
         match command:
             case OnceForClient():
-                key = ClientToken(command.client, command.seq, command.low)
-                return execute_once(self, key, command.fingerprint, command.command, self._execute)
+                key: ClientToken | str = ClientToken(command.client, command.seq, command.low)
+                return (yield from execute_once(self, key, command.fingerprint, command.command, self._execute))
             case Once():
-                return execute_once(
-                    self, command.idempotency_key, command.fingerprint, command.command, self._execute
-                )
+                key = command.idempotency_key
+                return (yield from execute_once(self, key, command.fingerprint, command.command, self._execute))
             case AsUser():
                 self.user = command.user
-                result = self._execute(command.command)
+                result = yield from self._execute(command.command)
                 self.user = NO_USER
                 return result
             case Batch():
-                return self._execute_batch(command.commands, work)
+                return (yield from self._execute_batch(command.commands, work))
             case KeepAlive():
                 renewed = self.leases.keep_alive(command.lease, self.time_ms)
                 if renewed is None:
                     return no_such_lease(command.lease, self.store.revision)
                 return LeaseResult(command.lease, renewed.ttl_ms, renewed.expires_ms)
             case Revoke():
-                return self._revoke(command.lease)
+                return (yield from self._revoke(command.lease))
             case Tick():
                 return Done(self.store.revision)
             case Compact() | Trim():
@@ -329,22 +349,20 @@ class KvMachine(State):
     def _execute_custom(self, command: bytes) -> Result:
         return Malformed("this node has no custom state machine")
 
-    def _execute_batch(self, commands: Sequence[Single], work: Work) -> Result:
+    def _execute_batch(self, commands: Sequence[Single], work: Work) -> Sliced[Result]:
         """Independent commands. Plain ones are executed whatever the others cost."""
         try:
             work.spend(PLAIN * len(commands))
         except BudgetExceeded:
             return self._too_costly()
-        return BatchResult(tuple(self._execute_all(commands, work)), self.store.revision)
+        results = yield from self._execute_all(commands, work)
+        return BatchResult(tuple(results), self.store.revision)
 
-    def _revoke(self, lease: int) -> Result:
+    def _revoke(self, lease: int) -> Sliced[Result]:
         if self.leases.get(lease) is None:
             return no_such_lease(lease, self.store.revision)
-        if self.store.lease_size(lease) > MAX_REVOKED:
-            detail = f"lease {lease} has more than {MAX_REVOKED} keys: delete some of them first"
-            return Rejected(Reason.TOO_COSTLY, detail, self.store.revision)
-        self.leases.remove(lease)
-        return RevokeResult(self._remove_keys(lease), self.store.revision)
+        deleted = yield from self._end_lease(lease)
+        return RevokeResult(deleted, self.store.revision)
 
     def _raise_level(self, level: int) -> Result:
         if level > FEATURE_LEVEL:
@@ -352,19 +370,19 @@ class KvMachine(State):
         self.level = max(self.level, level)
         return Done(self.store.revision)
 
-    def _execute_txn(self, command: Operation | Grant | Etcd, work: Work) -> Result:
+    def _execute_txn(self, command: Operation | Grant | Etcd, work: Work) -> Sliced[Result]:
         """Execute a command that has all of its effects, or none."""
         txn = OpenTxn(self.store, self.leases, self.time_ms, work, self.user)
         try:
             if isinstance(command, Grant):
                 return txn.grant(command.ttl_ms, command.lease, command.key)
             if isinstance(command, Etcd):
-                return execution.execute(self, command.command, work)
-            result = txn.execute(command)
+                return (yield from execution.execute(self, command.command, work))
+            result = yield from txn.execute(command)
             if self.etcd.last_import.is_running or self._needs_no_revision(command):
                 txn.commit_without_revision()
             else:
-                txn.commit()
+                yield from txn.commit()
         except TxnFailed as failure:
             txn.roll_back()
             return failure.result

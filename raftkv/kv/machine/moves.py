@@ -104,7 +104,7 @@ def _import(state: State, shards: Shards, piece: steps.Import) -> Result:
         for name, age_ms, fingerprint, result in piece.results
     ]
     if piece.rows is None:  # they may have ended meanwhile
-        for lease in state.leases.without_keys(shard, state.store.keys_by_lease):
+        for lease in state.leases.without_keys(shard, state.store.leased_keys.counts):
             state.leases.remove(lease)
     state.store.revision = max(state.store.revision, piece.revision)
     for lease, ttl_ms, expires_ms, origin in piece.leases:
@@ -144,7 +144,7 @@ def _sweep(state: State, shards: Shards, step: steps.Sweep) -> Result:
             if state.leases.shard_of(lease) == shard:
                 state.leases.remove(lease)
         return Done(state.store.revision)
-    leases = state.leases.without_keys(shard, state.store.keys_by_lease)
+    leases = state.leases.without_keys(shard, state.store.leased_keys.counts)
     for lease in leases[: steps.MAX_SWEPT]:
         state.leases.remove(lease)
     if len(leases) <= steps.MAX_SWEPT:  # else this step must be repeated

@@ -160,14 +160,16 @@ def _pieces(rows: Iterable[tuple[Any, ...]]) -> Iterator[list[Any]]:
 
 def _history_pieces(blocks: list[tuple[int, list[Any]]]) -> Iterator[list[Any]]:
     last: dict[bytes, bytes | None] = {}
-    for begun_ms, changes in blocks:
-        begins: int | None = begun_ms
-        rows = []
+
+    def rows(changes: list[Any]) -> Iterator[tuple[Any, ...]]:
         for revision, key, old, new in changes:
             # NB: it isn't the last one if the key was in another group meanwhile.
-            rows.append((revision, key, new, False if key in last and last[key] == old else old))
+            yield revision, key, new, False if key in last and last[key] == old else old
             last[key] = new
-        for piece in _pieces(rows):
+
+    for begun_ms, changes in blocks:
+        begins: int | None = begun_ms
+        for piece in _pieces(rows(changes)):
             yield [begins, *piece]
             begins = None
 

@@ -9,7 +9,7 @@ from raftkv.kv.commands.idempotency_numbers import ClientTokens, parse_token
 from raftkv.kv.machine.etcd_state import EtcdState
 from raftkv.kv.machine.shards import Shards
 from raftkv.kv.store.fair_share import NO_USER
-from raftkv.kv.store.lease import Leases
+from raftkv.kv.store.lease import Lease, Leases
 from raftkv.kv.store.store import Store
 
 
@@ -33,6 +33,12 @@ class State:
         if (by_client := parse_token(token)) is None:
             return self.tokens.get(self.tokens.named(user, token)) is not None
         return self.client_tokens.get(self.client_tokens.named(user, by_client)) is not None
+
+    def shows(self, lease: int, known: Lease) -> bool:
+        """Whether readers see a lease. One that belongs to a key appears and disappears with that key, also
+        if their command has many slices.
+        """
+        return not known.own or lease in self.store.leased_keys.counts
 
     @property
     def due_ms(self) -> float:

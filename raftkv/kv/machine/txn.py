@@ -2,18 +2,21 @@
 
 They work on an overlay over the store, which only ``commit`` applies, so a failed transaction leaves no
 trace. Each operation sees the effects of the previous ones. A key that is written several times changes once.
+Whatever visits a range works in slices (``kv/store/slices.py``).
 """
 
 from __future__ import annotations
 
+from raftkv.kv.store.slices import SLICE_ROWS, Sliced, at_once, batched
+from raftkv.kv.commands.cost import PAGE_ROWS, most_leased
+from raftkv.kv.machine.overlay import Overlay, Page, Rows
+from collections.abc import Iterator, Iterable
 from itertools import islice
 from typing import assert_never
 
 from raftkv.kv.commands.compare import range_holds, row_holds
 from raftkv.kv.commands.cost import (
     GRANT,
-    MAX_LEASE_BYTES,
-    MAX_LEASE_KEYS,
     MAX_READ_BYTES,
     RANGE,
     REMOVED,
@@ -102,33 +105,33 @@ class OpenTxn:
         self._work = work
         self._leases = leases
         self._time_ms = time_ms
-        self._changes: dict[bytes, Row] = {}
+        self._changes = Overlay(store)
         self._granted: list[int] = []
         self._next_lease = leases.next_id  # to restore it
-        self._joins_lease = False  # whether a key is put with an existing lease
+        self._joined: set[int] = set()  # existing leases with which keys are put
 
     @property
     def revision(self) -> int:
         """The revision of the store if this is committed now."""
         return self._store.revision + bool(self._changes)
 
-    def commit(self) -> None:
-        if self._joins_lease:
-            self._check_leases()
+    def commit(self) -> Sliced[None]:
+        if self._joined:
+            yield from self._check_leases()
         if self._granted:
-            used = {lease_of(row) for row in self._changes.values() if row is not None}
+            used = {lease_of(row) for row in self._changes.written.values()}
             for lease in self._granted:
                 if lease not in used:  # its key was overwritten or deleted
                     self._leases.remove(lease)
         if self._changes:
-            self._store.take(self._changes)
+            yield from self._store.take_in_slices(self._changes.rows)
 
     def commit_without_revision(self) -> None:
         """For accounts. Its rows seem to be created at the current revision."""
         store = self._store
         store.adopt(
             (key, row and pack_row(item_of(row).value, store.revision, store.revision, 1, None))
-            for key, row in self._changes.items()
+            for key, row in self._changes.rows.items()
         )
         store.unseen_changes += bool(self._changes)
 
@@ -137,31 +140,21 @@ class OpenTxn:
             self._leases.remove(lease)
         self._leases.next_id = self._next_lease
 
-    def _check_leases(self) -> None:
-        """No lease may get more keys than can be deleted at once when it expires."""
-        most, most_bytes = MAX_LEASE_KEYS, MAX_LEASE_BYTES
-        joined: dict[int, int] = {}
-        long_bytes: dict[int, int] = {}
-        for key, row in self._changes.items():
-            old = self._store.row(key)
-            before, after = (0 if each is None else lease_of(each) for each in (old, row))
-            joined[before] = joined.get(before, 0) - 1
-            joined[after] = joined.get(after, 0) + 1
-            if after and after != before and len(key) * most > most_bytes:
-                long_bytes[after] = long_bytes.get(after, 0) + len(key)
-        for lease, more_bytes in long_bytes.items():
-            self._work.spend(overlay_steps(self._store.lease_size(lease)))
-            if self._store.lease_bytes(lease) + more_bytes > most_bytes:
-                detail = f"not written: a lease can have {most_bytes} bytes of keys. Use another lease"
-                raise TxnFailed(self._rejected(Reason.TOO_COSTLY, detail))
-        for lease, more in joined.items():
-            if lease and more > 0 and self._store.lease_size(lease) + more > most:
-                detail = f"not written: a lease can have {most} keys. Use another lease"
-                raise TxnFailed(self._rejected(Reason.TOO_COSTLY, detail))
+    def _check_leases(self) -> Sliced[None]:
+        """No lease may get so many keys that its end would take too long."""
+        most, added = most_leased(self._work.limit), dict.fromkeys(self._joined, 0)
+        for key, row in self._changes.rows.items():
+            for each, more in ((self._store.row(key), -1), (row, 1)):
+                if each is not None and (lease := lease_of(each)) in added:
+                    added[lease] += more
+            yield from self._work.pause(VISITED)
+        if any(more > 0 and self._store.lease_size(lease) + more > most for lease, more in added.items()):
+            detail = f"not written: a lease can have {most} keys. Use another lease"
+            raise TxnFailed(self._rejected(Reason.TOO_COSTLY, detail))
 
     # -- operations ----------------------------------------------------------------------------------------
 
-    def execute(self, operation: Operation) -> OperationResult:
+    def execute(self, operation: Operation) -> Sliced[OperationResult]:
         self._work.spend(operation.cost)
         match operation:
             case Put():
@@ -173,20 +166,19 @@ class OpenTxn:
                 self._take_room(0 if row is None else len(operation.key) + len(row))
                 return GetResult(None if row is None else item_of(row), self.revision)
             case GetRange():
-                return self._range(operation)
+                return (yield from self._range(operation))
             case DeleteRange():
-                keys, more = self._keys_to_delete(operation.start, operation.end, operation.limit or None)
-                self._remove_all(keys)
-                return DeleteResult(len(keys), self.revision, more)
+                rows, more = yield from self._delete_range(operation.start, operation.end, operation.limit)
+                return DeleteResult(len(rows), self.revision, more)
             case Increment():
                 return self._increment(operation.key, operation.by)
             case Claim():
-                return self._claim(operation) if operation.lease else self._hand_over(operation)
+                return (yield from self._claim(operation) if operation.lease else self._hand_over(operation))
             case Txn():
-                succeeded = all(map(self._compare, operation.compares))
-                results = [
-                    self.execute(each) for each in (operation.then if succeeded else operation.otherwise)
-                ]
+                succeeded, results = (yield from self._all_hold(operation.compares)), []
+                for each in operation.then if succeeded else operation.otherwise:
+                    results.append((yield from self.execute(each)))
+                    yield from self._work.pause()
                 return TxnResult(succeeded, tuple(results), self.revision)
             case _:
                 assert_never(operation)
@@ -203,21 +195,21 @@ class OpenTxn:
         return self._write(key, put.value, put.content_type, lease)
 
     def _write(self, key: bytes, value: bytes, content_type: str | None, lease: int) -> PutResult:
-        old, revision = self._row(key), self._store.revision + 1
+        old, revision = self._changes.row(key), self._store.revision + 1
         create_revision, version = _next_version(old, revision)
-        self._changes[key] = pack_row(value, create_revision, revision, version, content_type, lease)
+        self._changes.put(key, pack_row(value, create_revision, revision, version, content_type, lease))
         return PutResult(revision, version, lease)
 
     def _delete_key(self, delete: Delete) -> DeleteResult:
         self._check_condition(delete.key, delete.condition)
-        exists = self._row(delete.key) is not None
+        exists = self._changes.row(delete.key) is not None
         if exists:
-            self._remove_all([delete.key])
+            self._changes.remove([delete.key])
         return DeleteResult(int(exists), self.revision)
 
     def _join_lease(self, lease: int) -> None:
         self._require_lease(lease)
-        self._joins_lease = True
+        self._joined.add(lease)
 
     def _require_lease(self, lease: int) -> None:
         if self._leases.get(lease) is None:
@@ -234,107 +226,113 @@ class OpenTxn:
         if abs(value) > MAX_NUMBER:
             raise TxnFailed(self._rejected(Reason.NUMBER_TOO_LARGE, "the sum is beyond 64 bits"))
         create_revision, version = _next_version(row, revision)
-        self._changes[key] = pack_row(
-            b"%d" % value, create_revision, revision, version, item.content_type, item.lease
-        )
+        row = pack_row(b"%d" % value, create_revision, revision, version, item.content_type, item.lease)
+        self._changes.put(key, row)
         return IncrementResult(value, revision, version)
 
-    def _claim(self, claim: Claim) -> ClaimResult:
+    def _claim(self, claim: Claim) -> Sliced[ClaimResult]:
         self._join_lease(claim.lease)
-        found, waiter = self._unclaimed(claim), claim.waiters + claim.waiter
+        found, waiter = (yield from self._unclaimed(claim)), claim.waiters + claim.waiter
         if found is None:
             if claim.waiter:
                 self._write(waiter, b"", None, claim.lease)
             return ClaimResult(None, self.revision)
         key, item = found
-        self._take_room(len(key) + len(item.value))
-        if claim.waiter and self._row(waiter) is not None:
-            self._remove_all([waiter])
+        if claim.waiter and self._changes.row(waiter) is not None:
+            self._changes.remove([waiter])
         return ClaimResult((key, self._write_claim(key, item, claim.lease)), self.revision)
 
-    def _hand_over(self, claim: Claim) -> ClaimResult:
-        self._begin_range()
-        waiters = self._store.rows(claim.waiters, prefix_end(claim.waiters), overlay=self._changes)
-        waiter, lease = next(((key, lease_of(row)) for key, row in waiters), (b"", 0))
-        if not lease or (found := self._unclaimed(claim)) is None or found[1].version > 1:
+    def _hand_over(self, claim: Claim) -> Sliced[ClaimResult]:
+        waiters = yield from self._first_rows(self._pages(claim.waiters, prefix_end(claim.waiters)), 1)
+        waiter, lease = next(((key, lease_of(row)) for key, row in waiters.items()), (b"", 0))
+        if not lease or (found := (yield from self._unclaimed(claim))) is None or found[1].version > 1:
             return ClaimResult(None, self.revision)
         key, item = found
         self._join_lease(lease)
-        self._remove_all([waiter])
+        self._changes.remove([waiter])
         return ClaimResult((key, without_value(self._write_claim(key, item, lease))), self.revision)
 
-    def _unclaimed(self, claim: Claim) -> tuple[bytes, Item] | None:
+    def _unclaimed(self, claim: Claim) -> Sliced[tuple[bytes, Item] | None]:
         """The first key that can be claimed. Its claim must be in the range, too."""
-        self._begin_range()
-        for key, row in self._store.rows(claim.start, claim.end, overlay=self._changes):
-            self._work.spend(VISITED + TAKEN)
-            if (
-                not key.endswith(CLAIM)
-                and self._row(key + CLAIM) is None
-                and not key.startswith(claim.waiters)
-                and (claim.end is None or key + CLAIM < claim.end)
-            ):
-                return key, item_of(row)
+        for page in self._pages(claim.start, claim.end):
+            for key, row in page:
+                self._work.spend(VISITED + TAKEN)
+                if (
+                    not key.endswith(CLAIM)
+                    and self._changes.row(key + CLAIM) is None
+                    and not key.startswith(claim.waiters)
+                    and (claim.end is None or key + CLAIM < claim.end)
+                ):
+                    return key, item_of(row)
+            yield from self._work.pause(PAGE_ROWS)
         return None
 
     def _write_claim(self, key: bytes, item: Item, lease: int) -> Item:
         """NB: version 1 means that it was never claimed, even if this transaction has created it."""
+        self._take_room(len(key) + len(item.value))
         self._work.spend(write_steps(item.value))
         self._write(key + CLAIM, b"", None, lease)
         revision = self._store.revision + 1
-        created, version = _next_version(self._row(key), revision)
+        created, version = _next_version(self._changes.row(key), revision)
         row = pack_row(item.value, created, revision, max(2, version), item.content_type, item.lease)
-        self._changes[key] = row
+        self._changes.put(key, row)
         return item_of(row)
 
-    def _range(self, operation: GetRange) -> RangeResult:
-        limit = operation.limit
-        self._begin_range()
-        affordable = self._work.left // (VISITED + TAKEN)
-        page = self._store.page(
-            operation.start,
-            operation.end,
-            min(limit, affordable),
-            reverse=operation.reverse,
-            max_bytes=self._work.left_bytes,
-            overlay=self._changes,
-        )
-        if page.more and len(page.items) == affordable < limit:
-            raise self._work.exhausted()
-        self._work.spend((VISITED + TAKEN) * len(page.items))
-        self._take_room(sum([len(key) + len(item.value) for key, item in page.items]))
-        items = (
-            [(key, without_value(item)) for key, item in page.items] if operation.keys_only else page.items
-        )
-        return RangeResult(tuple(items), page.more, self.revision)
+    def _range(self, operation: GetRange) -> Sliced[RangeResult]:
+        """It ends early when its bytes don't fit into the result, but has at least one item."""
+        work, pages = self._work, self._pages(operation.start, operation.end, reverse=operation.reverse)
+        wanted = min(operation.limit, work.left // (VISITED + TAKEN))
+        rows = yield from self._first_rows(pages, wanted + 1)
+        items: list[tuple[bytes, Item]] = []
+        size_bytes = 0
+        for key, row in islice(rows.items(), wanted):
+            item = item_of(row)
+            if items and size_bytes + len(key) + len(item.value) > work.left_bytes:
+                break
+            size_bytes += len(key) + len(item.value)
+            items.append((key, without_value(item) if operation.keys_only else item))
+        more = len(rows) > len(items)
+        if more and len(items) == wanted < operation.limit:
+            raise work.exhausted()
+        work.spend((VISITED + TAKEN) * len(items))
+        self._take_room(size_bytes)
+        return RangeResult(tuple(items), more, self.revision)
 
-    def _keys_to_delete(self, start: bytes, end: bytes | None, limit: int | None) -> tuple[list[bytes], bool]:
-        """All keys of a range, or its first ``limit``, and whether it has more. Long keys and leases
-        shorten a page.
+    def _delete_range(self, start: bytes, end: bytes | None, limit: int = 0) -> Sliced[tuple[Rows, bool]]:
+        """Delete a range, or only its first ``limit`` keys: fewer, if long keys and leases cost too much.
+        Returns their rows, and whether it has more.
         """
-        self._begin_range()
-        affordable = self._work.left // (VISITED + TAKEN + REMOVED)
-        wanted = affordable if limit is None else min(limit, affordable)
-        rows = self._store.rows(start, end, overlay=self._changes)
-        page = dict(islice(rows, wanted))
-        more = next(rows, None) is not None
-        if more and wanted != limit:
-            raise self._work.exhausted()
-        while (steps := deletion_steps(page)) > self._work.left and limit and len(page) > 1:
-            page, more = dict(islice(page.items(), len(page) // 2)), True
-        self._work.spend(steps)
-        return list(page), more
+        work, pages = self._work, self._pages(start, end)
+        affordable = work.left // (VISITED + TAKEN + REMOVED)
+        wanted = min(limit or affordable, affordable)
+        rows = yield from self._first_rows(pages, wanted + 1)
+        if more := len(rows) > wanted:
+            rows.popitem()
+            if not limit or wanted < limit:
+                raise work.exhausted()
+        while limit and len(rows) > 1 and deletion_steps(rows) > work.left:
+            rows, more = dict(islice(rows.items(), len(rows) // 2)), True
+        steps = 0
+        for some in map(dict, batched(rows.items(), self._store.slice_rows)):
+            steps += deletion_steps(some)
+            self._changes.remove(some)
+            yield from work.pause(VISITED * len(some))
+        work.spend(steps)
+        return rows, more
 
-    def _remove_all(self, keys: list[bytes]) -> None:
-        """NB: a key that this transaction has created never existed outside of it."""
-        created = [key for key in self._changes.keys() & keys if self._store.row(key) is None]
-        self._changes.update(dict.fromkeys(keys))
-        for key in created:
-            del self._changes[key]
-
-    def _begin_range(self) -> None:
-        """Pay for including this transaction's changes in a range. The caller has paid ``RANGE``."""
+    def _pages(self, start: bytes, end: bytes | None, *, reverse: bool = False) -> Iterator[Page]:
+        """A range as this transaction sees it. The caller pays for ``RANGE`` and for the rows."""
         self._work.spend(overlay_steps(len(self._changes)))
+        return self._changes.pages(start, end, reverse=reverse)
+
+    def _first_rows(self, pages: Iterable[Page], most: int) -> Sliced[Rows]:
+        rows: Rows = {}
+        for page in pages:
+            rows.update(page[: most - len(rows)])
+            if len(rows) == most:
+                break
+            yield from self._work.pause(PAGE_ROWS)
+        return rows
 
     def grant(self, ttl_ms: int, lease: int, key: bytes | None = None) -> LeaseResult:
         """Create a lease: see ``Grant``."""
@@ -353,12 +351,9 @@ class OpenTxn:
         self._granted.append(granted)
         return granted
 
-    def _row(self, key: bytes) -> Row:
-        return self._changes[key] if key in self._changes else self._store.row(key)
-
     def _read(self, key: bytes) -> Row:
         """The row including its value, which costs more."""
-        row = self._row(key)
+        row = self._changes.row(key)
         if row is not None:
             self._work.spend(steps_of(len(row)))
         return row
@@ -374,19 +369,23 @@ class OpenTxn:
 
     def _check_condition(self, key: bytes, condition: Condition | None) -> None:
         if condition is not None:
-            row = self._row(key)
+            row = self._changes.row(key)
             if not condition.holds(0 if row is None else mod_revision_of(row)):
                 # The transaction fails, so report the stored revision.
                 raise TxnFailed(ConditionNotMet(self._store.mod_revision(key), self._store.revision))
 
-    def _compare(self, compare: Compare) -> bool:
-        key = compare.key
-        if compare.end is None:
-            return row_holds(self._read(key) if compare.target == Target.VALUE else self._row(key), compare)
-        self._work.spend(RANGE)
-        self._begin_range()
-        rows = self._store.rows(key, compare.end or None, overlay=self._changes)
-        return range_holds(rows, compare, self._work)
+    def _all_hold(self, compares: Iterable[Compare]) -> Sliced[bool]:
+        for compare in compares:
+            key = compare.key
+            if compare.end is None:
+                holds = row_holds(self._read(key) if compare.target == Target.VALUE else self._changes.row(key), compare)
+            else:
+                self._work.spend(RANGE)
+                holds = yield from range_holds(self._pages(key, compare.end or None), compare, self._work)
+            if not holds:
+                return False
+            yield from self._work.pause()
+        return True
 
 
 def _next_version(old: Row, revision: int) -> tuple[int, int]:

@@ -8,7 +8,7 @@ from collections.abc import Iterator
 from itertools import takewhile
 from struct import Struct
 
-from raftkv.kv.store.ordered import OrderedRows
+from raftkv.kv.store.ordered import DraftRows, OrderedRows
 from raftkv.kv.store.row import unpack_header
 
 _pack = Struct(">Q").pack  # a revision, so that the order of the bytes is that of the numbers
@@ -33,6 +33,16 @@ class PlaceOrder:
             size_bytes += len(key) + len(new)
         if size_bytes:
             self._size_bytes[prefix] = size_bytes
+
+    def draft(self) -> PlaceOrder:
+        """See ``DraftRows``."""
+        draft = PlaceOrder()
+        draft._keys, draft._size_bytes = DraftRows(self._keys), self._size_bytes.copy()
+        return draft
+
+    def publish(self, draft: PlaceOrder) -> None:
+        self._keys.publish(draft._keys)
+        self._size_bytes = draft._size_bytes
 
     def count(self, prefix: bytes) -> int:
         return self._keys.count(prefix, prefix + b"\xff")

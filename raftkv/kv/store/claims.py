@@ -15,6 +15,7 @@ its limit, and are fewer than that. Places are only ever added at the end, so it
 
 from __future__ import annotations
 
+from raftkv.kv.store.store import prefix_end
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from itertools import islice
@@ -130,7 +131,7 @@ class Places:
 
     def find(self, *, lease: int = 0, token: int = 0) -> Place | None:
         """The first place that has one of these."""
-        keys = [key for key in self._store.leased(lease) if key.startswith(self._prefix)]
+        keys = list(self._store.leased_keys.of(lease, self._prefix, prefix_end(self._prefix)))
         if 0 < token <= MAX_REVISION:
             keys += islice(self._store.places.since(self._prefix, token), 1)
         found = [each for each in map(self.at, keys) if each and (each.lease == lease or each.token == token)]

@@ -10,6 +10,7 @@ garbage collector visits the blocks, and each new tuple only once, because it do
 
 from __future__ import annotations
 
+from raftkv.kv.store.slices import SLICE_ROWS, Sliced, at_once, batched
 from bisect import bisect_left, bisect_right
 from collections import Counter, deque
 from collections.abc import Iterable, Iterator, Sequence
@@ -31,6 +32,8 @@ MAX_BYTES = 64 << 20  # of keys and new rows
 _REVISION, _OLD = itemgetter(0), itemgetter(2)
 _FREED_BYTES = 8 << 20  # at once, which takes about a millisecond
 _FREED_CHANGE_BYTES = 2 << 10  # freeing a change takes as long as freeing so many bytes
+_FREED_CHANGES = _FREED_BYTES // _FREED_CHANGE_BYTES
+_MAX_LAST_COMPACTED = 10_000
 _TUPLE_BYTES = 80
 _MANY = 8  # fewer changes may have large values, and are cheaper to add one by one
 _MAX_STEPS = 16  # back through a key's changes, before scanning all later changes instead
@@ -68,7 +71,7 @@ class History:
         self.mark: tuple[int, int] | None = None  # (revision, checksum) where the last block ended
         self.allowance = Allowance()
         # The changes at ``compacted``, where etcd's watches may start; as in etcd, without the old rows.
-        # None: unknown. Not in snapshots.
+        # None: unknown, or too many. Not in snapshots.
         self.last_compacted: list[Change] | None = None
         self.time_ms = 0  # the current cluster time
         # NB: one entry per block. All changes of a revision are in one block. The first entry is never read.
@@ -130,6 +133,22 @@ class History:
                 return
         self.extend(changes)
 
+    def draft(self) -> History:
+        """An empty history, to ``extend`` with the changes of the next revision. NB: it shares the index of
+        deletions, in which readers ignore later revisions.
+        """
+        draft = History(self.last_revision, self.checksum)
+        draft._deleted, draft._deleted_before = self._deleted, self._deleted_before
+        return draft
+
+    def publish(self, draft: History) -> None:
+        """Append the changes of ``draft``."""
+        if self._room <= 0 and draft._last:
+            self._next_block(draft.last_revision)
+        self._last += draft._last
+        self._room -= draft.size_bytes
+        self.checksum = draft.checksum
+
     def adopt(self, changes: Sequence[Change], begun_ms: int | None = None) -> None:
         """``extend`` for changes from a snapshot or an import: nothing is discarded, and the checksum stays.
         ``begun_ms``: they begin one of ``blocks``.
@@ -156,7 +175,8 @@ class History:
         self._firsts.append(revision)
         self._begun_ms.append(self.time_ms)
         self._sizes.append(0)
-        while self._is_too_long():
+        # The block that has just ended stays, however large: watchers may not have read it yet.
+        while self._is_too_long() and len(self._blocks) > 2:
             self.compact(self._blocks[0][-1][0])
         self.free_some(full_bytes)  # so that freeing keeps up, however large the entries are
 
@@ -168,7 +188,9 @@ class History:
             return
         self.compacted = revision
         last = takewhile(lambda change: change[0] == revision, self._from(revision))
-        self.last_compacted = [(revision, key, None, new) for _, key, _, new in last]
+        self.last_compacted = [(revision, key, None, new) for _, key, _, new in islice(last, _MAX_LAST_COMPACTED)]
+        if next(last, None) is not None:
+            self.last_compacted = None
         while len(self._blocks) > 1 and self._blocks[0][-1][0] <= revision:
             self._gone.append(self._blocks[0])
             self._bytes -= self._sizes[0]
@@ -183,6 +205,9 @@ class History:
         """
         while self._gone and room > 0:
             block = self._gone.popleft()
+            if len(block) > _FREED_CHANGES:  # a large revision
+                self._gone.extendleft(reversed([*batched(block, _FREED_CHANGES)]))
+                continue
             size_bytes = sum(map(len, filter(None, map(_OLD, block)))) + _FREED_CHANGE_BYTES * len(block)
             if size_bytes > _FREED_BYTES and (half := len(block) // 2):
                 self._gone.extendleft((block[half:], block[:half]))
@@ -197,7 +222,8 @@ class History:
         if not at:
             return
         self._gone.append(block[:at])
-        gone_bytes = sum(_size_of(change) for change in block[:at])
+        # NB: a large revision ends its block, so it isn't visited.
+        gone_bytes = self.size_bytes if at == len(self) else sum(map(_size_of, block[:at]))
         kept = self._blocks[0] = block[at:]
         if block is self._last:
             self._last = kept
@@ -225,15 +251,18 @@ class History:
         if revision < self.compacted:
             raise Compacted(self.compacted)
 
-    def since(self, revision: int) -> Iterator[Change]:
-        """The changes after ``revision``, in order. It must not change meanwhile. Raises ``Compacted``."""
+    def since(self, revision: int, skipped: int = 0) -> Iterator[Change]:
+        """The changes after ``revision``, in order, without the first ``skipped`` ones of the next revision.
+        It must not change meanwhile. Raises ``Compacted``.
+        """
         self.check(revision)
-        return self._from(revision + 1)
+        return self._from(revision + 1, skipped)
 
-    def _from(self, revision: int) -> Iterator[Change]:
+    def _from(self, revision: int, skipped: int = 0) -> Iterator[Change]:
         at = max(0, bisect_right(self._firsts, revision) - 1)
         block = self._blocks[at]
-        rest = islice(block, bisect_left(block, revision, key=_REVISION), None)
+        # NB: ``islice`` would visit all earlier changes of the block.
+        rest = map(block.__getitem__, range(bisect_left(block, revision, key=_REVISION) + skipped, len(block)))
         return chain(rest, chain.from_iterable(islice(self._blocks, at + 1, None)))
 
     def changes_at(self, revision: int) -> list[Change]:
@@ -246,7 +275,7 @@ class History:
     def row_at(self, key: bytes, now: bytes | None, revision: int) -> bytes | None:
         """``key``'s row at ``revision``, given its current row ``now``. Raises ``Compacted``."""
         self.check(revision)
-        row, before = now, MAX_REVISION
+        row, before = now, self.last_revision + 1
         for _ in range(_MAX_STEPS):
             if row is None:
                 before = self._deleted_at(key, before)

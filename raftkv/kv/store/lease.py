@@ -169,9 +169,9 @@ class Leases:
         """All leases in the order of their ids, as they are now, however long the iteration takes."""
         return self._read(self._leases.copy(), MIN_ID)
 
-    def without_keys(self, shard: int, keys_by_lease: dict[int, set[bytes]]) -> list[int]:
+    def without_keys(self, shard: int, key_counts: dict[int, int]) -> list[int]:
         """Of the leases for ``shard``, in order."""
-        unused = self._by_shard[shard].difference(keys_by_lease)
+        unused = self._by_shard[shard].difference(key_counts)
         return sorted(lease for lease in unused if self.shard_of(lease) == shard)
 
     def of_shard(self, shard: int) -> list[int]:

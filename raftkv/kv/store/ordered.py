@@ -143,6 +143,11 @@ class OrderedRows:
         other._buckets = list(map(dict.copy, self._buckets))
         return other
 
+    def publish(self, draft: OrderedRows) -> None:
+        """Take over the content of ``draft``, which must not be used afterwards."""
+        self._firsts, self._buckets, self._is_sorted = draft._firsts, draft._buckets, draft._is_sorted
+        self._len = draft._len
+
     def pieces(self) -> list[Bucket]:
         """All buckets, to free them one by one: a million rows at once take a tenth of a second."""
         return self._buckets.copy()
@@ -173,3 +178,36 @@ class OrderedRows:
         self._buckets[at : at + 2] = [{**bucket, **following}]
         self._is_sorted[at : at + 2] = [self._is_sorted[at] and self._is_sorted[at + 1]]
         del self._firsts[at + 1]
+
+
+class DraftRows(OrderedRows):
+    """A copy-on-write copy of ``original``, to prepare changes that readers must not see yet. Until it is
+    published, ``original`` may only be read.
+    """
+
+    def __init__(self, original: OrderedRows) -> None:
+        super().__init__(original._max_keys)
+        self._len = original._len
+        self._firsts, self._is_sorted = original._firsts.copy(), original._is_sorted.copy()
+        self._buckets = original._buckets.copy()
+        self._shared = set(map(id, self._buckets))  # NB: if an id is reused, that only costs a copy
+
+    def bucket(self, key: bytes) -> Bucket:
+        at = bisect_right(self._firsts, key) - 1
+        if (shared := id(self._buckets[at])) in self._shared:
+            self._shared.remove(shared)
+            self._buckets[at] = self._buckets[at].copy()
+        return self._buckets[at]
+
+    def add(self, key: bytes, row: bytes) -> None:
+        self.bucket(key)
+        super().add(key, row)
+
+    def remove(self, key: bytes) -> bytes | None:
+        self.bucket(key)
+        return super().remove(key)
+
+    def remove_all(self, keys: Sequence[bytes]) -> list[bytes | None]:
+        for key in keys:
+            self.bucket(key)
+        return super().remove_all(keys)

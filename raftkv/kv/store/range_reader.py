@@ -17,7 +17,7 @@ from raftkv.kv.store.ordered import OrderedRows
 from raftkv.kv.store.row import FIRST_KEY, Item, client_key, item_of
 from raftkv.kv.store.store import Store, prefix_end
 
-_CHANGES = 2_000  # per call of ``catch_up``; some milliseconds
+CATCH_UP_CHANGES = 2_000  # per call of ``catch_up``; some milliseconds
 _SKIPPED = 5_000  # newer keys per call of ``page``; some milliseconds
 _ABSENT = b""  # instead of a row: the key didn't exist
 _WITHOUT_VALUE = Item(b"", 0, 0, 0, None)
@@ -50,6 +50,7 @@ class RangeReader:
         self._hides = hides
         self._start, self._end = start, end
         self._seen = revision  # the changes up to here are included
+        self._seen_of_next = 0  # and so many of the next revision
         self._former = OrderedRows()  # of keys that changed since: the row at ``revision``, or ``_ABSENT``
         self._more = 0  # how many more of them exist now than at ``revision``
 
@@ -63,17 +64,20 @@ class RangeReader:
         if self._seen == self._store.revision:
             return True
         at, start, end, former = self._seen, self._start, self._end, self._former
-        for looked_at, (revision, key, old, new) in enumerate(self._store.changes_since(at)):
-            if looked_at >= _CHANGES and revision != at:
-                self._seen = at
+        done = self._seen_of_next
+        for looked_at, (revision, key, old, new) in enumerate(self._store.history.since(at, done)):
+            if revision != at + 1:
+                at, done = revision - 1, 0
+            if looked_at == CATCH_UP_CHANGES:
+                self._seen, self._seen_of_next = at, done
                 return False
-            at = revision
+            done += 1
             if key < start or (end is not None and key >= end):
                 continue
             if key not in former.bucket(key):
                 former.add(key, _ABSENT if old is None else old)
             self._more += (new is not None) - (old is not None)
-        self._seen = self._store.revision
+        self._seen, self._seen_of_next = self._store.revision, 0
         return True
 
     def count(self) -> int:

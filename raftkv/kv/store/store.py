@@ -4,6 +4,9 @@ logs.
 
 from __future__ import annotations
 
+from raftkv.kv.store.slices import SLICE_ROWS, Sliced, at_once, batched
+from raftkv.kv.store.leased_keys import LeasedKeys
+from raftkv.kv.store.ordered import DraftRows
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from heapq import merge
@@ -35,9 +38,6 @@ Overlay = Mapping[bytes, Row]
 """Rows that replace those of the store; None hides a row."""
 
 
-_NOTHING: Overlay = MappingProxyType({})
-
-
 @dataclass(frozen=True, slots=True)
 class Page:
     """Some keys in order. ``more`` says whether the range has more of them."""
@@ -62,7 +62,8 @@ class Store:
         self.size_bytes = 0  # keys and rows
         self._rows = OrderedRows()
         self._open_snapshots: list[StoreSnapshot] = []
-        self.keys_by_lease: dict[int, set[bytes]] = {}  # sorted before their order matters
+        self.slice_rows = SLICE_ROWS  # the simulator has fewer
+        self.leased_keys = LeasedKeys()
         self.emptied_leases: list[int] = []  # leases that have just lost their last key
         self.places = PlaceOrder()
         self.on_changes: Callable[[list[Change]], None] = lambda changes: None  # of whole revisions
@@ -105,7 +106,6 @@ class Store:
         *,
         reverse: bool = False,
         max_bytes: int | None = None,
-        overlay: Overlay = _NOTHING,
     ) -> Page:
         """Up to ``limit`` items with ``start <= key < end`` (None: no end), optionally in reverse order.
 
@@ -113,7 +113,7 @@ class Store:
         """
         items: list[tuple[bytes, Item]] = []
         size_bytes = 0
-        for key, row in self.rows(start, end, reverse=reverse, overlay=overlay):
+        for key, row in self.rows(start, end, reverse=reverse):
             if len(items) == limit:  # NB: before its value is copied
                 return Page(items, more=True)
             item = item_of(row)
@@ -123,25 +123,17 @@ class Store:
             items.append((key, item))
         return Page(items, more=False)
 
-    def rows(
-        self, start: bytes, end: bytes | None, *, reverse: bool = False, overlay: Overlay = _NOTHING
-    ) -> Iterator[tuple[bytes, bytes]]:
-        """The rows of a range in order, with ``overlay`` applied. The store must not change meanwhile."""
-        pairs = self._rows.descending(end, start) if reverse else self._rows.ascending(start, end)
-        within = {key: row for key, row in overlay.items() if start <= key and (end is None or key < end)}
-        return _overlaid(pairs, within, reverse=reverse) if within else pairs
+    def rows(self, start: bytes, end: bytes | None, *, reverse: bool = False) -> Iterator[tuple[bytes, bytes]]:
+        """The rows of a range in order. The store must not change meanwhile."""
+        return self._rows.descending(end, start) if reverse else self._rows.ascending(start, end)
 
     def leased(self, lease: int) -> list[bytes]:
         """The keys attached to ``lease``, in order."""
-        return sorted(self.keys_by_lease.get(lease, ()))
+        return list(self.leased_keys.of(lease))
 
     def lease_size(self, lease: int) -> int:
         """The number of keys attached to ``lease``."""
-        return len(self.keys_by_lease.get(lease, ()))
-
-    def lease_bytes(self, lease: int) -> int:
-        """The size of the keys attached to ``lease``, without their values."""
-        return sum(map(len, self.keys_by_lease.get(lease, ())))
+        return self.leased_keys.counts.get(lease, 0)
 
     # -- writing -------------------------------------------------------------------------------------------
 
@@ -188,8 +180,8 @@ class Store:
             versions.append(version)
         self.revision = revision
         self.size_bytes += added_bytes
-        self._show(changes)
-        if self.keys_by_lease:
+        _show(changes, self._open_snapshots)
+        if self.leased_keys.counts:
             self._note_leases(changes)
         (self.history.extend if removes else self.history.extend_puts)(changes)
         self.on_changes(changes)
@@ -201,8 +193,51 @@ class Store:
 
     def take(self, changes: Overlay) -> None:
         """Apply all of ``changes`` at one new revision, which is already set in their rows."""
-        revision = self.revision = self.revision + 1
-        rows = self._rows
+        self.revision += 1
+        made = self._change(changes)
+        _show(made, self._open_snapshots)
+        self.on_changes(made)
+
+    def take_in_slices(self, changes: Overlay) -> Sliced[None]:
+        """``take`` for any number of changes. Many are made in a draft, which readers see all at once after
+        the last slice. Meanwhile, the store may only be read.
+        """
+        if len(changes) <= self.slice_rows:
+            self.take(changes)
+            return
+        draft = self._draft()
+        made: list[Change] = []
+        for some in batched(changes.items(), self.slice_rows):
+            made += draft._change(dict(some))
+            yield
+        shown: list[StoreSnapshot] = []
+        while snapshots := [each for each in self._open_snapshots if each not in shown]:
+            for replaced in batched(made, self.slice_rows):
+                _show(replaced, snapshots)
+                yield
+            shown += snapshots
+        self._publish(draft)
+        self.on_changes(made)
+
+    def _draft(self) -> Store:
+        """A copy-on-write copy for the changes of the next revision."""
+        draft = Store()
+        draft.revision, draft.size_bytes = self.revision + 1, self.size_bytes
+        draft._rows, draft.history = DraftRows(self._rows), self.history.draft()
+        draft.leased_keys, draft.places = self.leased_keys.draft(), self.places.draft()
+        return draft
+
+    def _publish(self, draft: Store) -> None:
+        self.revision, self.size_bytes = draft.revision, draft.size_bytes
+        self._rows.publish(draft._rows)
+        self.history.publish(draft.history)
+        self.leased_keys.publish(draft.leased_keys)
+        self.places.publish(draft.places)
+        self.emptied_leases += draft.emptied_leases
+
+    def _change(self, changes: Overlay) -> list[Change]:
+        """Add ``changes`` to the current revision."""
+        revision, rows = self.revision, self._rows
         made: list[Change] = []
         deleted = [key for key, new in changes.items() if new is None]
         removed, added_bytes = iter(rows.remove_all(deleted) if deleted else ()), 0
@@ -219,10 +254,9 @@ class Store:
                 added_bytes += len(new) - len(old)
             made.append((revision, key, old, new))
         self.size_bytes += added_bytes
-        self._show(made)
         self._note_leases(made)
         (self.history.extend if deleted else self.history.extend_puts)(made)
-        self.on_changes(made)
+        return made
 
     def adopt(self, rows: Iterable[tuple[bytes, Row]]) -> list[Row]:
         """Set rows as they were in another store, or remove them (None). This takes no revision, and isn't
@@ -249,13 +283,6 @@ class Store:
         self._note_leases(made)
         return former
 
-    def _show(self, changes: Iterable[Change]) -> None:
-        """Pass the replaced rows to open snapshots."""
-        for snapshot in self._open_snapshots:
-            for _, key, old, _ in changes:
-                if old is not None:
-                    snapshot.keep(key, old)
-
     def _note_leases(self, changes: Iterable[Change]) -> None:
         for _, key, old, new in changes:
             before = 0 if old is None else lease_of(old)
@@ -264,14 +291,10 @@ class Store:
                 continue
             if key < FIRST_KEY:
                 self.places.note(key, old if before else None, new if lease else None)
-            if before and before != lease:
-                keys = self.keys_by_lease[before]
-                keys.remove(key)
-                if not keys:
-                    del self.keys_by_lease[before]
-                    self.emptied_leases.append(before)
+            if before and before != lease and not self.leased_keys.remove(before, key):
+                self.emptied_leases.append(before)
             if lease and before != lease:
-                self.keys_by_lease.setdefault(lease, set()).add(key)
+                self.leased_keys.add(lease, key)
 
     # -- snapshots -----------------------------------------------------------------------------------------
 
@@ -295,7 +318,7 @@ class Store:
         former = self._rows
         self.revision, self.history, self.size_bytes = other.revision, other.history, other.size_bytes
         self.restored_revision = other.restored_revision
-        self._rows, self.keys_by_lease, self.places = other._rows, other.keys_by_lease, other.places
+        self._rows, self.leased_keys, self.places = other._rows, other.leased_keys, other.places
         self._open_snapshots = []
         self.unseen_changes += 1
         return former
@@ -305,17 +328,17 @@ class Store:
         self._rows.append(key, row)
         self.size_bytes += len(key) + len(row)
         if lease := lease_of(row):
-            self.keys_by_lease.setdefault(lease, set()).add(key)
+            self.leased_keys.add(lease, key)
             if key < FIRST_KEY:
                 self.places.note(key, None, row)
 
 
-def _overlaid(
-    pairs: Iterator[tuple[bytes, bytes]], overlay: Overlay, *, reverse: bool
-) -> Iterator[tuple[bytes, bytes]]:
-    """``pairs`` with the rows of ``overlay``."""
-    changed = sorted([(key, row) for key, row in overlay.items() if row is not None], reverse=reverse)
-    return merge((pair for pair in pairs if pair[0] not in overlay), changed, reverse=reverse)
+def _show(changes: list[Change], snapshots: list[StoreSnapshot]) -> None:
+    """Pass the replaced rows to open snapshots."""
+    for snapshot in snapshots:
+        for _, key, old, _ in changes:
+            if old is not None:
+                snapshot.keep(key, old)
 
 
 def prefix_end(prefix: bytes) -> bytes | None:

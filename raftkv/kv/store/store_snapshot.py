@@ -36,7 +36,7 @@ class StoreSnapshot:
         self._piece_bytes = 0
 
     def keep(self, key: bytes, row: bytes) -> None:
-        """The store has just replaced or removed ``row`` of ``key``."""
+        """The store has just replaced or removed ``row`` of ``key``, or will when it publishes its draft."""
         if key >= self._next and key not in self._left_out and mod_revision_of(row) <= self.revision:
             heappush(self._kept, (key, row))
             self.kept_bytes += len(key) + len(row)
@@ -78,9 +78,9 @@ class StoreSnapshot:
     def _with_kept(self, rows: Iterator[tuple[bytes, bytes]]) -> Iterator[tuple[bytes, bytes]]:
         kept = self._kept
         for pair in rows:
-            while kept and kept[0][0] <= pair[0]:
+            while kept and kept[0][0] < pair[0]:
                 yield self._pop()
-            yield pair
+            yield self._pop() if kept and kept[0][0] == pair[0] else pair
         while kept:
             yield self._pop()
 

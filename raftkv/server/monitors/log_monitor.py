@@ -47,6 +47,7 @@ class LogMonitor:
         node, applied = self._node, self._replica.last_applied
         was_stuck = self._waited_s >= self._limit_s
         waits = node.leader == node.node_id and self._applied == applied < node.log.last_index
+        waits = waits and not self._replica.is_within_entry  # each slice is progress
         self._applied, self._waited_s = applied, self._waited_s + interval_s if waits else 0.0
         if self._waited_s >= self._limit_s and not was_stuck:
             logger.error(

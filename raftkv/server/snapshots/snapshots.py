@@ -15,6 +15,7 @@
 
 from __future__ import annotations
 
+from raftkv.errors import ShuttingDown
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
@@ -199,8 +200,9 @@ class Snapshots:
         loop = asyncio.get_running_loop()
         start_s = loop.time()
         try:
+            await self._core.driver.until_between_entries()
             meta, export = self._replica.capture()
-        except RuntimeError as error:  # too many backups are in progress
+        except (ShuttingDown, RuntimeError) as error:  # the latter: too many backups are in progress
             raise SnapshotFailed(str(error)) from None
         pace = Throttle(_SHARE, self._core.clock)
         # NB: the log entry with the membership may be removed when this snapshot is read.

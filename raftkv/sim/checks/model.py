@@ -28,7 +28,7 @@ from raftkv.kv.commands.commands import (
     Tick,
     Trim,
 )
-from raftkv.kv.commands.cost import CHANGED, GRANT, OPERATION, PLAIN, RANGE, VISITED, WRITTEN
+from raftkv.kv.commands.cost import CHANGED, GRANT, OPERATION, PLAIN, RANGE, SHORT_WORK, VISITED, WRITTEN
 from raftkv.kv.commands.operations import (
     Claim,
     Compare,
@@ -159,7 +159,7 @@ class StoreModel:
         self._time_ms = time_ms
         due = [(each.expires_ms, lease) for lease, each in self._leases.items() if each.expires_ms <= time_ms]
         for _, lease in sorted(due):
-            if self._worked >= work_limit // 8:
+            if self._worked >= min(work_limit, SHORT_WORK) // 8:
                 break
             self._worked += OPERATION
             self._end_lease(lease)
@@ -177,7 +177,7 @@ class StoreModel:
         """Execute the next command of the entry."""
         if is_free(command):
             return self._all_or_nothing(command, _UNLIMITED)
-        if self._worked > self._limit // 4:
+        if self._worked > min(self._limit, SHORT_WORK) // 4 and not isinstance(command, KeepAlive):
             return Postponed(command)
         budget = Budget(self._limit)
         result = self._execute(command, budget)

@@ -146,7 +146,7 @@ class Budget:
       price of a plain put for each of its commands.
     - A command that exceeds the limit of its entry changes nothing. A range that exceeds it uses up the rest.
     - An entry ends leases until an eighth of the limit is used. Once it has cost more than a quarter, further
-      commands that aren't free are postponed.
+      commands that aren't free are postponed, except renewals. For this, the limit is ``SHORT_WORK`` at most.
     """
 
     def __init__(self, steps: float) -> None:

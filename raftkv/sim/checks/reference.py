@@ -17,7 +17,7 @@ import msgpack
 from msgspec.structs import replace
 
 from raftkv.consensus.types import InvariantBroken
-from raftkv.kv.commands.commands import BatchId, decode, decode_batch
+from raftkv.kv.commands.commands import BatchId, LoggedBatch, decode, decode_batch
 from raftkv.kv.commands.features import FEATURE_LEVEL
 from raftkv.kv.commands.interface import Applied
 from raftkv.kv.commands.results import BatchResult, Rejected, TxnResult, unpack_result
@@ -39,23 +39,27 @@ class Reference:
         self._summaries: list[ModelSummary] = [ModelSummary()]  # by number of applied batches
         self._seen: set[BatchId] = set()
 
+    def begin(self, position: int, time_ms: int, data: bytes, is_new: bool) -> None:
+        """A node has begun the log's batch number ``position``, so its readers may see some commands."""
+        if position == len(self._results):
+            batch = decode_batch(data)
+            self._results.append(self._replay(time_ms, batch, is_new))
+            self._batches.append(batch.id if is_new else None)
+            self._summaries.append(self.model.summary())
+
     def applied(self, position: int, time_ms: int, data: bytes, applied: Applied | None) -> None:
         """Check the results of the log's batch number ``position`` (from 0) on one node."""
         if applied is None:
             raise InvariantBroken(f"batch {position} can't be decoded")
         results = None if applied.results is None else list(applied.results)
-        if position == len(self._results):
-            self._results.append(self._replay(time_ms, data, applied))
-            self._batches.append(None if results is None else applied.batch)
-            self._summaries.append(self.model.summary())
+        self.begin(position, time_ms, data, results is not None)
         expected = self._results[position]
         if results != expected and not _agrees(results, expected):
             raise InvariantBroken(f"batch {position} gave {results}, but {expected} is expected")
 
-    def _replay(self, time_ms: int, data: bytes, applied: Applied) -> list[Any] | None:
-        batch = decode_batch(data)
+    def _replay(self, time_ms: int, batch: LoggedBatch, is_new: bool) -> list[Any] | None:
         self.model.begin_entry(time_ms, batch.work_limit)
-        if applied.results is None:
+        if not is_new:
             return None
         name = BatchId(batch.node, batch.incarnation, batch.seq, 0)
         if name in self._seen:
@@ -79,6 +83,22 @@ class Reference:
                 f"{name} has (revision, checksum, time) {found}, compacted up to {history.compacted}, after "
                 f"{batches} batches, but expected is {expected}"
             )
+
+    def check_slice(self, name: str, batches: int, machine: KvMachine) -> None:
+        """Between two slices of the batch after the first ``batches``, no reader sees half of a command."""
+        store, revision = machine.store, machine.store.revision
+        if not self._summaries[batches].revision <= revision <= self._summaries[batches + 1].revision:
+            raise InvariantBroken(f"{name} is at revision {revision} within batch {batches}")
+        keys = self.keys.all_at(revision)
+        shown = [(lease, row.own) for lease, row in machine.leases.rows() if machine.shows(lease, row)]
+        found = (
+            {key: decode_row(row) for key, row in store.rows(b"", None)},
+            {key: lease for lease, _ in shown for key in store.leased(lease)},
+            [lease for lease, own in shown if own and not store.lease_size(lease)],
+            list(store.changes_since(revision)),
+        )
+        if found != (keys, {key: row.lease for key, row in keys.items() if row.lease}, [], []):
+            raise InvariantBroken(f"{name} shows half of a command at revision {revision}: {found}")
 
     def check_snapshot(self, name: str, batches: int, chunks: Iterable[bytes]) -> None:
         """``chunks``, as a machine exports them, must contain the state after the log's first ``batches``."""

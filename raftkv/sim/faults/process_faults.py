@@ -18,6 +18,7 @@ class ProcessFaults:
         self._injector = injector
         self._world = injector.world
         self._plan = injector.plan
+        self._strikes = 0  # that wait for a slice
 
     def power_cut(self) -> None:
         self._injector.pick().power_cut(self._injector.random.choice(list(Tear)))
@@ -28,6 +29,20 @@ class ProcessFaults:
 
     def kill(self) -> None:
         self._injector.pick().kill()
+
+    def strike_in_slice(self) -> None:
+        self._strikes += 1
+
+    def on_slice(self, server: SimServer) -> None:
+        """Called between two slices of a command."""
+        injector = self._injector
+        if self._strikes and not injector.stopped and injector.random.random() < 0.2:
+            self._strikes -= 1
+            if server.takes_requests and injector.random.random() < 0.5:
+                injector.fail_soon(server, "snapshot requested between slices", SimServer.take_snapshot)
+            else:
+                crash = injector.random.choice((injector.cut_power, SimServer.kill))
+                injector.fail_soon(server, "crash between slices", crash)
 
     def mass_power_cut(self) -> None:
         share, tear = self._injector.random.choice((0.5, 1.0)), self._injector.random.choice(list(Tear))

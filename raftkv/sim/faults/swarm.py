@@ -9,6 +9,7 @@ the other seeds stay as they are.
 
 from __future__ import annotations
 
+from raftkv.kv.store.slices import SLICE_ROWS, Sliced, at_once, batched
 from dataclasses import replace
 from random import Random
 
@@ -246,7 +247,11 @@ def with_features(plan: Plan, random: Random) -> Plan:
     )
     # NB: nodes compact by themselves only after more changes than most runs make.
     compactions = "compact", _rate(random, plan.timing, 0.3, 3)
-    return replace(plan, features=features, faults=(*plan.faults, compactions))
+    faults = (*plan.faults, compactions)
+    if random.random() < 0.4:
+        features = replace(features, slice_rows=(1, 2, 1, SLICE_ROWS))
+        faults += (("strike_in_slice", _rate(random, plan.timing, 0.3, 2)),)
+    return replace(plan, features=features, faults=faults)
 
 
 def with_forks(plan: Plan, random: Random) -> Plan:

@@ -2,6 +2,10 @@
 
 from __future__ import annotations
 
+from raftkv.kv.commands.commands import BatchId
+from raftkv.kv.store.slices import SLICE_ROWS, Sliced, at_once, batched
+from copy import deepcopy
+from raftkv.kv.commands.commands import decode_batch
 from collections import deque
 from collections.abc import Callable, Sequence
 from typing import Protocol
@@ -31,9 +35,15 @@ class CheckedMachine(KvMachine):
     def __init__(self, on_applied: Callable[[int, bytes, Applied | None], None]) -> None:
         super().__init__()
         self._on_applied = on_applied
+        self.current = 0, b"", False  # the time and data of the last batch, and whether it is new
 
-    def apply(self, time_ms: int, data: bytes) -> Applied | None:
-        applied = super().apply(time_ms, data)
+    def _admit(self, batch: BatchId) -> bool:
+        self.current = *self.current[:2], super()._admit(batch)
+        return self.current[2]
+
+    def apply_in_slices(self, time_ms: int, data: bytes) -> Sliced[Applied | None]:
+        self.current = time_ms, data, False
+        applied = yield from super().apply_in_slices(time_ms, data)
         self._on_applied(time_ms, data, applied)
         return applied
 

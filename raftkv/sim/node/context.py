@@ -28,4 +28,5 @@ class Context:
     on_ended: Callable[[NodeId], None]  # a process has ended
     on_log_created: Callable[[], None]  # an initial member has begun its log
     on_snapshot_step: Callable[[NodeId, bool], None]  # with True if it is sent or received, not taken
+    on_slice: Callable[[NodeId], None]  # it has applied a part of an entry
     may_be_rejected: Callable[[NodeId], bool]  # whether a fault explains that a node can't join

@@ -168,6 +168,8 @@ class SimServer:
         can_start = self.durable.can_start(names, damage)
         self.machine = CheckedMachine(self._applied)
         self.setup.prepare(self.machine)
+        sizes = self.context.plan.features.slice_rows
+        self.machine.store.slice_rows = sizes[(self.process + int.from_bytes(self.name.encode())) % len(sizes)]
         work_limit = self.context.world.random.choice(self.context.plan.features.work_limits)
         self.durable.is_being_repaired |= config.repair and not can_start
         can_start = can_start and not self.durable.is_being_repaired
@@ -416,6 +418,11 @@ class SimServer:
         batches = self.context.checks.batches[self.node.replica.last_applied]
         if self._position != batches:
             raise InvariantBroken(f"{self.name} has applied {self._position} of {batches} batches")
+        if self.node.replica.is_within_entry:
+            reference.begin(batches, *self.machine.current)
+            reference.check_slice(self.name, batches, self.machine)
+            self.context.on_slice(self.name)
+            return
         reference.check_machine(self.name, batches, self.machine)
         if whole:
             reference.check_snapshot(self.name, batches, self.machine.export())

@@ -5,6 +5,7 @@ The trace begins with the plan, so renaming a field or a kind of fault changes t
 
 from __future__ import annotations
 
+from raftkv.kv.store.slices import SLICE_ROWS, Sliced, at_once, batched
 from dataclasses import dataclass, field
 from random import Random
 
@@ -77,6 +78,7 @@ class FeaturesPlan:
     keep: int  # approximate number of changes in the history
     watch_ms: float  # mean pause of the watching client
     work_limits: tuple[int, ...] = (MAX_WORK,)  # of commands; each process draws one
+    slice_rows: tuple[int, ...] = (SLICE_ROWS,)  # processes differ. With few, most commands have slices
 
 
 @dataclass(frozen=True, slots=True)

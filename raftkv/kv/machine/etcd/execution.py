@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from raftkv.kv.store.slices import SLICE_ROWS, Sliced, at_once, batched
 from typing import assert_never
 
 from raftkv.kv.commands.cost import Work
@@ -27,7 +28,7 @@ from raftkv.kv.machine.txn import malformed
 SHARDED = "etcd's API needs a store with one group, because etcd has one global revision: this one is sharded"
 
 
-def execute(state: State, command: EtcdCommand, work: Work) -> Result:
+def execute(state: State, command: EtcdCommand, work: Work) -> Sliced[Result]:
     """Raises ``TxnFailed`` and ``BudgetExceeded``; then nothing has changed."""
     store, etcd = state.store, state.etcd
     if state.shards is not None:
@@ -35,8 +36,8 @@ def execute(state: State, command: EtcdCommand, work: Work) -> Result:
     txn = OpenEtcdTxn(store, state.leases, state.time_ms, work, state.user)
     match command:
         case EtcdPut() | EtcdDelete() | EtcdRange() | EtcdTxn():
-            result = txn.run(txn.choose(command))
-            txn.commit()
+            result = yield from txn.run((yield from txn.choose(command)))
+            yield from txn.commit()
             return result
         case EtcdStart():
             store.revision = max(1, store.revision)

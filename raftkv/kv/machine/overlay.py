@@ -1,0 +1,58 @@
+"""The store as an open transaction sees it: with its changes, which nothing else sees yet."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterator
+from heapq import merge
+from operator import itemgetter
+
+from raftkv.kv.commands.cost import PAGE_ROWS
+from raftkv.kv.store.ordered import OrderedRows
+from raftkv.kv.store.slices import batched
+from raftkv.kv.store.store import Row, Store
+
+Rows = dict[bytes, bytes]
+Page = list[tuple[bytes, bytes]]
+
+
+class Overlay:
+    """The store must not change while this is used."""
+
+    __slots__ = ("_store", "rows", "written")
+
+    def __init__(self, store: Store) -> None:
+        self._store = store
+        self.rows: dict[bytes, Row] = {}  # in the order of their first change; None hides a row of the store
+        self.written: Rows = {}  # those that aren't hidden
+
+    def __len__(self) -> int:
+        return len(self.rows)
+
+    def row(self, key: bytes) -> Row:
+        return self.rows[key] if key in self.rows else self._store.row(key)
+
+    def put(self, key: bytes, row: bytes) -> None:
+        self.rows[key] = self.written[key] = row
+
+    def remove(self, keys: Collection[bytes]) -> None:
+        """Hide ``keys``, which must exist. Those that the store doesn't have leave no trace."""
+        self.rows.update(dict.fromkeys(keys))
+        for key in self.written.keys() & keys:
+            del self.written[key]
+            if self._store.row(key) is None:
+                del self.rows[key]
+
+    def pages(self, start: bytes, end: bytes | None, *, reverse: bool = False) -> Iterator[Page]:
+        """The rows of a range in order. A page visits ``PAGE_ROWS``, so it is empty if all are hidden."""
+        stored, rows = self._store.rows(start, end, reverse=reverse), self.rows
+        if not rows:
+            return batched(stored, PAGE_ROWS)
+        created = [
+            (key, row)
+            for key, row in self.written.items()
+            if start <= key and (end is None or key < end) and self._store.row(key) is None
+        ]
+        return (
+            [(key, row) for key, old in page if (row := rows.get(key, old)) is not None]
+            for page in batched(merge(stored, sorted(created, reverse=reverse), reverse=reverse), PAGE_ROWS)
+        )

@@ -1,0 +1,50 @@
+"""The keys that are attached to each lease, in order. The store keeps it up to date. A lease may have
+hundreds of thousands, so nothing here visits all of them.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from operator import itemgetter
+from struct import Struct
+
+from raftkv.kv.store.ordered import DraftRows, OrderedRows
+
+_pack = Struct(">q?").pack  # a lease; then False before each of its keys, and True after them all
+_KEY = itemgetter(1)
+
+
+class LeasedKeys:
+    def __init__(self) -> None:
+        self.counts: dict[int, int] = {}  # by lease, if it has any keys
+        self._keys = OrderedRows()  # by lease and key
+
+    def of(self, lease: int, start: bytes = b"", end: bytes | None = None) -> Iterator[bytes]:
+        """Its keys from ``start`` to before ``end`` (None: no end). Nothing may change meanwhile."""
+        if lease not in self.counts:
+            return iter(())
+        prefix = _pack(lease, False)
+        after = _pack(lease, True) if end is None else prefix + end
+        return map(_KEY, self._keys.ascending(prefix + start, after))
+
+    def add(self, lease: int, key: bytes) -> None:
+        self._keys.add(_pack(lease, False) + key, key)
+        self.counts[lease] = self.counts.get(lease, 0) + 1
+
+    def remove(self, lease: int, key: bytes) -> int:
+        """Returns how many keys the lease has left."""
+        self._keys.remove(_pack(lease, False) + key)
+        left = self.counts[lease] = self.counts[lease] - 1
+        if not left:
+            del self.counts[lease]
+        return left
+
+    def draft(self) -> LeasedKeys:
+        """See ``DraftRows``."""
+        draft = LeasedKeys()
+        draft.counts, draft._keys = self.counts.copy(), DraftRows(self._keys)
+        return draft
+
+    def publish(self, draft: LeasedKeys) -> None:
+        self.counts = draft.counts
+        self._keys.publish(draft._keys)
