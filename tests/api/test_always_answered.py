@@ -47,6 +47,24 @@ def test_a_request_that_has_arrived_is_answered_although_its_connection_seems_id
         assert len(node.connections) == 1, "it counts again"
 
 
+@pytest.mark.parametrize("passes", range(8))
+def test_a_request_that_arrives_while_its_idle_connection_is_being_closed_is_not_called_late(
+    node: RestNode, passes: int
+) -> None:
+    async def arrive_meanwhile() -> None:
+        (served,) = node.connections
+        assert served.close_idle()
+        for _ in range(passes):
+            await asyncio.sleep(0)
+        served.data_received(request_bytes("PUT", "/v1/kv/a", body=b"v"))
+
+    with Connection(node) as client:
+        assert client.request("GET", "/livez").status == 200
+        node.wait(lambda: node.connections[0].unused_since_s is not None)
+        node.run(arrive_meanwhile())
+        assert client.reply().status == 201
+
+
 def test_a_request_that_is_completed_after_its_timeout_was_sent_is_not_executed(node: RestNode) -> None:
     async def complete_too_late() -> None:
         (served,) = node.connections

@@ -320,8 +320,12 @@ class Connection(asyncio.Protocol):
         return True
 
     def _leave(self) -> None:
-        is_late = self._head_bytes > 0
-        self.close(RequestTimeout("the request's headers did not arrive in time") if is_late else None)
+        if not self._head_bytes:
+            self.close()
+            return
+        # NB: a complete request may have arrived just now, too late to have reached its handler.
+        error = RequestTimeout("the request's headers did not arrive in time")
+        self._unless_a_request_begins(lambda: self.close(error))
 
     def close_idle(self) -> bool:
         """As ``close_unused``, but not while a body arrives: its client may not have read the response."""
