@@ -520,8 +520,8 @@ class AsyncClient(BaseClient):
     ) -> DeleteResult:
         """Delete any number of keys that begin with a prefix.
 
-        If ``delete_range`` can delete them, that takes one revision. If they are too many, or in different
-        shards, they disappear in pages of up to 1,000.
+        If ``delete_range`` can delete them, that takes one revision. If they are too many, they disappear
+        in pages of up to 1,000.
 
         Args:
             prefix: The prefix, as text or bytes. "" means all keys.
@@ -538,7 +538,7 @@ class AsyncClient(BaseClient):
         while True:
             try:
                 document = await self._caller.json(requests.delete_range(keys, limit=limit), timeout)
-            except (TooCostly, CrossShard):
+            except TooCostly:
                 if limit is not None:
                     raise
                 limit = requests.DELETED_KEYS

@@ -8,6 +8,7 @@ Checks use the state of this node at the time of the operation: for a read, that
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager, nullcontext
 from dataclasses import replace
@@ -194,12 +195,12 @@ class UserDatabase:
         self.session.require_any(READ)
         return self._all.leases(after, limit)
 
-    def leased_keys(self, lease: int) -> list[bytes]:
+    def leased_keys(self, lease: int, start: bytes = b"", end: bytes | None = None) -> Iterator[bytes]:
         self._require_lease(READ, lease)
-        return self._all.leased_keys(lease)
+        return self._all.leased_keys(lease, start, end)
 
     def _require_lease(self, action: Action, lease: int) -> None:
-        """``action`` on all keys of ``lease``, of which there are some thousands at most."""
+        """``action`` on all keys of ``lease``."""
         database, session = self._all, self.session
         session.require_any(action)
         access, sharding = session.access, database.sharding
@@ -208,9 +209,9 @@ class UserDatabase:
         sharding.require_lease(lease)  # NB: only its group knows its keys
         shards = sharding.shards
         is_elsewhere = shards is not None and shards.shard_of_lease(lease) is None and not sharding.is_home
-        keys = database.leased_keys(lease)
-        is_covered = keys and keys[0] >= FIRST_KEY and access.permits(action, keys[0], keys[-1] + b"\0")
-        if is_elsewhere or not (is_covered or all(access.permits_key(action, key) for key in keys)):
+        # NB: only keys outside of the user's ranges are visited, such as the places of locks.
+        others = (key for gap in access.gaps(action) for key in database.leased_keys(lease, *gap))
+        if is_elsewhere or not all(access.permits_key(action, key) for key in others):
             raise session.denied(f"{action} on all keys of lease {lease}")  # NB: without their names
 
     # -- administration ------------------------------------------------------------------------------------

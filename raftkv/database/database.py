@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 import asyncio
 from collections.abc import Awaitable, Iterable, Sequence
 from contextlib import suppress
@@ -211,8 +212,8 @@ class NodeDatabase:
                     found.append((lease, known))
         return self._states(found[:limit])
 
-    def leased_keys(self, lease: int) -> list[bytes]:
-        return self._store.leased(lease)
+    def leased_keys(self, lease: int, start: bytes = b"", end: bytes | None = None) -> Iterator[bytes]:
+        return self._store.leased_keys.of(lease, start, end)
 
     def _states(self, leases: Iterable[tuple[int, Any]]) -> list[LeaseState]:
         now_ms, is_exact = self.service.cluster_time()

@@ -14,6 +14,7 @@ Rules:
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from collections.abc import Awaitable, Sequence
 from typing import Any, Protocol
 
@@ -159,8 +160,8 @@ class Database(Protocol):
         """The first ``limit`` leases of this group with an id above ``after``, sorted by id."""
         ...
 
-    def leased_keys(self, lease: int) -> list[bytes]:
-        """The keys that are deleted with ``lease``, sorted."""
+    def leased_keys(self, lease: int, start: bytes = b"", end: bytes | None = None) -> Iterator[bytes]:
+        """The keys of a range that are deleted with ``lease``, sorted. Read them before anything changes."""
         ...
 
     async def window(self, question: WindowQuestion, deadline: float) -> Window:

@@ -146,7 +146,7 @@ async def get_lease(request: Request) -> StreamResponse:
     state = database.lease(lease)
     if state is None:
         raise NoSuchLease(f"there is no lease {lease}; it may have expired or been revoked")
-    leased = database.leased_keys(lease)
+    leased = list(database.leased_keys(lease))
     await pause_if_large(size_bytes := sum(map(len, leased)))
     keys = await TimeSlice().collect(KeyOnly(client_key(key)) for key in leased if key >= FIRST_KEY)
     return await request.respond_large(LeaseWithKeys(*state, keys), database.revision, size_bytes)

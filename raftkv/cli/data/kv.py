@@ -5,6 +5,8 @@ Values are bytes: ``get`` writes exactly what ``put`` was given.
 
 from __future__ import annotations
 
+from contextlib import suppress
+from raftkv.errors import TooCostly
 import json
 import sys
 from collections.abc import Iterator, Mapping
@@ -154,8 +156,8 @@ def delete(
 ) -> None:
     """Delete KEY, or a range of keys.
 
-    It isn't an error if the key doesn't exist. Hundreds of keys or more may be deleted in several steps. If
-    a step fails, run the command again.
+    It isn't an error if the key doesn't exist. A range is deleted in one revision, unless it has hundreds of
+    thousands of keys. Then it takes several steps: if one fails, run the command again.
     """
     if prefix + (end is not None) + (if_revision is not None) > 1:
         raise click.UsageError("Use only one of --prefix, --end and --if-revision.")
@@ -172,12 +174,15 @@ def delete(
 
 
 def _delete_range(client: Client, keys: Mapping[str, Any], token: str | None, output: str) -> tuple[int, int]:
-    """Delete all keys of a range, page by page. Returns their number, and the last revision."""
+    """Delete all keys of a range, if necessary page by page. Returns their number, and the last revision."""
+    with suppress(TooCostly):
+        whole = client.delete_range(**keys, idempotency_key=token)
+        return whole.deleted, whole.revision
     deleted = 0
     try:
         with bar("keys deleted", client.page(**keys, limit=0, count=True).count, output) as advance:
             for number in numbers(1):
-                key = token if token is None or number == 1 else f"{token}/{number}"
+                key = token and f"{token}/{number}"
                 page = client.delete_range(**keys, limit=DELETED_KEYS, idempotency_key=key)
                 deleted += page.deleted
                 advance(page.deleted)

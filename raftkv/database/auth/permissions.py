@@ -98,6 +98,15 @@ class Access:
         """The keys on which ``action`` is permitted."""
         return [(FIRST_KEY, None)] if self.is_admin else self._keys[action]
 
+    def gaps(self, action: Action) -> Iterator[tuple[bytes, bytes | None]]:
+        """The keys before, between and after ``ranges``."""
+        after: bytes | None = b""
+        for start, end in self.ranges(action):
+            yield after or b"", start
+            after = end
+        if after is not None:
+            yield after, None
+
     def permits_key(self, action: Action, key: bytes) -> bool:
         if self.is_admin or (key and key[0] and key in self._keys[action]):
             return True

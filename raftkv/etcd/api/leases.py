@@ -63,7 +63,7 @@ async def time_to_live(call: EtcdCall, request: Message) -> Fields:
     found = call.context.database.lease(request.ID)  # as in etcd, only its keys need a permission
     if found is None:
         return {"header": call.header(), "ID": request.ID, "TTL": -1}
-    keys = call.database.leased_keys(request.ID) if request.keys else []
+    keys = list(call.database.leased_keys(request.ID)) if request.keys else []
     call.hold(len(keys), sum(map(len, keys)))
     return {
         "header": call.header(),

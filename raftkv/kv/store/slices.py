@@ -14,7 +14,7 @@ T = TypeVar("T")
 
 Sliced = Generator[None, None, T]
 
-SLICE_ROWS = 1_000  # changed in one slice
+SLICE_ROWS = 500  # changed in one slice
 
 
 def at_once(work: Sliced[T]) -> T:

@@ -33,8 +33,9 @@ class Faults:
         self.replacements = DiskReplacements(injector, self.operator)
         self.disks = DiskFaults(injector, self.replacements.lost_disks)
         self.leaders = LeaderFaults(injector)
+        self.processes = ProcessFaults(injector)
         self._groups = (
-            ProcessFaults(injector),
+            self.processes,
             NetworkFaults(injector),
             self.disks,
             self.leaders,
