@@ -13,7 +13,7 @@ from raftkv.config import MAX_BODY_BYTES, Config
 from raftkv.consensus.membership import MAX_MEMBERS
 from raftkv.database import locks
 from raftkv.database.auth.accounts import MAX_ROLE_PERMISSIONS, MAX_USER_PERMISSIONS
-from raftkv.kv.commands.cost import MAX_LEASE_KEYS
+from raftkv.kv.commands.cost import most_leased
 from raftkv.kv.store.lease import MAX_LEASES
 from raftkv.server import os_environment
 
@@ -38,7 +38,7 @@ LIMITS = {
     "work of a write ([what counts](../guide/transactions.md#limits))": f"{DEFAULTS['work_budget']:,} steps",
     "transaction": f"{API.max_txn_operations:,} conditions and operations",
     "batch": f"{DEFAULTS['max_batch_operations']:,} operations",
-    "keys attached to a lease": f"{MAX_LEASE_KEYS:,}",
+    "keys attached to a lease": f"{most_leased(DEFAULTS['work_budget']):,}",
     "keys in a page of a listing": f"{ranges._MAX_PAGE_ITEMS:,}",
     "keys that all ranges of a transaction or batch return": f"{API.max_read_items:,}",
     "size of the store": (

@@ -6,7 +6,6 @@ The methods for everyday use are all here. ``calls`` has the groups of calls for
 
 from __future__ import annotations
 
-from raftkv.errors import CrossShard, TooCostly
 import inspect
 import os
 import secrets
@@ -104,7 +103,7 @@ from raftkv.client.results import (
     read_txn,
 )
 from raftkv.client.runtime.interface import Runtime
-from raftkv.errors import BadRequest, CrossShard, KeyNotFound, NoQuorum, RaftkvError
+from raftkv.errors import BadRequest, CrossShard, KeyNotFound, NoQuorum, RaftkvError, TooCostly
 from raftkv.kv.store.claims import MAX_LIMIT
 
 DEFAULT_TIMEOUT_S = 10.0

@@ -50,7 +50,9 @@ class LeaderClock:
 
     def at(self, now_ms: float) -> int:
         """Cluster time at ``now_ms``: never decreases, and never runs faster than the node's clock."""
-        running_ms = int(self.time_ms + min(max(0.0, now_ms - self.served_ms), self.max_gap_ms)) - self.stopped_ms
+        running_ms = (
+            int(self.time_ms + min(max(0.0, now_ms - self.served_ms), self.max_gap_ms)) - self.stopped_ms
+        )
         return running_ms if self.limit_ms is None else min(running_ms, self.limit_ms)
 
     def limit(self, now_ms: float, limit_ms: int | None) -> None:

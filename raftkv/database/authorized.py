@@ -8,7 +8,6 @@ Checks use the state of this node at the time of the operation: for a read, that
 
 from __future__ import annotations
 
-from collections.abc import Iterator
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager, nullcontext
 from dataclasses import replace

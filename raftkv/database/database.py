@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
 import asyncio
-from collections.abc import Awaitable, Iterable, Sequence
+from collections.abc import Awaitable, Iterable, Iterator, Sequence
 from contextlib import suppress
 from typing import Any
 
@@ -197,7 +196,11 @@ class NodeDatabase:
     def lease(self, lease: int) -> LeaseState | None:
         self.sharding.require_lease(lease)
         known = self._machine.leases.get(lease)
-        return None if known is None or not self._machine.shows(lease, known) else self._states([(lease, known)])[0]
+        return (
+            None
+            if known is None or not self._machine.shows(lease, known)
+            else self._states([(lease, known)])[0]
+        )
 
     def leases(self, after: int, limit: int) -> list[LeaseState]:
         shards, leases = self._machine.shards, self._machine.leases

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from itertools import chain
 
 from raftkv.database.auth.permissions import KeySet
 from raftkv.database.executor import Executor
@@ -17,7 +16,6 @@ from raftkv.kv.commands.cost import (
     TAKEN,
     VISITED,
     deletion_limits,
-    deletion_steps,
 )
 from raftkv.kv.commands.operations import Delete, Txn
 from raftkv.kv.machine.machine import KvMachine

@@ -45,9 +45,9 @@ class EmbeddedDatabase:
         """A new lease. ``key``: in a sharded store, one of the keys that it is for."""
         return self._all.grant_lease(ttl_ms, deadline=deadline, key=key and _stored(key), **options)
 
-    def backup(self) -> Backup:
+    async def backup(self) -> Backup:
         """The pieces of a backup of this node's state. Close it after use."""
-        return self._all.service.backup()
+        return await self._all.service.backup()
 
 
 def _stored(key: bytes) -> bytes:

@@ -14,8 +14,7 @@ Rules:
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-from collections.abc import Awaitable, Sequence
+from collections.abc import Awaitable, Iterator, Sequence
 from typing import Any, Protocol
 
 from raftkv.database.auth.accounts import Accounts

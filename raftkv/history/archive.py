@@ -6,7 +6,6 @@ If its file fails, it is erased and fetched from the other members again. The no
 
 from __future__ import annotations
 
-from operator import itemgetter
 import asyncio
 import sqlite3
 from collections.abc import Callable

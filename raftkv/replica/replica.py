@@ -10,7 +10,6 @@ machine's result, None for a barrier, or a ``RaftkvError`` whose outcome says wh
 
 from __future__ import annotations
 
-from raftkv.kv.store.slices import SLICE_ROWS, Sliced, at_once, batched
 from collections import deque
 from collections.abc import Callable
 from math import inf
@@ -32,6 +31,7 @@ from raftkv.consensus.types import (
 )
 from raftkv.errors import Outcome, RaftkvError
 from raftkv.kv.commands.interface import Applied, Exporting, Restoring, StateMachine
+from raftkv.kv.store.slices import Sliced
 from raftkv.replica.membership_changes import PendingMembershipChanges
 from raftkv.replica.reads import PendingReads
 from raftkv.replica.transfers import TransferRequests
@@ -240,7 +240,9 @@ class Replica:
             self._answers += self._transfers.rejected(ready.transfer_rejections)
         self._committed += ready.committed
         self._apply_committed()
-        self.node.limit_cluster_time(self._committed[0].time_ms + MAX_APPLY_LAG_MS if self._committed else None)
+        self.node.limit_cluster_time(
+            self._committed[0].time_ms + MAX_APPLY_LAG_MS if self._committed else None
+        )
         self._answers += self._members.caught_up(self.last_applied)
         for reads in (self._reads, self._lease_reads):
             for grant in ready.reads:

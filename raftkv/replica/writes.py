@@ -10,7 +10,6 @@ ones, and they go into another batch.
 
 from __future__ import annotations
 
-from raftkv.kv.store.slices import SLICE_ROWS, Sliced, at_once, batched
 from collections import deque
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass

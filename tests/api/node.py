@@ -8,12 +8,13 @@ from __future__ import annotations
 
 import asyncio
 import threading
+from collections import deque
 from collections.abc import Callable, Coroutine, Sequence
 from concurrent.futures import Future
 from dataclasses import dataclass, field
 from math import ceil, inf
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any, TypeVar, cast
 
 from raftkv.api import ApiLimits, AuditLog, RestServer
 from raftkv.api.http.budget import ByteBudget
@@ -30,6 +31,7 @@ from raftkv.history.archive import Archive
 from raftkv.history.file import ArchiveFile
 from raftkv.kv.commands.commands import BatchId
 from raftkv.kv.commands.features import FEATURE_LEVEL, FEATURES
+from raftkv.kv.commands.interface import Applied
 from raftkv.kv.machine.machine import KvMachine
 from raftkv.kv.store.store import Store
 from raftkv.kv.store.watch import Hub
@@ -135,6 +137,7 @@ class FakeService:
     archive_path: Path | None = None
 
     def __post_init__(self) -> None:
+        self._applying = asyncio.Lock()
         self.hub = Hub(self.machine.store, lambda work: asyncio.get_running_loop().call_soon(work))
         tokens = [self.root_token] if self.root_token else []
         self.archive = None
@@ -168,7 +171,7 @@ class FakeService:
         self.commands.append(command)
         self.seq += 1
         batch = BatchId("n1", 1, self.seq, self.seq)
-        applied = self.machine.apply(self.time_ms, self.machine.encode_batch(batch, [command]))
+        applied = await self._apply(self.machine.encode_batch(batch, [command]))
         assert applied is not None
         assert applied.results is not None
         self.hub.look()
@@ -176,6 +179,19 @@ class FakeService:
         if isinstance(result, REJECTIONS):
             raise rejection(result)
         return result
+
+    async def _apply(self, data: bytes) -> Applied | None:
+        """As a replica does: one batch after the other, and one slice in each pass of the event loop."""
+        async with self._applying:
+            slices = self.machine.apply_in_slices(self.time_ms, data)
+            try:
+                while True:
+                    next(slices)
+                    await asyncio.sleep(0)
+            except StopIteration as done:
+                return cast("Applied | None", done.value)
+            finally:
+                deque(slices, 0)  # also if the request is cancelled
 
     async def require(self, feature: str, deadline: float = inf) -> None:
         if self.machine.level < FEATURES[feature]:
@@ -275,6 +291,7 @@ class RestNode:
         self.service = FakeService(
             cluster_id=cluster_id, root_token=root_token, other_groups=other_groups, archive_path=archive
         )
+        self.service.machine.work_limit = limits.work_budget
         self._audit_log = audit_log
         self._audit: AuditLog | None = None
         self._server: RestServer | None = None

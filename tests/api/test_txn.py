@@ -255,7 +255,9 @@ def test_an_end_that_no_key_is_before_is_a_mistake(client: Connection) -> None:
 
 
 def test_limits(loop_thread: LoopThread) -> None:
-    node = RestNode(loop_thread, replace(LIMITS, work_budget=16 * 50, max_batch_operations=70))
+    node = RestNode(
+        loop_thread, replace(LIMITS, max_txn_operations=50, max_read_items=200, max_batch_operations=70)
+    )
     compare, get = {"key": "k", "value": ""}, {"get": {"key": "k"}}
     try:
         with Connection(node) as client:

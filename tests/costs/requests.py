@@ -15,10 +15,9 @@ from raftkv.kv.commands.cost import (
     CHANGED,
     GRANT,
     MAX_DELETED,
-    MAX_LEASE_KEYS,
-    MAX_WORK,
     OPERATION,
     RANGE,
+    SHORT_WORK,
     TAKEN,
     VISITED,
     WRITTEN,
@@ -40,6 +39,7 @@ from tests.kv.encoded import (
 )
 
 BATCH = 10_000
+LEASE_KEYS = 2_000
 COMMAND = 1_000  # puts in one command
 VALUE = b"v" * 20
 LIMITS = replace(
@@ -47,11 +47,11 @@ LIMITS = replace(
 )
 _PUT = OPERATION + CHANGED
 _PUTS, _LARGE_PUTS = (
-    (MAX_WORK - OPERATION) // _PUT,
-    (MAX_WORK - WRITTEN * 1_550) // _PUT,
-)  # that a transaction can have
-_RANGES = (MAX_WORK - OPERATION) // (RANGE + 2 * OPERATION + VISITED + TAKEN)
-_DELETED = most_deleted(MAX_WORK, with_leases=True)
+    (SHORT_WORK - OPERATION) // _PUT,
+    (SHORT_WORK - WRITTEN * 1_550) // _PUT,
+)  # of a transaction that others hardly notice
+_RANGES = (SHORT_WORK - OPERATION) // (RANGE + 2 * OPERATION + VISITED + TAKEN)
+_DELETED = most_deleted(SHORT_WORK, with_leases=True)
 _FULL_LEASES = {7: b"old/", 8: b"json/", 9: b"grpc/", 10: b"long/" + b"k" * 510}  # and their keys' prefixes
 _LEASE_OF_LOCKS = 11
 
@@ -97,12 +97,12 @@ def fill(machine: KvMachine, sizes: Sizes) -> None:
         do(encode_puts([(sizes.key(number), VALUE) for number in range(start, start + COMMAND)]))
     for lease, prefix in _FULL_LEASES.items():
         do(encode_grant(10**9, lease))
-        for start in range(0, MAX_LEASE_KEYS, 100):
+        for start in range(0, LEASE_KEYS, 100):
             keys = [b"%b%06d" % (prefix, number) for number in range(start, start + 100)]
             do(encode_txn([], [encode_put(key, VALUE, lease=lease) for key in keys], []))
-        assert machine.store.lease_size(lease) == MAX_LEASE_KEYS
+        assert machine.store.lease_size(lease) == LEASE_KEYS
     do(encode_grant(10**9, _LEASE_OF_LOCKS))
-    for start in range(0, MAX_LEASE_KEYS, 100):
+    for start in range(0, LEASE_KEYS, 100):
         keys = [Queue(LOCK, b"many/%d" % number).key(b"1") for number in range(start, start + 100)]
         do(encode_txn([], [encode_put(key, b"", lease=_LEASE_OF_LOCKS) for key in keys], []))
     instance = msgspec.json.encode({"address": "a", "meta": [[]] * 140})
@@ -141,7 +141,7 @@ def each(sizes: Sizes, revision: int) -> Iterator[Costly]:
     yield Costly("put a large value", "PUT", "/v1/kv/large", b"v" * LIMITS.max_value_bytes, 201)
     yield Costly("put zeros", "PUT", "/v1/kv/zeros", bytes(LIMITS.max_value_bytes), 201)
     yield Costly("get zeros", "GET", "/v1/kv/zeros?format=json")
-    yield Costly("delete all", "DELETE", "/v1/kv?prefix=k/", status=413)
+    yield Costly("delete a hundred folders", "DELETE", "/v1/kv?prefix=k/003")
     yield Costly("delete a page", "DELETE", f"/v1/kv?prefix=k/&limit={MAX_DELETED}")
     first, *_, end = sorted(f"m/{number}" for number in range(BATCH))[: _DELETED + 1]
     yield Costly("delete keys with ttls", "DELETE", f"/v1/kv?start={first}&end={end}")
@@ -207,7 +207,7 @@ def _transactions(sizes: Sizes) -> Iterator[Costly]:
         return _post(f"txn of {name}", "/v1/txn", then=then)
 
     compare = {"key": "k/", "end": "k0", "target": "version", "op": ">", "value": 0}
-    yield Costly("txn of compares", "POST", "/v1/txn", msgspec.json.encode({"if": [compare] * 60}), 413)
+    yield Costly("txn of compares", "POST", "/v1/txn", msgspec.json.encode({"if": [compare] * 2}))
     yield txn("reads", [{"get": {"prefix": "k/", "limit": 1_000}}] * (LIMITS.max_read_items // 1_000))
     yield txn("large reads", [{"get": {"prefix": "big/", "limit": 7}}])
 
@@ -250,7 +250,7 @@ def of_etcd(sizes: Sizes, transport: str) -> Iterator[Costly]:
     for name, most, size_bytes in (("puts", _PUTS, 1), ("large puts", _LARGE_PUTS, 1_550_000 // _LARGE_PUTS)):
         puts = [{"request_put": put(b"%b/%d" % (sizes.key(n), size_bytes), size_bytes)} for n in range(most)]
         yield call(f"txn of {name}", "kv/txn", success=puts)
-    rows = (MAX_WORK - 2 * RANGE - 4 * OPERATION) // (VISITED + TAKEN)
+    rows = (SHORT_WORK - 2 * RANGE - 4 * OPERATION) // (VISITED + TAKEN)
     ranged = {"request_range": _prefix(b"ttl/") | {"limit": rows}}
     yield call("txn that writes and reads", "kv/txn", success=[{"request_put": put(b"one", 1)}, ranged])
     yield call("delete a prefix", "kv/deleterange", **_prefix(b"k/001%d" % is_json))

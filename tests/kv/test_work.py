@@ -6,7 +6,7 @@ import pytest
 
 from raftkv.kv.commands import etcd
 from raftkv.kv.commands.commands import BatchId, Etcd, encode
-from raftkv.kv.commands.cost import MAX_DELETED, MAX_LEASE_BYTES, MAX_LEASE_KEYS, MAX_WORK, OPERATION, RANGE
+from raftkv.kv.commands.cost import MAX_DELETED, OPERATION, RANGE, SHORT_WORK, most_leased
 from raftkv.kv.commands.operations import Compare, Relation, Target
 from raftkv.kv.commands.results import (
     BatchResult,
@@ -43,9 +43,13 @@ ALL = Compare(b"k", Target.VERSION, Relation.GREATER, 0, b"l")
 
 
 class Costed(Driven):
-    """``work`` is what the last entry took."""
+    """It has the smallest budget. ``work`` is what the last entry took."""
 
     work = 0
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.machine.work_limit = SHORT_WORK
 
     def do(self, command: bytes) -> object:
         self.seq += 1
@@ -56,7 +60,7 @@ class Costed(Driven):
         self.work = applied.work
         return applied.results[0]
 
-    def is_too_costly(self, command: bytes, limit: int = MAX_WORK) -> bool:
+    def is_too_costly(self, command: bytes, limit: int = SHORT_WORK) -> bool:
         """Then nothing has changed, and no more than the budget was spent."""
         before = self.machine.store.revision, self.machine.checksum, len(self.machine.store)
         result = self.do(command)
@@ -132,7 +136,7 @@ def test_in_a_batch_only_what_costs_too_much_is_rejected(large: Costed) -> None:
     assert result.results is not None
     rejected = [at for at, each in enumerate(result.results) if isinstance(each, Rejected)]
     assert rejected == [1]
-    assert large.work <= MAX_WORK
+    assert large.work <= SHORT_WORK
 
 
 def test_a_large_range_is_deleted_in_pages() -> None:
@@ -142,7 +146,7 @@ def test_a_large_range_is_deleted_in_pages() -> None:
     while not pages or pages[-1].more:
         page = driven.do(encode_delete_range(b"k", b"l", MAX_DELETED))
         assert isinstance(page, DeleteResult)
-        assert driven.work <= MAX_WORK
+        assert driven.work <= SHORT_WORK
         pages.append(page)
     assert sum(page.deleted for page in pages) == KEYS
     assert len(pages) == -(-KEYS // MAX_DELETED)
@@ -183,7 +187,7 @@ def test_a_lease_has_no_more_keys_than_can_go_at_once() -> None:
     driven = Costed()
     granted = driven.do(encode_grant(1_000, 7))
     assert isinstance(granted, LeaseResult)
-    for start in range(0, MAX_LEASE_KEYS, 250):
+    for start in range(0, most_leased(SHORT_WORK), 250):
         puts = [encode_put(b"k%06d" % number, b"", lease=7) for number in range(start, start + 250)]
         assert isinstance(driven.do(encode_txn([], puts, [])), TxnResult)
     assert isinstance(driven.do(encode_put(b"k000000", b"again", lease=7)), PutResult)
@@ -192,35 +196,18 @@ def test_a_lease_has_no_more_keys_than_can_go_at_once() -> None:
     driven.time_ms = 1_000
     driven.do(encode_tick())
     assert len(driven.machine.store) == 1
-    assert driven.work <= MAX_WORK
+    assert driven.work <= SHORT_WORK
 
 
-def test_a_lease_has_fewer_long_keys() -> None:
-    driven = Costed()
+@pytest.mark.parametrize("time_ms", [0, 1_000], ids=["revocation", "expiry"])
+def test_the_end_of_a_lease_takes_one_revision_whatever_the_budget(time_ms: int) -> None:
+    driven = Driven()
     driven.do(encode_grant(1_000, 7))
-    for number in range(MAX_LEASE_BYTES // 4_096):
-        assert isinstance(driven.do(encode_put(b"%4096d" % number, b"", lease=7)), PutResult)
-    assert isinstance(driven.do(encode_put(b"%4096d" % 0, b"again", lease=7)), PutResult)
-    assert driven.is_too_costly(encode_put(b"k" * 4_096, b"", lease=7))
-
-
-@pytest.mark.parametrize("ends_by", ["time", "revocation"])
-def test_a_lease_of_an_older_backup_with_more_keys_ends_in_parts(
-    monkeypatch: pytest.MonkeyPatch, ends_by: str
-) -> None:
-    driven = Costed()
-    driven.do(encode_grant(1_000, 7))
-    driven.do(encode_txn([], [encode_put(b"%d" % number, b"", lease=7) for number in range(10)], []))
-    monkeypatch.setattr("raftkv.kv.machine.machine.MAX_REVOKED", 4)
-    if ends_by == "revocation":
-        assert driven.is_too_costly(encode_revoke(7))
-        return
-    driven.time_ms = 1_000
-    before = driven.machine.store.revision
-    driven.do(encode_tick())
-    assert driven.machine.store.revision == before + 3
-    assert driven.machine.leases.get(7) is None
-    assert not len(driven.machine.store)
+    driven.do(encode_txn([], [encode_put(b"%d" % number, b"", lease=7) for number in range(5_000)], []))
+    driven.time_ms, driven.machine.work_limit, store = time_ms, SHORT_WORK, driven.machine.store
+    assert (store.revision, len(store)) == (1, 5_000)
+    driven.do(encode_revoke(7))
+    assert (store.revision, len(store), driven.machine.leases.get(7)) == (2, 0, None)
 
 
 @pytest.mark.slow
@@ -235,7 +222,7 @@ def test_many_leases_that_end_at_once_take_several_entries() -> None:
     while left[-1]:
         assert driven.machine.due_ms <= driven.time_ms, "somebody must go on"
         driven.do(encode_tick())
-        assert driven.work <= MAX_WORK
+        assert driven.work <= SHORT_WORK
         left.append(len(driven.machine.leases))
         assert left[-1] == len(driven.machine.store) < left[-2]
         if len(left) == 2:  # what has not ended yet can be renewed
@@ -252,7 +239,7 @@ def apply_all(machine: KvMachine, commands: list[bytes], seq: int) -> list[objec
     applied = machine.apply(0, machine.encode_batch(BatchId("n2", 1, seq, seq), commands))
     assert applied is not None
     assert applied.results is not None
-    assert applied.work < 2 * MAX_WORK
+    assert applied.work < 2 * SHORT_WORK
     return list(applied.results)
 
 
@@ -275,7 +262,7 @@ def test_the_limit_comes_with_the_batch(large: Costed) -> None:
     data = [large.machine.encode_batch(BatchId("n3", 1, 1, 1), [ten])]
     large.machine.work_limit = 20
     data.append(large.machine.encode_batch(BatchId("n3", 1, 2, 2), [ten]))
-    large.machine.work_limit = MAX_WORK
+    large.machine.work_limit = SHORT_WORK
     results = [applied.results for each in data if (applied := large.machine.apply(0, each))]
     assert [type(each[0]) for each in results if each] == [TxnResult, Rejected]
 
@@ -311,10 +298,9 @@ def test_the_text_of_a_stored_result_stays_what_it_is() -> None:
     """Its size counts towards the limit of idempotency keys, also on nodes of the release before."""
     driven = Costed()
     assert driven.do(encode_txn([], [encode_get(b"a")] * 1_001, [])).detail == (
-        "the operation needs more work than the limit of 8000 steps: about 333 small puts, or reading 2616 "
-        "keys in ranges, or deleting 1300 short keys (550 with leases or TTLs); more can be deleted in "
-        "pages. It was not applied. Split it, use a batch if it needn't be atomic, or start the nodes with "
-        "a larger --work-budget"
+        "the operation needs more work than the limit of 8000 steps, which is enough to delete 1300 short "
+        "keys (550 with leases or TTLs); more can be deleted in pages. It was not applied. Split it, use a "
+        "batch if it needn't be atomic, or start the nodes with a larger --work-budget"
     )
 
 

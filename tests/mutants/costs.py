@@ -2,11 +2,6 @@
 
 from __future__ import annotations
 
-from raftkv.kv.store.slices import SLICE_ROWS, Sliced, at_once, batched
-from raftkv.kv.store.ordered import DraftRows, OrderedRows
-from raftkv.server.driver import Driver
-from raftkv.kv.machine.state import State
-from raftkv.kv.store.leased_keys import LeasedKeys
 from collections.abc import Sequence
 from typing import Any
 
@@ -16,8 +11,13 @@ from raftkv.kv.commands.idempotency_numbers import ClientRow, ClientToken, Clien
 from raftkv.kv.commands.results import Result
 from raftkv.kv.commands.stored_result import StoredResult
 from raftkv.kv.machine.machine import KvMachine
+from raftkv.kv.machine.state import State
 from raftkv.kv.machine.txn import OpenTxn
+from raftkv.kv.store.leased_keys import LeasedKeys
+from raftkv.kv.store.ordered import DraftRows, OrderedRows
+from raftkv.kv.store.slices import Sliced, at_once
 from raftkv.replica.writes import PendingCommands
+from raftkv.server.driver import Driver
 
 Patch = tuple[Any, str, Any]
 

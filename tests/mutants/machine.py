@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from raftkv.kv.store.slices import SLICE_ROWS, Sliced, at_once, batched
 from collections.abc import Callable, Iterator
 from copy import copy
 from typing import Any
@@ -24,6 +23,7 @@ from raftkv.kv.store.history import Change, History
 from raftkv.kv.store.lease import Lease, Leases
 from raftkv.kv.store.range_reader import RangeReader
 from raftkv.kv.store.row import item_of
+from raftkv.kv.store.slices import Sliced, at_once
 from raftkv.kv.store.store import Item, Overlay, Store
 from raftkv.server.monitors.housekeeping import Housekeeping
 from raftkv.sim.node.checked_node import CheckedMachine

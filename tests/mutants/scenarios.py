@@ -12,7 +12,7 @@ from raftkv.consensus.types import Limits, Timing
 from raftkv.database.consistency import Consistency
 from raftkv.errors import NoSuccessor, RevisionCompacted, TooCostly, TooManyKeys
 from raftkv.kv.commands import idempotency_keys as token_module
-from raftkv.kv.commands.cost import MAX_LEASE_KEYS
+from raftkv.kv.commands.cost import SHORT_WORK, most_leased
 from raftkv.kv.commands.operations import Put, Txn
 from raftkv.kv.machine.restore import initial_chunks
 from raftkv.server.environment import Intervals
@@ -106,7 +106,8 @@ def too_many_idempotency_keys(cluster: ScriptedCluster) -> None:
 @scenario()
 def too_many_keys_of_a_lease(cluster: ScriptedCluster) -> None:
     """A client attaches keys until that is rejected. The end of the lease must not delete more."""
-    leader, step = cluster.leader, MAX_LEASE_KEYS // 10
+    leader, most = cluster.leader, most_leased(SHORT_WORK)
+    leader.machine.work_limit, step = SHORT_WORK, most // 10
     lease = cluster.call(leader, lambda db, deadline: db.grant_lease(MINUTE_MS, deadline=deadline)).lease
 
     def attach(keys: range) -> None:
@@ -114,10 +115,10 @@ def too_many_keys_of_a_lease(cluster: ScriptedCluster) -> None:
         cluster.call(leader, lambda db, deadline: db.transact(command, deadline=deadline, adds_bytes=0))
 
     with suppress(TooCostly):
-        for first in range(0, 2 * MAX_LEASE_KEYS, step):
+        for first in range(0, 2 * most, step):
             attach(range(first, first + step))
     revoked = cluster.call(leader, lambda db, deadline: db.revoke_lease(lease, deadline=deadline))
-    assert revoked.deleted == MAX_LEASE_KEYS, f"a lease ends with {revoked.deleted} keys at one revision"
+    assert revoked.deleted == most, f"a lease ends with {revoked.deleted} keys at one revision"
 
 
 @scenario()

@@ -57,6 +57,7 @@ class Server:
         self.incarnation = 0
         self.answers: dict[Any, list[Any]] = {}
         self.alive = False
+        self.stops_after_a_slice = False  # of a large command, so that time can pass
         self.start()
 
     def start(self) -> None:
@@ -104,7 +105,7 @@ class Server:
                 self.answers.setdefault(ticket, []).append(answer)
             if ready.write is not None:
                 self.replica.node.persisted(ready.mark)
-            elif not self.replica.has_more:
+            elif not self.replica.has_more or (self.stops_after_a_slice and self.replica.is_within_entry):
                 return
 
     def take_snapshot(self) -> None:

@@ -24,6 +24,8 @@ class ApiLimits:
     max_backup_stall_ms: float = 30_000.0  # how long the client of a backup may read nothing
     max_backup_kept_bytes: int = 256 << 20  # for each backup, of rows that were changed meanwhile
     work_budget: int = MAX_WORK
+    max_txn_operations: int = 500  # compares and operations of all branches: they are parsed without a pause
+    max_read_items: int = 2_000  # of all ranges that a transaction or batch reads
     max_batch_operations: int = 10_000
     max_watches: int = 20_000  # at a time, including requests that wait for a change
     max_watch_stall_ms: float = 10_000.0  # how long a watching client may read nothing
@@ -31,13 +33,3 @@ class ApiLimits:
     allow_host: tuple[str, ...] = ()
     allow_origin: tuple[str, ...] = ()
     client_cert_auth: bool = False
-
-    @property
-    def max_txn_operations(self) -> int:
-        """Compares and operations of all branches. They are parsed without a pause."""
-        return min(self.work_budget // 16, 5_000)
-
-    @property
-    def max_read_items(self) -> int:
-        """Of all ranges that a transaction or batch reads."""
-        return min(self.work_budget // 4, 10_000)

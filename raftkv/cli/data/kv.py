@@ -5,11 +5,10 @@ Values are bytes: ``get`` writes exactly what ``put`` was given.
 
 from __future__ import annotations
 
-from contextlib import suppress
-from raftkv.errors import TooCostly
 import json
 import sys
 from collections.abc import Iterator, Mapping
+from contextlib import suppress
 from itertools import count as numbers
 from itertools import islice
 from typing import Any
@@ -39,6 +38,7 @@ from raftkv.cli.output import (
 )
 from raftkv.cli.progress import bar
 from raftkv.client.encoding import read_field
+from raftkv.errors import TooCostly
 
 PAGE_ITEMS = 100  # of up to 1 MiB each
 PAGE_KEYS = 1_000

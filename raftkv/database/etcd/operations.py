@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Sequence
-from contextlib import suppress
 from secrets import randbits
 from typing import Any, Protocol
 
@@ -13,18 +11,16 @@ from msgspec.structs import replace
 from raftkv.database.auth.permissions import Action
 from raftkv.database.auth.sessions import Session
 from raftkv.database.etcd import alarms
-from raftkv.database.etcd.held_rows import HeldRows, Hold
+from raftkv.database.etcd.held_rows import HeldRows
 from raftkv.database.etcd.versions import Versions
 from raftkv.database.executor import Executor
 from raftkv.database.large_requests import TimeSlice
 from raftkv.database.listing import RangeView, item_at
-from raftkv.database.rejections import rejection
-from raftkv.errors import CrossShard, Outcome, RaftkvError, TooCostly, TooLarge
+from raftkv.errors import CrossShard
 from raftkv.kv.commands.commands import Etcd, UserCommand
-from raftkv.kv.commands.cost import MAX_DELETED, BudgetExceeded, Work
+from raftkv.kv.commands.compare import row_holds
 from raftkv.kv.commands.etcd import (
     EtcdAlarm,
-    EtcdDelete,
     EtcdGrant,
     EtcdImport,
     EtcdOperation,
@@ -32,18 +28,16 @@ from raftkv.kv.commands.etcd import (
     EtcdStart,
     EtcdTxn,
 )
+from raftkv.kv.commands.operations import Compare
 from raftkv.kv.commands.results import EtcdResult, LeaseResult, TxnResult
 from raftkv.kv.machine.etcd.execution import SHARDED
-from raftkv.kv.machine.etcd.ranges import PAGE_ROWS, Pair, Selection, in_pages
-from raftkv.kv.machine.etcd.txn import Branch, Chosen, OpenEtcdTxn
+from raftkv.kv.machine.etcd.ranges import PAGE_ROWS, Selection, in_pages
 from raftkv.kv.machine.etcd_state import Phase
 from raftkv.kv.machine.machine import KvMachine
-from raftkv.kv.machine.txn import TxnFailed
 from raftkv.kv.store.history import Change
 from raftkv.kv.store.row import Item
 
 _MAX_SORTED = 10_000
-_MAX_PAGE_S, _MAX_PAUSE_S = 5.0, 0.02  # of a large deletion
 # Set in each lease id that a node chooses. CoreDNS takes the low 32 bits for the maximum TTL of a record.
 _LARGE_ID = 1 << 62 | 1 << 30
 
@@ -154,20 +148,13 @@ class EtcdOperations:
     async def read_txn(self, txn: EtcdTxn, held: HeldRows) -> Any:
         """The result of a transaction without writes, from this node's state."""
         self._keys.authorize(Etcd(txn))
-        machine, now, pace = self._machine, self._machine.store.revision, TimeSlice()
-        work = Work(machine.work_limit)
-        try:
-            chosen = OpenEtcdTxn(machine.store, machine.leases, machine.time_ms, work).choose(txn)
-        except TxnFailed as failure:
-            raise rejection(failure.result) from None
-        except BudgetExceeded:
-            raise TooCostly("the comparisons visit too many keys: narrow their ranges") from None
+        now, pace = self._machine.store.revision, TimeSlice()
 
-        async def run(operation: Chosen) -> EtcdResult | TxnResult:
-            if isinstance(operation, Branch):
-                return TxnResult(
-                    operation.succeeded, tuple([await run(each) for each in operation.operations]), now
-                )
+        async def run(operation: EtcdOperation) -> EtcdResult | TxnResult:
+            if isinstance(operation, EtcdTxn):
+                succeeded = all([await self._holds(each, now, pace) for each in operation.compares])
+                chosen = operation.then if succeeded else operation.otherwise
+                return TxnResult(succeeded, tuple([await run(each) for each in chosen]), now)
             assert isinstance(operation, EtcdRange)
             found = await self.read(
                 operation if operation.revision > 0 else replace(operation, revision=now), held
@@ -175,41 +162,26 @@ class EtcdOperations:
             await pace.step()
             return replace(found, revision=now)
 
-        return await run(chosen)
+        return await run(txn)
+
+    async def _holds(self, compare: Compare, revision: int, pace: TimeSlice) -> bool:
+        """As ``kv.commands.compare.range_holds``, but the store may change meanwhile."""
+        end = compare.key + b"\0" if compare.end is None else compare.end or None
+        view, bound, is_empty = self._keys.view(compare.key, end, revision), None, True
+        while True:
+            await pace.step()
+            rows, bound = await view.rows(PAGE_ROWS, bound, reverse=False)
+            for page in in_pages(rows):
+                if not all(row_holds(row, compare) for _, row in page):
+                    return False
+                is_empty = False
+                await pace.step()
+            if bound is None:
+                return not is_empty or row_holds(None, compare)
 
     async def write(self, operation: EtcdOperation, deadline: float, adds_bytes: int = 0) -> Any:
         """Apply ``operation``. Returns an ``EtcdResult`` or ``TxnResult``."""
         return await self._keys.execute(Etcd(operation), deadline=deadline, adds_bytes=adds_bytes)
-
-    async def delete(self, operation: EtcdDelete, deadline: float, hold: Hold) -> EtcdResult:
-        """Delete a range. If that is too costly for one revision, it takes several."""
-        with suppress(TooCostly, TooLarge):
-            whole: EtcdResult = await self.write(operation, deadline)
-            return whole
-        items: list[Pair] = []
-        count, limit, now = 0, MAX_DELETED // 2, asyncio.get_running_loop().time
-        try:
-            while True:
-                began_s = now()
-                try:
-                    page: EtcdResult = await self.write(
-                        replace(operation, limit=limit), began_s + _MAX_PAGE_S
-                    )
-                except (TooCostly, TooLarge):  # to return their values
-                    if limit := limit // 2:
-                        continue
-                    raise
-                count += page.count
-                hold(len(page.items), sum(len(item.value) for _, item in page.items))
-                items += page.items
-                if not page.more:
-                    return EtcdResult(page.revision, tuple(items), count)
-                await asyncio.sleep(min(now() - began_s, _MAX_PAUSE_S))  # or others wait for several pages
-        except RaftkvError as error:
-            if count:
-                detail = f"at least {count} keys were deleted, but perhaps not all: {error.detail}"
-                raise RaftkvError(detail, outcome=Outcome.UNKNOWN) from None
-            raise
 
     def last_compacted(self, start: bytes, end: bytes | None) -> list[Change] | None:
         """The changes of a range at the revision ``compacted``; None if this node doesn't have them."""

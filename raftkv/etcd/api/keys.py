@@ -33,6 +33,7 @@ from raftkv.kv.store.row import stored_key
 
 Span = tuple[bytes, bytes | None]
 
+MAX_OPERATIONS = 5_000  # of a transaction. etcd allows 128 in each list, and more in nested ones
 _STALE = Consistency("stale")
 _RELATIONS = dict(enumerate([Relation.EQUAL, Relation.GREATER, Relation.LESS, Relation.NOT_EQUAL]))
 _TARGETS = dict(
@@ -83,14 +84,14 @@ async def put(call: EtcdCall, request: Message) -> Fields:
 async def delete(call: EtcdCall, request: Message) -> Fields:
     operation = call.operation = _delete(request)
     await check_alarms(call, adds=False)
-    result = await call.database.etcd.delete(operation, call.deadline, call.hold)
+    result = await _counted(call, await call.database.etcd.write(operation, call.deadline))
     return await _response(call, operation, result, call.header(result.revision))
 
 
 @method("etcdserverpb.KV.Txn", "kv/txn")
 async def transact(call: EtcdCall, request: Message) -> Fields:
     parsed = _Parser(call)
-    operation = call.operation = parsed.txn(request)
+    operation = call.operation = await parsed.txn(request)
     if parsed.writes:
         call.check_write_size()
         if parsed.writes > 1:
@@ -127,10 +128,20 @@ async def write(call: EtcdCall, operation: EtcdOperation, adds_bytes: int) -> An
                 key, bytes(value), lease=0, with_previous=False
             ):  # a plain put costs every node less
                 return await database.put(key, value, deadline=call.deadline)
-        return await database.etcd.write(operation, call.deadline, adds_bytes)
+        return await _counted(call, await database.etcd.write(operation, call.deadline, adds_bytes))
     except QuotaExceeded:
         await raise_no_space(call)
         raise
+
+
+async def _counted(call: EtcdCall, result: Any) -> Any:
+    """Count the memory of a write's result. That of a read is counted as it is read."""
+    for each in getattr(result, "results", ()):
+        await _counted(call, each)
+    if items := getattr(result, "items", ()):
+        sizes = map(items.size_of, items.pages()) if isinstance(items, Selection) else map(_size_of, items)
+        call.count(len(items), sum(await TimeSlice().collect(sizes)))
+    return result
 
 
 def _refresh(call: EtcdCall, *, is_serializable: bool) -> Awaitable[Any]:
@@ -212,21 +223,23 @@ class _Parser:
     """Reads a transaction, and notes what all of its branches do."""
 
     def __init__(self, call: EtcdCall) -> None:
-        self._call = call
+        self._call, self._pace = call, TimeSlice()
         self.writes = self.adds_bytes = self._operations = 0
         self.serializable: set[bool] = set()  # of its ranges
 
-    def txn(self, request: Message, depth: int = 0) -> EtcdTxn:
+    async def txn(self, request: Message, depth: int = 0) -> EtcdTxn:
         self._operations += len(request.compare) + len(request.success) + len(request.failure)
-        if self._operations > self._call.context.limits.max_txn_operations or depth == MAX_DEPTH:
+        if self._operations > MAX_OPERATIONS or depth == MAX_DEPTH:
             raise invalid("too many operations in txn request")
         return EtcdTxn(
             [_compare(each) for each in request.compare],
-            [self._operation(each, depth) for each in request.success],
-            [self._operation(each, depth) for each in request.failure],
+            [await self._operation(each, depth) for each in request.success],
+            [await self._operation(each, depth) for each in request.failure],
         )
 
-    def _operation(self, request: Message, depth: int) -> EtcdOperation:
+    async def _operation(self, request: Message, depth: int) -> EtcdOperation:
+        if self._pace.is_due:
+            await self._pace.step()
         match request.WhichOneof("kind"):
             case "request_put":
                 operation = _put(request.request_put, self._call)
@@ -240,7 +253,7 @@ class _Parser:
                 self.serializable.add(request.request_range.serializable)
                 return _query(request.request_range)
             case "request_txn":
-                return self.txn(request.request_txn, depth + 1)
+                return await self.txn(request.request_txn, depth + 1)
             case _:
                 raise invalid("key not found")
 
@@ -302,10 +315,6 @@ async def _response(call: EtcdCall, operation: EtcdOperation, result: Any, heade
             responses.append({_RESPONSES[type(each)]: await _response(call, each, its, inner)})
         return {"header": header, "succeeded": result.succeeded, "responses": responses}
     items = result.items
-    if items and not isinstance(items, Selection):  # which was counted as it was read
-        call.count(
-            len(items), sum(await TimeSlice().collect(sum(map(_size_of, each)) for each in _pages(items)))
-        )
     call.count(1, 0)
     kvs = await _key_values(call, items)
     match operation:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from raftkv.kv.store.slices import SLICE_ROWS, Sliced, at_once, batched
 import operator
 from collections.abc import Callable, Iterable
 from typing import Any
@@ -10,6 +9,7 @@ from typing import Any
 from raftkv.kv.commands.cost import PAGE_ROWS, VISITED, Work, steps_of
 from raftkv.kv.commands.operations import Compare, Relation, Target
 from raftkv.kv.store.row import item_of, lease_of, unpack_header
+from raftkv.kv.store.slices import Sliced
 
 _COLUMNS: dict[int, Callable[[bytes], Any]] = {
     Target.VALUE: lambda row: item_of(row).value,

@@ -11,10 +11,10 @@ one is applied in slices (``kv/store/slices.py``).
 
 from __future__ import annotations
 
-from raftkv.kv.store.slices import SLICE_ROWS, Sliced, at_once, batched
 from collections.abc import Collection, Mapping
 
 from raftkv.kv.store.row import has_lease
+from raftkv.kv.store.slices import SLICE_ROWS
 
 MAX_WORK = 3_000_000  # steps per command, unless ``--work-budget`` differs: later writes wait for seconds
 SHORT_WORK = 8_000  # steps of a command that others hardly notice: 5 to 15 ms
@@ -81,8 +81,8 @@ def too_costly(limit: int, needed: int = 0) -> str:
     """
     needs = f"at least {needed} steps of work, and the limit is" if needed else "more work than the limit of"
     return (
-        f"the operation needs {needs} {limit} steps, which is enough to delete {deletion_limits(limit)}; more "
-        f"can be deleted in pages. It was not applied. {ADVICE}"
+        f"the operation needs {needs} {limit} steps, which is enough to delete {deletion_limits(limit)}; "
+        f"more can be deleted in pages. It was not applied. {ADVICE}"
     )
 
 

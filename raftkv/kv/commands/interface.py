@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-from raftkv.kv.store.slices import SLICE_ROWS, Sliced, at_once, batched
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from typing import Any, Protocol
 
 from raftkv.kv.commands.commands import BatchId
+from raftkv.kv.store.slices import Sliced
 
 
 @dataclass(slots=True)

@@ -160,7 +160,7 @@ class EtcdResult(_Result, frozen=True, tag=16):
     """The result of one of etcd's operations on keys."""
 
     revision: int
-    items: Pairs = ()  # that were read, replaced or deleted; a tuple, except for large reads
+    items: Pairs = ()  # that were read, replaced or deleted; a tuple, unless they are large
     count: int = 0  # keys in the range
     more: bool = False  # the limit has cut keys off
 
@@ -248,6 +248,8 @@ def _is_surely_large(result: Result) -> bool:
     left_bytes = MAX_KEPT_BYTES
     while parts and left_bytes >= 0:
         part = parts.pop()
+        if isinstance(part, EtcdResult) and not isinstance(part.items, tuple):
+            return True
         if isinstance(part, (bytes, tuple)):
             left_bytes -= len(part)  # each element takes a byte at least
         if isinstance(part, tuple):

@@ -11,7 +11,7 @@ only by its last row or result, which has been part of an entry before.
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
-from itertools import islice, takewhile
+from itertools import takewhile
 from typing import Any, NamedTuple
 
 from raftkv.kv.commands.idempotency_keys import KEPT_MS

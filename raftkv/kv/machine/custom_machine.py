@@ -5,7 +5,6 @@ same guest.
 
 from __future__ import annotations
 
-from raftkv.kv.store.slices import SLICE_ROWS, Sliced, at_once, batched
 from collections.abc import Callable, Iterator
 from typing import Protocol
 
@@ -16,6 +15,7 @@ from raftkv.kv.commands.results import CustomResult, Malformed, Result
 from raftkv.kv.machine.machine import KvMachine
 from raftkv.kv.machine.snapshot import Export, Restore
 from raftkv.kv.machine.state import State
+from raftkv.kv.store.slices import Sliced
 
 _MARK = "guest"
 _MAX_RESULT = (1 << 63) - 1

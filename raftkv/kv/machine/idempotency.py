@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from raftkv.kv.store.slices import SLICE_ROWS, Sliced, at_once, batched
 from collections.abc import Callable
 from typing import Any, cast
 
@@ -11,6 +10,7 @@ from raftkv.kv.commands.idempotency_numbers import ClientToken
 from raftkv.kv.commands.results import BatchResult, Objection, Reason, Rejected, Result, pack_for_retry
 from raftkv.kv.commands.stored_result import StoredResult
 from raftkv.kv.machine.state import State
+from raftkv.kv.store.slices import Sliced
 
 
 def execute_once(

@@ -6,8 +6,6 @@ node.
 
 from __future__ import annotations
 
-from raftkv.kv.store.slices import SLICE_ROWS, Sliced, at_once, batched
-from raftkv.kv.commands.cost import entry_steps
 from collections.abc import Callable, Sequence
 from typing import Protocol, assert_never
 
@@ -41,6 +39,7 @@ from raftkv.kv.commands.cost import (
     PLAIN,
     BudgetExceeded,
     Work,
+    entry_steps,
     revocation_steps,
     steps_of,
     too_costly,
@@ -76,6 +75,7 @@ from raftkv.kv.machine.txn import OpenTxn, TxnFailed, no_such_lease
 from raftkv.kv.store.fair_share import NO_USER
 from raftkv.kv.store.ordered import Bucket
 from raftkv.kv.store.row import item_of
+from raftkv.kv.store.slices import Sliced, at_once, batched
 from raftkv.kv.store.store import Write
 
 _FREED_BUCKETS = 8  # per batch; takes about half a millisecond
@@ -193,7 +193,9 @@ class KvMachine(State):
     def _find_gate(self) -> None:
         self._gate = self.etcd.last_import if self.etcd.last_import.is_running else self.shards
 
-    def _execute_all(self, commands: Sequence[Command | Malformed], work: Work | None = None) -> Sliced[list[Result]]:
+    def _execute_all(
+        self, commands: Sequence[Command | Malformed], work: Work | None = None
+    ) -> Sliced[list[Result]]:
         """Execute ``commands`` in order. ``work``: the budget of the ``Batch`` that contains them.
 
         Adjacent plain puts and deletes without a condition go to ``Store.put_all`` together.
@@ -313,10 +315,14 @@ class KvMachine(State):
         match command:
             case OnceForClient():
                 key: ClientToken | str = ClientToken(command.client, command.seq, command.low)
-                return (yield from execute_once(self, key, command.fingerprint, command.command, self._execute))
+                return (
+                    yield from execute_once(self, key, command.fingerprint, command.command, self._execute)
+                )
             case Once():
                 key = command.idempotency_key
-                return (yield from execute_once(self, key, command.fingerprint, command.command, self._execute))
+                return (
+                    yield from execute_once(self, key, command.fingerprint, command.command, self._execute)
+                )
             case AsUser():
                 self.user = command.user
                 result = yield from self._execute(command.command)

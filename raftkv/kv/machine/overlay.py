@@ -4,11 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterator
 from heapq import merge
-from operator import itemgetter
 
 from raftkv.kv.commands.cost import PAGE_ROWS
-from raftkv.kv.store.ordered import OrderedRows
-from raftkv.kv.store.slices import batched
+from raftkv.kv.store.slices import Sliced, batched
 from raftkv.kv.store.store import Row, Store
 
 Rows = dict[bytes, bytes]
@@ -41,6 +39,17 @@ class Overlay:
             del self.written[key]
             if self._store.row(key) is None:
                 del self.rows[key]
+
+    def count(self, start: bytes, end: bytes | None) -> Sliced[int]:
+        """The number of keys in a range. It visits all changes."""
+        store = self._store
+        count = store.count(start, end)
+        for number, some in enumerate(batched(self.rows.items(), 16 * store.slice_rows)):
+            if number:
+                yield
+            within = [pair for pair in some if start <= pair[0] and (end is None or pair[0] < end)]
+            count += sum([-1 if row is None else store.row(key) is None for key, row in within])
+        return count
 
     def pages(self, start: bytes, end: bytes | None, *, reverse: bool = False) -> Iterator[Page]:
         """The rows of a range in order. A page visits ``PAGE_ROWS``, so it is empty if all are hidden."""

@@ -7,10 +7,7 @@ Whatever visits a range works in slices (``kv/store/slices.py``).
 
 from __future__ import annotations
 
-from raftkv.kv.store.slices import SLICE_ROWS, Sliced, at_once, batched
-from raftkv.kv.commands.cost import PAGE_ROWS, most_leased
-from raftkv.kv.machine.overlay import Overlay, Page, Rows
-from collections.abc import Iterator, Iterable
+from collections.abc import Iterable, Iterator
 from itertools import islice
 from typing import assert_never
 
@@ -18,12 +15,14 @@ from raftkv.kv.commands.compare import range_holds, row_holds
 from raftkv.kv.commands.cost import (
     GRANT,
     MAX_READ_BYTES,
+    PAGE_ROWS,
     RANGE,
     REMOVED,
     TAKEN,
     VISITED,
     Work,
     deletion_steps,
+    most_leased,
     overlay_steps,
     steps_of,
     write_steps,
@@ -59,6 +58,7 @@ from raftkv.kv.commands.results import (
     Rejected,
     TxnResult,
 )
+from raftkv.kv.machine.overlay import Overlay, Page, Rows
 from raftkv.kv.store.claims import shard_of_row
 from raftkv.kv.store.fair_share import NO_USER, share_used_up
 from raftkv.kv.store.lease import MAX_LEASES, MIN_TTL_MS, Leases
@@ -71,6 +71,7 @@ from raftkv.kv.store.row import (
     unpack_header,
     without_value,
 )
+from raftkv.kv.store.slices import Sliced, batched
 from raftkv.kv.store.store import Row, Store, prefix_end
 
 MAX_DIGITS = 20
@@ -378,7 +379,9 @@ class OpenTxn:
         for compare in compares:
             key = compare.key
             if compare.end is None:
-                holds = row_holds(self._read(key) if compare.target == Target.VALUE else self._changes.row(key), compare)
+                holds = row_holds(
+                    self._read(key) if compare.target == Target.VALUE else self._changes.row(key), compare
+                )
             else:
                 self._work.spend(RANGE)
                 holds = yield from range_holds(self._pages(key, compare.end or None), compare, self._work)

@@ -15,7 +15,6 @@ its limit, and are fewer than that. Places are only ever added at the end, so it
 
 from __future__ import annotations
 
-from raftkv.kv.store.store import prefix_end
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from itertools import islice

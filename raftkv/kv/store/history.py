@@ -10,7 +10,6 @@ garbage collector visits the blocks, and each new tuple only once, because it do
 
 from __future__ import annotations
 
-from raftkv.kv.store.slices import SLICE_ROWS, Sliced, at_once, batched
 from bisect import bisect_left, bisect_right
 from collections import Counter, deque
 from collections.abc import Iterable, Iterator, Sequence
@@ -21,6 +20,7 @@ from typing import NamedTuple
 from zlib import crc32
 
 from raftkv.kv.store.row import MAX_REVISION, mod_revision_of
+from raftkv.kv.store.slices import batched
 
 Change = tuple[int, bytes, bytes | None, bytes | None]
 """(revision, key, old row, new row); None means that there is no row"""
@@ -188,7 +188,9 @@ class History:
             return
         self.compacted = revision
         last = takewhile(lambda change: change[0] == revision, self._from(revision))
-        self.last_compacted = [(revision, key, None, new) for _, key, _, new in islice(last, _MAX_LAST_COMPACTED)]
+        self.last_compacted = [
+            (revision, key, None, new) for _, key, _, new in islice(last, _MAX_LAST_COMPACTED)
+        ]
         if next(last, None) is not None:
             self.last_compacted = None
         while len(self._blocks) > 1 and self._blocks[0][-1][0] <= revision:
@@ -262,7 +264,9 @@ class History:
         at = max(0, bisect_right(self._firsts, revision) - 1)
         block = self._blocks[at]
         # NB: ``islice`` would visit all earlier changes of the block.
-        rest = map(block.__getitem__, range(bisect_left(block, revision, key=_REVISION) + skipped, len(block)))
+        rest = map(
+            block.__getitem__, range(bisect_left(block, revision, key=_REVISION) + skipped, len(block))
+        )
         return chain(rest, chain.from_iterable(islice(self._blocks, at + 1, None)))
 
     def changes_at(self, revision: int) -> list[Change]:

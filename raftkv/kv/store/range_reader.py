@@ -80,6 +80,11 @@ class RangeReader:
         self._seen, self._seen_of_next = self._store.revision, 0
         return True
 
+    @property
+    def changed_keys(self) -> int:
+        """How many keys of the range it has found to be changed since its revision."""
+        return len(self._former)
+
     def count(self) -> int:
         """The number of keys. Visits only a few keys at either end."""
         return self._store.count(self._start, self._end) - self._more

@@ -4,17 +4,13 @@ logs.
 
 from __future__ import annotations
 
-from raftkv.kv.store.slices import SLICE_ROWS, Sliced, at_once, batched
-from raftkv.kv.store.leased_keys import LeasedKeys
-from raftkv.kv.store.ordered import DraftRows
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass
-from heapq import merge
-from types import MappingProxyType
 
 from raftkv.kv.store.claim_order import PlaceOrder
 from raftkv.kv.store.history import Change, History
-from raftkv.kv.store.ordered import OrderedRows
+from raftkv.kv.store.leased_keys import LeasedKeys
+from raftkv.kv.store.ordered import DraftRows, OrderedRows
 from raftkv.kv.store.row import (
     FIRST_KEY,
     Item,
@@ -25,6 +21,7 @@ from raftkv.kv.store.row import (
     pack_row,
     unpack_header,
 )
+from raftkv.kv.store.slices import SLICE_ROWS, Sliced, batched
 from raftkv.kv.store.store_snapshot import StoreSnapshot
 
 __all__ = ["Item", "Page", "Store", "prefix_end"]
@@ -123,7 +120,9 @@ class Store:
             items.append((key, item))
         return Page(items, more=False)
 
-    def rows(self, start: bytes, end: bytes | None, *, reverse: bool = False) -> Iterator[tuple[bytes, bytes]]:
+    def rows(
+        self, start: bytes, end: bytes | None, *, reverse: bool = False
+    ) -> Iterator[tuple[bytes, bytes]]:
         """The rows of a range in order. The store must not change meanwhile."""
         return self._rows.descending(end, start) if reverse else self._rows.ascending(start, end)
 

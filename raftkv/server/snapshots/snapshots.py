@@ -15,7 +15,6 @@
 
 from __future__ import annotations
 
-from raftkv.errors import ShuttingDown
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
@@ -28,7 +27,7 @@ from raftkv.consensus.membership import encode_membership
 from raftkv.consensus.ready import Ready
 from raftkv.consensus.roles import Leader
 from raftkv.consensus.types import NO_SNAPSHOT, Entry, Index, SnapshotMeta
-from raftkv.errors import SnapshotFailed, StartError
+from raftkv.errors import ShuttingDown, SnapshotFailed, StartError
 from raftkv.kv.commands.interface import Exporting
 from raftkv.server.bootstrap.start import Start
 from raftkv.server.environment import NodeCore, Worker

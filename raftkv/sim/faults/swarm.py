@@ -9,12 +9,12 @@ the other seeds stay as they are.
 
 from __future__ import annotations
 
-from raftkv.kv.store.slices import SLICE_ROWS, Sliced, at_once, batched
 from dataclasses import replace
 from random import Random
 
 from raftkv.consensus.types import Limits, Timing
 from raftkv.kv.commands.cost import MAX_WORK, RANGE
+from raftkv.kv.store.slices import SLICE_ROWS
 from raftkv.replica.waiting import ReplicaLimits
 from raftkv.sim.world.plan import FAULTS, FeaturesPlan, NetworkPlan, Plan, SnapshotPlan
 

@@ -2,10 +2,6 @@
 
 from __future__ import annotations
 
-from raftkv.kv.commands.commands import BatchId
-from raftkv.kv.store.slices import SLICE_ROWS, Sliced, at_once, batched
-from copy import deepcopy
-from raftkv.kv.commands.commands import decode_batch
 from collections import deque
 from collections.abc import Callable, Sequence
 from typing import Protocol
@@ -15,8 +11,10 @@ from raftkv.consensus.ready import Ready
 from raftkv.consensus.roles import Follower, Leader
 from raftkv.consensus.types import InvariantBroken, SnapshotMeta
 from raftkv.errors import RaftkvError, StartError
+from raftkv.kv.commands.commands import BatchId
 from raftkv.kv.commands.interface import Applied
 from raftkv.kv.machine.machine import KvMachine
+from raftkv.kv.store.slices import Sliced
 from raftkv.replica.replica import Replica
 from raftkv.replica.waiting import Answer
 from raftkv.server.runtime import NodeRuntime

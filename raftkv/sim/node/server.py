@@ -169,7 +169,9 @@ class SimServer:
         self.machine = CheckedMachine(self._applied)
         self.setup.prepare(self.machine)
         sizes = self.context.plan.features.slice_rows
-        self.machine.store.slice_rows = sizes[(self.process + int.from_bytes(self.name.encode())) % len(sizes)]
+        self.machine.store.slice_rows = sizes[
+            (self.process + int.from_bytes(self.name.encode())) % len(sizes)
+        ]
         work_limit = self.context.world.random.choice(self.context.plan.features.work_limits)
         self.durable.is_being_repaired |= config.repair and not can_start
         can_start = can_start and not self.durable.is_being_repaired

@@ -5,12 +5,12 @@ The trace begins with the plan, so renaming a field or a kind of fault changes t
 
 from __future__ import annotations
 
-from raftkv.kv.store.slices import SLICE_ROWS, Sliced, at_once, batched
 from dataclasses import dataclass, field
 from random import Random
 
 from raftkv.consensus.types import Limits, Membership, NodeId, Timing
 from raftkv.kv.commands.cost import MAX_WORK
+from raftkv.kv.store.slices import SLICE_ROWS
 from raftkv.replica.waiting import ReplicaLimits
 from raftkv.server.environment import Intervals
 

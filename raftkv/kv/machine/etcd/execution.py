@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from raftkv.kv.store.slices import SLICE_ROWS, Sliced, at_once, batched
 from typing import assert_never
 
 from raftkv.kv.commands.cost import Work
@@ -24,6 +23,7 @@ from raftkv.kv.machine.etcd.txn import OpenEtcdTxn
 from raftkv.kv.machine.etcd_state import MAX_ALARMS, MAX_LOGINS, Login
 from raftkv.kv.machine.state import State
 from raftkv.kv.machine.txn import malformed
+from raftkv.kv.store.slices import Sliced
 
 SHARDED = "etcd's API needs a store with one group, because etcd has one global revision: this one is sharded"
 

@@ -8,13 +8,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from itertools import islice
+from collections.abc import Iterator, Sequence
 from typing import NamedTuple, assert_never
 
 from raftkv.kv.commands.cost import (
     CHANGED,
     OPERATION,
+    PAGE_ROWS,
     RANGE,
     TAKEN,
     VISITED,
@@ -23,16 +23,17 @@ from raftkv.kv.commands.cost import (
     write_steps,
 )
 from raftkv.kv.commands.etcd import EtcdDelete, EtcdOperation, EtcdPut, EtcdRange, EtcdTxn
-from raftkv.kv.commands.results import EtcdResult, Reason, TxnResult
-from raftkv.kv.machine.etcd.ranges import Pair, Selection
+from raftkv.kv.commands.results import EtcdResult, Pairs, Reason, TxnResult
+from raftkv.kv.machine.etcd.ranges import Selection, in_pages
+from raftkv.kv.machine.overlay import Page, Rows
 from raftkv.kv.machine.txn import OpenTxn, TxnFailed
 from raftkv.kv.store.history import Compacted
+from raftkv.kv.store.range_reader import CATCH_UP_CHANGES, RangeReader
 from raftkv.kv.store.row import item_of, with_sub_revision
-from raftkv.kv.store.store import Overlay, Row
+from raftkv.kv.store.slices import Sliced
 
-_PAGE_ROWS = 16  # they are read before their cost is known
-_PAGE_CHANGES = 512
-_ROUNDED_CHANGES = 16  # they are paid for in multiples of this
+_COPIED_BYTES = 4 << 10  # of a result. A larger one refers to its rows, so it needs no limit
+_ALL = EtcdRange(b"", None)
 
 
 class Branch(NamedTuple):
@@ -48,18 +49,21 @@ Chosen = EtcdPut | EtcdDelete | EtcdRange | Branch
 class OpenEtcdTxn(OpenTxn):
     """``run(choose(operation))``, then ``commit``."""
 
-    def choose(self, operation: EtcdOperation, *, is_nested: bool = False) -> Chosen:
+    def choose(self, operation: EtcdOperation, *, is_nested: bool = False) -> Sliced[Chosen]:
         """``operation`` with its comparisons decided."""
         match operation:
             case EtcdTxn():
                 self._work.spend(OPERATION * len(operation.compares))
-                succeeded = all(map(self._compare, operation.compares))
+                succeeded = yield from self._all_hold(operation.compares)
                 chosen = operation.then if succeeded else operation.otherwise
                 self._work.spend(OPERATION * len(chosen))
-                return Branch(succeeded, [self.choose(each, is_nested=True) for each in chosen])
+                decided = []
+                for each in chosen:
+                    decided.append((yield from self.choose(each, is_nested=True)))
+                return Branch(succeeded, decided)
             case EtcdPut(key, value, lease):
                 # Of several errors, the same one as in etcd.
-                is_missing = None in (value, lease) and self._row(key) is None
+                is_missing = None in (value, lease) and self._changes.row(key) is None
                 if lease and not (is_missing and is_nested):
                     self._require_lease(lease)
                 if is_missing:
@@ -70,21 +74,27 @@ class OpenEtcdTxn(OpenTxn):
             case _:
                 assert_never(operation)
 
-    def run(self, chosen: Chosen) -> EtcdResult | TxnResult:
+    def run(self, chosen: Chosen) -> Sliced[EtcdResult | TxnResult]:
         match chosen:
             case EtcdPut():
-                return self._set(chosen.key, chosen.value, chosen.lease, chosen.with_previous)
+                return (yield from self._set(chosen.key, chosen.value, chosen.lease, chosen.with_previous))
             case EtcdDelete():
-                return self._delete(chosen.start, chosen.end, chosen.with_previous, chosen.limit)
+                return (yield from self._delete(chosen.start, chosen.end, chosen.with_previous))
             case EtcdRange():
-                return self._select(chosen)
+                return (yield from self._select(chosen))
             case Branch():
-                return TxnResult(chosen.succeeded, tuple(map(self.run, chosen.operations)), self.revision)
+                results = []
+                for each in chosen.operations:
+                    results.append((yield from self.run(each)))
+                    yield from self._work.pause()
+                return TxnResult(chosen.succeeded, tuple(results), self.revision)
             case _:
                 assert_never(chosen)
 
-    def _set(self, key: bytes, value: bytes | None, lease: int | None, with_previous: bool) -> EtcdResult:
-        previous = self._returned([key]) if with_previous else ()
+    def _set(
+        self, key: bytes, value: bytes | None, lease: int | None, with_previous: bool
+    ) -> Sliced[EtcdResult]:
+        previous = (yield from self._returned(self._rows_of(key))) if with_previous else ()
         content_type = None
         if value is None or lease is None:
             if (row := self._read(key)) is None:
@@ -92,77 +102,79 @@ class OpenEtcdTxn(OpenTxn):
             item = item_of(row)
             lease = item.lease if lease is None else lease
             if value is None:
+                self._take_room(len(item.value))  # every node copies it
                 value, content_type = item.value, item.content_type
         sub_revision = len(self._changes)
         if lease:
             self._join_lease(lease)
         self._work.spend(write_steps(value))
         self._write(key, value, content_type, lease)
-        if sub_revision and (row := self._changes[key]):
-            self._changes[key] = with_sub_revision(row, sub_revision)
+        if sub_revision and (row := self._changes.row(key)):
+            self._changes.put(key, with_sub_revision(row, sub_revision))
         return EtcdResult(self.revision, previous)
 
     def _no_such_key(self) -> TxnFailed:
         return TxnFailed(self._rejected(Reason.NO_SUCH_KEY, "there is no such key"))
 
-    def _delete(self, start: bytes, end: bytes | None, with_previous: bool, limit: int) -> EtcdResult:
+    def _delete(self, start: bytes, end: bytes | None, with_previous: bool) -> Sliced[EtcdResult]:
         if end == start + b"\0":
             self._work.spend(CHANGED)
-            keys, has_more = [start] if self._row(start) else [], False
+            self._changes.remove(rows := self._rows_of(start))
         else:
             self._work.spend(RANGE)
-            keys, has_more = self._keys_to_delete(start, end, limit or None)
-        previous = self._returned(keys) if with_previous else ()
-        self._remove_all(keys)
-        return EtcdResult(self.revision, previous, len(keys), has_more)
+            rows, _ = yield from self._delete_range(start, end)
+        previous = (yield from self._returned(rows)) if with_previous else ()
+        return EtcdResult(self.revision, previous, len(rows))
 
-    def _returned(self, keys: list[bytes]) -> tuple[Pair, ...]:
-        """Those of ``keys`` that exist, with their items."""
-        self._work.spend((VISITED + TAKEN) * len(keys))
-        rows = [(key, row) for key in keys if (row := self._row(key)) is not None]
-        self._take_room(sum([len(key) + len(row) for key, row in rows]))
-        return tuple([(key, item_of(row)) for key, row in rows])
+    def _rows_of(self, key: bytes) -> Rows:
+        return {} if (row := self._changes.row(key)) is None else {key: row}
 
-    def _select(self, query: EtcdRange) -> EtcdResult:
-        store, selection, start, end = self._store, Selection(query), query.start, query.end
-        overlay = self._rows_at(query) if query.revision > 0 else self._changes
-        self._work.spend(OPERATION)
-        if end == start + b"\0":
-            row = overlay[start] if start in overlay else store.row(start)
-            count, rows = int(row is not None), iter([] if row is None else [(start, row)])
+    def _returned(self, rows: Rows) -> Sliced[Pairs]:
+        return self._fill(Selection(_ALL), in_pages(rows.items()))
+
+    def _select(self, query: EtcdRange) -> Sliced[EtcdResult]:
+        selection, start, end = Selection(query), query.start, query.end
+        self._work.spend(OPERATION if end == start + b"\0" else OPERATION + RANGE)
+        if query.revision > 0:
+            reader = yield from self._reader_at(query)
+            count, pages = reader.count(), _pages_of(reader, reverse=selection.is_reversed)
+        elif end == start + b"\0":
+            count, pages = len(rows := self._rows_of(start)), in_pages(rows.items())
         else:
-            self._work.spend(RANGE)
-            self._begin_range()
-            is_now = query.revision <= 0  # then all hidden keys are in the store: there may be a thousand
-            count = store.count(start, end) + sum(
-                -1 if row is None and is_now else (row is not None) - (store.row(key) is not None)
-                for key, row in overlay.items()
-                if start <= key and (end is None or key < end)
-            )
-            rows = store.rows(start, end, reverse=selection.is_reversed, overlay=overlay)
-        while page := list(islice(rows, min(selection.wanted, _PAGE_ROWS))):
-            self._work.spend((VISITED + TAKEN) * len(page) + steps_of(sum([len(row) for _, row in page])))
-            self._take_room(selection.size_of(selection.add(page)))
-        return EtcdResult(self.revision, tuple(selection), count, selection.has_more)
+            pages = self._pages(start, end, reverse=selection.is_reversed)
+            count = yield from self._changes.count(start, end)
+        items = yield from self._fill(selection, pages)
+        return EtcdResult(self.revision, items, count, selection.has_more)
 
-    def _rows_at(self, query: EtcdRange) -> Overlay:
-        """The rows at the query's revision of those of its keys that have changed since."""
+    def _fill(self, selection: Selection, pages: Iterator[Page]) -> Sliced[Pairs]:
+        size_bytes = 0
+        while (wanted := selection.wanted) and (page := next(pages, None)) is not None:
+            for rows in in_pages(page[:wanted]):
+                page_bytes = selection.size_of(selection.add(rows))
+                self._work.spend((VISITED + TAKEN) * len(rows) + steps_of(page_bytes))
+                size_bytes += page_bytes
+            yield from self._work.pause(PAGE_ROWS)
+        return tuple(selection) if size_bytes <= _COPIED_BYTES else selection
+
+    def _reader_at(self, query: EtcdRange) -> Sliced[RangeReader]:
         if query.revision > self._store.revision:
             raise TxnFailed(self._rejected(Reason.FUTURE_REVISION, "the revision doesn't exist yet"))
-        try:
-            changes = self._store.changes_since(query.revision)
-        except Compacted as error:
-            raise TxnFailed(self._rejected(Reason.COMPACTED, str(error))) from None
-        rows: dict[bytes, Row] = {}
-        start, end = query.start, query.end
-        while page := list(islice(changes, _PAGE_CHANGES)):
-            known = len(rows)
-            for _, key, old, _ in [
-                each for each in page if start <= each[1] and (end is None or each[1] < end)
-            ]:
-                rows.setdefault(key, old)
-            steps = overlay_steps(len(page) + -len(page) % _ROUNDED_CHANGES) + VISITED * (len(rows) - known)
-            if steps > self._work.left:
-                raise self._work.exhausted()
-            self._work.spend(steps)
-        return rows
+        reader, is_ready = RangeReader(self._store, query.revision, query.start, query.end), False
+        while not is_ready:
+            self._work.spend(overlay_steps(CATCH_UP_CHANGES))
+            known = reader.changed_keys
+            try:
+                is_ready = reader.catch_up()
+            except Compacted as error:
+                raise TxnFailed(self._rejected(Reason.COMPACTED, str(error))) from None
+            self._work.spend(TAKEN * (reader.changed_keys - known))
+            yield from self._work.pause()
+        return reader
+
+
+def _pages_of(reader: RangeReader, *, reverse: bool) -> Iterator[Page]:
+    page, rest = reader.rows(PAGE_ROWS, None, reverse=reverse)
+    yield page
+    while rest is not None:
+        page, rest = reader.rows(PAGE_ROWS, rest, reverse=reverse)
+        yield page
