@@ -846,7 +846,7 @@ class AsyncClient(BaseClient):
             timeout: The time limit in seconds, for all attempts together. None means the client's.
 
         Returns:
-            The id and the TTL of the lease. Up to 2,000 keys can be attached to it.
+            The id and the TTL of the lease. By default, up to 750,000 keys can be attached to it.
 
         Raises:
             LeaseExists: A lease with this ``id`` exists already.

@@ -99,7 +99,7 @@ class Delete:
 class DeleteRange:
     """An operation that deletes a range of keys. Its result is a ``DeleteResult``.
 
-    By default, the range can have about 1,300 keys, or 550 if they have leases or TTLs.
+    By default, the range can have about 500,000 keys, or 210,000 if they have leases or TTLs.
 
     Attributes:
         prefix: Delete the keys that begin with it. "" means all keys.

@@ -13,6 +13,7 @@ from dataclasses import replace
 from itertools import pairwise
 from pathlib import Path
 from typing import Any
+from unittest.mock import AsyncMock
 
 import pytest
 
@@ -254,7 +255,9 @@ def test_a_fault_on_the_way_is_no_end(
     """The head is gone by then: a problem document would look like a part of the backup."""
     fill(node, 3_000)
     left = [None] * 5
-    monkeypatch.setattr(node.service, "backup", lambda: Watched(node.service.machine, left.pop))
+    monkeypatch.setattr(
+        node.service, "backup", AsyncMock(return_value=Watched(node.service.machine, left.pop))
+    )
     with asked(node) as answer:
         assert answer.status == 200
         cut_off(answer)
@@ -276,7 +279,9 @@ def test_each_piece_has_a_pass_of_the_event_loop_of_its_own(
             loop_thread.loop.call_soon(count)
 
     monkeypatch.setattr(
-        node.service, "backup", lambda: Watched(node.service.machine, lambda: at.append(passes))
+        node.service,
+        "backup",
+        AsyncMock(return_value=Watched(node.service.machine, lambda: at.append(passes))),
     )
     loop_thread.loop.call_soon_threadsafe(count)
     with asked(node) as answer:

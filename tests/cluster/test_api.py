@@ -143,19 +143,19 @@ async def a_full_store(api: Api) -> None:
 
 async def test_the_work_budget_is_that_of_the_node_that_is_asked(tmp_path: Path) -> None:
     async with running(tmp_path) as cluster:
-        generous, usual, large = cluster.nodes
+        strict, usual, large = cluster.nodes
         for node, options in (
-            (generous, ["--work-budget", "30000"]),
-            (large, ["--max-value-bytes", str(9 << 20)]),
+            (strict, ["--work-budget", "8000"]),
+            (large, ["--work-budget", "8000", "--max-value-bytes", str(9 << 20)]),
         ):
             await node.terminate()
             node.options = options
             node.start()
             await cluster.caught_up(node)
-        txn = {"then": [{"put": {"key": f"k{number}", "value": "v"}} for number in range(1_000)]}
-        assert (await cluster.request("POST", usual, "/v1/txn", json=txn)).status == 413
-        assert (await cluster.request("POST", generous, "/v1/txn", json=txn)).status == 200
-        assert len(await cluster.items(usual, "k")) == 1_000
+        txn = {"then": [{"put": {"key": f"k{number}", "value": "v"}} for number in range(500)]}
+        assert (await cluster.request("POST", strict, "/v1/txn", json=txn)).status == 413
+        assert (await cluster.request("POST", usual, "/v1/txn", json=txn)).status == 200
+        assert len(await cluster.items(strict, "k")) == 500
         put = await cluster.request(
             "PUT", large, "/v1/kv/large?ttl=1m&timeout=30s", data=BytesIO(bytes(9 << 20))
         )

@@ -113,6 +113,7 @@ class Deployment:
         for node in nodes:
             node.group = name
             node.settings = {"request_timeout_ms": DEADLINE_S * 1000, "drain_ms": 500}
+            node.settings["work_budget"] = 10_000  # so that a transaction can exceed it
             if self.configuration.api == Api.EMBEDDED:
                 (node.program_port,) = free_ports(1)
             if self.configuration.is_secured:

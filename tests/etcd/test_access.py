@@ -169,10 +169,13 @@ def test_a_lease_is_checked_once(node: RestNode, rpc: Grpc, monkeypatch: pytest.
     rpc("LeaseGrant", **LEASE)
     rpc("AuthEnable")
     log_in(rpc, "writer")
-    checked: list[int] = []
-    monkeypatch.setattr(node.service.database, "leased_keys", lambda lease: checked.append(lease) or [])
+    checked: list[tuple[object, ...]] = []
+    monkeypatch.setattr(node.service.database, "leased_keys", lambda *keys: checked.append(keys) or [])
     rpc("Txn", success=[{"request_put": {"key": b"k%d" % at, "lease": 1}} for at in range(9)])
-    assert checked == [1]
+    assert len(checked) == len(set(checked)) > 0
+    assert not [start for _, start, end in checked if start <= b"k1" < (end or b"z")], (
+        "nor its permitted keys"
+    )
 
 
 def test_logins_in_quick_succession_enter_the_log_once(node: RestNode, rpc: Grpc) -> None:

@@ -164,15 +164,14 @@ def test_fragments(node: RestNode, rpc: Grpc) -> None:
         ] == expected
 
 
-@pytest.mark.parametrize(("keys", "revisions"), [(1_300, 1), (3_500, 7)])
-def test_large_ranges(node: RestNode, gateway: Server, rpc: Grpc, keys: int, revisions: int) -> None:
-    fill(node, keys)
+def test_large_ranges(node: RestNode, gateway: Server, rpc: Grpc) -> None:
+    fill(node, keys := 3_500)
     newest_first = {"request_range": ALL | {"sort_target": "MOD", "sort_order": "DESCEND"}}
     found = rpc("Txn", success=[newest_first]).responses[0].response_range
     assert [int(each.key) for each in found.kvs] == list(reversed(range(keys)))
     assert len(gateway.call("kv/range", **ALL)["kvs"]) == keys
     deleted = rpc("DeleteRange", **ALL)
-    assert (deleted.deleted, deleted.header.revision) == (keys, found.header.revision + revisions)
+    assert (deleted.deleted, deleted.header.revision) == (keys, found.header.revision + 1)
 
 
 def test_requests_are_limited(rpc: Grpc) -> None:

@@ -25,7 +25,7 @@ ROWS = {
         "kv/test_etcd.py::test_an_imported_history_may_be_longer_for_a_while",
     ],
     "deleting a range": ["kv/test_etcd.py::test_the_documented_numbers_of_keys_are_deleted_at_once"],
-    "transactions": ["etcd/test_limits.py::test_a_transaction_that_cannot_fit_does_not_enter_the_log"],
+    "transactions": ["etcd/test_limits.py::test_the_documented_limits_of_a_transaction"],
     "keys of one lease": ["kv/test_work.py::test_a_lease_has_no_more_keys_than_can_go_at_once"],
     "a transaction that puts and deletes the same key": ["test_a_revision_changes_a_key_once"],
     "keys that are written or watched": [

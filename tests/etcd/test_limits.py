@@ -295,6 +295,7 @@ def test_each_message_counts_as_a_request(
     assert len(admitted) == 110
 
 
+@pytest.mark.parametrize("node", [{"work_budget": 8_000}], indirect=True)
 def test_a_transaction_that_cannot_fit_does_not_enter_the_log(node: RestNode, rpc: Grpc) -> None:
     deletes = [{"request_delete_range": {"key": b"%d" % number}} for number in range(334)]
     assert rpc("Txn", success=deletes[1:]).succeeded
@@ -303,3 +304,20 @@ def test_a_transaction_that_cannot_fit_does_not_enter_the_log(node: RestNode, rp
     with fails("INVALID_ARGUMENT", "8016 steps"):
         rpc("Txn", success=deletes)
     assert node.service.seq == proposed
+
+
+def test_the_documented_limits_of_a_transaction(node: RestNode, rpc: Grpc) -> None:
+    deletes = [{"request_delete_range": {"key": b"%d/" % n, "range_end": b"%d0" % n}} for n in range(5_001)]
+    assert rpc("Txn", success=deletes[1:]).succeeded
+    with fails("INVALID_ARGUMENT", "too many operations"):
+        rpc("Txn", success=deletes)
+    for number in range(9):
+        node.store.put(b"k%d" % number, bytes(1 << 20), None)
+    kept = [{"request_put": {"key": b"k%d" % number, "ignore_value": True}} for number in range(9)]
+    assert rpc("Txn", success=kept[1:]).succeeded
+    with fails("INVALID_ARGUMENT", "8388608 bytes"):
+        rpc("Txn", success=kept)
+    keys = {"key": b"k", "range_end": b"l"}
+    both = [{"request_range": keys}, {"request_delete_range": keys | {"prev_kv": True}}]
+    read, deleted = rpc("Txn", success=both).responses
+    assert len(read.response_range.kvs) == len(deleted.response_delete_range.prev_kvs) == 9, "of any size"

@@ -179,15 +179,18 @@ def test_a_range_counts_with_the_changes_of_its_transaction_or_at_its_revision()
 
 @pytest.mark.parametrize(
     ("keys", "ttl_ms", "with_previous"),
-    [(1_300, 0, False), (550, 1_000, False), (850, 0, True), (450, 1_000, True)],
+    [(4_950, 0, False), (2_100, 1_000, False), (3_300, 0, True), (1_750, 1_000, True)],
 )
 def test_the_documented_numbers_of_keys_are_deleted_at_once(
     keys: int, ttl_ms: int, with_previous: bool
 ) -> None:
+    """A hundredth of them, with a hundredth of the budget."""
     driven = Driven()
-    for number in range(keys):
+    driven.machine.work_limit //= 100
+    for number in range(keys + 100):
         driven.do(encode_put(b"session/%05d" % number, b"", ttl_ms=ttl_ms))
-    assert driven.do(encoded(EtcdDelete(b"s", b"t", with_previous))).count == keys
+    assert driven.do(encoded(EtcdDelete(b"s", b"t", with_previous))).reason == Reason.TOO_COSTLY
+    assert driven.do(encoded(EtcdDelete(b"session/00100", b"t", with_previous))).count == keys
 
 
 def test_only_accounts_change_during_an_import_and_take_no_revision() -> None:

@@ -25,6 +25,10 @@ QUICK = {
     "scrubbing replaces no files": 0,
 }
 IN_DEPTH = {
+    "slices change the rows that readers see": 8,
+    "slices change the leases that readers see": 14,
+    "a key's lease is visible without it": 14,
+    "a snapshot begins between two slices": 8,
     "each node goes by its own work limit": 3,
     "promises leave before the fsync": 0,
     "promises overtake earlier writes": 0,

@@ -53,6 +53,7 @@ OPTIONS = (
     *("--segment-bytes", str(256 << 10)),
     *("--snapshot-bytes", str(256 << 10), "--snapshot-margin-bytes", str(16 << 10)),
     *("--history-changes", "100000"),  # the whole round: it is read at the end
+    *("--work-budget", "40000"),  # costly commands take ten slices, and then exceed it
     *("--max-connections", str(MAX_CONNECTIONS)),
 )
 VERIFY_TIMEOUT_S = 300.0

@@ -227,7 +227,7 @@ async def test_watches_and_exports_show_only_clients_keys(
         await client.users.set("ada")
         await client.put("\0", "")
         assert (await anext(events)).key == "\0"
-    with closing(nodes[0].database.backup()) as backup:
+    with closing(await nodes[0].database.backup()) as backup:
         (path := tmp_path / "backup").write_bytes(b"".join(backup))
     exported = []
     with path.open("rb") as file:

@@ -86,7 +86,7 @@ async def _contents(configs: list[Config]) -> dict[str, Content]:
 
 async def _content_of(node: Node, config: Config) -> Content:
     path = config.data_dir.with_suffix(".snap")
-    backup = node.database.backup()
+    backup = await node.database.backup()
     try:
         with path.open("wb") as file:
             for piece in backup:

@@ -220,9 +220,9 @@ def _memory(ctx: click.Context, parameter: click.Parameter, value: int) -> int:
 @click.option("--max-request-bytes", type=size, default=3 << 19, help="Maximum size of a request.")
 @click.option(
     "--work-budget",
-    default=8_000,
-    help="Reject transactions that cost more than this. A small put costs about 24, a large one more. "
-    "From 8000 to 100000: raising it lets large transactions delay other requests.",
+    default=3_000_000,
+    help="Reject writes that cost more than this. Deleting a key of a range costs 6, a small put about 24. "
+    "From 8000 to 10000000: other writes wait for a large one.",
 )
 @click.option(
     "--quota-bytes",

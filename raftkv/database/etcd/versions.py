@@ -12,6 +12,7 @@ from raftkv.database.large_requests import TimeSlice
 from raftkv.errors import TooManyRequests
 from raftkv.kv.machine.machine import KvMachine
 from raftkv.kv.store.row import FIRST_KEY, client_key, revisions_of
+from raftkv.kv.store.slices import SLICE_ROWS, batched
 
 _RUN_ROWS = 1_500  # sorted at once
 
@@ -23,7 +24,7 @@ class Versions:
         history = machine.store.history
         self.revision, self.compacted = machine.store.revision, history.compacted
         self.leases = machine.leases.rows()
-        self._blocks = [changes for _, changes in history.blocks()]
+        self._blocks = [some for _, changes in history.blocks() for some in batched(changes, SLICE_ROWS)]
         self._runs: list[list[tuple[int, int, bytes, bytes]]] = [[]]  # the rows at the compaction
         self._replaced: dict[bytes, int] = {}  # when those were changed that were
 

@@ -190,12 +190,12 @@ class DraftRows(OrderedRows):
         self._len = original._len
         self._firsts, self._is_sorted = original._firsts.copy(), original._is_sorted.copy()
         self._buckets = original._buckets.copy()
-        self._shared = set(map(id, self._buckets))  # NB: if an id is reused, that only costs a copy
+        self._original = original
 
     def bucket(self, key: bytes) -> Bucket:
         at = bisect_right(self._firsts, key) - 1
-        if (shared := id(self._buckets[at])) in self._shared:
-            self._shared.remove(shared)
+        # NB: if a reader has sorted a bucket, the original has a new one, and the old one is only ours.
+        if self._buckets[at] is self._original.bucket(key):
             self._buckets[at] = self._buckets[at].copy()
         return self._buckets[at]
 
