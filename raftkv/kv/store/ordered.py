@@ -208,6 +208,6 @@ class DraftRows(OrderedRows):
         return super().remove(key)
 
     def remove_all(self, keys: Sequence[bytes]) -> list[bytes | None]:
-        for key in keys:
+        for key in {bisect_right(self._firsts, key): key for key in keys}.values():  # one of each bucket
             self.bucket(key)
         return super().remove_all(keys)
