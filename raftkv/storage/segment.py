@@ -27,7 +27,7 @@ TEMPORARY_SUFFIX = ".tmp"
 EXIT_DAMAGED, EXIT_INVARIANT, EXIT_UNUSABLE, EXIT_DISK, EXIT_CONFIG = 65, 70, 73, 74, 78
 
 _MAGIC = b"raftkvWL"
-FORMAT_VERSION = 2  # of segments and snapshots
+FORMAT_VERSION = 3  # of segments and snapshots
 # magic, version, cluster id, segment number, first index, first batch, salt, length of the node id, node id
 _FIELDS = struct.Struct("<8sI8sQQQIB64s")
 _MAX_NODE_ID_BYTES = 64

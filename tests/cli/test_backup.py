@@ -299,10 +299,10 @@ def test_a_truncated_file_is_refused_with_the_place(command: str, file: Path, tm
 @pytest.mark.parametrize("command", ["restore", "verify"])
 def test_a_newer_version_is_refused(command: str, file: Path, tmp_path: Path) -> None:
     data = bytearray(file.read_bytes())
-    data[8] = 3
+    data[8] = 4
     data[508:512] = google_crc32c.value(bytes(data[:508])).to_bytes(4, "little")
     file.write_bytes(data)
-    refused(file, "format version 3 was written by a newer version", command, tmp_path)
+    refused(file, "format version 4 was written by a newer version", command, tmp_path)
     encoder = SnapshotEncoder(OWNER, BACKED_UP)
     machine = msgpack.packb([MACHINE_VERSION + 1, 0, 0, 0])
     file.write_bytes(b"".join([encoder.begin(b""), encoder.chunk(machine), encoder.end()]))

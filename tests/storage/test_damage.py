@@ -329,8 +329,8 @@ def test_a_newer_version_s_files_are_refused_as_such() -> None:
 @pytest.mark.parametrize(
     ("at", "new", "message", "exit_code"),
     [
-        (8, b"\1", "format version 1 was written by an older build", 78),
-        (8, b"\3", "format version 3 was written by a newer version", 78),
+        (8, b"\2", "format version 2 was written by an older build", 78),
+        (8, b"\4", "format version 4 was written by a newer version", 78),
         (0, b"sqlite", "doesn't begin with raftkvWL", 65),
         (20, b"\2", "the name of the file is", 65),
     ],

@@ -189,8 +189,8 @@ def test_sound_records_that_make_no_sense_are_refused() -> None:
 @pytest.mark.parametrize(
     ("at", "new", "message", "exit_code"),
     [
-        (8, b"\1", "format version 1 was written by an older build", 78),
-        (8, b"\3", "format version 3 was written by a newer version", 78),
+        (8, b"\2", "format version 2 was written by an older build", 78),
+        (8, b"\4", "format version 4 was written by a newer version", 78),
         (0, b"sqlite", "doesn't begin with raftkvSN", 65),
         (20, b"\2", "the file's name is snapshot-00000000000000000002-", 65),
         (12, b"\2", "belongs to cluster 02", 78),

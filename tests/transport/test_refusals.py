@@ -36,9 +36,9 @@ from tests.transport.nodes import (
 
 REFUSALS: list[tuple[dict[str, Any], CloseCode, str]] = [
     (
-        {"version": 6, "max_version": 7},
+        {"version": 7, "max_version": 8},
         CloseCode.VERSION,
-        "n1 supports protocol 5, n2 6-7: upgrade n1, one release at a time",
+        "n1 supports protocol 6, n2 7-8: upgrade n1, one release at a time",
     ),
     ({"cluster_id": "c2"}, CloseCode.WRONG_CLUSTER, "n1 belongs to cluster c1, not c2"),
     (
@@ -73,7 +73,7 @@ async def test_a_node_of_an_older_build_is_told_to_upgrade() -> None:
         b"\xa6groups\x91\x00\xaaclient_url\xadhttp://a:8001\xabmax_version\x04\xacpeer_address\xa6a:9001"
         b"\xa5moved\xc2\xa9directory\xa2d1\xa4runs\x91\x92\x07\xa1x\xaalast_index\x09"
     )
-    reason = "n1 supports protocol 5, n2 4: upgrade n2, one release at a time"
+    reason = "n1 supports protocol 6, n2 4: upgrade n2, one release at a time"
     one = Node("n1", {"n2": NOWHERE})
     with capture_logs() as lines:
         async with running(one), raw_link(one) as socket:
