@@ -54,6 +54,18 @@ def test_names_that_http_cannot_send(gateway: Server) -> None:
         Client(gateway.url, user="system:node", password="password")
 
 
+def test_an_empty_transaction_needs_no_permission(gateway: Server, rpc: Grpc) -> None:
+    for name in ("ada", "root"):
+        rpc("RoleAdd", name=name)
+        rpc("UserAdd", name=name, **NO_PASSWORD)
+        rpc("UserGrantRole", user=name, role=name)
+    rpc.metadata["token"] = gateway.call("/v1/tokens", user="ada")["token"]
+    rpc("AuthEnable")
+    assert rpc("Txn").succeeded
+    with fails("PERMISSION_DENIED", ""):
+        rpc("Txn", compare=[{"key": b"k"}])
+
+
 def test_changes_take_no_revision(node: RestNode, rpc: Grpc) -> None:
     rpc("RoleAdd", name="app")
     rpc("UserAdd", name="ada", **NO_PASSWORD)

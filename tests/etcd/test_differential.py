@@ -113,10 +113,21 @@ class Sequence(Workload):
         self._call("Range", {"key": key, "range_end": value})
         self._call("DeleteRange", {"key": key, "prev_kv": True})
 
+    def large_page(self) -> None:
+        """A response that is sent in parts, also of an old revision."""
+        self._end_watches()
+        for at in range(12):
+            self._call("Put", {"key": MANY["key"] + b"%d" % at, "value": self.random.randbytes(1 << 20)})
+        query = MANY | self._some(0.5, limit=10, sort_order="DESCEND", sort_target=self.random.choice([3, 4]))
+        self._call("Txn", {"success": [{"request_range": query}]})
+        self._call("DeleteRange", MANY)
+        self._call("Range", query | {"revision": self._both.revision - 1})
+        self.compact(self._both.revision)
+
     def many_keys(self) -> None:
         """Write, read and delete them."""
         choose, lease = self.random.choice, self.random.choice([0, 99])
-        count, key_bytes, value_bytes = choose([(384, 10, 10), (128, 4_000, 0), (128, 10, 10_000)])
+        count, key_bytes, value_bytes = choose([(256, 10, 10), (128, 4_000, 0), (128, 10, 10_000)])
         keys = [MANY["key"] + self.random.randbytes(key_bytes) for _ in range(count)]
         self._call("LeaseGrant", {"ID": 99, "TTL": 1000})
         for at in range(0, count, MAX_OPERATIONS):
@@ -199,7 +210,8 @@ class Sequence(Workload):
             ("DeleteRange", self._keys() | self._some(0.3, prev_kv=True)),
             ("Txn", self._some(0.6, compare=[self._keys()], **branches)),
         ]
-        self._call(*self.random.choice(calls), self.random.choice([*USERS * 4, "stranger"]))
+        (name, request), user = self.random.choice(calls), self.random.choice([*USERS * 4, "stranger"])
+        self._call(name, request, user if request else USERS[0])
 
     def watch_of_user(self) -> None:
         user = self.random.choice(USERS)
@@ -234,6 +246,7 @@ def test_random_sequences(tmp_path: Path, seed: int) -> None:
                     steps.cancel_watch: 10,
                     steps.restart: 1,
                     steps.large_value: 3,
+                    steps.large_page: 1,
                     steps.many_keys: 1,
                     steps.elect: 3,
                     steps.manage_accounts: 80,

@@ -147,7 +147,8 @@ class EtcdOperations:
 
     async def read_txn(self, txn: EtcdTxn, held: HeldRows) -> Any:
         """The result of a transaction without writes, from this node's state."""
-        self._keys.authorize(Etcd(txn))
+        if any(txn.spans()):  # as in etcd, one without keys needs no permission
+            self._keys.authorize(Etcd(txn))
         now, pace = self._machine.store.revision, TimeSlice()
 
         async def run(operation: EtcdOperation) -> EtcdResult | TxnResult:
