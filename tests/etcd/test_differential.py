@@ -7,6 +7,7 @@ A seed always gives the same sequence, and ``RAFTKV_TEST_SCALE`` adds seeds. The
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -119,15 +120,30 @@ class Sequence(Workload):
         for at in range(12):
             self._call("Put", {"key": MANY["key"] + b"%d" % at, "value": self.random.randbytes(1 << 20)})
         query = MANY | self._some(0.5, limit=10, sort_order="DESCEND", sort_target=self.random.choice([3, 4]))
-        self._call("Txn", {"success": [{"request_range": query}]})
-        self._call("DeleteRange", MANY)
+        delete = MANY | self._some(0.5, prev_kv=True)
+        operations = [{"request_range": query}, {"request_delete_range": delete}]
+        self._call("Txn", {"success": operations[: self.random.choice([1, 2])]})
+        self._call("DeleteRange", delete)
         self._call("Range", query | {"revision": self._both.revision - 1})
         self.compact(self._both.revision)
 
-    def many_keys(self) -> None:
+    def wide_transaction(self) -> None:
+        """With as many comparisons and ranges as etcd allows, at one level or at two."""
+        count, nested = self.random.choice([(MAX_OPERATIONS, 0), (MAX_OPERATIONS - 4, 4)])
+
+        def txn() -> Fields:
+            return {
+                "compare": [self._compare() for _ in range(count)],
+                "success": [{"request_range": self._span()} for _ in range(count)],
+                "failure": [{"request_delete_range": self._delete()} for _ in range(count)],
+            }
+
+        outer = {"success": [{"request_txn": txn()} for _ in range(nested)]}
+        assert self._call("Txn", outer if nested else txn())
+
+    def many_keys(self, count: int, key_bytes: int, value_bytes: int) -> None:
         """Write, read and delete them."""
-        choose, lease = self.random.choice, self.random.choice([0, 99])
-        count, key_bytes, value_bytes = choose([(256, 10, 10), (128, 4_000, 0), (128, 10, 10_000)])
+        lease = self.random.choice([0, 99, 99])
         keys = [MANY["key"] + self.random.randbytes(key_bytes) for _ in range(count)]
         self._call("LeaseGrant", {"ID": 99, "TTL": 1000})
         for at in range(0, count, MAX_OPERATIONS):
@@ -232,7 +248,7 @@ def test_watches_around_a_compaction_that_is_in_a_snapshot(tmp_path: Path) -> No
             both.watch("root", cancel_request={"watch_id": watch})
 
 
-@pytest.mark.parametrize("seed", range(scaled(2)))
+@pytest.mark.parametrize("seed", range(scaled(1)))
 def test_random_sequences(tmp_path: Path, seed: int) -> None:
     with both_servers(tmp_path) as both:
         steps = Sequence(seed, both)
@@ -247,7 +263,9 @@ def test_random_sequences(tmp_path: Path, seed: int) -> None:
                     steps.restart: 1,
                     steps.large_value: 3,
                     steps.large_page: 1,
-                    steps.many_keys: 1,
+                    steps.wide_transaction: 3,
+                    partial(steps.many_keys, 4_200, 10, 10): 1,
+                    partial(steps.many_keys, 300, 4_000, 4_000): 1,
                     steps.elect: 3,
                     steps.manage_accounts: 80,
                     steps.request_of_user: 100,
