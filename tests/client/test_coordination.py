@@ -483,3 +483,23 @@ async def test_newcomers_leave_a_permit_for_each_waiter(client: AsyncClient, nam
         await client.delete(f"{prefix}window")
         assert [await limiter.try_acquire() for _ in range(3)] == [True, True, False]
     await waiting
+
+
+async def test_a_block_never_runs_without_its_lock(client: AsyncClient, name: str) -> None:
+    """In etcd3gw 2.8.0 and aetcd 1.0.0, it does if the lock wasn't granted."""
+    async with client.lock(name):
+        with pytest.raises(LockHeld):
+            async with client.lock(name, wait=0):
+                pytest.fail("the block ran")
+
+
+async def test_fencing_tokens_grow_although_holders_change_their_values(
+    client: AsyncClient, name: str
+) -> None:
+    """In Consul 1.7.3, a holder's update resets the LockIndex."""
+    tokens = []
+    for _ in range(3):
+        async with client.campaign(name, "first") as leadership:
+            await leadership.proclaim("second")
+            tokens.append(leadership.fencing_token)
+    assert tokens[0] < tokens[1] < tokens[2]

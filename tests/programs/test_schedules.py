@@ -105,3 +105,26 @@ async def test_runs_do_not_overlap(sim: Sim) -> None:
 
 def test_an_expression_can_have_a_name() -> None:
     assert Cron("@daily", "UTC").after(1) == 86_400
+
+
+@pytest.mark.parametrize(
+    ("expression", "days"),
+    [
+        ("0 0 13 * 5", ["08", "13", "15"]),
+        ("0 0 */2 * 5", ["15", "29", "05"]),
+        ("0-0 0 * * *", ["02", "03", "04"]),
+    ],
+)
+def test_an_expression_means_what_it_does_in_cron(expression: str, days: list[str]) -> None:
+    """APScheduler 3.11.4 and Celery 5.7.0 require both the day and the weekday, and the former takes 5 for
+    Saturday. croniter 8.0.1 reads a range of one minute as every minute.
+    """
+    assert instants(expression, "2027-01-01T12:00+01:00", 3) == [f"{day} 00:00+0100" for day in days]
+
+
+@without_faults
+async def test_one_of_two_replicas_runs_each_instant(sim: Sim) -> None:
+    """Two schedulers of APScheduler 3.11.4 with a shared job store both run it."""
+    due = await until_due(-5)
+    one, other = await asyncio.gather(run_for(sim, 130), run_for(sim, 130))
+    assert sorted(one + other) == [due, due + 120]
