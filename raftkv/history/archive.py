@@ -29,6 +29,7 @@ from raftkv.history.records import (
     Purged,
     Record,
     Skipped,
+    Span,
 )
 from raftkv.kv.machine.machine import KvMachine
 from raftkv.kv.store.history import Change
@@ -181,10 +182,10 @@ class Archive:
             await self.scrub()
 
     async def scrub(self) -> None:
-        after: int | None = 0
+        after: tuple[int, int] | None = (0, 0)
         end = self.state.span.until
         with suppress(RevisionCompacted):
-            while after is not None and after < end:
+            while after is not None and after[0] <= end:
                 after = await self._do(partial(self._file.scrub, after))
                 await asyncio.sleep(_SCRUB_PAUSE_S)
 
@@ -225,16 +226,16 @@ class Archive:
         """As of the last write."""
         return self._file.state
 
-    async def older(self, after: int, until: int) -> Older | None:
+    async def older(self, after: int, until: int, missing: int) -> Older | None:
         """See ``ArchiveFile.older``."""
-        return await self._read(partial(self._file.older, after, until))
+        return await self._read(partial(self._file.older, after, until, missing))
 
-    async def add_older(self, older: Older | None, until: int) -> None:
-        """``older``: None if no member has the changes up to ``until``."""
+    async def add_older(self, older: Older | None, asked: Span) -> None:
+        """``older``: None if no member has the changes before the span ``asked``."""
         if older is None or self._file.size_bytes >= self.limit_bytes:
-            await self._do(partial(self._file.end_backfill, until))
+            await self._do(partial(self._file.end_backfill, asked.after))
         else:
-            await self._do(partial(self._file.add_older, older, until))
+            await self._do(partial(self._file.add_older, older, asked))
 
     def note_backfill(self, *, is_stalled: bool) -> None:
         """It has asked for a page."""

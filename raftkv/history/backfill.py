@@ -31,6 +31,7 @@ class _Question(NamedTuple):
     cluster_id: str
     after: int
     until: int
+    missing: int  # see ``Span``
 
 
 _questions: Decoder[_Question] = Decoder(_Question)
@@ -42,13 +43,15 @@ async def answer(archive: Archive | None, question: bytes) -> bytes | None:
     if archive is None:
         return encode(None)
     try:
-        cluster_id, after, until = _questions.decode(question)
+        cluster_id, after, until, missing = _questions.decode(question)
     except DecodeError as error:
         raise ValueError(f"not a question for the archive: {error}") from None
-    if cluster_id != archive.state.cluster_id or not 0 <= after < until < 1 << 63:
+    if cluster_id != archive.state.cluster_id or not (
+        0 <= after < until < 1 << 63 and 0 <= missing < 1 << 63
+    ):
         raise ValueError("this question isn't for this cluster")
     with suppress(RevisionCompacted):
-        older = await archive.older(after, until)
+        older = await archive.older(after, until, missing)
         if older is not None or until <= archive.state.span.until:  # else this node is behind
             return encode(older)
     return None
@@ -72,7 +75,8 @@ async def backfill(archive: Archive, others: Callable[[], Sequence[NodeId]], ask
 async def _fetch_page(archive: Archive, others: Sequence[NodeId], ask: Ask) -> bool:
     """Returns False if only members that don't answer may have it."""
     *earlier, span = archive.state.spans
-    question = encode(_Question(archive.state.cluster_id, earlier[-1].until if earlier else 0, span.after))
+    after = earlier[-1].until if earlier else 0
+    question = encode(_Question(archive.state.cluster_id, after, span.after, span.missing))
     older, have_all_answered = None, True
     for node in others:
         try:
@@ -83,7 +87,7 @@ async def _fetch_page(archive: Archive, others: Sequence[NodeId], ask: Ask) -> b
             have_all_answered = False
     goes_on = older is not None or have_all_answered
     if goes_on:
-        await archive.add_older(older, span.after)
+        await archive.add_older(older, span)
     if archive.state.span.is_final:
         logger.info("The archive has all that the other members have", **archive.status())
     archive.note_backfill(is_stalled=not goes_on)

@@ -31,12 +31,13 @@ from raftkv.history.records import (
 from raftkv.kv.store.row import FIRST_KEY
 
 KEPT_VERSIONS = 10  # of each key, while other keys have more
-_VERSION = 1
+_VERSION = 2
 _STEP_ROWS = 5_000  # that one call visits or removes, so that writes needn't wait long
-_PAGE_BYTES = 1 << 20  # of keys and rows in one answer, plus the rest of its last revision
+_PAGE_BYTES = 1 << 20  # of keys and rows in one answer; a watch also gets the rest of the last revision
 _INSERTED_ROWS, _INSERTED_BYTES = 1_000, 8 << 20  # in one statement, for which SQLite copies them
 _BUSY_KEYS = 10_000
 _LAST_KEY = b"\xff" * (16 << 10)  # after any key
+_LAST_POSITION = 1 << 62  # after any change of a revision
 _COLUMNS = ", ".join([*Record._fields, "checksum"])
 
 _SCHEMA = """
@@ -50,10 +51,11 @@ PRAGMA cache_size = -8192;
 CREATE TABLE IF NOT EXISTS state (json BLOB NOT NULL);
 CREATE TABLE IF NOT EXISTS changes (
     revision INTEGER NOT NULL, key BLOB NOT NULL, is_deletion INTEGER NOT NULL, wall_ms INTEGER NOT NULL,
-    cluster_ms INTEGER NOT NULL, user TEXT NOT NULL, checksum INTEGER NOT NULL, old BLOB
+    cluster_ms INTEGER NOT NULL, user TEXT NOT NULL, position INTEGER NOT NULL, checksum INTEGER NOT NULL,
+    old BLOB
 );
 CREATE UNIQUE INDEX IF NOT EXISTS by_key ON changes (key, revision);
-CREATE INDEX IF NOT EXISTS by_revision ON changes (revision);
+CREATE INDEX IF NOT EXISTS by_revision ON changes (revision, position);
 CREATE INDEX IF NOT EXISTS by_time ON changes (wall_ms, revision);
 CREATE TABLE IF NOT EXISTS gaps (
     key BLOB PRIMARY KEY, revision INTEGER NOT NULL, is_purged INTEGER NOT NULL
@@ -140,8 +142,8 @@ class ArchiveFile:
                 if isinstance(note, Changed):
                     changes, until, stamp = note.changes, self.state.span.until, note[1:]
                     rows += [
-                        (at, key, old, new is None, *stamp)
-                        for at, key, old, new in changes
+                        (at, key, old, new is None, *stamp, position)
+                        for position, (at, key, old, new) in enumerate(changes)
                         if at > until and key >= FIRST_KEY
                     ]
                     continue
@@ -154,13 +156,13 @@ class ArchiveFile:
 
     def _insert(self, rows: Sequence[tuple[Any, ...]], until: int) -> None:
         """NB: not ``executemany``, which waits for the interpreter's lock after each row."""
-        most = min(_INSERTED_ROWS, self._sql.getlimit(sqlite3.SQLITE_LIMIT_VARIABLE_NUMBER) // 8)
+        most = min(_INSERTED_ROWS, self._sql.getlimit(sqlite3.SQLITE_LIMIT_VARIABLE_NUMBER) // 9)
         start = 0
         while some := rows[start : start + most]:
             while len(some) > 1 and sum([len(row[2] or b"") for row in some]) > _INSERTED_BYTES:
                 some = some[: len(some) // 2]
             start += len(some)
-            places = ",".join(["(?,?,?,?,?,?,?,?)"] * len(some))
+            places = ",".join(["(?,?,?,?,?,?,?,?,?)"] * len(some))
             query = f"INSERT OR IGNORE INTO changes ({_COLUMNS}) VALUES {places}"
             self._sql.execute(query, [value for row in some for value in (*row, _checksum(row[1], row[2]))])
         self.state = self.state.with_span(until=max(until, self.state.span.until))
@@ -207,44 +209,48 @@ class ArchiveFile:
 
     # -- for and from other members --------------------------------------------------------------------------
 
-    def older(self, after: int, until: int) -> Older | None:
-        """The last changes after ``after``, up to ``until``. None: it has none of them."""
+    def older(self, after: int, until: int, missing: int) -> Older | None:
+        """A page of the last changes after ``after``, up to ``until``. None: it has none of them.
+        ``missing``: of the span that begins at ``until``.
+        """
         span = next((each for each in self.state.spans if each.after < until <= each.until), None)
         if span is None:
             return None
         records: list[Record] = []
-        size_bytes, begins = 0, (span.after, span.after_wall_ms)
+        size_bytes, left, begins = 0, 0, (span.after, span.after_wall_ms)
         if after > span.after:
             last = "SELECT wall_ms FROM changes WHERE revision <= ? ORDER BY revision DESC LIMIT 1"
             begins = after, max(span.after_wall_ms, self._one(last, after) or 0)
         query = (
-            f"SELECT {_COLUMNS} FROM changes WHERE revision > ? AND revision <= ? "
-            "ORDER BY revision DESC, rowid DESC"  # NB: the ids of events count the changes of a revision
+            f"SELECT {_COLUMNS} FROM changes WHERE revision > ? AND (revision, position) < (?, ?) "
+            "ORDER BY revision DESC, position DESC"
         )
-        for record in self._records(query, begins[0], until):
-            is_full = size_bytes >= _PAGE_BYTES or len(records) >= _STEP_ROWS
-            if is_full and record.revision != records[-1].revision:
+        for record in self._records(query, begins[0], until, missing or _LAST_POSITION):
+            if size_bytes >= _PAGE_BYTES or len(records) >= _STEP_ROWS:
+                left = records[-1].position if record.revision == records[-1].revision else 0
                 begins = record.revision, record.wall_ms
                 break
             records.append(record)
             size_bytes += len(record.key) + len(record.old or b"")
-        found = self._sql.execute("SELECT * FROM gaps WHERE is_purged OR revision > ?", (begins[0],))
+        found = self._sql.execute(
+            "SELECT * FROM gaps WHERE is_purged OR revision > ?", (begins[0] - bool(left),)
+        )
         gaps = [
             Gap(key, at if is_purged else min(at, until), bool(is_purged)) for key, at, is_purged in found
         ]
-        return Older(*begins, records[::-1], gaps, self.state.compacted)
+        return Older(*begins, records[::-1], gaps, self.state.compacted, left)
 
-    def add_older(self, older: Older, until: int) -> None:
-        """Add another member's answer, unless the span no longer begins at ``until``."""
-        if self.state.span.after != until or self.state.span.is_final:
+    def add_older(self, older: Older, asked: Span) -> None:
+        """Add another member's answer, unless the span no longer begins as ``asked`` did."""
+        *earlier, span = self.state.spans
+        if (span.after, span.missing) != (asked.after, asked.missing) or span.is_final:
             return
         with self._changing():
             self._insert(older.records, 0)
-            own = self._sql.execute("SELECT * FROM gaps WHERE revision > ?", (older.after,)).fetchall()
+            own = self._sql.execute("SELECT * FROM gaps WHERE revision >= ?", (older.after,)).fetchall()
             for gap in (*older.gaps, *own):
                 self._add_gap(Gap(*gap))
-            *earlier, span = self.state.spans
-            span = span._replace(after=older.after, after_wall_ms=older.after_wall_ms)
+            span = span._replace(after=older.after, after_wall_ms=older.after_wall_ms, missing=older.missing)
             if earlier and earlier[-1].until >= span.after:
                 span = earlier.pop()._replace(until=span.until)
                 if span.after == older.after:  # a new member only knows that this was before it began
@@ -269,20 +275,24 @@ class ArchiveFile:
 
     def expire(self, before_cluster_ms: float, step_bytes: float = float("inf")) -> bool:
         """Remove the oldest changes, if they are from before that time. Returns whether there were any."""
-        query = "SELECT revision, wall_ms, cluster_ms, length(old) FROM changes ORDER BY revision LIMIT ?"
+        query = (
+            "SELECT revision, position, wall_ms, cluster_ms, length(old) FROM changes "
+            "ORDER BY revision, position LIMIT ?"
+        )
         last, size_bytes = None, 0
         with closing(self._sql.execute(query, (_STEP_ROWS,))) as rows:
-            for revision, wall_ms, cluster_ms, length in rows:
+            for revision, position, wall_ms, cluster_ms, length in rows:
                 if cluster_ms >= before_cluster_ms or size_bytes >= step_bytes:
                     break
-                last, size_bytes = (revision, wall_ms), size_bytes + (length or 0) + 100
+                last, size_bytes = (revision, wall_ms, position), size_bytes + (length or 0) + 100
         if last is not None:
             with self._changing():
                 self._remove_until(*last)
         return last is not None
 
-    def _remove_until(self, revision: int, wall_ms: int) -> None:
-        self._sql.execute("DELETE FROM changes WHERE revision <= ?", (revision,))
+    def _remove_until(self, revision: int, wall_ms: int, position: int = _LAST_POSITION) -> None:
+        """What is left of ``revision`` is before the spans, and so is never read."""
+        self._sql.execute("DELETE FROM changes WHERE (revision, position) <= (?, ?)", (revision, position))
         self._sql.execute("DELETE FROM gaps WHERE revision <= ?", (revision,))
         *earlier, last = self.state.spans
         self.state = self.state._replace(
@@ -321,11 +331,14 @@ class ArchiveFile:
         with closing(self._sql.execute(query, values)) as rows:
             yield from map(_checked, rows)
 
-    def scrub(self, after: int) -> int | None:
-        """Check the next changes after a revision. Returns where to continue; None: at the beginning."""
-        query = f"SELECT {_COLUMNS} FROM changes WHERE revision > ? ORDER BY revision LIMIT ?"
-        checked = _within_a_page(self._records(query, after, _STEP_ROWS))
-        return checked[-1].revision if checked else None
+    def scrub(self, after: tuple[int, int]) -> tuple[int, int] | None:
+        """Check the next changes after a revision and position. Returns where to continue, if anywhere."""
+        query = (
+            f"SELECT {_COLUMNS} FROM changes WHERE (revision, position) > (?, ?) "
+            "ORDER BY revision, position LIMIT ?"
+        )
+        checked = _within_a_page(self._records(query, *after, _STEP_ROWS))
+        return (checked[-1].revision, checked[-1].position) if checked else None
 
     def revision_at(self, wall_ms: int) -> int | None:
         """The revision of the last change up to that time. None: it is before the span."""
@@ -396,7 +409,7 @@ class ArchiveFile:
         query = (
             f"SELECT {_COLUMNS}, (SELECT old {following}), (SELECT checksum {following}) "
             "FROM changes AS c INDEXED BY by_revision "
-            "WHERE key >= ? AND key < ? AND revision > ? AND revision <= ? ORDER BY revision, rowid"
+            "WHERE key >= ? AND key < ? AND revision > ? AND revision <= ? ORDER BY revision, position"
         )
         found: list[tuple[Record, bytes | None]] = []
         size_bytes = 0
@@ -418,10 +431,10 @@ def _checksum(key: bytes, old: bytes | None) -> int:
 
 def _checked(columns: Sequence[Any]) -> Record:
     """NB: SQLite doesn't notice damage within a value."""
-    revision, key, old, is_deletion, wall_ms, cluster_ms, user, checksum = columns
+    revision, key, old, is_deletion, wall_ms, cluster_ms, user, position, checksum = columns
     if type(key) is not bytes or not isinstance(old, bytes | None) or _checksum(key, old) != checksum:
         raise sqlite3.DatabaseError(f"a change near revision {revision} is damaged")
-    return Record(revision, key, old, bool(is_deletion), wall_ms, cluster_ms, user)
+    return Record(revision, key, old, bool(is_deletion), wall_ms, cluster_ms, user, position)
 
 
 def _bound(end: bytes | None) -> bytes:

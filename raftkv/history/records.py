@@ -19,6 +19,7 @@ class Record(NamedTuple):
     wall_ms: int
     cluster_ms: int
     user: str  # "": none, as without access control, or if a lease has ended
+    position: int  # orders the changes of a revision, alike on all members
 
 
 class Gap(NamedTuple):
@@ -36,6 +37,7 @@ class Span(NamedTuple):
     after_wall_ms: int  # no change up to ``after`` is later than this
     until: int
     is_final: bool  # False: the other members may have earlier changes
+    missing: int = 0  # if the revision ``after`` is fetched in part: its positions below this one aren't
 
 
 class Former(NamedTuple):
@@ -51,7 +53,7 @@ class Former(NamedTuple):
 
 class Older(NamedTuple):
     """One member's answer to another: all of its changes after the revision ``after``, up to the one asked
-    for, and the gaps among them.
+    for, and the gaps among them. If ``missing`` isn't 0, also those of ``after`` from that position on.
     """
 
     after: int
@@ -59,6 +61,7 @@ class Older(NamedTuple):
     records: list[Record]
     gaps: list[Gap]
     compacted: int
+    missing: int
 
 
 # -- what the node tells the archive, in the order in which it happened --------------------------------------

@@ -376,3 +376,54 @@ async def test_rows_in_bulk_are_those_of_their_revision(node: Archived, reverse:
                 found += rows
             assert found == expected
         node.trim()
+
+
+def with_large_revision(node: Archived) -> int:
+    """The last revision deletes 30 keys, not in their order. Returns the one before."""
+    keys = [b"k%02d" % (number * 7 % 30) for number in range(30)]
+    before = node.run(Txn([], [Put(key, b"value of " + key + bytes(100)) for key in keys], []))
+    node.run(Txn([], [Delete(key) for key in keys], []))
+    node.trim()
+    return before
+
+
+@pytest.mark.usefixtures("small_steps")
+async def test_a_large_revision_is_fetched_in_pages_from_any_members(node: Archived, tmp_path: Path) -> None:
+    with_large_revision(node)
+    donors, sizes = [node], []
+
+    async def ask(_: NodeId, question: bytes) -> bytes:
+        answer = await backfill.answer(donors[len(sizes) % len(donors)].archive, question) or b""
+        sizes.append(len(answer))
+        return answer
+
+    for name in "ab":
+        late = Archived(tmp_path / name, restored(node.machine))
+        await late.archive.flush()
+        task = asyncio.create_task(backfill.backfill(late.archive, lambda: [NodeId("0")], ask))
+        await late.archive.require(0, NEVER)
+        task.cancel()
+        assert await late.watched(0) == await node.watched(0)
+        donors.append(late)
+    assert max(sizes) < 1000
+
+
+@pytest.mark.usefixtures("small_steps")
+async def test_all_of_a_large_revision_is_scrubbed(node: Archived, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(archive, "_SCRUB_PAUSE_S", 0)
+    with_large_revision(node)
+    await node.archive.close()
+    node.file.path.write_bytes(node.file.path.read_bytes().replace(b"value of k23", b"value of k2x"))
+    await node.archive.scrub()
+    assert node.archive.failures == 1
+
+
+@pytest.mark.usefixtures("small_steps")
+async def test_a_large_revision_expires_in_steps_and_no_part_of_it_is_served(node: Archived) -> None:
+    before = with_large_revision(node)
+    await node.archive.flush()
+    assert all(node.file.expire(NEVER) for _ in range(6))
+    with pytest.raises(RevisionCompacted):
+        await node.values(before)
+    assert not (await node.archive.deletions(b"k", None, 99, NEVER)).records
+    assert [node.file.expire(NEVER) for _ in range(4)] == [True, True, True, False]
