@@ -9,7 +9,8 @@ from typing import Any
 
 import pytest
 
-from raftkv.kv.commands.commands import BatchId, Command, Etcd, Grant, Once, Revoke, Tick, encode
+from raftkv.kv.commands.commands import Batch, BatchId, Command, Etcd, Grant, Once, Revoke, Tick, encode
+from raftkv.kv.commands.cost import PLAIN
 from raftkv.kv.commands.etcd import EtcdDelete, EtcdPut, EtcdRange, EtcdTxn
 from raftkv.kv.commands.operations import Compare, DeleteRange, GetRange, Put, Relation, Target, Txn
 from raftkv.kv.commands.results import EtcdResult, Rejected, TxnResult
@@ -165,3 +166,20 @@ def test_the_next_write_does_not_push_a_large_revision_out_of_the_history(
     apply(driven.machine, "deletion")
     driven.do(encode(Put(b"next", b"")))
     assert len(list(driven.machine.store.changes_since(before))) == 5_001
+
+
+def test_a_deletion_whose_leases_cost_too_much_does_no_unpaid_work() -> None:
+    """Else one batch could hold up all nodes for hours."""
+    machine = filled(3_000, 100).machine
+    machine.work_limit = 30_000
+    data = machine.encode_batch(BatchId("n2", 1, 1, 1), [encode(Batch([DeleteRange(b"k", b"l")] * 60))])
+    assert len(list(machine.apply_in_slices(0, data))) <= machine.work_limit // (PLAIN * 100)
+    assert machine.store.count(b"k", b"l") == 3_000
+
+
+def test_a_snapshot_leaves_nothing_of_the_command_that_it_overtakes() -> None:
+    machine, other = filled(900, 100).machine, filled(9).machine
+    data = machine.encode_batch(BatchId("n2", 1, 1, 1), [encode(COMMANDS["deletion"])])
+    assert any(machine.store.emptied_leases for _ in machine.apply_in_slices(0, data))
+    machine.store.become(other.store)
+    assert not machine.store.emptied_leases

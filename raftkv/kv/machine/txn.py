@@ -316,6 +316,8 @@ class OpenTxn:
         steps = 0
         for some in map(dict, batched(rows.items(), self._store.slice_rows)):
             steps += deletion_steps(some)
+            if steps > work.left:
+                raise work.exhausted()  # NB: else a batch could repeat this work for free
             self._changes.remove(some)
             yield from work.pause(VISITED * len(some))
         work.spend(steps)

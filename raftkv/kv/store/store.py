@@ -319,6 +319,7 @@ class Store:
         self.restored_revision = other.restored_revision
         self._rows, self.leased_keys, self.places = other._rows, other.leased_keys, other.places
         self._open_snapshots = []
+        self.emptied_leases = []  # of a command that was applied in part
         self.unseen_changes += 1
         return former
 

@@ -171,7 +171,7 @@ class Budget:
             self.left = 0
         while is_page and len(prices) > 1 and sum(prices) > self.left:
             prices = prices[: len(prices) // 2]
-        self.spend(sum(prices))
+        self.spend_on_rows(sum(prices))
         return len(prices)
 
 
