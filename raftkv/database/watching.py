@@ -61,9 +61,10 @@ class Watch:
         """From now on, call ``check`` before each ``pull`` and ``skip``, and ``on_close`` in ``close``."""
         self._check, self._on_close = check, on_close
 
-    async def load(self) -> None:
+    async def load(self, *, with_previous: bool = True) -> None:
         """If the next changes are no longer in memory, read some from the archive. Call it before ``pull``,
         which from then on says that there are more, instead of raising ``Compacted``.
+        Without ``with_previous``, those changes lack their old rows.
         """
         self._uses_archive = self._archive is not None
         if self._archive is None or self._loaded is not None or not self._watcher.is_behind:
@@ -73,7 +74,9 @@ class Watch:
             await self._archive.can_read(self.position)
             if self.position + 1 < self._archive.oldest_revision:
                 raise RevisionCompacted("it is compacted")
-            self._loaded = await self._archive.changes(self.start, self.end, self.position)
+            self._loaded = await self._archive.changes(
+                self.start, self.end, self.position, with_previous=with_previous
+            )
         except RevisionCompacted as error:
             known = error.extra.get("oldest")
             oldest = known if isinstance(known, int) else self._archive.oldest_revision

@@ -78,7 +78,7 @@ class Archive:
         self._timeline = Timeline()
         self._notes: list[Note] = []
         self._waiting_bytes = 0
-        self._stored_bytes = self._memory_bytes  # before the changes that wait
+        self._stored_bytes = self._memory_bytes  # the most since the last write
         self._written = -1  # the store's revision at the last write
         self._compacted = self._skipped = 0  # NB: the file may not know them yet
         self._has_failed = False
@@ -104,7 +104,8 @@ class Archive:
         if self._waiting_bytes > _EARLY_BYTES:
             self._is_due.set()
         # NB: deleted rows take no more memory than before. One deletion may exceed the limit on all members.
-        if self._waiting_bytes > _MAX_WAITING_BYTES + max(0, self._stored_bytes - self._memory_bytes):
+        self._stored_bytes = max(self._stored_bytes, memory_bytes := self._memory_bytes)
+        if self._waiting_bytes > _MAX_WAITING_BYTES + self._stored_bytes - memory_bytes:
             logger.warning("The disk is too slow for the archive: it lacks some changes")
             self._notes, self._waiting_bytes = [each for each in self._notes if type(each) is not Changed], 0
             self.note_snapshot()
@@ -336,10 +337,14 @@ class Archive:
         records = await self._read_when_fetched(read, deadline)
         return records or [], await self._read(partial(self._file.gap_of, key))
 
-    async def changes(self, start: bytes, end: bytes | None, after: int) -> tuple[list[Change], int]:
+    async def changes(
+        self, start: bytes, end: bytes | None, after: int, *, with_previous: bool = True
+    ) -> tuple[list[Change], int]:
         """The next changes of a range, in whole revisions, and the revision up to which they are all."""
         for _ in range(_ATTEMPTS):  # a key may change between the read and the look at the store
-            found = await self._read(partial(self._file.since, start, end, after), after)
+            found = await self._read(
+                partial(self._file.since, start, end, after, with_previous=with_previous), after
+            )
             if isinstance(found, Gap):
                 raise gone(found.key, found.revision)
             changes, until = await self._with_new_rows(*found)

@@ -34,6 +34,7 @@ KEPT_VERSIONS = 10  # of each key, while other keys have more
 _VERSION = 2
 _STEP_ROWS = 5_000  # that one call visits or removes, so that writes needn't wait long
 _PAGE_BYTES = 1 << 20  # of keys and rows in one answer; a watch also gets the rest of the last revision
+_MAX_WATCHED_BYTES = 64 << 20  # of previous values in one revision: each watch would load its own copy
 _INSERTED_ROWS, _INSERTED_BYTES = 1_000, 8 << 20  # in one statement, for which SQLite copies them
 _BUSY_KEYS = 10_000
 _LAST_KEY = b"\xff" * (16 << 10)  # after any key
@@ -392,10 +393,11 @@ class ArchiveFile:
         return Former(records, [], changed[-1][0] + b"\0" if len(changed) == limit else None)
 
     def since(
-        self, start: bytes, end: bytes | None, after: int
+        self, start: bytes, end: bytes | None, after: int, *, with_previous: bool
     ) -> tuple[list[tuple[Record, bytes | None]], int] | Gap:
         """The next changes of a range, each with the row that the key's next change has replaced, and the
         revision up to which they are all. Or a gap that is in the way. ``after`` must be within the span.
+        A revision with too many previous values counts as a gap. Without ``with_previous``, they are None.
         """
         bounds = start, _bound(end), after
         query = (
@@ -412,7 +414,7 @@ class ArchiveFile:
             "WHERE key >= ? AND key < ? AND revision > ? AND revision <= ? ORDER BY revision, position"
         )
         found: list[tuple[Record, bytes | None]] = []
-        size_bytes = 0
+        size_bytes = previous_bytes = 0
         with closing(self._sql.execute(query, (*bounds, until))) as rows:
             for *columns, new, checksum in rows:
                 record = _checked(columns)
@@ -420,7 +422,12 @@ class ArchiveFile:
                     _checked((record.revision, record.key, new, *record[3:], checksum))
                 if size_bytes >= _PAGE_BYTES and record.revision != found[-1][0].revision:
                     return found, record.revision - 1
-                found.append((record, new))
+                previous_bytes += len(record.old or b"") * with_previous
+                if previous_bytes > _MAX_WATCHED_BYTES:
+                    if record.revision == after + 1:
+                        return Gap(record.key, record.revision, is_purged=False)
+                    return [each for each in found if each[0].revision < record.revision], record.revision - 1
+                found.append((record if with_previous else record._replace(old=None), new))
                 size_bytes += _size_of([record]) + len(new or b"")
         return found, until
 

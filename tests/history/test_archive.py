@@ -13,7 +13,7 @@ import pytest
 from raftkv.consensus.types import NodeId
 from raftkv.database import listing
 from raftkv.database.listing import RangeView
-from raftkv.database.watching import Compacted
+from raftkv.database.watching import Compacted, Watch
 from raftkv.errors import RevisionCompacted, TimedOut
 from raftkv.history import archive, backfill, file
 from raftkv.kv.commands.commands import AsUser, Batch, Command, Compact, Purge, Tick
@@ -252,15 +252,17 @@ async def test_a_disk_that_hangs_costs_no_memory(node: Archived, monkeypatch: py
         await node.values(1)
 
 
+@pytest.mark.parametrize("are_keys_new", [False, True])
 async def test_a_large_deletion_is_not_taken_for_a_slow_disk(
-    node: Archived, monkeypatch: pytest.MonkeyPatch
+    node: Archived, monkeypatch: pytest.MonkeyPatch, are_keys_new: bool
 ) -> None:
     """Else all members would drop it at once, and with it all earlier history."""
     monkeypatch.setattr(archive, "_MAX_WAITING_BYTES", 20_000)
     monkeypatch.setattr(file, "_INSERTED_BYTES", 12_000)
     values = {b"k%d" % number: bytes(5000) for number in range(10)}
     before = node.run(*(Put(*each) for each in values.items()))
-    await node.archive.flush()
+    if not are_keys_new:
+        await node.archive.flush()
     node.run(DeleteRange(b"k", b"l"))
     node.trim()
     assert await node.values(before) == values
@@ -427,3 +429,17 @@ async def test_a_large_revision_expires_in_steps_and_no_part_of_it_is_served(nod
         await node.values(before)
     assert not (await node.archive.deletions(b"k", None, 99, NEVER)).records
     assert [node.file.expire(NEVER) for _ in range(4)] == [True, True, True, False]
+
+
+async def test_a_watch_does_not_load_all_values_of_a_large_deletion(
+    node: Archived, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(file, "_MAX_WATCHED_BYTES", 2000)
+    before = with_large_revision(node)
+    assert len(await node.watched(before, b"k0", b"k1")) == 10
+    with pytest.raises(Compacted) as error:
+        await node.watched(0)
+    assert error.value.oldest == before + 1
+    with Watch(node.hub, b"k", None, before, node.archive) as watch:
+        await watch.load(with_previous=False)
+        assert [old for _, _, old, _ in watch.pull().changes] == [None] * 30

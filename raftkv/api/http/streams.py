@@ -116,7 +116,9 @@ def open_watch(request: Request, start: bytes, end: bytes | None, after: int | N
     return request.database.watch(start, end, after)
 
 
-async def stream(request: Request, source: StreamSource) -> web.StreamResponse:
+async def stream(
+    request: Request, source: StreamSource, *, with_previous: bool = False
+) -> web.StreamResponse:
     """Send events until the client is gone, or the node can't continue."""
     media_type = best_of((SSE, NDJSON), accept_of(request.headers))
     database = request.database
@@ -130,7 +132,7 @@ async def stream(request: Request, source: StreamSource) -> web.StreamResponse:
     response = await request.open_response(headers)
     sender = _Sender(request, response, media_type)
     try:
-        await request.while_connected(sender.run(source))
+        await request.while_connected(sender.run(source, with_previous))
     except ConnectionError:
         raise
     except Exception:
@@ -148,18 +150,18 @@ class _Sender:
         self._response = response
         self._media_type = media_type
 
-    async def run(self, source: StreamSource) -> None:
+    async def run(self, source: StreamSource, with_previous: bool) -> None:
         try:
-            await self._run(source)
+            await self._run(source, with_previous)
         except (PermissionDenied, Unauthenticated, ShardMoved, CrossShard) as error:  # since the stream began
             why = _MOVED if isinstance(error, ShardMoved) else error.detail
             await self._write([StreamEvent("progress", source.id, Progress(source.revision, why))])
 
-    async def _run(self, source: StreamSource) -> None:
+    async def _run(self, source: StreamSource, with_previous: bool) -> None:
         watch = source.watch
         await self._write(source.begin())
         while True:
-            await watch.load()
+            await watch.load(with_previous=with_previous)
             try:
                 taken = source.take()
             except Compacted as error:

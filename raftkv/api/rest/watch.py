@@ -142,7 +142,7 @@ async def watch(request: Request) -> web.StreamResponse:
         point = Point(here)  # the shard came from another group: nothing has changed in between
     await request.database.require_history(point.revision, request.deadline)
     with open_watch(request, start, end, point.revision) as watching:
-        return await stream(request, Changes(request, watching, point))
+        return await stream(request, Changes(request, watching, point), with_previous=request[_PREV])
 
 
 def _range_of(request: Request) -> tuple[bytes, bytes | None]:

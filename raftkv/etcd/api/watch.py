@@ -183,7 +183,7 @@ class _Stream:
         await self._pace.step()
         while call.is_outdated:  # noqa: ASYNC110 - the server ends it in a moment
             await asyncio.sleep(_PAUSE_S)
-        await opened.load()
+        await opened.load(with_previous=watched.with_previous)
         try:
             changes, more = opened.pull(until)
             for _ in range(_MAX_PULLS):
