@@ -144,7 +144,10 @@ def _report(copy: Copy, output: str) -> None:
         "To compare it with etcd, run etcdctl endpoint hashkv on both."
     )
     if copy.requires_credentials:
-        text += "\nLike etcd, it requires credentials now."
+        text += (
+            "\nLike etcd, it requires credentials now. The raftkv command takes a token, not a password: "
+            'see "Users and TLS" in docs/guide/etcd.md.'
+        )
     text += "".join(f"\nWarning: {warning}." for warning in copy.warnings)
     fields = {f"{noun}s": number for noun, number in counts.items()}
     show(
