@@ -22,13 +22,14 @@ async def check(cluster: Cluster, node: Node, revision: int) -> None:
         assert (await client.get("config/a", revision=revision)).text == "1"
         page = await client.page(prefix="config/", revision=revision)
         assert [each.text for each in page.items] == ["1", "2"]
-        async with client.watch(prefix="config/", from_revision=revision) as watch:
+        async with client.watch(prefix="config/", from_revision=revision, previous=True) as watch:
             events = aiter(watch)
             seen = [await anext(events) for _ in range(5)]
         assert [(each.key[-1], each.item and each.item.text) for each in seen] == [
             *(("a", "1"), ("b", "2"), ("a", "3")),
             *(("a", None), ("b", None)),
         ]
+        assert [each.previous and each.previous.text for each in seen] == [None, None, "1", "3", "2"]
 
 
 async def test_old_revisions_survive_restarts_and_reach_a_node_that_was_away(tmp_path: Path) -> None:

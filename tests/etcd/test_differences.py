@@ -23,6 +23,7 @@ ROWS = {
     "history": [
         "history/test_archive.py::test_changes_expire_by_cluster_time_and_not_by_the_clock",
         "kv/test_etcd.py::test_an_imported_history_may_be_longer_for_a_while",
+        "history/test_archive.py::test_a_watch_does_not_load_all_values_of_a_large_deletion",
     ],
     "deleting a range": ["kv/test_etcd.py::test_the_documented_numbers_of_keys_are_deleted_at_once"],
     "transactions": ["etcd/test_limits.py::test_the_documented_limits_of_a_transaction"],
