@@ -44,6 +44,9 @@ ROWS = {
         "etcd/test_limits.py::test_a_user_without_a_role_may_do_nothing",
         "etcd/test_access.py::test_watches_end_with_their_permission",
     ],
+    "a permission that is granted again, or for a range of one key": ["test_a_role_has_each_range_once"],
+    "requests that change nothing": ["test_requests_that_change_nothing"],
+    "invalid requests for locks and elections": ["test_an_invalid_unlock"],
     "progress notifications": ["test_a_quiet_watch_reports_progress_with_each_heartbeat"],
     "a node without a leader": ["etcd/test_calls.py::test_streams_end_so_that_clients_resume"],
     "a write with an unknown outcome, over JSON": [
@@ -132,3 +135,23 @@ def test_locks_of_rest_are_separate_and_take_revisions(gateway: Server, rpc: Grp
     assert gateway.send("/v1/locks/job", {"ttl": 600})[0] < 300
     key = rpc("Lock", name=b"job").key
     assert [(each.kv.key, each.kv.mod_revision) for each in next(stream).events] == [(key, 3)]
+
+
+def test_a_role_has_each_range_once(rpc: Grpc) -> None:
+    rpc("RoleAdd", name="r")
+    rpc("RoleGrantPermission", name="r", perm={"key": b"k"})
+    rpc("RoleGrantPermission", name="r", perm={"permType": 1, "key": b"k", "range_end": b"k\0"})
+    assert [(each.permType, each.range_end) for each in rpc("RoleGet", role="r").perm] == [(1, b"")]
+
+
+def test_requests_that_change_nothing(rpc: Grpc) -> None:
+    rpc("LeaseGrant", ID=1, TTL=60)
+    for value in (b"first", b"second"):
+        rpc("Compact", revision=0)
+        revision = rpc("Campaign", name=b"e", lease=1, value=value).header.revision
+        assert revision == rpc("Range", key=b"k").header.revision
+
+
+def test_an_invalid_unlock(rpc: Grpc) -> None:
+    with fails("INVALID_ARGUMENT", "key is not provided"):
+        rpc("Unlock")

@@ -28,7 +28,7 @@ from raftkv.kv.commands.etcd import (
 )
 from raftkv.kv.commands.operations import Compare, Relation, Target
 from raftkv.kv.commands.results import EtcdResult, Pairs
-from raftkv.kv.machine.etcd.ranges import Pair, Selection
+from raftkv.kv.machine.etcd.ranges import PAGE_ROWS, Pair, Selection
 from raftkv.kv.store.row import stored_key
 
 Span = tuple[bytes, bytes | None]
@@ -139,8 +139,11 @@ async def _counted(call: EtcdCall, result: Any) -> Any:
     for each in getattr(result, "results", ()):
         await _counted(call, each)
     if items := getattr(result, "items", ()):
-        sizes = map(items.size_of, items.pages()) if isinstance(items, Selection) else map(_size_of, items)
-        call.count(len(items), sum(await TimeSlice().collect(sizes)))
+        if isinstance(items, Selection):  # it only refers to its rows
+            sizes = await TimeSlice().collect(items.size_of(each) for each in items.pages())
+            call.count(min(len(items), 2 * PAGE_ROWS), sum(sizes))  # enough to be encoded in pieces
+        else:
+            call.count(len(items), sum(map(_size_of, items)))
     return result
 
 
