@@ -13,6 +13,7 @@ import pytest
 from click.testing import CliRunner, Result
 
 from raftkv.cli import main
+from raftkv.kv.commands.cost import OPERATION, RANGE
 from raftkv.kv.commands.features import FEATURE_LEVEL
 from tests.api.node import LoopThread, RestNode
 from tests.cli.stub import Stub, running
@@ -166,18 +167,23 @@ def test_a_prefix_is_deleted(node: RestNode) -> None:
     assert run(node, "delete", "", "--prefix").exit_code == 2, "not all of them by an empty variable"
 
 
-def test_many_keys_are_deleted_in_steps(node: RestNode, monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize(
+    ("steps", "options", "revision"),
+    [(30, (), 6), (29, (), 8), (30, ("--ttl", "1h"), 8)],
+    ids=["at once", "too many", "too many with leases"],
+)
+def test_keys_are_deleted_in_steps_if_necessary(
+    node: RestNode, monkeypatch: pytest.MonkeyPatch, steps: int, options: tuple[str, ...], revision: int
+) -> None:
     monkeypatch.setattr("raftkv.cli.data.kv.DELETED_KEYS", 2)
+    node.service.machine.work_limit = OPERATION + RANGE + steps
     for number in range(5):
-        run(node, "put", f"a/{number}", "v")
-    assert (
-        run(node, "delete", "a/", "--prefix", "--idempotency-key", "key").stdout
-        == "deleted 5 keys (revision 8)\n"
-    )
-    assert run(node, "delete", "a/", "--prefix", "--idempotency-key", "key").stdout.startswith(
-        "deleted 5 keys"
-    )
-    assert node.store.revision == 8, "each step is done once"
+        run(node, "put", f"a/{number}", "v", *options)
+    for _ in range(2):
+        result = run(node, "delete", "a/", "--prefix", "--idempotency-key", "key")
+        assert result.stdout == f"deleted 5 keys (revision {revision})\n"
+        run(node, "put", "a/new", "v")
+    assert node.store.revision == revision + 2, "each step is done once"
 
 
 def test_a_deletion_shows_its_progress(node: RestNode, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -190,6 +196,7 @@ def test_a_deletion_shows_its_progress(node: RestNode, monkeypatch: pytest.Monke
 
     monkeypatch.setattr("raftkv.cli.data.kv.bar", bar)
     monkeypatch.setattr("raftkv.cli.data.kv.DELETED_KEYS", 2)
+    node.service.machine.work_limit = OPERATION + RANGE + 29
     node.store.put_all([(b"a/%d" % number, b"v", None) for number in range(5)])
     run(node, "delete", "a/", "--prefix")
     assert shown == [5, 2, 2, 1]

@@ -62,12 +62,12 @@ async def test_a_snapshot_after_any_command_can_be_restored() -> None:
     for service in store.services.values():
 
         def apply(time_ms: int, data: bytes, machine: KvMachine = service.machine) -> Any:
-            applied = KvMachine.apply(machine, time_ms, data)
+            applied = yield from KvMachine.apply_in_slices(machine, time_ms, data)
             copy = restored(machine)
             assert list(copy.export()) == list(machine.export())
             return applied
 
-        service.machine.apply = apply  # type: ignore[method-assign]
+        service.machine.apply_in_slices = apply  # type: ignore[method-assign]
     await move(store, "g2")
     await move(store, HOME)
 

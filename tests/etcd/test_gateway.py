@@ -46,7 +46,7 @@ REQUESTS: list[tuple[Any, ...]] = [
         for text in ("", "{", "[]", "null", "nope", "x", "{x}", '{"a" 1}', '{"key":"YQ=="} x')
     ],
     *[(f"kv/{name}", {}) for name in ("put", "deleterange", "txn")],
-    *[("kv/txn", {"success": each}) for each in ([{}], [PUT, PUT], [PUT] * 3001, 1)],
+    *[("kv/txn", {"success": each}) for each in ([{}], [PUT, PUT], [PUT] * 5001, 1)],
     ("kv/txn", {"success": [{"request_txn": {"success": [PUT], "failure": [PUT]}}]}),
     *[
         ("kv/txn", {"compare": [each]})

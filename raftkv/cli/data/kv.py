@@ -8,7 +8,6 @@ from __future__ import annotations
 import json
 import sys
 from collections.abc import Iterator, Mapping
-from contextlib import suppress
 from itertools import count as numbers
 from itertools import islice
 from typing import Any
@@ -38,7 +37,7 @@ from raftkv.cli.output import (
 )
 from raftkv.cli.progress import bar
 from raftkv.client.encoding import read_field
-from raftkv.errors import TooCostly
+from raftkv.errors import TokenReused, TooCostly
 
 PAGE_ITEMS = 100  # of up to 1 MiB each
 PAGE_KEYS = 1_000
@@ -175,14 +174,18 @@ def delete(
 
 def _delete_range(client: Client, keys: Mapping[str, Any], token: str | None, output: str) -> tuple[int, int]:
     """Delete all keys of a range, if necessary page by page. Returns their number, and the last revision."""
-    with suppress(TooCostly):
+    try:
         whole = client.delete_range(**keys, idempotency_key=token)
         return whole.deleted, whole.revision
+    except TooCostly as error:
+        first = 1 if "keys" in error.extra else 2  # if they weren't counted in advance, ``token`` is used up
+    except TokenReused:
+        first = 1  # an earlier run may have used it for its first page
     deleted = 0
     try:
         with bar("keys deleted", client.page(**keys, limit=0, count=True).count, output) as advance:
-            for number in numbers(1):
-                key = token and f"{token}/{number}"
+            for number in numbers(first):
+                key = token if token is None or number == 1 else f"{token}/{number}"
                 page = client.delete_range(**keys, limit=DELETED_KEYS, idempotency_key=key)
                 deleted += page.deleted
                 advance(page.deleted)

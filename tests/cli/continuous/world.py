@@ -22,6 +22,7 @@ from raftkv.consensus.types import Entry, EntryKind, Index, NodeId, Term
 from raftkv.kv.commands.commands import BatchId
 from raftkv.kv.commands.interface import Applied
 from raftkv.kv.machine.machine import KvMachine
+from raftkv.kv.store.slices import Sliced
 from raftkv.server.snapshots.backup import MachineBackup, excerpt_of
 from raftkv.storage.backup import check_backup
 from raftkv.storage.segment import FileOwner
@@ -43,10 +44,10 @@ class Cluster(KvMachine):
         self._world = world
         self._append(EntryKind.NOOP, 0, b"")
 
-    def apply(self, time_ms: int, data: bytes) -> Applied | None:
+    def apply_in_slices(self, time_ms: int, data: bytes) -> Sliced[Applied | None]:
         self._append(EntryKind.BATCH, time_ms, data)
         self._world.now_ms += 1
-        return super().apply(time_ms, data)
+        return super().apply_in_slices(time_ms, data)
 
     def _append(self, kind: EntryKind, time_ms: int, data: bytes) -> None:
         self.log.append(Entry(Index(self.log.last_index + 1), self.term, kind, time_ms, data))
