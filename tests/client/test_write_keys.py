@@ -103,9 +103,10 @@ async def test_results_that_were_not_kept() -> None:
 @in_connected_time
 async def test_a_large_prefix_is_deleted_in_pages() -> None:
     pages = [Answer({"deleted": 3, "more": more, "revision": 7 + more}) for more in (True, True, False)]
-    async with Stub(list(pages)) as node, AsyncClient(node.url) as client:
+    async with Stub([problem(413, "too_costly"), *pages]) as node, AsyncClient(node.url) as client:
         told: list[int] = []
         done = await client.delete_prefix("jobs/", on_page=told.append)
         assert (done.deleted, done.revision, told) == (9, 7, [3, 3, 3])
         assert {request.query["prefix"] for request in node.requests} == {"jobs/"}
-        assert len({request.headers["Idempotency-Key"] for request in node.requests}) == 3
+        assert [request.query.get("limit") for request in node.requests] == [None, "1000", "1000", "1000"]
+        assert len({request.headers["Idempotency-Key"] for request in node.requests}) == 4

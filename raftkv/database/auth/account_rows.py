@@ -74,5 +74,4 @@ def _actions(*names: str) -> frozenset[Action]:
 
 
 def token_of(token_id: str, row: dict[str, Any]) -> Token:
-    user = row.get("user") or token_id.partition("~")[0]  # older rows have it only there
-    return Token(token_id, user, row["digest"], row["description"], row["created_s"], row["expires_s"])
+    return Token(token_id, row["user"], row["digest"], row["description"], row["created_s"], row["expires_s"])
