@@ -19,9 +19,9 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
-from tests.benchmarks.tools.harness import RunError, make_parser, run_main, running_cluster, say
+from tests.benchmarks.tools.harness import Cluster, RunError, make_parser, run_main, running_cluster, say
 from tests.benchmarks.tools.process_stats import cpu_seconds
-from tests.benchmarks.tools.stores import Store, StoreSpec, fill, store_of
+from tests.benchmarks.tools.stores import write_keys
 from tests.benchmarks.tools.wrk import output_of, require_tools, run_wrk
 from tests.cluster.harness import Node
 
@@ -90,16 +90,17 @@ def thread_seconds(pid: int) -> dict[int, float]:
     return {int(path.name): cpu_seconds(path / "stat") for path in Path(f"/proc/{pid}/task").iterdir()}
 
 
-async def profile(store: Store, operation: str, seconds: int, directory: Path) -> Profile:
-    leader, urls = store.processes[0], store.urls("leader")
-    request = (store.kind, operation, str(KEYS), str(VALUE_BYTES))
+async def profile(cluster: Cluster, operation: str, seconds: int, directory: Path) -> Profile:
+    leader = await cluster.leader()
+    nodes, urls = [leader, *cluster.others(leader)], [leader.url]
+    request = ("raftkv", operation, str(KEYS), str(VALUE_BYTES))
     await run_wrk(urls, request, CONNECTIONS, WARM_UP_S)
     # First without py-spy, which pauses the process for each sample.
-    before = [thread_seconds(each.pid) for each in store.processes]
+    before = [thread_seconds(each.pid) for each in nodes]
     run = await run_wrk(urls, request, CONNECTIONS, seconds)
     used = [
         {thread: s - earlier.get(thread, 0.0) for thread, s in thread_seconds(each.pid).items()}
-        for each, earlier in zip(store.processes, before, strict=True)
+        for each, earlier in zip(nodes, before, strict=True)
     ]
     if run.failed:
         raise RunError(f"{run.failed} requests failed")
@@ -148,11 +149,10 @@ async def run(options: argparse.Namespace) -> int:
     find_py_spy()
     require_tools(wrk="wrk")
     async with running_cluster(options.directory) as cluster:
-        store = await store_of(cluster, StoreSpec("raftkv"))
-        await fill(store, KEYS, VALUE_BYTES)
+        await write_keys("raftkv", (await cluster.leader()).url, KEYS, VALUE_BYTES)
         with tempfile.TemporaryDirectory() as directory:
             profiles = {
-                name: await profile(store, operation, options.seconds, Path(directory))
+                name: await profile(cluster, operation, options.seconds, Path(directory))
                 for name, operation in REQUESTS.items()
             }
     say(table(profiles))

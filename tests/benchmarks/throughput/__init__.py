@@ -1,1 +1,1 @@
-"""Throughput and latency of PUT and GET: alone, or compared with etcd or an older build."""
+"""Throughput and latency of bare PUT and GET requests."""

@@ -1,7 +1,7 @@
 """Measure throughput and latency of PUT and linearizable GET with wrk, against the leader of three nodes.
 
 The nodes run on this machine, with real fsync, and share its cores with wrk. Results are medians of several
-runs. Failed requests make the run fail. With ``--against``, ``compare`` does the work.
+runs. Failed requests make the run fail.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from collections.abc import Mapping, Sequence
 
 import aiohttp
 
-from tests.benchmarks.throughput import builds, compare, scaling, secure
+from tests.benchmarks.throughput import scaling, secure
 from tests.benchmarks.tools.harness import RunError, make_parser, run_main, running_cluster, say
 from tests.benchmarks.tools.process_stats import CpuMeter
 from tests.benchmarks.tools.stores import write_keys
@@ -101,7 +101,9 @@ async def run(options: argparse.Namespace) -> int:
             leader = await cluster.leader()
             say(f"Leader: {leader.name}")
             failed = await measure(leader.url, options, cluster.nodes)
-    return compare.exit_code(failed)
+    if failed:
+        raise RunError(f"{failed} requests failed, so the results are invalid")
+    return 0
 
 
 def numbers(text: str) -> list[int]:
@@ -110,7 +112,7 @@ def numbers(text: str) -> list[int]:
 
 def main(arguments: Sequence[str] | None) -> int:
     parser = make_parser("bench", "Measure throughput and latency of PUT and linearizable GET with wrk.")
-    parser.add_argument("--seconds", type=int, help="duration of a run (default: 10; with --against: 3)")
+    parser.add_argument("--seconds", type=int, default=10, help="duration of a run")
     parser.add_argument("--connections", type=int, default=64, help="number of HTTP connections")
     parser.add_argument("--threads", type=int, default=1, help="threads of wrk")
     parser.add_argument("--repetitions", type=int, default=3, help="runs of each kind")
@@ -129,26 +131,14 @@ def main(arguments: Sequence[str] | None) -> int:
         "--groups", type=numbers, metavar="N,...", help="compare stores with so many groups of nodes"
     )
     parser.add_argument("--secure", action="store_true", help="compare PUTs with and without TLS and a token")
-    parser.add_argument("--against", choices=["etcd"], help="compare raftkv with this store")
-    parser.add_argument(
-        "--before", metavar="REV", help="compare with this git revision, or raftkv command, and with etcd"
-    )
-    comparison = parser.add_argument_group("with --against or --before")
-    comparison.add_argument("--cases", default="", metavar="REGEX", help="run only matching cases")
-    comparison.add_argument("--only-goals", action="store_true", help="run only the cases that have a goal")
-    comparison.add_argument("--write", action="store_true", help="update docs/reference/benchmarks.md")
     options = parser.parse_args(arguments)
-    if options.seconds is None:
-        options.seconds = 3 if options.against or options.before else 10
     if min(options.seconds, options.repetitions, options.connections, options.threads, options.keys) < 1:
         parser.error("numbers must be at least 1")
-    if options.before:
-        return asyncio.run(builds.run(options))
     if options.secure:
         return asyncio.run(secure.run(options))
     if options.groups:
         return asyncio.run(scaling.run(options))
-    return asyncio.run(compare.run(options) if options.against else run(options))
+    return asyncio.run(run(options))
 
 
 if __name__ == "__main__":

@@ -50,13 +50,15 @@ class EtcdCluster(Cluster):
 
 
 @asynccontextmanager
-async def running_etcd_cluster(directory: Path | None, hosts: Sequence[Host]) -> AsyncIterator[EtcdCluster]:
+async def running_etcd_cluster(
+    directory: Path | None, hosts: Sequence[Host], program: tuple[str, ...] = ("etcd",)
+) -> AsyncIterator[EtcdCluster]:
     """Like ``running_cluster``."""
-    require_tools(etcd="etcd-server")
+    require_tools(**{program[0]: "etcd-server"})
     root = make_directory(directory)
     nodes: list[Node] = [*EtcdProcess.plan_cluster(root, len(hosts))]
     for node in nodes:
-        node.program = ("etcd",)
+        node.program = program
     place(nodes, hosts, "http://")
     async with started(EtcdCluster(nodes, make_session(), root)) as cluster:
         yield cluster

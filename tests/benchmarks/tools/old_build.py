@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import os
+import shutil
 import subprocess
 import sys
 from pathlib import Path
@@ -23,9 +25,21 @@ def build_revision(revision: str, directory: Path) -> Path:
     run_step(sys.executable, "-m", "venv", str(environment))
     run_step(
         *(str(environment / "bin/python"), "-m", "pip", "install", "-qq", "--disable-pip-version-check"),
-        f"{sources}[server]",  # pip only warns if there is no such extra yet
+        f"{sources}[server,etcd]",  # pip only warns if there is no such extra yet
     )
     return environment / "bin/raftkv"
+
+
+def cached_build(revision: str) -> Path:
+    """Like ``build_revision``, but only once for each commit, in the user's cache directory."""
+    commit = run_step("git", "-C", str(REPOSITORY), "log", "-1", "--format=%H", revision, "--").decode()
+    cache = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache")
+    directory = cache / "raftkv-builds" / f"{commit.strip()}-{sys.implementation.cache_tag}"
+    finished = directory / "raftkv"
+    if not finished.exists():
+        shutil.rmtree(directory, ignore_errors=True)
+        finished.symlink_to(build_revision(revision, directory))
+    return finished.resolve()
 
 
 def run_step(*command: str) -> bytes:

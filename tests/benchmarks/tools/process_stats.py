@@ -22,6 +22,11 @@ def resident_bytes(pid: int) -> int:
     return int(Path(f"/proc/{pid}/statm").read_text().split()[1]) * os.sysconf("SC_PAGE_SIZE")
 
 
+def written_bytes(pid: int) -> int:
+    """What a process has written to disk so far. Raises OSError."""
+    return int(Path(f"/proc/{pid}/io").read_text().partition("\nwrite_bytes:")[2].split()[0])
+
+
 class CpuMeter:
     """Measures the CPU time that nodes use after its creation."""
 

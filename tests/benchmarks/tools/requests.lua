@@ -4,7 +4,6 @@
 -- microseconds. QUERY is added to raftkv's GET requests. With STORE_OWNERS=1312..., a digit for each key, a thread uses
 -- only the keys of its address. STORE_TOKEN is sent with raftkv's PUT requests.
 
-local BATCH = 100
 local ALPHABET = "ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789+/"
 
 place = 1 -- of the thread's address
@@ -47,15 +46,18 @@ local raftkv = {}
 
 function raftkv.put(number) return wrk.format("PUT", "/v1/kv/" .. key(number), octets, value) end
 function raftkv.get(number) return wrk.format("GET", "/v1/kv/" .. key(number) .. query) end
-function raftkv.lease(number) return wrk.format("GET", "/v1/kv/" .. key(number) .. "?consistency=lease") end
 function raftkv.stale(number) return wrk.format("GET", "/v1/kv/" .. key(number) .. "?consistency=stale") end
+function raftkv.json(number) return wrk.format("GET", "/v1/kv/" .. key(number) .. "?format=json") end
+function raftkv.list() return wrk.format("GET", "/v1/kv?prefix=key&limit=100") end
+function raftkv.ttl(number) return wrk.format("PUT", "/v1/kv/ttl" .. number .. "?ttl=1h", octets, value) end
+function raftkv.conditional(number) return wrk.format("PUT", "/v1/kv/" .. key(number), {["If-Match"] = "*"}, value) end
 
-function raftkv.batch()
-  local ops = {}
-  for i = 1, BATCH do
-    ops[i] = string.format('{"put":{"key":"%s","value":"%s"}}', key(math.random(0, keys - 1)), value)
-  end
-  return wrk.format("POST", "/v1/batch", json, '{"ops":[' .. table.concat(ops, ",") .. "]}")
+-- A run takes at least a second, so no two have the same idempotency keys.
+local began, sent = os.time(), 0
+
+function raftkv.idempotent(n)
+  sent = sent + 1
+  return wrk.format("PUT", "/v1/kv/" .. key(n), {["Idempotency-Key"] = began .. "-" .. number .. "-" .. sent}, value)
 end
 
 local etcd = {}
@@ -71,20 +73,6 @@ end
 
 function etcd.get(number)
   return wrk.format("POST", "/v3/kv/range", json, string.format('{"key":"%s"}', etcd_key(number)))
-end
-
-function etcd.stale(number)
-  return wrk.format("POST", "/v3/kv/range", json, string.format('{"key":"%s","serializable":true}', etcd_key(number)))
-end
-
--- etcd rejects a transaction that writes a key twice.
-function etcd.batch()
-  local ops, first = {}, math.random(0, keys - 1)
-  for i = 1, BATCH do
-    local name = etcd_key((first + i) % keys)
-    ops[i] = string.format('{"request_put":{"key":"%s","value":"%s"}}', name, value64)
-  end
-  return wrk.format("POST", "/v3/kv/txn", json, '{"success":[' .. table.concat(ops, ",") .. "]}")
 end
 
 function init(args)
@@ -107,11 +95,7 @@ function init(args)
       if owners:sub(n + 1, n + 1) == tostring(place) then table.insert(numbers, n) end
     end
   end
-  if operation == "mixed" then
-    make = function(n) return (math.random(10) == 1 and store.put or store.get)(n) end
-  else
-    make = store[operation]
-  end
+  make = store[operation]
 end
 
 function request()

@@ -8,6 +8,7 @@ import pytest
 
 from tests.benchmarks.tools import document
 from tests.benchmarks.tools.harness import RunError
+from tests.benchmarks.workloads.bench import GROUPS
 
 TEXT = "a\n<!-- one: begin -->\nold\n<!-- one: end -->\nb\n<!-- two: begin -->\n<!-- two: end -->\nc\n"
 
@@ -26,7 +27,9 @@ def test_only_the_own_section_is_replaced(tmp_path: Path, monkeypatch: pytest.Mo
     assert path.read_text() == expected
 
 
-@pytest.mark.parametrize("script", ["scripts/bench", "scripts/bench failover"])
+@pytest.mark.parametrize(
+    "script", ["scripts/bench failover", *(f"scripts/bench workloads {group}" for group in GROUPS)]
+)
 def test_pages_have_the_sections(script: str) -> None:
     text = document.BENCHMARKS.read_text()
     assert text.count(f"<!-- {script}: begin -->\n") == text.count(f"<!-- {script}: end -->\n") == 1

@@ -1,4 +1,4 @@
-"""The open-loop load of scripts/bench --against."""
+"""The open-loop load of scripts/bench move-shards."""
 
 from __future__ import annotations
 

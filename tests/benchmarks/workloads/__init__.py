@@ -1,0 +1,1 @@
+"""``scripts/bench workloads``: what applications send, to this checkout, an older build and etcd."""
