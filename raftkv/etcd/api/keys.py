@@ -14,7 +14,7 @@ from raftkv.errors import QuotaExceeded, RevisionCompacted, TooCostly
 from raftkv.etcd.api.calls import EtcdCall, method
 from raftkv.etcd.api.maintenance import check_alarms, raise_no_space
 from raftkv.etcd.api.status import invalid
-from raftkv.etcd.formats.messages import Fields, Message, Repeated, key_value, slices
+from raftkv.etcd.formats.messages import Fields, Message, Repeated, key_value, key_values, slices
 from raftkv.kv.commands import cost
 from raftkv.kv.commands.etcd import (
     MAX_DEPTH,
@@ -28,13 +28,14 @@ from raftkv.kv.commands.etcd import (
 )
 from raftkv.kv.commands.operations import Compare, Relation, Target
 from raftkv.kv.commands.results import EtcdResult, Pairs
-from raftkv.kv.machine.etcd.ranges import PAGE_ROWS, Pair, Selection
+from raftkv.kv.machine.etcd.ranges import PAGE_ROWS, Pair, RowPage, Selection
 from raftkv.kv.store.row import stored_key
 
 Span = tuple[bytes, bytes | None]
 
 MAX_OPERATIONS = 5_000  # of a transaction. etcd allows 128 in each list, and more in nested ones
 _STALE = Consistency("stale")
+_SORTINGS = {(int(order), int(by)): (order, by) for order in Order for by in SortBy}
 _RELATIONS = dict(enumerate([Relation.EQUAL, Relation.GREATER, Relation.LESS, Relation.NOT_EQUAL]))
 _TARGETS = dict(
     enumerate([Target.VERSION, Target.CREATE_REVISION, Target.MOD_REVISION, Target.VALUE, Target.LEASE])
@@ -175,16 +176,14 @@ def check_key(call: EtcdCall, key: bytes) -> bytes:
 
 def _query(request: Message) -> EtcdRange:
     start, end = span_of(request.key, request.range_end)
-    order, sort_by = request.sort_order, request.sort_target
-    if (order or sort_by) and not (0 <= order < len(Order) and 0 <= sort_by < len(SortBy)):
-        order = sort_by = 0
+    order, sort_by = _SORTINGS.get((request.sort_order, request.sort_target)) or _SORTINGS[0, 0]
     return EtcdRange(
         start,
         end,
         request.limit,
         request.revision,
-        Order(order),
-        SortBy(sort_by),
+        order,
+        sort_by,
         request.keys_only,
         request.count_only,
         request.min_mod_revision,
@@ -319,7 +318,7 @@ async def _response(call: EtcdCall, operation: EtcdOperation, result: Any, heade
         return {"header": header, "succeeded": result.succeeded, "responses": responses}
     items = result.items
     call.count(1, 0)
-    kvs = await _key_values(call, items)
+    kvs = await _key_values(call, items) if items else None
     match operation:
         case EtcdPut():
             return {"header": header, "prev_kv": next(starmap(key_value, items), None)}
@@ -346,4 +345,6 @@ def _size_of(pair: Pair) -> int:
 
 
 def _converted(pairs: Iterable[Pair]) -> list[Fields]:
+    if isinstance(pairs, RowPage):
+        return key_values(pairs.keys, pairs.rows, keys_only=pairs.keys_only)
     return list(starmap(key_value, pairs))

@@ -5,7 +5,7 @@ A message that is read is a protobuf object. One that is written is a dict of it
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from functools import cache, partial
 from pathlib import Path
@@ -14,7 +14,7 @@ from typing import Any, Protocol
 from google.protobuf import descriptor_pb2, descriptor_pool, message_factory
 from google.protobuf.message import DecodeError
 
-from raftkv.kv.store.row import Item, client_key
+from raftkv.kv.store.row import Item, client_key, lease_of, offset_after, unpack_header
 
 Message = Any
 Descriptor = Any
@@ -49,6 +49,23 @@ def key_value(key: bytes, item: Item) -> Fields:
         "value": value,
         "lease": lease,
     }
+
+
+def key_values(keys: Sequence[bytes], rows: Sequence[bytes], *, keys_only: bool) -> list[Fields]:
+    """``key_value`` for many rows. Making an ``Item`` of each would take as long as encoding it."""
+    return [
+        {
+            "key": key if key[0] else client_key(key),
+            "create_revision": created,
+            "mod_revision": modified,
+            "version": version,
+            "value": None if keys_only else row[offset_after(size) :],
+            "lease": lease_of(row) or None,
+        }
+        for key, row, (created, modified, version, size) in zip(
+            keys, rows, map(unpack_header, rows), strict=True
+        )
+    ]
 
 
 @dataclass(frozen=True, slots=True)

@@ -25,6 +25,7 @@ elections, services and shards. Clients' keys fill all the rest. The APIs transl
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import lru_cache
 from struct import Struct
 from typing import NamedTuple
 
@@ -116,10 +117,14 @@ def item_of(row: bytes) -> Item:
 
 def value_offset(row: bytes) -> int:
     """Where the value begins. The bytes before it are the same row with an empty value."""
-    if not (size := unpack_header(row)[3]):
-        return _HEADER_BYTES
-    _, start, size = _lease_of(row, size)
-    return start + max(0, size - 1)
+    return offset_after(unpack_header(row)[3])
+
+
+@lru_cache(maxsize=256)
+def offset_after(size: int) -> int:
+    """``value_offset``, from the last field of the header. Few different ones are in use."""
+    optional_bytes = _LEASE.size * bool(size & _LEASED) + _SUB_REVISION.size * bool(size & _HAS_SUB_REVISION)
+    return _HEADER_BYTES + optional_bytes + max(0, size % _HAS_SUB_REVISION - 1)
 
 
 def without_value(item: Item) -> Item:
