@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import tracemalloc
 from contextlib import suppress
 from pathlib import Path
 
@@ -63,6 +64,20 @@ async def test_a_large_machine_is_not_written_over_and_over(tmp_path: Path, keys
             assert files.begun == begun, "the log has not grown by what the last one took"
         await node.fill(1, 3, value_bytes=1_000)
         await until(lambda: len(files.begun) > len(begun))
+
+
+async def test_a_start_frees_the_covered_log_before_it_loads_the_snapshot(tmp_path: Path) -> None:
+    keys, value_bytes = 32, 256 << 10
+    async with lone(tmp_path) as node:
+        await node.fill(1, keys, value_bytes)
+        await node.snapshots.take()
+    tracemalloc.start()
+    try:
+        async with lone(tmp_path) as node:
+            assert node.machine.store.size_bytes > keys * value_bytes
+            assert tracemalloc.get_traced_memory()[1] < 1.75 * keys * value_bytes
+    finally:
+        tracemalloc.stop()
 
 
 async def test_growth_counts_across_a_restart(tmp_path: Path) -> None:

@@ -77,15 +77,18 @@ def read(config: Config, files: Files, identity: NodeIdentity, machine: KvMachin
     machine = KvMachine() if machine is None else machine
     machine.work_limit = config.work_limit
     applied = opened.snapshot or NO_SNAPSHOT
-    membership, size_bytes = NO_MEMBERS, 0  # a log begins with who the members are
-    if opened.snapshot is not None:
-        membership, size_bytes = restore_machine(machine, opened.snapshots, opened.snapshot)
-    _report(config, opened, applied)
+    entries = sum(len(group.entries) for group in opened.recovery.groups.values())
     durable = opened.recovery.log
     log = Log(durable.entries, durable.boundary)
     begin = min(applied.index, log.tail_within(config.snapshot_margin_bytes))
     if begin > log.boundary.index:
         log.compact(begin)
+        # NB: before the snapshot is loaded, which then reuses the memory of these entries.
+        del durable.entries[: begin - durable.boundary.index]
+    membership, size_bytes = NO_MEMBERS, 0  # a log begins with who the members are
+    if opened.snapshot is not None:
+        membership, size_bytes = restore_machine(machine, opened.snapshots, opened.snapshot)
+    _report(config, opened, applied, entries)
     registered = Configurations(membership, applied.index, durable.entries).current.run(owner.node_id)
     # NB: until a new member has caught up, its log may have a former member with the same id.
     number = registered.number if registered and registered.directory == identity.directory else 0
@@ -184,14 +187,14 @@ def restore_machine(
         return membership, reader.offset
 
 
-def _report(config: Config, opened: OpenedStorage, applied: SnapshotMeta) -> None:
+def _report(config: Config, opened: OpenedStorage, applied: SnapshotMeta, entries: int) -> None:
     recovery = opened.recovery
     logger.info(
         "Data loaded",
         version=__version__,
         data_dir=str(config.data_dir),
         snapshot_index=applied.index,
-        entries=sum(len(group.entries) for group in recovery.groups.values()),
+        entries=entries,
         log_bytes=recovery.total_bytes,
     )
     if recovery.torn_tail_bytes:
