@@ -33,7 +33,6 @@ from raftkv.storage.segment import (
     FileOwner,
     check_owner,
     decode_file_header,
-    disk_errors,
     disk_failed,
     encode_file_header,
     newer,
@@ -260,8 +259,10 @@ class SnapshotReader(AbstractContextManager["SnapshotReader"]):
         return kind, payload
 
     def _read(self, size_bytes: int) -> bytes:
-        with disk_errors(self.path, "reading a snapshot"):
+        try:  # NB: ``disk_errors`` would take longer than most reads
             return self._file.read(size_bytes)
+        except OSError as error:
+            raise disk_failed(self.path, "reading a snapshot", error) from error
 
     def close(self) -> None:
         self._file.close()
