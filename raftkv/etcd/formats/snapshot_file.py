@@ -15,7 +15,7 @@ from google.protobuf.message import DecodeError
 
 from raftkv.etcd.formats import bolt
 from raftkv.etcd.formats.messages import Message, named
-from raftkv.kv.store.row import item_of, pack_row, with_sub_revision
+from raftkv.kv.store.row import item_of, pack_row
 
 Version = tuple[int, int, bytes, bytes | None]
 """(revision, sub-revision, key, row); None: the key was deleted"""
@@ -69,8 +69,9 @@ def _decoded(kind: Any, data: bytes) -> Message:
 
 def row_of(found: Message, sub_revision: int) -> bytes:
     """The store's row for a ``KeyValue``."""
-    row = pack_row(found.value, found.create_revision, found.mod_revision, found.version, None, found.lease)
-    return with_sub_revision(row, sub_revision) if sub_revision else row
+    return pack_row(
+        found.value, found.create_revision, found.mod_revision, found.version, None, found.lease, sub_revision
+    )
 
 
 def entries(versions: Iterable[Version]) -> Iterator[bolt.Pair]:

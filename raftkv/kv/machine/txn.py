@@ -195,10 +195,13 @@ class OpenTxn:
             self._join_lease(lease)
         return self._write(key, put.value, put.content_type, lease)
 
-    def _write(self, key: bytes, value: bytes, content_type: str | None, lease: int) -> PutResult:
+    def _write(
+        self, key: bytes, value: bytes, content_type: str | None, lease: int, sub_revision: int = 0
+    ) -> PutResult:
         old, revision = self._changes.row(key), self._store.revision + 1
         create_revision, version = _next_version(old, revision)
-        self._changes.put(key, pack_row(value, create_revision, revision, version, content_type, lease))
+        row = pack_row(value, create_revision, revision, version, content_type, lease, sub_revision)
+        self._changes.put(key, row)
         return PutResult(revision, version, lease)
 
     def _delete_key(self, delete: Delete) -> DeleteResult:

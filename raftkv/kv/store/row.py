@@ -12,7 +12,7 @@ bytes  field
 8      version
 4      length of the type    0: none; else 1 + the content type's length; and two flags
 8      lease                 signed; only if bit 31 is set
-4      sub-revision          only if bit 30 is set: see ``with_sub_revision``
+4      sub-revision          only if bit 30 is set: see ``pack_row``
 ..     content type          UTF-8
 ..     value                 the rest
 =====  ====================  =======================================================
@@ -88,15 +88,20 @@ def pack_row(  # noqa: PLR0917 - the columns of a row, in order
     version: int,
     content_type: str | None,
     lease: int = 0,
+    sub_revision: int = 0,
 ) -> bytes:
-    if content_type is None and not lease:
+    """``sub_revision``: the number of earlier changes in its revision. Only etcd's checksum needs it
+    (``database/etcd/versions.py``).
+    """
+    if content_type is None and not lease and not sub_revision:
         return pack_header(create_revision, mod_revision, version, 0) + value
-    encoded = b"" if content_type is None else content_type.encode()
-    size = 0 if content_type is None else len(encoded) + 1
+    optional = b"" if content_type is None else content_type.encode()
+    size = 0 if content_type is None else len(optional) + 1
+    if sub_revision:
+        optional, size = _SUB_REVISION.pack(sub_revision) + optional, size | _HAS_SUB_REVISION
     if lease:
-        header = pack_header(create_revision, mod_revision, version, size | _LEASED)
-        return header + _LEASE.pack(lease) + encoded + value
-    return pack_header(create_revision, mod_revision, version, size) + encoded + value
+        optional, size = _LEASE.pack(lease) + optional, size | _LEASED
+    return pack_header(create_revision, mod_revision, version, size) + optional + value
 
 
 def mod_revision_of(row: bytes) -> int:
@@ -149,16 +154,6 @@ def _lease_of(row: bytes, size: int) -> tuple[int, int, int]:
     if size & _HAS_SUB_REVISION:
         start += _SUB_REVISION.size
     return lease, start, size % _HAS_SUB_REVISION
-
-
-def with_sub_revision(row: bytes, sub_revision: int) -> bytes:
-    """``row``, which has none yet, with the number of earlier changes in its revision. Only etcd's checksum
-    needs it (``database/etcd/versions.py``).
-    """
-    *numbers, size = unpack_header(row)
-    _, start, _ = _lease_of(row, size)
-    header = pack_header(*numbers, size | _HAS_SUB_REVISION)
-    return b"".join([header, row[_HEADER_BYTES:start], _SUB_REVISION.pack(sub_revision), row[start:]])
 
 
 def revisions_of(row: bytes) -> tuple[int, int]:

@@ -29,7 +29,7 @@ from raftkv.kv.machine.overlay import Page, Rows
 from raftkv.kv.machine.txn import OpenTxn, TxnFailed
 from raftkv.kv.store.history import Compacted
 from raftkv.kv.store.range_reader import CATCH_UP_CHANGES, RangeReader
-from raftkv.kv.store.row import item_of, with_sub_revision
+from raftkv.kv.store.row import item_of
 from raftkv.kv.store.slices import Sliced
 
 _COPIED_BYTES = 4 << 10  # of a result. A larger one refers to its rows, so it needs no limit
@@ -108,9 +108,7 @@ class OpenEtcdTxn(OpenTxn):
         if lease:
             self._join_lease(lease)
         self._work.spend(write_steps(value))
-        self._write(key, value, content_type, lease)
-        if sub_revision and (row := self._changes.row(key)):
-            self._changes.put(key, with_sub_revision(row, sub_revision))
+        self._write(key, value, content_type, lease, sub_revision)
         return EtcdResult(self.revision, previous)
 
     def _no_such_key(self) -> TxnFailed:
