@@ -10,7 +10,7 @@ from raftkv.errors import BadRequest, ConditionFailed, RaftkvError
 from raftkv.kv.commands.operations import Condition, ConditionKind
 from raftkv.kv.commands.results import ConditionNotMet, Failure, Malformed, Reason, Rejected
 
-_SURELY_TEXT_BYTES = 64 << 10  # if they are UTF-8
+SURELY_TEXT_BYTES = 64 << 10  # if they are UTF-8
 _CONTROL = bytes(range(32)).translate(None, b"\t\n\r")
 
 REJECTIONS = (ConditionNotMet, Rejected, Malformed)
@@ -83,7 +83,7 @@ def text_or_base64(name: str, data: bytes) -> dict[str, Any]:
     Large ones with many control characters, such as zeros, aren't text either: JSON needs six bytes for
     each, and 40 ms for a MiB.
     """
-    if len(data) <= _SURELY_TEXT_BYTES or len(data.translate(None, _CONTROL)) > len(data) * 3 // 4:
+    if len(data) <= SURELY_TEXT_BYTES or len(data.translate(None, _CONTROL)) > len(data) * 3 // 4:
         try:
             return {name: data.decode()}
         except UnicodeDecodeError:

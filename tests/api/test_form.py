@@ -54,3 +54,16 @@ def test_what_is_text(data: bytes, name: str) -> None:
         list(fields),
         bytes_of("value", fields.get("value", UNSET), fields.get("value_base64", UNSET)),
     ) == ([name], data)
+
+
+def test_fields_keep_their_order() -> None:
+    tree = Tree([Tree(b"\xff", "é".encode()), Tree(value=b"a")], 1)
+    expected = '{"key":[{"key_base64":"/w==","value":"é"},{"value":"a"}],"value":1}\n'
+    assert IN_JSON.dump(tree).decode() == expected
+
+
+@pytest.mark.parametrize("value", [b"", "é".encode(), b"\xff", bytes(65 << 10), UNSET, None], ids=range(6))
+def test_a_document_is_the_same_in_a_list(value: Any) -> None:
+    trees = [Tree(b"a", b"1"), Tree(b"b", value)]
+    alone = b",".join(IN_JSON.dump(each).strip() for each in trees)
+    assert IN_JSON.dump(Tree(trees)) == b'{"key":[%b]}\n' % alone

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import base64
 import binascii
+from collections.abc import Iterable
 from typing import Annotated, Any, ClassVar
 
 from msgspec import UNSET, Meta, Struct, UnsetType
@@ -133,8 +134,11 @@ class Envelope(Document):
 Listed = Annotated[Any, any_of(Envelope, KeyOnly)]
 
 
-def listed(key: bytes, item: Item, *, keys_only: bool) -> Envelope | KeyOnly:
-    return KeyOnly(key if key[0] else client_key(key)) if keys_only else Envelope.of(key, item)
+def listed(items: Iterable[tuple[bytes, Item]], *, keys_only: bool) -> list[Listed]:
+    """``items``: with their keys as they are stored."""
+    if keys_only:
+        return [KeyOnly(key if key[0] else client_key(key)) for key, _ in items]
+    return [Envelope.of(key, item) for key, item in items]
 
 
 def pair_in(fields: dict[str, Any]) -> tuple[bytes, Item]:

@@ -14,7 +14,7 @@ from multidict import MultiMapping
 
 from raftkv.api.http.accept import accept_of, best_of
 from raftkv.api.http.origin_check import is_of_page
-from raftkv.database.rejections import text_or_base64
+from raftkv.database.rejections import SURELY_TEXT_BYTES, text_or_base64
 from raftkv.errors import BadRequest, UnsupportedMediaType
 
 JSON = "application/json"
@@ -39,7 +39,7 @@ class Form:
 def with_text(value: Any) -> Any:
     """A document for JSON: each field of bytes is text, or ``name_base64``. It doesn't look into dicts."""
     if type(value) is list:
-        return [with_text(each) for each in value]
+        return _decoded_in_bulk(value) or [with_text(each) for each in value]
     if not isinstance(value, Struct) or not _may_have_bytes(value.__class__):
         return value
     fields: dict[str, Any] = {}
@@ -49,6 +49,35 @@ def with_text(value: Any) -> Any:
         elif each is not UNSET:
             fields[name] = each if type(each) in _SCALARS else with_text(each)
     return fields
+
+
+def _decoded_in_bulk(documents: list[Any]) -> list[Any] | None:
+    """Copies with text instead of bytes, made column by column, so that no Python code runs for each key of
+    a page. None unless they are of one class, and all that must be converted is surely text.
+    """
+    kinds: set[Any] = set(map(type, documents))
+    if len(kinds) != 1 or not (names := _fields_to_convert(kind := kinds.pop())):
+        return None
+    values = zip(*map(msgspec.structs.astuple, documents), strict=True)
+    columns = dict(zip(kind.__struct_fields__, values, strict=True))
+    for name in names:
+        if set(map(type, columns[name])) != {bytes} or max(map(len, columns[name])) > SURELY_TEXT_BYTES:
+            return None
+        try:
+            columns[name] = tuple(map(bytes.decode, columns[name]))
+        except UnicodeDecodeError:
+            return None
+    return list(map(kind, *columns.values()))
+
+
+@cache
+def _fields_to_convert(kind: Any) -> tuple[str, ...]:
+    """Those that aren't always scalars, if ``kind`` is a document that may have bytes."""
+    if not (issubclass(kind, Struct) and _may_have_bytes(kind)):
+        return ()
+    hints = get_type_hints(kind)
+    names = [each.name for each in msgspec.structs.fields(kind)]
+    return tuple(name for name in names if not _SCALARS.issuperset(get_args(hints[name]) or [hints[name]]))
 
 
 @cache

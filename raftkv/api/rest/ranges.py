@@ -170,9 +170,7 @@ async def list_keys(request: Request) -> StreamResponse:
         next_cursor = Cursor(
             found.rest, reverse, whole.revision if whole.is_kept else 0, whole.moments
         ).encode()
-    page = Page(
-        [listed(key, item, keys_only=keys_only) for key, item in found.items], next_cursor, whole.revision
-    )
+    page = Page(listed(found.items, keys_only=keys_only), next_cursor, whole.revision)
     if request[_DELIMITER] is not None:
         page.prefixes = [_prefix(client_key(folder), request.form) for folder in found.folders]
     if request[_COUNT]:

@@ -121,7 +121,7 @@ def _outcome(
             return Outcome(get=FoundItem(None if item is None else Envelope.of(key, item)))
         case RangeResult(items=items, more=more):
             assert isinstance(operation.get, GetFields)
-            found = [listed(key, item, keys_only=operation.get.keys_only is True) for key, item in items]
+            found = listed(items, keys_only=operation.get.keys_only is True)
             return Outcome(get=FoundItems(found, more))
         case DeleteResult(deleted=deleted):
             return Outcome(delete=DeletedKeys(deleted))
