@@ -105,7 +105,8 @@ class Dispatcher:
 
     async def handle(self, http: web.BaseRequest, connection: Connection) -> web.StreamResponse:
         """Send the response to a request, and return it. Raises ``ConnectionError`` if the client is gone."""
-        record = AuditRecord(self._logins.client_of(http), http.method, http.rel_url.raw_path)
+        client = "" if self._audit is None else self._logins.client_of(http)
+        record = AuditRecord(client, http.method, http.rel_url.raw_path)
         exchange = Exchange(http, connection, self._budget, record)
         exchange.extra_headers |= self._common_headers
         response = await self._answer(exchange)
@@ -274,12 +275,16 @@ class Dispatcher:
         query = "" if route.ignores_query else http.rel_url.raw_query_string
         request = Request(self._context, database, exchange, route.signature, match.arguments, query=query)
         exchange.record.query = query
-        leader = self._service.leader
-        if REDIRECT in route.parameters and request[REDIRECT] and leader != self._service.node_id:
+        if (
+            REDIRECT.name in route.signature.in_query
+            and request[REDIRECT]
+            and (leader := self._service.leader) != self._service.node_id
+        ):
             return _closed_if_body_may_follow(http, self._redirected(http, leader))
         user, most = database.user, self._context.limits.max_connections
         require_share(self._in_progress, user, most, "requests in progress (--max-connections)")
-        with self._in_progress.holding(user):
+        self._in_progress.add(user, 1)  # NB: ``holding`` takes several times as long
+        try:
             sharding = self._database.sharding
             if sharding.shards is None and route.group.tag not in _OF_THE_CLUSTER:
                 await self._rule_out_missed_join(request, route)
@@ -288,6 +293,8 @@ class Dispatcher:
             if not (route.group.tag in _OF_THE_CLUSTER or route.confirms_groups):
                 sharding.require_member()
             return await route.handler(request)
+        finally:
+            self._in_progress.add(user, -1)
 
     async def _rule_out_missed_join(self, request: Request, route: Route) -> None:
         """Catch up before this node acts as the whole store. Its group may have joined one in a part of the

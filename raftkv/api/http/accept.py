@@ -60,6 +60,7 @@ def favourites(accept: str) -> tuple[str, ...]:
     return tuple(each.name for each in ranges if each.weight == highest)
 
 
+@lru_cache(maxsize=128)
 def best_of(offers: tuple[str, ...], accept: str) -> str:
     """The one of ``offers`` that a client prefers: by weight, then by how specifically it names them, then by
     their order in the header, then in ``offers``.

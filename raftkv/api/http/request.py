@@ -427,7 +427,9 @@ def check_encoding(headers: MultiMapping[str]) -> None:
     returned as something else than was sent (RFC 9110 section 8.4).
     """
     for name, plain in (("Content-Encoding", "identity"), ("Transfer-Encoding", "chunked")):
-        for coding in ",".join(headers.getall(name, ())).split(","):
+        if name not in headers:
+            continue
+        for coding in ",".join(headers.getall(name)).split(","):
             if coding.strip().lower() not in ("", plain):
                 raise UnsupportedMediaType(
                     f"{name} {coding.strip()[:40]!r} isn't supported: send the body uncompressed. To store "
