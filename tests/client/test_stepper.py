@@ -8,7 +8,7 @@ from contextlib import closing
 
 import pytest
 
-from raftkv import Client
+from raftkv import Client, LockLost
 from raftkv.client.blocking import Steps
 from raftkv.client.runner import Runner
 from raftkv.client.runtime import threads
@@ -49,6 +49,31 @@ def test_ctrl_c_while_a_thread_starts_loses_no_item(has_started: bool) -> None:
             patch.setattr(threads, "start_thread", interrupted)
             next(steps)
         assert list(steps) == [1, 2]
+
+
+async def test_a_lock_takes_three_writes_and_one_thread(monkeypatch: pytest.MonkeyPatch) -> None:
+    started, start = [], threads.start_thread
+    monkeypatch.setattr(threads, "start_thread", lambda run: (started.append(run), start(run)))
+    granted = Answer({"lease": 7, "ttl_ms": 3_600_000, "revision": 1}, 201)
+    locked = Answer({"name": "l", "lease": 7, "fencing_token": 2, "key": "x"})
+    async with Stub([granted, locked, Answer({"deleted": 1, "revision": 3})]) as node:
+        with Client(node.url, timeout=3600, learn=False) as client:
+            lock = client.lock("l", ttl=3600)
+            await asyncio.to_thread(lock.acquire)
+            await asyncio.to_thread(lock.release)
+        assert (len(node.requests), len(started)) == (3, 1)
+
+
+async def test_a_thread_that_waits_for_a_lock_is_told_when_its_lease_is_lost() -> None:
+    granted = Answer({"lease": 7, "ttl_ms": 3_600_000, "revision": 1}, 201)
+    async with Stub([granted, "hangs"]) as node:
+        with Client(node.url, timeout=3600, learn=False) as client:
+            lock = client.lock("l", ttl=3600)
+            waiting = asyncio.ensure_future(asyncio.to_thread(lock.acquire))
+            await until(lambda: len(node.requests) == 2)
+            lock._inner._kept._lose("no renewal was answered")
+            with pytest.raises(LockLost, match="place in the queue"):
+                await waiting
 
 
 async def test_closing_a_client_takes_its_waiting_thread_out_of_the_queue() -> None:

@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import time
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager, suppress
 from datetime import UTC, datetime
 from types import TracebackType
-from typing import Protocol
+from typing import Protocol, TypeVar
 
 from raftkv.base.durations import Duration, seconds
 from raftkv.client.encoding import Key
@@ -15,8 +15,10 @@ from raftkv.client.errors import LeaseLost, Unreachable
 from raftkv.client.logs import logger
 from raftkv.client.results import DeleteResult, LeaseInfo
 from raftkv.client.runtime.background import Background
-from raftkv.client.runtime.interface import Runtime, Signal
+from raftkv.client.runtime.interface import Runtime, Signal, cut_short
 from raftkv.errors import NoSuchLease, RaftkvError
+
+T = TypeVar("T")
 
 _RENEWALS = 3  # in the life of a lease
 _LEAST_PAUSE_S = 0.05
@@ -191,6 +193,17 @@ class AsyncKeptLease(Background):
         await self.stop()
         if was_lost and error is None:
             raise LeaseLost(f"lease {self._lease} was lost before its block ended: {self.why_lost}")
+
+
+async def unless_lost(lease: AsyncKeptLease, call: Callable[[], Awaitable[T]]) -> T | None:
+    """The result of ``call``, which runs in this task. None as soon as ``lease`` is lost."""
+    with suppress(TimeoutError):
+        async with lease._runtime.timeout(None) as timeout:
+            with lease._changed.calling(lambda: cut_short(timeout)):
+                if not lease._has_ended:
+                    result = await call()
+                    return None if lease.lost else result  # the response may be old
+    return None
 
 
 @asynccontextmanager

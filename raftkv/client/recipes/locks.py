@@ -13,16 +13,16 @@ import socket
 from collections.abc import Callable, Mapping
 from contextlib import AbstractAsyncContextManager
 from types import TracebackType
-from typing import Any, Self
+from typing import Self
 
 from raftkv.base.durations import Duration, limit
-from raftkv.client.calls.leases import AsyncKeptLease, LeaseCalls
+from raftkv.client.calls.leases import AsyncKeptLease, LeaseCalls, unless_lost
 from raftkv.client.calls.queues import acquired, proclamation
 from raftkv.client.encoding import Data, data_bytes, field, name_path, read_field
 from raftkv.client.errors import LockLost
 from raftkv.client.http.caller import Caller
 from raftkv.client.operations import Compare
-from raftkv.client.runtime.interface import Signal, Task, Timeout, cut_short
+from raftkv.client.runtime.interface import Timeout, cut_short
 
 
 class Held:
@@ -149,9 +149,11 @@ class Held:
         try:
             await kept.start()
             value = this_process() if self._value is None else self._value
-            path = name_path(self._path, self.name)
+            path, wait_s = name_path(self._path, self.name), self._wait_s
             fields = {**field("value", value), **self._sharing}
-            granted = await acquired_while_kept(self._caller, path, kept, self._wait_s, fields, what=self)
+            granted = await unless_lost(kept, lambda: acquired(self._caller, path, kept.id, wait_s, fields))
+            if granted is None:
+                raise LockLost(f"the place in the queue for {self} was lost: {kept.why_lost}")
             self._key, self._token = read_field(granted, "key"), int(granted["fencing_token"])
         except BaseException:
             self._kept = None
@@ -193,33 +195,6 @@ class Held:
         await self.wait_lost()
         if self._block is block and self._kept is not None and self._kept.lost:  # it wasn't released
             cut_short(timeout)
-
-
-async def acquired_while_kept(
-    caller: Caller,
-    path: str,
-    kept: AsyncKeptLease,
-    wait_s: float | None,
-    fields: Mapping[str, object],
-    *,
-    what: object,
-) -> dict[str, Any]:
-    """As ``acquired``, but raises ``LockLost`` as soon as the lease is lost. ``what``: names the lock."""
-    runtime, ended = caller.runtime, Signal(caller.runtime)
-    waiting = runtime.spawn(acquired(caller, path, kept.id, wait_s, fields))
-    tasks: tuple[Task[object], ...] = (waiting, runtime.spawn(kept.wait_lost()))
-    try:
-        for task in tasks:
-            task.add_done_callback(ended.notify)
-        await ended.until(lambda: any(task.done() for task in tasks))
-        if not waiting.done() or (kept.lost and not waiting.exception()):  # the response may be old
-            raise LockLost(f"the place in the queue for {what} was lost: {kept.why_lost}")
-        return waiting.result()
-    finally:
-        for task in tasks:
-            runtime.cancel(task)
-        for task in tasks:
-            await runtime.stop(task)
 
 
 def this_process() -> bytes:
