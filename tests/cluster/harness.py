@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import os
 import signal
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
@@ -54,6 +55,8 @@ class Node(NodeProcess):
         return [*super().arguments, "--log-format", "json"]
 
     def _spawn(self, wrapper: Sequence[str], output: int | IO[bytes]) -> None:
+        if self.log_path.is_file():  # SIGKILL can end a write within a line
+            os.truncate(self.log_path, self.log_path.read_bytes().rfind(b"\n") + 1)
         if wrapper or not self.is_forked or self.program != PROGRAM or isinstance(output, int):
             super()._spawn(wrapper, output)
         else:
@@ -76,8 +79,11 @@ class Node(NodeProcess):
         return self.log_path.read_text(errors="replace").splitlines() if self.log_path.exists() else []
 
     def events(self) -> list[dict[str, Any]]:
-        """All that it has logged, over all its runs."""
-        return [json.loads(line) for line in self.log_lines() if line.startswith("{")]
+        """All that it has logged, over all its runs. A last line may be incomplete, and is left out."""
+        lines = self.log_lines()
+        if lines and not lines[-1].endswith("}"):
+            lines.pop()
+        return [json.loads(line) for line in lines if line.startswith("{")]
 
     def starts_registered(self) -> int:
         """How many of its starts were registered with the cluster, according to its log."""

@@ -36,7 +36,7 @@ from tests.cluster.load import ReconnectingLoad, Writes
 from tests.e2e.rolling_restart import restart
 
 # Until there is a release: the formats of this commit are those of 0.1.
-OLDEST_REVISION = "8b7ff5f6"
+OLDEST_REVISION = "d9ab8177"
 PREFIX = "upgrade/"
 ACKS_PER_STEP = 50  # of every writer
 STEP_DEADLINE_S = 60.0
