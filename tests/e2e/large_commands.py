@@ -1,5 +1,8 @@
 """Delete many keys at once, in each way, on three nodes with default settings. Each deletion must take one
-revision, cause no election, and cost another client neither its lock nor a consistent view.
+revision, cause no election, and cost another client neither its lease nor a consistent view.
+
+The cluster must keep a lease whose TTL is shorter than the deletion. A lock has the default TTL, because its
+client gives it up by itself if no renewal is answered for that long.
 """
 
 from __future__ import annotations
@@ -16,7 +19,7 @@ from tests.benchmarks.tools.harness import Cluster, finish, make_parser, run_mai
 
 PREFIX, OF_ETCD = "k/", {"key": "ay8=", "range_end": "azA="}
 WAYS = ("REST", "etcd", "keys with TTLs", "revocation", "expiry")
-OTHERS_TTL_S, EXPIRY_S, MAX_TTLS = 2, 5, 190_000
+OTHERS_TTL_S, EXPIRY_S, MAX_TTLS = 1, 5, 190_000
 
 
 async def fill(client: AsyncClient, way: str, keys: int) -> int:
@@ -44,9 +47,18 @@ async def observe(url: str, counts: set[int]) -> float:
     return slowest_s
 
 
+async def renew(client: AsyncClient) -> None:
+    """Keep a short lease until cancelled. Raises ``NoSuchLease`` if it has expired."""
+    lease = (await client.grant(OTHERS_TTL_S)).lease
+    while True:
+        await asyncio.sleep(OTHERS_TTL_S / 3)
+        await client.keep_alive(lease)
+
+
 async def try_way(cluster: Cluster, client: AsyncClient, way: str, keys: int) -> list[str]:
     lease, leader, counts = await fill(client, way, keys), await cluster.leader(), {keys}
-    async with client.lock("other", ttl=OTHERS_TTL_S), asyncio.timeout(60):  # raises an error if it is lost
+    async with client.lock("other"), asyncio.timeout(60), asyncio.TaskGroup() as tasks:
+        renewing = tasks.create_task(renew(client))
         before = (await client.put("mark", "")).revision
         for node in cluster.nodes:
             await cluster.caught_up(node)
@@ -61,6 +73,7 @@ async def try_way(cluster: Cluster, client: AsyncClient, way: str, keys: int) ->
         slowest_s = max(await observers)
         say(f"{way}: gone after {time.monotonic() - began_s:.2f} s; slowest read {slowest_s * 1000:.0f} ms")
         await asyncio.sleep(OTHERS_TTL_S)
+        renewing.cancel()
         revisions = (await client.put("mark", "")).revision - before - 1
     found = revisions, counts, (await cluster.running_status(leader))["term"] - term
     return [] if found == (1, {keys, 0}, 0) else [f"{way}: (revisions, counts, elections) are {found}"]
