@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import socket
 from collections.abc import Callable, Iterator, MutableMapping
 from dataclasses import replace
 from typing import Any
@@ -314,24 +313,6 @@ def test_who_takes_nothing_is_cut_off(loop_thread: LoopThread) -> None:
         assert not len(node.service.hub), "it was not cut off"
         stream.close()
     node.close()
-
-
-def test_the_kernel_gets_large_events_only_as_it_can_send_them(
-    node: RestNode, loop_thread: LoopThread, watch: Watch, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    async def unsent_limits() -> list[int]:
-        return [
-            transport.get_extra_info("socket").getsockopt(socket.IPPROTO_TCP, socket.TCP_NOTSENT_LOWAT)
-            for connection, transport in node._server.clients._transports.items()
-            if connection.is_watcher
-        ]
-
-    stream = watch("?key=a")
-    stream.event()
-    monkeypatch.setattr("raftkv.api.http.streams.LARGE_BYTES", 1)
-    transact(node, loop_thread, "a")
-    stream.event()
-    assert node.run(unsent_limits()) == [16_384]
 
 
 def test_a_mistake_cuts_it_off(

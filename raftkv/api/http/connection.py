@@ -37,7 +37,6 @@ MAX_LINE_BYTES = 32_768  # a key of 8 KiB may take 24 KiB percent-encoded
 
 _HTTP_2 = b"PRI * HTTP/2.0"  # how its connections begin
 _MAX_AHEAD_BYTES = 32_768  # of pipelined requests. When more have arrived, nothing is read until their turn
-_MAX_UNSENT_BYTES = 16_384  # in the kernel, of a stream with large events
 _LINGER_S = 10.0  # how long to read a body that isn't wanted: closed at once, the client would see a reset
 _NEVER_S = 1e8
 _RETRY_S = 1.0  # after an idle connection could not be closed
@@ -280,15 +279,6 @@ class Connection(asyncio.Protocol):
             raise ConnectionResetError("the client is gone")
         return self.transport
 
-    def limit_unsent(self) -> None:
-        """From now on, the kernel takes little more than it can send. Otherwise it would copy megabytes of
-        shared events for each client that doesn't read. Unlike a small send buffer, this doesn't limit the
-        bytes in flight. Raises ``ConnectionError``.
-        """
-        if (own := self.open_transport().get_extra_info("socket")) is not None:
-            with suppress(OSError):  # the client is gone already, or it is a Unix socket
-                own.setsockopt(socket.IPPROTO_TCP, socket.TCP_NOTSENT_LOWAT, _MAX_UNSENT_BYTES)
-
     async def until_writable(self) -> None:
         """Return when the client has read nearly all that was written, or is gone."""
         await self._writable.wait()
@@ -386,7 +376,7 @@ def _missed_by_parser(http: web.BaseRequest) -> RaftkvError | None:
     headers = http.headers
     if "Host" not in headers and http.version >= HttpVersion11:
         return _invalid("the header Host is missing")
-    if "websocket" in map(str.lower, headers.getall("Upgrade", ())) and (
+    if any(each.lower() == "websocket" for each in headers.getall("Upgrade", ())) and (
         "Transfer-Encoding" in headers or headers.get("Content-Length", "").strip("0")
     ):
         return _invalid("a request with Upgrade: websocket must not have a body")

@@ -214,7 +214,6 @@ class _Sender:
         pieces = [event.encoded(self._media_type) for event in events]
         size_bytes = sum(map(len, pieces))
         if size_bytes > LARGE_BYTES:
-            self._request.exchange.connection.limit_unsent()
             await next_slice()
         counted = events if size_bytes > JOINED_BYTES else ()  # a smaller chunk is a copy
         self._count(counted, 1)
