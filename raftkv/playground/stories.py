@@ -147,7 +147,7 @@ async def fencing(cluster: PlaygroundCluster) -> Steps:
     async def write(holder: dict[str, Any]) -> bool:
         fence = {
             "key": holder["key"],
-            "target": "create_revision",
+            "target": "fencing_token",
             "op": "==",
             "value": holder["fencing_token"],
         }
