@@ -24,7 +24,7 @@ from raftkv.kv.store.lease import Lease, Leases
 from raftkv.kv.store.range_reader import RangeReader
 from raftkv.kv.store.row import item_of
 from raftkv.kv.store.slices import Sliced, at_once
-from raftkv.kv.store.store import Item, Overlay, Store
+from raftkv.kv.store.store import Item, NewRows, Store
 from raftkv.server.monitors.housekeeping import Housekeeping
 from raftkv.sim.node.checked_node import CheckedMachine
 
@@ -108,7 +108,7 @@ def _nobody_lets_time_pass() -> Patch:
 # -- commands ----------------------------------------------------------------------------------------------
 
 
-def _take_one_by_one(self: Store, changes: Overlay) -> None:
+def _take_one_by_one(self: Store, changes: NewRows) -> None:
     """Each at a revision of its own."""
     for key, row in changes.items():
         _take(self, {key: row})

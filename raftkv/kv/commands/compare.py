@@ -6,7 +6,7 @@ import operator
 from collections.abc import Callable, Iterable
 from typing import Any
 
-from raftkv.kv.commands.cost import PAGE_ROWS, VISITED, Work, steps_of
+from raftkv.kv.commands.cost import SCAN_ROWS, VISITED, Work, steps_of
 from raftkv.kv.commands.operations import Compare, Relation, Target
 from raftkv.kv.store.row import item_of, lease_of, unpack_header
 from raftkv.kv.store.slices import Sliced
@@ -54,6 +54,6 @@ def range_holds(pages: Iterable[list[tuple[bytes, bytes]]], compare: Compare, wo
             if not holds or is_same_for_all:
                 work.spend(visited * VISITED + read_steps)
                 return holds
-        yield from work.pause(PAGE_ROWS + read_steps - read_before)
+        yield from work.pause(SCAN_ROWS + read_steps - read_before)
     work.spend(visited * VISITED + read_steps)
     return bool(visited) or row_holds(None, compare)

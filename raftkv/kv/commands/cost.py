@@ -31,7 +31,7 @@ WRITTEN = 3  # per KiB of a value, which also passes through the network and the
 _STEP_SHIFT = 10  # one step per KiB read
 _OVERLAY_SHIFT = 3  # each range of a transaction visits the keys that it has changed so far
 
-PAGE_ROWS = 32  # of a range are visited between two chances to end the slice
+SCAN_ROWS = 32  # of a range are visited between two chances to end the slice
 MAX_READ_BYTES = 8 << 20  # keys and values that a command returns; every node has them in memory for a while
 MAX_DELETED = 1_000  # keys per page of a range deletion
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection, Iterator
 from heapq import merge
 
-from raftkv.kv.commands.cost import PAGE_ROWS
+from raftkv.kv.commands.cost import SCAN_ROWS
 from raftkv.kv.store.slices import Sliced, batched
 from raftkv.kv.store.store import Row, Store
 
@@ -52,10 +52,10 @@ class Overlay:
         return count
 
     def pages(self, start: bytes, end: bytes | None, *, reverse: bool = False) -> Iterator[Page]:
-        """The rows of a range in order. A page visits ``PAGE_ROWS``, so it is empty if all are hidden."""
+        """The rows of a range in order. A page visits ``SCAN_ROWS``, so it is empty if all are hidden."""
         stored, rows = self._store.rows(start, end, reverse=reverse), self.rows
         if not rows:
-            return batched(stored, PAGE_ROWS)
+            return batched(stored, SCAN_ROWS)
         created = [
             (key, row)
             for key, row in self.written.items()
@@ -63,5 +63,5 @@ class Overlay:
         ]
         return (
             [(key, row) for key, old in page if (row := rows.get(key, old)) is not None]
-            for page in batched(merge(stored, sorted(created, reverse=reverse), reverse=reverse), PAGE_ROWS)
+            for page in batched(merge(stored, sorted(created, reverse=reverse), reverse=reverse), SCAN_ROWS)
         )

@@ -15,9 +15,9 @@ from raftkv.kv.commands.compare import range_holds, row_holds
 from raftkv.kv.commands.cost import (
     GRANT,
     MAX_READ_BYTES,
-    PAGE_ROWS,
     RANGE,
     REMOVED,
+    SCAN_ROWS,
     TAKEN,
     VISITED,
     Work,
@@ -268,7 +268,7 @@ class OpenTxn:
                     and (claim.end is None or key + CLAIM < claim.end)
                 ):
                     return key, item_of(row)
-            yield from self._work.pause(PAGE_ROWS)
+            yield from self._work.pause(SCAN_ROWS)
         return None
 
     def _write_claim(self, key: bytes, item: Item, lease: int) -> Item:
@@ -337,7 +337,7 @@ class OpenTxn:
             rows.update(page[: most - len(rows)])
             if len(rows) == most:
                 break
-            yield from self._work.pause(PAGE_ROWS)
+            yield from self._work.pause(SCAN_ROWS)
         return rows
 
     def grant(self, ttl_ms: int, lease: int, key: bytes | None = None) -> LeaseResult:

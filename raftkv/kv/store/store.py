@@ -31,8 +31,8 @@ MAX_OPEN_SNAPSHOTS = 4  # at the same time: the node's own snapshot, and backups
 Row = bytes | None
 Write = tuple[bytes, bytes | None, str | None]
 """(key, value, content type); a value of None deletes the key"""
-Overlay = Mapping[bytes, Row]
-"""Rows that replace those of the store; None hides a row."""
+NewRows = Mapping[bytes, Row]
+"""By key; None deletes the key."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -190,14 +190,14 @@ class Store:
         """Delete ``key``. Takes a new revision only if it existed."""
         return bool(self.put_all([(key, None, None)])[0])
 
-    def take(self, changes: Overlay) -> None:
+    def take(self, changes: NewRows) -> None:
         """Apply all of ``changes`` at one new revision, which is already set in their rows."""
         self.revision += 1
         made = self._change(changes)
         _show(made, self._open_snapshots)
         self.on_changes(made)
 
-    def take_in_slices(self, changes: Overlay) -> Sliced[None]:
+    def take_in_slices(self, changes: NewRows) -> Sliced[None]:
         """``take`` for any number of changes. Many are made in a draft, which readers see all at once after
         the last slice. Meanwhile, the store may only be read.
         """
@@ -234,7 +234,7 @@ class Store:
         self.places.publish(draft.places)
         self.emptied_leases += draft.emptied_leases
 
-    def _change(self, changes: Overlay) -> list[Change]:
+    def _change(self, changes: NewRows) -> list[Change]:
         """Add ``changes`` to the current revision."""
         revision, rows = self.revision, self._rows
         made: list[Change] = []

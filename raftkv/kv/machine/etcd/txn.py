@@ -14,8 +14,8 @@ from typing import NamedTuple, assert_never
 from raftkv.kv.commands.cost import (
     CHANGED,
     OPERATION,
-    PAGE_ROWS,
     RANGE,
+    SCAN_ROWS,
     TAKEN,
     VISITED,
     overlay_steps,
@@ -151,7 +151,7 @@ class OpenEtcdTxn(OpenTxn):
                 page_bytes = selection.size_of(selection.add(rows))
                 self._work.spend((VISITED + TAKEN) * len(rows) + steps_of(page_bytes))
                 size_bytes += page_bytes
-            yield from self._work.pause(PAGE_ROWS)
+            yield from self._work.pause(SCAN_ROWS)
         return tuple(selection) if size_bytes <= _COPIED_BYTES else selection
 
     def _reader_at(self, query: EtcdRange) -> Sliced[RangeReader]:
@@ -171,8 +171,8 @@ class OpenEtcdTxn(OpenTxn):
 
 
 def _pages_of(reader: RangeReader, *, reverse: bool) -> Iterator[Page]:
-    page, rest = reader.rows(PAGE_ROWS, None, reverse=reverse)
+    page, rest = reader.rows(SCAN_ROWS, None, reverse=reverse)
     yield page
     while rest is not None:
-        page, rest = reader.rows(PAGE_ROWS, rest, reverse=reverse)
+        page, rest = reader.rows(SCAN_ROWS, rest, reverse=reverse)
         yield page
