@@ -78,16 +78,20 @@ class Node(NodeProcess):
     def log_lines(self) -> list[str]:
         return self.log_path.read_text(errors="replace").splitlines() if self.log_path.exists() else []
 
-    def events(self) -> list[dict[str, Any]]:
-        """All that it has logged, over all its runs. A last line may be incomplete, and is left out."""
+    def events(self, beginning: str = "") -> list[dict[str, Any]]:
+        """What it has logged so far, over all its runs. A last line may be incomplete, and is left out.
+
+        ``beginning``: of the text of the wanted events.
+        """
         lines = self.log_lines()
         if lines and not lines[-1].endswith("}"):
             lines.pop()
-        return [json.loads(line) for line in lines if line.startswith("{")]
+        events = (json.loads(line) for line in lines if line.startswith("{"))
+        return [event for event in events if event["event"].startswith(beginning)]
 
     def starts_registered(self) -> int:
         """How many of its starts were registered with the cluster, according to its log."""
-        return sum(event["event"] == "Connected to the cluster" for event in self.events())
+        return len(self.events("Connected to the cluster"))
 
     def messages(self) -> list[str]:
         """Lines of its output that aren't log events."""
@@ -173,6 +177,11 @@ class Cluster:
             return own is not None and own["last_applied"] >= target
 
         await self.until(applied, f"{node.name} applied entry {target}", deadline_s)
+
+    async def logged(self, node: Node, beginning: str, times: int = 1) -> list[dict[str, Any]]:
+        """Wait for ``node.events(beginning)``. A node's responses may show an event before its log does."""
+        await self.until(lambda: len(node.events(beginning)) >= times, f"{node.name} logs {beginning!r}")
+        return node.events(beginning)
 
     async def until(
         self, condition: Callable[[], bool | Awaitable[bool]], what: str, deadline_s: float = DEADLINE_S

@@ -56,4 +56,4 @@ async def test_old_revisions_survive_restarts_and_reach_a_node_that_was_away(tmp
         await cluster.leader()
         for node in cluster.nodes:
             await check(cluster, node, revision)
-        assert "The archive has all that the other members have" in [each["event"] for each in away.events()]
+        await cluster.logged(away, "The archive has all that the other members have")

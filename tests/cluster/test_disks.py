@@ -173,7 +173,7 @@ async def test_slow_fsyncs(tmp_path: Path) -> None:
         assert not writes.failures
         assert min(ack.latency_s for ack in load.acks) > 0.2
         assert (after["role"], after["term"]) == ("leader", before["term"])
-        assert any(event["event"].startswith("Slow fsync") for event in leader.events())
+        await cluster.logged(leader, "Slow fsync")
 
 
 @pytest.mark.parametrize("size", [1, pytest.param(3, marks=pytest.mark.deep)])

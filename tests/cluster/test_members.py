@@ -77,7 +77,7 @@ async def test_a_cluster_grows_and_shrinks_under_load(tmp_path: Path) -> None:
                 reply = await remove(cluster, node.name, n1)
                 assert reply.status == 200, reply
                 assert await node.exit_code() == 0
-                assert any(event["event"].startswith("This node was removed") for event in node.events())
+                assert node.events("This node was removed")
                 await load.until_acknowledged(20)
             await until_voters(cluster, n1, "n1")
         assert not writes.failures, list(writes.failures.items())[:3]
@@ -180,7 +180,7 @@ async def test_a_node_that_waits_to_be_added(tmp_path: Path) -> None:
         (n1,) = cluster.nodes
         n2 = start_new_node(cluster, "n2", n1)
         await cluster.until_serving(n2)
-        waits = [event for event in n2.events() if event["event"] == "Waiting to be added to the cluster"]
+        waits = await cluster.logged(n2, "Waiting to be added to the cluster")
         assert [event["run"] for event in waits] == [f"raftkv member add n2 {n2.peer_address}"]
         status = (await cluster.request("GET", n2, "/v1/status")).body
         assert (status["members"], status["role"]) == ([], "follower")
@@ -252,5 +252,5 @@ async def test_members_are_in_snapshots(tmp_path: Path) -> None:
         n3 = start_new_node(cluster, "n3", n2)
         assert (await add(cluster, n3, n2)).status == 200
         await until_voters(cluster, n3, "n1", "n2", "n3")
-        assert any(event["event"] == "Snapshot installed" for event in n3.events())
+        await cluster.logged(n3, "Snapshot installed")
         assert (await cluster.get(n3, "k19")).raw == b"v"

@@ -109,7 +109,7 @@ async def test_a_full_store_fits_in_memory(tmp_path: Path, puts: Callable[[int],
         await fill(written)
         behind.start(LIMITED)
         await cluster.caught_up(behind)
-        assert "Snapshot installed" in [event["event"] for event in behind.events()]
+        await cluster.logged(behind, "Snapshot installed")
 
         for node in cluster.nodes:
             assert node.alive

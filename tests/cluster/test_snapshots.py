@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from pathlib import Path
-from typing import Any
 
 import pytest
 
@@ -35,9 +34,8 @@ async def test_kill_all_nodes_with_frequent_snapshots(tmp_path: Path) -> None:
                 await cluster.leader()
         for node in cluster.nodes:
             await writes.check(cluster, node, "load/")
-            events = [event["event"] for event in node.events()]
-            assert events.count("Snapshot taken") > 3
-            starts = [event for event in node.events() if event["event"] == "Data loaded"]
+            assert len(node.events("Snapshot taken")) > 3
+            starts = node.events("Data loaded")
             assert starts[-1]["snapshot_index"] > starts[1]["snapshot_index"] > 0
             segments = sorted(path.name for path in node.data_dir.glob("wal-*.log"))
             assert not segments[0].startswith("wal-0000000001-"), "the beginning of the log must be removed"
@@ -60,9 +58,7 @@ async def test_on_request(tmp_path: Path) -> None:
         node.start()
         await cluster.leader()
         assert (await cluster.get(node, "key")).raw == b"value"
-        assert [e["snapshot_index"] for e in node.events() if e["event"] == "Data loaded"][-1] == taken.body[
-            "index"
-        ]
+        assert node.events("Data loaded")[-1]["snapshot_index"] == taken.body["index"]
 
 
 async def write_beyond(
@@ -81,10 +77,6 @@ async def write_beyond(
         await cluster.until(beyond, "the log begins after the last entry of the stopped nodes")
 
 
-def events_of(node: Node, event: str) -> list[dict[str, Any]]:
-    return [each for each in node.events() if each["event"] == event]
-
-
 async def test_a_node_that_was_down_gets_a_snapshot_and_entries(tmp_path: Path) -> None:
     async with running(tmp_path, options=OFTEN) as cluster:
         writes = Writes()
@@ -96,7 +88,7 @@ async def test_a_node_that_was_down_gets_a_snapshot_and_entries(tmp_path: Path) 
                 away.start()
                 await cluster.caught_up(away)
                 await load.until_acknowledged(50)
-            assert len(events_of(away, "Snapshot installed")) == number + 1
+            assert len(await cluster.logged(away, "Snapshot installed", number + 1)) == number + 1
         assert not writes.failures
         away.kill()
         away.start()
@@ -115,7 +107,7 @@ async def until_receiving(cluster: Cluster, away: Node) -> None:
         return bool(coming and coming["received_bytes"])
 
     await cluster.until(begun, f"{away.name} has received a part of a snapshot")
-    assert not events_of(away, "Snapshot installed")
+    assert not away.events("Snapshot installed")
 
 
 async def followers_without_entries(cluster: Cluster, writes: Writes, away: int = 1) -> list[Node]:
@@ -138,7 +130,7 @@ async def test_the_leader_dies_while_it_sends_a_snapshot(tmp_path: Path) -> None
         leader.kill()
         await cluster.leader()
         await cluster.caught_up(away)
-        (installed,) = events_of(away, "Snapshot installed")
+        (installed,) = await cluster.logged(away, "Snapshot installed")
         assert installed["sender"] not in (leader.name, away.name)
         assert not list(away.data_dir.glob("*.tmp"))
         await writes.check(cluster, away, "")
@@ -155,7 +147,7 @@ async def test_leadership_is_transferred_while_a_snapshot_is_sent(tmp_path: Path
         handed = await cluster.request("POST", leader, "/v1/cluster/leader", json={"id": other.name})
         assert handed.status == 200
         await cluster.caught_up(away)
-        (installed,) = events_of(away, "Snapshot installed")
+        (installed,) = await cluster.logged(away, "Snapshot installed")
         assert installed["sender"] == other.name
         status = await cluster.running_status(leader)
         assert status["snapshot"]["sending"] == {}
@@ -192,7 +184,7 @@ async def test_sending_two_snapshots_does_not_delay_heartbeats(tmp_path: Path) -
         await cluster.until(both, "both receive a snapshot")
         for node in away:
             await cluster.caught_up(node)
-            assert len(events_of(node, "Snapshot installed")) == 1
+            assert len(await cluster.logged(node, "Snapshot installed")) == 1
         after = await cluster.running_status(leader)
         assert (after["role"], after["term"]) == ("leader", before["term"])
         await writes.check(cluster, away[0], "")
@@ -207,10 +199,7 @@ async def test_a_disk_that_is_too_full_for_snapshots(tmp_path: Path) -> None:
         limit_file_size(away, 200_000)
         async with Load(cluster.nodes, "load/", writes=writes, writers=12, value_bytes=1_000) as load:
             await load.until_acknowledged(400)
-            await cluster.until(
-                lambda: bool(events_of(away, "Snapshot failed: the log grows until the next one")),
-                "a snapshot failed",
-            )
+            await cluster.logged(away, "Snapshot failed: the log grows until the next one")
             await load.until_acknowledged(50)
         assert not writes.failures
         away.kill()
@@ -218,11 +207,9 @@ async def test_a_disk_that_is_too_full_for_snapshots(tmp_path: Path) -> None:
         away.start()
         await until_receiving(cluster, away)
         lift = limit_file_size(away, 50_000)
-        await cluster.until(
-            lambda: bool(events_of(away, "Receiving the snapshot failed")), "receiving it fails"
-        )
-        assert not events_of(away, "Snapshot installed")
+        await cluster.logged(away, "Receiving the snapshot failed")
+        assert not away.events("Snapshot installed")
         lift()
         await cluster.caught_up(away)
-        assert len(events_of(away, "Data loaded")) == 2, "the node must not have exited"
+        assert len(away.events("Data loaded")) == 2, "the node must not have exited"
         await writes.check(cluster, away, "")
