@@ -25,7 +25,7 @@ from urllib3.connection import HTTPConnection, HTTPSConnection
 from urllib3.exceptions import HTTPError
 from urllib3.util import SKIP_HEADER, parse_url, wait_for_read, wait_for_write
 
-from raftkv.client.forks import disconnect, idle, notify_after_fork
+from raftkv.client.forks import disconnect, notify_after_fork
 from raftkv.client.http.proxies import Proxy, not_connected_by, proxy_for
 from raftkv.client.http.transport import (
     CLOSED,
@@ -207,9 +207,13 @@ class _Socket:
     def _wait(self, wait: Callable[[socket.socket, float], object], wait_s: float) -> None:
         self._is_awaited = True
         try:
-            if not self._is_aborted:
-                with idle(), suppress(OSError, ValueError):  # the next read reports it
-                    wait(self._socket, wait_s)
+            with current_waiter.get().blocking():
+                try:
+                    if not self._is_aborted:
+                        wait(self._socket, wait_s)
+                except (OSError, ValueError):
+                    if self.fileno() >= 0:  # else it was closed, which the next read reports
+                        raise
         finally:
             self._is_awaited = False
             if self._is_aborted:

@@ -12,8 +12,8 @@ import os
 import sys
 import threading
 import time
-from collections.abc import Callable, Coroutine
-from contextlib import suppress
+from collections.abc import Callable, Coroutine, Iterator
+from contextlib import contextmanager, suppress
 from contextvars import ContextVar, copy_context
 from functools import partial
 from math import inf
@@ -34,10 +34,12 @@ _CLEANUP_S = 5.0  # how long closing a client waits for the cleanups of the call
 
 
 class _Interrupted(BaseException):
-    """Like ``asyncio.CancelledError``. ``timeout``: the block that it ends; None: all of the work."""
+    """Like ``asyncio.CancelledError``. ``timeout``: the block that it ends; None: all of the work.
+    ``error``: of a signal handler, for the caller.
+    """
 
-    def __init__(self, timeout: _Timeout | None = None) -> None:
-        self.timeout = timeout
+    def __init__(self, timeout: _Timeout | None = None, error: Exception | None = None) -> None:
+        self.timeout, self.error = timeout, error
 
 
 class Waiter:
@@ -79,8 +81,21 @@ class Waiter:
             self._asleep = asleep
             wait_s = min(left_s, self.check())  # a timer may make the condition true
             if not condition():
-                with idle():
+                with self.blocking():
                     asleep.acquire(timeout=wait_s)
+
+    @contextmanager
+    def blocking(self) -> Iterator[None]:
+        """For a block that only waits, so that any error comes from a signal handler. That ends the call, and
+        reaches its caller: on the way, nothing may take a ``TimeoutError`` or ``OSError`` for its own.
+        """
+        try:
+            with idle():
+                yield
+        except Exception as error:
+            if current_waiter.get(None) is self:
+                raise _Interrupted(error=error) from None
+            raise
 
     def wake(self, *_: object) -> None:
         if (asleep := self._asleep) is not None:
@@ -223,8 +238,8 @@ class ThreadRuntime:
                 work.close()
                 raise RuntimeError("this client is closed")
             return _finish(work, waiter)
-        except _Interrupted:
-            raise RuntimeError(CLOSED_MEANWHILE) from None
+        except _Interrupted as interrupted:
+            raise interrupted.error or RuntimeError(CLOSED_MEANWHILE) from None
         finally:
             self._calls.discard(waiter)
             self._call_ended.notify()
