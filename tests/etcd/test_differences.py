@@ -12,7 +12,8 @@ from urllib.parse import quote
 import pytest
 
 from raftkv.config import MAX_KEY_BYTES
-from tests.api.node import RestNode
+from raftkv.kv.commands.commands import Trim, encode
+from tests.api.node import LoopThread, RestNode
 from tests.etcd.grpc_client import Grpc, fails
 from tests.etcd.servers import Server
 
@@ -25,6 +26,12 @@ ROWS = {
         "kv/test_etcd.py::test_an_imported_history_may_be_longer_for_a_while",
         "history/test_archive.py::test_a_watch_does_not_load_all_values_of_a_large_deletion",
     ],
+    "old revisions in a transaction that writes, HashKV and snapshots": [
+        "test_what_needs_the_history_in_memory"
+    ],
+    "large responses with old values": [
+        "etcd/test_large_responses.py::test_a_slow_client_cannot_keep_replaced_values_in_memory"
+    ],
     "deleting a range": ["kv/test_etcd.py::test_the_documented_numbers_of_keys_are_deleted_at_once"],
     "transactions": ["etcd/test_limits.py::test_the_documented_limits_of_a_transaction"],
     "keys of one lease": ["kv/test_work.py::test_a_lease_has_no_more_keys_than_can_go_at_once"],
@@ -32,6 +39,7 @@ ROWS = {
     "keys that are written or watched": [
         "etcd/test_limits.py::test_keys_are_limited",
         "etcd/test_calls.py::test_the_key_of_a_watch_is_limited",
+        "etcd/test_import.py::test_a_key_that_is_too_long_is_named",
         "test_the_longest_key_fits_into_a_url",
     ],
     "numbers of leases, watches, connections and permissions": [
@@ -76,6 +84,22 @@ def test_each_row_has_a_reason_and_a_test() -> None:
         assert ROWS[title], title
         for file, _, name in (each.rpartition("::") for each in ROWS[title]):
             assert f"def {name}(" in (TESTS / (file or __file__)).read_text(), title
+
+
+def test_what_needs_the_history_in_memory(tmp_path: Path) -> None:
+    with (
+        closing(LoopThread()) as thread,
+        closing(RestNode(thread, archive=tmp_path / "archive")) as node,
+        (rpc := Grpc(node.port)).channel,
+    ):
+        old = {"key": b"k", "revision": rpc("Put", key=b"k", value=b"old").header.revision}
+        node.run(node.service.propose(encode(Trim(rpc("Put", key=b"k").header.revision))))
+        (read,) = rpc("Txn", success=[{"request_range": old}]).responses
+        assert read.response_range.kvs[0].value == b"old"
+        with fails("OUT_OF_RANGE", "compacted"):
+            rpc("Txn", success=[{"request_range": old}, {"request_put": {"key": b"other"}}])
+        with fails("OUT_OF_RANGE", "compacted"):
+            rpc("HashKV", revision=old["revision"])
 
 
 def test_a_revision_changes_a_key_once(rpc: Grpc) -> None:

@@ -123,6 +123,16 @@ def test_following_survives_the_leader(tmp_path: Path, version: str) -> None:
 
 
 @pytest.mark.deep
+def test_a_key_that_is_too_long_is_named(tmp_path: Path) -> None:
+    with etcd(tmp_path / "old") as old, raftkv(tmp_path / "new") as new:
+        old.call("kv/put", key=b"long/" + b"k" * 5_000)
+        refused = run_import(new, "etcd", old.url)
+        assert refused.returncode == 1
+        assert "5005 bytes, which begins with 'long/kkk" in refused.stderr
+        assert "--max-key-bytes" in refused.stderr
+
+
+@pytest.mark.deep
 def test_interrupted_imports(tmp_path: Path) -> None:
     with etcd(tmp_path / "old") as old, raftkv(tmp_path / "new") as new:
         for seed in (1, 2):

@@ -131,14 +131,36 @@ def test_a_response_outlasts_writes_and_a_compaction(node: RestNode, gateway: Se
 
 
 @with_little_memory
+def test_deleted_values_that_the_history_has_cost_no_memory(
+    node: RestNode, rpc: Grpc, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(held_rows, "_RECOUNT_S", 0)
+    monkeypatch.setattr(held_rows, "_RECOUNT_S_PER_PAGE", 0)
+    puts = fill(node, [bytes(150_000)] * 200)
+    revision = rpc("DeleteRange", **ALL).header.revision - 1
+    assert [(each.key, each.value) for each in rpc("Range", **ALL, revision=revision).kvs] == puts
+
+
+@with_little_memory
+def test_the_keys_of_a_large_lease_are_listed(gateway: Server, rpc: Grpc) -> None:
+    rpc("LeaseGrant", ID=1, TTL=600)
+    keys = [b"\0%05d" % number for number in range(8_000)]
+    for some in (keys[:4_000], keys[4_000:]):
+        rpc("Txn", success=[{"request_put": {"key": key, "lease": 1}} for key in some])
+    assert rpc("LeaseTimeToLive", ID=1, keys=True).keys == keys
+    assert list(map(b64decode, gateway.call("lease/timetolive", ID=1, keys=True)["keys"])) == keys
+
+
+@with_little_memory
 def test_a_slow_client_cannot_keep_replaced_values_in_memory(
-    node: RestNode, gateway: Server, monkeypatch: pytest.MonkeyPatch
+    node: RestNode, gateway: Server, rpc: Grpc, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(held_rows, "_RECOUNT_S", 0.01)
     monkeypatch.setattr(held_rows, "_RECOUNT_S_PER_PAGE", 0)
     fill(node, [bytes(150_000)] * 200)
     with gateway.open("kv/range", ALL) as response:
         fill(node, [b""] * 200)
+        rpc("Compact", revision=node.store.revision)
         node.wait(lambda: any(node.service.histograms.errors.values()))
         with pytest.raises((IncompleteRead, ConnectionError)):
             response.read()

@@ -12,9 +12,10 @@ from raftkv.api.http.formats import MSGPACK
 from raftkv.api.http.parameters import TIMEOUT, WRITE_ERRORS
 from raftkv.api.http.request import Body, Request
 from raftkv.api.http.routes import Routes, structured
-from raftkv.errors import BadRequest, DiskFull, QuotaExceeded, TooCostly
+from raftkv.errors import BadRequest, DiskFull, QuotaExceeded, TooCostly, TooLarge
 from raftkv.kv.commands.commands import decode_import
 from raftkv.kv.commands.etcd import ImportChanges, ImportLeases
+from raftkv.kv.store.row import FIRST_KEY, client_key, key_text
 
 routes = Routes("nodes", are_large=True)
 
@@ -31,7 +32,7 @@ class Imported(Document):
     TIMEOUT,
     body=Body({MSGPACK: {}}),
     returns=structured("Applied. `more`: send it again", Imported),
-    errors=(*WRITE_ERRORS, DiskFull, QuotaExceeded, TooCostly),
+    errors=(*WRITE_ERRORS, DiskFull, QuotaExceeded, TooCostly, TooLarge),
 )
 async def import_part(request: Request) -> Response:
     """Apply one part of an import from etcd.
@@ -47,6 +48,19 @@ async def import_part(request: Request) -> Response:
         command = decode_import(body)
     except ValueError as error:
         raise BadRequest(f"the body isn't a part of an import: {error}") from None
+    if isinstance(command.part, ImportChanges):
+        _check_keys(command.part, request.limits.max_key_bytes)
     adds_bytes = len(body) if isinstance(command.part, ImportLeases | ImportChanges) else 0
     done = await etcd.import_part(command, adds_bytes, request.deadline)
     return request.respond(Imported(done.revision, done.more))
+
+
+def _check_keys(part: ImportChanges, most_bytes: int) -> None:
+    """A longer key could be neither written nor used as the cursor of a page (decision 73)."""
+    for _, key, _ in part.changes:
+        if key >= FIRST_KEY and (size_bytes := len(client_key(key))) > most_bytes:
+            raise TooLarge(
+                f"etcd has a key of {size_bytes} bytes, which begins with {key_text(key[:60])!r}, but "
+                f"at most {most_bytes} are allowed. Raise --max-key-bytes, or delete the key in etcd and "
+                "compact its history. Then run the import again"
+            )

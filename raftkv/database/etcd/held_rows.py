@@ -20,7 +20,8 @@ _RECOUNT_S_PER_PAGE = 0.002  # about ten times as long as it takes
 
 class HeldRows:
     """The first rows count in full, because they are encoded at once. Each of the others only costs a
-    reference, as long as the store has the same row. ``abort`` is called if it has replaced too many.
+    reference, as long as the store or its history in memory has the same row. ``abort`` is called if too many
+    have left both.
     """
 
     __slots__ = ("_abort", "_copied_bytes", "_hold", "_own_bytes", "_pages", "_task")
@@ -29,7 +30,7 @@ class HeldRows:
         self._hold, self._abort = hold, abort
         self._copied_bytes = 0
         self._own_bytes = 0  # of the rows in ``_pages`` that the store doesn't have
-        self._pages: list[RowPage] = []
+        self._pages: list[tuple[RowPage, int]] = []  # each with the revision at which it was read
         self._task: asyncio.Task[None] | None = None
 
     @property
@@ -45,18 +46,17 @@ class HeldRows:
         if self.may_copy:
             self.add_copies(len(page.keys), sum(map(len, page.keys + page.rows)))
             return
-        is_from_archive = revision < store.history.compacted
-        own_bytes = _own_bytes(page, store) if is_from_archive else 0
+        own_bytes = _own_bytes(page, revision, store)
         self._own_bytes += own_bytes
         self._hold(1, _REFERENCE_BYTES * len(page.keys) + own_bytes)
-        self._pages.append(page)
+        self._pages.append((page, revision))
         self._task = self._task or asyncio.create_task(self._recount(store))
 
     async def _recount(self, store: Store) -> None:
         try:
             while True:
                 await asyncio.sleep(max(_RECOUNT_S, _RECOUNT_S_PER_PAGE * len(self._pages)))
-                own_bytes = sum(await TimeSlice().collect(_own_bytes(each, store) for each in self._pages))
+                own_bytes = sum(await TimeSlice().collect(_own_bytes(*each, store) for each in self._pages))
                 if own_bytes > self._own_bytes + LARGE_BYTES:
                     self._hold(0, own_bytes - self._own_bytes)
                     self._own_bytes = own_bytes
@@ -69,6 +69,8 @@ class HeldRows:
             self._task.cancel()
 
 
-def _own_bytes(page: RowPage, store: Store) -> int:
+def _own_bytes(page: RowPage, revision: int, store: Store) -> int:
+    if revision >= store.history.compacted:
+        return 0
     rows = zip(page.keys, page.rows, strict=True)
     return sum([len(key) + len(row) for key, row in rows if store.row(key) is not row])

@@ -9,11 +9,12 @@ from raftkv.errors import NoSuchLease
 from raftkv.etcd.api.calls import EtcdCall, method
 from raftkv.etcd.api.maintenance import check_alarms
 from raftkv.etcd.api.status import Code, Status
-from raftkv.etcd.formats.messages import Fields, Message
+from raftkv.etcd.formats.messages import Fields, Message, Repeated, slices
 from raftkv.kv.store.lease import MAX_ETCD_TTL_MS
 from raftkv.kv.store.row import FIRST_KEY, client_key
 
 _MIN_TTL_S = 2
+_REFERENCE_BYTES = 8  # to a key, in a list
 _AT_ONCE = 200  # renewals of one stream
 
 
@@ -63,14 +64,14 @@ async def time_to_live(call: EtcdCall, request: Message) -> Fields:
     found = call.context.database.lease(request.ID)  # as in etcd, only its keys need a permission
     if found is None:
         return {"header": call.header(), "ID": request.ID, "TTL": -1}
-    keys = list(call.database.leased_keys(request.ID)) if request.keys else []
-    call.hold(len(keys), sum(map(len, keys)))
+    keys = list(call.database.leased_keys(request.ID, FIRST_KEY)) if request.keys else []
+    call.hold(1, _REFERENCE_BYTES * len(keys) + sum(map(len, keys)))
     return {
         "header": call.header(),
         "ID": request.ID,
         "TTL": max(0, found.remaining_ms - 1) // 1000,  # rounded down, and some time has always passed
         "grantedTTL": _seconds(found.ttl_ms),
-        "keys": [client_key(key) for key in keys if key >= FIRST_KEY],
+        "keys": Repeated(slices(keys, len), _of_clients) if call.is_in_pieces and keys else _of_clients(keys),
     }
 
 
@@ -80,6 +81,10 @@ async def list_leases(call: EtcdCall, request: Message) -> Fields:
     ids = await call.database.etcd.lease_ids()
     call.hold(len(ids), 0)
     return {"header": call.header(), "leases": await TimeSlice().collect({"ID": each} for each in ids)}
+
+
+def _of_clients(keys: list[bytes]) -> list[bytes]:
+    return list(map(client_key, keys))
 
 
 def _seconds(ttl_ms: int) -> int:
