@@ -333,3 +333,16 @@ def test_a_shard_that_comes_and_goes_during_a_read_is_noticed(
 def test_invalid_moments(store: Store, query: dict[str, Any], why: str) -> None:
     reply = store.ask("GET /v1/kv", **query)
     assert (reply.status, why in reply.json["detail"]) == (400, True)
+
+
+@single
+def test_a_rollback_restores_a_value_that_rest_would_not_accept(store: Store) -> None:
+    """Such as one from etcd's API."""
+    (node,) = store.nodes
+    value = "v" * (LIMITS.max_value_bytes + 1)
+    node.run(node.service.propose(encode_put(b"large", value.encode())))
+    time = store.set("small", "old")
+    for key in ("large", "small"):
+        store.set(key, None)
+    assert not store.all("skipped", "POST /v1/rollback", prefix="", to=time)
+    assert store.values() == {"large": value, "small": "old"}

@@ -13,6 +13,7 @@ import msgspec
 
 from raftkv.api.http.documents import pair_in
 from raftkv.api.http.forwarding import Attempts
+from raftkv.api.http.limits import ApiLimits
 from raftkv.api.http.request import Request
 from raftkv.api.rest import txn_results
 from raftkv.api.rest.operations import OneOperation, Parser
@@ -51,10 +52,10 @@ class Applied(NamedTuple):
 
 
 async def apply_operations(
-    request: Request, operations: Sequence[OneOperation], idempotency_key: str | None
+    request: Request, operations: Sequence[OneOperation], idempotency_key: str | None, limits: ApiLimits
 ) -> tuple[BatchResult, Applied]:
     """Check and apply a batch, in any store. Raises as ``Parser`` and ``apply_batch``."""
-    parser = Parser(request.limits)
+    parser = Parser(limits)
     parts: list[BatchPart] = []
     for part in parser.batch(operations):
         request.note(part.command)

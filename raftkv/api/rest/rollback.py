@@ -6,6 +6,7 @@ It keeps no state. A key that already is what it should be needs no write, so an
 from __future__ import annotations
 
 from collections.abc import Sequence
+from dataclasses import replace
 from typing import Literal
 
 from raftkv.api.http.documents import Document, Natural
@@ -88,8 +89,12 @@ async def _write(
     request: Request, pending: list[KeyStates], moments: Sequence[Moment], done: RolledBack
 ) -> None:
     attempts = Attempts(request.deadline)
+    # What was stored once may be stored again: etcd's API accepts larger values.
+    limits = replace(
+        request.limits, max_value_bytes=max(request.limits.max_request_bytes, request.limits.max_value_bytes)
+    )
     while pending:
-        result, _ = await apply_operations(request, [_operation(each) for each in pending], None)
+        result, _ = await apply_operations(request, [_operation(each) for each in pending], None, limits)
         failed = []
         for each, outcome in zip(pending, result.results or [None] * len(pending), strict=True):
             if isinstance(outcome, TxnResult) and outcome.succeeded:

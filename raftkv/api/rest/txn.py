@@ -117,7 +117,7 @@ async def batch(request: Request) -> StreamResponse:
     limits = request.limits
     operations = (await request.document(Batch, limits.max_request_bytes)).ops
     await pause_if_large(request.http.content_length or 0)
-    result, applied = await apply_operations(request, operations, request[IDEMPOTENCY_KEY])
+    result, applied = await apply_operations(request, operations, request[IDEMPOTENCY_KEY], request.limits)
     moved = UNSET if applied.moved is None else applied.moved
     outcome = BatchOutcome(result.revision, None, moved=moved)
     kept, size_bytes = (None, 0) if result.results is None else within_read_limit(result.results)

@@ -206,7 +206,7 @@ def rollback(
 
     It shows the changes, and asks. They are new writes, so watchers see them, and they can be rolled back,
     too. Keys with a lease are left alone. Exits with 1 if other keys are skipped: because they change after
-    the preview, or their version is no longer kept.
+    the preview, or their version is no longer kept. --dry-run only lists those.
     """
     keys, asks = _keys(key, prefix), not (yes or dry_run)
     if asks and output == "json":
@@ -266,7 +266,7 @@ def _report(done: RollbackResult, output: str, undo: str) -> None:
         f"restored {counted(done.restored, 'key')}, deleted {done.deleted:,}, skipped {len(skipped):,}"
     )
     if done.restored or done.deleted:
-        lines.append(f"To undo this, run:\n  {undo}")
+        lines.append(f"To undo this, and all later changes of these keys, run:\n  {undo}")
     listed = [{**field("key", key_bytes(key)), "reason": reason} for key, reason in skipped]
     show(asdict(done) | {"skipped": listed}, output, "\n".join(lines))
     if missed := sum(reason != "leased" for _, reason in skipped):
