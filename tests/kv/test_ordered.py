@@ -12,6 +12,7 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, rule
 
 from raftkv.kv.store.ordered import MAX_BUCKET_KEYS, OrderedRows
+from raftkv.kv.store.slices import batched
 from tests.scale import examples
 
 KEYS = st.binary(max_size=2).map(lambda key: bytes(byte % 8 for byte in key))
@@ -25,9 +26,9 @@ class AgainstADict(RuleBasedStateMachine):
 
     @initialize(keys=st.sets(KEYS))
     def begin(self, keys: set[bytes]) -> None:
-        for key in sorted(keys):
-            self.rows.append(key, b"appended")
-            self.known[key] = b"appended"
+        for some in batched(sorted(keys), 7):
+            self.rows.extend(some, [b"appended"] * len(some))
+        self.known = dict.fromkeys(keys, b"appended")
 
     @rule(key=KEYS, row=st.binary(max_size=2))
     def put(self, key: bytes, row: bytes) -> None:
@@ -89,8 +90,11 @@ def test_buckets_stay_about_half_full(order: str) -> None:
     elif order == "random":
         random.Random(1).shuffle(keys)
     rows = OrderedRows()
-    for key in keys:
-        (rows.append if order == "appended" else rows.add)(key, b"")
+    if order == "appended":
+        rows.extend(keys, [b""] * len(keys))
+    else:
+        for key in keys:
+            rows.add(key, b"")
     assert max(sizes_of(rows)) <= MAX_BUCKET_KEYS // (2 if order == "appended" else 1), (
         "room for keys to come"
     )

@@ -33,8 +33,10 @@ def name_in(table: Container[str], shares: FairShares, user: str, token: str) ->
     own = _name(user, token)
     if own in table:
         return own
-    others = (_name(each, token) for each in (shares.users() if user == NO_USER else [NO_USER]))
-    return next((name for name in others if name in table), own)
+    for other in shares.users() if user == NO_USER else [NO_USER]:
+        if (name := _name(other, token)) in table:
+            return name
+    return own
 
 
 def _name(user: str, token: str) -> str:

@@ -28,6 +28,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator
 from itertools import chain
+from operator import ge
 from typing import Any, Generic, NamedTuple, TypeVar
 
 import msgpack
@@ -38,7 +39,7 @@ from raftkv.kv.commands.stored_result import StoredResult
 from raftkv.kv.machine.state import State
 from raftkv.kv.store.history import History
 from raftkv.kv.store.lease import HELD_WITHOUT_SHARD_MS, MAX_CHOSEN_ID, MAX_ID, MAX_TIME_MS, Lease
-from raftkv.kv.store.row import MAX_REVISION, check_row, lease_of
+from raftkv.kv.store.row import MAX_REVISION, check_row, has_lease, lease_of
 from raftkv.kv.store.store_snapshot import MAX_PIECE_ROWS
 
 VERSION = 4
@@ -299,37 +300,42 @@ class Restore(Generic[Machine]):
 
     def _take_rows(self, chunk: bytes) -> None:
         values = unpack(chunk, 2 * MAX_PIECE_ROWS)
-        store, leases, last_key = self._machine.store, self._machine.leases, self._last_key
-        append, revision, changed = self._append, store.revision, self._last
-        for key, row in self._rows_in(values, 2, "keys"):
-            if type(key) is not bytes or type(row) is not bytes:
-                raise ValueError("a key or row is not bytes")
-            if last_key is not None and key <= last_key:
-                raise ValueError("keys are out of order")
+        self._count(values, 2, "keys")
+        if set(map(type, values)) != {bytes}:
+            raise ValueError("a key or row is not bytes")
+        keys, rows = values[::2], values[1::2]
+        in_order = keys if self._last_key is None else [self._last_key, *keys]
+        if any(map(ge, in_order, in_order[1:])):
+            raise ValueError("keys are out of order")
+        revision, changed = self._machine.store.revision, self._last
+        for row in rows:
             check_row(row, revision)
-            lease = lease_of(row)
-            if lease and leases.get(lease) is None:
-                raise ValueError("a key is attached to a lease that doesn't exist")
-            in_history = changed.get(key)  # NB: they share the row, as on the node that exported them
-            append(key, in_history if in_history is not None and in_history == row else row)
-            last_key = key
-        self._last_key = last_key
+        if not all(map(self._machine.leases.get, set(map(lease_of, filter(has_lease, rows))))):
+            raise ValueError("a key is attached to a lease that doesn't exist")
+        if not changed.keys().isdisjoint(keys):  # NB: they share the row, as on the node that exported them
+            pairs = zip(map(changed.get, keys), rows, strict=True)
+            rows = [in_history if in_history == row else row for in_history, row in pairs]
+        self._extend(keys, rows)
+        self._last_key = keys[-1]
 
-    def _append(self, key: bytes, row: bytes) -> None:
-        self._machine.store.append(key, row)
+    def _extend(self, keys: list[bytes], rows: list[bytes]) -> None:
+        self._machine.store.extend(keys, rows)
 
     def _rows_of(self, chunk: bytes, kind: str) -> Iterator[tuple[Any, ...]]:
         return self._rows_in(unpack(chunk, PIECE_VALUES + 4), 4, kind)
 
     def _rows_in(self, values: list[Any], width: int, kind: str) -> Iterator[tuple[Any, ...]]:
         """Divide ``values`` into rows of ``width``, and count them."""
+        self._count(values, width, kind)
+        each = iter(values)
+        return zip(*[each] * width, strict=True)
+
+    def _count(self, values: list[Any], width: int, kind: str) -> None:
         if not values or len(values) % width:
             raise ValueError("a chunk has no rows, or an incomplete one")
         self._left[kind] -= len(values) // width
         if self._left[kind] < 0:
             raise ValueError(f"more than {self._wanted[kind]} {kind}")
-        each = iter(values)
-        return zip(*[each] * width, strict=True)
 
 
 class SnapshotChecker(Restore[None]):
@@ -343,6 +349,10 @@ class SnapshotChecker(Restore[None]):
     def revision(self) -> int:
         """The revision of the store."""
         return self._machine.store.revision
+
+    def _extend(self, keys: list[bytes], rows: list[bytes]) -> None:
+        for key, row in zip(keys, rows, strict=True):
+            self._append(key, row)
 
     def _append(self, key: bytes, row: bytes) -> None:
         self.keys += 1

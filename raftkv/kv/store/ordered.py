@@ -63,14 +63,18 @@ class OrderedRows:
         self._is_sorted[at] = False
         self._len += 1
 
-    def append(self, key: bytes, row: bytes) -> None:
-        """Add ``key``, which must be above all others. Cheaper than ``add``: nothing is split or sorted."""
-        if len(self._buckets[-1]) >= self._half:
-            self._firsts.append(key)
-            self._buckets.append({})
-            self._is_sorted.append(True)
-        self._buckets[-1][key] = row
-        self._len += 1
+    def extend(self, keys: Sequence[bytes], rows: Sequence[bytes]) -> None:
+        """Add ``keys``, which must be in order and above all others, bucket by bucket."""
+        at = 0
+        while at < len(keys):
+            if len(self._buckets[-1]) >= self._half:
+                self._firsts.append(keys[at])
+                self._buckets.append({})
+                self._is_sorted.append(True)
+            end = at + self._half - len(self._buckets[-1])
+            self._buckets[-1].update(zip(keys[at:end], rows[at:end], strict=True))
+            at = end
+        self._len += len(keys)
 
     def remove(self, key: bytes) -> bytes | None:
         """Remove ``key``. Returns its row; None if it had none."""

@@ -173,8 +173,8 @@ def check_row(row: bytes, revision: int) -> None:
         raise ValueError("a row's revisions are out of order")
     if not 0 < version <= mod_revision - create_revision + 2:  # it may be claimed as it is created
         raise ValueError("a row's version contradicts its revisions")
-    if not size:
-        return
+    if not size or (size == _HAS_SUB_REVISION and len(row) >= _HEADER_BYTES + _SUB_REVISION.size):
+        return  # nearly all rows
     has_lease = size & _LEASED
     if has_lease and len(row) < _HEADER_BYTES + _LEASE.size:
         raise ValueError("a row is too short for its lease")

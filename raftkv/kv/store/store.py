@@ -4,8 +4,9 @@ logs.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
+from itertools import compress
 
 from raftkv.kv.store.claim_order import PlaceOrder
 from raftkv.kv.store.history import Change, History
@@ -14,6 +15,7 @@ from raftkv.kv.store.ordered import DraftRows, OrderedRows
 from raftkv.kv.store.row import (
     FIRST_KEY,
     Item,
+    has_lease,
     item_of,
     lease_of,
     mod_revision_of,
@@ -323,14 +325,12 @@ class Store:
         self.unseen_changes += 1
         return former
 
-    def append(self, key: bytes, row: bytes) -> None:
-        """Add a row after all others, when reading a snapshot. This takes no new revision."""
-        self._rows.append(key, row)
-        self.size_bytes += len(key) + len(row)
-        if lease := lease_of(row):
-            self.leased_keys.add(lease, key)
-            if key < FIRST_KEY:
-                self.places.note(key, None, row)
+    def extend(self, keys: Sequence[bytes], rows: Sequence[bytes]) -> None:
+        """Add rows after all others, when reading a snapshot. This takes no new revision."""
+        self._rows.extend(keys, rows)
+        self.size_bytes += sum(map(len, keys)) + sum(map(len, rows))
+        leased = compress(zip(keys, rows, strict=True), map(has_lease, rows))
+        self._note_leases((self.revision, key, None, row) for key, row in leased)
 
 
 def _show(changes: list[Change], snapshots: list[StoreSnapshot]) -> None:
