@@ -67,6 +67,7 @@ from raftkv.client.recipes.queue import AsyncQueue
 from raftkv.client.recipes.rate_limiter import AsyncRateLimiter
 from raftkv.client.recipes.schedule import Missed, Run, RunRecord, Schedule, read_runs
 from raftkv.client.recipes.services import SERVICES, AsyncRegistration, read_instances, registration
+from raftkv.client.recipes.spare_leases import SpareLeases
 from raftkv.client.recipes.view import AsyncView
 from raftkv.client.requests import (
     ReadOptions,
@@ -280,6 +281,7 @@ class AsyncClient(BaseClient):
         self.history = AsyncHistory(caller)
         self.nodes, self.shards = AsyncNodes(caller), AsyncShards(caller)
         self.snapshots, self.imports = AsyncSnapshots(caller), AsyncImports(caller)
+        self._spares = SpareLeases()
 
     def _io(self) -> tuple[Runtime, Transport]:
         """They are imported here, because ``Client`` must start without asyncio and aiohttp."""
@@ -978,7 +980,7 @@ class AsyncClient(BaseClient):
         Returns:
             The lock, which isn't acquired yet.
         """
-        return AsyncLock(self._caller, self, name, ttl=ttl, wait=wait, value=value)
+        return AsyncLock(self._caller, self, self._spares, name, ttl=ttl, wait=wait, value=value)
 
     def semaphore(
         self,
@@ -1008,7 +1010,9 @@ class AsyncClient(BaseClient):
             ValueError: The limit is out of range.
         """
         sharing = {"limit": whole_number("limit", limit, MAX_LIMIT)}
-        return AsyncLock(self._caller, self, name, ttl=ttl, wait=wait, value=value, sharing=sharing)
+        return AsyncLock(
+            self._caller, self, self._spares, name, ttl=ttl, wait=wait, value=value, sharing=sharing
+        )
 
     def read_write_lock(
         self, name: str, *, ttl: Duration = 10.0, wait: Duration | None = None, value: Data | None = None
@@ -1028,7 +1032,7 @@ class AsyncClient(BaseClient):
             An object whose ``read`` and ``write`` return locks. Tasks and threads can share it.
         """
         return AsyncReadWriteLock(
-            partial(AsyncLock, self._caller, self, name, ttl=ttl, wait=wait, value=value)
+            partial(AsyncLock, self._caller, self, self._spares, name, ttl=ttl, wait=wait, value=value)
         )
 
     async def lock_info(self, name: str, *, timeout: Duration | None = None) -> LockInfo:
@@ -1067,7 +1071,7 @@ class AsyncClient(BaseClient):
         Returns:
             The leadership, which isn't acquired yet.
         """
-        return AsyncLeadership(self._caller, self, election, ttl=ttl, wait=wait, value=value)
+        return AsyncLeadership(self._caller, self, self._spares, election, ttl=ttl, wait=wait, value=value)
 
     async def leader(self, election: str, *, timeout: Duration | None = None) -> Holder | None:
         """Read the leader of an election, without taking part in it.

@@ -178,3 +178,22 @@ def test_a_look_is_as_fresh_as_any_read(node: RestNode, client: Connection) -> N
 def test_a_compare_takes_the_negative_ids_of_etcd(client: Connection) -> None:
     body = b'{"if": [{"key": "a", "target": "lease", "op": ">", "value": -5}]}'
     assert client.request("POST", "/v1/txn", body=body).json["succeeded"]
+
+
+def test_a_revocation_can_grant_the_next_lease(client: Connection) -> None:
+    old = grant(client)
+    reply = client.request("DELETE", f"/v1/leases/{old}?new_ttl=7s")
+    new = reply.json["new_lease"]
+    leases = client.request("GET", "/v1/leases").json["leases"]
+    assert [(each["lease"], each["ttl_ms"]) for each in leases] == [(new, 7_000)]
+    assert new != old
+
+
+def test_a_lease_is_revoked_although_the_next_one_is_refused(
+    client: Connection, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    old = grant(client)
+    monkeypatch.setattr("raftkv.kv.machine.txn.MAX_LEASES", 0)
+    reply = client.request("DELETE", f"/v1/leases/{old}?new_ttl=7s")
+    assert (reply.status, reply.json) == (200, {"deleted": 0, "revision": 0})
+    assert client.request("GET", "/v1/leases").json["leases"] == []

@@ -506,3 +506,52 @@ def test_a_socket_stays_open_while_a_thread_waits_for_it(url: str) -> None:
             pass
         """,
     )
+
+
+def test_a_child_does_not_use_the_spare_lease_of_its_parent(url: str) -> None:
+    run(
+        url,
+        """
+        from raftkv.client.recipes import spare_leases
+        spare_leases.SOON_S = 3600
+        client = raftkv.Client(URL)
+
+        def lease():
+            with client.lock("spare", ttl=3600) as lock:
+                return str(lock.lease)
+
+        lease(), lease()
+        assert in_child(lease) != lease()
+        """,
+    )
+
+
+@pytest.mark.parametrize("error", ["TimeoutError", "InterruptedError", "ValueError"])
+def test_the_error_of_a_signal_handler_ends_a_wait(url: str, error: str) -> None:
+    run(
+        url,
+        f"""
+        import signal
+        from raftkv.client.http import urllib3_transport
+        client, other, error = raftkv.Client(URL), raftkv.Client(URL), {error}("from the handler")
+        main, wait = threading.current_thread(), urllib3_transport.wait_for_read
+
+        def handle(*_):
+            raise error
+
+        def wait_and_signal(*arguments):
+            if threading.current_thread() is main and waiter._inner._kept._lease:
+                urllib3_transport.wait_for_read = wait
+                signal.raise_signal(signal.SIGALRM)
+            return wait(*arguments)
+
+        signal.signal(signal.SIGALRM, handle)
+        with other.lock("{error}"):
+            waiter = client.lock("{error}", wait=5)
+            urllib3_transport.wait_for_read = wait_and_signal
+            try:
+                waiter.acquire()
+            except Exception as raised:
+                assert raised is error, repr(raised)
+        """,
+    )

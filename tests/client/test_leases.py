@@ -187,10 +187,10 @@ async def test_a_lease_is_lost_when_its_time_has_passed_since_a_request_was_sent
     assert lease.lost
     calls.slow_s = 0.2
     lease = AsyncKeptLease(EventLoopRuntime(), calls, 1.0)
-    await lease.start()  # at 0.2 s; renewed at 0.533 s, which is answered at 0.733 s
+    await lease.start()  # at 0.2 s; renewed at 0.333 s, which is answered at 0.533 s
     await advance(600)
     calls.slow_s = 60.0
-    await advance(720)  # to 1.52 s
+    await advance(520)  # to 1.32 s
     assert not lease.lost
     await advance(20)
     assert lease.lost

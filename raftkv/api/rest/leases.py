@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+import asyncio
 from operator import attrgetter
 from typing import Annotated, Any
 
 from aiohttp.web import Response, StreamResponse
-from msgspec import UNSET, Meta
+from msgspec import UNSET, Meta, UnsetType
 
 from raftkv.api.http.documents import (
     Base64,
@@ -26,15 +27,17 @@ from raftkv.api.http.parameters import (
     TIMEOUT,
     WRITE,
     WRITE_ERRORS,
+    duration,
     integer,
+    raw,
     ttl_ms,
 )
 from raftkv.api.http.request import Request
 from raftkv.api.http.routes import Routes, fields, structured
 from raftkv.api.rest.parts import read_parts
 from raftkv.database.large_requests import TimeSlice, pause_if_large
-from raftkv.errors import LeaseExists, NoSuchLease, TooManyLeases
-from raftkv.kv.store.lease import MAX_CHOSEN_ID, MAX_ID, MIN_ID
+from raftkv.errors import LeaseExists, NoSuchLease, RaftkvError, TooManyLeases
+from raftkv.kv.store.lease import MAX_CHOSEN_ID, MAX_ID, MAX_TTL_MS, MIN_ID, MIN_TTL_MS
 from raftkv.kv.store.row import FIRST_KEY, client_key, stored_key
 
 routes = Routes("leases")
@@ -42,6 +45,8 @@ routes = Routes("leases")
 _MAX_PAGE = 1_000
 _LIMIT = integer("limit", 1, _MAX_PAGE, _MAX_PAGE, "The maximum number of leases", component="LeasesLimit")
 _AFTER = integer("after", MIN_ID, MAX_ID, MIN_ID, "Start after this lease")
+_NEW_TTL = duration("new_ttl", MIN_TTL_MS, MAX_TTL_MS, "Also grant a new lease with this TTL", example="30s")
+_NEW_KEY = raw("new_key", "In a sharded store, one of the keys that the new lease is for")
 
 
 class Lease(Document):
@@ -86,6 +91,12 @@ class Granted(KeptAlive):
     """The new lease."""
 
     revision: Natural
+
+
+class Revoked(Deleted):
+    """How many keys were deleted. `new_lease`: if one was asked for, and could be granted."""
+
+    new_lease: LeaseId | UnsetType = UNSET
 
 
 @routes.add(
@@ -153,12 +164,36 @@ async def get_lease(request: Request) -> StreamResponse:
 
 
 @routes.add(
-    "DELETE /v1/leases/{id}", LEASE_ID, *WRITE, returns=structured("The number of deleted keys", Deleted)
+    "DELETE /v1/leases/{id}",
+    LEASE_ID,
+    _NEW_TTL,
+    _NEW_KEY,
+    *WRITE,
+    returns=structured("The number of deleted keys", Revoked),
 )
 async def revoke_lease(request: Request) -> Response:
-    """Revoke a lease, and delete its keys."""
-    result = await request.database.revoke_lease(request[LEASE_ID], **request.write_options)
-    return request.respond(Deleted(result.deleted, result.revision))
+    """Revoke a lease, and delete its keys.
+
+    `new_ttl` saves a request if you need another lease next. The old one is revoked even if the new one can't
+    be granted. Each repetition of the request grants another one, which expires unless it is renewed.
+    """
+    revoking = request.database.revoke_lease(request[LEASE_ID], **request.write_options)
+    if (new_ttl_ms := request[_NEW_TTL]) is None:
+        result, new_lease = await revoking, None
+    else:  # NB: commands of the same pass of the event loop are committed together
+        result, new_lease = await asyncio.gather(revoking, _maybe_grant(request, new_ttl_ms))
+    return request.respond(Revoked(result.deleted, result.revision, new_lease or UNSET))
+
+
+async def _maybe_grant(request: Request, lasts_ms: int) -> int | None:
+    key = request[_NEW_KEY]
+    try:
+        granted = await request.database.grant_lease(
+            lasts_ms, key=stored_key(key) if key else None, deadline=request.deadline
+        )
+    except RaftkvError:
+        return None
+    return granted.lease
 
 
 @routes.add(

@@ -117,11 +117,19 @@ class AsyncKeptLease(Background):
             RaftkvError: The lease wasn't granted, for one of the reasons that the client's ``grant`` lists.
         """
         self._has_ended = False
+        self._lease, sent = await self._grant()
+        self._valid_until = sent + self.ttl_s
+        self._task = self._runtime.spawn(self._keep(self._lease, sent))
+
+    async def _grant(self) -> tuple[int, float]:
+        """A new lease, and when the request for it was sent."""
         sent = time.monotonic()
         granted = await self._calls.grant(self.ttl_s, key=self._key)
-        self._lease, self.ttl_s = granted.lease, granted.ttl_s
-        self._valid_until = sent + self.ttl_s
-        self._task = self._runtime.spawn(self._keep(granted.lease))
+        self.ttl_s = granted.ttl_s
+        return granted.lease, sent
+
+    async def _revoke(self, lease: int, timeout: Duration) -> None:
+        await self._calls.revoke(lease, timeout=timeout)
 
     async def stop(self) -> None:
         """Stop the renewals, and revoke the lease. If no node responds, it ends after its TTL."""
@@ -141,7 +149,7 @@ class AsyncKeptLease(Background):
         if self._lease is not None and not self._has_ended:
             self._note_end()
             with suppress(NoSuchLease):  # an earlier attempt may have ended it
-                await self._calls.revoke(self._lease, timeout=timeout)
+                await self._revoke(self._lease, timeout)
 
     def _note_end(self) -> None:
         self._has_ended = True
@@ -153,8 +161,8 @@ class AsyncKeptLease(Background):
         logger.warning("Lease %d%s is lost, and so is all that it holds: %s", self.id, purpose, reason)
         self._note_end()
 
-    async def _keep(self, lease: int) -> None:
-        pause_s, cluster = self.ttl_s / _RENEWALS, self._calls.cluster_id
+    async def _keep(self, lease: int, sent: float) -> None:
+        pause_s, cluster = max(0.0, sent + self.ttl_s / _RENEWALS - time.monotonic()), self._calls.cluster_id
         while True:
             left_s = self._valid_until - time.monotonic()
             await self._runtime.sleep(pause_s if self._survives_outages else max(0.0, min(pause_s, left_s)))

@@ -22,6 +22,7 @@ from raftkv.client.encoding import Data, data_bytes, field, name_path, read_fiel
 from raftkv.client.errors import LockLost
 from raftkv.client.http.caller import Caller
 from raftkv.client.operations import Compare
+from raftkv.client.recipes.spare_leases import LockLease, SpareLeases
 from raftkv.client.runtime.interface import Timeout, cut_short
 
 
@@ -35,6 +36,7 @@ class Held:
         self,
         caller: Caller,
         calls: LeaseCalls,
+        spares: SpareLeases,
         name: str,
         *,
         ttl: Duration,
@@ -47,6 +49,7 @@ class Held:
         self._sharing = sharing or {}
         self._caller = caller
         self._calls = calls
+        self._spares = spares
         self._ttl = ttl
         self._wait_s = limit(wait)
         self._value = None if value is None else data_bytes(value)
@@ -145,7 +148,7 @@ class Held:
                 f"this object already holds {self} or waits for it: use one object for each task"
             )
         self._why_lost = ""
-        kept = self._kept = AsyncKeptLease(self._caller.runtime, self._calls, self._ttl, self.name)
+        kept = self._kept = LockLease(self._caller, self._calls, self._spares, self.name, self._ttl)
         try:
             await kept.start()
             value = this_process() if self._value is None else self._value

@@ -1,0 +1,94 @@
+"""Saves a commit for locks that a client takes again and again (decision 74).
+
+Each acquisition needs a lease of its own: once that is revoked, no delayed copy of a request can take the
+lock again. So the request that revokes it also gets the lease for the next acquisition, a *spare* one. It has
+no keys and isn't renewed, so it ends by itself if it isn't used.
+"""
+
+from __future__ import annotations
+
+import time
+from typing import NamedTuple
+
+from raftkv.base.durations import Duration
+from raftkv.client.calls.leases import AsyncKeptLease, LeaseCalls
+from raftkv.client.encoding import duration_text, key_bytes
+from raftkv.client.forks import notify_after_fork
+from raftkv.client.http.caller import Caller
+from raftkv.client.native import native_lock
+from raftkv.client.requests import Request, query_of
+
+MAX_SPARES = 64  # of one client, including those that are too old to be used and haven't expired yet
+SOON_S = 1.0  # after a longer pause, saving a request isn't worth a lease that may go unused
+_REMEMBERED_NAMES = 64
+_USABLE_SHARE = 1 / 3  # of the TTL: then its first renewal is due
+
+
+class Spare(NamedTuple):
+    name: str  # of its lock
+    ttl_s: float
+    lease: int
+    sent_s: float  # when it was requested, by ``time.monotonic()``
+
+
+class SpareLeases:
+    """Of one client. Threads may share it."""
+
+    def __init__(self) -> None:
+        self.after_fork()
+        notify_after_fork(self)
+
+    def after_fork(self) -> None:
+        """Two processes with one lease would both hold the lock."""
+        self._lock = native_lock()
+        self._spares: list[Spare] = []
+        self._released_s: dict[str, float] = {}  # by name, the latest last
+
+    def note_release(self, name: str) -> bool:
+        """Returns whether to ask for a spare lease: the lock was released a moment ago, too."""
+        now_s = time.monotonic()
+        with self._lock:
+            is_in_demand = now_s - self._released_s.pop(name, float("-inf")) < SOON_S
+            self._released_s[name] = now_s
+            if len(self._released_s) > _REMEMBERED_NAMES:
+                del self._released_s[next(iter(self._released_s))]
+            self._spares = [each for each in self._spares if now_s < each.sent_s + each.ttl_s]
+            return is_in_demand and len(self._spares) < MAX_SPARES
+
+    def add(self, spare: Spare) -> None:
+        with self._lock:
+            self._spares.append(spare)
+
+    def take(self, name: str, ttl_s: float) -> Spare | None:
+        """One that is recent enough. It is never returned again."""
+        after_s = time.monotonic() - min(SOON_S, ttl_s * _USABLE_SHARE)
+        with self._lock:
+            for spare in self._spares:
+                if (spare.name, spare.ttl_s) == (name, ttl_s) and spare.sent_s > after_s:
+                    self._spares.remove(spare)
+                    return spare
+        return None
+
+
+class LockLease(AsyncKeptLease):
+    """The lease of one acquisition of the lock ``name``."""
+
+    def __init__(
+        self, caller: Caller, calls: LeaseCalls, spares: SpareLeases, name: str, ttl: Duration
+    ) -> None:
+        super().__init__(caller.runtime, calls, ttl, name)
+        self._caller, self._spares, self._name = caller, spares, name
+
+    async def _grant(self) -> tuple[int, float]:
+        spare = self._spares.take(self._name, self.ttl_s)
+        return await super()._grant() if spare is None else (spare.lease, spare.sent_s)
+
+    async def _revoke(self, lease: int, timeout: Duration) -> None:
+        if not self._spares.note_release(self._name):
+            await super()._revoke(lease, timeout)
+            return
+        query = query_of(new_ttl=duration_text(self.ttl_s), new_key=key_bytes(self._name))
+        request = Request("DELETE", f"/v1/leases/{lease}", query, is_write=self._caller.idempotent)
+        sent_s = time.monotonic()
+        if spare := (await self._caller.json(request, timeout)).get("new_lease"):
+            self._spares.add(Spare(self._name, self.ttl_s, int(spare), sent_s))
