@@ -278,12 +278,12 @@ def test_cron_runs_a_command_until_it_is_stopped(node: RestNode, tmp_path: Path)
         dues = [says(process).decode().strip() for _ in range(2)]
         process.terminate()
         assert process.wait(DEADLINE_S) == 128 + signal.SIGTERM
-        assert b"has failed: CommandFailed('exit code 7')" in process.stderr.read()
+        assert b"has failed: exit code 7" in process.stderr.read()
     assert dues[0] < dues[1]
     assert dues[0].endswith("+05:30")
     runs = json.loads(run(node, "cron", "job", "--show", "--output", "json").stdout)["runs"]
     assert [each["due"] for each in runs] == dues[::-1]
-    assert (runs[1]["status"], runs[1]["error"]) == ("failed", "CommandFailed('exit code 7')")
+    assert (runs[1]["status"], runs[1]["error"]) == ("failed", "exit code 7")
     assert run(node, "cron", "job", "--show").exit_code == 0
 
 

@@ -503,3 +503,8 @@ async def test_fencing_tokens_grow_although_holders_change_their_values(
             await leadership.proclaim("second")
             tokens.append(leadership.fencing_token)
     assert tokens[0] < tokens[1] < tokens[2]
+
+
+async def test_an_async_client_explains_a_blocking_function(client: AsyncClient, name: str) -> None:
+    with pytest.raises(TypeError, match="async def"):
+        await client.run_as_leader(name, lambda _: None)

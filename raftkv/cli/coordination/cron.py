@@ -27,6 +27,10 @@ _SHOWN_INSTANTS = 3
 class CommandFailed(Exception):
     """A scheduled command has exited with another code than 0."""
 
+    def __repr__(self) -> str:
+        """As the log and the list of runs show it."""
+        return str(self)
+
 
 @click.command(cls=ParentCommand)
 @click.argument("name", callback=nonempty_name)

@@ -37,6 +37,9 @@ def run_with_keys(command: tuple[str, ...], prefix: str, grace_s: float, client:
     With --prefix config/, the key config/db/host becomes DB_HOST. COMMAND is restarted when the keys change,
     and continues while no node answers. Whoever can write the keys controls it, for example through PATH.
 
+    If two keys give the same name, or a value has a NUL byte or over 128 KiB, COMMAND isn't started. If that
+    happens later, it keeps its variables.
+
     Returns the exit code of COMMAND.
     """
     require_unix("Running a COMMAND")

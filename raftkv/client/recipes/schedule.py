@@ -23,6 +23,7 @@ from raftkv.client.errors import LockLost
 from raftkv.client.operations import Compare, Delete, Operation, Put, Txn
 from raftkv.client.recipes.base import RecipeCalls, logger, prefix_of
 from raftkv.client.recipes.cron import Cron
+from raftkv.client.recipes.leader import awaitable
 from raftkv.client.recipes.locks import AsyncLeadership, this_process
 from raftkv.client.runtime.interface import Runtime
 
@@ -165,7 +166,7 @@ class Schedule:
         oldest = Delete(self._run_key(state["runs"] - KEPT_RUNS))
         token = await self._write(leadership, _put(self._state_key, state), _put(key, run), oldest, *also)
         try:
-            await self._function(Run(local, token, leadership))
+            await awaitable(self._function(Run(local, token, leadership)))
         except RunInterrupted:
             raise
         except Exception as error:
