@@ -9,7 +9,7 @@ from types import SimpleNamespace
 import pytest
 
 from raftkv import Client, NoSuchLease
-from raftkv.client.recipes import spare_leases
+from raftkv.client.recipes import locks, spare_leases
 from raftkv.client.recipes.spare_leases import MAX_SPARES, Spare, SpareLeases
 from raftkv.testing import LocalCluster
 
@@ -24,7 +24,9 @@ def cluster() -> Iterator[LocalCluster]:
 
 @pytest.fixture
 def client(cluster: LocalCluster, monkeypatch: pytest.MonkeyPatch) -> Iterator[Client]:
-    monkeypatch.setattr(spare_leases, "SOON_S", TTL_S)
+    for module in (spare_leases, locks):
+        monkeypatch.setattr(module, "SOON_S", TTL_S)
+    monkeypatch.setattr(spare_leases, "MAX_TTL_S", TTL_S)
     with Client(cluster.endpoints, timeout=60) as client:
         yield client
 
@@ -60,6 +62,14 @@ def test_a_late_copy_of_a_request_does_not_take_the_lock_again(client: Client) -
 
 
 @pytest.mark.cluster
+def test_a_spare_lease_that_was_revoked_is_replaced(cluster: LocalCluster, client: Client) -> None:
+    for _ in range(2):
+        use(client, "cleared")
+    cluster.clear()
+    use(client, "cleared")
+
+
+@pytest.mark.cluster
 def test_a_spare_lease_lasts_from_its_request(client: Client) -> None:
     use(client, "aged")
     use(client, "aged")
@@ -70,9 +80,10 @@ def test_a_spare_lease_lasts_from_its_request(client: Client) -> None:
 
 def test_only_a_lock_in_demand_gets_one(clock: SimpleNamespace) -> None:
     spares = SpareLeases()
-    assert [spares.note_release(name) for name in "aba"] == [False, False, True]
+    assert [spares.note_release(name, 60) for name in "aba"] == [False, False, True]
     clock.now_s += 1
-    assert not spares.note_release("a")
+    assert not spares.note_release("a", 60)
+    assert not spares.note_release("a", 61), "it would stay for too long"
 
 
 @pytest.mark.parametrize(("ttl_s", "too_old_s"), [(0.3, 0.1), (60, 1)])
@@ -93,5 +104,5 @@ def test_unused_ones_do_not_fill_the_table_of_leases(clock: SimpleNamespace) -> 
     for lease in range(MAX_SPARES):
         spares.add(Spare(str(lease), 60, lease, 0.0))
     for clock.now_s, is_wanted in ((59, False), (61, True)):
-        spares.note_release("a")
-        assert spares.note_release("a") == is_wanted
+        spares.note_release("a", 60)
+        assert spares.note_release("a", 60) == is_wanted

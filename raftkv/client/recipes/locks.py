@@ -15,15 +15,16 @@ from contextlib import AbstractAsyncContextManager
 from types import TracebackType
 from typing import Self
 
-from raftkv.base.durations import Duration, limit
+from raftkv.base.durations import Duration, limit, seconds
 from raftkv.client.calls.leases import AsyncKeptLease, LeaseCalls, unless_lost
 from raftkv.client.calls.queues import acquired, proclamation
 from raftkv.client.encoding import Data, data_bytes, field, name_path, read_field
 from raftkv.client.errors import LockLost
 from raftkv.client.http.caller import Caller
 from raftkv.client.operations import Compare
-from raftkv.client.recipes.spare_leases import LockLease, SpareLeases
+from raftkv.client.recipes.spare_leases import SOON_S, LockLease, Spare, SpareLeases
 from raftkv.client.runtime.interface import Timeout, cut_short
+from raftkv.errors import CrossShard, NoSuchLease, PermissionDenied
 
 
 class Held:
@@ -148,7 +149,19 @@ class Held:
                 f"this object already holds {self} or waits for it: use one object for each task"
             )
         self._why_lost = ""
-        kept = self._kept = LockLease(self._caller, self._calls, self._spares, self.name, self._ttl)
+        if (spare := self._spares.take(self.name, seconds(self._ttl))) is not None:
+            began_s = self._caller.runtime.time()
+            try:
+                return await self._acquire(spare)
+            except (NoSuchLease, PermissionDenied, CrossShard):  # revoked, used by others, or of no shard
+                if self._caller.runtime.time() - began_s > SOON_S:  # it was fine, and has waited
+                    raise
+        return await self._acquire(None)
+
+    async def _acquire(self, spare: Spare | None) -> int:
+        kept = self._kept = LockLease(
+            self._caller, self._calls, self._spares, self.name, self._ttl, spare=spare
+        )
         try:
             await kept.start()
             value = this_process() if self._value is None else self._value

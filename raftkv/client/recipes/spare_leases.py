@@ -19,6 +19,7 @@ from raftkv.client.native import native_lock
 from raftkv.client.requests import Request, query_of
 
 MAX_SPARES = 64  # of one client, including those that are too old to be used and haven't expired yet
+MAX_TTL_S = 60.0  # of a spare lease: many short programs must not fill the cluster's table of leases
 SOON_S = 1.0  # after a longer pause, saving a request isn't worth a lease that may go unused
 _REMEMBERED_NAMES = 64
 _USABLE_SHARE = 1 / 3  # of the TTL: then its first renewal is due
@@ -29,6 +30,10 @@ class Spare(NamedTuple):
     ttl_s: float
     lease: int
     sent_s: float  # when it was requested, by ``time.monotonic()``
+
+    @property
+    def is_recent(self) -> bool:
+        return time.monotonic() < self.sent_s + min(SOON_S, self.ttl_s * _USABLE_SHARE)
 
 
 class SpareLeases:
@@ -44,7 +49,7 @@ class SpareLeases:
         self._spares: list[Spare] = []
         self._released_s: dict[str, float] = {}  # by name, the latest last
 
-    def note_release(self, name: str) -> bool:
+    def note_release(self, name: str, ttl_s: float) -> bool:
         """Returns whether to ask for a spare lease: the lock was released a moment ago, too."""
         now_s = time.monotonic()
         with self._lock:
@@ -53,38 +58,46 @@ class SpareLeases:
             if len(self._released_s) > _REMEMBERED_NAMES:
                 del self._released_s[next(iter(self._released_s))]
             self._spares = [each for each in self._spares if now_s < each.sent_s + each.ttl_s]
-            return is_in_demand and len(self._spares) < MAX_SPARES
+            return is_in_demand and ttl_s <= MAX_TTL_S and len(self._spares) < MAX_SPARES
 
     def add(self, spare: Spare) -> None:
         with self._lock:
             self._spares.append(spare)
 
     def take(self, name: str, ttl_s: float) -> Spare | None:
-        """One that is recent enough. It is never returned again."""
-        after_s = time.monotonic() - min(SOON_S, ttl_s * _USABLE_SHARE)
+        """A recent one. It is never returned again."""
         with self._lock:
             for spare in self._spares:
-                if (spare.name, spare.ttl_s) == (name, ttl_s) and spare.sent_s > after_s:
+                if (spare.name, spare.ttl_s) == (name, round(ttl_s, 3)) and spare.is_recent:
                     self._spares.remove(spare)
                     return spare
         return None
 
 
 class LockLease(AsyncKeptLease):
-    """The lease of one acquisition of the lock ``name``."""
+    """The lease of one acquisition of the lock ``name``: the ``spare`` one, or else a new one."""
 
     def __init__(
-        self, caller: Caller, calls: LeaseCalls, spares: SpareLeases, name: str, ttl: Duration
+        self,
+        caller: Caller,
+        calls: LeaseCalls,
+        spares: SpareLeases,
+        name: str,
+        ttl: Duration,
+        *,
+        spare: Spare | None,
     ) -> None:
         super().__init__(caller.runtime, calls, ttl, name)
-        self._caller, self._spares, self._name = caller, spares, name
+        self._caller, self._spares, self._name, self._spare = caller, spares, name, spare
 
     async def _grant(self) -> tuple[int, float]:
-        spare = self._spares.take(self._name, self.ttl_s)
-        return await super()._grant() if spare is None else (spare.lease, spare.sent_s)
+        if self._spare is None:
+            return await super()._grant()
+        self.ttl_s = self._spare.ttl_s
+        return self._spare.lease, self._spare.sent_s
 
     async def _revoke(self, lease: int, timeout: Duration) -> None:
-        if not self._spares.note_release(self._name):
+        if not self._spares.note_release(self._name, self.ttl_s):
             await super()._revoke(lease, timeout)
             return
         query = query_of(new_ttl=duration_text(self.ttl_s), new_key=key_bytes(self._name))
