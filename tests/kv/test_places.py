@@ -18,7 +18,7 @@ def _restarted(store: Store) -> Store:
     read, restarted = Store(), Store()
     read.revision = store.revision
     for key, row in store.rows(b"", None):
-        read.append(key, row)
+        read.extend([key], [row])
     restarted.become(read)
     return restarted
 
