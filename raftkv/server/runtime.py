@@ -258,7 +258,6 @@ class NodeRuntime:
             self._note_links()
             self._members.check()
             self._memory.check()
-            self._alarms.check()
             self._rejection.check()
             self._comparison.compare(self._network.views())
             await asyncio.sleep(self._intervals.status_s)
@@ -382,6 +381,7 @@ class NodeRuntime:
         self._members.after_turn(ready)
         self._snapshots.after_turn(ready)
         self._housekeeping.after_turn()
+        self._alarms.after_turn()
         if ready.committed or self._hub.revision != self._hub.store.revision:  # it may take several turns
             self._memory.after_turn()
         self._hub.look()

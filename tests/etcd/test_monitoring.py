@@ -46,7 +46,7 @@ def test_an_alarm_is_shown_until_it_is_disarmed(tmp_path: Path) -> None:
         assert shown() == (True, True)
         (alarm,) = server.call("maintenance/alarm")["alarms"]
         server.call("maintenance/alarm", action="DEACTIVATE", **alarm)
-        until(lambda: "Alarm disarmed" in log.read_text())
+        assert "Alarm disarmed" in log.read_text()
         assert shown() == (False, False)
         assert log.read_text().count(REMEDY) == 1
 

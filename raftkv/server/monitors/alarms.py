@@ -14,7 +14,10 @@ class AlarmMonitor:
         self._machine = machine
         self._logged: dict[str, str] = {}
 
-    def check(self) -> None:
+    def after_turn(self) -> None:
+        """Not at intervals: an alarm must be in the log even if the node is stopped at once."""
+        if not (self._machine.etcd.alarms or self._logged):
+            return
         active = alarms.explained(self._machine)
         for name in sorted(active.keys() ^ self._logged.keys()):
             if name in active:
