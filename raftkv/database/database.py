@@ -437,7 +437,14 @@ class NodeDatabase:
         NB: writes under way aren't counted in the quota yet: the store may exceed it by their size.
         """
         fits = self._used_bytes + adds_bytes <= self.quota.limit_bytes
-        return fits and not self.quota.is_log_full and self.write_space.take(adds_bytes)
+        return fits and not self._backlog and self.write_space.take(adds_bytes)
+
+    @property
+    def _backlog(self) -> str:
+        """What has to catch up before more data is written; "" if nothing."""
+        if self.quota.is_log_full:
+            return "a member can take snapshots, and its memory for the log is full"
+        return "this node can store their history" if self.archive and self.archive.is_behind else ""
 
     @property
     def _used_bytes(self) -> int:
@@ -466,12 +473,10 @@ class NodeDatabase:
         await self.service.barrier(deadline)
         if self.has_applied(idempotency_key, user):
             return
-        while self.quota.is_log_full:
+        while backlog := self._backlog:
             if loop.time() >= give_up_at:
                 raise Overloaded(
-                    "writes arrive faster than a member can take snapshots, and its memory for the log is "
-                    "full: try again in a moment",
-                    retry_after_ms=1000,
+                    f"writes arrive faster than {backlog}: try again in a moment", retry_after_ms=1000
                 )
             await asyncio.sleep(_LOOK_S)
         size_bytes = self._used_bytes

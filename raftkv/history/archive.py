@@ -1,5 +1,5 @@
 """A node's archive, on its event loop. It collects the changes that the state machine applies, and a thread
-writes them about once a second. So no write waits for it, and after a crash the log supplies the rest.
+writes them about once a second. So no entry waits for it, and after a crash the log supplies the rest.
 
 If its file fails, it is erased and fetched from the other members again. The node continues.
 """
@@ -41,6 +41,8 @@ T = TypeVar("T")
 
 WRITE_EVERY_S = 1.0
 _EARLY_BYTES = 4 << 20  # of waiting changes: they are written at once
+_BEHIND_BYTES = 8 << 20  # of added memory: new writes wait, unless the disk has been busy for too long
+_STALLED_S = 10.0
 _MAX_WAITING_BYTES = 64 << 20  # of added memory: the disk is too slow, and they are left to the backfill
 _CHANGE_BYTES = 200  # in memory, besides its rows
 _KEPT_SHARE = 0.9  # of the size limit, after making room
@@ -79,6 +81,8 @@ class Archive:
         self._notes: list[Note] = []
         self._waiting_bytes = 0
         self._stored_bytes = self._memory_bytes  # the most since the last write
+        self._added_bytes = 0  # of memory, by the changes that wait
+        self._flushed_s = float("-inf")  # when the last write began
         self._written = -1  # the store's revision at the last write
         self._compacted = self._skipped = 0  # NB: the file may not know them yet
         self._has_failed = False
@@ -105,10 +109,22 @@ class Archive:
             self._is_due.set()
         # NB: deleted rows take no more memory than before. One deletion may exceed the limit on all members.
         self._stored_bytes = max(self._stored_bytes, memory_bytes := self._memory_bytes)
-        if self._waiting_bytes > _MAX_WAITING_BYTES + self._stored_bytes - memory_bytes:
+        self._added_bytes = self._waiting_bytes - (self._stored_bytes - memory_bytes)
+        if self._added_bytes > _MAX_WAITING_BYTES:
             logger.warning("The disk is too slow for the archive: it lacks some changes")
-            self._notes, self._waiting_bytes = [each for each in self._notes if type(each) is not Changed], 0
+            self._notes = [each for each in self._notes if type(each) is not Changed]
+            self._waiting_bytes = self._added_bytes = 0
             self.note_snapshot()
+
+    @property
+    def is_behind(self) -> bool:
+        """Whether this node should accept no more data for the moment. Otherwise, a long bulk load would make
+        all members drop changes, and lose all history before them.
+        """
+        return (
+            self._added_bytes > _BEHIND_BYTES
+            and asyncio.get_running_loop().time() < self._flushed_s + _STALLED_S
+        )
 
     def note_snapshot(self) -> None:
         self._skipped, self._stored_bytes = self._store.revision, self._memory_bytes
@@ -126,8 +142,8 @@ class Archive:
 
     async def flush(self) -> None:
         """Return when all changes that were applied before are on disk, or lost with the file."""
-        notes, self._notes, self._waiting_bytes = self._notes, [], 0
-        self._stored_bytes = self._memory_bytes
+        notes, self._notes, self._waiting_bytes, self._added_bytes = self._notes, [], 0, 0
+        self._stored_bytes, self._flushed_s = self._memory_bytes, asyncio.get_running_loop().time()
         founded = max(self._store.restored_revision, self._machine.etcd.last_import.revision)
         if founded > self.state.founded:
             notes.insert(0, Founded(founded, self._machine.wall_clock()))

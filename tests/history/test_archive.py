@@ -14,12 +14,14 @@ from raftkv.consensus.types import NodeId
 from raftkv.database import listing
 from raftkv.database.listing import RangeView
 from raftkv.database.watching import Compacted, Watch
-from raftkv.errors import RevisionCompacted, TimedOut
+from raftkv.errors import Overloaded, RevisionCompacted, TimedOut
 from raftkv.history import archive, backfill, file
 from raftkv.kv.commands.commands import AsUser, Batch, Command, Compact, Purge, Tick
 from raftkv.kv.commands.operations import Delete, DeleteRange, Put, Txn
+from tests.api.node import FakeService
 from tests.history.archived import DAY_MS, NEVER, START_MS, Archived
 from tests.kv.driven import restored
+from tests.server.virtual_time import advance, after, in_virtual_time
 
 
 @pytest.fixture
@@ -250,6 +252,28 @@ async def test_a_disk_that_hangs_costs_no_memory(node: Archived, monkeypatch: py
     node.trim()
     with pytest.raises(RevisionCompacted):
         await node.values(1)
+
+
+@pytest.mark.parametrize("is_stalled", [False, True])
+@in_virtual_time
+async def test_writes_wait_while_the_archive_is_behind(
+    node: Archived, monkeypatch: pytest.MonkeyPatch, is_stalled: bool
+) -> None:
+    """Else a bulk load would cost all earlier history. But a disk that hangs stops no writes."""
+    monkeypatch.setattr(archive, "_BEHIND_BYTES", 10_000)
+    database = FakeService().database
+    database.archive = node.archive
+    await node.archive.flush()
+    node.run(*[Put(b"k", bytes(1000))] * 20)
+    with pytest.raises(Overloaded, match="history"):
+        await database.put(b"k", b"v", deadline=after(1000))
+    await database.delete(b"k", deadline=after(1000))
+    waiting = asyncio.ensure_future(database.put(b"k", b"v", deadline=after(60_000)))
+    await advance(5_000)
+    assert not waiting.done()
+    await (advance(5_000) if is_stalled else node.archive.flush())
+    await advance(200)
+    assert waiting.done()
 
 
 @pytest.mark.parametrize("are_keys_new", [False, True])
