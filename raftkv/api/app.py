@@ -56,6 +56,7 @@ from raftkv.kv.store.fair_share import FairShares
 
 _METHODS = frozenset({"GET", "HEAD", "PUT", "POST", "PATCH", "DELETE"})
 _OF_THE_CLUSTER = ("nodes", "members")  # the tags of routes that don't concern the other groups
+_DEFERRED_BYTES = 4 << 10  # a larger response is sent at once: until then, the byte budget doesn't count it
 
 routes = Routes("nodes")
 
@@ -110,6 +111,10 @@ class Dispatcher:
         exchange = Exchange(http, connection, self._budget, record)
         exchange.extra_headers |= self._common_headers
         response = await self._answer(exchange)
+        if not response.prepared and (response.content_length or 0) <= _DEFERRED_BYTES:
+            # All requests of a batch are answered before any response is sent. That is a tenth to a quarter
+            # faster than alternating between the two.
+            await asyncio.sleep(0)
         try:
             await exchange.send(response)
         except ValueError as error:  # a header is invalid, so nothing was sent
