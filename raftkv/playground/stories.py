@@ -13,6 +13,8 @@ from raftkv.playground.cluster import PlaygroundCluster, PlaygroundError, until
 Steps = AsyncGenerator[str]
 Tell = Callable[[PlaygroundCluster], Steps]
 
+_SLOW_LINK_S = 0.2
+
 
 class GuidedStory(NamedTuple):
     title: str
@@ -54,7 +56,7 @@ async def split_vote(cluster: PlaygroundCluster) -> Steps:
     await cluster.start(3, "raft", "--election-timeout-min-ms=1000", "--election-timeout-max-ms=1020")
     yield """A follower that hears nothing from its leader becomes a candidate. Usually each waits for a
         random time, so one is first. These three nodes all wait for almost exactly a second."""
-    cluster.delay_links(0.2)
+    cluster.delay_links(_SLOW_LINK_S)
     yield """Now the network is slow, too: a message takes 200 ms or more. So a request for a vote can't
         arrive before the other node has become a candidate itself. Next, we freeze the leader."""
     old, term = await until(lambda: _try_to_split(cluster), "a split vote")
@@ -72,9 +74,14 @@ async def split_vote(cluster: PlaygroundCluster) -> Steps:
 
 
 async def _try_to_split(cluster: PlaygroundCluster) -> tuple[str, int] | None:
-    """The frozen leader, and a term in which both others were candidates. None: one was faster by chance."""
-    old = await cluster.leader()
-    term = (await cluster.do(old, "GET", "status"))["term"] + 1
+    """The frozen leader, and a term in which both others were candidates. None: one was faster by chance.
+
+    A follower whose log is behind can't become a candidate. So the links are fast until all logs are equal.
+    """
+    cluster.repair()
+    old, term = await _until_caught_up(cluster)
+    term += 1
+    cluster.delay_links(_SLOW_LINK_S)
     cluster.pause(old)
 
     async def reactions() -> list[bool] | None:
@@ -85,10 +92,7 @@ async def _try_to_split(cluster: PlaygroundCluster) -> tuple[str, int] | None:
         ]
         return stood if all(each["term"] >= term for each in found) else None
 
-    if all(await until(reactions, "an election")):
-        return old, term
-    cluster.resume(old)
-    return None
+    return (old, term) if all(await until(reactions, "an election")) else None
 
 
 @story("A minority rejects requests", "The network splits. Only one side may go on.", steps=5)
@@ -263,6 +267,18 @@ async def _until_leaderless(cluster: PlaygroundCluster, *names: str) -> None:
         return not any([(await cluster.do(name, "GET", "status"))["leader"] for name in names])
 
     await until(have_none, "the leader to step down")
+
+
+async def _until_caught_up(cluster: PlaygroundCluster) -> tuple[str, int]:
+    """The leader and its term, as soon as all nodes have the same log, and have committed all of it."""
+
+    async def agreed() -> tuple[str, int] | None:
+        found = [await cluster.do(name, "GET", "status") for name in cluster.nodes]
+        views = {(each["leader"], each["term"], each["commit_index"], each["last_index"]) for each in found}
+        (leader, term, committed, last), *others = views
+        return (leader, term) if leader and committed == last and not others else None
+
+    return await until(agreed, "all nodes to catch up")
 
 
 async def _write_for_a_while(cluster: PlaygroundCluster) -> None:

@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 from playwright.sync_api import Page, expect
 
+from raftkv import Client
 from raftkv.playground.stories import STORIES
 from raftkv.testing.launcher import PROGRAM
 from tests.dashboard.browser import click, leader_on, playground, row_of, see
@@ -95,6 +96,26 @@ def test_story(page: Page, url: str, name: str, check_access: Callable[[], None]
         if name == "moving_shard":
             see(page, "g2128")
             check_access()
+    finally:
+        click(page, "All stories")
+        see(page, "1 of 1 nodes up")
+
+
+def test_a_split_vote_with_a_follower_that_is_behind(page: Page, url: str) -> None:
+    """Such a follower can't become a candidate, and slow links keep it behind."""
+
+    def post(action: str, **data: object) -> None:
+        assert page.request.post(url.replace("ui", f"playground/{action}"), data=data or "{}").ok
+
+    page.goto(f"{url}#stories")
+    click(page, f"Begin: {STORIES['split_vote'].title}")
+    try:
+        see(page, "Step 1 of")
+        nodes = page.request.get(url.replace("ui", "playground/state")).json()["nodes"]
+        post("cut", sources=["n1"], targets=["n2", "n3"], both_ways=True)
+        with Client([node["url"] for node in nodes[1:]]) as client:
+            client.put("missed", "by n1")
+        play(page)
     finally:
         click(page, "All stories")
         see(page, "1 of 1 nodes up")
