@@ -160,7 +160,7 @@ class Config:
 
     snapshot_bytes: int = 64 << 20
     """A snapshot is taken when this many bytes of entries were applied since the last one, or as many as that
-    one is large, up to four times this."""
+    one is large, up to four times this. A very large store waits for a quarter of its size."""
 
     repair: bool = True
     """Repair a damaged log or snapshot at a start, where that is safe. Otherwise the node doesn't start."""

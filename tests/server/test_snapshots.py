@@ -49,7 +49,7 @@ async def test_one_is_taken_each_time_the_log_has_grown_by_the_bound(tmp_path: P
         assert entries < 200
 
 
-@pytest.mark.parametrize("keys", [25, 50])
+@pytest.mark.parametrize("keys", [15, 50, 200])
 async def test_a_large_machine_is_not_written_over_and_over(tmp_path: Path, keys: int) -> None:
     files = Reluctant()
     async with lone(tmp_path, files, snapshot_bytes=10_000) as node:
@@ -58,7 +58,7 @@ async def test_a_large_machine_is_not_written_over_and_over(tmp_path: Path, keys
         taken = await node.snapshots.take()
         assert keys * 1_000 < taken.size_bytes
         begun = files.begun.copy()
-        due_bytes = min(taken.size_bytes, 40_000)
+        due_bytes = max(min(taken.size_bytes, 40_000), taken.size_bytes // 4)
         while node.snapshots.status()["log_grown_bytes"] < due_bytes - 2_000:
             await node.fill(1, 1, value_bytes=1_000)
             assert files.begun == begun, "the log has not grown by what the last one took"

@@ -44,9 +44,7 @@ ENTRY_BYTES = 64  # size of an entry on disk, in addition to its data
 _SHARE = 0.2  # of the event loop's time
 _WRITE_BYTES = 512 << 10  # of chunks passed to the thread at once, because waking it is expensive
 _COMPACTED_ENTRIES, _COMPACTED_BYTES = 4_000, 16 << 20  # at once, which takes a millisecond or two
-# Between two snapshots, the log grows by the size of the last one: at least one ``bound_bytes``, at most this
-# many. Otherwise, a large store would be written many times for each byte that clients write.
-_MAX_INTERVAL_BOUNDS = 4
+_EXPANSION = 4  # snapshots write at most so many bytes for each byte of the log
 _ENTRY_MEMORY_BYTES = 180  # size of an entry in memory, in addition to its data
 _LOG_PARTS = 3  # of the log's memory
 _STALLED_S = 2.0  # if a snapshot makes no progress for this long, it isn't worth waiting for
@@ -111,8 +109,12 @@ class Snapshots:
 
     @property
     def _interval_bytes(self) -> int:
-        bound = self._core.config.snapshot_bytes
-        return self._within_part(min(max(bound, self.newest.size_bytes), _MAX_INTERVAL_BOUNDS * bound))
+        """How much the log grows between two snapshots: by the size of the last one, so that they cost no
+        more than the log. But a long log takes memory, and time at a start. So for a large store, a share of
+        that size has to do (thesis 5.1.2, decision 75).
+        """
+        least, size = self._core.config.snapshot_bytes, self.newest.size_bytes
+        return self._within_part(max(least, min(size, _EXPANSION * least), size // _EXPANSION))
 
     def _within_part(self, size_bytes: int) -> int:
         return int(min(size_bytes, self._max_log_bytes / _LOG_PARTS))
