@@ -5,10 +5,11 @@ from __future__ import annotations
 import asyncio
 import json
 import socket
+import struct
 import threading
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from functools import partial
 from itertools import pairwise
 from typing import Any
@@ -174,6 +175,38 @@ def test_streams_end_in_batches(node: RestNode, gateway: Server) -> None:
         loop.call_soon_threadsafe(note_pass)
     assert done.wait(DEADLINE_S)
     assert max(before - after for before, after in pairwise([100, *passes])) <= 32
+
+
+@pytest.mark.parametrize("ending", ["closed", "reset"])
+@pytest.mark.parametrize("api", ["rest", "grpc"])
+def test_connections_that_end_at_once_are_cleaned_up_in_batches(
+    node: RestNode, gateway: Server, api: str, ending: str
+) -> None:
+    """With 10,000 watches behind a proxy that restarted, the leader sent no heartbeats and was replaced."""
+    traffic, clients = node._server.traffic, ExitStack()
+    for _ in range(100):
+        if api == "grpc":
+            connection = clients.enter_context(open_streams(node, "LeaseKeepAlive", 1, b"\0"))
+        else:
+            connection = clients.enter_context(socket.create_connection(("127.0.0.1", node.port), DEADLINE_S))
+            connection.sendall(request_bytes("GET", "/v1/watch?key=k"))
+        assert connection.recv(1)
+        if ending == "reset":
+            connection.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+        else:
+            clients.callback(connection.shutdown, socket.SHUT_WR)
+    node.wait(lambda: traffic.begun - traffic.ended == 100)
+
+    async def requests_in_each_pass() -> list[int]:
+        clients.close()  # while the node's event loop does nothing else
+        passes = [traffic.begun - traffic.ended]
+        while passes[-1]:
+            await asyncio.sleep(0)
+            passes.append(traffic.begun - traffic.ended)
+        return passes
+
+    passes = node._thread.run(requests_in_each_pass())
+    assert max(before - after for before, after in pairwise(passes)) < 50
 
 
 def test_messages_of_streams_are_small(gateway: Server, rpc: Grpc) -> None:

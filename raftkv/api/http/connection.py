@@ -19,6 +19,7 @@ import socket
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from contextvars import ContextVar, copy_context
+from functools import partial
 from http import HTTPStatus
 from typing import Any, cast
 
@@ -130,11 +131,14 @@ class Connection(asyncio.Protocol):
         if self._protocol is None or self._is_within_body:
             return False
         self.has_ended = True
+        self._clients.clean_up_soon(self._after_end)
+        return True
+
+    def _after_end(self) -> None:
         for task in self.when_lost:
             task.cancel()
         if self._answered_s is not None:
             self._unless_a_request_begins(self.close)
-        return True
 
     def pause_writing(self) -> None:
         self._writable.clear()
@@ -152,10 +156,13 @@ class Connection(asyncio.Protocol):
     def connection_lost(self, exc: Exception | None) -> None:
         protocol = self._protocol
         self._detach()
-        if protocol is not None:
-            protocol.connection_lost(exc)
         if self.usage is not None:
             self.usage.disconnected(self)
+        if protocol is not None:
+            self._clients.clean_up_soon(partial(self._after_loss, protocol, exc))
+
+    def _after_loss(self, protocol: asyncio.Protocol, error: Exception | None) -> None:
+        protocol.connection_lost(error)
         for task in self.when_lost:
             task.cancel()
 

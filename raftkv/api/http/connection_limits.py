@@ -6,6 +6,8 @@ Rules:
   (``Refusal``).
 - A client that reads nothing of its response for too long is disconnected. If unread responses use up the
   byte budget, this happens sooner, and to watching clients first: they can resume.
+- Thousands of connections can end at once, as when a proxy restarts. Only a few are cleaned up in each pass
+  of the event loop, so that heartbeats go on.
 - Nothing here runs per request. All connections are checked once a second.
 """
 
@@ -14,6 +16,8 @@ from __future__ import annotations
 import asyncio
 import socket
 import struct
+from collections import deque
+from collections.abc import Callable
 from email.utils import formatdate
 from heapq import nsmallest
 from typing import Any, NamedTuple, Protocol
@@ -33,6 +37,8 @@ _MIN_IDLE_S = 0.5  # a client may be about to send its next request
 _MIN_SILENT_S = 0.02  # or its first one, which follows the handshake at once unless the connection was leaked
 _MIN_STALL_S = 2.0  # when the byte budget is used up
 _CLOSED_AT_ONCE = 64  # idle connections: finding them takes longer than closing them
+_CLEANED_AT_ONCE = 32  # connections that have ended, in one pass of the event loop; each takes up to 0.2 ms
+_CLEANED_SHARE = 128  # or 1/128 of those that wait, if that is more: so cleaning keeps up at any rate
 _MAX_REFUSALS = 32  # at a time; they use reserved file descriptors
 _REFUSAL_S = 2.0
 _RESET = struct.pack("ii", 1, 0)  # SO_LINGER: the kernel discards unsent data, too
@@ -81,6 +87,7 @@ class Clients:
         self._limits = limits
         self._transports: dict[ClientConnection, asyncio.WriteTransport] = {}
         self._stalls: dict[ClientConnection, _Stall] = {}
+        self._cleanups: deque[Callable[[], None]] = deque()
         self._timer: asyncio.TimerHandle | None = None
 
     def __len__(self) -> int:
@@ -99,6 +106,19 @@ class Clients:
         self._transports.pop(connection, None)
         self._stalls.pop(connection, None)
         self.count(connection, 0)
+
+    def clean_up_soon(self, cleanup: Callable[[], None]) -> None:
+        """Call ``cleanup`` for a connection that has ended, after those that ended earlier."""
+        if not self._cleanups:
+            asyncio.get_running_loop().call_soon(self._clean_up_some)
+        self._cleanups.append(cleanup)
+
+    def _clean_up_some(self) -> None:
+        loop, waiting = asyncio.get_running_loop(), len(self._cleanups)
+        for _ in range(min(waiting, max(_CLEANED_AT_ONCE, waiting // _CLEANED_SHARE))):
+            loop.call_soon(self._cleanups.popleft())  # NB: an error in one must not stop the others
+        if self._cleanups:
+            loop.call_soon(self._clean_up_some)
 
     def last_response(self, error: RaftkvError) -> bytes:
         """A problem document for a client whose request aiohttp doesn't answer. Close the connection next."""

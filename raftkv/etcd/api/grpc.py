@@ -82,7 +82,7 @@ class GrpcConnection(asyncio.Protocol):
         self._clients.closed(self)
         if self.usage is not None:
             self.usage.disconnected(self)
-        self.cut_short()
+        self._clients.clean_up_soon(self.cut_short)
 
     # -- reading -------------------------------------------------------------------------------------------
 
