@@ -437,7 +437,10 @@ class NodeDatabase:
         NB: writes under way aren't counted in the quota yet: the store may exceed it by their size.
         """
         fits = self._used_bytes + adds_bytes <= self.quota.limit_bytes
-        return fits and not self._backlog and self.write_space.take(adds_bytes)
+        is_admitted = fits and not self._backlog and self.write_space.take(adds_bytes)
+        if is_admitted and self.archive is not None:
+            self.archive.accepted_bytes += adds_bytes
+        return is_admitted
 
     @property
     def _backlog(self) -> str:

@@ -42,6 +42,9 @@ T = TypeVar("T")
 WRITE_EVERY_S = 1.0
 _EARLY_BYTES = 4 << 20  # of waiting changes: they are written at once
 _BEHIND_BYTES = 8 << 20  # of added memory: new writes wait, unless the disk has been busy for too long
+_OWN_SHARE = (
+    64  # only if this node has accepted 1/64 of that: a change takes far more memory than a short key
+)
 _STALLED_S = 10.0
 _MAX_WAITING_BYTES = 64 << 20  # of added memory: the disk is too slow, and they are left to the backfill
 _CHANGE_BYTES = 200  # in memory, besides its rows
@@ -82,6 +85,7 @@ class Archive:
         self._waiting_bytes = 0
         self._stored_bytes = self._memory_bytes  # the most since the last write
         self._added_bytes = 0  # of memory, by the changes that wait
+        self.accepted_bytes = 0  # of keys and values, from this node's clients since the last write
         self._flushed_s = float("-inf")  # when the last write began
         self._written = -1  # the store's revision at the last write
         self._compacted = self._skipped = 0  # NB: the file may not know them yet
@@ -119,10 +123,11 @@ class Archive:
     @property
     def is_behind(self) -> bool:
         """Whether this node should accept no more data for the moment. Otherwise, a long bulk load would make
-        all members drop changes, and lose all history before them.
+        all members drop changes, and lose all history before them. It would be no use to hold back this
+        node's clients if the load comes through another node.
         """
         return (
-            self._added_bytes > _BEHIND_BYTES
+            _BEHIND_BYTES < self._added_bytes < _OWN_SHARE * self.accepted_bytes
             and asyncio.get_running_loop().time() < self._flushed_s + _STALLED_S
         )
 
@@ -144,6 +149,7 @@ class Archive:
         """Return when all changes that were applied before are on disk, or lost with the file."""
         notes, self._notes, self._waiting_bytes, self._added_bytes = self._notes, [], 0, 0
         self._stored_bytes, self._flushed_s = self._memory_bytes, asyncio.get_running_loop().time()
+        self.accepted_bytes = 0
         founded = max(self._store.restored_revision, self._machine.etcd.last_import.revision)
         if founded > self.state.founded:
             notes.insert(0, Founded(founded, self._machine.wall_clock()))

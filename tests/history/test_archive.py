@@ -265,6 +265,9 @@ async def test_writes_wait_while_the_archive_is_behind(
     database.archive = node.archive
     await node.archive.flush()
     node.run(*[Put(b"k", bytes(1000))] * 20)
+    for _ in range(3):  # so far, the load has come through another node
+        await database.put(b"k", b"v", deadline=after(1000))
+    await database.put(b"k", bytes(1000), deadline=after(1000))
     with pytest.raises(Overloaded, match="history"):
         await database.put(b"k", b"v", deadline=after(1000))
     await database.delete(b"k", deadline=after(1000))
