@@ -185,7 +185,7 @@ class Config:
 
     max_kept_log_bytes: int = 1 << 30
     """Maximum log that a leader keeps in memory for members that are behind, in bytes. Beyond it, they get a
-    snapshot. It is less if a member has little memory."""
+    snapshot. It is at least half the size of the store, but less if a member has little memory."""
 
     snapshot_send_bytes_per_s: int = 64 << 20
     """Bandwidth for sending snapshots, to all followers together, in bytes per second."""

@@ -66,6 +66,16 @@ async def test_beyond_the_limit_only_the_slowest_gets_a_snapshot(tmp_path: Path)
         assert (line["peer"], line["max_kept_log_bytes"]) == (N2, 100_000)
 
 
+async def test_a_large_store_keeps_more_than_the_log_between_two_snapshots(tmp_path: Path) -> None:
+    """Else the next snapshot would waste a transfer that is under way, however little was written."""
+    async with lone(tmp_path, max_kept_log_bytes=10_000) as node:
+        await node.fill(1, 100, value_bytes=10_000)
+        sent = await begin_after_snapshot(node, 0)
+        with node.snapshots.retention.sending(N2, Index(sent)):
+            await node.fill(1, 30, value_bytes=10_000)
+            assert await begin_after_snapshot(node, 0) == sent
+
+
 def leader(**members: Progress) -> Leader:
     progress = {NodeId(name): each for name, each in members.items()}
     return Leader(progress, Index(1), 0.0, 0.0, LeaderClock(0.0, 0.0))

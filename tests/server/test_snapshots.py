@@ -58,12 +58,23 @@ async def test_a_large_machine_is_not_written_over_and_over(tmp_path: Path, keys
         taken = await node.snapshots.take()
         assert keys * 1_000 < taken.size_bytes
         begun = files.begun.copy()
-        due_bytes = max(min(taken.size_bytes, 40_000), taken.size_bytes // 4)
+        due_bytes = max(min(taken.size_bytes, 40_000), node.machine.store.size_bytes // 4)
         while node.snapshots.status()["log_grown_bytes"] < due_bytes - 2_000:
             await node.fill(1, 1, value_bytes=1_000)
             assert files.begun == begun, "the log has not grown by what the last one took"
         await node.fill(1, 3, value_bytes=1_000)
         await until(lambda: len(files.begun) > len(begun))
+
+
+async def test_a_large_store_that_is_emptied_soon_has_a_small_snapshot(tmp_path: Path) -> None:
+    async with lone(tmp_path, snapshot_bytes=10_000) as node:
+        await node.fill(1, 100, value_bytes=10_000)
+        await until(lambda: not node.snapshots.status()["taking"])
+        large = await node.snapshots.take()
+        await node.fill(1, 100, value_bytes=1)
+        await node.driver.propose(encode_compact(node.machine.store.revision), after(5_000))
+        await node.fill(1, 5, value_bytes=10_000)
+        await until(lambda: node.snapshots.status()["bytes"] < large.size_bytes / 4)
 
 
 async def test_a_start_frees_the_covered_log_before_it_loads_the_snapshot(tmp_path: Path) -> None:

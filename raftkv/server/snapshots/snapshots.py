@@ -7,7 +7,7 @@
 - The newest two snapshots are kept, and the log files after the older one, in case the newest is damaged. If
   the disk is nearly full, only the newest is kept, after it was verified.
 - If a snapshot can't be written, the node continues, because the log still has everything. The next attempt
-  follows when the log has grown by a quarter of the interval.
+  follows when the log has grown by a quarter of ``--snapshot-bytes``.
 - The log in memory has a limit (``limit_log``): a third is for the interval, a third for the margin and for
   members that are behind, and a third for what is written while a snapshot is taken.
 - Only one snapshot is taken at a time. Requests in the meantime get the same one.
@@ -44,7 +44,7 @@ ENTRY_BYTES = 64  # size of an entry on disk, in addition to its data
 _SHARE = 0.2  # of the event loop's time
 _WRITE_BYTES = 512 << 10  # of chunks passed to the thread at once, because waking it is expensive
 _COMPACTED_ENTRIES, _COMPACTED_BYTES = 4_000, 16 << 20  # at once, which takes a millisecond or two
-_EXPANSION = 4  # snapshots write at most so many bytes for each byte of the log
+_EXPANSION = 4  # a snapshot may be so many times as large as the log that it replaces
 _ENTRY_MEMORY_BYTES = 180  # size of an entry in memory, in addition to its data
 _LOG_PARTS = 3  # of the log's memory
 _STALLED_S = 2.0  # if a snapshot makes no progress for this long, it isn't worth waiting for
@@ -71,7 +71,7 @@ class Snapshots:
         self.older_bytes = begin.snapshot_bytes  # approximate size of the older one that is kept
         self.retention = Retention(asyncio.get_running_loop().time)
         self._core = core
-        self._replica = core.replica
+        self._replica, self._store = core.replica, core.machine.store
         self._worker = worker
         log = core.replica.node.log
         applied = log.slice(Index(log.boundary.index + 1), 1 << 62, core.replica.last_applied)
@@ -104,17 +104,25 @@ class Snapshots:
             self.largest_entry_bytes = max(self.largest_entry_bytes, entry_bytes)
         self._applied_bytes += size_bytes
         self.grown_bytes += size_bytes + ENTRY_BYTES * len(ready.committed)
-        if self.grown_bytes >= self._due_bytes and self.has_room:
+        if self._is_due and self.has_room:
             self._begin()
 
     @property
     def _interval_bytes(self) -> int:
         """How much the log grows between two snapshots: by the size of the last one, so that they cost no
-        more than the log. But a long log takes memory, and time at a start. So for a large store, a share of
-        that size has to do (thesis 5.1.2, decision 75).
+        more than the log. But only up to a limit, because a long log takes memory, and time at a start.
         """
-        least, size = self._core.config.snapshot_bytes, self.newest.size_bytes
-        return self._within_part(max(least, min(size, _EXPANSION * least), size // _EXPANSION))
+        least = self._core.config.snapshot_bytes
+        return self._within_part(min(max(least, self.newest.size_bytes), _EXPANSION * least))
+
+    @property
+    def _is_due(self) -> bool:
+        """A very large store waits longer, or a write would cost more the larger it is (thesis 5.1.2,
+        decision 75).
+        """
+        return self.grown_bytes >= self._due_bytes and self.grown_bytes >= self._within_part(
+            self._store.size_bytes // _EXPANSION
+        )
 
     def _within_part(self, size_bytes: int) -> int:
         return int(min(size_bytes, self._max_log_bytes / _LOG_PARTS))
@@ -327,10 +335,9 @@ class Snapshots:
         node = self._replica.node
         begin = node.log.boundary.index
         needed = self.retention.needed_after(node.role, begin)
-        kept_bytes, max_bytes = (
-            self._log_memory_bytes,
-            self._within_part(self._core.config.max_kept_log_bytes),
-        )
+        # NB: a member that receives a snapshot of a very large store may need more than a whole interval.
+        wanted_bytes = max(self._core.config.max_kept_log_bytes, 2 * self._store.size_bytes // _EXPANSION)
+        kept_bytes, max_bytes = self._log_memory_bytes, self._within_part(wanted_bytes)
         if kept_bytes > max_bytes:
             for peer in [peer for peer, index in needed.items() if index == begin]:
                 del needed[peer]
