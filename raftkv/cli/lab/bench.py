@@ -88,7 +88,10 @@ def bench(
 ) -> None:
     """Measure throughput and latency of reads and writes.
 
-    The keys begin with raftkv-bench/. They are created first, and deleted at the end.
+    All requests come from this one process, which may be slower than the cluster.
+
+    The keys begin with raftkv-bench/. They are created first, and deleted at the end. Like all changes, these
+    stay in the history.
     """
     load = BenchLoad(f"raftkv-bench/{secrets.token_hex(4)}/", reads, keys, b"x" * value_bytes, consistency)
     turned = [[*endpoints[i:], *endpoints[:i]] for i in range(len(endpoints))]
