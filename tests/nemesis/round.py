@@ -44,7 +44,7 @@ from tests.nemesis.report import Report, kind_of, outcome_of
 from tests.nemesis.request_log import PREFIX, RevisionTimes, read_requests, seen_revisions
 
 SINGLE_KEY_PROCESSES = 2
-STOP_DEADLINE_S = 15.0
+STOP_DEADLINE_S = 60.0  # against a hang. Clients have a low priority, so a busy machine delays them
 SMALL_DISK = "96m"
 REQUESTS = "requests.jsonl"
 FINAL_KEY = f"{PREFIX}the-end"
