@@ -20,9 +20,10 @@ from tests.benchmarks.tools.harness import RunError, make_parser, run_main, runn
 from tests.benchmarks.tools.process_stats import CpuMeter, load_average, resident_bytes
 from tests.benchmarks.tools.stores import write_keys
 from tests.benchmarks.tools.wrk import Run, require_tools
-from tests.cluster.harness import Node
+from tests.cluster.harness import Node, until
 
 CONNECT_BATCH = 100
+IDLE_PERCENT = 25  # of a core
 MIB = 1 << 20
 
 
@@ -54,7 +55,7 @@ class Watcher(asyncio.Protocol):
 
 @asynccontextmanager
 async def watching(node: Node, count: int) -> AsyncIterator[list[Watcher]]:
-    """Open ``count`` watches. Raises RunError if one is lost."""
+    """Open ``count`` watches. Raises RunError if one is lost. At the end, wait until the node is idle."""
     loop = asyncio.get_running_loop()
     watchers: list[Watcher] = []
     try:
@@ -72,6 +73,11 @@ async def watching(node: Node, count: int) -> AsyncIterator[list[Watcher]]:
         for each in watchers:
             if each.transport is not None:
                 each.transport.abort()
+
+    async def is_idle() -> bool:
+        return await idle_percent(node, 0.5) < IDLE_PERCENT
+
+    await until(is_idle, "the node has ended all watches")
 
 
 async def idle_percent(node: Node, seconds: float) -> float:
