@@ -79,7 +79,7 @@ def _on_loop(
         with asyncio.Runner(loop_factory=factory) as runner:
             runner.get_loop().set_exception_handler(lambda _, context: complaints.append(context))
             runner.run(test(*args, **kwargs))
-        assert complaints == []
+        assert not complaints, complaints
 
     return run
 
@@ -88,7 +88,8 @@ async def advance(ms: float) -> None:
     """Let virtual time pass."""
     loop = asyncio.get_running_loop()
     passed = loop.create_future()
-    timer = loop.call_later(ms / 1000, passed.set_result, None)
+    # NB: the task may be cancelled in the same pass of the event loop in which the timer is due.
+    timer = loop.call_later(ms / 1000, lambda: passed.done() or passed.set_result(None))
     try:
         await passed
     finally:
