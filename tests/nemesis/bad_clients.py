@@ -62,15 +62,17 @@ def _get(target: str) -> bytes:
 
 
 async def send_costly_commands(node: Node, duration_s: float) -> None:
-    """Raises AssertionError if one isn't rejected."""
+    """At least one. Raises AssertionError if one isn't rejected."""
     document = {"if": [ALL_EXIST] * RANGES, "then": [{"put": {"key": COSTLY_KEY, "value": ""}}]}
     body = json.dumps(document).encode()
     target, until_s = f"/v1/txn?timeout={TIMEOUT_MS}ms", time.monotonic() + duration_s
     with closing(Connection(node.host, node.port)) as connection:
-        while time.monotonic() < until_s:
+        while True:
             with suppress(NotSent, NoResponse):
                 response = await connection.request("POST", target, 2 * TIMEOUT_MS / 1000, {}, body)
                 result = response.status, response.json.get("code"), response.json.get("outcome")
                 rejected = result == (413, "too_costly", "not_applied") or response.status in UNAVAILABLE
                 assert rejected, f"A costly command wasn't rejected: {result}"
             await pause(0.05)
+            if time.monotonic() >= until_s:
+                return
