@@ -42,9 +42,7 @@ T = TypeVar("T")
 WRITE_EVERY_S = 1.0
 _EARLY_BYTES = 4 << 20  # of waiting changes: they are written at once
 _BEHIND_BYTES = 8 << 20  # of added memory: new writes wait, unless the disk has been busy for too long
-_OWN_SHARE = (
-    64  # only if this node has accepted 1/64 of that: a change takes far more memory than a short key
-)
+_OWN_SHARE = 64  # only if this node has accepted 1/64 of it: a change is far larger than a short key
 _STALLED_S = 10.0
 _MAX_WAITING_BYTES = 64 << 20  # of added memory: the disk is too slow, and they are left to the backfill
 _CHANGE_BYTES = 200  # in memory, besides its rows
