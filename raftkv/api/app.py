@@ -112,8 +112,8 @@ class Dispatcher:
         exchange.extra_headers |= self._common_headers
         response = await self._answer(exchange)
         if not response.prepared and (response.content_length or 0) <= _DEFERRED_BYTES:
-            # All requests of a batch are answered before any response is sent. That is a tenth to a quarter
-            # faster than alternating between the two.
+            # All requests of a batch are answered before any response is sent. That is faster than
+            # alternating between the two.
             await asyncio.sleep(0)
         try:
             await exchange.send(response)

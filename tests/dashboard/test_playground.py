@@ -103,16 +103,13 @@ def test_story(page: Page, url: str, name: str, check_access: Callable[[], None]
 
 def test_a_split_vote_with_a_follower_that_is_behind(page: Page, url: str) -> None:
     """Such a follower can't become a candidate, and slow links keep it behind."""
-
-    def post(action: str, **data: object) -> None:
-        assert page.request.post(url.replace("ui", f"playground/{action}"), data=data or "{}").ok
-
     page.goto(f"{url}#stories")
     click(page, f"Begin: {STORIES['split_vote'].title}")
     try:
         see(page, "Step 1 of")
         nodes = page.request.get(url.replace("ui", "playground/state")).json()["nodes"]
-        post("cut", sources=["n1"], targets=["n2", "n3"], both_ways=True)
+        cut = {"sources": ["n1"], "targets": ["n2", "n3"], "both_ways": True}
+        assert page.request.post(url.replace("ui", "playground/cut"), data=cut).ok
         with Client([node["url"] for node in nodes[1:]]) as client:
             client.put("missed", "by n1")
         play(page)
