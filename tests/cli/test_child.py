@@ -13,10 +13,11 @@ import subprocess
 import sys
 import time
 from collections.abc import Callable, Iterator
+from pathlib import Path
 
 import pytest
 
-from raftkv.cli.coordination import watchdog
+from raftkv.cli.coordination import child, watchdog
 from raftkv.kv.store.claims import LOCK, Places, Queue
 from tests.api.node import LoopThread, RestNode
 from tests.cli.run_commands import DEADLINE_S, says, started
@@ -157,6 +158,24 @@ def test_what_a_command_leaves_running_when_it_exits_stays(node: RestNode) -> No
         told.write(b"\n")
         told.flush()
         assert ended(process) == b"still here\n"
+
+
+def test_a_renewal_counts_that_comes_while_the_command_starts(
+    monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
+    slow_start = ("sh", "-c", f'until [ -e {tmp_path}/renewed ]; do sleep 0.02; done; exec "$@"', "sh")
+    monkeypatch.setattr(child, "_WATCHDOG", (*slow_start, *child._WATCHDOG))
+    with child.child(("sleep", "0.5"), {}, ttl_s=3600, until_s=time.monotonic()) as running:
+        running.may_run_until(time.monotonic() + 3600)
+        (tmp_path / "renewed").touch()
+        assert running.wait(DEADLINE_S) == 0
+
+
+def test_a_command_that_is_killed_without_a_warning_counts_as_stopped() -> None:
+    """As by a watchdog that got no CPU time for long. The lease may have been renewed by now."""
+    with child.child(("sleep", "60"), {}, ttl_s=10, until_s=time.monotonic()) as running:
+        assert running.wait(DEADLINE_S) == 128 + signal.SIGKILL
+        assert running.finish()
 
 
 @pytest.mark.deep

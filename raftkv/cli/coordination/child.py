@@ -62,12 +62,14 @@ class Watchdog:
         self, command: tuple[str, ...], env: Mapping[str, str], until_s: float
     ) -> subprocess.Popen[bytes]:
         """Run ``command`` in its own process group, which is watched from the beginning."""
+        # NB: only this process tells the time. From the new one, it might arrive after a later time.
+        self._input.write(f"until {until_s!r}\n".encode())
         fds = self._input.fileno(), self._pipe_reader
-        line = [*_WATCHDOG, "start", *map(str, fds), repr(until_s), *command]
+        line = [*_WATCHDOG, "start", *map(str, fds), *command]
         return subprocess.Popen(line, env=env, process_group=0, pass_fds=fds)
 
     def tell(self, group: int, until_s: float) -> None:
-        line = f"{group} {until_s!r}\n".encode()
+        line = f"group {group}\nuntil {until_s!r}\n".encode()
         try:
             self._input.write(line)
         except BrokenPipeError:  # it was killed, or it has killed the group

@@ -4,15 +4,15 @@
 modules. Usage:
 
 ``watchdog.py watch GRACE_S MARGIN_S`` runs in its own session, so that signals to the job or from the
-terminal don't reach it. Standard input has lines of ``GROUP UNTIL_S``; the last one counts. The lease
-certainly lives until ``UNTIL_S`` on the monotonic clock, which all processes share. The group gets a SIGTERM
-``GRACE_S`` before that time, and a SIGKILL ``MARGIN_S`` before. The end of the input means that the group
-must stop now: it gets a SIGTERM, and a SIGKILL at most ``GRACE_S`` later. Before the first SIGTERM, a line is
-written to standard output. The process exits when the group is gone.
+terminal don't reach it. Standard input has lines of ``group NUMBER`` and ``until SECONDS``; the last of each
+counts. The lease certainly lives until then on the monotonic clock, which all processes share. The group gets
+a SIGTERM ``GRACE_S`` before that time, and a SIGKILL ``MARGIN_S`` before. The end of the input means that the
+group must stop now: it gets a SIGTERM, and a SIGKILL at most ``GRACE_S`` later. Before either signal, a line
+is written to standard output. The process exits when the group is gone.
 
-``watchdog.py start FD PIPE UNTIL_S COMMAND...`` runs in its own process group. It writes its line to the
-watchdog's input ``FD``, and then becomes COMMAND. So the command is watched from its first moment. On Linux,
-the kernel kills the group when the file descriptor ``PIPE`` has no writer any more: see ``child.Watchdog``.
+``watchdog.py start FD PIPE COMMAND...`` runs in its own process group. It writes that group to the watchdog's
+input ``FD``, and then becomes COMMAND. So the command is watched from its first moment. On Linux, the kernel
+kills the group when the file descriptor ``PIPE`` has no writer any more: see ``child.Watchdog``.
 """
 
 import fcntl
@@ -33,33 +33,39 @@ def watch(grace_s: float, margin_s: float) -> None:
     while True:
         now_s = time.monotonic()
         if group and now_s >= until_s - margin_s:
+            report()
             end_s = now_s + KILLED_S
             while send(group, signal.SIGKILL) and time.monotonic() < end_s:
                 time.sleep(POLL_S)
             return
         if group and not warned and now_s >= until_s - grace_s:
             warned = True
-            try:  # noqa: SIM105  (contextlib takes long to import)
-                os.write(1, b"warned\n")
-            except BrokenPipeError:  # the process that would read it is gone
-                pass
+            report()
             send(group, signal.SIGTERM)
             send(group, signal.SIGCONT)  # a suspended process can't act on a SIGTERM
         if warned and not send(group, 0):
             return
-        due_s = until_s - (margin_s if warned else grace_s) - now_s
+        due_s = until_s - (margin_s if warned else grace_s) - now_s if group else float("inf")
         wait_s = min(due_s, POLL_S) if warned else due_s
         if not select.select([0] if follows else [], [], [], None if wait_s == float("inf") else wait_s)[0]:
             continue
         more = os.read(0, 65536)
         if more:
             *lines, data = (data + more).split(b"\n")
-            if lines:
-                group, until_s = int(lines[-1].split()[0]), float(lines[-1].split()[1])
+            told = dict(map(bytes.split, lines))
+            group, until_s = int(told.get(b"group", group)), float(told.get(b"until", until_s))
         elif group:
             follows, until_s = False, min(until_s, time.monotonic() + grace_s)
         else:
             return
+
+
+def report() -> None:
+    """Say that the group is being stopped. Else the signal would pass for the command's own end."""
+    try:  # noqa: SIM105  (contextlib takes long to import)
+        os.write(1, b"stopping\n")
+    except BrokenPipeError:  # the process that would read it is gone
+        pass
 
 
 def send(group: int, number: int) -> bool:
@@ -85,9 +91,9 @@ def kill_group_when_closed(pipe: int) -> None:
     os.close(pipe)
 
 
-def start(watched_by: int, until_s: str, command: list[str]) -> None:
+def start(watched_by: int, command: list[str]) -> None:
     os.set_inheritable(watched_by, False)
-    os.write(watched_by, f"{os.getpid()} {until_s}\n".encode())
+    os.write(watched_by, f"group {os.getpid()}\n".encode())
     for number in (signal.SIGPIPE, signal.SIGXFSZ):  # which Python ignores
         signal.signal(number, signal.SIG_DFL)
     try:
@@ -100,7 +106,7 @@ def start(watched_by: int, until_s: str, command: list[str]) -> None:
 if __name__ == "__main__":
     if sys.argv[1] == "start":
         kill_group_when_closed(int(sys.argv[3]))
-        start(int(sys.argv[2]), sys.argv[4], sys.argv[5:])
+        start(int(sys.argv[2]), sys.argv[4:])
     for ignored in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
         signal.signal(ignored, signal.SIG_IGN)
     watch(float(sys.argv[2]), float(sys.argv[3]))
