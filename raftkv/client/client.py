@@ -878,7 +878,8 @@ class AsyncClient(BaseClient):
             RaftkvError: The call failed for another reason. Its ``outcome`` says whether it may have been
                 applied.
         """
-        request = Request("POST", f"/v1/leases/{lease}/keepalive")
+        # NB: half of a kept lease's timeout is too late to ask another node: by then, its holder gives up.
+        request = Request("POST", f"/v1/leases/{lease}/keepalive", is_patient=True, share=1 / 4)
         return read_lease(await self._caller.json(request, timeout))
 
     async def revoke(self, lease: int, *, timeout: Duration | None = None) -> DeleteResult:

@@ -7,15 +7,18 @@ import os
 import signal
 import subprocess
 import sys
+import time
 from collections.abc import Iterator
 from contextlib import AbstractContextManager
 from pathlib import Path
+from typing import cast
 
 import pytest
 from click.testing import CliRunner
 
 from raftkv import Run
 from raftkv.cli import main
+from raftkv.cli.coordination.queues import run_while_valid
 from raftkv.database import QueueRequest
 from raftkv.errors import NoQuorum
 from raftkv.kv.store.claims import LOCK, Places, Queue
@@ -159,6 +162,30 @@ def test_a_command_is_told_before_the_lock_may_be_anothers(node: RestNode) -> No
         assert process.returncode == 1
         assert b"Error: the lock job was lost, so the command was stopped: the lease " in said
         assert b"release" not in said
+
+
+class LateLease:
+    """With a TTL of a minute. Its renewal is overdue when it is first looked at, and then has an outcome."""
+
+    def __init__(self, *, is_renewed: bool) -> None:
+        self._ends_s = iter([time.monotonic() + 10] * 3)
+        self._last_end_s = time.monotonic() + 60 if is_renewed else float("-inf")
+
+    @property
+    def valid_until(self) -> float:
+        return next(self._ends_s, self._last_end_s)
+
+    @property
+    def lost(self) -> bool:
+        return self.valid_until < time.monotonic()
+
+
+@pytest.mark.parametrize("is_renewed", [True, False])
+def test_a_command_is_not_started_while_a_renewal_is_overdue(tmp_path: Path, is_renewed: bool) -> None:
+    """It would be stopped at once, and a standby that has waited for days would give up."""
+    lease = cast("Run", LateLease(is_renewed=is_renewed))
+    code = run_while_valid(lease, ("touch", str(tmp_path / "ran")), {}, 60)
+    assert (code, (tmp_path / "ran").exists()) == ((0, True) if is_renewed else (None, False))
 
 
 def test_a_lock_that_cannot_be_released(node: RestNode, tmp_path: Path) -> None:

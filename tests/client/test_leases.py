@@ -14,7 +14,7 @@ from raftkv.client.calls.leases import AsyncKeptLease
 from raftkv.client.recipes.locks import AsyncLock
 from raftkv.client.results import DeleteResult, LeaseInfo
 from raftkv.client.runtime.event_loop import EventLoopRuntime
-from tests.client.stub import DEADLINE_S, LOST, Answer, Stub, problem
+from tests.client.stub import DEADLINE_S, HANGS, LOST, Answer, Slow, Stub, problem
 from tests.server.virtual_time import advance, in_connected_time, in_virtual_time
 
 GRANTED = Answer({"lease": 7, "ttl_ms": 300, "revision": 1}, 201)
@@ -188,12 +188,46 @@ async def test_a_lease_is_lost_when_its_time_has_passed_since_a_request_was_sent
     calls.slow_s = 0.2
     lease = AsyncKeptLease(EventLoopRuntime(), calls, 1.0)
     await lease.start()  # at 0.2 s; renewed at 0.333 s, which is answered at 0.533 s
-    await advance(600)
+    await advance(400)
     calls.slow_s = 60.0
-    await advance(520)  # to 1.32 s
+    await advance(720)  # to 1.32 s
     assert not lease.lost
     await advance(20)
     assert lease.lost
+
+
+async def least_left_s(lease: AsyncKeptLease, during_s: int) -> float:
+    """How close it comes to its end. With a third of the TTL left, commands and partitions are given up."""
+    left_s = []
+    for _ in range(during_s * 10):
+        left_s.append(lease.valid_until - asyncio.get_running_loop().time())
+        await advance(100)
+    return min(left_s)
+
+
+@in_virtual_time
+async def test_the_delays_of_slow_renewals_do_not_add_up() -> None:
+    async with AsyncKeptLease(EventLoopRuntime(), SlowCalls(0.3), 1.0) as lease:
+        assert await least_left_s(lease, 5) > 1 / 3
+
+
+@in_connected_time
+async def test_a_node_that_hangs_does_not_bring_a_short_lease_near_its_end() -> None:
+    granted = Answer({"lease": 7, "ttl_ms": 3000, "revision": 1}, 201)
+    async with (
+        Stub([granted, HANGS]) as first,
+        Stub([Slow(Answer({**granted.document, **REVOKED.document}), 0.3)]) as second,
+        AsyncClient([first.url, second.url], learn=False) as client,
+        client.kept_lease(3) as lease,
+    ):
+        assert await least_left_s(lease, 3) > 1
+
+
+@in_connected_time
+async def test_a_slow_node_is_not_told_to_give_up_a_renewal_that_would_be_in_time() -> None:
+    async with Stub([KEPT]) as node, AsyncClient(node.url) as client:
+        await client.keep_alive(7, timeout=10)
+        assert node.requests[0].query["timeout"] == "9500ms"
 
 
 @pytest.mark.filterwarnings(

@@ -5,6 +5,7 @@ holds the lock or is the leader.
 from __future__ import annotations
 
 import sys
+import time
 from concurrent.futures import wait
 from contextlib import suppress
 from dataclasses import dataclass
@@ -24,6 +25,9 @@ from raftkv.client.results import Holder, LockInfo
 
 MIN_TTL_S = 0.1  # of a lease
 _CHECK_S = 0.05  # how often a process that waits checks its lease
+_RENEWED_LATE = (
+    "the lease was not renewed until only a third of its TTL was left. A longer --ttl outlasts longer delays"
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -102,7 +106,7 @@ def run_while_held(
         code = run_while_valid(lease, command, variables, lease.ttl_s)
         if code is None:
             was_lost = True
-            why = lease.why_lost if lease.lost else "the lease could not be renewed in time"
+            why = lease.why_lost if lease.lost else _RENEWED_LATE
             raise Failure(f"{queue} was lost, so the command was stopped: {why}")
         return code
     finally:
@@ -144,11 +148,15 @@ def _acquire(queue: QueueTarget, lease: KeptLease, wait_s: float, value: bytes) 
 def run_while_valid(
     lease: KeptLease | Run, command: tuple[str, ...], variables: dict[str, str], ttl_s: float
 ) -> int | None:
-    """The command's exit code; None if it was stopped because the lease ended. If this process is told to
-    end meanwhile, it exits with that code.
+    """The command's exit code; None if it was stopped, or not started, because the lease ended. If this
+    process is told to end meanwhile, it exits with that code.
     """
-    from raftkv.cli.coordination.child import POLL_S, child  # noqa: PLC0415 - it needs Unix
+    from raftkv.cli.coordination.child import GRACE_SHARE, POLL_S, child  # noqa: PLC0415 - it needs Unix
 
+    while lease.valid_until - time.monotonic() <= ttl_s * GRACE_SHARE:  # it would be stopped at once
+        if lease.lost:
+            return None
+        time.sleep(POLL_S)
     with child(command, variables, ttl_s=ttl_s, until_s=lease.valid_until) as running:
         code = None
         while code is None:

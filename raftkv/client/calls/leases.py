@@ -162,10 +162,10 @@ class AsyncKeptLease(Background):
         self._note_end()
 
     async def _keep(self, lease: int, sent: float) -> None:
-        pause_s, cluster = max(0.0, sent + self.ttl_s / _RENEWALS - time.monotonic()), self._calls.cluster_id
+        # NB: the time counts from the request, not from its response. Else the delays of two would add up.
+        due, cluster = sent + self.ttl_s / _RENEWALS, self._calls.cluster_id
         while True:
-            left_s = self._valid_until - time.monotonic()
-            await self._runtime.sleep(pause_s if self._survives_outages else max(0.0, min(pause_s, left_s)))
+            await self._runtime.sleep(max(0.0, min(due, self.valid_until) - time.monotonic()))
             if reason := self._why_give_up():
                 self._lose(reason)
                 return
@@ -182,7 +182,7 @@ class AsyncKeptLease(Background):
                 if time.monotonic() >= self.valid_until:
                     self._lose(f"the lease could not be renewed within its TTL of {self.ttl_s:g} s: {error}")
                     return
-                pause_s = _LEAST_PAUSE_S
+                due = time.monotonic() + _LEAST_PAUSE_S
             except RuntimeError as error:  # the client was closed
                 self._lose(f"the lease can't be renewed: {error}")
                 return
@@ -190,8 +190,7 @@ class AsyncKeptLease(Background):
                 if self._calls.cluster_id != cluster:
                     self._lose("the cluster was restored from a backup or recovered")
                     return
-                self._valid_until = sent + self.ttl_s
-                pause_s = self.ttl_s / _RENEWALS
+                self._valid_until, due = sent + self.ttl_s, sent + self.ttl_s / _RENEWALS
 
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
