@@ -879,7 +879,7 @@ class AsyncClient(BaseClient):
                 applied.
         """
         # NB: half of a kept lease's timeout is too late to ask another node: by then, its holder gives up.
-        request = Request("POST", f"/v1/leases/{lease}/keepalive", is_patient=True, share=1 / 4)
+        request = Request("POST", f"/v1/leases/{lease}/keepalive", is_urgent=True)
         return read_lease(await self._caller.json(request, timeout))
 
     async def revoke(self, lease: int, *, timeout: Duration | None = None) -> DeleteResult:

@@ -55,7 +55,7 @@ class Request(NamedTuple):
     wait_s: float = 0.0  # how long the call may wait on purpose, before its timeout begins
     polls: bool = False  # accepts ?wait=: the node does the waiting
     is_patient: bool = False  # a node gets all of the timeout: what it gives up can't be had from another
-    share: float = 1 / 2  # of the time that is left: so long a node may be silent before another is asked
+    is_urgent: bool = False  # another node is asked after a quarter of the time that is left, not half
     timed: bool = True  # accepts ?timeout=
     absent_ok: bool = False  # 404 is a response like others
     waits_for_start: bool = False  # also while no node has ever answered

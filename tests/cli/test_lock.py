@@ -18,7 +18,7 @@ from click.testing import CliRunner
 
 from raftkv import Run
 from raftkv.cli import main
-from raftkv.cli.coordination.queues import run_while_valid
+from raftkv.cli.coordination.queues import CommandPrevented, run_while_valid
 from raftkv.database import QueueRequest
 from raftkv.errors import NoQuorum
 from raftkv.kv.store.claims import LOCK, Places, Queue
@@ -180,12 +180,11 @@ class LateLease:
         return self.valid_until < time.monotonic()
 
 
-@pytest.mark.parametrize("is_renewed", [True, False])
-def test_a_command_is_not_started_while_a_renewal_is_overdue(tmp_path: Path, is_renewed: bool) -> None:
+def test_a_command_is_not_started_while_a_renewal_is_overdue() -> None:
     """It would be stopped at once, and a standby that has waited for days would give up."""
-    lease = cast("Run", LateLease(is_renewed=is_renewed))
-    code = run_while_valid(lease, ("touch", str(tmp_path / "ran")), {}, 60)
-    assert (code, (tmp_path / "ran").exists()) == ((0, True) if is_renewed else (None, False))
+    assert run_while_valid(cast("Run", LateLease(is_renewed=True)), ("sleep", "0.2"), {}, 60) == 0
+    with pytest.raises(CommandPrevented, match="the command was not started"):
+        run_while_valid(cast("Run", LateLease(is_renewed=False)), ("true",), {}, 60)
 
 
 def test_a_lock_that_cannot_be_released(node: RestNode, tmp_path: Path) -> None:
@@ -322,6 +321,7 @@ def test_cron_retries_a_command_that_it_has_stopped(node: RestNode, monkeypatch:
         dues.append(claimed.due)
         if len(dues) == 2:
             sys.exit(0)
+        raise CommandPrevented
 
     monkeypatch.setattr("raftkv.cli.coordination.cron.run_while_valid", run_while_valid)
     monkeypatch.setattr("raftkv.cli.coordination.cron.end_on_sigterm", lambda: None)

@@ -196,38 +196,47 @@ async def test_a_lease_is_lost_when_its_time_has_passed_since_a_request_was_sent
     assert lease.lost
 
 
-async def least_left_s(lease: AsyncKeptLease, during_s: int) -> float:
-    """How close it comes to its end. With a third of the TTL left, commands and partitions are given up."""
+async def least_left_share(lease: AsyncKeptLease) -> float:
+    """How close it comes to its end in two TTLs. With a third left, commands and partitions are given up."""
     left_s = []
-    for _ in range(during_s * 10):
+    for _ in range(30):
         left_s.append(lease.valid_until - asyncio.get_running_loop().time())
-        await advance(100)
-    return min(left_s)
+        await advance(lease.ttl_s * 1000 / 15)
+    return min(left_s) / lease.ttl_s
 
 
 @in_virtual_time
 async def test_the_delays_of_slow_renewals_do_not_add_up() -> None:
     async with AsyncKeptLease(EventLoopRuntime(), SlowCalls(0.3), 1.0) as lease:
-        assert await least_left_s(lease, 5) > 1 / 3
+        assert await least_left_share(lease) > 1 / 3
 
 
+def granted(ttl_s: float) -> Answer:
+    """It also answers renewals, and the revocation."""
+    return Answer({"lease": 7, "ttl_ms": ttl_s * 1000, **REVOKED.document})
+
+
+@pytest.mark.parametrize("ttl_s", [0.6, 3])
 @in_connected_time
-async def test_a_node_that_hangs_does_not_bring_a_short_lease_near_its_end() -> None:
-    granted = Answer({"lease": 7, "ttl_ms": 3000, "revision": 1}, 201)
+async def test_a_node_that_hangs_does_not_bring_a_short_lease_near_its_end(ttl_s: float) -> None:
     async with (
-        Stub([granted, HANGS]) as first,
-        Stub([Slow(Answer({**granted.document, **REVOKED.document}), 0.3)]) as second,
+        Stub([granted(ttl_s), HANGS]) as first,
+        Stub([Slow(granted(ttl_s), ttl_s / 10)]) as second,
         AsyncClient([first.url, second.url], learn=False) as client,
-        client.kept_lease(3) as lease,
+        client.kept_lease(ttl_s) as lease,
     ):
-        assert await least_left_s(lease, 3) > 1
+        assert await least_left_share(lease) > 1 / 3
 
 
 @in_connected_time
-async def test_a_slow_node_is_not_told_to_give_up_a_renewal_that_would_be_in_time() -> None:
-    async with Stub([KEPT]) as node, AsyncClient(node.url) as client:
-        await client.keep_alive(7, timeout=10)
-        assert node.requests[0].query["timeout"] == "9500ms"
+async def test_a_short_lease_is_not_lost_because_a_node_hung_before_it_was_granted() -> None:
+    async with (
+        Stub([HANGS]) as first,
+        Stub([granted(1)]) as second,
+        AsyncClient([first.url, second.url], learn=False) as client,
+        client.kept_lease(1) as lease,
+    ):
+        lease.check()
 
 
 @pytest.mark.filterwarnings(

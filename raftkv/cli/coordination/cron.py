@@ -13,7 +13,7 @@ import click
 
 from raftkv import Client, Run
 from raftkv.base.platforms import require_unix
-from raftkv.cli.coordination.queues import MIN_TTL_S, run_while_valid
+from raftkv.cli.coordination.queues import MIN_TTL_S, CommandPrevented, run_while_valid
 from raftkv.cli.options import ParentCommand, connect, nonempty_name, ttl_option, write_options
 from raftkv.cli.output import print_json, print_rows, printable
 from raftkv.cli.signals import end_on_sigterm
@@ -86,9 +86,10 @@ def cron(
 
     def run_command(run: Run) -> None:
         variables = {"RAFTKV_DUE": run.due.isoformat(), "RAFTKV_FENCING_TOKEN": str(run.fencing_token)}
-        code = run_while_valid(run, command, variables, ttl_s)
-        if code is None:
-            raise RunInterrupted("the command was stopped, because another host may take over")
+        try:
+            code = run_while_valid(run, command, variables, ttl_s)
+        except CommandPrevented as prevented:
+            raise RunInterrupted(f"{prevented}, because another host may take over") from None
         if code:
             raise CommandFailed(f"exit code {code}")
 

@@ -26,7 +26,8 @@ from raftkv.client.results import Holder, LockInfo
 MIN_TTL_S = 0.1  # of a lease
 _CHECK_S = 0.05  # how often a process that waits checks its lease
 _RENEWED_LATE = (
-    "the lease was not renewed until only a third of its TTL was left. A longer --ttl outlasts longer delays"
+    "the lease was not renewed in time. Check the cluster with 'raftkv status'. If it was only slow, "
+    "use a longer --ttl"
 )
 
 
@@ -67,6 +68,10 @@ def holder_cells(holder: Holder) -> tuple[str, str, str]:
 # -- a command that runs while its process is the first in the queue ----------------------------------------
 
 
+class CommandPrevented(Exception):
+    """A lease has ended, or is about to. The text says whether the command had started."""
+
+
 holding_options = combined(
     ttl_option("If this process dies, another one can take over after this time."),
     click.option(
@@ -103,12 +108,11 @@ def run_while_held(
             "RAFTKV_FENCING_TOKEN": str(held.fencing_token),
             "RAFTKV_HELD_LEASE": str(lease.id),  # NB: RAFTKV_LEASE would be --lease of every put within it
         }
-        code = run_while_valid(lease, command, variables, lease.ttl_s)
-        if code is None:
-            was_lost = True
-            why = lease.why_lost if lease.lost else _RENEWED_LATE
-            raise Failure(f"{queue} was lost, so the command was stopped: {why}")
-        return code
+        return run_while_valid(lease, command, variables, lease.ttl_s)
+    except CommandPrevented as prevented:
+        was_lost = True
+        why = lease.why_lost if lease.lost else _RENEWED_LATE
+        raise Failure(f"{queue} was lost, so {prevented}: {why}") from None
     finally:
         try:
             lease.end(client.timeout_s)
@@ -147,15 +151,15 @@ def _acquire(queue: QueueTarget, lease: KeptLease, wait_s: float, value: bytes) 
 
 def run_while_valid(
     lease: KeptLease | Run, command: tuple[str, ...], variables: dict[str, str], ttl_s: float
-) -> int | None:
-    """The command's exit code; None if it was stopped, or not started, because the lease ended. If this
-    process is told to end meanwhile, it exits with that code.
+) -> int:
+    """The command's exit code. If this process is told to end meanwhile, it exits with that code. Raises
+    ``CommandPrevented``.
     """
     from raftkv.cli.coordination.child import GRACE_SHARE, POLL_S, child  # noqa: PLC0415 - it needs Unix
 
     while lease.valid_until - time.monotonic() <= ttl_s * GRACE_SHARE:  # it would be stopped at once
         if lease.lost:
-            return None
+            raise CommandPrevented("the command was not started")
         time.sleep(POLL_S)
     with child(command, variables, ttl_s=ttl_s, until_s=lease.valid_until) as running:
         code = None
@@ -163,7 +167,7 @@ def run_while_valid(
             running.may_run_until(lease.valid_until)
             code = running.wait(POLL_S)
         if running.finish() or lease.lost:
-            return None
+            raise CommandPrevented("the command was stopped")
         if running.endings:
             sys.exit(code)
         return code

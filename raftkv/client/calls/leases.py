@@ -118,6 +118,10 @@ class AsyncKeptLease(Background):
         """
         self._has_ended = False
         self._lease, sent = await self._grant()
+        if (now := time.monotonic()) > sent + self.ttl_s / 2:  # a node hung, and another has granted it later
+            with suppress(RaftkvError):
+                await self._calls.keep_alive(self._lease, timeout=self.ttl_s)
+                sent = now
         self._valid_until = sent + self.ttl_s
         self._task = self._runtime.spawn(self._keep(self._lease, sent))
 

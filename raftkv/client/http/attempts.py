@@ -10,7 +10,7 @@ from raftkv.client.runtime.interface import Runtime, Signal, Task
 
 T = TypeVar("T")
 
-LEAST_SHARE_S = 0.5  # less than that is not divided any more
+LEAST_SHARE_S = 0.5  # less than that is not halved any more
 MAX_WAIT_S = 5.0  # of one attempt: then a node that hangs is noticed, and proxies see no idle connection
 
 _FIRST_SHARE_S = 2.0  # twice that in the second round, and so on
@@ -107,7 +107,7 @@ def plan(
     """
     wait_s, size_bytes = min(wait_s, MAX_WAIT_S) if request.polls else 0.0, len(request.body or b"")
     is_large = size_bytes > _LARGE_BYTES
-    share_s = left_s if left_s <= LEAST_SHARE_S else left_s * request.share
+    share_s = left_s if left_s <= LEAST_SHARE_S else left_s / 2
     if rounds is not None and left_s > LEAST_SHARE_S:
         sending_s = (running + 1) * size_bytes / _SLOW_LINK_BYTES_PER_S
         share_s = min(share_s, _FIRST_SHARE_S * 2.0 ** min(rounds, _MAX_DOUBLINGS) + sending_s)
@@ -119,6 +119,8 @@ def plan(
         node_s = left_s if is_large or (request.is_patient and request.repeatable) else share_s
         node_s -= min(_MAX_GRACE_S, node_s / 5)  # so that the client learns why the node gives up
         query += (("timeout", f"{max(1, round(min(node_s * 1000, _MAX_NODE_TIMEOUT_MS)))}ms"),)
+    if request.is_urgent:
+        share_s = min(share_s, left_s / 4)
     return Attempt(
         endpoint,
         request._replace(query=query),

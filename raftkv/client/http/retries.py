@@ -7,8 +7,8 @@ Rules:
 - An error that every node would return (400, 404, 409, 412 ...) is raised at once.
 - While a token's file is being replaced, a rejected request is retried with its other tokens.
 - No attempt is given up before the timeout: a slow node can't be told from one that hangs. If a node is
-  silent for its share of the time (usually half of the rest, and at first only seconds), the next one is
-  asked, too. The first complete response counts.
+  silent for its share of the time (half of the rest, and at first only seconds), the next one is asked, too.
+  The first complete response counts. For an urgent request, the share is a quarter.
 - A request that waits on purpose has its timeout after the wait. Until then, every attempt has the whole
   timeout. A node waits only for seconds: the caller repeats a request whose response is "not yet".
 - A write isn't sent again just before the timeout: a late response would make its outcome unknown.
