@@ -73,7 +73,10 @@ class CommandPrevented(Exception):
 
 
 holding_options = combined(
-    ttl_option("If this process dies, another one can take over after this time."),
+    ttl_option(
+        "If this process dies, another one can take over after this time. The command outlasts outages of "
+        "a quarter of it."
+    ),
     click.option(
         "--wait",
         "wait_s",
