@@ -1,7 +1,7 @@
 """A periodic Celery task. Set CELERY_BROKER_URL, and run on each host:
 
 celery --app celery_app worker
-raftkv lock beat --ttl 5 -- celery --app celery_app beat --scheduler celery.beat:Scheduler
+raftkv lock beat --ttl 10 -- celery --app celery_app beat --scheduler celery.beat:Scheduler
 """
 
 from celery import Celery

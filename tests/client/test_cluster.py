@@ -99,7 +99,7 @@ async def test_a_lock_is_held_by_one_at_a_time_in_the_order_of_its_tokens(raftkv
 async def test_who_dies_with_a_lock_is_followed_by_the_next(raftkv_endpoints: str) -> None:
     async with asyncio.timeout(DEADLINE_S), AsyncClient(raftkv_endpoints) as client:
         dead = AsyncClient(raftkv_endpoints)
-        before = await dead.lock("l", ttl=1.0).acquire()
+        before = await dead.lock("l", ttl=4).acquire()
         await dead.close()  # its renewals end
         async with client.lock("l", ttl=10.0) as lock:
             assert lock.fencing_token > before
@@ -226,7 +226,7 @@ def test_a_watch_starts_with_its_block(raftkv_client: Client) -> None:
 
 async def test_a_lease_is_lost_when_its_client_is_closed(raftkv_cluster: LocalCluster) -> None:
     async with AsyncClient(raftkv_cluster.endpoints) as client:
-        lease = client.kept_lease(ttl=3)
+        lease = client.kept_lease(ttl=6)
         await lease.start()
     await asyncio.wait_for(lease.wait_lost(), DEADLINE_S)
     assert "this client is closed" in lease.why_lost

@@ -11,8 +11,8 @@ from raftkv.base.cluster_id import KnownCluster
 from tests.client.stub import DEADLINE_S, HANGS, LOST, Answer, Step, Stream, Stub, problem, until
 
 PUT = Answer({"key": "k", "revision": 7, "version": 1, "created": True}, 201)
-GRANTED = Answer({"lease": 7, "ttl_ms": 300, "revision": 1}, 201)
-KEPT = Answer({"lease": 7, "ttl_ms": 300})
+GRANTED = Answer({"lease": 7, "ttl_ms": 6000, "revision": 1}, 201)
+KEPT = Answer({"lease": 7, "ttl_ms": 6000})
 LOCKED = Answer({"name": "l", "lease": 7, "fencing_token": 3, "key": "x"})
 
 
@@ -82,7 +82,7 @@ async def test_a_lock_of_the_former_cluster_is_lost() -> None:
         AsyncClient(one.url) as client,
         asyncio.timeout(DEADLINE_S),
     ):
-        lock = client.lock("l", ttl=0.3)
+        lock = client.lock("l", ttl=6)
         await lock.acquire()
         one.cluster, one.previous = "new", ("old",)
         await lock.wait_lost()

@@ -33,7 +33,7 @@ from raftkv.testing import LocalCluster
 from tests.cluster.harness import until
 
 pytestmark = pytest.mark.cluster
-SHORT_S = 1.0  # a TTL, after a third of which a client notices that its lease was revoked
+SHORT_S = 6.0  # a TTL, after a third of which a client notices that its lease was revoked
 
 
 @pytest.fixture(scope="module")

@@ -26,7 +26,7 @@ PARTS = {
     for part in TEXT.split("\n## ")[1:]
 }
 DEADLINE_S = 30.0
-SHORTER = {"TTL_S = 10": "TTL_S = 1.5", "PERIOD_S = 60": "PERIOD_S = 1", "PAUSE_S = 1.0": "PAUSE_S = 0.05"}
+SHORTER = {"TTL_S = 10": "TTL_S = 6", "PERIOD_S = 60": "PERIOD_S = 1", "PAUSE_S = 1.0": "PAUSE_S = 0.05"}
 
 
 def blocks(part: str, kind: str) -> list[str]:

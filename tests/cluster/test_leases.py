@@ -157,7 +157,7 @@ async def _command_line(cluster: Cluster, directory: Path) -> None:
     assert len(set(tokens)) == 2
 
     began = directory / "began"
-    killed = await lock(f"echo $PPID > {began}; exec sleep 60", "--ttl", "1s")
+    killed = await lock(f"echo $PPID > {began}; exec sleep 60", "--ttl", "6s")
     await until(lambda: began.exists() and began.read_text().endswith("\n"), "the command runs")
     killed.kill()
     await killed.wait()

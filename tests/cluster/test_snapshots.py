@@ -8,15 +8,14 @@ from pathlib import Path
 import pytest
 
 from tests.cluster.disks import limit_file_size
-from tests.cluster.harness import Cluster, Node, running
+from tests.cluster.harness import LONG_ELECTION_TIMEOUT, Cluster, Node, running
 from tests.cluster.load import Load, Writes
 
 pytestmark = pytest.mark.cluster
 
 OFTEN = ("--segment-bytes", "16384", "--snapshot-bytes", "100000", "--snapshot-margin-bytes", "20000")
-
-
-SLOWLY = (*OFTEN, "--snapshot-send-bytes-per-s", "150000")
+STEADY = (*OFTEN, *LONG_ELECTION_TIMEOUT)  # an election would change who sends what, and what the log keeps
+SLOWLY = (*STEADY, "--snapshot-send-bytes-per-s", "150000")
 
 
 @pytest.mark.deep
@@ -78,7 +77,7 @@ async def write_beyond(
 
 
 async def test_a_node_that_was_down_gets_a_snapshot_and_entries(tmp_path: Path) -> None:
-    async with running(tmp_path, options=OFTEN) as cluster:
+    async with running(tmp_path, options=STEADY) as cluster:
         writes = Writes()
         away = cluster.others(await cluster.leader())[0]
         for number in range(2):  # the second time, it has a snapshot of its own

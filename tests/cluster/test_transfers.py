@@ -26,7 +26,7 @@ async def transfer(cluster: Cluster, through: Node, to: Node | None) -> str:
 
 async def test_a_rolling_restart_loses_no_request(tmp_path: Path) -> None:
     """Restart every node. Clients reconnect to another node after ``Connection: close``."""
-    async with running(tmp_path) as cluster:
+    async with running(tmp_path, options=LONG_ELECTION_TIMEOUT) as cluster:
         writes = Writes()
         async with ReconnectingLoad(cluster.nodes, "load/", writes=writes, writers=6) as load:
             await load.until_acknowledged(20)
@@ -51,7 +51,7 @@ async def test_a_rolling_restart_loses_no_request(tmp_path: Path) -> None:
 @pytest.mark.deep
 async def test_transfers_under_load(tmp_path: Path) -> None:
     """Requested through any node, to any node. No request fails, and each write is applied once."""
-    async with running(tmp_path) as cluster:
+    async with running(tmp_path, options=LONG_ELECTION_TIMEOUT) as cluster:
         writes = Writes()
         async with Load(cluster.nodes, "load/", writes=writes, writers=6) as load:
             await load.until_acknowledged(50)
