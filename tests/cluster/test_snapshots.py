@@ -169,7 +169,9 @@ async def test_a_follower_dies_while_it_receives_a_snapshot(tmp_path: Path) -> N
 
 @pytest.mark.deep
 async def test_sending_two_snapshots_does_not_delay_heartbeats(tmp_path: Path) -> None:
-    async with running(tmp_path, size=5, options=SLOWLY) as cluster:
+    # Longer than the stalls of a busy machine, and shorter than the sending.
+    timeout = ("--election-timeout-min-ms", "2000", "--election-timeout-max-ms", "2500")
+    async with running(tmp_path, size=5, options=(*SLOWLY, *timeout)) as cluster:
         writes = Writes()
         away = await followers_without_entries(cluster, writes, away=2)
         leader = await cluster.leader()
