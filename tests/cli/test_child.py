@@ -14,6 +14,7 @@ import sys
 import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
@@ -176,6 +177,24 @@ def test_a_command_that_is_killed_without_a_warning_counts_as_stopped() -> None:
     with child.child(("sleep", "60"), {}, ttl_s=10, until_s=time.monotonic()) as running:
         assert running.wait(DEADLINE_S) == 128 + signal.SIGKILL
         assert running.finish()
+
+
+def test_a_watchdog_that_was_paused_acts_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
+    """On Linux, the timeout of ``select`` stands still during a SIGSTOP or ``docker pause``."""
+    now_s, lines, pauses_s, signals = 0.0, [b"group 7\nuntil 60\n"], [100.0], []
+
+    def wait_for_input(fds: list[int], _: object, __: object, timeout_s: float) -> tuple[list[int]]:
+        nonlocal now_s
+        if not lines:
+            now_s += timeout_s + (pauses_s.pop() if pauses_s else 0)
+        return (fds if lines else [],)
+
+    monkeypatch.setattr(watchdog, "select", SimpleNamespace(select=wait_for_input))
+    monkeypatch.setattr(watchdog, "time", SimpleNamespace(monotonic=lambda: now_s))
+    monkeypatch.setattr(watchdog, "os", SimpleNamespace(read=lambda *_: lines.pop(), write=lambda *_: 0))
+    monkeypatch.setattr(watchdog, "send", lambda _, number: signals.append((number, round(now_s))))
+    watchdog.watch(20, 3)
+    assert signals == [(signal.SIGKILL, 100)]
 
 
 @pytest.mark.deep

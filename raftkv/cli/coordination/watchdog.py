@@ -22,7 +22,7 @@ import signal
 import sys
 import time
 
-POLL_S = 0.02  # how often to check whether a group is gone after its SIGTERM
+POLL_S = 0.02  # how often to look at the clock, and whether a group is gone after its SIGTERM
 NOT_FOUND, NOT_EXECUTABLE = 127, 126  # exit codes, as in a shell
 KILLED_S = 1.0  # how long to wait after a SIGKILL
 UNUSED_FD = 100  # scripts don't reuse such a high number
@@ -45,9 +45,9 @@ def watch(grace_s: float, margin_s: float) -> None:
             send(group, signal.SIGCONT)  # a suspended process can't act on a SIGTERM
         if warned and not send(group, 0):
             return
-        due_s = until_s - (margin_s if warned else grace_s) - now_s if group else float("inf")
-        wait_s = min(due_s, POLL_S) if warned else due_s
-        if not select.select([0] if follows else [], [], [], None if wait_s == float("inf") else wait_s)[0]:
+        due_s = until_s - (margin_s if warned else grace_s) - now_s if group else POLL_S
+        # NB: never one long wait. On Linux, its timeout stands still while the process is paused.
+        if not select.select([0] if follows else [], [], [], min(due_s, POLL_S))[0]:
             continue
         more = os.read(0, 65536)
         if more:
