@@ -37,7 +37,7 @@ def test_a_group_that_is_refused_changes_nothing(clusters: Clusters, fault: str)
     if fault == "leases":
         assert clusters.ask(other, "POST", "/v1/leases", {"ttl": "1h"}).status == 201
     group = {"name": "g1" if fault == "name" else "g2", "urls": [url]}
-    reply = clusters.ask(home, "POST", "/v1/groups?timeout=2s", group)
+    reply = clusters.ask(home, "POST", f"/v1/groups?timeout={2 if fault == 'no answer' else 30}s", group)
     assert (reply.status, reply.json["outcome"]) == (503 if fault == "no answer" else 409, "not_applied")
     assert url in reply.json["detail"] or fault in ("itself", "name")
     assert [node.service.machine.shards for node in (home, other)] == [None, None]

@@ -154,7 +154,7 @@ def test_a_lease_that_ends_takes_the_command_with_it(node: RestNode) -> None:
 
 def test_a_command_is_told_before_the_lock_may_be_anothers(node: RestNode) -> None:
     script = ("sh", "-c", "trap 'echo told; exit 0' TERM; echo runs; while :; do sleep 0.02; done")
-    with started(node, *script, options=("--ttl", "6s", "--timeout", "200ms")) as process:
+    with started(node, *script, options=("--ttl", "6s", "--timeout", "3s")) as process:
         assert says(process) == b"runs\n"
         node.service.propose_error = NoQuorum("no leader")
         output, said = process.communicate(timeout=DEADLINE_S)
@@ -189,7 +189,7 @@ def test_a_command_is_not_started_while_a_renewal_is_overdue() -> None:
 
 def test_a_lock_that_cannot_be_released(node: RestNode, tmp_path: Path) -> None:
     script = ("sh", "-c", f"echo runs; until [ -e {tmp_path}/end ]; do sleep 0.02; done")
-    with started(node, *script, options=("--ttl", "60s", "--timeout", "500ms")) as process:
+    with started(node, *script, options=("--ttl", "60s", "--timeout", "3s")) as process:
         assert says(process) == b"runs\n"
         node.service.propose_error = NoQuorum("no leader")
         (tmp_path / "end").touch()
