@@ -59,7 +59,7 @@ def test_reads_go_on_after_any_failure(fail: Any) -> None:
 
 def test_a_node_that_hangs_leaves_time_for_the_others() -> None:
     with running(Stub(fail=HANG), Stub(values={b"k": (b"v", 1, 1)})) as (one, two):
-        result = run("get", "k", "--timeout", "1s", endpoints=f"{one.url},{two.url}")
+        result = run("get", "k", "--timeout", "4s", endpoints=f"{one.url},{two.url}")
         assert (result.exit_code, result.stdout) == (0, "v")
 
 

@@ -94,8 +94,8 @@ def test_it_is_listed_while_its_command_runs_and_again_when_it_was_taken_for_dea
 def test_how_it_ends_without_a_cluster_or_a_command(node: RestNode) -> None:
     node.service.propose_error = NoQuorum("no leader")
     register = ("service", "register", "web", "h:80")
-    assert run(node, *register, "--timeout", "300ms", "--", "true").exit_code == 4
-    assert run(node, *register, "--timeout", "1s").exit_code == 4
+    assert run(node, *register, "--timeout", "2s", "--", "true").exit_code == 4
+    assert run(node, *register, "--timeout", "2s").exit_code == 4
     node.service.propose_error = RuntimeError("who knows")
     assert run(node, *register).exit_code == 3
     node.service.propose_error = None

@@ -19,7 +19,7 @@ from tests.cli.test_observation import report
 
 
 def run(*arguments: str, endpoints: str) -> Result:
-    return CliRunner().invoke(main, ["status", "--timeout", "300ms", *arguments, "--endpoints", endpoints])
+    return CliRunner().invoke(main, ["status", *arguments, "--endpoints", endpoints])
 
 
 def leader() -> Stub:

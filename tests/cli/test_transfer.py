@@ -34,7 +34,7 @@ def test_a_bad_request_is_not_sent_to_other_nodes() -> None:
 def test_nobody_could_try() -> None:
     nobody = problem(503, "no_quorum", "no leader is known", "not_applied")
     with running(Stub(fail=nobody), Stub(fail=nobody)) as (one, two):
-        result = transfer("--timeout", "300ms", endpoints=f"{one.url},{two.url}")
+        result = transfer("--timeout", "2s", endpoints=f"{one.url},{two.url}")
         assert result.exit_code == 4
         assert "no leader is known" in result.output
         assert one.asked

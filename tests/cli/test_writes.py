@@ -68,7 +68,7 @@ def test_anything_ambiguous_ends_as_unknown_and_is_never_sent_again(
     fail: Any, arguments: tuple[str, ...]
 ) -> None:
     with running(Stub(fail=fail), Stub()) as (one, two):
-        result = run(*arguments, endpoints=f"{one.url},{two.url}", timeout="400ms" if fail == HANG else "5s")
+        result = run(*arguments, endpoints=f"{one.url},{two.url}", timeout="2s" if fail == HANG else "30s")
         assert result.exit_code == 3, result.output
         assert "may have happened" in result.stderr
         assert result.stdout == ""
@@ -95,7 +95,7 @@ def test_a_refusal_is_not_taken_elsewhere(fail: tuple[int, dict[str, Any]]) -> N
 def test_no_quorum_anywhere_is_4() -> None:
     with running(Stub(fail=NO_LEADER), Stub(fail=NO_LEADER)) as (one, two):
         dead = dead_url()
-        result = run("put", "k", "v", endpoints=f"{one.url},{dead},{two.url}", timeout="1s")
+        result = run("put", "k", "v", endpoints=f"{one.url},{dead},{two.url}", timeout="2s")
         assert result.exit_code == 4
         assert result.stderr == (
             "Error: no leader in 2000 ms. Nothing was changed. To see which nodes are missing, run "

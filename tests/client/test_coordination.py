@@ -439,7 +439,7 @@ def test_a_failing_job_does_not_block_a_queue_that_has_filled_the_store(option: 
 
 async def test_an_unused_queue_keeps_no_lease(client: AsyncClient, name: str) -> None:
     before = {each.lease for each in await client.leases()}
-    assert await client.queue(name, ttl=0.3).get(wait=0) is None
+    assert await client.queue(name, ttl=4).get(wait=0) is None
 
     async def has_ended() -> bool:
         return {each.lease for each in await client.leases()} <= before

@@ -141,6 +141,8 @@ async def test_a_view_outlives_a_cluster_that_is_gone_for_longer() -> None:
         client._caller.timeout_s = 0.1  # only now: the first read must succeed, also on a busy machine
         # It has given up watching, and reads again.
         await until(lambda: any(request.path == "/v1/kv" for request in node.requests[1:]))
+        client._caller.timeout_s = DEADLINE_S  # and so must the one that gets the new page
+        await until(lambda: node.requests[-1].query.get("timeout") == "4500ms")
         node.script = [page("after"), Stream("", ends=False)]
         await until(lambda: view.value("k") == b"after")
 

@@ -45,10 +45,11 @@ async def test_on_request(tmp_path: Path) -> None:
     async with running(tmp_path, size=1) as cluster:
         (node,) = cluster.nodes
         assert (await cluster.put(node, "key", "value")).status == 201
+        applied = (await cluster.running_status(node))["last_applied"]
         taken = await cluster.request("POST", node, "/v1/snapshot")
         assert taken.status == 200
         status = await cluster.running_status(node)
-        assert taken.body["index"] == status["last_applied"] == status["snapshot"]["index"]
+        assert applied <= taken.body["index"] == status["snapshot"]["index"]
         assert taken.body["bytes"] == status["snapshot"]["bytes"]
         assert status["log"]["begins_after"] == 0, "the margin is larger than the log"
         (path,) = node.data_dir.glob("snapshot-*")

@@ -15,7 +15,6 @@ import pytest
 
 from raftkv.consensus.types import GroupId, Index, NodeId, SnapshotMeta, Term
 from raftkv.transport.events import PeerEvents
-from raftkv.transport.limits import LinkLimits
 from raftkv.transport.network import PeerNetwork
 from raftkv.transport.snapshot_transfer import (
     SNAPSHOT_PATH,
@@ -25,12 +24,12 @@ from raftkv.transport.snapshot_transfer import (
 )
 from raftkv.transport.wire.reports import Hello
 from raftkv.transport.wire.snapshot_stream import SnapshotOffer, StreamEncoder
+from tests.server.virtual_time import in_connected_time
 from tests.transport.nodes import DEADLINE_S, hello, identity, moved, until
 
 N1, N2 = NodeId("n1"), NodeId("n2")
 OFFER = SnapshotOffer(GroupId(0), Term(7), SnapshotMeta(Index(10), Term(6), 5), b"extra")
 CHUNKS = [b"one", b"two" * 50_000, b"three"]
-QUICK = LinkLimits(snapshot_idle_timeout_ms=200, snapshot_answer_timeout_ms=200)
 
 
 @dataclass
@@ -66,9 +65,7 @@ class Receiver:
 
 
 @asynccontextmanager
-async def pair(
-    receiving: Receiver, *, limits: LinkLimits = QUICK, cluster: str = "c1"
-) -> AsyncIterator[tuple[PeerNetwork, str]]:
+async def pair(receiving: Receiver, *, cluster: str = "c1") -> AsyncIterator[tuple[PeerNetwork, str]]:
     """n2's network, and n1's address, whose snapshots go to ``receiving``. NB: n2 is never started: no
     link.
     """
@@ -76,7 +73,6 @@ async def pair(
         identity("n1"),
         PeerEvents(lambda _: None, lambda _: None, receiving.offered),
         listen=("127.0.0.1", 0),
-        limits=limits,
     )
     receiver.set_peers({N2: "127.0.0.1:1"})
     await receiver.start()
@@ -86,7 +82,6 @@ async def pair(
         identity("n2", cluster=cluster),
         PeerEvents(lambda _: None, lambda _: None),
         listen=("127.0.0.1", 0),
-        limits=limits,
     )
     sender.set_peers({N1: address})
     try:
@@ -218,6 +213,7 @@ async def test_what_the_sender_meets_ends_it_on_both_sides() -> None:
     assert receiving.ends == ["given up"]
 
 
+@in_connected_time
 async def test_one_that_stops_coming_is_given_up() -> None:
     async def stuck() -> AsyncIterator[bytes]:
         encoder = StreamEncoder()
@@ -227,10 +223,11 @@ async def test_one_that_stops_coming_is_given_up() -> None:
     receiving = Receiver()
     async with pair(receiving) as (_, address), asyncio.timeout(DEADLINE_S):
         status, text = await post(address, stuck())
-    assert (status, text) == (408, "no data for 0.2 s\n")
+    assert (status, text) == (408, "no data for 10 s\n")
     assert receiving.ends == ["given up"]
 
 
+@in_connected_time
 async def test_a_receiver_that_takes_nothing_is_given_up() -> None:
     async def nothing() -> AsyncIterator[Sequence[bytes]]:
         await asyncio.Event().wait()
@@ -253,6 +250,7 @@ async def test_a_receiver_that_takes_nothing_is_given_up() -> None:
     await server.wait_closed()
 
 
+@in_connected_time
 async def test_a_receiver_that_never_answers_is_given_up() -> None:
     receiving = Receiver(hangs=True)
     async with pair(receiving) as (sender, _):
@@ -282,7 +280,7 @@ async def test_what_was_received_is_freed_when_the_connection_breaks() -> None:
     receiving.offered = offered  # type: ignore[method-assign]
     encoder = StreamEncoder()
     head = f"POST {SNAPSHOT_PATH} HTTP/1.1\r\nHost: localhost\r\nContent-Length: 1000000\r\n\r\n"
-    async with pair(receiving, limits=LinkLimits()) as (_, address):
+    async with pair(receiving) as (_, address):
         _, writer = await asyncio.open_connection(*address.split(":"))
         writer.write(head.encode() + encoder.head(hello(), OFFER) + encoder.chunks(CHUNKS))
         await until(lambda: receiving.chunks == CHUNKS)
