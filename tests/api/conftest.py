@@ -35,6 +35,14 @@ def node(loop_thread: LoopThread) -> Iterator[RestNode]:
 
 
 @pytest.fixture
+def still_clock(loop_thread: LoopThread, node: RestNode) -> Iterator[None]:
+    """No time passes for ``node``, so that a test can compare the time that is left for a request."""
+    loop_thread.loop.stands_at_s = loop_thread.loop.time()
+    yield
+    loop_thread.loop.stands_at_s = None  # NB: before the node closes, which needs timers
+
+
+@pytest.fixture
 def client(node: RestNode) -> Iterator[Connection]:
     with Connection(node) as connection:
         yield connection

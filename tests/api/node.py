@@ -12,7 +12,7 @@ from collections import deque
 from collections.abc import Callable, Coroutine, Sequence
 from concurrent.futures import Future
 from dataclasses import dataclass, field
-from math import ceil, inf
+from math import inf
 from pathlib import Path
 from typing import Any, TypeVar, cast
 
@@ -60,9 +60,10 @@ LIMITS = ApiLimits(
 
 class _SkippingLoop(asyncio.SelectorEventLoop):
     skipped_s = 0.0
+    stands_at_s: float | None = None
 
     def time(self) -> float:
-        return super().time() + self.skipped_s
+        return super().time() + self.skipped_s if self.stands_at_s is None else self.stands_at_s
 
 
 class LoopThread:
@@ -265,9 +266,9 @@ class FakeService:
 
 
 def _left_ms(deadline: float) -> int:
-    """Rounded up to 50 ms, for time goes on in these tests."""
+    """Exact only with the fixture ``still_clock``."""
     left_s = deadline - asyncio.get_running_loop().time()
-    return 0 if left_s == inf else ceil(left_s * 20) * 50
+    return 0 if left_s == inf else round(left_s * 1000)
 
 
 class RestNode:

@@ -38,6 +38,7 @@ def test_a_recently_confirmed_state_needs_no_request(node: RestNode, client: Con
 
 @READS
 @pytest.mark.parametrize("age", [500.1, None])
+@pytest.mark.usefixtures("still_clock")
 def test_an_older_one_asks_the_leader(
     node: RestNode, client: Connection, target: str, age: float | None
 ) -> None:
@@ -70,6 +71,7 @@ def test_and_is_refused_when_no_leader_answers(
 
 @READS
 @pytest.mark.parametrize("level", ["linearizable", "lease", "stale"])
+@pytest.mark.usefixtures("still_clock")
 def test_min_revision_goes_with_every_level(
     node: RestNode, client: Connection, target: str, level: str
 ) -> None:
@@ -78,7 +80,7 @@ def test_min_revision_goes_with_every_level(
     assert (reply.status, reply.headers["raftkv-consistency"]) == (200, level)
     ((revision, timeout_ms),) = node.service.revisions_awaited
     assert revision == 1
-    assert 0 < timeout_ms <= 950
+    assert timeout_ms == 950
     reply = client.request("GET", f"{target}consistency={level}&min_revision=2")
     assert (reply.status, reply.json["code"]) == (503, "revision_not_reached")
     assert reply.json["outcome"] == "not_applied"

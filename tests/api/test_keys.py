@@ -284,12 +284,13 @@ def test_consistency(node: RestNode, client: Connection, target: str) -> None:
 @pytest.mark.parametrize(
     ("text", "timeout_ms"), [("1ms", 1), ("500ms", 500), ("2s", 2000), ("1m", 60_000), ("60000ms", 60_000)]
 )
+@pytest.mark.usefixtures("still_clock")
 def test_timeout(node: RestNode, client: Connection, text: str, timeout_ms: float) -> None:
     client.request("PUT", f"/v1/kv/a?timeout={text}", body=b"v")
     client.request("GET", f"/v1/kv/a?timeout={text}")
     client.request("GET", f"/v1/kv?timeout={text}")
     client.request("DELETE", f"/v1/kv/a?timeout={text}")
     inside_ms = timeout_ms * 0.95  # the rest is for the way back
-    assert node.service.timeouts_ms == [pytest.approx(inside_ms, abs=50)] * 4
+    assert node.service.timeouts_ms == [round(inside_ms)] * 4
     client.request("DELETE", "/v1/kv/a")
-    assert node.service.timeouts_ms[-1] == pytest.approx(4750)
+    assert node.service.timeouts_ms[-1] == 4750

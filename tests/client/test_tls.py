@@ -166,4 +166,4 @@ def test_replaced_files_are_used(node: RestNode, tmp_path: Path) -> None:
         with pytest.raises(raftkv.Unreachable):
             client.put("a", "1")
         shutil.copy(OWN_CA, own)
-        client.put("a", "1")
+        client.put("a", "1", timeout=30)

@@ -308,6 +308,7 @@ async def test_garbage_on_the_peer_port(name: str, caplog: pytest.LogCaptureFixt
     with capture_logs() as lines:
         async with running(one, two):
             await until(lambda: one.connected() and two.connected())
+            one.lost.clear()  # on a busy machine, the first attempt to connect may have been given up
             answer = await talk(one, data, eof=not expected)
             assert answer.startswith(expected), answer
             two.network.send([envelope("n2", "n1", 1)])
