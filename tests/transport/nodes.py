@@ -21,7 +21,7 @@ from raftkv.transport.wire.frames import PROTOCOL_VERSION
 from raftkv.transport.wire.reports import Hello, encode_hello
 
 DEADLINE_S = 60.0
-QUICK = LinkLimits(backoff_min_ms=5, backoff_max_ms=40, connect_timeout_ms=5_000, ping_interval_ms=60_000)
+QUICK = LinkLimits(backoff_min_ms=5, backoff_max_ms=40, connect_timeout_ms=5_000)
 NOWHERE = "127.0.0.1:1"
 
 
