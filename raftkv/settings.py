@@ -12,9 +12,9 @@ from pydantic import AliasChoices, AliasPath, BaseModel, Json, RootModel
 from pydantic.fields import FieldInfo
 from pydantic_settings import BaseSettings, PydanticBaseSettingsSource
 
-from raftkv.client.blocking import View
 from raftkv.client.recipes.view import AsyncView
 from raftkv.client.results import Item
+from raftkv.client.sync.blocking import View
 
 __all__ = ["RaftkvSettingsSource"]
 

@@ -17,7 +17,7 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
 
 from raftkv.base.certificate_names import NODE_URI
-from raftkv.testing.certificates import Issued, TrialCa
+from raftkv.cli.admin.certificates import Issued, TrialCa
 from raftkv.transport.tls.certificates import TlsFiles
 from raftkv.transport.tls.reloading import Certificates
 

@@ -12,7 +12,7 @@ from urllib.request import urlopen
 
 import pytest
 
-from raftkv.testing.launcher import free_ports
+from raftkv.launcher import free_ports
 from tests.etcd.servers import until
 
 BUCKET = "s3://backups"

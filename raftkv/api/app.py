@@ -30,13 +30,13 @@ from raftkv.api.http.budget import SMALL_BYTES
 from raftkv.api.http.client_certificates import certificate_required, is_probe
 from raftkv.api.http.connection import Connection
 from raftkv.api.http.exchange import Exchange
-from raftkv.api.http.forwarding import OF_THE_HOME_CLUSTER, Forwarding
 from raftkv.api.http.logins import STATE_TIMEOUT_S, count
 from raftkv.api.http.parameters import REDIRECT
 from raftkv.api.http.request import Context, Request, timeout_before_login_s
 from raftkv.api.http.response import problem
 from raftkv.api.http.routes import Match, Route, Router, Routes, json_only
 from raftkv.api.rest import history, kv, leases, locks, ranges, services, terraform, txn, watch
+from raftkv.api.sharding.forwarding import OF_THE_HOME_CLUSTER, Forwarding
 from raftkv.base.cluster_id import CERTIFIED, FORWARDED, SENDER
 from raftkv.consensus.types import NodeId
 from raftkv.database import Database

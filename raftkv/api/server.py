@@ -15,11 +15,11 @@ from raftkv.api.extension import ClientPort, Extension
 from raftkv.api.http.audit import AuditLog
 from raftkv.api.http.connection import Connection, http_server
 from raftkv.api.http.connection_limits import Clients, Refusal
-from raftkv.api.http.forwarding import Forwarding
 from raftkv.api.http.limits import ApiLimits
 from raftkv.api.http.logins import Logins
 from raftkv.api.http.origin_check import Guard
 from raftkv.api.http.traffic import Traffic
+from raftkv.api.sharding.forwarding import Forwarding
 from raftkv.database import Database
 
 _QUIET_S = 0.25  # while draining, connections that were idle for so long may be closed

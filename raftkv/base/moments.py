@@ -9,7 +9,7 @@ from datetime import UTC, datetime, timedelta, tzinfo
 
 from raftkv.base.durations import seconds
 
-PINNED = "m-"  # how the text of a moment begins that a node has pinned: see ``database/past/moments.py``
+PINNED = "m-"  # how the text of a moment begins that a node has pinned: see ``database/history/moments.py``
 _AGE = re.compile(r"([0-9]{1,9}(?:\.[0-9]{1,9})?)(ms|s|m|h|d)")
 _DATE = re.compile(r"[0-9]{4}-[0-9]{2}-[0-9]{2}")
 

@@ -21,11 +21,11 @@ from raftkv.database.auth.permissions import Action, needs_of
 from raftkv.database.auth.sessions import Session
 from raftkv.database.auth.usage import require_share
 from raftkv.database.consistency import LINEARIZABLE, Consistency, Freshness
+from raftkv.database.history.reading import KeyChanges, KeyQuestion, Window, WindowQuestion
 from raftkv.database.interface import Database
 from raftkv.database.listing import RangeView, item_at
 from raftkv.database.locks import Locks, QueueRequest, held
 from raftkv.database.node_interface import Backup, NodeInterface
-from raftkv.database.past.reading import KeyChanges, KeyQuestion, Window, WindowQuestion
 from raftkv.database.sharding.shard_admin import ShardAdmin
 from raftkv.database.sharding.shard_load import Load
 from raftkv.database.sharding.sharding import OtherGroups, Sharding
@@ -35,8 +35,8 @@ from raftkv.errors import LockHeld
 from raftkv.kv.commands.commands import UserCommand
 from raftkv.kv.commands.operations import Put
 from raftkv.kv.commands.results import CompactResult, DeleteResult, LeaseResult, PutResult, RevokeResult
-from raftkv.kv.store.claims import Place, Places, Queue
 from raftkv.kv.store.fair_share import NO_USER, FairShares
+from raftkv.kv.store.locks import Place, Places, Queue
 from raftkv.kv.store.row import FIRST_KEY, Item
 from raftkv.replica.interfaces import PeerView
 

@@ -20,8 +20,8 @@ from raftkv.database.large_requests import (
 from raftkv.errors import Outcome, RaftkvError, ShardMoved
 from raftkv.kv.commands.commands import Batch, encode
 from raftkv.kv.commands.cost import MAX_READ_BYTES
-from raftkv.kv.commands.idempotency_numbers import client_token, parse_token
 from raftkv.kv.commands.results import BatchResult, Reason, Rejected, read_bytes
+from raftkv.kv.idempotency.numbers import client_token, parse_token
 
 PART_OPERATIONS = 200
 _HEAD_START_S = 0.5

@@ -7,6 +7,7 @@ from collections.abc import Awaitable, Iterable, Iterator, Sequence
 from contextlib import suppress
 from typing import Any
 
+from raftkv.archive.archive import Archive
 from raftkv.database.auth.accounts import Accounts
 from raftkv.database.auth.etcd_logins import EtcdLogins
 from raftkv.database.auth.sessions import Session
@@ -22,10 +23,10 @@ from raftkv.database.consistency import (
 from raftkv.database.deletions import Range, check_deletion, freed_bytes
 from raftkv.database.etcd.operations import EtcdOperations
 from raftkv.database.fingerprint import fingerprint_of
+from raftkv.database.history.reading import KeyChanges, KeyQuestion, PastReader, Window, WindowQuestion
 from raftkv.database.listing import RangeView, item_at, oldest_revision
 from raftkv.database.locks import NodeLocks
 from raftkv.database.node_interface import NodeInterface
-from raftkv.database.past.reading import KeyChanges, KeyQuestion, PastReader, Window, WindowQuestion
 from raftkv.database.rejections import condition_failed
 from raftkv.database.sharding.shard_admin import ShardAdmin
 from raftkv.database.sharding.shard_load import NO_LOAD, Load
@@ -43,7 +44,6 @@ from raftkv.errors import (
     ShuttingDown,
     TooManyRequests,
 )
-from raftkv.history.archive import Archive
 from raftkv.kv.commands.commands import (
     AsUser,
     Compact,
@@ -55,7 +55,6 @@ from raftkv.kv.commands.commands import (
     UserCommand,
     encode,
 )
-from raftkv.kv.commands.idempotency_numbers import applied_once
 from raftkv.kv.commands.operations import Condition, ConditionKind, Delete, DeleteRange, Put
 from raftkv.kv.commands.results import (
     CompactResult,
@@ -65,6 +64,7 @@ from raftkv.kv.commands.results import (
     PutResult,
     RevokeResult,
 )
+from raftkv.kv.idempotency.numbers import applied_once
 from raftkv.kv.machine.machine import KvMachine
 from raftkv.kv.store.fair_share import NO_USER, FairShares
 from raftkv.kv.store.history import Compacted

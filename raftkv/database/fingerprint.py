@@ -1,10 +1,10 @@
-"""Tells a retry from another request with the same idempotency key. See ``kv/commands/stored_result.py``."""
+"""Tells a retry from another request with the same idempotency key. See ``kv/idempotency/``."""
 
 from __future__ import annotations
 
 from hashlib import sha256
 
-from raftkv.kv.commands.stored_result import FINGERPRINT_BYTES
+from raftkv.kv.idempotency.stored_result import FINGERPRINT_BYTES
 
 
 def fingerprint_of(request: bytes) -> bytes:

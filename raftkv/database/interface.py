@@ -27,10 +27,10 @@ from raftkv.database.consistency import (
 )
 from raftkv.database.deletions import Range
 from raftkv.database.etcd.operations import EtcdOperations
+from raftkv.database.history.reading import KeyChanges, KeyQuestion, Window, WindowQuestion
 from raftkv.database.listing import RangeView
 from raftkv.database.locks import Locks
 from raftkv.database.node_interface import NodeInterface
-from raftkv.database.past.reading import KeyChanges, KeyQuestion, Window, WindowQuestion
 from raftkv.database.sharding.shard_admin import ShardAdmin
 from raftkv.database.sharding.shard_load import Load
 from raftkv.database.sharding.sharding import OtherGroups, Sharding

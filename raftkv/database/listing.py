@@ -9,10 +9,10 @@ from itertools import islice
 from operator import itemgetter
 from typing import Any, Protocol
 
+from raftkv.archive.archive import Archive, gone
 from raftkv.database.consistency import compacted
 from raftkv.database.large_requests import let_others_run
 from raftkv.errors import RevisionCompacted
-from raftkv.history.archive import Archive, gone
 from raftkv.kv.store.history import Compacted
 from raftkv.kv.store.range_reader import Listing, RangeReader, folder_of
 from raftkv.kv.store.row import FIRST_KEY, Item

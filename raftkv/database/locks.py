@@ -2,7 +2,7 @@
 
 Rules:
 
-- A place is a key attached to a lease (``kv/store/claims.py``). When a client dies, its place is deleted with
+- A place is a key attached to a lease (``kv/store/locks.py``). When a client dies, its place is deleted with
   its lease, and the next one moves up, whether the node that it waits on is alive or not.
 - A lock is granted only after a majority has confirmed that its place still exists: the lease may have
   expired meanwhile, and a node that lags behind wouldn't know.
@@ -52,7 +52,8 @@ from raftkv.errors import (
 from raftkv.kv.commands.commands import KeepAlive, UserCommand
 from raftkv.kv.commands.operations import Compare, Delete, Get, GetRange, Put, Relation, Target, Txn
 from raftkv.kv.commands.results import DeleteResult, PutResult, RangeResult, TxnResult
-from raftkv.kv.store.claims import (
+from raftkv.kv.store.fair_share import NO_USER, FairShares
+from raftkv.kv.store.locks import (
     ELECTION,
     EXCLUSIVE,
     LOCK,
@@ -63,7 +64,6 @@ from raftkv.kv.store.claims import (
     blocking,
     limit_of,
 )
-from raftkv.kv.store.fair_share import NO_USER, FairShares
 from raftkv.kv.store.store import Store
 from raftkv.kv.store.watch import Hub
 
@@ -82,7 +82,7 @@ _NOTHING = Txn([Compare(LOCK, Target.EXISTS, Relation.EQUAL, 1)], [], [])  # no 
 class QueueRequest:
     """A request for a place, with an existing ``lease``, or with a new one of ``ttl_ms``. ``check`` raises an
     error once its client may no longer wait. ``request_id``: if the same request comes again because the
-    shard has moved, it finds its place by this. ``limit``: see ``kv/store/claims.py``.
+    shard has moved, it finds its place by this. ``limit``: see ``kv/store/locks.py``.
     """
 
     value: bytes = b""

@@ -7,8 +7,8 @@ from bisect import bisect_right
 from collections.abc import Callable
 from operator import itemgetter
 
+from raftkv.archive.archive import Archive
 from raftkv.errors import RevisionCompacted
-from raftkv.history.archive import Archive
 from raftkv.kv.store.history import Change, Compacted
 from raftkv.kv.store.row import FIRST_KEY, MAX_REVISION
 from raftkv.kv.store.store import prefix_end

@@ -13,9 +13,9 @@ from typing import Any, NamedTuple, TypeVar
 
 import aiohttp
 
+from raftkv.launcher import NodeProcess, kill_all
 from raftkv.playground.load import WriteLoad
-from raftkv.testing.launcher import NodeProcess, kill_all
-from raftkv.testing.relays import Relay, make_relays
+from raftkv.playground.relays import Relay, make_relays
 
 T = TypeVar("T")
 

@@ -15,11 +15,11 @@ from aiohttp import web
 from aiohttp.typedefs import Handler
 
 from raftkv import dashboard
+from raftkv.launcher import HOST
 from raftkv.playground.cluster import DISK_FAULTS, MAX_NODES, PlaygroundCluster, PlaygroundError
 from raftkv.playground.stories import STORIES, Steps
 from raftkv.sim.explain.compare import ALGORITHMS, SCENARIOS, play
 from raftkv.sim.world.story import Story, decode_stories, encode_stories
-from raftkv.testing.launcher import HOST
 
 _MAX_TRACE_BYTES = 256 << 20
 

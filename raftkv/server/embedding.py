@@ -12,7 +12,7 @@ from pathlib import Path
 from types import TracebackType
 from typing import Any, Self
 
-from raftkv.client.client import AsyncClient
+from raftkv.client.async_client import AsyncClient
 from raftkv.config import EXIT_CONFIG, Address, Config, parse_cluster
 from raftkv.consensus.types import NodeId
 from raftkv.database import Database

@@ -17,8 +17,8 @@ from raftkv.database import Database
 from raftkv.errors import StartError
 from raftkv.etcd.api.extension import EtcdApi
 from raftkv.server.memory import Budget, usable_bytes
-from raftkv.server.other_groups import HttpGroups
 from raftkv.server.secrets import Secrets
+from raftkv.server.sharding.other_groups import HttpGroups
 from raftkv.server.worker import ThreadWorker
 from raftkv.storage.datadir import Reserve
 from raftkv.storage.disk import Disk, OsFiles

@@ -8,6 +8,7 @@ import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 
+from raftkv.archive import backfill
 from raftkv.base.logs import get_logger
 from raftkv.base.metrics import NodeHistograms
 from raftkv.config import Config
@@ -18,7 +19,6 @@ from raftkv.database import NodeDatabase
 from raftkv.database.sharding.group_status import REPORT_S
 from raftkv.database.sharding.mover import Mover
 from raftkv.errors import RaftkvError, StartError, TimedOut
-from raftkv.history import backfill
 from raftkv.kv.store.watch import Hub
 from raftkv.replica.replica import Replica
 from raftkv.replica.waiting import ReplicaLimits
@@ -32,11 +32,11 @@ from raftkv.server.monitors.damage import DamageMonitor
 from raftkv.server.monitors.disk_space import DiskSpace, OwnSpace, majority_free_bytes
 from raftkv.server.monitors.eviction import RejectionMonitor
 from raftkv.server.monitors.exposure import warn_if_exposed
+from raftkv.server.monitors.history import Past
 from raftkv.server.monitors.housekeeping import Housekeeping
 from raftkv.server.monitors.log_monitor import LogMonitor
 from raftkv.server.monitors.members import MemberTracker
 from raftkv.server.monitors.memory import MemoryMonitor
-from raftkv.server.monitors.past import Past
 from raftkv.server.monitors.state_comparison import StateComparison
 from raftkv.server.revisions import RevisionWaiters
 from raftkv.server.service import NodeService

@@ -6,11 +6,11 @@ import asyncio
 import dataclasses
 from typing import Any
 
+from raftkv.archive.archive import Archive
 from raftkv.consensus.roles import Leader
 from raftkv.consensus.types import Index, NodeId
 from raftkv.database.etcd import alarms
 from raftkv.errors import Outcome, TimedOut
-from raftkv.history.archive import Archive
 from raftkv.server.environment import NodeCore
 from raftkv.server.monitors.damage import DamageMonitor
 from raftkv.server.monitors.disk_space import OwnSpace

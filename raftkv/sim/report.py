@@ -11,9 +11,9 @@ from contextlib import contextmanager
 from dataclasses import dataclass, field
 from multiprocessing import get_context
 
-from raftkv.sim.groups import SimStore
 from raftkv.sim.probes import record_logs
 from raftkv.sim.run import Simulation
+from raftkv.sim.sharding.groups import SimStore
 from raftkv.sim.world.plan import ScheduledFault
 from raftkv.sim.world.story import Story
 

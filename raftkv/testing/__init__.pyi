@@ -1,7 +1,7 @@
 # The public names, for type checkers and for lazy-loader, which only imports from within this package.
 
 from .cluster import LocalCluster as LocalCluster
-from .launcher import NodeProcess as NodeProcess
+from .cluster import NodeProcess as NodeProcess
 from .simulation import NotSimulated as NotSimulated
 from .simulation import ServiceError as ServiceError
 from .simulation import Sim as Sim

@@ -10,14 +10,16 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any, Self
 
-from raftkv.client.client import AsyncClient
-from raftkv.client.sync import Client
-from raftkv.testing.launcher import NodeProcess, kill_all
+from raftkv.client.async_client import AsyncClient
+from raftkv.client.sync.client import Client
+from raftkv.launcher import NodeProcess, kill_all
 
 _START_DEADLINE_S = 60.0
 _ELECTION_DEADLINE_S = 10.0
 _POLL_S = 0.05
 _LOG_TAIL_LINES = 20
+
+__all__ = ["LocalCluster", "NodeProcess"]
 
 
 class LocalCluster:

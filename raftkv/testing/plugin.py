@@ -16,7 +16,7 @@ import pytest
 from raftkv.testing import options
 
 if TYPE_CHECKING:
-    from raftkv.client.sync import Client
+    from raftkv.client.sync.client import Client
     from raftkv.testing.cluster import LocalCluster
 
 
@@ -86,7 +86,7 @@ def raftkv_endpoints(raftkv_cluster: LocalCluster) -> str:
 @pytest.fixture
 def raftkv_client(raftkv_endpoints: str) -> Iterator[Client]:
     """A client of this cluster. The store is empty."""
-    from raftkv.client.sync import Client  # noqa: PLC0415 - slow
+    from raftkv.client.sync.client import Client  # noqa: PLC0415 - slow
 
     with Client(raftkv_endpoints) as client:
         yield client

@@ -16,7 +16,7 @@ OnQuestion = Callable[[bytes], bytes | None]
 
 
 OnArchiveQuestion = Callable[[bytes], Awaitable[bytes | None]]
-"""Like ``OnQuestion``, for a member that lacks history (``history/backfill.py``)."""
+"""Like ``OnQuestion``, for a member that lacks history (``archive/backfill.py``)."""
 
 
 async def _not_now(question: bytes) -> None:

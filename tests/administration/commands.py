@@ -18,7 +18,7 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, rule
 
 from raftkv.kv.store.ring import shard_of
-from raftkv.testing.launcher import PROGRAM, free_ports
+from raftkv.launcher import PROGRAM, free_ports
 from tests.administration.clients import Clients, owners, settled_table
 from tests.administration.machines import Machines
 from tests.administration.model import GUEST, HOME, TAGS, WRITER, Backup, Content, Group, Store, Token

@@ -19,7 +19,7 @@ from typing import Any, NamedTuple
 from click.testing import CliRunner
 
 from raftkv.cli import main
-from raftkv.testing.launcher import PEER_PORT_OFFSET, free_ports, kill_all
+from raftkv.launcher import PEER_PORT_OFFSET, free_ports, kill_all
 from tests.cluster.harness import Node
 
 DEADLINE_S = 60.0

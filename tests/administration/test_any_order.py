@@ -11,7 +11,7 @@ import pytest
 from hypothesis import Phase
 from hypothesis.stateful import run_state_machine_as_test
 
-from raftkv.testing.launcher import PROGRAM
+from raftkv.launcher import PROGRAM
 from tests.administration.commands import Operator
 from tests.administration.model import GUEST, TAGS
 from tests.scale import examples

@@ -18,6 +18,8 @@ from typing import Any, TypeVar, cast
 
 from raftkv.api import ApiLimits, AuditLog, RestServer
 from raftkv.api.http.budget import ByteBudget
+from raftkv.archive.archive import Archive
+from raftkv.archive.file import ArchiveFile
 from raftkv.base.metrics import NodeHistograms
 from raftkv.consensus.types import Change, Index, NodeId, SnapshotMeta, Term
 from raftkv.database import NodeDatabase
@@ -27,8 +29,6 @@ from raftkv.database.sharding.sharding import OtherGroups
 from raftkv.database.types import Quota
 from raftkv.errors import NotReached
 from raftkv.etcd.api.extension import EtcdApi
-from raftkv.history.archive import Archive
-from raftkv.history.file import ArchiveFile
 from raftkv.kv.commands.commands import BatchId
 from raftkv.kv.commands.features import FEATURE_LEVEL, FEATURES
 from raftkv.kv.commands.interface import Applied

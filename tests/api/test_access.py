@@ -15,7 +15,7 @@ import msgspec
 import pytest
 
 from raftkv.api.app import ROUTES
-from raftkv.database.past.reading import KeyQuestion
+from raftkv.database.history.reading import KeyQuestion
 from raftkv.kv.commands.commands import encode
 from raftkv.kv.commands.etcd import EtcdImport, FinishImport
 from tests.api import test_cluster, test_metrics

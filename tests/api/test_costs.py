@@ -12,7 +12,7 @@ import pytest
 
 from raftkv.errors import NoQuorum
 from raftkv.kv.commands.cost import MAX_DELETED, SHORT_WORK
-from raftkv.kv.commands.idempotency_numbers import client_token
+from raftkv.kv.idempotency.numbers import client_token
 from tests.api.client import Connection, Reply
 from tests.api.node import LIMITS, LoopThread, RestNode
 from tests.kv.encoded import encode_puts

@@ -12,7 +12,7 @@ from hypothesis import Phase, given
 from schemathesis import Case, GenerationMode
 
 from raftkv import Node, node_config
-from raftkv.testing.launcher import free_ports
+from raftkv.launcher import free_ports
 from tests.api.accounts import ROOT_TOKEN
 from tests.api.described import DOCUMENT, OPERATIONS, Caller, calls, has_parts, unpack
 from tests.api.node import DEADLINE_S, LoopThread

@@ -11,9 +11,10 @@ from typing import Any
 import pytest
 
 from raftkv.database import locks
-from raftkv.kv.commands import idempotency_keys, idempotency_numbers
+from raftkv.kv.idempotency import keys as idempotency_keys
+from raftkv.kv.idempotency import numbers as idempotency_numbers
 from raftkv.kv.machine import txn
-from raftkv.kv.store.claims import LOCK, Places, Queue
+from raftkv.kv.store.locks import LOCK, Places, Queue
 from tests.api.accounts import ROOT_TOKEN, bearer, create_accounts
 from tests.api.client import Connection, Reply, request_bytes
 from tests.api.node import LIMITS, LoopThread, RestNode

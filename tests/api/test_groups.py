@@ -14,7 +14,7 @@ import pytest
 from raftkv import Client
 from raftkv.database.sharding.mover import Mover
 from raftkv.kv.store.ring import shard_of
-from raftkv.server.other_groups import HttpGroups
+from raftkv.server.sharding.other_groups import HttpGroups
 from tests.api.accounts import ROOT_TOKEN
 from tests.api.client import Connection, Reply
 from tests.api.node import LIMITS, LoopThread, RestNode

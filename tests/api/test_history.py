@@ -13,9 +13,9 @@ from urllib.parse import urlencode
 
 import pytest
 
-from raftkv.api.rest.cursors import Cursor
+from raftkv.api.http.cursors import Cursor
 from raftkv.base.moments import as_text
-from raftkv.database.past.moments import Moment
+from raftkv.database.history.moments import Moment
 from raftkv.kv.commands.commands import Compact, Trim, encode
 from tests.api.accounts import ROOT_TOKEN, bearer, create_accounts
 from tests.api.client import Connection, Headers, Reply

@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 
 from raftkv.errors import NoQuorum
-from raftkv.kv.store.claims import ELECTION, LOCK, Places, Queue
+from raftkv.kv.store.locks import ELECTION, LOCK, Places, Queue
 from tests.api.client import Connection, Reply
 from tests.api.node import RestNode
 

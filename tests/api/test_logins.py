@@ -16,7 +16,7 @@ from raftkv.database.auth import passwords
 from raftkv.database.auth.accounts import Accounts as Stored
 from raftkv.database.auth.permissions import Action, Permission
 from raftkv.errors import NoQuorum, TooManyLogins
-from raftkv.kv.store.claims import LOCK, Places, Queue
+from raftkv.kv.store.locks import LOCK, Places, Queue
 from tests.api.accounts import HASHED, PASSWORD, ROOT_TOKEN, Accounts, basic, bearer, create_accounts
 from tests.api.client import Connection, Headers, request_bytes
 from tests.api.node import LoopThread, RestNode

@@ -10,7 +10,7 @@ import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
 from raftkv.kv.commands import steps
-from raftkv.kv.machine.moves import execute
+from raftkv.kv.machine.sharding.moves import execute
 from tests.api.client import Connection
 from tests.api.node import RestNode
 

@@ -14,7 +14,7 @@ from raftkv.database import listing
 from raftkv.database.sharding.sharding import Sharding
 from raftkv.errors import NoQuorum
 from raftkv.kv.commands import steps
-from raftkv.kv.store.claims import ELECTION, LOCK, Places, Queue
+from raftkv.kv.store.locks import ELECTION, LOCK, Places, Queue
 from raftkv.kv.store.ring import shard_of
 from raftkv.kv.store.row import pack_row
 from tests.api.client import Connection, Reply, request_bytes

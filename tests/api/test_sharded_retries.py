@@ -11,12 +11,13 @@ import pytest
 from raftkv.database import large_requests
 from raftkv.database.fingerprint import fingerprint_of
 from raftkv.database.locks import QueueRequest
-from raftkv.kv.commands import idempotency_keys, idempotency_numbers
 from raftkv.kv.commands.commands import Batch
-from raftkv.kv.commands.idempotency_numbers import client_token
 from raftkv.kv.commands.operations import Increment
+from raftkv.kv.idempotency import keys as idempotency_keys
+from raftkv.kv.idempotency import numbers as idempotency_numbers
+from raftkv.kv.idempotency.numbers import client_token
 from raftkv.kv.machine import txn
-from raftkv.kv.store.claims import LOCK, Places, Queue
+from raftkv.kv.store.locks import LOCK, Places, Queue
 from tests.api.accounts import ROOT_TOKEN, create_accounts
 from tests.api.node import LIMITS, LoopThread, RestNode
 from tests.api.test_groups import KEY, Groups

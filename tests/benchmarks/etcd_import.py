@@ -13,7 +13,7 @@ import time
 from collections.abc import Sequence
 from pathlib import Path
 
-from raftkv.testing.launcher import PROGRAM
+from raftkv.launcher import PROGRAM
 from tests.benchmarks.tools.etcd import running_etcd_cluster
 from tests.benchmarks.tools.harness import Host, finish, make_parser, run_main, running_cluster, say
 from tests.benchmarks.tools.stores import write_keys

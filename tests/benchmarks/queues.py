@@ -25,8 +25,8 @@ from kazoo.client import KazooClient
 from prometheus_client.parser import text_string_to_metric_families
 
 from raftkv import Client
+from raftkv.launcher import free_ports
 from raftkv.testing import LocalCluster
-from raftkv.testing.launcher import free_ports
 from tests.benchmarks.tools.harness import finish, make_parser, run_main, say
 
 MOST_WRITES, LEAST_RATIO, COMPARED_WORKERS = 3, 2.0, 8
@@ -186,7 +186,7 @@ def main(arguments: Sequence[str] | None) -> int:
     if options.repetitions and not ZOOKEEPER.exists():
         parser.error(f"there is no {ZOOKEEPER}: run apt install zookeeper, or give --repetitions 0")
     get_context("forkserver").set_forkserver_preload(
-        ["raftkv.client.blocking", "kazoo.client", "tests.benchmarks.tools.harness"]
+        ["raftkv.client.sync.blocking", "kazoo.client", "tests.benchmarks.tools.harness"]
     )
     with (
         tempfile.TemporaryDirectory(dir=options.directory) as directory,

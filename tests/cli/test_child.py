@@ -19,7 +19,7 @@ from types import SimpleNamespace
 import pytest
 
 from raftkv.cli.coordination import child, watchdog
-from raftkv.kv.store.claims import LOCK, Places, Queue
+from raftkv.kv.store.locks import LOCK, Places, Queue
 from tests.api.node import LoopThread, RestNode
 from tests.cli.run_commands import DEADLINE_S, says, started
 from tests.kv.encoded import encode_revoke

@@ -11,7 +11,7 @@ import pytest
 
 from raftkv.database import QueueRequest
 from raftkv.errors import NoQuorum
-from raftkv.kv.store.claims import ELECTION, Places, Queue
+from raftkv.kv.store.locks import ELECTION, Places, Queue
 from tests.api.node import LoopThread, RestNode
 from tests.cli.run_commands import DEADLINE_S, run, says, started
 from tests.logs import capture_logs

@@ -18,7 +18,7 @@ import pytest
 from raftkv.cli.node.local import REPEAT_S, _stop_signals, plan_nodes
 from raftkv.cli.node.local_groups import directories_of
 from raftkv.cli.output import Failure
-from raftkv.testing.launcher import free_ports
+from raftkv.launcher import free_ports
 from tests.scale import spread
 
 pytestmark = pytest.mark.cluster
@@ -29,7 +29,7 @@ LOCAL = """
 import sys
 from raftkv.cli import main
 from raftkv.cli.node import local
-from raftkv.testing import launcher
+from raftkv import launcher
 launcher.PROGRAM = (sys.executable, "-m", "tests.cli.stub_serve")
 local.START_S = float(sys.argv.pop(1))
 main(prog_name="raftkv")

@@ -21,7 +21,7 @@ from raftkv.cli import main
 from raftkv.cli.coordination.queues import CommandPrevented, run_while_valid
 from raftkv.database import QueueRequest
 from raftkv.errors import NoQuorum
-from raftkv.kv.store.claims import LOCK, Places, Queue
+from raftkv.kv.store.locks import LOCK, Places, Queue
 from tests.api.node import LoopThread, RestNode
 from tests.cli.run_commands import DEADLINE_S, run, says, url
 from tests.cli.run_commands import started as started_command

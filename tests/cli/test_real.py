@@ -16,7 +16,7 @@ from raftkv.cli import main
 from raftkv.cli.admin.observation import NodeView, leader_of
 from raftkv.cli.admin.polling import look_at_all
 from raftkv.cli.options import connect
-from raftkv.testing.launcher import free_ports
+from raftkv.launcher import free_ports
 from tests.cli.test_local import DEADLINE_S, ROOT, Local
 
 pytestmark = pytest.mark.cluster

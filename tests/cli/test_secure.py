@@ -13,7 +13,7 @@ import pytest
 from click.testing import CliRunner
 
 from raftkv.cli import main
-from raftkv.testing.launcher import free_ports
+from raftkv.launcher import free_ports
 from raftkv.transport.tls.certificates import TlsFiles, load
 from tests.cli.test_local import DEADLINE_S, ROOT, Local
 from tests.scale import spread
@@ -48,7 +48,7 @@ def test_wrong_names_and_a_missing_package_are_said(tmp_path: Path, monkeypatch:
     assert cert(str(tmp_path), "../up")[0] == 2
     assert "'10.0.0.1:8001' has a port" in cert(str(tmp_path), "::1", "10.0.0.1:8001")[1]
     assert "'a/b' is not the name of a host or user" in cert(str(tmp_path), "--user", "a/b")[1]
-    monkeypatch.setitem(sys.modules, "raftkv.testing.certificates", None)
+    monkeypatch.setitem(sys.modules, "raftkv.cli.admin.certificates", None)
     code, output = cert(str(tmp_path))
     assert (code, "pip install 'raftkv[cert]'" in output) == (1, True)
 

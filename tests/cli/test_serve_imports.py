@@ -68,7 +68,7 @@ def test_a_node_imports_nothing_it_does_not_need() -> None:
     assert foreign == set()
     ours = {".".join(name.split(".")[:2]) for name in modules if name.startswith("raftkv.")}
     assert ours & {"raftkv.sim", "raftkv.verify"} == set()
-    assert "raftkv.client.client" not in modules, "only what connects to other groups"
+    assert "raftkv.client.async_client" not in modules, "only what connects to other groups"
     assert {name for name in modules if name.startswith("raftkv.cli.")} == {
         "raftkv.cli.node",
         "raftkv.cli.signals",

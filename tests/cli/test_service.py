@@ -10,7 +10,7 @@ import pytest
 
 from raftkv.cli import output
 from raftkv.errors import NoQuorum
-from raftkv.kv.store.claims import SERVICE, Places, Queue
+from raftkv.kv.store.locks import SERVICE, Places, Queue
 from tests.api.node import LoopThread, RestNode
 from tests.cli.run_commands import DEADLINE_S, run, says, started
 from tests.kv.encoded import encode_revoke

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from raftkv.kv.store.claims import SERVICE, Places, Queue
+from raftkv.kv.store.locks import SERVICE, Places, Queue
 from tests.api.node import LoopThread, RestNode
 from tests.cli.run_commands import DEADLINE_S, run, says, started, url
 from tests.logs import capture_logs

@@ -27,8 +27,8 @@ from raftkv.consensus.types import (
 )
 from raftkv.kv.commands import steps
 from raftkv.kv.commands.commands import BatchId, Command, Purge, Trim, encode, encode_batch
-from raftkv.kv.commands.idempotency_numbers import client_token
 from raftkv.kv.commands.operations import Compare, Condition, ConditionKind, Relation, Target
+from raftkv.kv.idempotency.numbers import client_token
 from raftkv.storage.disk import OsFiles
 from raftkv.storage.start import open_storage
 from raftkv.storage.wal import Wal

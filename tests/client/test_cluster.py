@@ -9,8 +9,8 @@ from pathlib import Path
 import pytest
 
 from raftkv import AsyncClient, Client, Event, LockLost, Put
+from raftkv.launcher import NodeProcess
 from raftkv.testing import LocalCluster
-from raftkv.testing.launcher import NodeProcess
 
 pytestmark = pytest.mark.cluster
 

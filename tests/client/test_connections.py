@@ -16,8 +16,8 @@ from raftkv.client.http.aiohttp_transport import AiohttpTransport
 from raftkv.client.http.exchanges import Exchanges
 from raftkv.client.http.transport import Absent, NoReply, NotSent
 from raftkv.client.requests import Request
-from raftkv.client.runner import Runner
 from raftkv.client.runtime.event_loop import EventLoopRuntime
+from raftkv.client.sync.runner import Runner
 from raftkv.errors import BadRequest
 from tests.certificates import node_files
 from tests.server.virtual_time import settle

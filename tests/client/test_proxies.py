@@ -12,10 +12,10 @@ from pathlib import Path
 import pytest
 
 from raftkv import AsyncClient, Client, Unreachable
+from raftkv.cli.admin.certificates import TrialCa
 from raftkv.client.http.proxies import proxy_for
 from raftkv.client.http.transport import NotSent
 from raftkv.client.requests import Request
-from raftkv.testing.certificates import TrialCa
 from tests.client.stub import DEADLINE_S
 from tests.client.test_connections import Exchange, exchange, server
 

@@ -12,8 +12,8 @@ import pytest
 
 import raftkv
 import raftkv.testing
-from raftkv.client import blocking, blocking_recipes
 from raftkv.client import operations as client_operations
+from raftkv.client.sync import blocking, blocking_recipes
 from raftkv.consensus.types import Timing
 from raftkv.database.embedded import EmbeddedDatabase
 from raftkv.kv.commands import operations

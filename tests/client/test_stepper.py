@@ -9,9 +9,9 @@ from contextlib import closing
 import pytest
 
 from raftkv import Client, LockLost
-from raftkv.client.blocking import Steps
-from raftkv.client.runner import Runner
 from raftkv.client.runtime import threads
+from raftkv.client.sync.blocking import Steps
+from raftkv.client.sync.runner import Runner
 from tests.client.stub import Answer, Stub, until
 
 

@@ -10,7 +10,7 @@ from raftkv import AsyncClient, Outcome, ResultsNotKept, TooManyKeys
 from raftkv.client.http import idempotency
 from raftkv.client.http.idempotency import WriteKeys
 from raftkv.kv.commands.commands import MAX_SPAN
-from raftkv.kv.commands.idempotency_numbers import ClientToken, parse_token
+from raftkv.kv.idempotency.numbers import ClientToken, parse_token
 from tests.client.stub import LOST, Answer, Stub, problem
 from tests.server.virtual_time import in_connected_time
 

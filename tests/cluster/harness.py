@@ -21,7 +21,7 @@ from urllib.parse import quote
 
 import aiohttp
 
-from raftkv.testing.launcher import PROGRAM, STOP_DEADLINE_S, NodeProcess, kill_all
+from raftkv.launcher import PROGRAM, STOP_DEADLINE_S, NodeProcess, kill_all
 from tests.cluster.access import credentials
 from tests.cluster.forked import ForkedNode
 

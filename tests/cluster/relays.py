@@ -6,7 +6,7 @@ from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager
 from pathlib import Path
 
-from raftkv.testing.relays import Relay, make_relays
+from raftkv.playground.relays import Relay, make_relays
 from tests.cluster.harness import Cluster, Node, running
 
 

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from raftkv.testing.launcher import PROGRAM
+from raftkv.launcher import PROGRAM
 from tests.cluster.harness import DEADLINE_S, ERROR_PREFIX, Node, running
 
 pytestmark = pytest.mark.cluster

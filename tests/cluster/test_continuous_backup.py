@@ -25,8 +25,8 @@ from click.testing import CliRunner, Result
 from raftkv import Client, RaftkvError, Unauthenticated
 from raftkv.cli import main
 from raftkv.kv.store.ring import shard_of
+from raftkv.launcher import NodeProcess, free_ports, kill_all
 from raftkv.testing import LocalCluster
-from raftkv.testing.launcher import NodeProcess, free_ports, kill_all
 from tests.certificates import node_files
 from tests.etcd.servers import until
 from tests.s3 import BUCKET, s3_server

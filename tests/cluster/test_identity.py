@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from raftkv.testing.launcher import free_ports
+from raftkv.launcher import free_ports
 from tests.cluster.harness import LONG_ELECTION_TIMEOUT, Cluster, Node, running
 
 pytestmark = pytest.mark.cluster

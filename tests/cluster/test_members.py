@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 
-from raftkv.testing.launcher import free_ports
+from raftkv.launcher import free_ports
 from tests.cluster.harness import ERROR_PREFIX, Cluster, Node, Reply, running
 from tests.cluster.load import Load, Writes
 

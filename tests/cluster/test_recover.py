@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 
-from raftkv.testing.launcher import free_ports
+from raftkv.launcher import free_ports
 from tests.cluster.harness import Cluster, Node, running
 from tests.cluster.load import Load, Writes
 from tests.cluster.test_members import add, start_new_node, until_voters

@@ -15,7 +15,7 @@ from click.testing import CliRunner, Result
 
 from raftkv.cli import main
 from raftkv.kv.store.ring import shard_of
-from raftkv.testing.launcher import kill_all
+from raftkv.launcher import kill_all
 from tests.certificates import node_files
 from tests.cluster.harness import DEADLINE_S, Node, Reply
 from tests.etcd.servers import until

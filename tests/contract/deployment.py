@@ -24,8 +24,8 @@ from functools import partial
 from pathlib import Path
 from typing import IO, Any, TypeVar
 
-from raftkv.testing.certificates import TrialCa
-from raftkv.testing.launcher import HOST, PROGRAM, NodeProcess, free_ports, kill_all
+from raftkv.cli.admin.certificates import TrialCa
+from raftkv.launcher import HOST, PROGRAM, NodeProcess, free_ports, kill_all
 from tests.cluster.forked import ForkedNode
 from tests.cluster.harness import until
 from tests.contract import front_ends, program

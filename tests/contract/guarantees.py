@@ -8,7 +8,7 @@ from contextlib import suppress
 
 import pytest
 
-from raftkv.testing.launcher import kill_all
+from raftkv.launcher import kill_all
 from tests.cluster.harness import until
 from tests.contract.configurations import Api, Past
 from tests.contract.front_ends import (

@@ -7,7 +7,7 @@ from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from raftkv.testing.launcher import kill_all
+from raftkv.launcher import kill_all
 from tests.contract.configurations import Configuration, Past, Topology
 from tests.contract.deployment import GROUP_SIZES, TAG, Deployment, may, urls
 from tests.contract.front_ends import LONG_TTL_S, Endpoint, Entry, Etcd, FrontEnd, User

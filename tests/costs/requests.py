@@ -25,8 +25,8 @@ from raftkv.kv.commands.cost import (
 )
 from raftkv.kv.commands.features import FEATURE_LEVEL
 from raftkv.kv.machine.machine import KvMachine
-from raftkv.kv.store.claims import LOCK, SERVICE, Queue
 from raftkv.kv.store.history import MAX_CHANGES
+from raftkv.kv.store.locks import LOCK, SERVICE, Queue
 from raftkv.kv.store.store import prefix_end
 from tests.api.node import LIMITS
 from tests.kv.encoded import (

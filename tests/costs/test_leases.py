@@ -8,8 +8,8 @@ from itertools import count
 from raftkv.kv.commands import etcd, steps
 from raftkv.kv.commands.commands import Etcd, encode
 from raftkv.kv.commands.results import EtcdResult
-from raftkv.kv.machine.copying import read_rest
 from raftkv.kv.machine.restore import initial_chunks
+from raftkv.kv.machine.sharding.copying import read_rest
 from raftkv.kv.store.ring import SHARDS, shard_of
 from tests.kv.driven import Driven
 from tests.kv.encoded import (

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from raftkv.kv.machine.copying import read_left
+from raftkv.kv.machine.sharding.copying import read_left
 from raftkv.kv.store import history
 from raftkv.kv.store.ring import shard_of
 from tests.kv.driven import Driven

@@ -10,8 +10,8 @@ from pathlib import Path
 import pytest
 from playwright.sync_api import Page, Route, expect
 
+from raftkv.launcher import PROGRAM
 from raftkv.testing import LocalCluster
-from raftkv.testing.launcher import PROGRAM
 from tests.dashboard.browser import click, row_of, see
 from tests.etcd.servers import Server
 

@@ -11,8 +11,8 @@ import pytest
 from playwright.sync_api import Page, expect
 
 from raftkv import Client
+from raftkv.launcher import PROGRAM
 from raftkv.playground.stories import STORIES
-from raftkv.testing.launcher import PROGRAM
 from tests.dashboard.browser import click, leader_on, playground, row_of, see
 
 pytestmark = [pytest.mark.cluster, pytest.mark.deep]

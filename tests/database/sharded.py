@@ -11,8 +11,8 @@ from raftkv.database.sharding.shard_admin import HOME, ShardAdmin
 from raftkv.database.types import GroupApi
 from raftkv.errors import NoQuorum, ShardMoved
 from raftkv.kv.machine.machine import KvMachine
-from raftkv.kv.machine.owners import GroupIdentity, Table
 from raftkv.kv.machine.restore import initial_chunks
+from raftkv.kv.machine.sharding.owners import GroupIdentity, Table
 from tests.api.node import FakeService
 
 _MAX_ROUNDS = 2_000

@@ -13,7 +13,7 @@ from raftkv.database.rejections import REJECTIONS, rejection
 from raftkv.kv.commands.commands import BatchId
 from raftkv.kv.commands.features import FEATURE_LEVEL
 from raftkv.kv.machine.machine import KvMachine
-from raftkv.kv.store.claims import LOCK, Place, Places, Queue
+from raftkv.kv.store.locks import LOCK, Place, Places, Queue
 from raftkv.kv.store.watch import Hub
 from tests.kv.encoded import encode_grant, encode_level
 from tests.server.virtual_time import settle

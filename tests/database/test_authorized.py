@@ -15,12 +15,12 @@ from raftkv.database.auth.permissions import Access, Action, Permission
 from raftkv.database.auth.sessions import Session
 from raftkv.database.authorized import UserDatabase
 from raftkv.database.batches import BatchPart, apply_batch
+from raftkv.database.history.reading import KeyQuestion, WindowQuestion
 from raftkv.database.locks import Locks
-from raftkv.database.past.reading import KeyQuestion, WindowQuestion
 from raftkv.errors import PermissionDenied, Unauthenticated
 from raftkv.kv.commands.commands import AsUser, Batch, encode
 from raftkv.kv.commands.operations import Put
-from raftkv.kv.store.claims import LOCK, Queue
+from raftkv.kv.store.locks import LOCK, Queue
 from tests.api.node import FakeService
 from tests.kv.encoded import encode_delete, encode_put
 

@@ -11,9 +11,9 @@ import pytest
 from raftkv.database.sharding.shard_admin import HOME
 from raftkv.errors import NoQuorum, ShardMoved
 from raftkv.kv.commands import steps
-from raftkv.kv.commands.idempotency_keys import KEPT_MS
 from raftkv.kv.commands.operations import Put, Txn
-from raftkv.kv.machine import copying
+from raftkv.kv.idempotency.keys import KEPT_MS
+from raftkv.kv.machine.sharding import copying
 from tests.api.node import FakeService
 from tests.database.sharded import ShardedStore
 from tests.database.test_kept_promises import KEY, SHARD, before_each, move, restored

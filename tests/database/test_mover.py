@@ -13,8 +13,8 @@ from raftkv.database.sharding.shard_admin import HOME
 from raftkv.errors import ChangeRefused, CrossShard, RaftkvError, ShardMoved
 from raftkv.kv.commands import steps
 from raftkv.kv.commands.commands import encode
-from raftkv.kv.machine.owners import Group
-from raftkv.kv.store.claims import LOCK, Queue
+from raftkv.kv.machine.sharding.owners import Group
+from raftkv.kv.store.locks import LOCK, Queue
 from raftkv.kv.store.ring import shard_of
 from tests.database.sharded import ShardedStore
 from tests.kv.encoded import encode_step

@@ -9,7 +9,7 @@ import pytest
 from raftkv.errors import LockHeld, NoQuorum, NoSuchLease, NotHolder
 from raftkv.kv.commands.commands import BatchId
 from raftkv.kv.machine.machine import KvMachine
-from raftkv.kv.store.claims import ELECTION, LOCK, Places, Queue
+from raftkv.kv.store.locks import ELECTION, LOCK, Places, Queue
 from tests.database.table import JOB, Table, waiting
 from tests.kv.encoded import encode_delete, encode_revoke, encode_tick
 from tests.server.virtual_time import advance, in_virtual_time, settle

@@ -13,7 +13,7 @@ import random
 import time
 from collections.abc import Sequence
 
-from raftkv.testing.launcher import kill_all
+from raftkv.launcher import kill_all
 from tests.benchmarks.tools.harness import finish, make_parser, run_main, running_cluster, say
 from tests.cluster.load import Load, Writes
 

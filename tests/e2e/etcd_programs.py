@@ -15,7 +15,7 @@ from contextlib import suppress
 
 import aiohttp
 
-from raftkv.testing.launcher import HOST, free_ports
+from raftkv.launcher import HOST, free_ports
 from tests.benchmarks.tools.etcd import etcd_call, text64
 from tests.benchmarks.tools.harness import (
     Cluster,

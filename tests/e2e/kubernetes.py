@@ -20,7 +20,7 @@ from typing import Any
 
 import aiohttp
 
-from raftkv.testing.launcher import HOST, free_ports
+from raftkv.launcher import HOST, free_ports
 from tests.benchmarks.tools.harness import (
     Cluster,
     RunError,

@@ -16,7 +16,7 @@ from dataclasses import dataclass, field
 
 import aiohttp
 
-from raftkv.testing.launcher import free_ports
+from raftkv.launcher import free_ports
 from tests.benchmarks.tools.harness import (
     Cluster,
     RunError,

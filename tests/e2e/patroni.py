@@ -20,7 +20,7 @@ from contextlib import aclosing, suppress
 from pathlib import Path
 from typing import Any
 
-from raftkv.testing.launcher import HOST, free_ports
+from raftkv.launcher import HOST, free_ports
 from tests.benchmarks.tools.harness import (
     Cluster,
     RunError,

@@ -17,7 +17,7 @@ import time
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-from raftkv.testing.launcher import STOP_DEADLINE_S
+from raftkv.launcher import STOP_DEADLINE_S
 from tests.benchmarks.tools.harness import Cluster, finish, make_parser, run_main, running_cluster, say
 from tests.cluster.harness import Node
 from tests.cluster.load import ReconnectingLoad, Writes

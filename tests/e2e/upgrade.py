@@ -19,7 +19,7 @@ from pathlib import Path
 
 import aiohttp
 
-from raftkv.testing.launcher import PROGRAM
+from raftkv.launcher import PROGRAM
 from scripts.release import REPOSITORY, released
 from tests.benchmarks.tools.harness import (
     Cluster,

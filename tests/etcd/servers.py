@@ -18,8 +18,8 @@ from typing import Any
 
 import pytest
 
+from raftkv.launcher import PEER_PORT_OFFSET, free_ports
 from raftkv.testing import LocalCluster
-from raftkv.testing.launcher import PEER_PORT_OFFSET, free_ports
 
 DEADLINE_S = 60.0
 VERSIONS = ("3.4", "3.5")

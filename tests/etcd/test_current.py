@@ -14,7 +14,7 @@ import pytest
 
 from raftkv.errors import NoQuorum
 from raftkv.kv.commands import steps
-from raftkv.kv.machine.moves import execute
+from raftkv.kv.machine.sharding.moves import execute
 from tests.api.node import RestNode
 from tests.etcd.grpc_client import Grpc, fails, message_types
 from tests.etcd.servers import DEADLINE_S, Server

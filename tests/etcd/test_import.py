@@ -10,8 +10,8 @@ from pathlib import Path
 
 import pytest
 
+from raftkv.launcher import PROGRAM, free_ports
 from raftkv.testing import LocalCluster
-from raftkv.testing.launcher import PROGRAM, free_ports
 from tests.certificates import node_files, user_files
 from tests.etcd.servers import DEADLINE_S, VERSIONS, Server, etcd, program, raftkv, until
 from tests.etcd.workload import LEASES, Workload

@@ -17,8 +17,8 @@ from raftkv.config import Address
 from raftkv.errors import NoQuorum, StartError
 from raftkv.etcd.api.calls import JSON_METHODS
 from raftkv.kv.commands import steps
-from raftkv.kv.machine.moves import execute
-from raftkv.testing.launcher import free_ports
+from raftkv.kv.machine.sharding.moves import execute
+from raftkv.launcher import free_ports
 from tests.api.client import Connection
 from tests.api.node import RestNode
 from tests.api.test_metrics import scraped

@@ -19,7 +19,7 @@ import aiohttp
 import pytest
 
 from raftkv import AsyncClient
-from raftkv.testing.launcher import free_ports
+from raftkv.launcher import free_ports
 from tests.cluster.harness import Cluster, until
 
 EXAMPLES = Path(__file__).parents[2] / "examples"

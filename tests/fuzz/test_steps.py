@@ -10,9 +10,9 @@ import pytest
 from raftkv.kv.commands import steps
 from raftkv.kv.commands.commands import BatchId
 from raftkv.kv.commands.features import FEATURE_LEVEL
-from raftkv.kv.commands.idempotency_numbers import ClientRow, pack_client
+from raftkv.kv.idempotency.numbers import ClientRow, pack_client
 from raftkv.kv.machine.machine import KvMachine
-from raftkv.kv.machine.owners import Group, Owner, Table
+from raftkv.kv.machine.sharding.owners import Group, Owner, Table
 from raftkv.kv.store.ring import SHARDS, shard_of
 from raftkv.kv.store.row import pack_row
 from tests.kv.encoded import encode_delete, encode_grant, encode_level, encode_put, encode_step

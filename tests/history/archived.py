@@ -7,10 +7,10 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
+from raftkv.archive.archive import Archive
+from raftkv.archive.file import ArchiveFile
 from raftkv.database.listing import RangeView
 from raftkv.database.watching import Change, Watch
-from raftkv.history.archive import Archive
-from raftkv.history.file import ArchiveFile
 from raftkv.kv.commands.commands import Command, Trim, encode
 from raftkv.kv.machine.machine import KvMachine
 from raftkv.kv.store.watch import Hub

@@ -10,12 +10,12 @@ from typing import Any
 
 import pytest
 
+from raftkv.archive import archive, backfill, file
 from raftkv.consensus.types import NodeId
 from raftkv.database import listing
 from raftkv.database.listing import RangeView
 from raftkv.database.watching import Compacted, Watch
 from raftkv.errors import Overloaded, RevisionCompacted, TimedOut
-from raftkv.history import archive, backfill, file
 from raftkv.kv.commands.commands import AsUser, Batch, Command, Compact, Purge, Tick
 from raftkv.kv.commands.operations import Delete, DeleteRange, Put, Txn
 from tests.api.node import FakeService

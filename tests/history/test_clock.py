@@ -5,9 +5,9 @@ from zoneinfo import ZoneInfo
 
 import pytest
 
+from raftkv.archive.clock import REPORTED, Timeline, WallClock
 from raftkv.base.moments import as_text, parse_moment
 from raftkv.consensus.types import NodeId
-from raftkv.history.clock import REPORTED, Timeline, WallClock
 from raftkv.replica.interfaces import PeerView
 
 NOW, FUTURE, PAST = 1_800_000_000_000, 1_900_000_000_000, 1_000

@@ -20,9 +20,9 @@ import raftkv
 from raftkv import Client, RaftkvError
 from raftkv.cli import main
 from raftkv.client.operations import Operation
+from raftkv.launcher import NodeProcess
 from raftkv.testing import LocalCluster
 from raftkv.testing.cluster import is_ready
-from raftkv.testing.launcher import NodeProcess
 from tests.interfaces.grants import CLUSTER, LEASES
 from tests.interfaces.rows import KEYS, Row
 from tests.interfaces.rules import COMMANDS, READS, RULES, WITHOUT_A_MAJORITY

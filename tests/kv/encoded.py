@@ -9,8 +9,8 @@ from typing import Any
 
 import msgspec
 
-from raftkv.kv.commands.idempotency_numbers import parse_token
 from raftkv.kv.commands.operations import Compare, Condition
+from raftkv.kv.idempotency.numbers import parse_token
 
 
 def _pack(*command: Any) -> bytes:

@@ -9,10 +9,12 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from raftkv.kv.commands import etcd, idempotency_keys, idempotency_numbers
+from raftkv.kv.commands import etcd
 from raftkv.kv.commands.commands import Etcd, encode
-from raftkv.kv.commands.idempotency_numbers import client_token
 from raftkv.kv.commands.results import BatchResult, Malformed, Rejected
+from raftkv.kv.idempotency import keys as idempotency_keys
+from raftkv.kv.idempotency import numbers as idempotency_numbers
+from raftkv.kv.idempotency.numbers import client_token
 from raftkv.kv.machine import txn
 from raftkv.kv.machine.machine import KvMachine
 from raftkv.kv.machine.restore import initial_chunks

@@ -15,8 +15,8 @@ import pytest
 
 from raftkv.kv.commands import steps
 from raftkv.kv.commands.steps import Step
-from raftkv.kv.machine import owners
-from raftkv.kv.machine.owners import Owner, Send, confirmation, next_action
+from raftkv.kv.machine.sharding import owners
+from raftkv.kv.machine.sharding.owners import Owner, Send, confirmation, next_action
 from raftkv.kv.machine.shards import Holding, Stage, advance
 
 MAX_WRITES = 2

@@ -5,7 +5,7 @@ from __future__ import annotations
 from hypothesis import given
 from hypothesis import strategies as st
 
-from raftkv.kv.store.claims import LOCK, Places, Queue
+from raftkv.kv.store.locks import LOCK, Places, Queue
 from raftkv.kv.store.row import item_of, pack_row
 from raftkv.kv.store.store import Store
 

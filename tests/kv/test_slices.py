@@ -16,7 +16,7 @@ from raftkv.kv.commands.operations import Compare, DeleteRange, GetRange, Put, R
 from raftkv.kv.commands.results import EtcdResult, Rejected, TxnResult
 from raftkv.kv.machine.machine import KvMachine
 from raftkv.kv.store import history
-from raftkv.kv.store.claims import LOCK, Queue
+from raftkv.kv.store.locks import LOCK, Queue
 from raftkv.kv.store.range_reader import RangeReader
 from raftkv.kv.store.slices import SLICE_ROWS, batched
 from tests.kv.driven import Driven, chunks_of, restored

@@ -6,9 +6,11 @@ from typing import Any
 
 import pytest
 
-from raftkv.kv.commands import idempotency_keys, idempotency_numbers, results
-from raftkv.kv.commands.idempotency_numbers import client_token, parse_token
+from raftkv.kv.commands import results
 from raftkv.kv.commands.results import Done, GetResult, RangeResult, Reason, Rejected, TxnResult
+from raftkv.kv.idempotency import keys as idempotency_keys
+from raftkv.kv.idempotency import numbers as idempotency_numbers
+from raftkv.kv.idempotency.numbers import client_token, parse_token
 from raftkv.kv.store.row import Item
 from tests.kv.driven import Driven, chunks_of, restored
 from tests.kv.encoded import encode_get, encode_increment, encode_once, encode_put, encode_txn

@@ -6,10 +6,10 @@ from collections.abc import Sequence
 from typing import Any
 
 from raftkv.kv.commands.cost import BudgetExceeded, Work
-from raftkv.kv.commands.idempotency_keys import Objection
-from raftkv.kv.commands.idempotency_numbers import ClientRow, ClientToken, ClientTokens
 from raftkv.kv.commands.results import Result
-from raftkv.kv.commands.stored_result import StoredResult
+from raftkv.kv.idempotency.keys import Objection
+from raftkv.kv.idempotency.numbers import ClientRow, ClientToken, ClientTokens
+from raftkv.kv.idempotency.stored_result import StoredResult
 from raftkv.kv.machine.machine import KvMachine
 from raftkv.kv.machine.state import State
 from raftkv.kv.machine.txn import OpenTxn

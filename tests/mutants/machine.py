@@ -9,11 +9,11 @@ from typing import Any
 from raftkv.consensus.log import Log
 from raftkv.consensus.roles import Leader
 from raftkv.kv.commands.commands import Tick
-from raftkv.kv.commands.idempotency_keys import Tokens
-from raftkv.kv.commands.idempotency_numbers import ClientToken
 from raftkv.kv.commands.interface import Applied
 from raftkv.kv.commands.results import Result, unpack_result
-from raftkv.kv.commands.stored_result import StoredResult
+from raftkv.kv.idempotency.keys import Tokens
+from raftkv.kv.idempotency.numbers import ClientToken
+from raftkv.kv.idempotency.stored_result import StoredResult
 from raftkv.kv.machine import machine as machine_module
 from raftkv.kv.machine import snapshot as snapshot_module
 from raftkv.kv.machine.idempotency import execute_once

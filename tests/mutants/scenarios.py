@@ -11,9 +11,9 @@ from unittest.mock import patch
 from raftkv.consensus.types import Limits, Timing
 from raftkv.database.consistency import Consistency
 from raftkv.errors import NoSuccessor, RevisionCompacted, TooCostly, TooManyKeys
-from raftkv.kv.commands import idempotency_keys as token_module
 from raftkv.kv.commands.cost import SHORT_WORK, most_leased
 from raftkv.kv.commands.operations import Put, Txn
+from raftkv.kv.idempotency import keys as token_module
 from raftkv.kv.machine.restore import initial_chunks
 from raftkv.server.environment import Intervals
 from raftkv.sim.node.bootstrap import DIRECTORY

@@ -12,10 +12,10 @@ from raftkv.database.sharding.sharding import Sharding
 from raftkv.kv.commands import steps
 from raftkv.kv.commands.results import Result
 from raftkv.kv.commands.steps import Step
-from raftkv.kv.machine import copying as copying_module
-from raftkv.kv.machine import moves as moves_module
-from raftkv.kv.machine.copying import Rest
-from raftkv.kv.machine.owners import Owner, Send, next_action
+from raftkv.kv.machine.sharding import copying as copying_module
+from raftkv.kv.machine.sharding import moves as moves_module
+from raftkv.kv.machine.sharding.copying import Rest
+from raftkv.kv.machine.sharding.owners import Owner, Send, next_action
 from raftkv.kv.machine.shards import GroupStatus, Holding, Shards, Stage, advance
 from raftkv.kv.machine.state import State
 from raftkv.kv.store.ring import shard_of

@@ -9,7 +9,7 @@ from secrets import token_hex
 from types import TracebackType
 from typing import Self
 
-from raftkv.testing.certificates import TrialCa
+from raftkv.cli.admin.certificates import TrialCa
 from tests.cluster.access import CA_VARIABLE, TOKEN_VARIABLE
 from tests.nemesis.hosts import Host
 

@@ -20,7 +20,7 @@ from typing import Any
 import aiohttp
 
 from raftkv.kv.store.ring import shard_of
-from raftkv.testing.launcher import kill_all
+from raftkv.launcher import kill_all
 from tests.cluster.harness import Cluster, Node, until
 from tests.nemesis.fault_log import FaultLog
 from tests.nemesis.hosts import Host

@@ -9,7 +9,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from pathlib import Path
 
-from raftkv.testing.launcher import free_ports
+from raftkv.launcher import free_ports
 
 
 @dataclass(slots=True, eq=False)

@@ -19,8 +19,8 @@ from contextlib import asynccontextmanager
 from functools import partial
 from typing import Protocol
 
-from raftkv.testing.launcher import free_ports
-from raftkv.testing.relays import Relay
+from raftkv.launcher import free_ports
+from raftkv.playground.relays import Relay
 from tests.nemesis.hosts import Host
 from tests.nemesis.plan import Capability
 

@@ -16,10 +16,10 @@ from unittest import mock
 from raftkv.cli import main as command_line
 from raftkv.database import locks
 from raftkv.database.auth.sessions import Session
-from raftkv.kv.machine import copying
+from raftkv.kv.machine.sharding import copying
 from raftkv.kv.machine.state import State
-from raftkv.kv.store.claims import Place
 from raftkv.kv.store.lease import Leases
+from raftkv.kv.store.locks import Place
 from raftkv.server.driver import Driver
 from raftkv.server.revisions import RevisionWaiters
 from raftkv.storage.disk import OsAppendFile

@@ -20,7 +20,7 @@ from pathlib import Path
 import aiohttp
 
 from raftkv import verify
-from raftkv.testing.launcher import kill_all
+from raftkv.launcher import kill_all
 from raftkv.verify import report as pictures
 from raftkv.verify import write_history
 from raftkv.verify.history import History, Listed, Operation

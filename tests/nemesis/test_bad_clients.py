@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from raftkv.testing.relays import Relay
+from raftkv.playground.relays import Relay
 from tests.cluster.harness import Node
 from tests.nemesis.bad_clients import send_costly_commands
 from tests.nemesis.hosts import make_hosts

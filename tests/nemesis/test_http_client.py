@@ -14,7 +14,7 @@ from typing import Any
 import pytest
 from aiohttp import web
 
-from raftkv.testing.launcher import free_ports
+from raftkv.launcher import free_ports
 from raftkv.verify.history import (
     Action,
     Condition,

@@ -27,7 +27,7 @@ from raftkv import (
     absent,
 )
 from raftkv.client.recipes import barrier, locks, queue, rate_limiter, schedule
-from raftkv.kv.store import claims
+from raftkv.kv.store import locks as claims
 from raftkv.testing import Sim, SimulationFailed, simulate
 from tests.scale import scaled
 

@@ -13,8 +13,8 @@ import pytest
 
 from raftkv import Node, node_config
 from raftkv.kv.store.row import Item
+from raftkv.launcher import free_ports
 from raftkv.storage.segment import StartError
-from raftkv.testing.launcher import free_ports
 from tests.cli.test_backup import run, started
 from tests.kv.dump import seen
 

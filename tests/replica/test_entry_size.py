@@ -9,7 +9,7 @@ from raftkv.consensus.messages import AppendEntries, Envelope, Propose
 from raftkv.consensus.types import MAX_ENTRY_BYTES, EntryKind, GroupId, Index, InvariantBroken, Term
 from raftkv.errors import Outcome, TooLarge
 from raftkv.kv.commands.results import PutResult
-from raftkv.kv.machine.copying import PIECE_BYTES
+from raftkv.kv.machine.sharding.copying import PIECE_BYTES
 from raftkv.replica.waiting import ReplicaLimits
 from raftkv.replica.writes import MAX_COMMAND_BYTES
 from raftkv.transport.limits import LinkLimits

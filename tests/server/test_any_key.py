@@ -27,15 +27,15 @@ from raftkv import (
     Version,
     absent,
 )
-from raftkv.api.rest.cursors import Cursor
+from raftkv.api.http.cursors import Cursor
 from raftkv.cli.backup.parts import read_keys
 from raftkv.client.encoding import key_bytes
 from raftkv.client.requests import Request
-from raftkv.database.past.reading import KeyQuestion, WindowQuestion
+from raftkv.database.history.reading import KeyQuestion, WindowQuestion
 from raftkv.kv.commands.commands import encode
 from raftkv.kv.commands.etcd import BeginImport, EtcdImport, ImportChanges
 from raftkv.kv.machine.shards import shard_of_range
-from raftkv.kv.store.claims import shard_of_row
+from raftkv.kv.store.locks import shard_of_row
 from raftkv.kv.store.ring import shard_of
 from raftkv.kv.store.row import FIRST_KEY, client_key, stored_key
 from raftkv.kv.store.store import prefix_end

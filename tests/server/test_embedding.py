@@ -17,9 +17,9 @@ from prometheus_client.parser import text_string_to_metric_families
 from raftkv import Node, RaftkvError, node_config
 from raftkv.config import Config
 from raftkv.errors import BadRequest, StartError
+from raftkv.launcher import free_ports
 from raftkv.server.bootstrap.force_new_cluster import read_survivor
 from raftkv.storage.disk import OsFiles
-from raftkv.testing.launcher import free_ports
 from tests.kv.test_hosted import Words
 from tests.server.virtual_time import after
 

@@ -16,13 +16,13 @@ from aiohttp import web
 from raftkv.config import Address, Config, parse_cluster
 from raftkv.consensus.types import GroupId, HardState, NodeId, Term, Write
 from raftkv.errors import StartError
+from raftkv.launcher import free_ports
 from raftkv.server.bootstrap import joining
 from raftkv.server.bootstrap.discovery import http_discovery
 from raftkv.server.bootstrap.joining import read_cluster
 from raftkv.storage.disk import OsFiles
 from raftkv.storage.identity import NodeIdentity
 from raftkv.storage.wal import Wal
-from raftkv.testing.launcher import free_ports
 from tests.logs import capture_logs
 
 CLUSTER = "n1=127.0.0.1:9001,n2=127.0.0.1:9002"

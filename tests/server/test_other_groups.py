@@ -15,15 +15,15 @@ from urllib.parse import parse_qs, urlsplit
 import pytest
 
 from raftkv.base.cluster_id import FORWARDED
+from raftkv.cli.admin.certificates import TrialCa
 from raftkv.database.sharding.sharding import Answer, Forwarded
 from raftkv.errors import NoQuorum, Outcome, Overloaded, RaftkvError, TimedOut, Unauthenticated
-from raftkv.kv.machine.owners import GroupIdentity
-from raftkv.server import other_groups
-from raftkv.server.group_connections import Connections, Response
+from raftkv.kv.machine.sharding.owners import GroupIdentity
+from raftkv.launcher import free_ports
 from raftkv.server.os_environment import max_connections, max_forwarded
-from raftkv.server.other_groups import HttpGroups
-from raftkv.testing.certificates import TrialCa
-from raftkv.testing.launcher import free_ports
+from raftkv.server.sharding import other_groups
+from raftkv.server.sharding.group_connections import Connections, Response
+from raftkv.server.sharding.other_groups import HttpGroups
 
 OWN, THEIRS = GroupIdentity("store", "one", "first"), GroupIdentity("store", "two", "second")
 OF_USER = {FORWARDED: "10.0.0.7", "Authorization": "Bearer of-a-user"}

@@ -24,7 +24,7 @@ from raftkv.base.cluster_id import CERTIFIED, FORWARDED, NODE_TOKEN, RECEIVER, S
 from raftkv.client.requests import Request, json_request
 from raftkv.config import Config
 from raftkv.errors import StartError
-from raftkv.kv.store.claims import LOCK, Queue
+from raftkv.kv.store.locks import LOCK, Queue
 from raftkv.server.secrets import Secrets
 from raftkv.transport.tls.certificates import TlsFiles
 from tests.certificates import DAY_S, HOST, Minimal, install

@@ -11,9 +11,9 @@ from pathlib import Path
 import pytest
 
 from raftkv import AsyncClient, Node, node_config
+from raftkv.cli.admin.certificates import TrialCa
 from raftkv.errors import StartError
-from raftkv.testing.certificates import TrialCa
-from raftkv.testing.launcher import free_ports
+from raftkv.launcher import free_ports
 from tests.certificates import HOST, ca
 from tests.logs import capture_logs
 from tests.server.test_embedding import DEADLINE_S, configs

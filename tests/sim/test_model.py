@@ -8,8 +8,8 @@ from raftkv.consensus.types import InvariantBroken
 from raftkv.kv.commands import cost
 from raftkv.kv.commands.commands import BatchId
 from raftkv.kv.commands.features import FEATURE_LEVEL
-from raftkv.kv.commands.idempotency_numbers import client_token
 from raftkv.kv.commands.operations import Compare, Relation, Target
+from raftkv.kv.idempotency.numbers import client_token
 from raftkv.kv.machine.machine import KvMachine
 from raftkv.sim.checks.reference import Reference
 from tests.kv.encoded import (

@@ -11,7 +11,7 @@ import aiohttp
 
 from raftkv.consensus.messages import Envelope, HeartbeatReply, Message
 from raftkv.consensus.types import GroupId, NodeId, Term
-from raftkv.testing.launcher import free_ports
+from raftkv.launcher import free_ports
 from raftkv.transport.events import PeerEvents
 from raftkv.transport.hello import LINK_PATH
 from raftkv.transport.limits import LinkLimits

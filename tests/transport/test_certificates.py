@@ -12,7 +12,7 @@ from types import SimpleNamespace
 import pytest
 
 from raftkv.base.certificate_names import common_name, is_node
-from raftkv.testing.certificates import Issued, TrialCa
+from raftkv.cli.admin.certificates import Issued, TrialCa
 from raftkv.transport.tls.certificates import CertificateError, TlsFiles, load
 from raftkv.transport.tls.reloading import Certificates
 from tests.certificates import DAY_S, HOST, Minimal, ca, files_of, install

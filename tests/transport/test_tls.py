@@ -14,8 +14,8 @@ import aiohttp
 import pytest
 import uvloop
 
+from raftkv.cli.admin.certificates import Issued
 from raftkv.consensus.messages import Propose
-from raftkv.testing.certificates import Issued
 from raftkv.transport.hello import BULK_PATH, LINK_PATH
 from raftkv.transport.port import BOOTSTRAP_PATH
 from raftkv.transport.snapshot_transfer import SNAPSHOT_PATH
@@ -91,10 +91,10 @@ def wrong(case: str, monkeypatch: pytest.MonkeyPatch) -> Certificates | None:
     if case == "another CA":
         return certificates(ca("another").issue_node([HOST]))
     if case == "another host":
-        monkeypatch.setattr("raftkv.testing.certificates.LOOPBACK", ())
+        monkeypatch.setattr("raftkv.cli.admin.certificates.LOOPBACK", ())
         return unchecked(ca().issue_node(["10.1.2.3"]), monkeypatch)
     if case == "not a node's":
-        monkeypatch.setattr("raftkv.testing.certificates.NODE_URI", "urn:another")
+        monkeypatch.setattr("raftkv.cli.admin.certificates.NODE_URI", "urn:another")
     return unchecked(ca().issue_node(["wrong"], -0.01 if case == "expired" else 1), monkeypatch)
 
 

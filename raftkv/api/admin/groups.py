@@ -16,7 +16,7 @@ from raftkv.api.http.request import Request
 from raftkv.api.http.response import json_response
 from raftkv.api.http.routes import Routes, fields, json_only
 from raftkv.errors import BadRequest, ChangeRefused, NotFound
-from raftkv.kv.machine.owners import Table
+from raftkv.kv.machine.sharding.owners import Table
 from raftkv.kv.store.ring import SHARDS
 
 routes = Routes("groups")

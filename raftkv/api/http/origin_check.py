@@ -33,7 +33,7 @@ from raftkv.base.cluster_id import FORWARDED, HEADER, RECEIVER, SENDER
 from raftkv.dashboard import origins_of
 from raftkv.database import Database, NodeInterface
 from raftkv.errors import BadRequest, CrossSite, NoQuorum, NotInStore, UnknownHost, WrongCluster
-from raftkv.kv.machine.owners import GroupIdentity
+from raftkv.kv.machine.sharding.owners import GroupIdentity
 
 ANY = "*"
 EXPOSED = (  # headers that pages may read, in addition to a few standard ones

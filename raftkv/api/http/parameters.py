@@ -15,7 +15,7 @@ from raftkv.api.http.limits import ApiLimits
 from raftkv.base.durations import PATTERN, milliseconds
 from raftkv.consensus.types import NodeId
 from raftkv.database.consistency import LEVELS
-from raftkv.database.past.moments import Moment
+from raftkv.database.history.moments import Moment
 from raftkv.errors import (
     BadRequest,
     CrossShard,

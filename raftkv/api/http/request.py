@@ -39,8 +39,8 @@ from raftkv.api.http.parameters import (
 from raftkv.api.http.response import Headers, common_headers
 from raftkv.base.cluster_id import FORWARDED, REQUEST_ID
 from raftkv.database import Consistency, Database, Freshness
+from raftkv.database.history.moments import Moment
 from raftkv.database.large_requests import LARGE_BYTES, TimeSlice
-from raftkv.database.past.moments import Moment
 from raftkv.errors import (
     BadRequest,
     RequestTimeout,

@@ -12,11 +12,11 @@ from typing import Any, NamedTuple
 import msgspec
 
 from raftkv.api.http.documents import pair_in
-from raftkv.api.http.forwarding import Attempts
 from raftkv.api.http.limits import ApiLimits
 from raftkv.api.http.request import Request
 from raftkv.api.rest import txn_results
 from raftkv.api.rest.operations import OneOperation, Parser
+from raftkv.api.sharding.forwarding import Attempts
 from raftkv.base.cluster_id import WHOLE_BATCH
 from raftkv.database.batches import (
     PART_OPERATIONS,
@@ -39,7 +39,7 @@ from raftkv.kv.commands.results import (
     Rejected,
     TxnResult,
 )
-from raftkv.kv.commands.stored_result import FINGERPRINT_BYTES
+from raftkv.kv.idempotency.stored_result import FINGERPRINT_BYTES
 from raftkv.kv.machine.shards import SeveralShards
 
 _WHOLE_BATCH = re.compile(f"[0-9a-f]{{{2 * FINGERPRINT_BYTES}}}( [0-9]{{1,3}}:[0-9]{{1,9}})*")

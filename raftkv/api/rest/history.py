@@ -9,6 +9,7 @@ import msgspec
 from aiohttp.web import Response, StreamResponse
 from msgspec import UNSET, UnsetType
 
+from raftkv.api.http.cursors import CURSOR, Cursor
 from raftkv.api.http.documents import Document, Envelope, Natural, described
 from raftkv.api.http.formats import MSGPACK
 from raftkv.api.http.parameters import (
@@ -24,15 +25,14 @@ from raftkv.api.http.parameters import (
 )
 from raftkv.api.http.request import Body, Request
 from raftkv.api.http.routes import Returns, Routes, structured
-from raftkv.api.rest.cursors import CURSOR, Cursor
 from raftkv.api.rest.key_ranges import key_range
-from raftkv.api.rest.past import PART_ROUTE, PastRange, key_changes
 from raftkv.api.rest.rollback import RolledBack, is_reversible, roll_back
+from raftkv.api.sharding.history import PART_ROUTE, PastRange, key_changes
 from raftkv.base.moments import as_text
 from raftkv.database import LINEARIZABLE
-from raftkv.database.past.merging import Then, is_same, versions
-from raftkv.database.past.moments import NOW, Moment
-from raftkv.database.past.reading import MAX_KEYS, KeyQuestion, WindowQuestion
+from raftkv.database.history.merging import Then, is_same, versions
+from raftkv.database.history.moments import NOW, Moment
+from raftkv.database.history.reading import MAX_KEYS, KeyQuestion, WindowQuestion
 from raftkv.errors import BadRequest, DiskFull, NoQuorum, Outcome, QuotaExceeded, RaftkvError, TooLarge
 from raftkv.kv.commands.commands import Purge
 from raftkv.kv.store.row import FIRST_KEY, client_key

@@ -36,7 +36,7 @@ from raftkv.api.http.request import Body, Request, check_encoding
 from raftkv.api.http.response import common_headers, content_headers, item_headers, no_such_key
 from raftkv.api.http.routes import STORE_HEADERS, Returns, Routes, structured
 from raftkv.api.rest.conditions import READ_CONDITIONS, WRITE_CONDITIONS, read_condition, write_condition
-from raftkv.api.rest.past import PastRange
+from raftkv.api.sharding.history import PastRange
 from raftkv.database.listing import item_at
 from raftkv.database.rejections import condition_failed
 from raftkv.errors import BadRequest, DiskFull, KeyNotFound, QuotaExceeded, UpgradeUnfinished

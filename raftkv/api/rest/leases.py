@@ -34,7 +34,7 @@ from raftkv.api.http.parameters import (
 )
 from raftkv.api.http.request import Request
 from raftkv.api.http.routes import Routes, fields, structured
-from raftkv.api.rest.parts import read_parts
+from raftkv.api.sharding.parts import read_parts
 from raftkv.database.large_requests import TimeSlice, pause_if_large
 from raftkv.errors import LeaseExists, NoSuchLease, RaftkvError, TooManyLeases
 from raftkv.kv.store.lease import MAX_CHOSEN_ID, MAX_ID, MAX_TTL_MS, MIN_ID, MIN_TTL_MS

@@ -43,10 +43,10 @@ from raftkv.api.http.request import Request
 from raftkv.api.http.response import Holder
 from raftkv.api.http.routes import Routes, fields, structured
 from raftkv.api.http.streams import States, open_watch, states, stream, streamed
-from raftkv.api.rest.parts import read_parts
+from raftkv.api.sharding.parts import read_parts
 from raftkv.database import QueueRequest, prefix_end
 from raftkv.errors import BadRequest, LockHeld, NoSuchLease, NotHolder, TooManyLeases
-from raftkv.kv.store.claims import ELECTION, EXCLUSIVE, LOCK, MAX_LIMIT, SHARED, Place, Queue, count_holders
+from raftkv.kv.store.locks import ELECTION, EXCLUSIVE, LOCK, MAX_LIMIT, SHARED, Place, Queue, count_holders
 
 routes = Routes("locks")
 election_routes = Routes("elections")

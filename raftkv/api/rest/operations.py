@@ -47,8 +47,8 @@ from raftkv.kv.commands.operations import (
     Txn,
     least_cost,
 )
-from raftkv.kv.store.claims import ELECTION, LOCK
 from raftkv.kv.store.lease import MIN_ID
+from raftkv.kv.store.locks import ELECTION, LOCK
 from raftkv.kv.store.row import client_key, stored_key
 
 _RELATIONS = {"==": Relation.EQUAL, "!=": Relation.NOT_EQUAL, "<": Relation.LESS, ">": Relation.GREATER}

@@ -7,6 +7,7 @@ from typing import Annotated, Any, NamedTuple
 from aiohttp.web import Response, StreamResponse
 from msgspec import UNSET, UnsetType
 
+from raftkv.api.http.cursors import CURSOR, Cursor
 from raftkv.api.http.documents import (
     BASE64,
     Deleted,
@@ -34,12 +35,11 @@ from raftkv.api.http.parameters import (
 )
 from raftkv.api.http.request import Request
 from raftkv.api.http.routes import Routes, structured
-from raftkv.api.rest.cursors import CURSOR, Cursor
 from raftkv.api.rest.key_ranges import key_range
-from raftkv.api.rest.parts import read_parts
-from raftkv.api.rest.past import PastRange
+from raftkv.api.sharding.history import PastRange
+from raftkv.api.sharding.parts import read_parts
+from raftkv.database.history.moments import Moment
 from raftkv.database.listing import Listing, merged
-from raftkv.database.past.moments import Moment
 from raftkv.database.rejections import text_or_base64
 from raftkv.errors import BadRequest, TooLarge
 from raftkv.kv.commands.cost import MAX_DELETED

@@ -9,16 +9,16 @@ from collections.abc import Sequence
 from dataclasses import replace
 from typing import Literal
 
+from raftkv.api.http.cursors import Cursor
 from raftkv.api.http.documents import Document, Natural
-from raftkv.api.http.forwarding import Attempts
 from raftkv.api.http.request import Request
 from raftkv.api.rest.batches import apply_operations
-from raftkv.api.rest.cursors import Cursor
 from raftkv.api.rest.operations import Comparison, DeleteFields, OneOperation, PutFields, Transaction
-from raftkv.api.rest.past import PastRange
-from raftkv.database.past.merging import KeyStates, is_same
-from raftkv.database.past.moments import Moment
-from raftkv.database.past.reading import MAX_KEYS
+from raftkv.api.sharding.forwarding import Attempts
+from raftkv.api.sharding.history import PastRange
+from raftkv.database.history.merging import KeyStates, is_same
+from raftkv.database.history.moments import Moment
+from raftkv.database.history.reading import MAX_KEYS
 from raftkv.database.terraform import is_lock_key
 from raftkv.errors import Outcome, RaftkvError, TimedOut
 from raftkv.kv.commands.operations import DeleteRange

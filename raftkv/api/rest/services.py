@@ -18,11 +18,11 @@ from raftkv.api.http.request import Request
 from raftkv.api.http.routes import Routes, fields, structured
 from raftkv.api.http.streams import States, open_watch, states, stream
 from raftkv.api.rest.locks import Leased
-from raftkv.api.rest.parts import read_parts
+from raftkv.api.sharding.parts import read_parts
 from raftkv.database import prefix_end
 from raftkv.database.large_requests import TimeSlice
 from raftkv.errors import BadRequest, DiskFull, NoSuchLease, QuotaExceeded, TooCostly, TooManyLeases
-from raftkv.kv.store.claims import SERVICE, Place, Queue
+from raftkv.kv.store.locks import SERVICE, Place, Queue
 
 routes = Routes("services")
 
@@ -89,7 +89,7 @@ async def list_services(request: Request) -> web.Response:
 
     async def read() -> tuple[list[bytes], int]:
         view = request.database.view(SERVICE, prefix_end(SERVICE), partial=True)
-        # Instances are keys below their service's name, which ends with a NUL byte (``kv/store/claims.py``).
+        # Instances are keys below their service's name, which ends with a NUL byte (``kv/store/locks.py``).
         folders = (await view.page(None, prefix=SERVICE, delimiter=b"\0")).folders
         return [each[len(SERVICE) : -1] for each in folders], view.revision
 

@@ -12,7 +12,7 @@ import click
 from raftkv.cli.output import Failure, plain_columns
 
 if TYPE_CHECKING:
-    from raftkv.testing.certificates import TrialCa
+    from raftkv.cli.admin.certificates import TrialCa
 
 _NAME = re.compile(r"(?:\*\.)?[A-Za-z0-9_:][A-Za-z0-9._:@-]*")
 MAX_DAYS = 3650
@@ -69,7 +69,7 @@ def _is_ipv6(text: str) -> bool:
 def trial_ca(directory: Path) -> TrialCa:
     """The CA in ``directory``, or a new one."""
     try:
-        from raftkv.testing.certificates import TrialCa  # noqa: PLC0415 - slow, and may be missing
+        from raftkv.cli.admin.certificates import TrialCa  # noqa: PLC0415 - slow, and may be missing
     except ImportError:
         text = "to create certificates, install the package cryptography: pip install 'raftkv[cert]'"
         raise Failure(text) from None

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from raftkv import Client, Probe
-from raftkv.cli.threads import in_background
+from raftkv.base.threads import in_background
 
 
 def look_at_all(client: Client, endpoints: Iterable[str]) -> list[Probe]:

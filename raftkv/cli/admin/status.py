@@ -14,11 +14,11 @@ from typing import Any
 import click
 
 from raftkv import Client, PermissionDenied, Probe, Unauthenticated
+from raftkv.base.threads import in_background
 from raftkv.cli.admin.observation import ClusterEvent, ClusterObserver, leader_elsewhere, leader_of
 from raftkv.cli.admin.polling import look_at_all
 from raftkv.cli.options import connect, endpoints_option, timeout_option, with_client
 from raftkv.cli.output import ExitCode, Failure, console, on_terminal, print_json, reported
-from raftkv.cli.threads import in_background
 
 INTERVAL_S = 0.25
 REFRESH_S = 0.125

@@ -23,6 +23,7 @@ import click
 
 from raftkv import Client, SnapshotDownload, Unreachable
 from raftkv.base.cluster_id import SNAPSHOT_GROUP
+from raftkv.base.threads import in_background
 from raftkv.cli.backup.copied_download import CopiedDownload
 from raftkv.cli.backup.group_reader import GroupReader
 from raftkv.cli.backup.parts import (
@@ -36,7 +37,6 @@ from raftkv.cli.backup.parts import (
     write_archive,
 )
 from raftkv.cli.output import Failure, counted, os_errors_reported, show
-from raftkv.cli.threads import in_background
 from raftkv.errors import RaftkvError, StartError, Unauthenticated
 from raftkv.storage.disk import OsFiles
 

@@ -24,10 +24,10 @@ from typing import IO, Any, NamedTuple, cast
 
 from raftkv.cli.output import Failure, counted, os_errors_reported, ranges
 from raftkv.cli.progress import bar
-from raftkv.kv.machine.owners import TABLE_KEY, Table
+from raftkv.kv.machine.sharding.owners import TABLE_KEY, Table
 from raftkv.kv.machine.shards import STATE_KEY, Holding, Shards, Stage
 from raftkv.kv.machine.snapshot import SnapshotChecker
-from raftkv.kv.store.claims import shard_of_row
+from raftkv.kv.store.locks import shard_of_row
 from raftkv.kv.store.ring import SHARDS
 from raftkv.kv.store.row import FIRST_KEY, client_key, item_of
 from raftkv.storage.backup import BackupSummary, BadBackup, backup_chunks, check_backup

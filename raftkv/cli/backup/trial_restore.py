@@ -22,11 +22,11 @@ from raftkv.cli.output import Failure
 from raftkv.config import Config
 from raftkv.kv.machine.snapshot import SnapshotChecker
 from raftkv.kv.store.row import lease_of
+from raftkv.launcher import NodeProcess
 from raftkv.server.embedding import Node, node_config
 from raftkv.storage.backup import BackupSummary, check_backup
 from raftkv.storage.disk import OsFiles
 from raftkv.storage.files import ReadFile
-from raftkv.testing.launcher import NodeProcess
 
 NODES = 3
 _TIMEOUT_S = 300.0  # for the nodes to create their cluster

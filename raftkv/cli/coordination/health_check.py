@@ -14,7 +14,7 @@ from http import HTTPStatus
 import click
 import urllib3
 
-from raftkv.cli.threads import in_background
+from raftkv.base.threads import in_background
 
 Probe = Callable[[float], None]
 """Gets a time limit in seconds. Raises an exception if it fails."""

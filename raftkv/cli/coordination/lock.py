@@ -11,7 +11,7 @@ from raftkv.cli.coordination.queues import QueueTarget, holding_options, run_whi
 from raftkv.cli.options import ParentCommand, nonempty_name, write_options
 from raftkv.cli.output import reported
 from raftkv.client.recipes.locks import this_process
-from raftkv.kv.store.claims import MAX_LIMIT
+from raftkv.kv.store.locks import MAX_LIMIT
 
 
 @click.command(cls=ParentCommand)

@@ -14,14 +14,14 @@ import click
 
 from raftkv import Client, LockHeld, LockLost, RaftkvError, Run
 from raftkv.base.platforms import require_unix
+from raftkv.base.threads import in_background
 from raftkv.cli.options import combined, ttl_option, wait_time
 from raftkv.cli.output import Failure, print_json, print_rows, printable
 from raftkv.cli.signals import end_on_sigterm
-from raftkv.cli.threads import in_background
-from raftkv.client.blocking import KeptLease
 from raftkv.client.encoding import key_bytes
-from raftkv.client.namespaces import Elections, Locks
 from raftkv.client.results import Holder, LockInfo
+from raftkv.client.sync.blocking import KeptLease
+from raftkv.client.sync.namespaces import Elections, Locks
 
 MIN_TTL_S = 0.1  # of a lease
 _CHECK_S = 0.05  # how often a process that waits checks its lease

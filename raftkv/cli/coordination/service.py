@@ -38,9 +38,9 @@ from raftkv.cli.output import (
     show_rows,
 )
 from raftkv.cli.signals import end_on_sigterm
-from raftkv.client.blocking import KeptLease
 from raftkv.client.encoding import key_bytes, key_text
 from raftkv.client.recipes.base import is_temporary
+from raftkv.client.sync.blocking import KeptLease
 
 COLUMNS = ("id", "address", "lease", "meta")
 STYLES = {"id": "cyan", "address": "green"}

@@ -18,7 +18,7 @@ import click
 
 from raftkv.cli.options import duration, endpoints_option, output_option, timeout_option
 from raftkv.cli.output import Failure, print_json, reported
-from raftkv.client.client import AsyncClient
+from raftkv.client.async_client import AsyncClient
 from raftkv.errors import RaftkvError
 
 

@@ -15,7 +15,7 @@ import click
 from raftkv.cli.lab.trace import read_trace
 from raftkv.cli.node.local import MAX_NODES, MAX_PORT, require_free
 from raftkv.cli.output import Failure
-from raftkv.testing.launcher import HOST, PEER_PORT_OFFSET
+from raftkv.launcher import HOST, PEER_PORT_OFFSET
 
 if TYPE_CHECKING:
     from raftkv.playground.server import Settings

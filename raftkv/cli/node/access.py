@@ -11,7 +11,7 @@ from typing import NamedTuple
 from raftkv.cli.admin.cert import trial_ca
 from raftkv.client.http.credentials import TOKEN_FILE_VARIABLE
 from raftkv.client.http.tls import CA_VARIABLE, CERT_VARIABLE, KEY_VARIABLE
-from raftkv.testing.launcher import HOST
+from raftkv.launcher import HOST
 
 
 class SecuritySetup(NamedTuple):

@@ -25,7 +25,7 @@ from raftkv.cli.options import connect
 from raftkv.cli.output import Failure, endpoints_argument, plain_columns
 from raftkv.cli.settings import CONFIG_META
 from raftkv.client.http.endpoints import DEFAULT_ENDPOINTS
-from raftkv.testing.launcher import PEER_PORT_OFFSET, NodeProcess, is_free, stop_all
+from raftkv.launcher import PEER_PORT_OFFSET, NodeProcess, is_free, stop_all
 
 START_S = 30.0
 STOP_S = 10.0

@@ -1,7 +1,7 @@
 """Idempotency keys that a client generates, so that it can retry writes.
 
 Nodes store them separately, and delete each key as soon as the client confirms that it has the response; the
-next key does that (see ``kv/commands/idempotency_numbers.py``).
+next key does that (see ``kv/idempotency/numbers.py``).
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from contextlib import contextmanager
 from raftkv.client.forks import notify_after_fork
 from raftkv.client.native import native_lock
 from raftkv.kv.commands.commands import MAX_SPAN
-from raftkv.kv.commands.idempotency_numbers import MAX_RETRY_MS, client_token
+from raftkv.kv.idempotency.numbers import MAX_RETRY_MS, client_token
 
 MAX_RETRY_S = MAX_RETRY_MS / 1000
 """How long after the first attempt a write may be sent again with such a key."""

@@ -17,7 +17,7 @@ from typing import Self
 
 from raftkv.base.durations import Duration, limit, seconds
 from raftkv.client.calls.leases import AsyncKeptLease, LeaseCalls, unless_lost
-from raftkv.client.calls.queues import acquired, proclamation
+from raftkv.client.calls.locks import acquired, proclamation
 from raftkv.client.encoding import Data, data_bytes, field, name_path, read_field
 from raftkv.client.errors import LockLost
 from raftkv.client.http.caller import Caller

@@ -16,7 +16,7 @@ from typing import cast
 
 from raftkv.base.durations import Duration, limit, seconds
 from raftkv.client.calls.leases import AsyncKeptLease
-from raftkv.client.calls.queues import AsyncLocks
+from raftkv.client.calls.locks import AsyncLocks
 from raftkv.client.encoding import whole_number
 from raftkv.client.errors import RateLimited
 from raftkv.client.operations import Get, GetRange, Increment, Put, Txn, Value, Version, absent

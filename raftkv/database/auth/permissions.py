@@ -19,7 +19,7 @@ from typing import NamedTuple
 
 from raftkv.kv.commands.base import NotAboutKeys
 from raftkv.kv.commands.commands import UserCommand
-from raftkv.kv.store.claims import governing_keys
+from raftkv.kv.store.locks import governing_keys
 from raftkv.kv.store.row import FIRST_KEY, client_key
 from raftkv.kv.store.store import prefix_end
 

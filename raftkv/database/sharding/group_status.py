@@ -21,7 +21,7 @@ from raftkv.errors import RaftkvError, WrongStep
 from raftkv.kv.commands import steps
 from raftkv.kv.commands.commands import encode
 from raftkv.kv.commands.steps import Step
-from raftkv.kv.machine.owners import Owner, Table, confirmation
+from raftkv.kv.machine.sharding.owners import Owner, Table, confirmation
 from raftkv.kv.machine.shards import GroupStatus, Shards
 
 logger = get_logger(__name__)

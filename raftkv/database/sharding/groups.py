@@ -21,9 +21,9 @@ from raftkv.errors import BadRequest, WrongStep
 from raftkv.kv.commands.commands import FromHome, decode_step, encode
 from raftkv.kv.commands.operations import Compare, Delete, Put, Relation, Target, Txn
 from raftkv.kv.commands.steps import Fence, Freeze, Import
-from raftkv.kv.machine import copying
 from raftkv.kv.machine.machine import KvMachine
-from raftkv.kv.machine.owners import TABLE_KEY, Table
+from raftkv.kv.machine.sharding import copying
+from raftkv.kv.machine.sharding.owners import TABLE_KEY, Table
 from raftkv.kv.machine.shards import GroupStatus, Shards
 from raftkv.kv.store.history import Compacted
 from raftkv.kv.store.lease import MIN_ID

@@ -1,8 +1,8 @@
 """Moves shards between groups. The leader of the home cluster does it, but any number of movers do no harm.
 
 A mover looks at the table and at what both groups have, takes the next step of each move, and looks again
-(``kv/machine/owners.py``). So another one can take over at any moment. Only the copy starts again then: the
-move is given up, and begins anew.
+(``kv/machine/sharding/owners.py``). So another one can take over at any moment. Only the copy starts again
+then: the move is given up, and begins anew.
 
 To keep the time short in which no group serves a shard, all its rows are copied before, and then what has
 changed meanwhile, until that is little.
@@ -45,9 +45,9 @@ from raftkv.kv.commands.steps import (
     Sweep,
     Thaw,
 )
-from raftkv.kv.machine.copying import Piece, Rest
-from raftkv.kv.machine.moves import piece_number
-from raftkv.kv.machine.owners import Owner, Send, Table, is_left_over, next_action, start
+from raftkv.kv.machine.sharding.copying import Piece, Rest
+from raftkv.kv.machine.sharding.moves import piece_number
+from raftkv.kv.machine.sharding.owners import Owner, Send, Table, is_left_over, next_action, start
 from raftkv.kv.machine.shards import GroupStatus, Holding
 
 logger = get_logger(__name__)

@@ -20,8 +20,8 @@ from raftkv.database.types import GroupApi
 from raftkv.errors import BadRequest, ChangeRefused, NoQuorum, NotFound, Outcome, RaftkvError
 from raftkv.kv.commands import steps
 from raftkv.kv.commands.steps import Step
-from raftkv.kv.machine.owners import Group, GroupIdentity, Table, recovered
 from raftkv.kv.machine.restore import unused_revision
+from raftkv.kv.machine.sharding.owners import Group, GroupIdentity, Table, recovered
 from raftkv.kv.machine.shards import Affiliation, GroupStatus
 
 logger = get_logger(__name__)

@@ -12,7 +12,7 @@ from itertools import islice
 from typing import NamedTuple
 
 from raftkv.database.large_requests import let_others_run
-from raftkv.kv.store.claims import shard_of_row
+from raftkv.kv.store.locks import shard_of_row
 from raftkv.kv.store.ring import SHARDS
 from raftkv.kv.store.row import FIRST_KEY
 from raftkv.kv.store.store import Store

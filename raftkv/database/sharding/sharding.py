@@ -24,9 +24,9 @@ from raftkv.errors import (
 )
 from raftkv.kv.commands.commands import Batch, KeepAlive, Revoke, Single, UserCommand
 from raftkv.kv.machine.machine import KvMachine
-from raftkv.kv.machine.owners import TABLE_KEY, GroupIdentity, Table
+from raftkv.kv.machine.sharding.owners import TABLE_KEY, GroupIdentity, Table
 from raftkv.kv.machine.shards import GroupStatus, SeveralShards, Shards, shard_of_range
-from raftkv.kv.store.claims import shard_of_row
+from raftkv.kv.store.locks import shard_of_row
 from raftkv.kv.store.ring import shard_of
 
 _BODY_S = 1.0  # for the body of a response that has begun at its deadline

@@ -14,7 +14,7 @@ from contextlib import AbstractContextManager, contextmanager, suppress
 from typing import IO, Any
 
 from raftkv.client.errors import Unreachable
-from raftkv.client.sync import Client
+from raftkv.client.sync.client import Client
 from raftkv.errors import BadRequest
 from raftkv.etcd.formats.json_format import Json
 from raftkv.etcd.formats.messages import named

@@ -6,7 +6,7 @@ from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from typing import NamedTuple
 
-from raftkv.client.sync import Client
+from raftkv.client.sync.client import Client
 
 _STATUS_S = 5.0  # a node that doesn't respond sooner is left out
 

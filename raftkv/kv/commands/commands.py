@@ -236,7 +236,7 @@ class BatchId(NamedTuple):
 
 
 class LoggedBatch(Struct, array_like=True, forbid_unknown_fields=True):
-    """A batch as it is in the log. ``wall_ms``: when it was made, or 0 (``history/clock.py``)."""
+    """A batch as it is in the log. ``wall_ms``: when it was made, or 0 (``archive/clock.py``)."""
 
     version: Literal[3]
     node: str

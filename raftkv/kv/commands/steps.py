@@ -33,7 +33,7 @@ MovedClient = tuple[str, int, int, bytes]
 """See ``idempotency_numbers.pack_client``."""
 
 
-# -- what a group is in its store: see ``kv/machine/affiliation.py`` ---------------------------------------
+# -- what a group is in its store: see ``kv/machine/sharding/affiliation.py`` --------------------------------
 
 
 class Begin(Record, frozen=True, tag=1):
@@ -88,7 +88,7 @@ class TakeOver(Record, frozen=True, tag=15):
 GroupStep = Begin | Join | Confirm | Follow | Leave | Fence | TakeOver
 
 
-# -- moves: see ``kv/machine/moves.py`` --------------------------------------------------------------------
+# -- moves: see ``kv/machine/sharding/moves.py`` -------------------------------------------------------------
 
 
 class OfMove(Record, frozen=True):

@@ -6,9 +6,9 @@ from collections.abc import Callable
 from typing import Any, cast
 
 from raftkv.kv.commands.commands import Batch, UserCommand
-from raftkv.kv.commands.idempotency_numbers import ClientToken
 from raftkv.kv.commands.results import BatchResult, Objection, Reason, Rejected, Result, pack_for_retry
-from raftkv.kv.commands.stored_result import StoredResult
+from raftkv.kv.idempotency.numbers import ClientToken
+from raftkv.kv.idempotency.stored_result import StoredResult
 from raftkv.kv.machine.state import State
 from raftkv.kv.store.slices import Sliced
 

@@ -45,7 +45,6 @@ from raftkv.kv.commands.cost import (
     too_costly,
 )
 from raftkv.kv.commands.features import FEATURE_LEVEL
-from raftkv.kv.commands.idempotency_numbers import ClientToken
 from raftkv.kv.commands.interface import Applied
 from raftkv.kv.commands.operations import Delete, Get, Operation, Put, Txn
 from raftkv.kv.commands.results import (
@@ -64,10 +63,11 @@ from raftkv.kv.commands.results import (
     Result,
     RevokeResult,
 )
-from raftkv.kv.machine import moves
+from raftkv.kv.idempotency.numbers import ClientToken
 from raftkv.kv.machine.etcd import execution, importing
 from raftkv.kv.machine.etcd_state import ACCOUNTS_CHANGED, Import
 from raftkv.kv.machine.idempotency import execute_once
+from raftkv.kv.machine.sharding import moves
 from raftkv.kv.machine.shards import Shards
 from raftkv.kv.machine.snapshot import Export, Restore
 from raftkv.kv.machine.state import State

@@ -26,7 +26,7 @@ from raftkv.kv.commands.base import NotAboutKeys, Span
 from raftkv.kv.commands.commands import AsUser, Batch, Command, Grant, KeepAlive, Once, OnceForClient, Revoke
 from raftkv.kv.commands.operations import Put
 from raftkv.kv.commands.results import Objection, Reason
-from raftkv.kv.store.claims import ELECTION, LOCK, SERVICE, governing_keys, shard_of_row
+from raftkv.kv.store.locks import ELECTION, LOCK, SERVICE, governing_keys, shard_of_row
 from raftkv.kv.store.ring import SHARDS, shard_of, tag_of
 from raftkv.kv.store.row import FIRST_KEY, client_key, key_text
 from raftkv.kv.store.store import prefix_end

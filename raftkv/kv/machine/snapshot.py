@@ -34,8 +34,8 @@ from typing import Any, Generic, NamedTuple, TypeVar
 import msgpack
 
 from raftkv.kv.commands.features import FEATURE_LEVEL, OLDEST_LEVEL
-from raftkv.kv.commands.idempotency_numbers import pack_client, unpack_client
-from raftkv.kv.commands.stored_result import StoredResult
+from raftkv.kv.idempotency.numbers import pack_client, unpack_client
+from raftkv.kv.idempotency.stored_result import StoredResult
 from raftkv.kv.machine.state import State
 from raftkv.kv.store.history import History
 from raftkv.kv.store.lease import HELD_WITHOUT_SHARD_MS, MAX_CHOSEN_ID, MAX_ID, MAX_TIME_MS, Lease

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from raftkv.kv.commands.commands import Sessions
 from raftkv.kv.commands.features import OLDEST_LEVEL
-from raftkv.kv.commands.idempotency_keys import Tokens
-from raftkv.kv.commands.idempotency_numbers import ClientTokens, parse_token
+from raftkv.kv.idempotency.keys import Tokens
+from raftkv.kv.idempotency.numbers import ClientTokens, parse_token
 from raftkv.kv.machine.etcd_state import EtcdState
 from raftkv.kv.machine.shards import Shards
 from raftkv.kv.store.fair_share import NO_USER

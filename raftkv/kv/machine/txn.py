@@ -59,9 +59,9 @@ from raftkv.kv.commands.results import (
     TxnResult,
 )
 from raftkv.kv.machine.overlay import Overlay, Page, Rows
-from raftkv.kv.store.claims import shard_of_row
 from raftkv.kv.store.fair_share import NO_USER, share_used_up
 from raftkv.kv.store.lease import MAX_LEASES, MIN_TTL_MS, Leases
+from raftkv.kv.store.locks import shard_of_row
 from raftkv.kv.store.row import (
     Item,
     item_of,

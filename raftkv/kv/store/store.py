@@ -8,9 +8,9 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import compress
 
-from raftkv.kv.store.claim_order import PlaceOrder
 from raftkv.kv.store.history import Change, History
 from raftkv.kv.store.leased_keys import LeasedKeys
+from raftkv.kv.store.lock_order import PlaceOrder
 from raftkv.kv.store.ordered import DraftRows, OrderedRows
 from raftkv.kv.store.row import (
     FIRST_KEY,

@@ -20,7 +20,6 @@ from raftkv.kv.commands.commands import (
     Tick,
     UserCommand,
 )
-from raftkv.kv.commands.idempotency_numbers import applied_once
 from raftkv.kv.commands.operations import (
     Compare,
     Condition,
@@ -36,6 +35,7 @@ from raftkv.kv.commands.operations import (
     Target,
     Txn,
 )
+from raftkv.kv.idempotency.numbers import applied_once
 from raftkv.sim.world.plan import Plan
 from raftkv.sim.world.world import World
 

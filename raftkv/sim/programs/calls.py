@@ -12,8 +12,8 @@ from contextlib import ExitStack, contextmanager
 from functools import cache, wraps
 from typing import Any
 
+from raftkv.client.async_client import AsyncClient, AsyncTxnBuilder
 from raftkv.client.calls.leases import AsyncKeptLease
-from raftkv.client.client import AsyncClient, AsyncTxnBuilder
 from raftkv.client.recipes.locks import Held
 from raftkv.client.recipes.partitions import AsyncPartitions
 from raftkv.errors import RaftkvError

@@ -8,7 +8,7 @@ from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import Protocol
 
-from raftkv.client.client import AsyncClient
+from raftkv.client.async_client import AsyncClient
 from raftkv.sim.programs.host import ProgramLoop, is_crash
 from raftkv.sim.world.world import World
 

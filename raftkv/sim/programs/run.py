@@ -19,7 +19,7 @@ from typing import Any, NoReturn
 from structlog import DropEvent
 
 from raftkv.base.logs import redirected
-from raftkv.client.client import ENDPOINTS_VARIABLE, AsyncClient
+from raftkv.client.async_client import ENDPOINTS_VARIABLE, AsyncClient
 from raftkv.sim.programs.cluster import SimCluster
 from raftkv.sim.programs.conditions import Conditions, RunFailure, summary
 from raftkv.sim.programs.faults import ProgramFaults

@@ -7,7 +7,7 @@ from collections.abc import Awaitable, Callable
 from random import Random
 from typing import Any, TypeVar
 
-from raftkv.client.client import AsyncClient
+from raftkv.client.async_client import AsyncClient
 from raftkv.sim.programs.conditions import Check
 from raftkv.sim.programs.host import ProgramLoop
 from raftkv.sim.programs.processes import Process

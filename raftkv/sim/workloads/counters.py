@@ -13,9 +13,9 @@ from functools import partial
 
 from raftkv.consensus.types import InvariantBroken
 from raftkv.errors import RaftkvError
-from raftkv.kv.commands.idempotency_numbers import client_token
 from raftkv.kv.commands.operations import Increment, Txn
 from raftkv.kv.commands.results import IncrementResult
+from raftkv.kv.idempotency.numbers import client_token
 from raftkv.kv.store.ring import shard_of
 from raftkv.sim.node.server import SimServer
 from raftkv.sim.world.world import World

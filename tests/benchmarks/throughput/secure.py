@@ -19,7 +19,7 @@ from contextlib import asynccontextmanager
 
 import aiohttp
 
-from raftkv.testing.certificates import TrialCa
+from raftkv.cli.admin.certificates import TrialCa
 from tests.benchmarks.tools.harness import Cluster, StandaloneNode, finish, make_directory, say, started
 from tests.benchmarks.tools.wrk import SCRIPT, require_tools
 

@@ -14,7 +14,7 @@ from typing import TextIO, TypeVar
 
 import aiohttp
 
-from raftkv.testing.launcher import stop_all
+from raftkv.launcher import stop_all
 from tests.cluster import harness
 from tests.cluster.harness import Node
 

@@ -15,13 +15,13 @@ from prometheus_client import CollectorRegistry, Counter, Gauge, start_http_serv
 
 from raftkv import Client, ShardTable
 from raftkv.base.addresses import Address
+from raftkv.base.threads import in_background
 from raftkv.cli.backup.continuous import upkeep
 from raftkv.cli.backup.continuous.bucket import Bucket
 from raftkv.cli.backup.continuous.catalog import Chain, chains_of
 from raftkv.cli.backup.continuous.copier import Copier, Diverged
 from raftkv.cli.backup.group_reader import GroupReader
 from raftkv.cli.output import Failure, os_errors_reported
-from raftkv.cli.threads import in_background
 from raftkv.errors import RaftkvError
 from raftkv.storage.files import ReadFile
 

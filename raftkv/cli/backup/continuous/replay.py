@@ -26,7 +26,7 @@ from raftkv.cli.progress import bar
 from raftkv.consensus.types import Entry, EntryKind
 from raftkv.kv.commands.features import FEATURE_LEVEL
 from raftkv.kv.machine.machine import KvMachine
-from raftkv.kv.machine.owners import TABLE_KEY, Table
+from raftkv.kv.machine.sharding.owners import TABLE_KEY, Table
 from raftkv.kv.machine.shards import STATE_KEY, Holding, Stage
 from raftkv.kv.store.ring import SHARDS
 from raftkv.replica.excerpt import meta_of, stamp_of

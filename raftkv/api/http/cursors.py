@@ -1,0 +1,50 @@
+"""Cursors: where the next page of a range begins."""
+
+from __future__ import annotations
+
+import base64
+import binascii
+from typing import NamedTuple
+
+from raftkv.api.http.limits import ApiLimits
+from raftkv.api.http.parameters import Parameter, decoded, text
+from raftkv.database.history.moments import Moment
+from raftkv.errors import BadRequest
+
+
+class Cursor(NamedTuple):
+    """Where a listing continues. All its pages are of one revision, or of the same ``moments``."""
+
+    bound: bytes  # the next page's start, or its end in reverse order
+    reverse: bool = False
+    revision: int = 0  # 0: the current one, as the keys are in several groups
+    moments: tuple[Moment, ...] = ()  # pinned
+
+    def encode(self) -> str:
+        kind = b"R" if self.reverse else b"F"
+        data = kind + self.revision.to_bytes(8, "big") + self.bound
+        position = base64.urlsafe_b64encode(data).decode().rstrip("=")
+        return ".".join([position, *(each.encode() for each in self.moments)])
+
+    @staticmethod
+    def parse(given: bytes, _: ApiLimits) -> Cursor:
+        encoded, *named = given.split(b".")
+        try:
+            data = base64.b64decode(encoded + b"=" * (-len(encoded) % 4), altchars=b"-_", validate=True)
+            moments = tuple(Moment.parse(decoded(each)) for each in named)
+        except (binascii.Error, ValueError, BadRequest):
+            data, moments = b"", ()
+        if data[:1] not in (b"F", b"R") or len(data) < 9:
+            raise BadRequest("the cursor is invalid; start again without it")
+        return Cursor(data[9:], data[:1] == b"R", int.from_bytes(data[1:9], "big"), moments)
+
+    def within(self, start: bytes, end: bytes | None) -> bytes:
+        """Where the next page starts. NB: a client may have made up the cursor, or changed the range."""
+        if self.reverse:
+            return self.bound if end is None else min(end, self.bound)
+        return max(start, self.bound)
+
+
+CURSOR: Parameter[Cursor | None] = Parameter(
+    "cursor", "The `cursor` of the previous page", text(), Cursor.parse, None
+)

@@ -1,0 +1,199 @@
+"""Reads of the past, for handlers: asks all groups for their parts (``database/history``), page by page."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from operator import le
+from typing import TypeVar
+
+import msgspec
+
+from raftkv.api.http.cursors import Cursor
+from raftkv.api.http.request import Request
+from raftkv.api.sharding.forwarding import Attempts
+from raftkv.archive.archive import gone
+from raftkv.database import LINEARIZABLE, prefix_end
+from raftkv.database.history.merging import KeyStates, key_states, pinned
+from raftkv.database.history.moments import Moment
+from raftkv.database.history.reading import MAX_KEYS, KeyChanges, KeyQuestion, Window, WindowQuestion
+from raftkv.database.large_requests import let_others_run
+from raftkv.database.listing import Listing, folder_of
+from raftkv.errors import BadRequest, NoQuorum, NotInStore, ShardMoved, TimedOut
+from raftkv.kv.store.ring import SHARDS
+from raftkv.kv.store.row import Item, without_value
+
+Part = TypeVar("Part", Window, KeyChanges)
+
+PART_ROUTE = "POST /v1/history/part"
+_FEW_KEYS = 100
+
+
+async def _ask_all(
+    request: Request,
+    read: Callable[[], Awaitable[Part]],
+    question_for: Callable[[Part], WindowQuestion | KeyQuestion],
+) -> list[Part]:
+    """The part of each group, the own one first. They are read again unless every shard is in exactly one,
+    and has moved at most once meanwhile. Else a group may have had it, and changed it, after it was asked.
+    """
+    database, attempts = request.database, Attempts(request.deadline)
+    seen = [0] * SHARDS  # the epochs of moves that have begun
+    while True:
+        before = database.sharding.table
+        request.freshness = await database.refresh(LINEARIZABLE, request.deadline)
+        parts = [own := await read()]
+        table, shards = database.sharding.table, database.sharding.shards
+        if shards is None:
+            return parts
+        if before is not None and table is not None and own.serving:
+            asked = (
+                request.context.forwarding.ask(request, name, question_for(own), route=PART_ROUTE)
+                for name in table.groups
+                if name != shards.group
+            )
+            for found in await asyncio.gather(*asked, return_exceptions=True):
+                if not isinstance(found, BaseException):
+                    parts.append(msgspec.convert(found[0], type(own)))
+                elif not isinstance(found, ShardMoved | NotInStore):  # else it is joining or leaving
+                    raise found
+            served = list(map(sum, zip(*(each.serving for each in parts), strict=True)))
+            # The move that was under way, or else the next one.
+            allowed = map(max, seen, (owner.epoch + (not owner.target) for owner in before.owners))
+            epochs = list(map(max, zip(*(each.epochs for each in parts), strict=True)))
+            if len(parts) == len(table.groups) and served == [1] * SHARDS and all(map(le, epochs, allowed)):
+                return parts
+            seen = epochs
+        if not await attempts.maybe_pause():
+            detail = "the history needs all groups, but shards are moving, or a group isn't confirmed"
+            raise NoQuorum(detail, retry_after_ms=100)
+
+
+async def key_changes(request: Request, question: KeyQuestion) -> list[KeyChanges]:
+    """Of all groups."""
+    return await _ask_all(
+        request, lambda: request.database.key_changes(question, request.deadline), lambda _: question
+    )
+
+
+class PastRange:
+    """The keys of a range at some moments. Its methods raise as ``Database.window``, and ``NoQuorum``.
+
+    ``moments`` are pinned after the first window, and ``revisions`` are those of this group at them.
+    """
+
+    def __init__(
+        self,
+        request: Request,
+        keys: tuple[bytes, bytes | None],
+        moments: Sequence[Moment],
+        cursor: Cursor | None = None,
+        *,
+        reverse: bool = False,
+    ) -> None:
+        """Raises ``BadRequest`` if ``cursor`` is of another kind of request."""
+        self._request, self._reverse = request, reverse
+        self._start, self._end = keys
+        self.moments = tuple(moments)
+        self.revisions: list[int] = []
+        self.is_done = False
+        if cursor is not None:
+            if (len(cursor.moments), cursor.reverse) != (len(moments), reverse):
+                raise BadRequest("the cursor belongs to another kind of request; start again without it")
+            self.moments = cursor.moments
+            self._continue_at(cursor.within(*keys))
+
+    @property
+    def rest(self) -> bytes | None:
+        """As in ``Listing``. Only after a window."""
+        return None if self.is_done else self._end if self._reverse else self._start
+
+    @property
+    def cursor(self) -> str | None:
+        return None if self.rest is None else Cursor(self.rest, self._reverse, 0, self.moments).encode()
+
+    def _continue_at(self, rest: bytes | None) -> None:
+        if rest is None:
+            self.is_done = True
+        elif self._reverse:
+            self._end = rest
+        else:
+            self._start = rest
+
+    def stop_before(self, key: bytes) -> None:
+        """The next window begins with a key of the last one again."""
+        self.is_done = False
+        self._continue_at(key + b"\0" * self._reverse)
+
+    async def window(self, limit: int, *, changed_only: bool = False) -> list[KeyStates]:
+        """The next keys that exist now or have changed since a moment: about ``limit`` of each group."""
+        request = self._request
+        question = WindowQuestion(self._start, self._end, self.moments, limit, self._reverse, changed_only)
+        windows = await _ask_all(
+            request,
+            lambda: request.database.window(question, request.deadline),
+            lambda own: msgspec.structs.replace(question, moments=tuple(own.moments)),
+        )
+        self.moments, self.revisions = pinned(windows), windows[0].revisions
+        found, rest = key_states(windows, reverse=self._reverse)
+        self._continue_at(rest)
+        return found
+
+    async def changed(self, limit: int) -> AsyncIterator[KeyStates]:
+        """At least the keys that have changed, for a page of ``limit``. It ends early if that takes long."""
+        limit = min(MAX_KEYS, limit + 1)
+        while True:
+            for each in await self.window(limit, changed_only=True):
+                yield each
+            if self.is_done or self._is_late:
+                return
+            limit = MAX_KEYS
+            await let_others_run()
+
+    @property
+    def _is_late(self) -> bool:
+        return asyncio.get_running_loop().time() > self._request.deadline - 0.75 * self._request.timeout_s
+
+    async def page(
+        self, limit: int, *, delimiter: bytes = b"", prefix: bytes = b"", max_bytes: int | None = None
+    ) -> Listing:
+        """As ``RangeView.page``, at the only moment. It ends early if it takes long. Without ``max_bytes``,
+        the items have no values.
+        """
+        items: list[tuple[bytes, Item]] = []
+        folders: list[bytes] = []
+        size_bytes = 0
+        while True:
+            for key, _, (then,) in await self.window(min(_FEW_KEYS if delimiter else MAX_KEYS, limit + 1)):
+                if (folders and key.startswith(folders[-1])) or not (then.item or then.is_gone):
+                    continue
+                if len(items) + len(folders) == limit or (max_bytes is not None and size_bytes >= max_bytes):
+                    self.stop_before(key)
+                    return Listing(items, folders, self.rest, size_bytes)
+                if then.item is None:
+                    raise gone(key)
+                if delimiter and (folder := folder_of(key, prefix, delimiter)):
+                    folders.append(folder)
+                else:
+                    items.append((key, without_value(then.item) if max_bytes is None else then.item))
+                    size_bytes += len(items[-1][1].value)
+                size_bytes += len(key)
+            if folders and self.rest is not None and self.rest.startswith(folders[-1]):
+                self._continue_at(folders[-1] if self._reverse else prefix_end(folders[-1]))
+            if self.is_done or self._is_late:
+                return Listing(items, folders, self.rest, size_bytes)
+            await let_others_run()
+
+    async def item(self) -> Item | None:
+        """The first key at the only moment; None if there was none."""
+        return next((item for _, item in (await self.page(1, max_bytes=1)).items), None)
+
+    async def count(self) -> int:
+        """How many keys there were at the only moment."""
+        count = 0
+        while True:
+            count += len((await self.page(MAX_KEYS - 1)).items)
+            if self.is_done:
+                return count
+            if asyncio.get_running_loop().time() >= self._request.deadline:
+                raise TimedOut("there are too many keys to count them in time: give a longer timeout")

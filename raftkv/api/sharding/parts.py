@@ -1,0 +1,85 @@
+"""Lists of what several groups have. Each group gets the user's request, and answers for its own shards.
+
+Each part is from one revision of its group; the whole isn't from one moment. The parts are read again unless
+every shard is in exactly one of them, since a shard may move meanwhile.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from typing import Any, TypeVar
+
+from raftkv.api.http.parameters import CONSISTENCY, MAX_STALENESS, MIN_REVISION
+from raftkv.api.http.request import Request
+from raftkv.api.sharding.forwarding import Attempts
+from raftkv.base.cluster_id import SHARDS_SERVED
+from raftkv.errors import NoQuorum, RaftkvError, ShardMoved
+from raftkv.kv.store.ring import SHARDS
+
+T = TypeVar("T")
+
+
+async def read_parts(
+    request: Request, read: Callable[[], Awaitable[T]], decode: Callable[[dict[str, Any]], T]
+) -> list[T]:
+    """The part of each group, as fresh as ``request`` requires; only this group's if it is forwarded.
+
+    ``read``: returns this group's part, after ``Request.refresh``. ``decode``: returns the part in another
+    group's response. Raises what they raise, what a group answers, and ``NoQuorum``.
+    """
+    sharding = request.database.sharding
+    if sharding.shards is None:
+        await request.refresh()
+        return [await read()]
+    if request[MIN_REVISION]:  # each group has its own revisions. Its current state includes all of them
+        request.override(MIN_REVISION, None)
+        if request[CONSISTENCY] == "stale":
+            request.override(CONSISTENCY, None)
+            request.override(MAX_STALENESS, None)
+    attempts = Attempts(request.deadline)
+    while True:
+        freshness = await request.refresh()
+        layout = sharding.layout
+        own = await read()
+        if layout == sharding.layout:
+            if request.is_forwarded:
+                request.exchange.extra_headers[SHARDS_SERVED] = layout.serving.hex()
+                return [own]
+            answers, failure = await _ask_others(request, everyone=attempts.failed > 0)
+            served = [bytes.fromhex(headers[SHARDS_SERVED.lower()]) for _, headers in answers]
+            if list(map(sum, zip(layout.serving, *served, strict=True))) == [1] * SHARDS:
+                if freshness.staleness_ms is not None:
+                    others_ms = [float(headers["raftkv-staleness-ms"]) for _, headers in answers]
+                    request.freshness = freshness._replace(
+                        staleness_ms=max([freshness.staleness_ms, *others_ms])
+                    )
+                return [own, *(decode(document) for document, _ in answers)]
+            if failure is not None:
+                raise failure
+        if not await attempts.maybe_pause():
+            raise NoQuorum(
+                "some keys are served by no group at the moment: shards are moving", retry_after_ms=100
+            )
+
+
+async def _ask_others(request: Request, *, everyone: bool) -> tuple[list[Any], RaftkvError | None]:
+    """The answers of the groups that own shards, and the error of one that has failed. ``everyone``: ask
+    the other groups, too: the table may be out of date.
+    """
+    table, shards = request.database.sharding.table, request.database.sharding.shards
+    if table is None or shards is None:  # its group has joined a moment ago
+        return [], None
+    owners = {owner.group for owner in table.owners}
+    names = [name for name in table.groups if name != shards.group and (everyone or name in owners)]
+    asked = (request.context.forwarding.ask(request, name) for name in names)
+    answers: list[Any] = []
+    failure = None
+    for name, found in zip(names, await asyncio.gather(*asked, return_exceptions=True), strict=True):
+        if not isinstance(found, BaseException):
+            answers.append(found)
+        elif not isinstance(found, RaftkvError):
+            raise found
+        elif name in owners and not isinstance(found, ShardMoved):
+            failure = found
+    return answers, failure

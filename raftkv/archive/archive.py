@@ -1,0 +1,405 @@
+"""A node's archive, on its event loop. It collects the changes that the state machine applies, and a thread
+writes them about once a second. So no entry waits for it, and after a crash the log supplies the rest.
+
+If its file fails, it is erased and fetched from the other members again. The node continues.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import sqlite3
+from collections.abc import Callable
+from contextlib import suppress
+from functools import partial
+from typing import Any, Protocol, TypeVar
+
+from raftkv.archive.clock import Timeline
+from raftkv.archive.file import KEPT_VERSIONS, ArchiveFile, State
+from raftkv.archive.records import (
+    Changed,
+    CompactedTo,
+    Former,
+    Founded,
+    Gap,
+    Note,
+    Older,
+    Purged,
+    Record,
+    Skipped,
+    Span,
+)
+from raftkv.base.logs import get_logger
+from raftkv.base.moments import as_text
+from raftkv.errors import RevisionCompacted, TimedOut
+from raftkv.kv.machine.machine import KvMachine
+from raftkv.kv.store.history import Change
+from raftkv.kv.store.row import MAX_REVISION, key_text, mod_revision_of
+
+logger = get_logger(__name__)
+
+T = TypeVar("T")
+
+WRITE_EVERY_S = 1.0
+_EARLY_BYTES = 4 << 20  # of waiting changes: they are written at once
+_BEHIND_BYTES = 8 << 20  # of added memory: new writes wait, unless the disk has been busy for too long
+_OWN_SHARE = 64  # only if this node has accepted 1/64 of it: a change is far larger than a short key
+_STALLED_S = 10.0
+_MAX_WAITING_BYTES = 64 << 20  # of added memory: the disk is too slow, and they are left to the backfill
+_CHANGE_BYTES = 200  # in memory, besides its rows
+_KEPT_SHARE = 0.9  # of the size limit, after making room
+_STEP_CHANGES = 2_000  # of a large revision, in one pass of the event loop
+_ATTEMPTS = 5
+_SCRUB_PAUSE_S = 0.25  # after each MiB
+_FETCH_WAIT_S = 2.0
+
+
+class Thread(Protocol):
+    async def do(self, call: Callable[[], T]) -> T: ...
+
+
+class Archive:
+    """Reads raise ``RevisionCompacted`` if what they need is gone. They check no permissions, and see all
+    that this node has applied. Compaction doesn't end them: see ``oldest_revision``.
+    """
+
+    def __init__(
+        self,
+        machine: KvMachine,
+        file: ArchiveFile,
+        thread: Thread,
+        *,
+        max_bytes: int,
+        max_age_ms: float,
+        cluster_ms: Callable[[], int],
+    ) -> None:
+        """``cluster_ms``: the cluster time now, by which changes expire."""
+        self._machine, self._store, self._file, self._thread = machine, machine.store, file, thread
+        self._max_bytes, self._max_age_ms, self._cluster_ms = max_bytes, max_age_ms, cluster_ms
+        self.free_disk_bytes = float("inf")  # for clients' data
+        self.failures = 0
+        self._is_stalled = False  # the backfill gets no answers
+        self._timeline = Timeline()
+        self._notes: list[Note] = []
+        self._waiting_bytes = 0
+        self._stored_bytes = self._memory_bytes  # the most since the last write
+        self._added_bytes = 0  # of memory, by the changes that wait
+        self.accepted_bytes = 0  # of keys and values, from this node's clients since the last write
+        self._flushed_s = float("-inf")  # when the last write began
+        self._written = -1  # the store's revision at the last write
+        self._compacted = self._skipped = 0  # NB: the file may not know them yet
+        self._has_failed = False
+        self._is_due = asyncio.Event()
+        self._reading = asyncio.Lock()  # so a write waits for at most one read
+        self._progress = asyncio.Event()  # set and replaced when the backfill has got further
+        self.is_wanted = asyncio.Event()  # a read waits for the backfill, which shouldn't pause
+        machine.recorder, machine.store.on_changes = self, self._note_changes
+        self.note_snapshot()
+
+    # -- what happens in the state machine -------------------------------------------------------------------
+
+    @property
+    def _memory_bytes(self) -> int:
+        """Of the store, counted like the changes that would delete its keys."""
+        return self._store.size_bytes + _CHANGE_BYTES * len(self._store)
+
+    def _note_changes(self, changes: list[Change]) -> None:
+        machine = self._machine
+        wall_ms = self._timeline.advance(machine.wall_ms, machine.time_ms)
+        self._notes.append(Changed(changes, wall_ms, machine.time_ms, machine.user))
+        self._waiting_bytes += sum([len(key) + len(old or b"") + _CHANGE_BYTES for _, key, old, _ in changes])
+        if self._waiting_bytes > _EARLY_BYTES:
+            self._is_due.set()
+        # NB: deleted rows take no more memory than before. One deletion may exceed the limit on all members.
+        self._stored_bytes = max(self._stored_bytes, memory_bytes := self._memory_bytes)
+        self._added_bytes = self._waiting_bytes - (self._stored_bytes - memory_bytes)
+        if self._added_bytes > _MAX_WAITING_BYTES:
+            logger.warning("The disk is too slow for the archive: it lacks some changes")
+            self._notes = [each for each in self._notes if type(each) is not Changed]
+            self._waiting_bytes = self._added_bytes = 0
+            self.note_snapshot()
+
+    @property
+    def is_behind(self) -> bool:
+        """Whether this node should accept no more data for the moment. Otherwise, a long bulk load would make
+        all members drop changes, and lose all history before them. It would be no use to hold back this
+        node's clients if the load comes through another node.
+        """
+        return (
+            _BEHIND_BYTES < self._added_bytes < _OWN_SHARE * self.accepted_bytes
+            and asyncio.get_running_loop().time() < self._flushed_s + _STALLED_S
+        )
+
+    def note_snapshot(self) -> None:
+        self._skipped, self._stored_bytes = self._store.revision, self._memory_bytes
+        self._notes.append(Skipped(self._skipped, self._machine.wall_clock()))
+
+    def note_compaction(self, revision: int) -> None:
+        self._compacted = max(self._compacted, revision)
+        self._notes.append(CompactedTo(revision))
+
+    def note_purge(self, key: bytes) -> None:
+        self._notes.append(Purged(key, self._store.revision))
+        self._is_due.set()
+
+    # -- writing and removing --------------------------------------------------------------------------------
+
+    async def flush(self) -> None:
+        """Return when all changes that were applied before are on disk, or lost with the file."""
+        notes, self._notes, self._waiting_bytes, self._added_bytes = self._notes, [], 0, 0
+        self._stored_bytes, self._flushed_s = self._memory_bytes, asyncio.get_running_loop().time()
+        self.accepted_bytes = 0
+        founded = max(self._store.restored_revision, self._machine.etcd.last_import.revision)
+        if founded > self.state.founded:
+            notes.insert(0, Founded(founded, self._machine.wall_clock()))
+        revision, written = self._store.revision, self._written
+        self._written = revision
+        write = partial(self._file.write, notes, revision)
+        with suppress(RevisionCompacted):
+            await self._do(write if notes or revision != written else lambda: None)  # after earlier writes
+
+    async def _do(self, call: Callable[[], T]) -> T:
+        revision, wall_ms = self._written, self._machine.wall_clock()
+
+        def call_or_erase() -> T:
+            try:
+                if self._has_failed:
+                    self._file.erase()
+                    self._file.write([Skipped(revision, wall_ms)], revision)
+                    self._has_failed = False
+                return call()
+            except (sqlite3.Error, OSError) as error:
+                if not self._has_failed:
+                    path = str(self._file.path)
+                    logger.warning(
+                        "Can't use the archive: erasing it, and fetching it from the other members",
+                        file=path,
+                        reason=str(error),
+                    )
+                self._has_failed, self.failures = True, self.failures + 1
+                with suppress(sqlite3.Error, OSError):
+                    self._file.erase()
+                raise RevisionCompacted(f"this node's archive has failed ({error}): ask another") from None
+
+        return await self._thread.do(call_or_erase)
+
+    async def write_for_ever(self) -> None:
+        while True:
+            self._is_due.clear()
+            await self.flush()
+            with suppress(TimeoutError):
+                async with asyncio.timeout(WRITE_EVERY_S):
+                    await self._is_due.wait()
+
+    async def remove_for_ever(self) -> None:
+        while True:
+            await asyncio.sleep(WRITE_EVERY_S)
+            with suppress(RevisionCompacted):
+                await self.make_room()
+
+    async def scrub_for_ever(self, interval_s: float) -> None:
+        """Find damage while the other members still have good copies."""
+        while True:
+            await asyncio.sleep(interval_s)
+            await self.scrub()
+
+    async def scrub(self) -> None:
+        after: tuple[int, int] | None = (0, 0)
+        end = self.state.span.until
+        with suppress(RevisionCompacted):
+            while after is not None and after[0] <= end:
+                after = await self._do(partial(self._file.scrub, after))
+                await asyncio.sleep(_SCRUB_PAUSE_S)
+
+    @property
+    def limit_bytes(self) -> float:
+        """It takes at most half of the disk space that is left for it and for clients' data."""
+        return min(self._max_bytes, (self._file.size_bytes + self.free_disk_bytes) / 2)
+
+    async def make_room(self) -> None:
+        """Remove what is too old. If it is too large, remove the older changes of the busiest keys, and only
+        then the oldest changes of all keys.
+        """
+        file = self._file
+        while await self._do(partial(file.expire, self._cluster_ms() - self._max_age_ms)):
+            pass
+        if file.size_bytes <= self.limit_bytes:
+            return
+        target_bytes, counts = self.limit_bytes * _KEPT_SHARE, await self._do(file.busiest)
+        while (excess := file.size_bytes - target_bytes) > 0 and counts:
+            kept = max(KEPT_VERSIONS, max(counts.values()) // 2)
+            most = [(key, count - kept) for key, count in counts.items() if count > kept]
+            removed = await self._do(partial(file.thin, most, excess))
+            left = {key: count - removed.get(key, 0) for key, count in counts.items()} if removed else {}
+            counts = {key: count for key, count in left.items() if count > KEPT_VERSIONS}
+        while (excess := file.size_bytes - target_bytes) > 0:
+            if not await self._do(partial(file.expire, float("inf"), excess)):
+                return
+
+    async def close(self) -> None:
+        await self.flush()
+        with suppress(RevisionCompacted):
+            await self._do(self._file.close)
+
+    # -- the backfill ----------------------------------------------------------------------------------------
+
+    @property
+    def state(self) -> State:
+        """As of the last write."""
+        return self._file.state
+
+    async def older(self, after: int, until: int, missing: int) -> Older | None:
+        """See ``ArchiveFile.older``."""
+        return await self._read(partial(self._file.older, after, until, missing))
+
+    async def add_older(self, older: Older | None, asked: Span) -> None:
+        """``older``: None if no member has the changes before the span ``asked``."""
+        if older is None or self._file.size_bytes >= self.limit_bytes:
+            await self._do(partial(self._file.end_backfill, asked.after))
+        else:
+            await self._do(partial(self._file.add_older, older, asked))
+
+    def note_backfill(self, *, is_stalled: bool) -> None:
+        """It has asked for a page."""
+        self._is_stalled = is_stalled
+        self._progress.set()
+        self._progress = asyncio.Event()
+
+    async def _read_when_fetched(self, call: Callable[[], T | None], deadline: float) -> T | None:
+        """Repeat a read while it gives None and the backfill gets further. Raises ``TimedOut``."""
+        has_waited = False  # NB: the members that didn't answer before may do so now
+        while True:
+            progress, span = self._progress, self.state.span
+            if (found := await self._read(call)) is not None:
+                return found
+            if span.after != self.state.span.after:
+                continue
+            if self.state.span.is_final or (self._is_stalled and has_waited):
+                return None
+            has_waited = True
+            self.is_wanted.set()
+            try:
+                async with asyncio.timeout_at(deadline):
+                    await progress.wait()
+            except TimeoutError:
+                detail = "this node is still fetching the history from the others: ask another, or wait"
+                raise TimedOut(detail, retry_after_ms=1000) from None
+
+    # -- reading ---------------------------------------------------------------------------------------------
+
+    async def _read(self, call: Callable[[], T], after: int = MAX_REVISION) -> T:
+        """``after``: all changes after this revision are needed."""
+
+        def checked() -> T:
+            if after < self.state.span.after:
+                raise RevisionCompacted(f"the changes after revision {after} are no longer kept")
+            return call()
+
+        async with self._reading:
+            await self.flush()
+            return await self._do(checked)
+
+    @property
+    def oldest_revision(self) -> int:
+        """The oldest that clients may read by its number, which compaction ends as in etcd."""
+        state = self.state
+        skipped = self._skipped if self._skipped > state.span.until else 0
+        if self._has_failed:
+            return self._store.revision
+        return max(state.span.after, skipped, state.compacted, self._compacted, self._store.restored_revision)
+
+    async def can_read(self, revision: int) -> bool:
+        """Whether it isn't before ``oldest_revision``. If it is being fetched, this waits for a while."""
+        if max(self._compacted, self._store.restored_revision) <= revision < self.oldest_revision:
+            deadline = asyncio.get_running_loop().time() + _FETCH_WAIT_S
+            with suppress(TimedOut, RevisionCompacted):
+                await self._read_when_fetched(lambda: self.state.span.after <= revision or None, deadline)
+        return revision >= self.oldest_revision
+
+    async def revision_at(self, wall_ms: int, deadline: float) -> int:
+        """The revision that has the keys as they were at a time. Also raises ``TimedOut``."""
+        revision = await self._read_when_fetched(partial(self._file.revision_at, wall_ms), deadline)
+        if revision is None:
+            span = self.state.span
+            detail = f"the history of that time is no longer kept: it begins at {as_text(span.after_wall_ms)}"
+            raise RevisionCompacted(detail, extra={"oldest": span.after})
+        return revision
+
+    async def require(self, revision: int, deadline: float) -> None:
+        """Return once it has the changes after ``revision``. Also raises ``TimedOut``."""
+        if not await self._read_when_fetched(lambda: revision >= self.state.span.after or None, deadline):
+            detail = f"the changes after revision {revision} are no longer kept"
+            raise RevisionCompacted(detail, extra={"oldest": self.state.span.after})
+
+    async def deletions(self, start: bytes, end: bytes | None, limit: int, deadline: float) -> Former:
+        """See ``ArchiveFile.deletions``. It waits for the backfill, and so also raises ``TimedOut``."""
+        await self._read_when_fetched(lambda: self.state.span.is_final or None, deadline)
+        return await self._read(partial(self._file.deletions, start, end, limit))
+
+    async def former(
+        self, start: bytes, end: bytes | None, revision: int, limit: int, *, reverse: bool = False
+    ) -> Former:
+        """The keys of a range that have changed after ``revision``: up to ``limit``, and about 1 MiB."""
+        return await self._read(
+            partial(self._file.former, start, end, revision, limit, reverse=reverse), revision
+        )
+
+    async def of_key(
+        self, key: bytes, before: int, limit: int, deadline: float
+    ) -> tuple[list[Record], Gap | None]:
+        """A key's last changes before a revision, the newest first: up to ``limit``, and about 1 MiB. Empty
+        if no more are kept. And its gap, if it has one. Also raises ``TimedOut``.
+        """
+
+        def read() -> list[Record] | None:
+            after = self.state.span.after
+            return [each for each in self._file.of_key(key, before, limit) if each.revision > after] or None
+
+        records = await self._read_when_fetched(read, deadline)
+        return records or [], await self._read(partial(self._file.gap_of, key))
+
+    async def changes(
+        self, start: bytes, end: bytes | None, after: int, *, with_previous: bool = True
+    ) -> tuple[list[Change], int]:
+        """The next changes of a range, in whole revisions, and the revision up to which they are all."""
+        for _ in range(_ATTEMPTS):  # a key may change between the read and the look at the store
+            found = await self._read(
+                partial(self._file.since, start, end, after, with_previous=with_previous), after
+            )
+            if isinstance(found, Gap):
+                raise gone(found.key, found.revision)
+            changes, until = await self._with_new_rows(*found)
+            if until > after:
+                return changes, until
+        raise RevisionCompacted(f"the changes after revision {after} are no longer in this group")
+
+    async def _with_new_rows(
+        self, found: list[tuple[Record, bytes | None]], until: int
+    ) -> tuple[list[Change], int]:
+        changes: list[Change] = []
+        for record, replaced in found:
+            revision, key = record[:2]
+            new = None if record.is_deletion else replaced or self._store.row(key)
+            if not record.is_deletion and (new is None or mod_revision_of(new) != revision):
+                return [each for each in changes if each[0] < revision], revision - 1
+            changes.append((revision, key, record.old, new))
+            if len(changes) % _STEP_CHANGES == 0:
+                await asyncio.sleep(0)
+        return changes, until
+
+    def status(self) -> dict[str, Any]:
+        """JSON types."""
+        span = self.state.span
+        return {
+            "bytes": self._file.size_bytes,
+            "after_revision": span.after,
+            "since": as_text(span.after_wall_ms) if span.after else None,
+            "fetching": not span.is_final or self._skipped > span.until,
+            "failures": self.failures,
+        }
+
+
+def gone(key: bytes, revision: int | None = None) -> RevisionCompacted:
+    """The error for a key whose old versions were removed, up to ``revision``."""
+    name = key_text(key[:200])
+    detail = f"the old versions of the key {name!r} were purged, or removed to make room"
+    return RevisionCompacted(detail, extra={} if revision is None else {"oldest": revision})

@@ -1,0 +1,94 @@
+"""Fetches the changes that a node has missed, because it is new, got a snapshot, or lost its archive. It asks
+the other members for pages of their archives, from the newest to the oldest.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Sequence
+from contextlib import suppress
+from typing import NamedTuple
+
+from msgspec import DecodeError
+from msgspec.msgpack import Decoder, encode
+
+from raftkv.archive.archive import Archive
+from raftkv.archive.records import Older
+from raftkv.base.logs import get_logger
+from raftkv.consensus.types import NodeId
+from raftkv.errors import RevisionCompacted
+
+logger = get_logger(__name__)
+
+_LOOK_S = 0.25
+_RETRY_S = 2.0
+
+Ask = Callable[[NodeId, bytes], Awaitable[bytes]]
+"""Sends a question to a member, and returns its ``answer``. Raises ``OSError``."""
+
+
+class _Question(NamedTuple):
+    cluster_id: str
+    after: int
+    until: int
+    missing: int  # see ``Span``
+
+
+_questions: Decoder[_Question] = Decoder(_Question)
+_answers: Decoder[Older | None] = Decoder(Older | None)
+
+
+async def answer(archive: Archive | None, question: bytes) -> bytes | None:
+    """None: not now. Raises ValueError if the question is invalid."""
+    if archive is None:
+        return encode(None)
+    try:
+        cluster_id, after, until, missing = _questions.decode(question)
+    except DecodeError as error:
+        raise ValueError(f"not a question for the archive: {error}") from None
+    if cluster_id != archive.state.cluster_id or not (
+        0 <= after < until < 1 << 63 and 0 <= missing < 1 << 63
+    ):
+        raise ValueError("this question isn't for this cluster")
+    with suppress(RevisionCompacted):
+        older = await archive.older(after, until, missing)
+        if older is not None or until <= archive.state.span.until:  # else this node is behind
+            return encode(older)
+    return None
+
+
+async def backfill(archive: Archive, others: Callable[[], Sequence[NodeId]], ask: Ask) -> None:
+    """Run until cancelled. ``others``: the other members."""
+    while True:
+        pause_s = _LOOK_S
+        with suppress(RevisionCompacted):
+            while not archive.state.span.is_final:
+                if not await _fetch_page(archive, others(), ask):
+                    pause_s = _RETRY_S
+                    break
+        with suppress(TimeoutError):
+            async with asyncio.timeout(pause_s):
+                await archive.is_wanted.wait()
+        archive.is_wanted.clear()
+
+
+async def _fetch_page(archive: Archive, others: Sequence[NodeId], ask: Ask) -> bool:
+    """Returns False if only members that don't answer may have it."""
+    *earlier, span = archive.state.spans
+    after = earlier[-1].until if earlier else 0
+    question = encode(_Question(archive.state.cluster_id, after, span.after, span.missing))
+    older, have_all_answered = None, True
+    for node in others:
+        try:
+            if (older := _answers.decode(await ask(node, question))) is not None:
+                break
+        except (OSError, DecodeError) as error:
+            logger.debug("Can't fetch history", peer=node, reason=str(error))
+            have_all_answered = False
+    goes_on = older is not None or have_all_answered
+    if goes_on:
+        await archive.add_older(older, span)
+    if archive.state.span.is_final:
+        logger.info("The archive has all that the other members have", **archive.status())
+    archive.note_backfill(is_stalled=not goes_on)
+    return goes_on

@@ -1,0 +1,462 @@
+"""The archive's file: an SQLite database with one row for each change. All calls block, and raise
+``sqlite3.Error`` or ``OSError``. Use it in one thread. Others may read ``state`` and ``size_bytes``.
+"""
+
+# ruff: noqa: S608 - queries are put together from constants
+
+from __future__ import annotations
+
+import sqlite3
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import closing, contextmanager
+from pathlib import Path
+from typing import Any, NamedTuple, assert_never
+from zlib import crc32
+
+import msgspec
+
+from raftkv.archive.records import (
+    Changed,
+    CompactedTo,
+    Former,
+    Founded,
+    Gap,
+    Note,
+    Older,
+    Purged,
+    Record,
+    Skipped,
+    Span,
+)
+from raftkv.kv.store.row import FIRST_KEY
+
+KEPT_VERSIONS = 10  # of each key, while other keys have more
+_VERSION = 2
+_STEP_ROWS = 5_000  # that one call visits or removes, so that writes needn't wait long
+_PAGE_BYTES = 1 << 20  # of keys and rows in one answer; a watch also gets the rest of the last revision
+_MAX_WATCHED_BYTES = 64 << 20  # of previous values in one revision: each watch would load its own copy
+_INSERTED_ROWS, _INSERTED_BYTES = 1_000, 8 << 20  # in one statement, for which SQLite copies them
+_BUSY_KEYS = 10_000
+_LAST_KEY = b"\xff" * (16 << 10)  # after any key
+_LAST_POSITION = 1 << 62  # after any change of a revision
+_COLUMNS = ", ".join([*Record._fields, "checksum"])
+
+_SCHEMA = """
+PRAGMA auto_vacuum = INCREMENTAL;
+PRAGMA locking_mode = EXCLUSIVE;
+PRAGMA journal_mode = WAL;
+PRAGMA synchronous = FULL;
+PRAGMA secure_delete = ON;
+PRAGMA journal_size_limit = 8388608;
+PRAGMA cache_size = -8192;
+CREATE TABLE IF NOT EXISTS state (json BLOB NOT NULL);
+CREATE TABLE IF NOT EXISTS changes (
+    revision INTEGER NOT NULL, key BLOB NOT NULL, is_deletion INTEGER NOT NULL, wall_ms INTEGER NOT NULL,
+    cluster_ms INTEGER NOT NULL, user TEXT NOT NULL, position INTEGER NOT NULL, checksum INTEGER NOT NULL,
+    old BLOB
+);
+CREATE UNIQUE INDEX IF NOT EXISTS by_key ON changes (key, revision);
+CREATE INDEX IF NOT EXISTS by_revision ON changes (revision, position);
+CREATE INDEX IF NOT EXISTS by_time ON changes (wall_ms, revision);
+CREATE TABLE IF NOT EXISTS gaps (
+    key BLOB PRIMARY KEY, revision INTEGER NOT NULL, is_purged INTEGER NOT NULL
+) WITHOUT ROWID;
+"""
+
+
+class State(NamedTuple):
+    """``spans``: in order; only the last one is used for reads. ``compacted``: by a client."""
+
+    version: int
+    cluster_id: str
+    spans: tuple[Span, ...] = (Span(0, 0, 0, is_final=True),)
+    compacted: int = 0
+    founded: int = 0
+
+    @property
+    def span(self) -> Span:
+        return self.spans[-1]
+
+    def with_span(self, **changes: Any) -> State:
+        return self._replace(spans=(*self.spans[:-1], self.span._replace(**changes)))
+
+
+class ArchiveFile:
+    """The file is opened when it is first used."""
+
+    def __init__(self, path: Path, cluster_id: str) -> None:
+        self.path = path
+        self.state = self._empty = State(_VERSION, cluster_id)
+        self.size_bytes = 0
+        self._connection: sqlite3.Connection | None = None
+
+    @property
+    def _sql(self) -> sqlite3.Connection:
+        if self._connection is None:
+            self.path.touch(mode=0o600)
+            self._connection = sqlite3.connect(self.path)
+            self._connection.executescript(_SCHEMA)
+            for (stored,) in self._connection.execute("SELECT json FROM state").fetchall():
+                try:
+                    self.state = msgspec.json.decode(stored, type=State)
+                except (msgspec.DecodeError, TypeError):
+                    raise sqlite3.DatabaseError("its state can't be read") from None
+            if self.state[:2] != self._empty[:2]:
+                raise sqlite3.DatabaseError("it is of another cluster or release")
+        return self._connection
+
+    def close(self) -> None:
+        connection, self._connection = self._connection, None
+        if connection is not None:
+            connection.close()
+
+    def erase(self) -> None:
+        """Begin anew, without any file. Only the revision of the last compaction is kept."""
+        self.close()
+        self.state, self.size_bytes = self._empty._replace(compacted=self.state.compacted), 0
+        for suffix in ("-wal", ""):
+            self.path.with_name(self.path.name + suffix).unlink(missing_ok=True)
+
+    @contextmanager
+    def _changing(self) -> Iterator[None]:
+        """One transaction, which includes ``state``."""
+        with self._sql as sql:
+            yield
+            sql.execute("DELETE FROM state")
+            sql.execute("INSERT INTO state VALUES (?)", (msgspec.json.encode(self.state),))
+        if self._one("PRAGMA freelist_count"):
+            sql.executescript("PRAGMA incremental_vacuum")  # NB: ``execute`` would free only one page
+        self.size_bytes = self._one("PRAGMA page_count") * self._one("PRAGMA page_size")
+
+    def _one(self, query: str, *values: object) -> Any:
+        """The first value of the first row; None if there is none."""
+        rows = self._sql.execute(query, values).fetchall()
+        return rows[0][0] if rows else None
+
+    # -- adding ----------------------------------------------------------------------------------------------
+
+    def write(self, notes: Sequence[Note], revision: int) -> None:
+        """``revision``: of the store after the ``notes``. What was written before a restart is ignored."""
+        with self._changing():
+            rows: list[tuple[Any, ...]] = []
+            for note in notes:
+                if isinstance(note, Changed):
+                    changes, until, stamp = note.changes, self.state.span.until, note[1:]
+                    rows += [
+                        (at, key, old, new is None, *stamp, position)
+                        for position, (at, key, old, new) in enumerate(changes)
+                        if at > until and key >= FIRST_KEY
+                    ]
+                    continue
+                self._insert(rows, rows[-1][0] if rows else 0)
+                rows = []
+                self._take(note)
+            self._insert(rows, revision)
+        if any(isinstance(note, Purged) for note in notes):
+            self._empty_journal()
+
+    def _insert(self, rows: Sequence[tuple[Any, ...]], until: int) -> None:
+        """NB: not ``executemany``, which waits for the interpreter's lock after each row."""
+        most = min(_INSERTED_ROWS, self._sql.getlimit(sqlite3.SQLITE_LIMIT_VARIABLE_NUMBER) // 9)
+        start = 0
+        while some := rows[start : start + most]:
+            while len(some) > 1 and sum([len(row[2] or b"") for row in some]) > _INSERTED_BYTES:
+                some = some[: len(some) // 2]
+            start += len(some)
+            places = ",".join(["(?,?,?,?,?,?,?,?,?)"] * len(some))
+            query = f"INSERT OR IGNORE INTO changes ({_COLUMNS}) VALUES {places}"
+            self._sql.execute(query, [value for row in some for value in (*row, _checksum(row[1], row[2]))])
+        self.state = self.state.with_span(until=max(until, self.state.span.until))
+
+    def _take(self, note: Skipped | Founded | CompactedTo | Purged) -> None:
+        state = self.state
+        match note:
+            case Skipped(revision, wall_ms):
+                if revision > state.span.until:
+                    self.state = state._replace(
+                        spans=(*state.spans, Span(revision, wall_ms, revision, False))
+                    )
+            case Founded(revision, wall_ms):
+                if revision > state.founded:
+                    self._remove_until(revision, wall_ms)
+                    self.state = self.state._replace(founded=revision)
+            case CompactedTo(revision):
+                self.state = state._replace(compacted=max(revision, state.compacted))
+            case Purged(key, revision):
+                # NB: while changes are missing, the last one of the key may be among them.
+                last = self._one(
+                    "SELECT max(revision) FROM changes WHERE key = ? AND revision <= ?", key, revision
+                )
+                missing = 0 if state.span.is_final else min(revision, state.span.after)
+                self._add_gap(Gap(key, max(last or 0, missing), is_purged=True))
+            case _:
+                assert_never(note)
+
+    def _add_gap(self, gap: Gap) -> None:
+        """Of a purged key, the time and the user of its last change stay: they date its current state."""
+        removed = gap.revision - bool(gap.is_purged)
+        self._sql.execute("DELETE FROM changes WHERE key = ? AND revision <= ?", (gap.key, removed))
+        erase = "UPDATE changes SET old = NULL, checksum = ? WHERE key = ? AND revision = ?"
+        self._sql.execute(erase, (_checksum(gap.key, None), *gap[:2]))
+        self._sql.execute(
+            "INSERT INTO gaps VALUES (?, ?, ?) ON CONFLICT (key) DO UPDATE SET "
+            "revision = max(revision, excluded.revision), is_purged = is_purged OR excluded.is_purged",
+            gap,
+        )
+
+    def _empty_journal(self) -> None:
+        """So that no file has what was purged."""
+        self._one("PRAGMA wal_checkpoint(TRUNCATE)")
+
+    # -- for and from other members --------------------------------------------------------------------------
+
+    def older(self, after: int, until: int, missing: int) -> Older | None:
+        """A page of the last changes after ``after``, up to ``until``. None: it has none of them.
+        ``missing``: of the span that begins at ``until``.
+        """
+        span = next((each for each in self.state.spans if each.after < until <= each.until), None)
+        if span is None:
+            return None
+        records: list[Record] = []
+        size_bytes, left, begins = 0, 0, (span.after, span.after_wall_ms)
+        if after > span.after:
+            last = "SELECT wall_ms FROM changes WHERE revision <= ? ORDER BY revision DESC LIMIT 1"
+            begins = after, max(span.after_wall_ms, self._one(last, after) or 0)
+        query = (
+            f"SELECT {_COLUMNS} FROM changes WHERE revision > ? AND (revision, position) < (?, ?) "
+            "ORDER BY revision DESC, position DESC"
+        )
+        for record in self._records(query, begins[0], until, missing or _LAST_POSITION):
+            if size_bytes >= _PAGE_BYTES or len(records) >= _STEP_ROWS:
+                left = records[-1].position if record.revision == records[-1].revision else 0
+                begins = record.revision, record.wall_ms
+                break
+            records.append(record)
+            size_bytes += len(record.key) + len(record.old or b"")
+        found = self._sql.execute(
+            "SELECT * FROM gaps WHERE is_purged OR revision > ?", (begins[0] - bool(left),)
+        )
+        gaps = [
+            Gap(key, at if is_purged else min(at, until), bool(is_purged)) for key, at, is_purged in found
+        ]
+        return Older(*begins, records[::-1], gaps, self.state.compacted, left)
+
+    def add_older(self, older: Older, asked: Span) -> None:
+        """Add another member's answer, unless the span no longer begins as ``asked`` did."""
+        *earlier, span = self.state.spans
+        if (span.after, span.missing) != (asked.after, asked.missing) or span.is_final:
+            return
+        with self._changing():
+            self._insert(older.records, 0)
+            own = self._sql.execute("SELECT * FROM gaps WHERE revision >= ?", (older.after,)).fetchall()
+            for gap in (*older.gaps, *own):
+                self._add_gap(Gap(*gap))
+            span = span._replace(after=older.after, after_wall_ms=older.after_wall_ms, missing=older.missing)
+            if earlier and earlier[-1].until >= span.after:
+                span = earlier.pop()._replace(until=span.until)
+                if span.after == older.after:  # a new member only knows that this was before it began
+                    span = span._replace(after_wall_ms=min(span.after_wall_ms, older.after_wall_ms))
+            self.state = self.state._replace(
+                spans=(*earlier, span), compacted=max(older.compacted, self.state.compacted)
+            )
+        if any(gap.is_purged for gap in older.gaps):
+            self._empty_journal()
+
+    def end_backfill(self, until: int) -> None:
+        """No member has the changes up to ``until``. Earlier ones can't be read without them, and may have
+        been purged meanwhile. So they are erased.
+        """
+        if self.state.span.after == until:
+            with self._changing():
+                self._sql.execute("DELETE FROM changes WHERE revision <= ?", (until,))
+                self.state = self.state._replace(spans=(self.state.span._replace(is_final=True),))
+            self._empty_journal()
+
+    # -- removing: each call does a limited part -------------------------------------------------------------
+
+    def expire(self, before_cluster_ms: float, step_bytes: float = float("inf")) -> bool:
+        """Remove the oldest changes, if they are from before that time. Returns whether there were any."""
+        query = (
+            "SELECT revision, position, wall_ms, cluster_ms, length(old) FROM changes "
+            "ORDER BY revision, position LIMIT ?"
+        )
+        last, size_bytes = None, 0
+        with closing(self._sql.execute(query, (_STEP_ROWS,))) as rows:
+            for revision, position, wall_ms, cluster_ms, length in rows:
+                if cluster_ms >= before_cluster_ms or size_bytes >= step_bytes:
+                    break
+                last, size_bytes = (revision, wall_ms, position), size_bytes + (length or 0) + 100
+        if last is not None:
+            with self._changing():
+                self._remove_until(*last)
+        return last is not None
+
+    def _remove_until(self, revision: int, wall_ms: int, position: int = _LAST_POSITION) -> None:
+        """What is left of ``revision`` is before the spans, and so is never read."""
+        self._sql.execute("DELETE FROM changes WHERE (revision, position) <= (?, ?)", (revision, position))
+        self._sql.execute("DELETE FROM gaps WHERE revision <= ?", (revision,))
+        *earlier, last = self.state.spans
+        self.state = self.state._replace(
+            spans=tuple(
+                Span(revision, wall_ms, max(revision, each.until), True) if each.after <= revision else each
+                for each in (*(each for each in earlier if each.until > revision), last)
+            )
+        )
+
+    def busiest(self) -> dict[bytes, int]:
+        """The numbers of changes of the keys that have the most, if those are more than ``KEPT_VERSIONS``."""
+        query = "SELECT key, count(*) AS n FROM changes GROUP BY key HAVING n > ? ORDER BY n DESC LIMIT ?"
+        return dict(self._sql.execute(query, (KEPT_VERSIONS, _BUSY_KEYS)))
+
+    def thin(self, most: Iterable[tuple[bytes, int]], step_bytes: float) -> dict[bytes, int]:
+        """Remove up to so many of the oldest changes of these keys. Returns how many of each were removed."""
+        removed: dict[bytes, int] = {}
+        rows = size_bytes = 0
+        query = "SELECT revision, length(old) FROM changes WHERE key = ? ORDER BY revision LIMIT ?"
+        with self._changing():
+            for key, count in most:
+                last = 0
+                for revision, length in self._sql.execute(query, (key, min(count, _STEP_ROWS))).fetchall():
+                    if rows >= _STEP_ROWS or size_bytes >= step_bytes:
+                        break
+                    last, rows, size_bytes = revision, rows + 1, size_bytes + (length or 0) + 100
+                    removed[key] = removed.get(key, 0) + 1
+                if not last:
+                    break
+                self._add_gap(Gap(key, last, is_purged=False))
+        return removed
+
+    # -- reading ---------------------------------------------------------------------------------------------
+
+    def _records(self, query: str, *values: object) -> Iterator[Record]:
+        with closing(self._sql.execute(query, values)) as rows:
+            yield from map(_checked, rows)
+
+    def scrub(self, after: tuple[int, int]) -> tuple[int, int] | None:
+        """Check the next changes after a revision and position. Returns where to continue, if anywhere."""
+        query = (
+            f"SELECT {_COLUMNS} FROM changes WHERE (revision, position) > (?, ?) "
+            "ORDER BY revision, position LIMIT ?"
+        )
+        checked = _within_a_page(self._records(query, *after, _STEP_ROWS))
+        return (checked[-1].revision, checked[-1].position) if checked else None
+
+    def revision_at(self, wall_ms: int) -> int | None:
+        """The revision of the last change up to that time. None: it is before the span."""
+        query = "SELECT revision FROM changes WHERE wall_ms <= ? ORDER BY wall_ms DESC, revision DESC LIMIT 1"
+        found, span = self._one(query, wall_ms) or 0, self.state.span
+        return max(found, span.after) if found > span.after or wall_ms >= span.after_wall_ms else None
+
+    def of_key(self, key: bytes, before: int, limit: int) -> list[Record]:
+        """The last changes before a revision, the newest first. There are fewer if they are large."""
+        query = (
+            f"SELECT {_COLUMNS} FROM changes WHERE key = ? AND revision < ? ORDER BY revision DESC LIMIT ?"
+        )
+        return _within_a_page(self._records(query, key, before, limit))
+
+    def gap_of(self, key: bytes) -> Gap | None:
+        found = self._sql.execute("SELECT revision, is_purged FROM gaps WHERE key = ?", (key,)).fetchall()
+        return next((Gap(key, revision, bool(is_purged)) for revision, is_purged in found), None)
+
+    def former(self, start: bytes, end: bytes | None, revision: int, limit: int, *, reverse: bool) -> Former:
+        """For up to ``limit`` keys of a range. ``revision`` must be within the span."""
+        bounds, order = (start, _bound(end), revision), "DESC" if reverse else "ASC"
+        within = "key >= ? AND key < ? AND revision > ?"
+        firsts = f"SELECT key, min(revision) FROM changes INDEXED BY by_key WHERE {within} GROUP BY key"
+        one = f"SELECT {_COLUMNS} FROM changes WHERE key = ? AND revision = ?"
+        changed = self._sql.execute(f"{firsts} ORDER BY key {order} LIMIT ?", (*bounds, limit)).fetchall()
+        records = _within_a_page(record for first in changed for record in self._records(one, *first))
+        gaps = f"SELECT key FROM gaps WHERE {within} ORDER BY key {order} LIMIT ?"
+        gone = [key for (key,) in self._sql.execute(gaps, (*bounds, limit))]
+        ends = [records[-1].key] if len(records) == limit or _size_of(records) >= _PAGE_BYTES else []
+        ends += gone[limit - 1 :]
+        rest = None if not ends else max(ends) if reverse else min(ends) + b"\0"
+
+        def is_within(key: bytes) -> bool:
+            return rest is None or (key >= rest) == reverse
+
+        unknown = set(gone)
+        known = [each for each in records if is_within(each.key) and each.key not in unknown]
+        return Former(known, list(filter(is_within, gone)), rest)
+
+    def deletions(self, start: bytes, end: bytes | None, limit: int) -> Former:
+        """Of the first ``limit`` keys of a range that have changes, the last ones that are deletions."""
+        lasts = (
+            "SELECT key, max(revision) FROM changes INDEXED BY by_key "
+            "WHERE key >= ? AND key < ? AND revision > ? GROUP BY key ORDER BY key LIMIT ?"
+        )
+        one = f"SELECT {_COLUMNS} FROM changes WHERE key = ? AND revision = ? AND is_deletion"
+        changed = self._sql.execute(lasts, (start, _bound(end), self.state.span.after, limit)).fetchall()
+        records = _within_a_page(record for last in changed for record in self._records(one, *last))
+        if _size_of(records) >= _PAGE_BYTES:
+            return Former(records, [], records[-1].key + b"\0")
+        return Former(records, [], changed[-1][0] + b"\0" if len(changed) == limit else None)
+
+    def since(
+        self, start: bytes, end: bytes | None, after: int, *, with_previous: bool
+    ) -> tuple[list[tuple[Record, bytes | None]], int] | Gap:
+        """The next changes of a range, each with the row that the key's next change has replaced, and the
+        revision up to which they are all. Or a gap that is in the way. ``after`` must be within the span.
+        A revision with too many previous values counts as a gap. Without ``with_previous``, they are None.
+        """
+        bounds = start, _bound(end), after
+        query = (
+            "SELECT * FROM gaps WHERE key >= ? AND key < ? AND revision > ? ORDER BY revision DESC LIMIT 1"
+        )
+        for gap in self._sql.execute(query, bounds).fetchall():
+            return Gap(*gap)
+        query = "SELECT revision FROM changes WHERE revision > ? ORDER BY revision LIMIT 1 OFFSET ?"
+        until = self._one(query, after, _STEP_ROWS) or self.state.span.until
+        following = "FROM changes WHERE key = c.key AND revision > c.revision ORDER BY revision LIMIT 1"
+        query = (
+            f"SELECT {_COLUMNS}, (SELECT old {following}), (SELECT checksum {following}) "
+            "FROM changes AS c INDEXED BY by_revision "
+            "WHERE key >= ? AND key < ? AND revision > ? AND revision <= ? ORDER BY revision, position"
+        )
+        found: list[tuple[Record, bytes | None]] = []
+        size_bytes = previous_bytes = 0
+        with closing(self._sql.execute(query, (*bounds, until))) as rows:
+            for *columns, new, checksum in rows:
+                record = _checked(columns)
+                if checksum is not None:
+                    _checked((record.revision, record.key, new, *record[3:], checksum))
+                if size_bytes >= _PAGE_BYTES and record.revision != found[-1][0].revision:
+                    return found, record.revision - 1
+                previous_bytes += len(record.old or b"") * with_previous
+                if previous_bytes > _MAX_WATCHED_BYTES:
+                    if record.revision == after + 1:
+                        return Gap(record.key, record.revision, is_purged=False)
+                    return [each for each in found if each[0].revision < record.revision], record.revision - 1
+                found.append((record if with_previous else record._replace(old=None), new))
+                size_bytes += _size_of([record]) + len(new or b"")
+        return found, until
+
+
+def _checksum(key: bytes, old: bytes | None) -> int:
+    return crc32(old or b"", crc32(key))
+
+
+def _checked(columns: Sequence[Any]) -> Record:
+    """NB: SQLite doesn't notice damage within a value."""
+    revision, key, old, is_deletion, wall_ms, cluster_ms, user, position, checksum = columns
+    if type(key) is not bytes or not isinstance(old, bytes | None) or _checksum(key, old) != checksum:
+        raise sqlite3.DatabaseError(f"a change near revision {revision} is damaged")
+    return Record(revision, key, old, bool(is_deletion), wall_ms, cluster_ms, user, position)
+
+
+def _bound(end: bytes | None) -> bytes:
+    """NB: no key is before ``b""``, so any user who may read ``start`` may ask for that range."""
+    return _LAST_KEY if end is None else end
+
+
+def _size_of(records: Iterable[Record]) -> int:
+    return sum(len(each.key) + len(each.old or b"") for each in records)
+
+
+def _within_a_page(records: Iterator[Record]) -> list[Record]:
+    found, size_bytes = [], 0
+    for record in records:
+        found.append(record)
+        if (size_bytes := size_bytes + _size_of([record])) >= _PAGE_BYTES:
+            break
+    return found

@@ -1,0 +1,1726 @@
+"""``AsyncClient``: everything that a cluster offers to programs.
+
+The methods for everyday use are all here. ``calls`` has the groups of calls for administration, and
+``recipes`` has the objects that work in the background.
+"""
+
+from __future__ import annotations
+
+import inspect
+import os
+import secrets
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Iterable, Mapping, Sequence
+from contextlib import aclosing, closing
+from functools import partial
+from types import TracebackType
+from typing import TYPE_CHECKING, Any, Self, Unpack, cast
+
+from raftkv.base.cluster_id import SNAPSHOT_GROUP
+from raftkv.base.durations import Duration, seconds
+from raftkv.client import requests
+from raftkv.client.calls.accounts import AsyncRoles, AsyncTokens, AsyncUsers
+from raftkv.client.calls.backups import AsyncSnapshots
+from raftkv.client.calls.cluster import (
+    ClusterView,
+    Member,
+    Members,
+    NodeStatus,
+    SnapshotTaken,
+    TransferResult,
+)
+from raftkv.client.calls.history import AsyncHistory
+from raftkv.client.calls.imports import AsyncImports
+from raftkv.client.calls.leases import AsyncKeptLease
+from raftkv.client.calls.locks import AsyncElections, AsyncLocks
+from raftkv.client.calls.nodes import AsyncNodes
+from raftkv.client.calls.shards import AsyncShards
+from raftkv.client.calls.watching import AsyncWatch
+from raftkv.client.encoding import (
+    Data,
+    Key,
+    data_bytes,
+    duration_text,
+    field,
+    key_bytes,
+    key_text,
+    name_path,
+    read_field,
+    whole_number,
+)
+from raftkv.client.errors import BadAnswer
+from raftkv.client.http.availability import ConnectionState
+from raftkv.client.http.caller import Caller
+from raftkv.client.http.credentials import Credentials
+from raftkv.client.http.endpoints import DEFAULT_ENDPOINTS, Endpoints
+from raftkv.client.http.streams import StreamOptions, follow
+from raftkv.client.http.tls import File, TlsSettings
+from raftkv.client.http.transport import Transport
+from raftkv.client.operations import Increment, Operation, Txn, TxnParts, checked
+from raftkv.client.recipes.barrier import AsyncBarrier
+from raftkv.client.recipes.base import prefix_of
+from raftkv.client.recipes.cron import Cron
+from raftkv.client.recipes.leader import check_function, lead
+from raftkv.client.recipes.locks import AsyncLeadership, AsyncLock, AsyncReadWriteLock
+from raftkv.client.recipes.partition_table import PartitionTable
+from raftkv.client.recipes.partitions import AsyncPartitions
+from raftkv.client.recipes.queue import AsyncQueue
+from raftkv.client.recipes.rate_limiter import AsyncRateLimiter
+from raftkv.client.recipes.schedule import Missed, Run, RunRecord, Schedule, read_runs
+from raftkv.client.recipes.services import SERVICES, AsyncRegistration, read_instances, registration
+from raftkv.client.recipes.spare_leases import SpareLeases
+from raftkv.client.recipes.view import AsyncView
+from raftkv.client.requests import (
+    ReadOptions,
+    Reply,
+    Request,
+    flag,
+    json_bytes,
+    json_request,
+    key_range,
+    query_of,
+    read_error,
+)
+from raftkv.client.results import (
+    BatchResult,
+    DeleteResult,
+    Holder,
+    IncrementResult,
+    Instance,
+    Item,
+    LeaseInfo,
+    Listing,
+    LockInfo,
+    Page,
+    PutResult,
+    ReadResult,
+    TxnResult,
+    read,
+    read_batch,
+    read_holder,
+    read_lease,
+    read_lock_info,
+    read_page,
+    read_result,
+    read_txn,
+)
+from raftkv.client.runtime.interface import Runtime
+from raftkv.errors import BadRequest, CrossShard, KeyNotFound, NoQuorum, RaftkvError, TooCostly
+from raftkv.kv.store.locks import MAX_LIMIT
+
+DEFAULT_TIMEOUT_S = 10.0
+ENDPOINTS_VARIABLE = "RAFTKV_ENDPOINTS"
+
+_SCAN_ITEMS = 500  # a page
+_MEMBERS = "/v1/cluster/members"
+_STALL_S = 30.0
+
+
+class BaseClient:
+    """What both clients know without a request: their settings, and their cluster."""
+
+    def __init__(self, caller: Caller) -> None:
+        self._caller = caller
+
+    @property
+    def cluster_id(self) -> str:
+        """The id of the cluster, or "" before its first response. A restore or a recovery changes it."""
+        return self._caller.cluster.id
+
+    @property
+    def endpoints(self) -> tuple[str, ...]:
+        """All known endpoints, the given ones first."""
+        return self._caller.endpoints.all
+
+    @property
+    def timeout_s(self) -> float:
+        """The time limit of each call, in seconds."""
+        return self._caller.timeout_s
+
+    @property
+    def state(self) -> ConnectionState:
+        """Whether the cluster answers, according to the latest calls, including those in the background."""
+        return self._caller.availability.state
+
+    def on_state_change(
+        self, listener: Callable[[ConnectionState], object]
+    ) -> Callable[[ConnectionState], object]:
+        """Call a function whenever ``state`` changes.
+
+        It is called in the thread or task that has noticed the change, which may be the one that renews a
+        lease. So it must return quickly. Its exceptions are logged.
+
+        Args:
+            listener: A function that gets the new state.
+
+        Returns:
+            ``listener``, so that this can be a decorator.
+
+        Raises:
+            TypeError: It is a coroutine function.
+        """
+        if inspect.iscoroutinefunction(listener):
+            raise TypeError("a listener can't be a coroutine function: let it create a task instead")
+        self._caller.availability.listeners.append(listener)
+        return listener
+
+    def with_endpoints(self, endpoints: str | Sequence[str]) -> Self:
+        """Create a client with the same settings and credentials for other nodes, even of another cluster.
+
+        Args:
+            endpoints: The URLs of one or more nodes.
+
+        Returns:
+            A new client, which must be closed on its own.
+
+        Raises:
+            ValueError: An endpoint isn't a URL.
+        """
+        client = self.__reduce__()[0](endpoints=endpoints)
+        client._caller.credentials = self._caller.credentials  # they know a replaced file's former tokens
+        return client
+
+    def __repr__(self) -> str:
+        return f"{type(self).__name__}({','.join(self.endpoints)!r})"
+
+    def __reduce__(self) -> tuple[Callable[..., Self], tuple[()]]:
+        """A pickled or copied client is a new client with the same settings."""
+        caller = self._caller
+        settings: dict[str, Any] = {
+            "endpoints": caller.endpoints.given,
+            "timeout": caller.timeout_s,
+            "idempotent": caller.idempotent,
+            "learn": caller.discovery.is_on,
+            "ca": caller.tls.ca,
+            "cert": caller.tls.cert,
+            "key": caller.tls.key,
+            **caller.credentials.given,
+        }
+        return partial(type(self), **settings), ()
+
+
+class AsyncClient(BaseClient):
+    """A client for programs with asyncio. All tasks of an event loop can share it. For example::
+
+        async with AsyncClient("http://10.0.0.1:8001,http://10.0.0.2:8001") as client:
+            await client.put("greeting", "hello")
+
+    Any node accepts any request. If a node fails, the client retries at the next one until its timeout.
+    Writes carry an idempotency key, so that they are applied only once.
+
+    A call that fails raises a ``RaftkvError``, whose ``outcome`` says whether it may have been applied.
+    Besides the errors that it lists, any call can raise ``Unreachable``, ``NoQuorum`` or ``TimedOut`` if the
+    cluster is unavailable, ``Unauthenticated`` or ``PermissionDenied`` if access is denied, and
+    ``BadRequest`` if a node finds an argument invalid. An argument of the wrong type raises ``TypeError``,
+    and an invalid duration ``ValueError``.
+
+    Attributes:
+        history: The calls that read earlier versions of keys, and roll them back.
+        users: The calls that manage users.
+        roles: The calls that manage roles.
+        tokens: The calls that manage access tokens.
+        locks: The single steps of a lock. Most programs use ``lock`` instead.
+        elections: The single steps of an election. Most programs use ``campaign`` instead.
+        nodes: The calls that probe one particular node.
+        shards: The calls that manage the groups and shards of a sharded store.
+        snapshots: The calls that download snapshots.
+        imports: The steps of ``raftkv import``.
+    """
+
+    def __init__(
+        self,
+        endpoints: str | Sequence[str] | None = None,
+        *,
+        timeout: Duration = DEFAULT_TIMEOUT_S,
+        idempotent: bool = True,
+        learn: bool = True,
+        ca: File | None = None,
+        cert: File | None = None,
+        key: File | None = None,
+        token: File | None = None,
+        user: str | None = None,
+        password: str | None = None,
+    ) -> None:
+        """Create a client. It only connects when it makes its first call.
+
+        Args:
+            endpoints: The URLs of one or more nodes, as a list or separated by commas. None means those in
+                ``RAFTKV_ENDPOINTS``, or else ports 8001 to 8003 of this machine.
+            timeout: The time limit of each call in seconds, for all its attempts together. The default is 10.
+                Like every duration, it may also be a ``timedelta``, or text such as ``"500ms"`` or ``"2m"``.
+            idempotent: Whether writes get an idempotency key, so that they can be retried. Without one, a
+                write whose outcome is unknown is not retried.
+            learn: Whether to learn the URLs of the other members. Turn this off if only the given endpoints
+                can be reached, for example behind a load balancer.
+            ca: For ``https://`` endpoints, a PEM file with the CAs that sign the nodes' certificates. ""
+                means the system's CAs, and None means the file in ``RAFTKV_CA``.
+            cert: A PEM file with this client's certificate. None means the file in ``RAFTKV_CERT``.
+            key: A PEM file with the private key of ``cert``. None means the file in ``RAFTKV_CERT_KEY``.
+            token: An access token as text, or a ``Path`` of a file that contains one. None means
+                ``RAFTKV_TOKEN``, or the file in ``RAFTKV_TOKEN_FILE``. All files may be replaced while the
+                client is in use.
+            user: Instead of a token, the name of a user.
+            password: The password of that user.
+
+        Raises:
+            ValueError: An endpoint or another setting is invalid.
+        """
+        if endpoints is None:
+            endpoints = os.environ.get(ENDPOINTS_VARIABLE) or DEFAULT_ENDPOINTS
+        caller = Caller(
+            *self._io(),
+            Endpoints(endpoints),
+            timeout,
+            learn=learn,
+            idempotent=idempotent,
+            tls=TlsSettings.of(ca, cert, key),
+            credentials=Credentials(token, user, password),
+        )
+        super().__init__(caller)
+        self.users, self.roles, self.tokens = AsyncUsers(caller), AsyncRoles(caller), AsyncTokens(caller)
+        self.locks, self.elections = AsyncLocks(caller), AsyncElections(caller)
+        self.history = AsyncHistory(caller)
+        self.nodes, self.shards = AsyncNodes(caller), AsyncShards(caller)
+        self.snapshots, self.imports = AsyncSnapshots(caller), AsyncImports(caller)
+        self._spares = SpareLeases()
+
+    def _io(self) -> tuple[Runtime, Transport]:
+        """They are imported here, because ``Client`` must start without asyncio and aiohttp."""
+        from raftkv.client.http.loop_transport import LoopTransport  # noqa: PLC0415
+        from raftkv.client.runtime.event_loop import EventLoopRuntime  # noqa: PLC0415
+
+        return EventLoopRuntime(), LoopTransport()
+
+    async def close(self) -> None:
+        """Close the client's connections. This may be repeated."""
+        await self._caller.close()
+
+    if not TYPE_CHECKING:  # NB: type checkers must reject "with", too
+
+        def __enter__(self, *_: object) -> None:
+            raise TypeError('use "async with AsyncClient()", or the blocking "with Client()"')
+
+        __exit__ = __enter__
+
+    async def __aenter__(self) -> Self:
+        return self
+
+    async def __aexit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        await self.close()
+
+    # -- keys and values -------------------------------------------------------------------------------------
+
+    async def get(
+        self, key: Key, *, timeout: Duration | None = None, **freshness: Unpack[ReadOptions]
+    ) -> Item | None:
+        """Read a key.
+
+        Args:
+            key: The key, as text or bytes.
+            timeout: The time limit in seconds, for all attempts together. None means the client's.
+            **freshness: ``revision``, ``at``, ``consistency``, ``max_staleness`` and ``min_revision``, as
+                described in ``ReadOptions``. By default, the read is linearizable.
+
+        Returns:
+            The key with its value and revisions, or None if it doesn't exist.
+
+        Raises:
+            RevisionCompacted: The requested ``revision`` is no longer kept.
+            FutureRevision: The requested ``revision`` doesn't exist yet.
+            TooStale: No node's data is as recent as ``max_staleness`` requires.
+            NotReached: No node has reached ``min_revision`` in time.
+            RaftkvError: The cluster was unavailable until the timeout, or it rejected the request.
+        """
+        return (await self.read(key, timeout=timeout, **freshness)).item
+
+    async def read(
+        self, key: Key, *, timeout: Duration | None = None, **freshness: Unpack[ReadOptions]
+    ) -> ReadResult:
+        """Read a key like ``get``, and also report which node responded and how recent its data is.
+
+        Args:
+            key: The key, as text or bytes.
+            timeout: The time limit in seconds, for all attempts together. None means the client's.
+            **freshness: ``revision``, ``at``, ``consistency``, ``max_staleness`` and ``min_revision``, as
+                described in ``ReadOptions``. By default, the read is linearizable.
+
+        Returns:
+            A result whose ``item`` is None if the key doesn't exist.
+
+        Raises:
+            RaftkvError: The read failed, for one of the reasons that ``get`` lists.
+        """
+        request = requests.get(key, requests.freshness(**freshness))
+        return _found(await self._caller.call(request._replace(absent_ok=True), timeout))
+
+    async def poll(
+        self, key: Key, *, since: int | None = None, wait: Duration = 30.0, timeout: Duration | None = None
+    ) -> ReadResult | None:
+        """Wait until a key is written or deleted.
+
+        Changes between two calls may be merged into one: use ``watch`` to see each of them. The call also
+        returns if a change can't be ruled out, which happens after a compaction, and when the key's shard has
+        moved.
+
+        Args:
+            key: The key, as text or bytes.
+            since: Only changes after this revision count. To continue, pass the ``revision`` of the previous
+                result. None means changes from now on.
+            wait: How long to wait for a change, in seconds.
+            timeout: How long to keep trying after ``wait`` is over, in seconds. None means the client's
+                timeout.
+
+        Returns:
+            The key's state after the change, or None if it didn't change within ``wait``.
+
+        Raises:
+            RevisionCompacted: ``since`` is from before the cluster was restored or recovered.
+            RaftkvError: The cluster was unavailable until the timeout, or it rejected the request.
+        """
+        runtime = self._caller.runtime
+        deadline = runtime.time() + seconds(wait)
+        while True:
+            # Without a revision, a change between two attempts would be missed. So first only ask for that.
+            wait_s = 0.0 if since is None else max(0.0, deadline - runtime.time())
+            request = requests.get(key, query_of(since=since))._replace(wait_s=wait_s, polls=True)
+            reply = await self._caller.call(request._replace(absent_ok=True), timeout)
+            if reply.status != 304:
+                return _found(reply)
+            if runtime.time() >= deadline:
+                return None
+            since = max(since or 0, read_result(reply.headers, None).revision)
+
+    async def put(
+        self,
+        key: Key,
+        value: Data,
+        *,
+        content_type: str | None = None,
+        if_revision: int | None = None,
+        if_absent: bool = False,
+        ttl: Duration | None = None,
+        lease: int | None = None,
+        idempotency_key: str | None = None,
+        timeout: Duration | None = None,
+    ) -> PutResult:
+        """Set the value of a key. When the call returns, a majority of the nodes has the value on disk.
+
+        Args:
+            key: The key, as text or bytes. It can't be empty. By default, nodes
+                accept up to 4 KiB.
+            value: The value, as bytes, or as text that is stored in UTF-8. By default, nodes accept up to 1
+                MiB.
+            content_type: A media type of up to 256 characters, which is stored with the value.
+            if_revision: Write only if this is the key's ``mod_revision``. 0 means that the key must not
+                exist.
+            if_absent: Write only if the key doesn't exist. It can't be combined with ``if_revision``.
+            ttl: Delete the key after this time, in seconds. The minimum is 0.1.
+            lease: Delete the key when the lease with this id ends. It can't be combined with ``ttl``. With
+                neither, the key stays, even if it had a lease before.
+            idempotency_key: Calls with the same key, of up to 256 ASCII characters, are applied only once
+                within an hour. None means a key that only covers the retries of this call.
+            timeout: The time limit in seconds, for all attempts together. None means the client's.
+
+        Returns:
+            The revision of the write, the key's new version, and whether the key was created.
+
+        Raises:
+            ConditionFailed: ``if_revision`` or ``if_absent`` doesn't hold.
+            NoSuchLease: The lease has ended, or never existed.
+            TooLarge: The key or the value is larger than the node allows.
+            QuotaExceeded: The store has reached its maximum size.
+            DiskFull: Too few nodes have disk space left.
+            RaftkvError: The call failed for another reason. Its ``outcome`` says whether it may have been
+                applied.
+        """
+        request = requests.put(
+            key,
+            data_bytes(value),
+            content_type=content_type,
+            if_revision=if_revision,
+            if_absent=if_absent,
+            ttl=ttl,
+            lease=lease,
+            idempotency_key=idempotency_key,
+        )
+        return read(PutResult, await self._caller.json(request, timeout))
+
+    async def delete(
+        self,
+        key: Key,
+        *,
+        if_revision: int | None = None,
+        idempotency_key: str | None = None,
+        timeout: Duration | None = None,
+    ) -> DeleteResult:
+        """Delete a key. It is not an error if the key doesn't exist.
+
+        Args:
+            key: The key, as text or bytes.
+            if_revision: Delete the key only if this is its ``mod_revision``.
+            idempotency_key: Calls with the same key, of up to 256 ASCII characters, are applied only once
+                within an hour. None means a key that only covers the retries of this call.
+            timeout: The time limit in seconds, for all attempts together. None means the client's.
+
+        Returns:
+            A result whose ``deleted`` is 1, or 0 if the key didn't exist.
+
+        Raises:
+            ConditionFailed: ``if_revision`` doesn't hold.
+            RaftkvError: The call failed for another reason. Its ``outcome`` says whether it may have been
+                applied.
+        """
+        request = requests.delete(key, if_revision=if_revision, idempotency_key=idempotency_key)
+        return read(DeleteResult, await self._caller.json(request, timeout))
+
+    async def delete_range(
+        self,
+        *,
+        prefix: Key | None = None,
+        start: Key | None = None,
+        end: Key | None = None,
+        limit: int | None = None,
+        idempotency_key: str | None = None,
+        timeout: Duration | None = None,
+    ) -> DeleteResult:
+        """Delete a range of keys atomically, in one revision.
+
+        Args:
+            prefix: Delete the keys that begin with it. "" means all keys.
+            start: Instead of ``prefix``, the first key of the range. None means from the first key on.
+            end: The key after the range, which is not deleted. None means up to the last key.
+            limit: The maximum number of keys to delete, from the start of the range. None means all of them.
+            idempotency_key: Calls with the same key, of up to 256 ASCII characters, are applied only once
+                within an hour. None means a key that only covers the retries of this call.
+            timeout: The time limit in seconds, for all attempts together. None means the client's.
+
+        Returns:
+            The number of deleted keys, and whether the limit has left ``more`` of them.
+
+        Raises:
+            BadRequest: No range was given, or both a prefix and a start or end.
+            TooCostly: The range is too large for one revision. By default, the limit is about 500,000 keys,
+                or 210,000 if they have leases or TTLs. Use ``delete_prefix`` instead.
+            CrossShard: The store is sharded, and the keys may be in different shards.
+            RaftkvError: The call failed for another reason. Its ``outcome`` says whether it may have been
+                applied.
+        """
+        if prefix is None and start is None and end is None:
+            raise BadRequest("give either prefix, or start and end")
+        keys = requests.key_range(prefix, start, end)
+        request = requests.delete_range(keys, limit=limit, idempotency_key=idempotency_key)
+        return read(DeleteResult, await self._caller.json(request, timeout))
+
+    async def delete_prefix(
+        self,
+        prefix: Key,
+        *,
+        on_page: Callable[[int], object] | None = None,
+        timeout: Duration | None = None,
+    ) -> DeleteResult:
+        """Delete any number of keys that begin with a prefix.
+
+        If ``delete_range`` can delete them, that takes one revision. If they are too many, they disappear
+        in pages of up to 1,000.
+
+        Args:
+            prefix: The prefix, as text or bytes. "" means all keys.
+            on_page: A function that is called after each page, with the number of keys that it deleted.
+            timeout: The time limit for each page, in seconds. None means the client's.
+
+        Returns:
+            The total number of deleted keys, and the revision of the last page.
+
+        Raises:
+            RaftkvError: A page failed. Earlier pages stay deleted, so repeat the call to continue.
+        """
+        keys, limit, deleted = requests.key_range(prefix), None, 0
+        while True:
+            try:
+                document = await self._caller.json(requests.delete_range(keys, limit=limit), timeout)
+            except TooCostly:
+                if limit is not None:
+                    raise
+                limit = requests.DELETED_KEYS
+                continue
+            deleted += int(document["deleted"])
+            if on_page is not None:
+                on_page(int(document["deleted"]))
+            if not document.get("more"):
+                return DeleteResult(deleted, int(document["revision"]))
+
+    async def page(
+        self,
+        *,
+        prefix: Key | None = None,
+        start: Key | None = None,
+        end: Key | None = None,
+        limit: int = 100,
+        cursor: str | None = None,
+        reverse: bool = False,
+        keys_only: bool = False,
+        delimiter: Key | None = None,
+        count: bool = False,
+        timeout: Duration | None = None,
+        **freshness: Unpack[ReadOptions],
+    ) -> Page:
+        """Read one page of a range of keys, ordered by their bytes. To read all pages, use ``scan``.
+
+        Args:
+            prefix: Read the keys that begin with it. Without a prefix, start or end, all keys are read.
+            start: Instead of ``prefix``, the first key of the range. None means from the first key on.
+            end: The key after the range, which is not included. None means up to the last key.
+            limit: The maximum number of keys, from 1 to 1,000, or 0 with ``count``. A page also ends when it
+                has about 4 MiB.
+            cursor: The ``cursor`` of the previous page of the same range. None means the first page.
+            reverse: Whether to read the keys in descending order.
+            keys_only: Whether to leave out the values.
+            delimiter: Keys that contain it after the prefix are grouped like files in folders. Only the
+                groups are returned, in ``prefixes``.
+            count: Whether to also count the keys of the whole range.
+            timeout: The time limit in seconds, for all attempts together. None means the client's.
+            **freshness: ``revision``, ``at``, ``consistency``, ``max_staleness`` and ``min_revision``, as
+                described in ``ReadOptions``. By default, the read is linearizable.
+
+        Returns:
+            The page. Its ``cursor`` is None if it is the last one.
+
+        Raises:
+            BadRequest: The range, the limit or the cursor is invalid.
+            RevisionCompacted: The revision of the first page is no longer kept. Start again without a cursor.
+            RaftkvError: The cluster was unavailable until the timeout, or it rejected the request.
+        """
+        request = requests.page(
+            requests.key_range(prefix, start, end),
+            requests.freshness(**freshness),
+            limit=limit,
+            cursor=cursor,
+            reverse=requests.flag(reverse),
+            keys_only=requests.flag(keys_only),
+            count=requests.flag(count),
+            delimiter=None if delimiter is None else key_bytes(delimiter),
+        )
+        return read_page(await self._caller.json(request, timeout))
+
+    async def scan(
+        self,
+        prefix: Key | None = None,
+        *,
+        start: Key | None = None,
+        end: Key | None = None,
+        reverse: bool = False,
+        keys_only: bool = False,
+        timeout: Duration | None = None,
+        **freshness: Unpack[ReadOptions],
+    ) -> AsyncIterator[Item]:
+        """Iterate over a range of keys, ordered by their bytes, as they were at one revision.
+
+        The keys are fetched in pages of 500 while you iterate.
+
+        Args:
+            prefix: Read the keys that begin with it. Without a prefix, start or end, all keys are read.
+            start: Instead of ``prefix``, the first key of the range. None means from the first key on.
+            end: The key after the range, which is not included. None means up to the last key.
+            reverse: Whether to read the keys in descending order.
+            keys_only: Whether to leave out the values.
+            timeout: The time limit for each page, in seconds. None means the client's.
+            **freshness: ``revision``, ``at``, ``consistency``, ``max_staleness`` and ``min_revision``, as
+                described in ``ReadOptions``. By default, the read is linearizable.
+
+        Yields:
+            Each key with its value and revisions.
+
+        Raises:
+            BadRequest: Both a prefix and a start or end were given.
+            RevisionCompacted: The iteration took so long that its revision is no longer kept.
+            RaftkvError: The cluster was unavailable until the timeout, or it rejected the request.
+        """
+        cursor: str | None = None
+        while True:
+            page = await self.page(
+                prefix=prefix,
+                start=start,
+                end=end,
+                limit=_SCAN_ITEMS,
+                cursor=cursor,
+                reverse=reverse,
+                keys_only=keys_only,
+                timeout=timeout,
+                **freshness,
+            )
+            for item in page.items:
+                yield item
+            cursor = page.cursor
+            if cursor is None:
+                return
+
+    async def increment(
+        self, key: Key, by: int = 1, *, idempotency_key: str | None = None, timeout: Duration | None = None
+    ) -> IncrementResult:
+        """Add to a counter atomically. The value is stored as a decimal integer, such as ``b"42"``.
+
+        Args:
+            key: The key, as text or bytes. If it doesn't exist, it counts as 0. Otherwise it keeps its lease
+                and its content type.
+            by: The number to add, which may be negative.
+            idempotency_key: Calls with the same key, of up to 256 ASCII characters, are applied only once
+                within an hour. None means a key that only covers the retries of this call.
+            timeout: The time limit in seconds, for all attempts together. None means the client's.
+
+        Returns:
+            The new value, and the key's new version.
+
+        Raises:
+            NotANumber: The stored value isn't a decimal integer.
+            NumberTooLarge: The sum doesn't fit into a signed integer of 64 bits.
+            RaftkvError: The call failed for another reason. Its ``outcome`` says whether it may have been
+                applied.
+        """
+        txn = Txn(then=(Increment(key, by),))
+        result = (await self.commit(txn, idempotency_key=idempotency_key, timeout=timeout)).results[0]
+        assert isinstance(result, IncrementResult)
+        return result
+
+    def txn(self) -> AsyncTxnBuilder:
+        """Begin to build a transaction. Nothing is sent until you call ``commit`` on it.
+
+        For example::
+
+            builder = client.txn().when(Value("k") == b"old").then(Put("k", b"new")).otherwise(Get("k"))
+
+        Returns:
+            A builder for an empty transaction.
+        """
+        return AsyncTxnBuilder(self)
+
+    async def commit(
+        self, txn: Txn | bytes, *, idempotency_key: str | None = None, timeout: Duration | None = None
+    ) -> TxnResult:
+        """Apply a transaction: check its conditions, and apply one of its branches in one revision.
+
+        If an operation fails, the whole transaction changes nothing.
+
+        Args:
+            txn: The transaction, or the JSON body of ``POST /v1/txn`` as bytes. By default, it can have 500
+                conditions and operations, and a size of 1.5 MiB.
+            idempotency_key: Calls with the same key, of up to 256 ASCII characters, are applied only once
+                within an hour. None means a key that only covers the retries of this call.
+            timeout: The time limit in seconds, for all attempts together. None means the client's.
+
+        Returns:
+            Whether the conditions held, and the results of the branch that was applied. It is not an error if
+            they didn't hold.
+
+        Raises:
+            TooLarge: The transaction, or what it reads, is larger than the node allows.
+            TooCostly: It needs more work than the node allows, which is about 330 small puts by default.
+            CrossShard: The store is sharded, and the keys are in different shards.
+            ResultsNotKept: It was applied, but its results were lost with the first response.
+            RaftkvError: An operation failed, for example with ``NoSuchLease``, or the whole call did. The
+                ``outcome`` says whether the transaction may have been applied.
+        """
+        body, about = (txn, None) if isinstance(txn, bytes) else (json_bytes(txn.fields()), txn.first_key)
+        request = requests.operations("/v1/txn", body, idempotency_key=idempotency_key, about=about)
+        return read_txn(await self._caller.json(request, timeout))
+
+    async def batch(
+        self,
+        operations: Iterable[Operation] | bytes,
+        *,
+        idempotency_key: str | None = None,
+        timeout: Duration | None = None,
+    ) -> BatchResult:
+        """Apply many independent operations in order, with one request.
+
+        A batch is not atomic. If an operation fails, the others are still applied.
+
+        Args:
+            operations: Up to 10,000 operations, or the JSON body of ``POST /v1/batch`` as bytes. By default,
+                the request can have 1.5 MiB.
+            idempotency_key: Calls with the same key, of up to 256 ASCII characters, are applied only once
+                within an hour. None means a key that only covers the retries of this call.
+            timeout: The time limit in seconds, for all attempts together. None means the client's.
+
+        Returns:
+            One result for each operation. The result of a failed operation is its error, which is not raised.
+
+        Raises:
+            TooLarge: The batch, or what it reads, is larger than the node allows.
+            ResultsNotKept: It was applied, but its results were lost with the first response.
+            RaftkvError: The call failed for another reason. If its ``outcome`` is unknown, some or all of the
+                operations may have been applied.
+        """
+        if not isinstance(operations, bytes):
+            operations = json_bytes({"ops": [each.document() for each in checked(operations)]})
+        request = requests.operations("/v1/batch", operations, idempotency_key=idempotency_key)
+        return read_batch(await self._caller.json(request, timeout))
+
+    async def compact(self, revision: int, *, timeout: Duration | None = None) -> int:
+        """Discard the history before a revision. Nodes also do this by themselves, after an hour by default.
+
+        Args:
+            revision: The oldest revision that remains readable.
+            timeout: The time limit in seconds, for all attempts together. None means the client's.
+
+        Returns:
+            The oldest revision that can be read now. It is higher if more was compacted before.
+
+        Raises:
+            FutureRevision: The revision doesn't exist yet.
+            RaftkvError: The call failed for another reason. Its ``outcome`` says whether it may have been
+                applied.
+        """
+        request = json_request("POST", "/v1/compact", {"revision": revision}, is_write=True)
+        return int((await self._caller.json(request, timeout))["compacted"])
+
+    # -- watches and views -----------------------------------------------------------------------------------
+
+    def watch(
+        self,
+        key: Key | None = None,
+        *,
+        prefix: Key | None = None,
+        start: Key | None = None,
+        end: Key | None = None,
+        from_revision: int | None = None,
+        previous: bool = False,
+        **options: Unpack[StreamOptions],
+    ) -> AsyncWatch:
+        """Watch a key or a range of keys. Use the result as a context manager, and iterate over it.
+
+        Each change arrives once and in order, even if nodes fail. The iteration raises ``RevisionCompacted``
+        if changes were compacted before they could be delivered. In that case, read the keys again and start
+        a new watch, or use ``view``, which does this for you.
+
+        Args:
+            key: The one key to watch.
+            prefix: Instead of ``key``, watch the keys that begin with it. "" means all keys.
+            start: Instead of ``key`` or ``prefix``, the first key of a range.
+            end: The key after that range, which is not included. None means up to the last key.
+            from_revision: The first revision whose changes are delivered. By default, nodes keep 50,000
+                changes, for up to an hour. None means the changes after the watch's block has begun.
+            previous: Whether each event also has the key as it was before the change.
+            **options: ``patience`` and ``on_moved``, as described in ``StreamOptions``. By default, it looks
+                for another node for as long as it takes.
+
+        Returns:
+            The watch, which delivers an ``Event`` for each change.
+
+        Raises:
+            BadRequest: Not exactly one of a key, a prefix and a range was given.
+        """
+        if (key is not None) + (prefix is not None) + (start is not None or end is not None) != 1:
+            raise BadRequest("watch a key, a prefix, or from start to end; all keys: prefix=''")
+        keys = key_range(prefix, start, end) if key is None else (("key", key_bytes(key)),)
+        return AsyncWatch(self._caller, (*keys, *query_of(prev=flag(previous))), from_revision, **options)
+
+    def view(self, prefix: Key, *, cache: str | os.PathLike[str] | None = None) -> AsyncView:
+        """Prepare a local copy of the keys under a prefix.
+
+        When it starts, it reads all those keys into memory, and a watch then keeps them up to date. It starts
+        with its block, or with its ``start``. A view of the blocking client also starts with its first use.
+
+        Args:
+            prefix: The prefix, as text or bytes. "" means all keys.
+            cache: A file in an existing directory, from which the view starts if the cluster is unavailable
+                until the timeout. It is replaced after each change, and only its owner can read it.
+
+        Returns:
+            A mapping of keys to items.
+        """
+        return AsyncView(self._caller.runtime, self, prefix, cache)
+
+    # -- leases ----------------------------------------------------------------------------------------------
+
+    async def grant(
+        self, ttl: Duration, *, key: Key | None = None, id: int | None = None, timeout: Duration | None = None
+    ) -> LeaseInfo:
+        """Create a lease. Keys that are attached to it are deleted when it ends.
+
+        You must renew it with ``keep_alive``. To have it renewed for you, use ``kept_lease`` instead.
+
+        Args:
+            ttl: How long it lives after each renewal, in seconds. The minimum is 0.1.
+            key: One of the keys that it is for. A sharded store requires this, and all keys of the lease must
+                then have the same ``{tag}``.
+            id: The id of the lease, from 1 to 2**52. None lets the cluster choose it.
+            timeout: The time limit in seconds, for all attempts together. None means the client's.
+
+        Returns:
+            The id and the TTL of the lease. By default, up to 750,000 keys can be attached to it.
+
+        Raises:
+            LeaseExists: A lease with this ``id`` exists already.
+            TooManyLeases: The cluster has 200,000 leases, or the user has its share of them.
+            RaftkvError: The call failed for another reason. Its ``outcome`` says whether it may have been
+                applied.
+        """
+        about = None if key is None else key_bytes(key)
+        named = {} if about is None else field("key", about)
+        document = {"ttl": duration_text(ttl)} | ({} if id is None else {"id": id}) | named
+        # NB: without an idempotency key, if the cluster chooses the id: a lost lease ends by itself.
+        request = json_request("POST", "/v1/leases", document, is_write=id is not None, about=about)
+        return read_lease(await self._caller.json(request, timeout))
+
+    async def keep_alive(self, lease: int, *, timeout: Duration | None = None) -> LeaseInfo:
+        """Renew a lease once, so that it lives for its whole TTL again.
+
+        Args:
+            lease: The id of the lease.
+            timeout: The time limit in seconds, for all attempts together. None means the client's.
+
+        Returns:
+            The id and the TTL of the lease.
+
+        Raises:
+            NoSuchLease: The lease has ended, or never existed.
+            RaftkvError: The call failed for another reason. Its ``outcome`` says whether it may have been
+                applied.
+        """
+        # NB: half of a kept lease's timeout is too late to ask another node: by then, its holder gives up.
+        request = Request("POST", f"/v1/leases/{lease}/keepalive", is_urgent=True)
+        return read_lease(await self._caller.json(request, timeout))
+
+    async def revoke(self, lease: int, *, timeout: Duration | None = None) -> DeleteResult:
+        """End a lease now, and delete the keys that are attached to it.
+
+        Args:
+            lease: The id of the lease.
+            timeout: The time limit in seconds, for all attempts together. None means the client's.
+
+        Returns:
+            The number of deleted keys, and the revision of the store afterwards.
+
+        Raises:
+            NoSuchLease: The lease has ended, or never existed.
+            RaftkvError: The call failed for another reason. Its ``outcome`` says whether it may have been
+                applied.
+        """
+        # NB: repeated without an idempotency key, it raises ``NoSuchLease`` where the first attempt ended it.
+        request = Request("DELETE", f"/v1/leases/{lease}", is_write=self._caller.idempotent)
+        return read(DeleteResult, await self._caller.json(request, timeout))
+
+    async def lease(self, lease: int, *, timeout: Duration | None = None) -> LeaseInfo:
+        """Read the state of a lease, without renewing it.
+
+        Args:
+            lease: The id of the lease.
+            timeout: The time limit in seconds, for all attempts together. None means the client's.
+
+        Returns:
+            Its TTL, its remaining time and its keys.
+
+        Raises:
+            NoSuchLease: The lease has ended, or never existed.
+            RaftkvError: The cluster was unavailable until the timeout, or it rejected the request.
+        """
+        return read_lease(await self._caller.look(f"/v1/leases/{lease}", timeout=timeout))
+
+    async def leases(self, *, timeout: Duration | None = None) -> tuple[LeaseInfo, ...]:
+        """List all leases.
+
+        Args:
+            timeout: The time limit for each page of leases, in seconds. None means the client's.
+
+        Returns:
+            The leases without their keys, ordered by id.
+
+        Raises:
+            RaftkvError: The cluster was unavailable until the timeout, or it rejected the request.
+        """
+        found: list[LeaseInfo] = []
+        after: int | None = None
+        while True:
+            document = await self._caller.look("/v1/leases", query_of(after=after), timeout)
+            found += map(read_lease, document["leases"])
+            after = document.get("after")
+            if after is None:
+                return tuple(found)
+
+    def kept_lease(
+        self, ttl: Duration, *, key: Key | None = None, survives_outages: bool = False
+    ) -> AsyncKeptLease:
+        """Prepare a lease that is renewed in the background. Use the result as a context manager.
+
+        The lease is granted when the block begins, and revoked when it ends. If it was lost in between, the
+        end of the block raises ``LeaseLost``.
+
+        Args:
+            ttl: How long the lease outlives this process, in seconds. The minimum is 0.1. It is renewed three
+                times within this time.
+            key: One of the keys that it is for, as in ``grant``. A sharded store requires this.
+            survives_outages: Whether it counts as lost only when the cluster says so, however long no node
+                responds. Don't use this if the lease must exclude other processes.
+
+        Returns:
+            The lease, which isn't granted yet.
+        """
+        return AsyncKeptLease(self._caller.runtime, self, ttl, key, survives_outages=survives_outages)
+
+    # -- locks and elections ---------------------------------------------------------------------------------
+
+    def lock(
+        self, name: str, *, ttl: Duration = 10.0, wait: Duration | None = None, value: Data | None = None
+    ) -> AsyncLock:
+        """Prepare a distributed lock. Use the result as a context manager, or call its ``acquire``.
+
+        Clients get the lock in the order in which they have asked for it. The beginning of the block raises
+        ``LockHeld`` if ``wait`` runs out, and its end raises ``LockLost`` if the lock was lost in between.
+
+        A process that was paused may believe that it still holds a lock that has expired. To be safe from
+        that, use the lock's ``held`` in transactions, and pass its ``fencing_token`` to other systems.
+
+        Args:
+            name: The name of the lock. It can't be empty or contain a NUL character.
+            ttl: If this process dies, the lock is released after this time, in seconds. The minimum is 0.1.
+                It must be longer than any call into C code that keeps the interpreter lock.
+            wait: How long to wait for the lock, in seconds. 0 means only one try, and None means no limit.
+            value: What other clients see of the holder. None means the process id and the host name.
+
+        Returns:
+            The lock, which isn't acquired yet.
+        """
+        return AsyncLock(self._caller, self, self._spares, name, ttl=ttl, wait=wait, value=value)
+
+    def semaphore(
+        self,
+        name: str,
+        limit: int,
+        *,
+        ttl: Duration = 10.0,
+        wait: Duration | None = None,
+        value: Data | None = None,
+    ) -> AsyncLock:
+        """Prepare one permit of a semaphore: a lock that up to ``limit`` clients hold together.
+
+        It is used as a ``lock``, and clients get their permits in order. Call this again for each task or
+        thread. Acquiring raises ``BadRequest`` if the semaphore is in use with another limit.
+
+        Args:
+            name: The name of the semaphore. A plain lock of this name excludes all of its holders.
+            limit: The number of permits, from 1 to 100.
+            ttl: If this process dies, its permit is freed after this time, in seconds.
+            wait: How long to wait for a permit, in seconds. 0 means only one try, and None means no limit.
+            value: What other clients see of the holder. None means the process id and the host name.
+
+        Returns:
+            The permit, which isn't acquired yet.
+
+        Raises:
+            ValueError: The limit is out of range.
+        """
+        sharing = {"limit": whole_number("limit", limit, MAX_LIMIT)}
+        return AsyncLock(
+            self._caller, self, self._spares, name, ttl=ttl, wait=wait, value=value, sharing=sharing
+        )
+
+    def read_write_lock(
+        self, name: str, *, ttl: Duration = 10.0, wait: Duration | None = None, value: Data | None = None
+    ) -> AsyncReadWriteLock:
+        """Prepare a lock for many readers or one writer.
+
+        Clients get it in order, so a writer only waits for the readers that came before it. A reader that
+        also asks to write waits for itself.
+
+        Args:
+            name: The name of the lock. A plain ``lock`` of this name is a writer.
+            ttl: If this process dies, its share is freed after this time, in seconds.
+            wait: How long to wait for the lock, in seconds. 0 means only one try, and None means no limit.
+            value: What other clients see of the holder. None means the process id and the host name.
+
+        Returns:
+            An object whose ``read`` and ``write`` return locks. Tasks and threads can share it.
+        """
+        return AsyncReadWriteLock(
+            partial(AsyncLock, self._caller, self, self._spares, name, ttl=ttl, wait=wait, value=value)
+        )
+
+    async def lock_info(self, name: str, *, timeout: Duration | None = None) -> LockInfo:
+        """Read who holds a lock, without acquiring it.
+
+        Args:
+            name: The name of the lock.
+            timeout: The time limit in seconds, for all attempts together. None means the client's.
+
+        Returns:
+            The holder, which is None if the lock is free, and the number of clients that wait.
+
+        Raises:
+            RaftkvError: The cluster was unavailable until the timeout, or it rejected the request.
+        """
+        document = await self._caller.look(name_path("/v1/locks", name), timeout=timeout)
+        return read_lock_info(document, name, "holder")
+
+    def campaign(
+        self, election: str, value: Data | None = None, *, ttl: Duration = 10.0, wait: Duration | None = None
+    ) -> AsyncLeadership:
+        """Prepare to run in an election. Use the result as a context manager, or call its ``acquire``.
+
+        The block begins when all earlier candidates have resigned or died, and this client resigns at its
+        end. The errors and the pitfalls are those of ``lock``.
+
+        Args:
+            election: The name of the election. It can't be empty or contain a NUL character.
+            value: What other clients see of the leader, such as its address. None means the process id and
+                the host name.
+            ttl: If this process dies, the next candidate takes over after this time, in seconds. The minimum
+                is 0.1.
+            wait: How long to wait for the leadership, in seconds. 0 means only one try, and None means no
+                limit.
+
+        Returns:
+            The leadership, which isn't acquired yet.
+        """
+        return AsyncLeadership(self._caller, self, self._spares, election, ttl=ttl, wait=wait, value=value)
+
+    async def leader(self, election: str, *, timeout: Duration | None = None) -> Holder | None:
+        """Read the leader of an election, without taking part in it.
+
+        Args:
+            election: The name of the election.
+            timeout: The time limit in seconds, for all attempts together. None means the client's.
+
+        Returns:
+            The leader and its value, or None if there is no leader.
+
+        Raises:
+            RaftkvError: The cluster was unavailable until the timeout, or it rejected the request.
+        """
+        document = await self._caller.look(name_path("/v1/elections", election), timeout=timeout)
+        return read_holder(document.get("leader"))
+
+    async def observe(self, election: str, **options: Unpack[StreamOptions]) -> AsyncGenerator[Holder | None]:
+        """Follow the leader of an election, without taking part in it. The iteration is endless.
+
+        Args:
+            election: The name of the election.
+            **options: ``patience`` and ``on_moved``, as described in ``StreamOptions``. By default, it looks
+                for another node for as long as it takes.
+
+        Yields:
+            The leader now, and again after each change of the leader or its value. None means that there is
+            no leader. States that last only a moment may be skipped.
+
+        Raises:
+            RaftkvError: No node accepted the request in time, at first or after a broken connection.
+        """
+        path = name_path("/v1/elections", election, "observe")
+        async with aclosing(follow(self._caller, path, has_ids=False, **options)) as groups:
+            async for group in groups:
+                for event in group.events:
+                    if "leader" in event.data:
+                        yield read_holder(event.data["leader"])
+
+    # -- services --------------------------------------------------------------------------------------------
+
+    async def services(self, *, timeout: Duration | None = None) -> Listing[str]:
+        """List the services that have at least one live instance.
+
+        Args:
+            timeout: The time limit in seconds, for all attempts together. None means the client's.
+
+        Returns:
+            The names of the services.
+
+        Raises:
+            RaftkvError: The cluster was unavailable until the timeout, or it rejected the request.
+        """
+        document = await self._caller.look(SERVICES, timeout=timeout)
+        return Listing((key_text(read_field(each, "name")) for each in document["services"]), document)
+
+    async def instances(self, service: str, *, timeout: Duration | None = None) -> Listing[Instance]:
+        """List the live instances of a service.
+
+        Args:
+            service: The name of the service.
+            timeout: The time limit in seconds, for all attempts together. None means the client's.
+
+        Returns:
+            The instances. For an unknown service, there are none.
+
+        Raises:
+            RaftkvError: The cluster was unavailable until the timeout, or it rejected the request.
+        """
+        document = await self._caller.look(name_path(SERVICES, service), timeout=timeout)
+        return read_instances(service, document)
+
+    async def follow_instances(
+        self, service: str, **options: Unpack[StreamOptions]
+    ) -> AsyncGenerator[Listing[Instance]]:
+        """Follow the live instances of a service. The iteration is endless.
+
+        Args:
+            service: The name of the service.
+            **options: ``patience`` and ``on_moved``, as described in ``StreamOptions``. By default, it looks
+                for another node for as long as it takes.
+
+        Yields:
+            All instances now, and again after each change.
+
+        Raises:
+            RaftkvError: No node accepted the request in time, at first or after a broken connection.
+        """
+        path, query = name_path(SERVICES, service), (("watch", "true"),)
+        async with aclosing(follow(self._caller, path, query, has_ids=False, **options)) as groups:
+            async for group in groups:
+                for event in group.events:
+                    if "instances" in event.data:
+                        yield read_instances(service, event.data)
+
+    def register(
+        self,
+        service: str,
+        address: str,
+        *,
+        id: str | None = None,
+        ttl: Duration = 10.0,
+        meta: Mapping[str, Any] | None = None,
+    ) -> AsyncRegistration:
+        """Prepare the registration of an instance of a service. Use the result as a context manager.
+
+        The instance is listed from the beginning of the block to its end. If its lease is lost in between, it
+        is registered again. A service can have about 2,000 instances, with 1 MiB of data together.
+
+        Args:
+            service: The name of the service. It can't be empty or contain a NUL character.
+            address: Where the instance can be reached, in any format, such as ``10.0.0.7:80``.
+            id: The id of the instance, which replaces another with the same id. None means a random one.
+            ttl: If this process dies, the instance is removed after this time, in seconds. The minimum is
+                0.1.
+            meta: Any data about the instance that can be encoded as JSON.
+
+        Returns:
+            The registration, which isn't made yet.
+        """
+        named = id or secrets.token_hex(8)
+        return AsyncRegistration(
+            self._caller, self, service, address, id=named, ttl=ttl, meta=dict(meta or {})
+        )
+
+    async def add_instance(
+        self,
+        service: str,
+        address: str,
+        *,
+        id: str | None = None,
+        meta: Any = None,
+        lease: int | None = None,
+        ttl: Duration = 10.0,
+        timeout: Duration | None = None,
+    ) -> Instance:
+        """Register an instance once. Unlike ``register``, this doesn't renew its lease.
+
+        Args:
+            service: The name of the service.
+            address: Where the instance can be reached, in any format.
+            id: The id of the instance, which replaces another with the same id. None means a random one.
+            meta: Any data about the instance that can be encoded as JSON.
+            lease: The lease with which the instance ends. None means a new one.
+            ttl: The TTL of that new lease, in seconds.
+            timeout: The time limit in seconds. None means the client's.
+
+        Returns:
+            The instance, with its lease.
+
+        Raises:
+            NoSuchLease: The lease has ended.
+        """
+        lifetime = {"ttl": duration_text(ttl)} if lease is None else {"lease": lease}
+        body = {"id": id or secrets.token_hex(8), "address": address, "meta": meta, **lifetime}
+        document = await self._caller.json(registration(service, body), timeout)
+        return read(Instance, document, service=service, address=address, meta=meta or {})
+
+    async def deregister(self, service: str, id: str, *, timeout: Duration | None = None) -> DeleteResult:
+        """Remove an instance of a service.
+
+        Args:
+            service: The name of the service.
+            id: The id of the instance.
+            timeout: The time limit in seconds, for all attempts together. None means the client's.
+
+        Returns:
+            A result whose ``deleted`` is 1, or 0 if there was no such instance.
+
+        Raises:
+            RaftkvError: The call failed for another reason. Its ``outcome`` says whether it may have been
+                applied.
+        """
+        request = Request("DELETE", name_path(SERVICES, service, id), is_write=True)
+        return read(DeleteResult, await self._caller.json(request, timeout))
+
+    # -- partitions ------------------------------------------------------------------------------------------
+
+    def partitions(
+        self,
+        name: str,
+        count: int,
+        *,
+        ttl: Duration = 10.0,
+        value: Data | None = None,
+        stall_timeout: Duration | None = None,
+    ) -> AsyncPartitions:
+        """Prepare to share some work with other processes. Use the result as a context manager.
+
+        The work is divided into numbered partitions. Each has at most one owner, and they are spread evenly
+        over the live workers. See docs/guide/partitions.md for examples.
+
+        Args:
+            name: The name of the work. It can't be empty or contain braces.
+            count: The number of partitions, from 1 to 1,024. All workers must use the same number.
+            ttl: If this process dies, others get its partitions after this time, in seconds. The minimum is
+                0.1.
+            value: What other clients see of this worker, such as its address. None means the process id and
+                the host name.
+            stall_timeout: If the body of the loop takes longer than this, in seconds, the worker loses its
+                partitions, and others get them within ``ttl``. It joins again when its loop continues. None
+                means no limit.
+
+        Returns:
+            This worker's share of the work. It joins the others when its block begins.
+
+        Raises:
+            ValueError: The name, the count or ``stall_timeout`` is invalid.
+        """
+        return AsyncPartitions(
+            self._caller.runtime, self, name, count, ttl=ttl, value=value, stall_timeout=stall_timeout
+        )
+
+    def barrier(self, name: str, parties: int, *, ttl: Duration = 10.0) -> AsyncBarrier:
+        """Prepare one party of a barrier, at which parties wait for each other, in any number of rounds.
+
+        Args:
+            name: The name of the barrier, without braces. Its keys begin with ``barriers/{NAME}/``.
+            parties: How many must arrive, from 1 to 100.
+            ttl: If this process dies, the barrier is broken after this time, in seconds.
+
+        Returns:
+            The party. For several rounds, use it as a context manager.
+
+        Raises:
+            ValueError: An argument is invalid.
+        """
+        return AsyncBarrier(self._caller.runtime, self, name, parties, ttl)
+
+    def queue(self, name: str, *, ttl: Duration = 10.0, max_attempts: int = 5) -> AsyncQueue:
+        """Prepare a queue of jobs, each of which is delivered at least once.
+
+        Args:
+            name: The name of the queue, without braces. Its keys begin with ``queues/{NAME}/``.
+            ttl: If this process dies, its jobs are delivered again after this time, in seconds.
+            max_attempts: After so many deliveries, this worker makes a job a dead letter.
+
+        Returns:
+            The queue, which tasks and threads can share. It needn't be closed.
+
+        Raises:
+            ValueError: An argument is invalid.
+        """
+        return AsyncQueue(self._caller.runtime, self, name, ttl=ttl, max_attempts=max_attempts)
+
+    def rate_limiter(self, name: str, rate: int, per: Duration = 1.0) -> AsyncRateLimiter:
+        """Prepare a limit that all processes share: ``rate`` permits in each window of ``per`` seconds.
+
+        A window begins with its first permit, and ends by the cluster's clock. So up to twice the rate may
+        be used around the end of a window.
+
+        Args:
+            name: The name of the limiter, without braces. Its keys begin with ``rate-limiters/{NAME}/``.
+            rate: The number of permits in a window.
+            per: The length of a window, in seconds. The minimum is 0.1.
+
+        Returns:
+            The limiter, which tasks and threads can share.
+
+        Raises:
+            ValueError: An argument is invalid.
+        """
+        return AsyncRateLimiter(self._caller.runtime, self, self.locks, name, rate=rate, per=per)
+
+    async def run_as_leader(
+        self,
+        name: str,
+        function: Callable[[AsyncLeadership], Awaitable[object]],
+        *,
+        ttl: Duration = 10.0,
+        value: Data | None = None,
+    ) -> None:
+        """Campaign for ever, and run ``function`` whenever this process is the leader.
+
+        If the leadership is lost, the function is cancelled. If it returns, this process resigns. Either way,
+        it campaigns again a second later, as it does during outages.
+
+        Args:
+            name: The name of the election.
+            function: ``async def work(leadership)``. Fence its writes with the leadership's ``held`` or
+                ``fencing_token``. An exception ends this call, unless it is a temporary error of raftkv.
+            ttl: If this process dies, another one takes over after this time, in seconds.
+            value: What other clients see of the leader. None means the process id and the host name.
+
+        Raises:
+            TypeError: The function doesn't take one argument.
+            RaftkvError: The cluster rejects the campaign, for example for a missing permission.
+        """
+        check_function(function, "leadership", is_blocking=False)
+        await lead(self._caller.runtime, self.campaign(name, value, ttl=ttl), function)
+
+    async def schedule(
+        self,
+        name: str,
+        cron: str,
+        function: Callable[[Run], Awaitable[object]],
+        *,
+        timezone: str = "UTC",
+        missed: Missed = "once",
+        retry: bool = False,
+        ttl: Duration = 10.0,
+    ) -> None:
+        """Run ``function`` at each instant of ``cron``, in one of the processes that call this, for ever.
+
+        Runs don't overlap: instants that pass during a run are missed. If the process loses the election
+        during a run, a coroutine is cancelled, and a blocking function finds that its run is ``lost``.
+
+        Args:
+            name: The name of the schedule, without braces. Its keys begin with ``schedules/{NAME}/``.
+            cron: Minute, hour, day, month and weekday, as for Debian's cron. With six fields, the
+                first one is the second.
+            function: It gets a ``Run``. If it raises an exception, that is logged and the run has failed.
+            timezone: Such as ``Europe/Berlin``. A time of day that a change of the clocks skips runs right
+                after the change, and one that it repeats runs once.
+            missed: What to do about instants that have passed. ``once``: run the last one. ``all``: run each.
+                ``skip``: run the last one only if it is at most a minute ago.
+            retry: Whether a run whose process died is repeated. Then each instant runs at least once, and
+                otherwise at most once.
+            ttl: If this process dies, another one takes over after this time, in seconds.
+
+        Raises:
+            ValueError: An argument is invalid.
+            TypeError: The function doesn't take one argument.
+            RaftkvError: The cluster rejects the schedule, for example for a missing permission.
+        """
+        check_function(function, "run", is_blocking=False)
+        runtime = self._caller.runtime
+        schedule = Schedule(runtime, self, name, Cron(cron, timezone), function, missed=missed, retry=retry)
+        await lead(runtime, self.campaign(schedule.election, ttl=ttl), schedule.work)
+
+    async def schedule_runs(self, name: str) -> tuple[RunRecord, ...]:
+        """List the last 100 runs of a schedule.
+
+        Args:
+            name: The name of the schedule.
+
+        Returns:
+            The runs, the newest first.
+        """
+        return await read_runs(self, name)
+
+    async def partition_table(self, name: str) -> PartitionTable:
+        """Read the workers and the owners of the partitions, without taking part in the work.
+
+        Args:
+            name: The name of the work.
+
+        Returns:
+            The table as it is now. It isn't updated later.
+
+        Raises:
+            ValueError: The name is empty or contains braces.
+            RaftkvError: The cluster was unavailable until the timeout, or it rejected the request.
+        """
+        items = self.scan(prefix_of("partitions", name))
+        return PartitionTable(name, {item.key: item async for item in items})
+
+    # -- the cluster -----------------------------------------------------------------------------------------
+
+    async def status(self, *, timeout: Duration | None = None) -> NodeStatus:
+        """Read the status of whichever node responds. To ask a particular node, use ``nodes.status``.
+
+        Args:
+            timeout: The time limit in seconds, for all attempts together. None means the client's.
+
+        Returns:
+            The status, as ``GET /v1/status`` returns it. This needs no quorum.
+
+        Raises:
+            Unreachable: No node responded in time.
+        """
+        return cast(NodeStatus, await self._caller.json(Request("GET", "/v1/status", timed=False), timeout))
+
+    async def cluster(self, *, timeout: Duration | None = None) -> ClusterView:
+        """Read the state of all members, as the node that responds sees it.
+
+        Args:
+            timeout: The time limit in seconds, for all attempts together. None means the client's.
+
+        Returns:
+            The state, as ``GET /v1/cluster`` returns it. This needs no quorum.
+
+        Raises:
+            Unreachable: No node responded in time.
+        """
+        return cast(ClusterView, await self._caller.json(Request("GET", "/v1/cluster", timed=False), timeout))
+
+    async def ready(self, *, timeout: Duration | None = None) -> str:
+        """Wait until a node can serve requests, for example while the cluster is starting.
+
+        Args:
+            timeout: How long to wait, in seconds. None means the client's timeout.
+
+        Returns:
+            The id of a node that is ready.
+
+        Raises:
+            NoQuorum: Nodes responded, but none became ready in time.
+            Unreachable: No node responded in time.
+        """
+        try:
+            ready = await self._caller.json(
+                Request("GET", "/readyz", timed=False, waits_for_start=True), timeout
+            )
+        except RaftkvError as error:
+            if error.status != NoQuorum.status:
+                raise
+            raise NoQuorum("no node is ready to serve requests") from error
+        return str(ready["node"])
+
+    async def transfer(self, to: str | None = None, *, timeout: Duration | None = None) -> TransferResult:
+        """Transfer leadership to another voter. This needs the permission ``admin``.
+
+        Args:
+            to: The id of the new leader. None means the most up-to-date follower.
+            timeout: The time limit in seconds, for all attempts together. None means the client's.
+
+        Returns:
+            The new leader and its term.
+
+        Raises:
+            NoSuccessor: That node, or every other voter, can't take over now.
+            RaftkvError: The call failed for another reason. Its ``outcome`` says whether it may have been
+                applied.
+        """
+        request = json_request(
+            "POST", "/v1/cluster/leader", {} if to is None else {"id": to}, repeatable=False
+        )
+        return read(TransferResult, await self._caller.json(request, timeout))
+
+    # -- members ---------------------------------------------------------------------------------------------
+
+    async def members(self, *, timeout: Duration | None = None) -> Members:
+        """List the members of the cluster.
+
+        Args:
+            timeout: The time limit in seconds, for all attempts together. None means the client's.
+
+        Returns:
+            The members, as the node that responds sees them.
+
+        Raises:
+            RaftkvError: The cluster was unavailable until the timeout, or it rejected the request.
+        """
+        return await self._members(Request("GET", _MEMBERS), timeout)
+
+    async def add_member(
+        self,
+        node: str,
+        address: str,
+        *,
+        promote: bool = True,
+        force: bool = False,
+        timeout: Duration | None = None,
+    ) -> Members:
+        """Add a node to the cluster. It starts as a learner, which doesn't vote.
+
+        All changes of the members need the permission ``admin``, and are safe to repeat. See
+        docs/operations/members.md for the whole procedure.
+
+        Args:
+            node: The id of the new node: 1 to 64 letters, digits, dots, underscores and hyphens.
+            address: The address of its peer port, as ``HOST:PORT``.
+            promote: Whether it becomes a voter as soon as it has caught up.
+            force: Whether to make the change even if too few voters would be reachable afterwards.
+            timeout: The time limit in seconds, for all attempts together. None means the client's.
+
+        Returns:
+            The members after the change. The call doesn't wait for the node to catch up.
+
+        Raises:
+            ChangeRefused: The change is unsafe or impossible now. The message says why.
+            RaftkvError: The call failed for another reason. Its ``outcome`` says whether it may have been
+                applied.
+        """
+        document = {"id": node, "address": address, "promote": promote, "force": force}
+        return await self._members(json_request("POST", _MEMBERS, document), timeout)
+
+    async def replace_member(
+        self, node: str, new: str, address: str, *, force: bool = False, timeout: Duration | None = None
+    ) -> Members:
+        """Replace a member. Once the new node has caught up, it becomes a voter and the old one is removed.
+
+        Args:
+            node: The id of the member that is replaced.
+            new: The id of the new node.
+            address: The address of the new node's peer port, as ``HOST:PORT``.
+            force: Whether to make the change even if too few voters would be reachable afterwards.
+            timeout: The time limit in seconds, for all attempts together. None means the client's.
+
+        Returns:
+            The members, with the new node as a learner. The call doesn't wait for it to catch up.
+
+        Raises:
+            ChangeRefused: The change is unsafe or impossible now. The message says why.
+            RaftkvError: The call failed for another reason. Its ``outcome`` says whether it may have been
+                applied.
+        """
+        document = {"id": new, "address": address, "promote": True, "replaces": node, "force": force}
+        return await self._members(json_request("POST", _MEMBERS, document), timeout)
+
+    async def promote_member(
+        self, node: str, *, force: bool = False, timeout: Duration | None = None
+    ) -> Members:
+        """Make a learner that has caught up a voter.
+
+        Args:
+            node: The id of the learner.
+            force: Whether to make the change even if too few voters would be reachable afterwards.
+            timeout: The time limit in seconds, for all attempts together. None means the client's.
+
+        Returns:
+            The members after the change.
+
+        Raises:
+            ChangeRefused: The change is unsafe or impossible now. The message says why.
+            RaftkvError: The call failed for another reason. Its ``outcome`` says whether it may have been
+                applied.
+        """
+        path = name_path(_MEMBERS, node, "promote")
+        return await self._members(Request("POST", path, query_of(force=flag(force))), timeout)
+
+    async def remove_member(
+        self, node: str, *, force: bool = False, timeout: Duration | None = None
+    ) -> Members:
+        """Remove a member from the cluster. Its process exits when it learns of this.
+
+        Args:
+            node: The id of the member.
+            force: Whether to make the change even if too few voters would be reachable afterwards.
+            timeout: The time limit in seconds, for all attempts together. None means the client's.
+
+        Returns:
+            The members after the change.
+
+        Raises:
+            ChangeRefused: The change is unsafe or impossible now. The message says why.
+            RaftkvError: The call failed for another reason. Its ``outcome`` says whether it may have been
+                applied.
+        """
+        return await self._members(
+            Request("DELETE", name_path(_MEMBERS, node), query_of(force=flag(force))), timeout
+        )
+
+    async def move_member(self, node: str, address: str, *, timeout: Duration | None = None) -> Members:
+        """Change the address at which the other nodes reach a member.
+
+        Args:
+            node: The id of the member.
+            address: The new address of its peer port, as ``HOST:PORT``.
+            timeout: The time limit in seconds, for all attempts together. None means the client's.
+
+        Returns:
+            The members after the change.
+
+        Raises:
+            ChangeRefused: The change is unsafe or impossible now. The message says why.
+            RaftkvError: The call failed for another reason. Its ``outcome`` says whether it may have been
+                applied.
+        """
+        return await self._members(
+            json_request("PUT", name_path(_MEMBERS, node), {"address": address}), timeout
+        )
+
+    async def _members(self, request: Request, timeout: Duration | None) -> Members:
+        # NB: changes have no idempotency key: repeating one that is already made succeeds.
+        document = await self._caller.json(request, timeout)
+        if "members" not in document:
+            raise BadAnswer("the response does not list the members: is this a raftkv node?")
+        return read(Members, document, members=tuple(read(Member, each) for each in document["members"]))
+
+    # -- snapshots -------------------------------------------------------------------------------------------
+
+    async def take_snapshot(self, *, timeout: Duration | None = None) -> SnapshotTaken:
+        """Make the node that responds write a snapshot to its disk. This needs the permission ``admin``.
+
+        Args:
+            timeout: The time limit in seconds, for all attempts together. None means the client's.
+
+        Returns:
+            The position of the snapshot in the log, and its size.
+
+        Raises:
+            SnapshotFailed: The node couldn't write it.
+            TimedOut: It wasn't on disk in time. The node continues to write it.
+        """
+        document = await self._caller.json(Request("POST", "/v1/snapshot", is_patient=True), timeout)
+        return read(SnapshotTaken, document, size_bytes=document.get("bytes", 0))
+
+    async def backup(self, *, timeout: Duration | None = None) -> AsyncGenerator[bytes]:
+        """Download a backup for ``raftkv restore``. This needs the permission ``admin``.
+
+        Args:
+            timeout: The time limit in seconds until the first bytes arrive. None means the client's.
+
+        Yields:
+            The pieces of the backup. Write them to a file, in this order.
+
+        Raises:
+            Unreachable: The connection broke, or was silent for 30 seconds. What you have received is not a
+                backup.
+            CrossShard: The store is sharded. Use the command ``raftkv backup``, which saves all groups.
+            RaftkvError: The cluster was unavailable until the timeout, or it rejected the request.
+        """
+        request = Request("GET", "/v1/snapshot")
+        _, response, first = await self._caller.download(request, stall_s=_STALL_S, timeout=timeout)
+        with closing(response):
+            if group := response.headers.get(SNAPSHOT_GROUP.lower()):
+                raise CrossShard(
+                    f"the store is sharded, and this backup would only contain group {group}. Use the "
+                    "command raftkv backup, which saves all groups"
+                )
+            yield first
+            async for piece in response.pieces:
+                yield piece
+
+
+class AsyncTxnBuilder(TxnParts):
+    """A transaction that is being built. Get one from ``AsyncClient.txn``."""
+
+    def __init__(self, calls: AsyncClient) -> None:
+        super().__init__()
+        self.calls = calls
+
+    async def commit(
+        self, *, idempotency_key: str | None = None, timeout: Duration | None = None
+    ) -> TxnResult:
+        """Apply the transaction, as the client's ``commit`` does.
+
+        Args:
+            idempotency_key: Calls with the same key, of up to 256 ASCII characters, are applied only once
+                within an hour. None means a key that only covers the retries of this call.
+            timeout: The time limit in seconds, for all attempts together. None means the client's.
+
+        Returns:
+            Whether the conditions held, and the results of the branch that was applied.
+
+        Raises:
+            RaftkvError: The transaction failed, for one of the reasons that the client's ``commit`` lists.
+        """
+        return await self.calls.commit(self.txn, idempotency_key=idempotency_key, timeout=timeout)
+
+
+def _found(reply: Reply) -> ReadResult:
+    """What the response to the read of a key says."""
+    if reply.status != 404:
+        return read_result(reply.headers, reply.json())
+    error = read_error(reply)
+    if not isinstance(error, KeyNotFound):
+        raise error
+    return read_result(reply.headers, None)

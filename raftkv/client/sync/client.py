@@ -1,0 +1,312 @@
+"""``Client``: ``AsyncClient`` for programs without asyncio, and for notebooks, whose event loop is in use.
+
+It runs the coroutines of ``AsyncClient`` in the caller's thread, without an event loop: their waits block,
+and they send with urllib3. Only background work, such as the renewal of a lease, has a thread of its own.
+"""
+
+from __future__ import annotations
+
+import functools
+import threading
+from collections.abc import Callable, Coroutine, Sequence
+from types import TracebackType
+from typing import Any, Concatenate, ParamSpec, Self, TypeVar
+
+from raftkv.base.durations import Duration
+from raftkv.client.async_client import AsyncClient, BaseClient
+from raftkv.client.encoding import Data
+from raftkv.client.http.tls import File
+from raftkv.client.http.transport import Transport
+from raftkv.client.recipes.leader import check_function
+from raftkv.client.recipes.locks import AsyncLeadership
+from raftkv.client.recipes.schedule import Missed, Run
+from raftkv.client.results import Holder, Instance, Listing
+from raftkv.client.runtime.interface import Runtime
+from raftkv.client.sync.blocking import (
+    KeptLease,
+    Leadership,
+    Lock,
+    Partitions,
+    ReadWriteLock,
+    Registration,
+    Steps,
+    TxnBuilder,
+    View,
+    Watch,
+)
+from raftkv.client.sync.blocking_recipes import Barrier, Queue, RateLimiter
+from raftkv.client.sync.namespaces import (
+    Elections,
+    History,
+    Imports,
+    Locks,
+    Nodes,
+    Roles,
+    Shards,
+    Snapshots,
+    Tokens,
+    Users,
+)
+from raftkv.client.sync.runner import Runner
+
+P = ParamSpec("P")
+T = TypeVar("T")
+A = TypeVar("A")
+Face = TypeVar("Face")
+
+
+def _call(
+    method: Callable[Concatenate[AsyncClient, P], Coroutine[Any, Any, T]],
+) -> Callable[Concatenate[Client, P], T]:
+    """A blocking version of ``method``."""
+
+    @functools.wraps(method)
+    def call(self: Client, /, *args: P.args, **kwargs: P.kwargs) -> T:
+        return self._runner.run(method(self._client, *args, **kwargs))
+
+    return call
+
+
+def _made(
+    method: Callable[Concatenate[AsyncClient, P], A], face: Callable[[Runner, A], Face]
+) -> Callable[Concatenate[Client, P], Face]:
+    """A version of ``method`` whose result is converted to its blocking type."""
+
+    @functools.wraps(method)
+    def make(self: Client, /, *args: P.args, **kwargs: P.kwargs) -> Face:
+        return face(self._runner, method(self._client, *args, **kwargs))
+
+    return make
+
+
+class _OnThreads(AsyncClient):
+    """An ``AsyncClient`` whose coroutines block instead of suspending."""
+
+    def __init__(
+        self, runtime: Runtime, transport: Transport, endpoints: str | Sequence[str] | None, **settings: Any
+    ) -> None:
+        self._given_io = runtime, transport
+        super().__init__(endpoints, **settings)
+
+    def _io(self) -> tuple[Runtime, Transport]:
+        return self._given_io
+
+
+class Client(BaseClient):
+    """A client whose calls block. All threads of a program can share it. For example::
+
+        with Client("http://10.0.0.1:8001,http://10.0.0.2:8001") as client:
+            client.put("greeting", "hello")
+
+    It has the same calls as ``AsyncClient``, with the same arguments and errors.
+
+    Any node accepts any request. If a node fails, the client retries at the next one until its timeout.
+    Writes carry an idempotency key, so that they are applied only once.
+
+    A call that fails raises a ``RaftkvError``, whose ``outcome`` says whether it may have been applied.
+    Besides the errors that it lists, any call can raise ``Unreachable``, ``NoQuorum`` or ``TimedOut`` if the
+    cluster is unavailable, ``Unauthenticated`` or ``PermissionDenied`` if access is denied, and
+    ``BadRequest`` if a node finds an argument invalid. An argument of the wrong type raises ``TypeError``,
+    and an invalid duration ``ValueError``.
+
+    Attributes:
+        history: The calls that read earlier versions of keys, and roll them back.
+        users: The calls that manage users.
+        roles: The calls that manage roles.
+        tokens: The calls that manage access tokens.
+        locks: The single steps of a lock. Most programs use ``lock`` instead.
+        elections: The single steps of an election. Most programs use ``campaign`` instead.
+        nodes: The calls that probe one particular node.
+        shards: The calls that manage the groups and shards of a sharded store.
+        snapshots: The calls that download snapshots.
+        imports: The steps of ``raftkv import``.
+    """
+
+    def __init__(
+        self,
+        endpoints: str | list[str] | tuple[str, ...] | None = None,
+        *,
+        timeout: Duration | None = None,
+        idempotent: bool = True,
+        learn: bool = True,
+        ca: File | None = None,
+        cert: File | None = None,
+        key: File | None = None,
+        token: File | None = None,
+        user: str | None = None,
+        password: str | None = None,
+    ) -> None:
+        """Create a client. It only connects when it makes its first call.
+
+        Args:
+            endpoints: The URLs of one or more nodes, as a list or separated by commas. None means those in
+                ``RAFTKV_ENDPOINTS``, or else ports 8001 to 8003 of this machine.
+            timeout: The time limit of each call in seconds, for all its attempts together. The default is 10.
+                Like every duration, it may also be a ``timedelta``, or text such as ``"500ms"`` or ``"2m"``.
+            idempotent: Whether writes get an idempotency key, so that they can be retried. Without one, a
+                write whose outcome is unknown is not retried.
+            learn: Whether to learn the URLs of the other members. Turn this off if only the given endpoints
+                can be reached, for example behind a load balancer.
+            ca: For ``https://`` endpoints, a PEM file with the CAs that sign the nodes' certificates. ""
+                means the system's CAs, and None means the file in ``RAFTKV_CA``.
+            cert: A PEM file with this client's certificate. None means the file in ``RAFTKV_CERT``.
+            key: A PEM file with the private key of ``cert``. None means the file in ``RAFTKV_CERT_KEY``.
+            token: An access token as text, or a ``Path`` of a file that contains one. None means
+                ``RAFTKV_TOKEN``, or the file in ``RAFTKV_TOKEN_FILE``. All files may be replaced while the
+                client is in use.
+            user: Instead of a token, the name of a user.
+            password: The password of that user.
+
+        Raises:
+            ValueError: An endpoint or another setting is invalid.
+        """
+        given: dict[str, Any] = {"ca": ca, "cert": cert, "key": key}
+        given |= {"token": token, "user": user, "password": password}
+        given |= {} if timeout is None else {"timeout": timeout}
+        runner = self._runner = Runner()
+        given |= {"idempotent": idempotent, "learn": learn}
+        self._client = _OnThreads(runner.runtime, runner.transport, endpoints, **given)
+        super().__init__(self._client._caller)
+        self.history = History(runner, self._client.history)
+        self.users = Users(runner, self._client.users)
+        self.roles = Roles(runner, self._client.roles)
+        self.tokens = Tokens(runner, self._client.tokens)
+        self.locks = Locks(runner, self._client.locks)
+        self.elections = Elections(runner, self._client.elections)
+        self.nodes = Nodes(runner, self._client.nodes)
+        self.shards = Shards(runner, self._client.shards)
+        self.snapshots = Snapshots(runner, self._client.snapshots)
+        self.imports = Imports(runner, self._client.imports)
+
+    get = _call(AsyncClient.get)
+    read = _call(AsyncClient.read)
+    poll = _call(AsyncClient.poll)
+    put = _call(AsyncClient.put)
+    delete = _call(AsyncClient.delete)
+    delete_range = _call(AsyncClient.delete_range)
+    delete_prefix = _call(AsyncClient.delete_prefix)
+    page = _call(AsyncClient.page)
+    scan = _made(AsyncClient.scan, Runner.iterate)
+    increment = _call(AsyncClient.increment)
+    txn = _made(AsyncClient.txn, TxnBuilder)
+    commit = _call(AsyncClient.commit)
+    batch = _call(AsyncClient.batch)
+    compact = _call(AsyncClient.compact)
+    grant = _call(AsyncClient.grant)
+    keep_alive = _call(AsyncClient.keep_alive)
+    revoke = _call(AsyncClient.revoke)
+    lease = _call(AsyncClient.lease)
+    leases = _call(AsyncClient.leases)
+    kept_lease = _made(AsyncClient.kept_lease, KeptLease)
+    lock = _made(AsyncClient.lock, Lock)
+    semaphore = _made(AsyncClient.semaphore, Lock)
+    read_write_lock = _made(AsyncClient.read_write_lock, ReadWriteLock)
+    lock_info = _call(AsyncClient.lock_info)
+    campaign = _made(AsyncClient.campaign, Leadership)
+    leader = _call(AsyncClient.leader)
+    observe = _made(AsyncClient.observe, Steps[Holder | None])
+    register = _made(AsyncClient.register, Registration)
+    add_instance = _call(AsyncClient.add_instance)
+    deregister = _call(AsyncClient.deregister)
+    services = _call(AsyncClient.services)
+    instances = _call(AsyncClient.instances)
+    follow_instances = _made(AsyncClient.follow_instances, Steps[Listing[Instance]])
+    partitions = _made(AsyncClient.partitions, Partitions)
+    barrier = _made(AsyncClient.barrier, Barrier)
+    queue = _made(AsyncClient.queue, Queue)
+    rate_limiter = _made(AsyncClient.rate_limiter, RateLimiter)
+    schedule_runs = _call(AsyncClient.schedule_runs)
+    partition_table = _call(AsyncClient.partition_table)
+    watch = _made(AsyncClient.watch, Watch)
+    view = _made(AsyncClient.view, View)
+    status = _call(AsyncClient.status)
+    cluster = _call(AsyncClient.cluster)
+    ready = _call(AsyncClient.ready)
+    transfer = _call(AsyncClient.transfer)
+    members = _call(AsyncClient.members)
+    add_member = _call(AsyncClient.add_member)
+    replace_member = _call(AsyncClient.replace_member)
+    promote_member = _call(AsyncClient.promote_member)
+    remove_member = _call(AsyncClient.remove_member)
+    move_member = _call(AsyncClient.move_member)
+    take_snapshot = _call(AsyncClient.take_snapshot)
+    backup = _made(AsyncClient.backup, Runner.iterate)
+
+    def run_as_leader(
+        self,
+        name: str,
+        function: Callable[[Leadership, threading.Event], object],
+        *,
+        ttl: Duration = 10.0,
+        value: Data | None = None,
+    ) -> None:
+        """Campaign for ever, and call ``function`` in this thread whenever this process is the leader.
+
+        When the function returns, this process resigns. It campaigns again a second later, as it does during
+        outages. To end this call from another thread, close the client: it then raises ``RuntimeError``.
+
+        Args:
+            name: The name of the election.
+            function: ``def work(leadership, stop)``. It must return soon after the event ``stop`` is set:
+                the leadership is lost then, or the client is closed. Fence its writes with the leadership's
+                ``held`` or ``fencing_token``. An exception ends this call, unless it is a temporary error of
+                raftkv.
+            ttl: If this process dies, another one takes over after this time, in seconds.
+            value: What other clients see of the leader. None means the process id and the host name.
+
+        Raises:
+            TypeError: The function doesn't take two arguments.
+            RaftkvError: The cluster rejects the campaign, for example for a missing permission.
+        """
+        check_function(function, "leadership", "stop", is_blocking=True)
+        runner = self._runner
+
+        async def work(leadership: AsyncLeadership) -> None:
+            async def until_lost() -> None:
+                runner.run(leadership.wait_lost())  # as a call, so that ``close`` ends it at once
+
+            stop = threading.Event()
+            runner.runtime.spawn(until_lost()).add_done_callback(lambda _: stop.set())
+            try:
+                function(Leadership(runner, leadership), stop)
+            finally:
+                await runner.runtime.sleep(0)  # ``close`` interrupts this, rather than the resignation
+
+        runner.run(self._client.run_as_leader(name, work, ttl=ttl, value=value))
+
+    def schedule(
+        self,
+        name: str,
+        cron: str,
+        function: Callable[[Run], object],
+        *,
+        timezone: str = "UTC",
+        missed: Missed = "once",
+        retry: bool = False,
+        ttl: Duration = 10.0,
+    ) -> None:
+        check_function(function, "run", is_blocking=True)
+
+        async def work(run: Run) -> None:
+            function(run)
+
+        self._runner.run(
+            self._client.schedule(name, cron, work, timezone=timezone, missed=missed, retry=retry, ttl=ttl)
+        )
+
+    schedule.__doc__ = AsyncClient.schedule.__doc__
+
+    def close(self) -> None:
+        """Close the client's connections, and end pending calls of other threads. This may be repeated.
+
+        A thread that waits for a lock leaves its queue first. This waits up to 5 seconds for that.
+        """
+        self._runner.close()
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        self.close()

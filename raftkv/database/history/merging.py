@@ -1,0 +1,116 @@
+"""Puts the groups' parts of the past together. Pure.
+
+A key's revisions only grow when it moves. So its state at a moment is the row that was replaced by its later
+change with the smallest revision, in any group; if there is none, its current row.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from operator import attrgetter
+from typing import NamedTuple
+
+from raftkv.archive.records import Record
+from raftkv.database.history.moments import Moment
+from raftkv.database.history.reading import KeyChanges, Window
+from raftkv.kv.store.row import Item, item_of, mod_revision_of
+
+_REVISION = attrgetter("revision")
+
+
+class Then(NamedTuple):
+    """A key at a moment. ``item``: None if it didn't exist, or if that version ``is_gone``."""
+
+    item: Item | None
+    is_gone: bool = False
+    change: Record | None = None  # the next one; without a moment, the last deletion
+
+
+class KeyStates(NamedTuple):
+    key: bytes
+    now: Item | None
+    then: list[Then]  # for each moment
+
+
+class Version(NamedTuple):
+    """``item``: None for a deletion. ``record``: None if the change is older than the history."""
+
+    revision: int
+    item: Item | None
+    record: Record | None
+
+
+def pinned(windows: Sequence[Window]) -> tuple[Moment, ...]:
+    """The moments of a question, with the revision of each group."""
+    first = windows[0]
+    return tuple(
+        moment
+        if moment.revision is not None
+        else Moment(
+            first.now_ms if moment.wall_ms is None else moment.wall_ms,
+            {each.cluster_id: each.revisions[at] for each in windows},
+        )
+        for at, moment in enumerate(first.moments)
+    )
+
+
+def key_states(windows: Sequence[Window], *, reverse: bool) -> tuple[list[KeyStates], bytes | None]:
+    """The keys that all windows cover, in order, and where the range continues."""
+    rest = (max if reverse else min)((each.rest for each in windows if each.rest is not None), default=None)
+    rows = {key: row for each in windows for key, row in each.rows}
+    changes: list[tuple[dict[bytes, Record], set[bytes]]] = []
+    for formers in zip(*(each.formers for each in windows), strict=True):
+        records = [record for each in formers for record in each.records]
+        records.sort(key=_REVISION, reverse=bool(windows[0].moments))  # the last one of a key counts
+        changes.append(({each.key: each for each in records}, {key for each in formers for key in each.gone}))
+    found = []
+    for key in sorted(set(rows).union(*(keys for pair in changes for keys in pair)), reverse=reverse):
+        if rest is not None and (key >= rest) != reverse:
+            break
+        now = _item(rows.get(key))
+        then = [Then(None, True) if key in gone else _then(known.get(key), now) for known, gone in changes]
+        found.append(KeyStates(key, now, then))
+    return found, rest
+
+
+def _then(change: Record | None, now: Item | None) -> Then:
+    return Then(now) if change is None else Then(_item(change.old), change=change)
+
+
+def _item(row: bytes | None) -> Item | None:
+    return None if row is None else item_of(row)
+
+
+def is_same(one: Item | None, other: Item | None) -> bool:
+    """Whether they differ at most in their revisions."""
+    if one is None or other is None:
+        return one is other
+    return (one.value, one.content_type, one.lease) == (other.value, other.content_type, other.lease)
+
+
+def versions(parts: Sequence[KeyChanges], until: int | None, limit: int) -> tuple[list[Version], int | None]:
+    """Up to ``limit`` versions of a key, the newest first, and the ``until`` of the next page, or None. They
+    end where a change is missing. ``until``: of the question; that version was on the previous page.
+    """
+    known = max((each.records[-1].revision for each in parts if each.has_more), default=0)
+    records = [record for each in parts for record in each.records if record.revision >= known]
+    records.sort(key=_REVISION, reverse=True)
+    row = next((each.row for each in parts if each.row is not None), None)
+    if until is not None:
+        if not records or records[0].revision != until:
+            return [], None  # it was removed meanwhile
+        row = records.pop(0).old
+    found: list[Version] = []
+    for record in records:
+        if len(found) == limit:
+            return found, found[-1].revision
+        if not (record.is_deletion if row is None else mod_revision_of(row) == record.revision):
+            break
+        found.append(Version(record.revision, _item(row), record))
+        row = record.old
+    else:
+        if found and (known or (row is not None and len(found) == limit)):
+            return found, found[-1].revision
+    if row is not None:
+        found.append(Version(mod_revision_of(row), item_of(row), None))
+    return found, None

@@ -1,0 +1,201 @@
+"""One group's part of a read of the past. Questions and parts also travel between groups.
+
+The current rows are read before the archive: if a key changes in between, the archive has its former row.
+"""
+
+from __future__ import annotations
+
+from typing import Annotated
+
+from msgspec import Meta, Struct
+
+from raftkv.archive.archive import Archive
+from raftkv.archive.records import Former, Gap, Record
+from raftkv.base.moments import as_text
+from raftkv.database.consistency import check_reached
+from raftkv.database.history.moments import Moment, Revision
+from raftkv.database.sharding.sharding import Sharding
+from raftkv.errors import CrossShard, RevisionCompacted
+from raftkv.kv.machine.machine import KvMachine
+from raftkv.kv.machine.shards import Holding, SeveralShards, shard_of_range
+
+MAX_KEYS = 1_000  # in a window
+_WINDOW_BYTES = 1 << 20
+_UNCHANGED = Former([], [], None)
+
+
+class WindowQuestion(Struct, frozen=True, tag="window"):
+    """Asks for about ``limit`` keys at the beginning of a range, or at its end. Without ``moments``, it asks
+    for the keys that were deleted, and ``reverse`` is ignored.
+    """
+
+    start: bytes
+    end: bytes | None
+    moments: Annotated[tuple[Moment, ...], Meta(max_length=2)]
+    limit: Annotated[int, Meta(ge=1, le=MAX_KEYS)]
+    reverse: bool = False
+    changed_only: bool = False  # keys that are the same at all moments and now may be left out
+
+
+class Window(Struct):
+    """``rows``: the current ones, of the shards in ``serving``. ``formers``: for each of the ``moments``, or
+    one with the last deletions. All of them are complete up to ``rest``, and may go beyond it.
+    """
+
+    serving: bytes  # see ``Shards``; empty without shards
+    epochs: list[int]  # for each shard, of the last move in which this group took part
+    cluster_id: str
+    now_ms: int
+    moments: list[Moment]  # without ages
+    revisions: list[int]  # of this group, at these moments
+    rows: list[tuple[bytes, bytes]]
+    formers: list[Former]
+    rest: bytes | None
+
+
+class KeyQuestion(Struct, frozen=True, tag="key"):
+    """Asks for a key's last changes up to the revision ``until``; None: up to now."""
+
+    key: bytes
+    until: Revision | None
+    limit: Annotated[int, Meta(ge=2, le=MAX_KEYS + 1)]
+
+
+class KeyChanges(Struct):
+    """``records``: the newest first. If ``has_more``, there are at least two."""
+
+    serving: bytes
+    epochs: list[int]
+    row: bytes | None
+    records: list[Record]
+    has_more: bool
+    gap: Gap | None
+    since_ms: int  # earlier changes may be missing; 0: none are
+
+
+class PastReader:
+    """Its methods raise ``RevisionCompacted`` if the history doesn't reach back, and ``TimedOut``."""
+
+    def __init__(self, machine: KvMachine, sharding: Sharding, archive: Archive | None) -> None:
+        self._machine, self._store = machine, machine.store
+        self._sharding = sharding
+        self._kept = archive
+
+    @property
+    def _archive(self) -> Archive:
+        if self._kept is None:
+            raise RevisionCompacted("this node keeps no history on disk: it runs with --archive-bytes 0")
+        return self._kept
+
+    @property
+    def _lost_ms(self) -> int:
+        table = self._sharding.table
+        return 0 if table is None else table.lost_ms
+
+    @property
+    def _epochs(self) -> list[int]:
+        shards = self._sharding.shards
+        return [] if shards is None else [each.epoch for each in shards.held]
+
+    async def window(self, question: WindowQuestion, deadline: float) -> Window:
+        """Also raises ``BadRequest``, ``FutureRevision`` and ``CrossShard`` for a moment that isn't valid."""
+        archive, store, now_ms = self._archive, self._store, self._machine.wall_clock()
+        start, end, reverse = question.start, question.end, question.reverse and bool(question.moments)
+        moments = [each.without_age(now_ms) for each in question.moments]
+        revisions = [await self._revision_of(each, start, end, deadline) for each in moments]
+        cluster_id, serving = self._sharding.identity.incarnation, self._sharding.layout.serving
+        window = Window(serving, self._epochs, cluster_id, now_ms, moments, revisions, [], [], None)
+        is_sparse = question.changed_only and not serving  # else other groups may have changed any row
+        if not is_sparse:
+            window.rows, window.rest = self._rows(start, end, question.limit, reverse=reverse)
+        formers: dict[int, Former] = {}
+        keys: set[bytes] | None = None
+        for revision in sorted(set(revisions)) or [-1]:
+            low, high = (window.rest or start, end) if reverse else (start, window.rest or end)
+            if not moments:
+                former = await archive.deletions(low, high, question.limit, deadline)
+            elif revision < store.revision:
+                former = await archive.former(low, high, revision, question.limit, reverse=reverse)
+            else:
+                former = _UNCHANGED
+            if is_sparse and keys is None:  # the earliest moment has all keys that differ
+                keys = {*(each.key for each in former.records), *former.gone}
+                window.rows = [(key, row) for key in keys if (row := store.row(key)) is not None]
+            formers[revision] = former if keys is None else _only(former, keys)
+            window.rest = former.rest or window.rest
+        window.formers = [formers[each] for each in revisions or [-1]]
+        return window
+
+    def _rows(
+        self, start: bytes, end: bytes | None, limit: int, *, reverse: bool
+    ) -> tuple[list[tuple[bytes, bytes]], bytes | None]:
+        """The first rows of a range, and where it continues."""
+        rows: list[tuple[bytes, bytes]] = []
+        hides, size_bytes = self._sharding.hides(), 0
+        for count, (key, row) in enumerate(self._store.rows(start, end, reverse=reverse)):
+            if count == limit or size_bytes >= _WINDOW_BYTES:
+                return rows, key + b"\0" * reverse
+            if hides is None or not hides(key):
+                rows.append((key, row))
+                size_bytes += len(key) + len(row)
+        return rows, None
+
+    async def _revision_of(self, moment: Moment, start: bytes, end: bytes | None, deadline: float) -> int:
+        """The revision of this group after which the changes of a range are later than ``moment``."""
+        if moment.revision is not None:
+            revision = self._own_revision(moment.revision, start, end)
+        elif moment.wall_ms is None:
+            return self._store.revision
+        elif moment.wall_ms < self._lost_ms:
+            raise self._lost()
+        elif (pinned := moment.revisions.get(self._sharding.identity.incarnation)) is None:
+            return await self._archive.revision_at(moment.wall_ms, deadline)
+        else:
+            check_reached(self._store, revision := pinned)
+        await self._archive.require(revision, deadline)
+        return revision
+
+    def _own_revision(self, revision: int, start: bytes, end: bytes | None) -> int:
+        """NB: a shard's revisions only grow when it moves, but those of its former groups grow, too."""
+        if (shards := self._sharding.shards) is not None:
+            try:
+                shard = shard_of_range(start, end) or 0
+            except SeveralShards:
+                raise CrossShard(
+                    "these keys are in different shards, whose revisions differ: give a time or an age"
+                ) from None
+            held = shards.held[shard]
+            if not shards.serving[shard]:
+                is_unconcerned = held == Holding() or 0 < held.frozen_at <= revision
+                return self._store.revision if is_unconcerned else min(revision, self._store.revision)
+            if self._lost_ms and revision < held.left_at:
+                raise self._lost()
+        check_reached(self._store, revision)
+        return revision
+
+    def _lost(self) -> RevisionCompacted:
+        return RevisionCompacted(
+            f"the history begins at {as_text(self._lost_ms)}, when a group was removed or replaced: that "
+            "group had a part of the earlier changes"
+        )
+
+    async def key_changes(self, question: KeyQuestion, deadline: float) -> KeyChanges:
+        archive, key, hides = self._archive, question.key, self._sharding.hides()
+        row = None if hides is not None and hides(key) else self._store.row(key)
+        serving = self._sharding.layout.serving
+        found = KeyChanges(serving, self._epochs, row, [], has_more=True, gap=None, since_ms=0)
+        before = (self._store.revision if question.until is None else question.until) + 1
+        size_bytes = 0
+        while found.has_more and len(found.records) < (question.limit if size_bytes < _WINDOW_BYTES else 2):
+            records, found.gap = await archive.of_key(key, before, question.limit, deadline)
+            found.records += records
+            size_bytes += sum(len(key) + len(each.old or b"") for each in records)
+            found.has_more, before = bool(records), records[-1].revision if records else 0
+        span = archive.state.span
+        found.since_ms = max(self._lost_ms, span.after_wall_ms if span.after else 0)
+        return found
+
+
+def _only(former: Former, keys: set[bytes]) -> Former:
+    records = [each for each in former.records if each.key in keys]
+    return Former(records, [key for key in former.gone if key in keys], former.rest)

@@ -1,0 +1,222 @@
+"""Idempotency keys that clients add to all of their writes automatically. They have their own space limit,
+and are released as soon as the client has the response.
+
+Such a token has the client's random id, a sequence number, and the lowest one that isn't settled:
+``client:ID:SEQ:LOW``. Writes below ``LOW`` were answered or given up. Their results are discarded, and a
+delayed copy of one of them is rejected, however late it arrives.
+
+A client that has written nothing for ``KEPT_MS`` of cluster time is forgotten, so it must not retry a write
+for longer than that. ``MAX_RETRY_MS`` leaves a margin for requests in flight.
+"""
+
+from __future__ import annotations
+
+from collections import OrderedDict
+from collections.abc import Sequence
+from typing import Any, NamedTuple
+
+import msgpack
+
+from raftkv.kv.commands.commands import MAX_SPAN, Once, OnceForClient, UserCommand, are_write_numbers
+from raftkv.kv.commands.results import Objection, Reason
+from raftkv.kv.idempotency.keys import name_in, user_of
+from raftkv.kv.idempotency.stored_result import StoredResult
+from raftkv.kv.store.fair_share import FairShares, share_used_up
+
+KEPT_MS = 600_000
+MAX_RETRY_MS = KEPT_MS // 2
+MAX_CLIENTS = 50_000
+MAX_BYTES = 32 << 20  # stored results of all clients
+_FORGOTTEN = 100  # clients at a time
+
+_HEX = frozenset("0123456789abcdef")
+_MAX_DIGITS = 15
+
+
+class ClientToken(NamedTuple):
+    client: str  # its id; in the table, its name (see ``token``)
+    seq: int
+    low: int  # every write below it is settled; 0 < low <= seq < low + MAX_SPAN
+
+
+def client_token(client: str, seq: int, low: int) -> str:
+    return f"client:{client}:{seq}:{low}"
+
+
+def parse_token(token: str) -> ClientToken | None:
+    """None if ``token`` was set by a user."""
+    if not token.startswith("client:"):
+        return None
+    match token.split(":"):
+        case [_, client, seq, low] if len(client) == 32 and _HEX.issuperset(client):
+            found = ClientToken(client, _number(seq), _number(low))
+            return found if are_write_numbers(found.seq, found.low) else None
+        case _:
+            return None
+
+
+def applied_once(key: str, fingerprint: bytes, command: UserCommand) -> Once | OnceForClient:
+    """``command``, to be applied only once for the idempotency ``key`` of a user or a client."""
+    if (by_client := parse_token(key)) is None:
+        return Once(key, fingerprint, command)
+    return OnceForClient(*by_client, fingerprint, command)
+
+
+def _number(text: str) -> int:
+    """0 if ``text`` isn't a number."""
+    return int(text) if text.isascii() and text.isdigit() and len(text) <= _MAX_DIGITS else 0
+
+
+class ClientRow(NamedTuple):
+    """A client's entry in a snapshot."""
+
+    client: str
+    used_ms: int
+    low: int
+    outcomes: tuple[tuple[int, StoredResult], ...]  # by sequence number, in the order of application
+
+
+class _Client:
+    __slots__ = ("low", "outcomes", "used_ms", "user")
+
+    def __init__(self, user: str, used_ms: int, low: int) -> None:
+        self.user = user
+        self.used_ms = used_ms
+        self.low = low
+        self.outcomes: dict[int, StoredResult] = {}
+
+
+class ClientTokens:
+    """Ordered by the time of the last write; the client that has been idle the longest is first."""
+
+    def __init__(self) -> None:
+        self._clients: OrderedDict[str, _Client] = OrderedDict()
+        self._count = FairShares()
+        self._bytes = FairShares()
+
+    def __len__(self) -> int:
+        return len(self._clients)
+
+    def named(self, user: str, token: ClientToken) -> ClientToken:
+        """What the other methods take for ``user``'s token."""
+        return ClientToken(name_in(self._clients, self._count, user, token.client), token.seq, token.low)
+
+    def get(self, token: ClientToken) -> StoredResult | None:
+        known = self._clients.get(token.client)
+        return None if known is None else known.outcomes.get(token.seq)
+
+    def look_up(self, token: ClientToken, time_ms: int) -> StoredResult | Objection | None:
+        """See ``token.Tokens``. Discards the results that ``token`` declares as settled."""
+        self._forget(time_ms)
+        known = self._clients.get(token.client)
+        if known is not None:
+            known.used_ms = time_ms
+            self._clients.move_to_end(token.client)
+            self._release(known, token.low)
+            if token.seq < known.low:
+                detail = "this copy of the write was not applied: its client has already given it up"
+                return Objection(Reason.KEY_RELEASED, detail)
+            if token.seq in known.outcomes:
+                return known.outcomes[token.seq]
+        user = user_of(token.client)
+        if self._bytes.admits(user, MAX_BYTES) and (known or self._count.admits(user, MAX_CLIENTS)):
+            return None
+        why = f": {share_used_up(user, 'space for them')}" if self._count[user] else ""
+        detail = f"too many clients are writing, or have written in the last minutes{why}; try again later"
+        return Objection(Reason.TOO_MANY_CLIENTS, detail)
+
+    def _release(self, known: _Client, low: int) -> None:
+        if low <= known.low:
+            return
+        if low - known.low <= len(known.outcomes):
+            settled = [seq for seq in range(known.low, low) if seq in known.outcomes]
+        else:
+            settled = [seq for seq in known.outcomes if seq < low]
+        for seq in settled:
+            self._bytes.add(known.user, -known.outcomes.pop(seq).size_bytes)
+        known.low = low
+
+    def add(self, token: ClientToken, outcome: StoredResult) -> None:
+        """See ``token.Tokens``. ``token`` was looked up before."""
+        self._store(self._client(token.client, outcome.time_ms, token.low), token.seq, outcome)
+
+    def _client(self, name: str, used_ms: int, low: int) -> _Client:
+        """The entry of a client. The numbers are for a new one."""
+        known = self._clients.get(name)
+        if known is None:
+            known = self._clients[name] = _Client(user_of(name), used_ms, low)
+            self._count.add(known.user, 1)
+        return known
+
+    def _store(self, client: _Client, seq: int, outcome: StoredResult) -> None:
+        if (known := client.outcomes.get(seq)) is not None:
+            self._bytes.add(client.user, -known.size_bytes)
+            outcome = known.joined(outcome)
+        client.outcomes[seq] = outcome
+        self._bytes.add(client.user, outcome.size_bytes)
+
+    def _forget(self, time_ms: int) -> None:
+        """Remove clients that have been idle for too long, a few at a time."""
+        for _ in range(_FORGOTTEN):
+            client = next(iter(self._clients.values()), None)
+            if client is None or client.used_ms + KEPT_MS > time_ms:
+                return
+            self._clients.popitem(last=False)
+            self._count.add(client.user, -1)
+            self._bytes.add(client.user, -sum(outcome.size_bytes for outcome in client.outcomes.values()))
+
+    def rows(self) -> list[ClientRow]:
+        """A copy of all entries, in order."""
+        return [
+            ClientRow(name, known.used_ms, known.low, tuple(known.outcomes.items()))
+            for name, known in self._clients.items()
+        ]
+
+    def add_row(self, row: ClientRow) -> None:
+        """Add one of ``rows``, in the same order. Raises ValueError if it is invalid."""
+        if row.client in self._clients or row.low < 1 or row.used_ms < 0:
+            raise ValueError("a client entry has invalid numbers")
+        known = self._client(row.client, row.used_ms, row.low)
+        for seq, outcome in row.outcomes:
+            if seq in known.outcomes or not row.low <= seq:
+                raise ValueError("a client entry has invalid writes")
+            self._store(known, seq, outcome)
+
+    def merge(self, row: ClientRow) -> None:
+        """Add a client's entry from another group, used now. The client may have written here, too."""
+        known = self._client(row.client, row.used_ms, row.low)
+        known.used_ms = row.used_ms
+        self._clients.move_to_end(row.client)
+        self._release(known, row.low)
+        for seq, outcome in row.outcomes:
+            if seq >= known.low:
+                self._store(known, seq, outcome)
+
+
+def pack_client(row: ClientRow) -> tuple[str, int, int, bytes]:
+    """``row`` as it is stored in a snapshot."""
+    outcomes = [value for seq, outcome in row.outcomes for value in (seq, *outcome)]
+    return row.client, row.used_ms, row.low, msgpack.packb(outcomes)
+
+
+def unpack_client(values: Sequence[Any]) -> ClientRow:
+    """The inverse of ``pack_client``. Raises ValueError."""
+    match values:
+        case [str(client), int(used_ms), int(low), bytes(packed)] if type(used_ms) is type(low) is int:
+            pass
+        case _:
+            raise ValueError("not a client entry")
+    try:
+        flat = iter(msgpack.unpackb(packed, max_array_len=4 * MAX_SPAN, max_map_len=0, max_ext_len=0))
+        rows = [_outcome(each) for each in zip(flat, flat, flat, flat, strict=True)]
+    except (ValueError, TypeError, msgpack.UnpackException) as error:
+        raise ValueError(f"a client entry can't be decoded: {error}") from None
+    return ClientRow(client, used_ms, low, tuple(rows))
+
+
+def _outcome(values: tuple[Any, ...]) -> tuple[int, StoredResult]:
+    match values:
+        case [int(seq), int(time_ms), bytes(fingerprint), bytes(result)] if type(seq) is type(time_ms) is int:
+            return seq, StoredResult(time_ms, fingerprint, result).checked()
+        case _:
+            raise ValueError("not the stored result of a write")

@@ -1,0 +1,181 @@
+"""Executes the steps that change what a group is in its store: it joins, is confirmed, follows another home
+cluster, leaves, or is replaced. Decision 48 has the design, and ``kv/commands/steps.py`` the steps.
+
+Any step may arrive late, or twice. So each one names the state that it was meant for.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from itertools import compress
+from typing import assert_never
+
+from raftkv.kv.commands import steps
+from raftkv.kv.machine.sharding.owners import TABLE_KEY, Group, Owner, Table
+from raftkv.kv.machine.shards import Affiliation, GroupStatus, Holding, Shards, Stage
+from raftkv.kv.machine.state import State
+from raftkv.kv.store.lease import MAX_OWN_ID, MIN_ID, NO_SHARD
+from raftkv.kv.store.ring import SHARDS
+from raftkv.kv.store.row import FIRST_KEY
+
+_OWNED = Holding(Stage.SERVING, 1, has_rows=True)
+
+
+def execute(state: State, home: str, step: steps.GroupStep) -> str:
+    """Returns why the step isn't possible, and has no effect; "" if it was applied. Raises ValueError if it
+    is malformed.
+    """
+    if not home and not isinstance(step, steps.Fence | steps.Confirm | steps.Leave):
+        raise ValueError("it doesn't name a home cluster")
+    match step:
+        case steps.Begin():
+            return _begin(state, home, step.group, tuple(step.urls))
+        case steps.Join():
+            joined = Affiliation(
+                step.group, step.store_id, step.group_id, home, GroupStatus.WAITING, step.first_lease
+            )
+            return _join(state, joined, step.revision)
+        case steps.TakeOver():
+            return _take_over(state, home, step.table)
+    if (shards := state.shards) is None:
+        return "this cluster isn't a group of a sharded store"
+    match step:
+        case steps.Fence():
+            _change(state, shards.affiliation._replace(status=GroupStatus.REPLACED))
+            return ""
+        case steps.Follow():
+            why = _follow(state, shards.affiliation, home, step.store_id, step.former)
+            return why or _skip_to(state, step.revision)
+        case steps.Confirm():
+            return _outdated(shards, home, step.changed_at) or _confirm(
+                state, shards, step.epochs, step.stages
+            )
+        case steps.Leave():
+            return _outdated(shards, home, step.changed_at) or _leave(state, shards)
+        case _:
+            assert_never(step)
+
+
+# -- the first step of a group -----------------------------------------------------------------------------
+
+
+def _begin(state: State, home: str, name: str, urls: tuple[str, ...]) -> str:
+    first_lease = -(-state.leases.next_id // SHARDS) * SHARDS
+    begun = Affiliation(name, home, home, home, GroupStatus.MEMBER, first_lease)
+    if state.shards is not None:
+        return _unless_repeated(state.shards, begun)
+    if why := _become_group(state, begun, _OWNED):
+        return why
+    table = Table(name, {name: Group(home, home, urls)}, [Owner(name)] * SHARDS, home, first_lease)
+    state.store.put(TABLE_KEY, table.encode(), None)
+    return ""
+
+
+def _join(state: State, joined: Affiliation, revision: int) -> str:
+    if state.shards is not None:
+        return _unless_repeated(state.shards, joined)
+    if next(state.store.rows(FIRST_KEY, None), None) is not None:
+        return "this cluster has keys: only an empty one can join"
+    return _become_group(state, joined, Holding()) or _skip_to(state, revision)
+
+
+def _skip_to(state: State, revision: int) -> str:
+    """``revision``: above all revisions, fencing tokens and lease ids that clients may remember of a group
+    that is replaced. Any other group may get its shards.
+    """
+    state.store.revision = max(state.store.revision, revision)
+    state.leases.next_id = max(state.leases.next_id, revision)
+    return ""
+
+
+def _take_over(state: State, home: str, encoded: bytes) -> str:
+    try:
+        table = Table.decode(encoded)
+        ids = (table.home, table.store_id, table.groups[table.home].id)
+        first_lease = int(table.first_lease)
+    except (LookupError, TypeError, OverflowError) as error:
+        raise ValueError(f"not a table: {error}") from None
+    if {type(each) for each in ids} != {str} or not 0 <= first_lease <= MAX_OWN_ID:
+        raise ValueError("not a table")
+    waiting = Affiliation(*ids, home, GroupStatus.WAITING, first_lease)
+    if state.shards is not None:
+        return _unless_repeated(state.shards, waiting)
+    if state.leases.page(waiting.first_lease - 1, 1):  # NB: their ids would be taken for those of any shard
+        return "clients have created leases, locks or keys with a TTL since the restore. Wait until they end"
+    if why := _become_group(state, waiting, _OWNED):
+        return why
+    state.store.put(TABLE_KEY, table._replace(version=0, accounts_version=0).encode(), None)
+    return ""
+
+
+def _unless_repeated(shards: Shards, meant: Affiliation) -> str:
+    """A step is sent again if its response was lost."""
+    now = shards.affiliation
+    is_same = (now.name, now.group_id, now.home) == (meant.name, meant.group_id, meant.home)
+    return "" if is_same else f"this is group {now.name} already"
+
+
+def _become_group(state: State, affiliation: Affiliation, held: Holding) -> str:
+    leases = state.leases
+    outermost = leases.page(MIN_ID - 1, 1) + leases.page(leases.next_id - 1, 1)
+    if any(not 0 < lease < leases.next_id for lease, _ in outermost):
+        return "clients of etcd's API have leases here, and can't use a sharded store"
+    state.shards = Shards(affiliation, [held] * SHARDS)
+    leases.first_sharded = affiliation.first_lease
+    leases.next_id = max(leases.next_id, affiliation.first_lease)
+    _change(state, affiliation)
+    return ""
+
+
+# -- later steps -------------------------------------------------------------------------------------------
+
+
+def _follow(state: State, now: Affiliation, home: str, store_id: str, former: str) -> str:
+    if (now.home, now.store_id) == (home, store_id):
+        return ""
+    if now.status is GroupStatus.REPLACED or now.home != former:
+        return "another home cluster has claimed it meanwhile"
+    _change(state, now._replace(home=home, store_id=store_id))
+    return ""
+
+
+def _outdated(shards: Shards, home: str, changed_at: int) -> str:
+    now = shards.affiliation
+    is_current = home and (now.home, now.changed_at) == (home, changed_at)
+    return "" if is_current and now.status is not GroupStatus.REPLACED else "the group has changed meanwhile"
+
+
+def _confirm(state: State, shards: Shards, epochs: Sequence[int], stages: bytes) -> str:
+    """The home cluster says what this group has from now on. See ``owners.confirmation``."""
+    if shards.is_member:
+        return "the group is confirmed already"
+    revision = state.store.revision
+    confirmed = [
+        Holding(
+            stage, epoch, revision, revision, stage is not Stage.REFUSED or old.has_rows or old.pieces > 0
+        )
+        for old, epoch, stage in zip(shards.held, epochs, map(Stage, stages), strict=True)
+    ]
+    for shard, held in enumerate(confirmed):
+        shards.put(shard, held)
+    _change(state, shards.affiliation._replace(status=GroupStatus.MEMBER))
+    for shard in (NO_SHARD, *compress(range(SHARDS), shards.serving)):
+        state.leases.resume(shard, state.time_ms)
+    return ""
+
+
+def _leave(state: State, shards: Shards) -> str:
+    if shards.is_member and any(held.is_complete for held in shards.held):
+        return "the group has shards"
+    _change(state, shards.affiliation._replace(status=GroupStatus.REMOVED))
+    return ""
+
+
+def _change(state: State, affiliation: Affiliation) -> None:
+    assert state.shards is not None
+    store = state.store
+    state.shards.affiliate(
+        affiliation._replace(restored_revision=store.restored_revision, changed_at=store.revision)
+    )
+    if not state.shards.is_member:
+        state.leases.hold_all()  # they can't be renewed

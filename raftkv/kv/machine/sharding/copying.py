@@ -1,0 +1,213 @@
+"""Reads the content of shards in the group that they leave, in pieces that ``moves`` can import.
+
+First all rows are read, while the group serves and they change. Then what has changed since, until little is
+left. Each row is sent as it is when it is read: a later piece has it again if it changes. When the shards
+are frozen, the *rest* follows: what isn't in rows.
+
+A piece becomes an entry of the target's log. So it ends at ``PIECE_BYTES``, whatever it has. It is larger
+only by its last row or result, which has been part of an entry before.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from itertools import takewhile
+from typing import Any, NamedTuple
+
+from raftkv.kv.commands.steps import MAX_SWEPT, MovedLease, MovedRow
+from raftkv.kv.idempotency.keys import KEPT_MS
+from raftkv.kv.idempotency.numbers import pack_client
+from raftkv.kv.machine.shards import Stage
+from raftkv.kv.machine.state import State
+from raftkv.kv.store.lease import HELD_MS, MAX_TIME_MS
+from raftkv.kv.store.locks import shard_of_row
+from raftkv.kv.store.row import key_text, lease_of, mod_revision_of
+
+PIECE_BYTES = 256 << 10
+_VISITED = 2_000  # rows or changes per piece: about a millisecond
+_SWEPT_BYTES = 16 << 20  # of rows: freeing them takes a millisecond or two
+_PAGE_BYTES = 4 << 20  # of the rest. NB: each page sorts all idempotency keys, so there should be few
+_ITEM_BYTES = 200  # what a lease or an idempotency key counts as, besides its result: it takes time, too
+_LEASES, _TOKENS, _CLIENTS = range(3)
+
+
+class Piece(NamedTuple):
+    """``rows``: by shard. ``leases``: theirs.
+    ``revision``, ``time_ms``: the store's. ``then``: where the next piece begins. ``is_last``: for now.
+    """
+
+    rows: dict[int, list[MovedRow]]
+    leases: dict[int, list[MovedLease]]
+    revision: int
+    time_ms: int
+    then: Any
+    is_last: bool
+
+
+class Rest(NamedTuple):
+    """A page of what isn't in rows. ``pieces``: each a shard, and its leases, idempotency keys and clients as
+    ``moves`` imports them. ``then``: where the next page begins; None: this is the last. ``frozen``: by
+    shard, the revision and the cluster time at which it was frozen.
+    """
+
+    pieces: list[tuple[int, list[Any], list[Any], list[Any]]]
+    then: Any
+    frozen: dict[int, tuple[int, int]]
+    next_lease: int
+
+
+class NotFrozen(Exception):
+    """A shard's last changes can't be copied yet."""
+
+
+class Pinned(Exception):
+    """A shard can't move, because of a key that is attached to a lease which is older than the shards."""
+
+
+def read_rows(state: State, shards: Collection[int], after: bytes) -> Piece:
+    """Rows from the key ``after`` on. There may be none, and others later."""
+    found: list[tuple[bytes, bytes | None]] = []
+    size_bytes = 0
+    for visited, (key, row) in enumerate(state.store.rows(after, None)):
+        if visited == _VISITED or size_bytes >= PIECE_BYTES:
+            return _piece(state, found, key, is_last=False)
+        if shard_of_row(key) in shards:
+            found.append((key, row))
+            size_bytes += len(key) + len(row)
+    return _piece(state, found, None, is_last=True)
+
+
+def pinned(state: State) -> Iterator[int | None]:
+    """The shards that can't move yet (see ``Pinned``), repeatedly. The state may change meanwhile."""
+    first = _first(state)
+    for lease, _ in takewhile(lambda each: each[0] < first, state.leases.rows()):
+        yield None  # the caller may pause, even if none of them has keys
+        yield from map(shard_of_row, state.store.leased(lease))
+
+
+def read_changes(state: State, shards: Collection[int], since: Sequence[int]) -> Piece:
+    """The keys that have changed, as they are now. ``since``: a revision, and how many changes of the next
+    one are copied already: one revision may be too large for a piece. Raises ``Compacted``.
+    """
+    changed: dict[bytes, bytes | None] = {}
+    (complete, done), size_bytes = since, 0
+    for visited, (revision, key, _, _) in enumerate(state.store.history.since(complete, done)):
+        if revision != complete + 1:
+            complete, done = revision - 1, 0
+        if visited == _VISITED or size_bytes >= PIECE_BYTES:
+            return _piece(state, changed.items(), (complete, done), is_last=False)
+        done += 1
+        if key not in changed and shard_of_row(key) in shards:
+            row = state.store.row(key)
+            if row is None or mod_revision_of(row) <= revision:  # else it comes with its later change
+                changed[key] = row
+                size_bytes += len(key) + len(row or b"")
+    return _piece(state, changed.items(), (state.store.revision, 0), is_last=True)
+
+
+def read_left(
+    state: State, shards: Collection[int], after: bytes
+) -> tuple[dict[int, list[bytes]], bytes | None]:
+    """Keys that are left in a group which their shards have left, by shard, and where to continue."""
+    found: dict[int, list[bytes]] = {}
+    keys_bytes = rows_bytes = 0
+    for visited, (key, row) in enumerate(state.store.rows(after, None), 1):
+        if (shard := shard_of_row(key)) in shards:
+            assert shard is not None
+            found.setdefault(shard, []).append(key)
+            keys_bytes, rows_bytes = keys_bytes + len(key), rows_bytes + len(row)
+        if visited == MAX_SWEPT or keys_bytes >= PIECE_BYTES or rows_bytes >= _SWEPT_BYTES:
+            return found, key + b"\0"
+    return found, None
+
+
+def read_rest(state: State, shards: Mapping[int, int], copied_ms: int, after: Sequence[Any] = ()) -> Rest:
+    """What isn't in rows, or may be outdated there. ``shards``: with the epochs of their moves.
+    ``copied_ms``: when the first rows were read. ``after``: the ``then`` of the last page. Raises
+    ``NotFrozen`` if anything may still change.
+    """
+    assert state.shards is not None
+    held = {shard: state.shards.held[shard] for shard in shards}
+    if any((each.stage, each.epoch) != (Stage.FROZEN, shards[shard]) for shard, each in held.items()):
+        raise NotFrozen("the source still serves it, or takes part in another move")
+    frozen = {shard: (each.frozen_at, each.frozen_ms) for shard, each in held.items()}
+    pieces: list[tuple[int, list[Any], list[Any], list[Any]]] = []
+    filling: dict[int, tuple[list[Any], list[Any], list[Any]]] = {}  # by shard: the lists of its last piece
+    room_bytes, page_bytes = dict.fromkeys(shards, 0), 0
+    for place, shard, values, size_bytes in _rest(state, list(shards), copied_ms, tuple(after)):
+        if page_bytes >= _PAGE_BYTES:
+            return Rest(pieces, place, frozen, state.leases.next_id)
+        if room_bytes[shard] <= 0:
+            filling[shard], room_bytes[shard] = ([], [], []), PIECE_BYTES
+            pieces.append((shard, *filling[shard]))
+        filling[shard][place[0]].append(values)
+        room_bytes[shard] -= _ITEM_BYTES + size_bytes
+        page_bytes += _ITEM_BYTES + size_bytes
+    return Rest(pieces, None, frozen, state.leases.next_id)
+
+
+def _rest(
+    state: State, shards: Sequence[int], copied_ms: int, start: tuple[Any, ...]
+) -> Iterator[tuple[tuple[Any, ...], int, Sequence[Any], int]]:
+    """The items from the place ``start`` on: each with its place, shard, values and size. Places are in the
+    same order on all nodes, whatever other shards do meanwhile.
+    """
+    wanted = dict.fromkeys(shards)
+    for shard in sorted(shard for shard in shards if (_LEASES, shard) >= start[:2]):
+        for lease in state.leases.of_shard(shard):
+            if (place := (_LEASES, shard, lease)) >= start:
+                _, ttl_ms, expires_ms, _ = values = _lease_values(state, lease)
+                is_renewed = expires_ms - ttl_ms >= copied_ms  # NB: a renewal changes no row
+                if is_renewed or not state.store.lease_size(lease):
+                    yield place, shard, values, 0
+    tokens = [
+        (name, first, stored)
+        for name, stored in state.tokens.rows()
+        if (first := stored.first_of(wanted)) is not None and (_TOKENS, name) >= start
+    ]
+    for name, shard, (time_ms, fingerprint, result) in sorted(tokens):
+        if (age_ms := state.time_ms - time_ms) < KEPT_MS:
+            yield (_TOKENS, name), shard, (name, age_ms, fingerprint, result), len(name) + len(result)
+    for row in sorted(row for row in state.client_tokens.rows() if (_CLIENTS, row.client) >= start[:2]):
+        # A client isn't of one shard. Also without results, it tells which of its writes are settled.
+        kept = sorted(each for each in row.outcomes if each[1].first_of(wanted) is not None)
+        for at, seq in enumerate([seq for seq, _ in kept] or [0]):
+            if (_CLIENTS, row.client, seq) >= start or not kept:
+                packed = pack_client(row._replace(outcomes=tuple(kept[at : at + 1])))
+                yield (_CLIENTS, row.client, seq), shards[0], packed, len(packed[-1])
+
+
+def _piece(state: State, found: Iterable[tuple[bytes, bytes | None]], then: Any, *, is_last: bool) -> Piece:
+    rows: dict[int, list[MovedRow]] = {}
+    used: dict[int, set[int]] = {}
+    first = _first(state)
+    for key, row in found:
+        shard = shard_of_row(key)
+        assert shard is not None
+        rows.setdefault(shard, []).append((key, row))
+        if row is not None and (lease := lease_of(row)):
+            if lease < first:
+                raise Pinned(
+                    f"{key_text(key)!r} is attached to lease {lease}, which is older than the shards"
+                )
+            used.setdefault(shard, set()).add(lease)
+    leased = {
+        shard: [_lease_values(state, lease) for lease in sorted(leases)] for shard, leases in used.items()
+    }
+    return Piece(rows, leased, state.store.revision, state.time_ms, then, is_last)
+
+
+def _first(state: State) -> int:
+    assert state.shards is not None
+    return state.shards.first_lease
+
+
+def _lease_values(state: State, lease: int) -> MovedLease:
+    """Its id, its TTL, when it expires if its shard stays here and is never frozen, and its origin."""
+    row = state.leases.get(lease)
+    assert row is not None
+    assert state.shards is not None
+    expires_ms = row.expires_ms
+    if expires_ms > MAX_TIME_MS:
+        expires_ms += state.shards.held[state.leases.shard_of(lease)].frozen_ms - HELD_MS
+    return lease, row.ttl_ms, max(0, expires_ms), row.origin

@@ -1,0 +1,108 @@
+"""Connects the wall clock and the archive (``archive/``) to a node."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from functools import partial
+from typing import Any
+
+from raftkv.archive import backfill
+from raftkv.archive.archive import Archive
+from raftkv.archive.clock import WallClock
+from raftkv.archive.file import ArchiveFile
+from raftkv.base.logs import get_logger
+from raftkv.consensus.types import NodeId
+from raftkv.server.environment import NodeCore, Worker
+from raftkv.transport.port import ask_archive
+
+logger = get_logger(__name__)
+
+ARCHIVE_NAME = "archive.sqlite"
+_WARNED_MS = 10_000  # less may be the delay of reports
+
+
+class Past:
+    """``archive``: None if it is turned off."""
+
+    def __init__(
+        self, core: NodeCore, own_clock: Callable[[], float] | None, worker: Callable[[str], Worker]
+    ) -> None:
+        """``own_clock``: None in a simulation, which has neither times nor an archive."""
+        self._core, self._node = core, core.replica.node
+        self.archive: Archive | None = None
+        self._clock: WallClock | None = None
+        self._worker: Worker | None = None
+        if own_clock is None:
+            return
+        config, machine = core.config, core.machine
+        self._clock = WallClock(
+            config.node_id,
+            own=own_clock,
+            monotonic=core.clock,
+            voters=lambda: self._node.membership.voters,
+            peers=core.network.views,
+            last_ms=lambda: (
+                machine.wall_ms and machine.wall_ms + max(0, self._cluster_ms() - machine.time_ms)
+            ),
+        )
+        machine.wall_clock = self._clock.now_ms
+        if config.archive_bytes:
+            self._worker = worker("raftkv-archive")
+            self.archive = Archive(
+                machine,
+                ArchiveFile(config.data_dir / ARCHIVE_NAME, core.identity.cluster_id),
+                self._worker,
+                max_bytes=config.archive_bytes,
+                max_age_ms=config.archive_ms,
+                cluster_ms=self._cluster_ms,
+            )
+
+    def _cluster_ms(self) -> int:
+        return self._node.cluster_time_ms or self._node.heard_time_ms
+
+    def background_work(self) -> dict[str, Callable[[], Awaitable[object]]]:
+        if self.archive is None:
+            return {}
+        work: dict[str, Callable[[], Awaitable[object]]] = {
+            "write_archive": self.archive.write_for_ever,
+            "shrink_archive": self.archive.remove_for_ever,
+            "fetch_archive": partial(backfill.backfill, self.archive, self._others, self._ask),
+        }
+        if interval_s := self._core.config.scrub_interval_s:
+            work["scrub_archive"] = partial(self.archive.scrub_for_ever, interval_s)
+        return work
+
+    def _others(self) -> list[NodeId]:
+        """Those that are connected come first."""
+        connected = {peer.node for peer in self._core.network.views() if peer.connected}
+        others = [each for each in self._node.membership.members if each != self._node.node_id]
+        return sorted(others, key=lambda each: each not in connected)
+
+    async def _ask(self, node: NodeId, question: bytes) -> bytes:
+        for peer in self._core.network.views():
+            if peer.node == node and peer.connected:
+                return await ask_archive(peer.address, question, self._core.certificates)
+        raise OSError("it isn't connected")
+
+    def check_clock(self) -> None:
+        if self._clock is not None:
+            was_wrong = bool(self._clock.error_ms)
+            self._clock.update()
+            if abs(self._clock.error_ms) > _WARNED_MS and not was_wrong:
+                logger.warning(
+                    "This node's clock differs from the others', whose time it uses for changes",
+                    ahead_ms=round(self._clock.error_ms),
+                )
+
+    def report(self) -> dict[str, Any]:
+        """For the other nodes."""
+        return {} if self._clock is None else self._clock.report()
+
+    async def flush(self) -> None:
+        if self.archive is not None:
+            await self.archive.flush()
+
+    async def close(self) -> None:
+        if self.archive is not None and self._worker is not None:
+            await self.archive.close()
+            self._worker.close()

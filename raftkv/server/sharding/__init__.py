@@ -1,0 +1,1 @@
+"""A node's connections to the other groups of a sharded store."""

@@ -1,0 +1,317 @@
+"""The one way to other groups, for the requests of users and for the calls that move shards.
+
+Rules (decision 38):
+
+- Each request names its sender and its receiver. A response that doesn't name the receiver as its sender is a
+  failure of that node, whatever its status.
+- Only a node that has answered within the last second gets a request. Others get a health check first. So a
+  node that hangs, or a stranger at its address, costs no more than the writes of one second.
+- Each node is tried once, those that have failed lately last. A request that may have been applied goes to
+  another node only if it is repeatable.
+- A node gets the time that is left, and is responsible for answering by then.
+- A node's own rights are only for its calls. With a user's request, it only proves that it is a node.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import ssl
+from collections.abc import AsyncIterator, Callable, Mapping, Sequence
+from contextlib import closing
+from dataclasses import dataclass
+from http import HTTPStatus
+from itertools import chain, count
+from math import inf
+from typing import Any
+
+import msgpack
+
+from raftkv.base.cluster_id import FORWARDED, MOVED, NODE_TOKEN, RECEIVER, REFUSED, SENDER
+from raftkv.client.errors import MAYBE_DONE
+from raftkv.client.http.credentials import HEADER as AUTHORIZATION
+from raftkv.client.http.credentials import Credentials
+from raftkv.client.requests import Reply, read_error
+from raftkv.database.sharding.sharding import Answer, Forwarded
+from raftkv.database.types import GroupApi
+from raftkv.errors import (
+    NoQuorum,
+    Outcome,
+    Overloaded,
+    RaftkvError,
+    ShardMoved,
+    TimedOut,
+    TooManyRequests,
+    Unauthenticated,
+)
+from raftkv.kv.machine.sharding.owners import GroupIdentity
+from raftkv.server.sharding.group_connections import Connections, NoReply, NotSent, Response
+
+CALLS_PATH = "/v1/shards/calls"
+_MSGPACK = {"Content-Type": "application/msgpack", "Accept": "application/msgpack"}
+_HEALTH_CHECK = Forwarded("GET", "/livez", {}, b"", is_repeatable=True)
+_ALIVE_S = 1.0  # after its last response, a node needs no health check for so long
+_CHECK_S = 10.0  # for a health check
+_NEXT_CHECK_S = 0.1  # without an answer to a health check, the next node is checked, too
+_LATE_S = 0.1  # a node that can't do it says so at the deadline
+_LAST_SHARE = 0.1  # of a timeout: with less left, no other node is tried
+_MAX_CHECKS = 1024  # at a time. It isn't reached: each node has at most one
+_MAX_CALL_S = 60.0  # nodes reject a longer timeout, by default
+# A request that ends so may succeed later, when it is repeated: its idempotency key isn't used up.
+_NOT_FINAL = frozenset({401, 403, 429})
+
+
+@dataclass(slots=True, eq=False)
+class _Node:
+    """What is known about an address of a group. Times are of the event loop."""
+
+    url: str
+    group: GroupIdentity | None
+    answered_s: float = -inf  # -inf after a failure
+    failed_s: float = -inf
+    failure: str = "no response in time"
+    check: asyncio.Task[None] | None = None
+
+    @property
+    def is_alive(self) -> bool:
+        return _now() - self.answered_s < _ALIVE_S
+
+    def fail(self, reason: object) -> None:
+        self.answered_s, self.failed_s, self.failure = -inf, _now(), str(reason)
+
+
+class HttpGroups:
+    """``database.sharding.sharding.OtherGroups``."""
+
+    own_identity: Callable[[], GroupIdentity]
+
+    def __init__(
+        self,
+        tls: Callable[[], ssl.SSLContext] | None,
+        root_tokens: Callable[[], Sequence[str]],
+        max_connections: int,
+    ) -> None:
+        """``tls``: has this node's certificate, if any. ``max_connections``: to all groups together."""
+        self._credentials = Credentials(root_tokens)
+        self._has_certificate = tls is not None
+        # Calls that move shards have their own. Requests that wait get only a part of the rest.
+        self.max_waiting = max_connections // 2
+        self._for_calls = Connections(tls, max(1, max_connections // 4))
+        self._for_users = Connections(tls, max_connections - max_connections // 4)
+        self._for_checks = Connections(tls, _MAX_CHECKS)
+        self._nodes: dict[tuple[str, GroupIdentity | None], _Node] = {}
+
+    def has_credentials(self) -> bool:
+        return self._has_certificate or bool(self._credentials.headers())
+
+    def connect(self, urls: Sequence[str], identity: GroupIdentity | None) -> GroupApi:
+        return _HttpGroup(self, self._credentials, urls, identity)
+
+    async def send(
+        self, urls: Sequence[str], identity: GroupIdentity | None, request: Forwarded, deadline: float
+    ) -> Answer:
+        is_call = FORWARDED not in request.headers
+        if not is_call and (own := self._credentials.headers()):
+            known = (own, *self._credentials.alternatives())  # the other node may have only one of them
+            tokens = dict.fromkeys(each[AUTHORIZATION].partition(" ")[2] for each in known)
+            request = request._replace(headers={**request.headers, NODE_TOKEN: " ".join(tokens)})
+        connections = self._for_calls if is_call else self._for_users
+        nodes = [self._nodes.setdefault((url, identity), _Node(url, identity)) for url in urls]
+        untried = sorted(nodes, key=lambda node: node.failed_s)
+        # A node that has used up the time leaves a rest, in which a write could only get an unknown outcome.
+        last_s = deadline - (deadline - _now() - request.wait_s(_now())) * _LAST_SHARE
+        unknown: RaftkvError | None = None
+        refusal: Answer | None = None
+        while node := await self._first_alive(untried, deadline - request.wait_s(_now()), _NEXT_CHECK_S):
+            untried.remove(node)
+            try:
+                answer = await self._ask(node, untried, connections, request, deadline)
+            except NotSent as error:
+                node.fail(error)
+                continue
+            except Overloaded as error:
+                raise unknown or error from None
+            except NoReply as error:
+                node.fail(error)
+                failure: RaftkvError = TimedOut(f"{node.url}: {error}. {MAYBE_DONE}", outcome=Outcome.UNKNOWN)
+            else:
+                if answer.error is None or not _is_of_node(answer.error):
+                    if unknown is not None and (answer.status >= 500 or answer.status in _NOT_FINAL):
+                        raise unknown
+                    return answer
+                node.failed_s, refusal, failure = _now(), answer, answer.error
+            if failure.outcome is Outcome.UNKNOWN and request.method not in ("GET", "HEAD"):
+                unknown = failure
+                if not request.is_repeatable:
+                    break
+            if _now() >= last_s:
+                break
+        if unknown is not None:
+            raise unknown
+        if refusal is not None:
+            return refusal
+        reasons = "; ".join(f"{node.url}: {node.failure}" for node in nodes) or "it has no nodes"
+        raise NoQuorum(f"no node of the group answers: {reasons}", retry_after_ms=1000)
+
+    async def close(self) -> None:
+        checks = [node.check for node in self._nodes.values() if node.check is not None]
+        for check in checks:
+            check.cancel()
+        await asyncio.gather(*checks, return_exceptions=True)
+        for connections in (self._for_calls, self._for_users, self._for_checks):
+            await connections.close()
+
+    # -- one attempt ---------------------------------------------------------------------------------------
+
+    async def _ask(
+        self,
+        node: _Node,
+        others: Sequence[_Node],
+        connections: Connections,
+        request: Forwarded,
+        deadline: float,
+    ) -> Answer:
+        """Raises ``NotSent``, ``NoReply`` and ``Overloaded``."""
+        left_s, wait_s = deadline - _now(), request.wait_s(_now())
+        times = f"timeout={_duration(left_s - wait_s)}"
+        if request.wait_until is not None:
+            times += f"&wait={_duration(wait_s)}"
+        path = f"{request.path}{'&' if '?' in request.path else '?'}{times}"
+        sent = request._replace(path=path)
+        head_s = max(0.0, left_s) + max(0.0, left_s - wait_s) * (request.steps - 1) + _LATE_S
+        watching = None
+        try:
+            async with asyncio.timeout(None) as given_up:
+                if request.is_repeatable and others:
+                    watching = asyncio.create_task(self._give_up_if_hung(node, others, given_up))
+                response = await self._open(node, connections, sent, head_s)
+        except TimeoutError:
+            raise NoReply("the node doesn't answer health checks") from None
+        finally:
+            if watching is not None:
+                watching.cancel()
+        status, headers = response.status, response.headers
+        if status < HTTPStatus.BAD_REQUEST or not headers.get("content-type", "").endswith("problem+json"):
+            return Answer(status, headers, _pieces(node, request, response), response.close)
+        with closing(response):
+            body = await response.read()
+        error = read_error(Reply(node.url, status, headers, body))
+        if not body and MOVED in headers:  # of a HEAD
+            error = ShardMoved("another group serves the shard")
+        return Answer(status, headers, _once(body), lambda: None, error)
+
+    async def _open(
+        self, node: _Node, connections: Connections, request: Forwarded, head_s: float
+    ) -> Response:
+        """The response, if it is of the node's group. Raises as ``Connections.open``."""
+        names = {SENDER: str(self.own_identity())} | ({RECEIVER: str(node.group)} if node.group else {})
+        named = request._replace(headers={**request.headers, **names})
+        response = await connections.open(node.url, named, head_s)
+        responder = _responder(response.headers)
+        if responder is not None and (node.group is None or node.group.means(responder)):
+            node.answered_s = _now()
+            return response
+        response.close()
+        if responder is None:  # NB: it may be a proxy that has passed the request on
+            raise NoReply(f"the response (status {response.status}) isn't from a raftkv node")
+        failure = NotSent if response.status == REFUSED else NoReply
+        raise failure(f"the node belongs to another cluster ({responder.incarnation})")
+
+    # -- health checks -------------------------------------------------------------------------------------
+
+    async def _first_alive(self, nodes: Sequence[_Node], deadline: float, patience_s: float) -> _Node | None:
+        """The first of ``nodes`` that answers; None if none does. Each is waited for ``patience_s`` before
+        the next one is checked, too.
+        """
+        for asked in count(1):
+            for node in nodes[asked - 1 : asked]:
+                if not node.is_alive and node.check is None:
+                    node.check = asyncio.create_task(self._check(node))
+            checks = [node.check for node in nodes[:asked] if node.check is not None]
+            if checks and not any(node.is_alive for node in nodes[:asked]):
+                left_s = deadline - _now()
+                wait_s = min(left_s / 2, patience_s) if asked < len(nodes) else left_s
+                await asyncio.wait(checks, timeout=wait_s, return_when=asyncio.FIRST_COMPLETED)
+            for at, node in enumerate(nodes[:asked]):
+                if node.is_alive:
+                    for slower in nodes[:at]:
+                        slower.failed_s = _now()
+                    return node
+            if asked >= len(nodes) and (_now() >= deadline or not any(node.check for node in nodes)):
+                break
+        return None
+
+    async def _check(self, node: _Node) -> None:
+        try:
+            response = await self._open(node, self._for_checks, _HEALTH_CHECK, _CHECK_S)
+            with closing(response):
+                await response.read()
+        except (NotSent, NoReply, Overloaded) as error:
+            node.fail(error)
+        finally:
+            node.check = None
+
+    async def _give_up_if_hung(self, node: _Node, others: Sequence[_Node], attempt: asyncio.Timeout) -> None:
+        """End ``attempt`` once ``node`` doesn't answer health checks, and another one does."""
+        while True:
+            await asyncio.sleep(_ALIVE_S)
+            if await self._first_alive([node, *others], inf, _ALIVE_S) not in (node, None):
+                attempt.reschedule(_now())
+                return
+
+
+@dataclass(frozen=True, slots=True)
+class _HttpGroup:
+    """``database.sharding.groups.GroupApi``."""
+
+    groups: HttpGroups
+    credentials: Credentials  # of this node
+    urls: Sequence[str]
+    identity: GroupIdentity | None
+
+    async def call(self, method: str, *arguments: Any, deadline: float) -> Any:
+        body, deadline = bytes(msgpack.packb((method, *arguments))), min(deadline, _now() + _MAX_CALL_S)
+        for credentials in chain([self.credentials.headers()], self.credentials.alternatives()):
+            # Steps of moves may come twice.
+            request = Forwarded("POST", CALLS_PATH, {**_MSGPACK, **credentials}, body, is_repeatable=True)
+            answer = await self.groups.send(self.urls, self.identity, request, deadline)
+            if not isinstance(answer.error, Unauthenticated):
+                break
+        if answer.error is not None:
+            raise answer.error
+        return msgpack.unpackb(await answer.read(deadline), strict_map_key=False)
+
+
+def _is_of_node(error: RaftkvError) -> bool:
+    """Whether another node of the group may do better."""
+    if isinstance(error, ShardMoved):
+        return False
+    return isinstance(error, TooManyRequests) or error.status in (NoQuorum.status, TimedOut.status)
+
+
+def _responder(headers: Mapping[str, str]) -> GroupIdentity | None:
+    try:
+        return GroupIdentity.parse(headers.get(SENDER.lower(), ""))
+    except ValueError:
+        return None
+
+
+async def _pieces(node: _Node, request: Forwarded, response: Response) -> AsyncIterator[bytes]:
+    try:
+        async for piece in response.pieces():
+            yield piece
+    except NoReply as error:
+        node.fail(error)
+        outcome = Outcome.NOT_APPLIED if request.method == "GET" else Outcome.UNKNOWN
+        raise TimedOut(f"{node.url}: {error}", outcome=outcome) from None
+
+
+async def _once(body: bytes) -> AsyncIterator[bytes]:
+    yield body
+
+
+def _duration(seconds: float) -> str:
+    return f"{max(1, int(seconds * 1000))}ms"
+
+
+def _now() -> float:
+    return asyncio.get_running_loop().time()

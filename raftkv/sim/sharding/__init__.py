@@ -1,0 +1,1 @@
+"""Simulates a store with several groups, between which shards move."""

@@ -1,0 +1,191 @@
+"""A store with several groups of nodes, each a simulated cluster with faults of its own. Shards move between
+them while clients count (``counters``), operators abort moves, and the leaders that move them die. Groups are
+restored, copied and moved to new addresses (``restores``).
+
+After each change of a group's state machine, no shard may be served by two groups that are part of the store,
+and each copy of the table must have one owner for each shard. In the end, the groups are repaired. Then all
+restores and moves must end, and each shard must be served.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+
+from raftkv.consensus.types import InvariantBroken
+from raftkv.database.sharding.shard_admin import HOME
+from raftkv.kv.machine.sharding.owners import TABLE_KEY, Owner
+from raftkv.kv.store.ring import SHARDS, shard_of
+from raftkv.sim.node.server import SimServer
+from raftkv.sim.sharding.group_calls import LATEST_COPY_MS
+from raftkv.sim.sharding.group_clusters import Clusters, SimGroup
+from raftkv.sim.sharding.restores import Restores
+from raftkv.sim.workloads.counters import Counters
+
+_KEYS = 4
+_ADMIN_PAUSE_MS = 80.0  # mean pause between two requests of operators
+_SETTLED_WITHIN_MS = 40_000.0  # a call to a lost group takes 5 s
+_ROUTED = 0.6  # share of the requests that are sent to the right group
+_DISTURBED = 0.5  # share of the moves, when their shard is frozen
+_DISTURBED_WITHIN_MS = 40.0  # at most so long after that
+
+
+class SimStore:
+    """A simulated store."""
+
+    def __init__(
+        self, seed: int, groups: int, only: frozenset[int] | None = None, consensus: str = "raft"
+    ) -> None:
+        """``only``: see ``Simulation``."""
+        self.seed = seed
+        self._clusters = clusters = Clusters(seed, only, consensus, self.check)
+        self.world, self.groups, self._live = clusters.world, clusters.all, clusters.live
+        for number in range(1, groups + 1):
+            self._live[f"g{number}"] = clusters.create(f"g{number}")
+        self.clients = Counters(self.world, self._choose, self._is_live, clients=6, keys=_KEYS)
+        self._restores = Restores(clusters, self.clients.forget)
+        # NB: a rebalance keeps the mover busy, so without any, the clients' shards move much more often.
+        self._rebalances = self.world.random.random() < 0.4
+        self._served = 0
+        self._checked: list[tuple[bytes, bytes | None]] = []
+        self._is_repaired = False
+
+    def play(self) -> None:
+        """Raises whatever went wrong."""
+        world, clusters = self.world, self._clusters
+        world.note(f"seed {self.seed}")
+        duration_ms = max(group.plan.duration_ms for group in self.groups)
+        for group in self.groups:
+            group.start()
+        self.clients.start()
+        self._restores.start(duration_ms)
+        self._next_request()
+        world.run(duration_ms)
+        self.clients.stop()
+        clusters.network.is_reliable = self._is_repaired = self._restores.is_over = True
+        for group in clusters.running:
+            group.end_faults()
+            group.network.heal_all()
+            group.heal(group.servers.values())
+        world.run(world.now_ms + LATEST_COPY_MS)
+        home = self._live[HOME]
+        servers = [server for group in self._live.values() for server in group.servers.values()]
+        home.until(_SETTLED_WITHIN_MS, self._is_settled, servers, "shards move, or requests are pending")
+        self.clients.read_all()
+        home.until(_SETTLED_WITHIN_MS, lambda: not self.clients.pending, servers)
+
+    def _choose(self, key: bytes) -> SimServer | None:
+        """Where a client sends a request for ``key``. Most go to the group that serves it."""
+        random, shard, live = self.world.random, shard_of(key), self._live
+        joined = [group for group in live.values() if group.machine.shards is not None]
+        if not joined and self._restores.unconfirmed:
+            return None
+        serving = [group for group in joined if group.serving[shard]]
+        group = random.choice(serving if serving and random.random() < _ROUTED else joined or [live[HOME]])
+        return random.choice(list(group.servers.values()))
+
+    def _is_live(self, server: SimServer) -> bool:
+        return server.setup in self._live.values()
+
+    # -- checks ----------------------------------------------------------------------------------------------
+
+    def check(self) -> None:
+        """After each change of a state machine."""
+        self._restores.note_change()
+        now = [(group.serving, group.machine.store.row(TABLE_KEY)) for group in self.groups]
+        if now == self._checked:
+            return
+        self._checked = now
+        served = sum(sum(group.serving) for group in self._live.values())
+        if served < self._served:  # a shard is frozen
+            self.world.probes["shards moved"] += self._served - served
+            self._disturb_move()
+        if served != self._served:
+            self.world.note(f"shards served: {[sum(group.serving) for group in self.groups]}")
+        self._served = served
+        store, copy = self._part_of(self._live.values()), self._part_of(self._restores.copy.values())
+        if both := [group.name for group in store if group in copy]:
+            raise InvariantBroken(f"the store and its copy share the groups {both}")
+        for groups in (store, copy):
+            owners = enumerate(zip(*(group.serving for group in groups), strict=True))
+            if twice := [shard for shard, each in owners if sum(each) > 1]:
+                raise InvariantBroken(f"two groups serve the shards {twice}")
+        for table in filter(None, (group.table for group in self.groups)):
+            if len(table.owners) != SHARDS or {owner.group for owner in table.owners} - set(table.groups):
+                raise InvariantBroken(f"a shard has no owner: {table}")
+
+    def _part_of(self, groups: Collection[SimGroup]) -> list[SimGroup]:
+        """These groups, and the clusters that those which answer clients would send requests to."""
+        tables = [table for group in groups if group.is_member and (table := group.table)]
+        return [
+            group
+            for group in self._clusters.running
+            if group in groups or any(table.name_of(group.cluster_id) for table in tables)
+        ]
+
+    def _is_settled(self) -> bool:
+        """Whether no shard moves, all are served by their owners, no request is pending, and all groups know
+        where the others are.
+        """
+        home = self._live[HOME]
+        table = home.table
+        if self.clients.pending or self._restores.unconfirmed:
+            return False
+        if table is None:
+            return home.machine.shards is None
+        return all(
+            set(group.urls) <= set(self._live[name].urls) and self._live[name].is_member
+            for name, group in table.groups.items()
+        ) and all(
+            owner == Owner(owner.group, owner.epoch, wanted=owner.wanted, refusal=owner.refusal)
+            and owner.wanted in ("", owner.group)
+            and self._live[owner.group].serving[shard]
+            for shard, owner in enumerate(table.owners)
+        )
+
+    def _disturb_move(self) -> None:
+        """Sometimes, the mover dies while no group serves a shard, or an operator wants the shard to stay."""
+        random = self.world.random
+        if random.random() < _DISTURBED and not self._is_repaired:
+            self.world.after(
+                random.uniform(0, _DISTURBED_WITHIN_MS), random.choice((self._kill_mover, self._abort))
+            )
+
+    def _kill_mover(self) -> None:
+        for server in self._live[HOME].servers.values():
+            if server.leads and not self._is_repaired:
+                self.world.probes["mover killed"] += 1
+                server.kill()
+
+    # -- operators -------------------------------------------------------------------------------------------
+
+    def _next_request(self) -> None:
+        if not self._is_repaired:
+            self.world.after(self.world.random.expovariate(1 / _ADMIN_PAUSE_MS), self._next_request)
+            self._ask_anything()
+
+    def _abort(self) -> None:
+        """Leave a shard that moves where it is."""
+        home = self._live[HOME]
+        owners = [] if home.table is None else home.table.owners
+        if moving := [shard for shard, owner in enumerate(owners) if owner.target]:
+            home.ask(f"abort {moving[0]}", lambda admin, deadline: admin.abort(moving[0], deadline))
+
+    def _ask_anything(self) -> None:
+        random, home = self.world.random, self._live[HOME]
+        if home in self._restores.unconfirmed:
+            return
+        known = [HOME] if home.table is None else home.table.groups
+        missing = [group for name, group in self._live.items() if name not in known]
+        shard, name = shard_of(b"k%d" % random.randrange(_KEYS)), random.choice(list(self._live))
+        draw = random.uniform(0 if self._rebalances else 0.2, 1)
+        if missing and random.random() < 0.7:
+            new, urls = missing[0].name, missing[0].urls[:1]
+            home.ask(f"add {new}", lambda admin, deadline: admin.add(new, urls, deadline))
+        elif draw < 0.1:
+            home.ask("rebalance", lambda admin, deadline: admin.rebalance(deadline))
+        elif draw < 0.2:
+            home.ask(f"remove {name}", lambda admin, deadline: admin.remove(name, deadline))
+        elif draw < 0.3:
+            home.ask(f"abort {shard}", lambda admin, deadline: admin.abort(shard, deadline))
+        else:
+            home.ask(f"move {shard} to {name}", lambda admin, deadline: admin.move(shard, name, deadline))

@@ -1,0 +1,133 @@
+"""Operators of a simulated sharded store who restore groups, start a copy, and move groups to new addresses.
+
+They are as careless as the commands allow: each group's backup is from another moment, old incarnations keep
+running, and the first confirmation of a copy may not name all of its groups.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from functools import partial
+
+from raftkv.database.sharding.shard_admin import HOME
+from raftkv.kv.store.ring import SHARDS
+from raftkv.sim.sharding.group_clusters import Clusters, GroupBackup, SimGroup
+
+_CONFIRM_EVERY_MS = 500.0
+_BACKUP_EVERY_MS = 150.0  # on average, of any group
+_COPY_COMMANDS, _COPY_COMMAND_EVERY_MS = 10, 150.0
+
+
+class Restores:
+    def __init__(self, clusters: Clusters, on_lost: Callable[[bytes], None]) -> None:
+        """``on_lost``: called with the shards that lose writes by a restore, as in ``Shards.serving``."""
+        self._clusters = clusters
+        self._world = clusters.world
+        self._on_lost = on_lost
+        self._backups: dict[str, GroupBackup] = {}
+        self.unconfirmed: list[SimGroup] = []  # restored groups of the live store that don't serve yet
+        self.copy: dict[str, SimGroup] = {}
+        self.is_over = False
+
+    def start(self, duration_ms: float) -> None:
+        """In half of the runs, nothing is restored: only there, no write may ever be lost."""
+        random = self._world.random
+        kinds = [self._replace, self._replace, self._start_copy, self._move]
+        for kind in random.sample(kinds, random.choice((0, 0, 0, 1, 2, 3))):
+            self._world.at(random.uniform(0.4, 1) * duration_ms, partial(self._unless_over, kind))
+        self._back_up()
+
+    def note_change(self) -> None:
+        """After each change of a state machine."""
+        for group in [group for group in self.unconfirmed if group.is_member]:
+            self.unconfirmed.remove(group)
+            self._world.probes["group replaced"] += 1
+            self._on_lost(group.serving)
+
+    def _unless_over(self, call: Callable[[], None]) -> None:
+        if not self.is_over:
+            call()
+
+    def _back_up(self) -> None:
+        """A backup of the home cluster may be older than the shards."""
+        random = self._world.random
+        group = random.choice(list(self._clusters.live.values()))
+        if group.is_member or (group.name == HOME and group.cluster_id and not self.unconfirmed):
+            self._backups[group.name] = group.backup()
+        self._world.after(random.expovariate(1 / _BACKUP_EVERY_MS), partial(self._unless_over, self._back_up))
+
+    def _replace(self) -> None:
+        """Restore some groups, at their addresses or at new ones."""
+        random, clusters = self._world.random, self._clusters
+        table = clusters.live[HOME].table
+        known = {} if table is None else table.groups
+        names = [name for name in self._backups if name in known and clusters.live[name].is_member]
+        if (
+            self.unconfirmed
+            or not names
+            or not any(clusters.live[name].is_member for name in known if name != HOME)
+        ):
+            return
+        for name in random.sample(names, random.randint(1, len(names))):
+            old, how = clusters.live[name], random.choice(("in place", "elsewhere", "beside the old one"))
+            self._world.tell("", f"{name} is restored {how}")
+            self._on_lost(old.serving if old.is_member else bytes(SHARDS))
+            if how != "beside the old one":
+                clusters.destroy(old)
+            new = clusters.live[name] = clusters.create(
+                name, self._backups[name], old.site * (how == "in place")
+            )
+            self.unconfirmed.append(new)
+            new.start()
+        self._confirm_replacement()
+
+    def _confirm_replacement(self) -> None:
+        if self.unconfirmed:
+            live, random = self._clusters.live, self._world.random
+            joined = [group for group in live.values() if group.machine.shards is not None]
+            named = [group for group in joined if group in self.unconfirmed or random.random() < 0.7]
+            _confirm(live[HOME], {group.name: group for group in named}, replace=True)
+            self._world.after(_CONFIRM_EVERY_MS, self._confirm_replacement)
+
+    def _start_copy(self) -> None:
+        """Restore all groups for a drill."""
+        live = self._clusters.live
+        if live[HOME].is_member:
+            self._world.tell("", "a copy is restored")
+            for name, group in live.items():
+                if group.is_member:
+                    self.copy[name] = self._clusters.create(name, group.backup())
+                    self.copy[name].start()
+            for number in range(1, _COPY_COMMANDS):
+                self._world.after(number * _COPY_COMMAND_EVERY_MS, self._use_copy)
+
+    def _use_copy(self) -> None:
+        random, home = self._world.random, self.copy[HOME]
+        if home.is_member:
+            self._world.probes["copy used"] += 1
+            home.ask("rebalance the copy", lambda admin, deadline: admin.rebalance(deadline))
+        else:
+            _confirm(
+                home, {name: each for name, each in self.copy.items() if random.random() < 0.7}, replace=False
+            )
+
+    def _move(self) -> None:
+        """All nodes of a group restart at new addresses."""
+        group = self._world.random.choice(list(self._clusters.live.values()))
+        if self.unconfirmed or not group.is_member:
+            return
+        self._world.tell("", f"{group.name} gets new addresses")
+        self._world.probes["group at new addresses"] += 1
+        for server in group.servers.values():
+            server.kill()
+        self._clusters.place(group)
+        for server in group.servers.values():
+            server.start()
+
+
+def _confirm(home: SimGroup, groups: Mapping[str, SimGroup], *, replace: bool) -> None:
+    addresses = {name: group.urls for name, group in groups.items() if name != HOME}
+    home.ask(
+        f"confirm {list(addresses)}, replace={replace}",
+        lambda admin, deadline: admin.confirm(deadline, replace=replace, addresses=addresses),
+    )
